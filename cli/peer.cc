@@ -164,12 +164,7 @@ Result<std::vector<CudaDevice>> training_gpus() {
 
 Result<> run_peer(const PeerProcess& process) {
   Log log(fmt::format("peer {}", process.launch.rank), process.log);
-  for (;;) {
-    const auto done = train(process, log);
-    // An evicted peer rejoins by itself, because schedulers do not restart individual tasks.
-    if (done || done.error().code != Errc::evicted) return done;
-    log.warn("{}; rejoining the run", done.error().message);
-  }
+  return train(process, log);
 }
 
 }  // namespace gossamer

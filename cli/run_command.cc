@@ -141,7 +141,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   GOSSAMER_TRY(check_run(run));
   if (in_directory) warn_about_retained_codec(run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
-  const std::size_t peers = run.topology.peers, processes = peers * run.local_world_size;
+  const std::size_t peers = run.initial_peers(), processes = peers * run.local_world_size;
   if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
   if (!hosts.empty()) {
     if (hosts.front().peers == 0) {
@@ -232,6 +232,8 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   GOSSAMER_TRY(check_dashboard_setting(process.run.report.watch));
   GOSSAMER_TRY(find_rendezvous(process.launch, environment, process.run.control_interface,
                                process.run.timeouts.join, {}));
+  if (process.launch.peers < process.run.membership.max_peers)
+    process.run.membership.initial_peers = std::exchange(process.launch.peers, process.run.topology.peers);
   if (process.run.topology.peers * per_node != process.launch.peers)
     return fail(
         Errc::invalid_argument,
@@ -282,11 +284,15 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
 void report_startup_failure(const PeerArguments& arguments, const PeerProcess& process, const Error& error) {
   const Environment environment = process_environment();
   LaunchInfo info = process.launch;
+  const std::size_t per_node =
+      process.run.local_world_size;  // launchers count processes, sessions count nodes
   if (info.rendezvous.empty()) {
     auto topology = launch_flags_from_topology(process.run.topology, arguments.rank);
     if (!topology) return;
     if (process.run.name.empty()) topology->peers.reset();  // the config failed to load
-    const LaunchFlags flags{topology->rank, arguments.overrides.peers, arguments.rendezvous};
+    LaunchFlags flags{topology->rank, arguments.overrides.peers, arguments.rendezvous};
+    if (flags.peers) *flags.peers *= per_node;
+    if (topology->peers) *topology->peers *= per_node;
     auto found = detect_launch_info(flags, environment, *topology);
     if (!found) return;
     info = std::move(*found);
@@ -297,7 +303,8 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
   SessionOptions options = session_options_for(info);
   options.log = &log;
   options.exchange = process.run;
-  options.exchange.topology.peers = info.peers;
+  options.rank = static_cast<PeerId>(info.rank / per_node);
+  options.exchange.topology.peers = std::max(info.peers / per_node, process.run.membership.max_peers);
   Session::decline(options, error);
 }
 

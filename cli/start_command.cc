@@ -104,7 +104,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
       !environment.contains(env_var_name("topology.file")))
     return fail(Errc::invalid_argument,
                 "the number of peers is not set; use --peers, or specify a config file before --");
-  const std::size_t peers = run.topology.peers;
+  const std::size_t peers = run.initial_peers();
   GOSSAMER_TRY_ASSIGN(const std::string program,
                       find_program(arguments.command.front(), value_of(environment, "PATH")));
   if (!hosts.empty()) distribute_peers(hosts, peers);

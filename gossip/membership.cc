@@ -74,6 +74,11 @@ Membership::Membership(MembershipSetup setup)
   ended_.resize(setup_.alive.size());
   reported_ = setup_.alive;
   if (!member_) view_.incarnations.assign(view_.incarnations.size(), 0);
+  if (setup_.absent.empty()) return;
+  // All initial peers have the same roster, so this view needs no agreement.
+  view_.number = 1;
+  for (const PeerId peer : setup_.absent) view_.incarnations[peer] = 0;
+  fresh_.push_back(view_);
 }
 
 void Membership::died(PeerId peer, Incarnation incarnation) {
@@ -173,7 +178,7 @@ void Membership::propose(Round next_round) {
   std::size_t kept = 0;
   std::optional<PeerId> lowest;
   for (PeerId peer = 0; peer < incarnations.size(); ++peer) {
-    if (!view_.has(peer)) continue;
+    if (!view_.has(peer) || view_.has(peer, left_[peer])) continue;
     if (!lowest) lowest = peer;
     if (survives(peer)) {
       ++kept;
@@ -181,12 +186,10 @@ void Membership::propose(Round next_round) {
       lost.push_back(peer);
     }
   }
-  if (2 * kept < view_.members() || (2 * kept == view_.members() && !survives(*lowest))) {
-    error_ = Error{Errc::peer_gone,
-                   fmt::format("quorum lost: only {} of {} members are left ({} {} gone); stopping because "
-                               "the others may be running in a separate network partition",
-                               kept, view_.members(), lost.size() == 1 ? "peer" : "peers",
-                               names(lost) + (lost.size() == 1 ? " is" : " are"))};
+  if (kept < lost.size() || (kept == lost.size() && !survives(*lowest))) {
+    error_ = Error{Errc::evicted, fmt::format("quorum lost: only {} of {} members are left ({} {} gone)",
+                                              kept, view_.members(), lost.size() == 1 ? "peer" : "peers",
+                                              names(lost) + (lost.size() == 1 ? " is" : " are"))};
     return;
   }
   const Ballot ballot{view_.number + 1, order(setup_.self), ++attempts_};

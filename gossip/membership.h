@@ -23,7 +23,8 @@
 //
 // The control plane's failure decisions are final and global, and it evicts falsely suspected peers. In a
 // network partition at most one side continues: a new view needs a majority of the previous members, or
-// exactly half including the lowest rank. The other side fails with an error.
+// exactly half including the lowest rank. The other side fails with Errc::evicted. Members that
+// announced their departure cannot be on either side, and are not counted.
 //
 // A rank that rejoins has a new incarnation, and calls request_join() once it has a model. After close(), a
 // member's promises prevent any later view from admitting new peers.
@@ -53,6 +54,7 @@ struct MembershipSetup {
   std::vector<Incarnation> ended = {};  // latest dead incarnation of each rank; may be empty
   bool rounds_shared = true;            // false for async algorithms, where views apply immediately
   bool member = true;                   // false: a joining peer, which has to call request_join()
+  std::vector<PeerId> absent = {};      // ranks without which the run started
 };
 
 class Membership {
@@ -61,6 +63,8 @@ class Membership {
 
   // Events from the control plane. Events for outdated incarnations are ignored.
   void died(PeerId peer, Incarnation incarnation);
+  // Call before died() if the peer announced its departure.
+  void left(PeerId peer, Incarnation incarnation) { left_[peer] = incarnation; }
   void returned(PeerId peer, Incarnation incarnation);
 
   // This joining peer has a model and asks the members to include it.
@@ -147,6 +151,7 @@ class Membership {
   std::optional<Proposal> proposal_;
   std::vector<Incarnation> ended_;          // latest dead incarnation of each rank
   std::vector<Incarnation> join_requests_;  // latest incarnation of each rank that has asked to join
+  std::map<PeerId, Incarnation> left_;      // latest incarnation that announced its departure
   // State of a joining peer.
   bool join_requested_ = false;
   struct Invitation {

@@ -78,6 +78,7 @@ Result<> Trainer::load(Reader& reader) {
     return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
   GOSSAMER_TRY(optimizer_.load(reader));
   step_ = step;
+  applied_ = 0;  // a rejoining peer may have been evicted in the middle of an update
   pending_ = false;
   return {};
 }

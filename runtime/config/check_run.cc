@@ -248,6 +248,20 @@ Result<> check_compatibility(const RunConfig& run) {
 }
 
 Result<> check_exchange(const ExchangeOptions& run) {
+  if (run.initial_peers() > run.topology.peers)
+    return fail(Errc::invalid_argument,
+                fmt::format("cannot start {} peers with membership.max_peers: {}; increase it",
+                            run.initial_peers(), run.topology.peers));
+  if (run.membership.max_peers > 0 && run.membership.max_peers != run.topology.peers)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "membership.max_peers is {}, but the topology has {} peers; define it for the maximum number",
+            run.membership.max_peers, run.topology.peers));
+  if (run.membership.min_peers > run.topology.peers)
+    return fail(Errc::invalid_argument, fmt::format("membership.min_peers is {}, but the run has at most {} "
+                                                    "peers; decrease it, or set membership.max_peers",
+                                                    run.membership.min_peers, run.topology.peers));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run.topology));
   GOSSAMER_TRY_ASSIGN(const auto compressor, make_compressor(run.compression));
   GOSSAMER_TRY(check_codec(run, *compressor));

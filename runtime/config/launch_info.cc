@@ -293,6 +293,11 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
                   "the rendezvous address is not set; set GOSSAMER_RENDEZVOUS to host:port (the host of rank "
                   "0 and any free port), or give peer 0 a host and a port in the topology file");
   } else {
+    std::istringstream list(std::exchange(info.rendezvous, ""));
+    for (std::string address; std::getline(list >> std::ws, address, ',');) {
+      GOSSAMER_TRY(check_rendezvous(address));
+      (info.rendezvous.empty() ? info.rendezvous : info.fallback_addresses.emplace_back()) = address;
+    }
     GOSSAMER_TRY(check_rendezvous(info.rendezvous));
   }
   info.rank = static_cast<PeerId>(*rank);

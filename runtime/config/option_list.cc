@@ -438,8 +438,14 @@ void add_process(RunConfig& run, Options& options) {
       "timeouts.heartbeat", duration(timeouts.heartbeat, kTimeoutRange),
       "a peer is declared dead after this long without a heartbeat; at least 3 times `heartbeat_interval`");
   options.add("timeouts.stall", duration(timeouts.stall, kTimeoutRange),
-              "after this long, log which peer the others are waiting for. If all peers wait for each other "
-              "for 120 times as long, the run fails");
+              "after this long, log which peer the others are waiting for");
+  options.add("timeouts.hang", duration(timeouts.hang, kTimeoutRange),
+              "a peer whose training thread makes no progress for this long, while other peers are waiting "
+              "or training, reports its stack and exits ([details](membership.md#hangs)). Also limits how "
+              "long all peers may wait for each other");
+  options.add("timeouts.rejoin", duration(timeouts.rejoin, kTimeoutRange),
+              "how long a peer waits for a network partition to end, or for the run to have "
+              "`membership.min_peers` members again");
   options.add("timeouts.stop", duration(timeouts.stop, kTimeoutRange),
               "time allowed to checkpoint and exit after a stop request, before `gossamer run` kills the "
               "peer. Slurm (`KillWait`) and Kubernetes have their own limits, also 30 s by default");
@@ -447,6 +453,16 @@ void add_process(RunConfig& run, Options& options) {
   options.add("membership.mode", choice(membership.mode),
               "`fixed`: a peer failure ends the run (exit code 5). `elastic`: the other peers continue, and "
               "a restarted peer rejoins ([details](algorithms.md#elastic-membership))");
+  options.add("membership.min_peers", count(membership.min_peers, {.min = 0, .max = 100'000}),
+              "the run can start with this many peers, and pauses while it has fewer. With 0, it starts with "
+              "all launched peers and never pauses",
+              kElastic);
+  options.add(
+      "membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
+      "the run can grow to this many peers ([details](membership.md)); 0 means the number of launched peers",
+      kElastic);
+  options.add("membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
+              "how long to wait for the remaining peers once `min_peers` have joined", kElastic);
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", kElastic);
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),

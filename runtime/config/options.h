@@ -81,6 +81,8 @@ struct TimeoutOptions {
   Duration heartbeat = std::chrono::seconds(10);  // a peer that is silent for this long is declared dead
   Duration stall = std::chrono::seconds(5);       // a longer wait is reported as a stall
   Duration stop = std::chrono::seconds(30);       // time allowed to exit after a stop request
+  Duration hang = std::chrono::minutes(10);  // a training thread that keeps others waiting this long is hung
+  Duration rejoin = std::chrono::minutes(10);  // time allowed to regain the quorum
 };
 
 enum class MembershipMode : std::uint8_t {
@@ -90,7 +92,12 @@ enum class MembershipMode : std::uint8_t {
 
 struct MembershipOptions {
   MembershipMode mode = MembershipMode::fixed;
-  std::uint32_t restarts = 0;  // maximum restarts per peer by `gossamer run`
+  std::size_t min_peers = 0;  // fewest peers that start or keep training; 0 means no minimum
+  // The config loader moves topology.peers to `initial_peers`, and replaces it with a non-zero `max_peers`.
+  std::size_t max_peers = 0;
+  std::size_t initial_peers = 0;                  // peers expected at the start; 0 means topology.peers
+  Duration last_call = std::chrono::seconds(30);  // wait for more peers once `min_peers` have joined
+  std::uint32_t restarts = 0;                     // maximum restarts per peer by `gossamer run`
   Duration restart_after = std::chrono::seconds(1);
 };
 
@@ -132,6 +139,11 @@ struct ExchangeOptions {
   std::uint32_t max_weight_growth =
       100;  // see runtime/session/update_guard.h; 0 rejects only non-finite weights
   Seeds seeds;
+
+  // The number of peers that a launcher starts.
+  std::size_t initial_peers() const {
+    return membership.initial_peers > 0 ? membership.initial_peers : topology.peers;
+  }
 };
 
 // Return the spelling used in config files.

@@ -144,6 +144,19 @@ void check_constraints(const YamlMap& top, const RunConfig& run, bool external_l
                           yaml_duration(timeouts.heartbeat_interval), yaml_duration(timeouts.heartbeat)));
 }
 
+// Sizes the topology for membership.max_peers. Returns the peer count that it replaces, or 0.
+std::size_t reserve_ranks(YamlDocument& document) {
+  const YamlValue limit = value_at(document.root(), "membership.max_peers"),
+                  mode = value_at(document.root(), "membership.mode");
+  if (!limit.present() || !mode.present() || mode.text() != "elastic" || limit.count() == 0) return 0;
+  const YamlValue peers = value_at(document.root(), "topology.peers");
+  const std::size_t launched = peers.present() && peers.is_scalar() ? peers.count() : 0;
+  if (peers.present() && !peers.is_scalar()) return 0;  // a list of peers fixes the size
+  (void)document.set("topology.peers", limit.yaml(), "membership.max_peers",
+                     std::max(limit.layer(), peers.layer()));
+  return launched;
+}
+
 // Errors are recorded in `document`.
 RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   RunConfig run;
@@ -157,6 +170,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
     if (const YamlValue length = value_at(document.root(), other);
         epochs.present() && length.present() && epochs.layer() > length.layer())
       (void)document.set(other, none, "trainer.epochs", epochs.layer());
+  const std::size_t initial_peers = reserve_ranks(document);
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option("algorithm").value.set(value, paths);
@@ -167,6 +181,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
   read_options(top, paths, options);
+  run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option("compression.bits"));
   check_constraints(top, run, external_loop);

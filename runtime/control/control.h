@@ -70,6 +70,18 @@ struct ControlOptions {
   std::string software_version;            // peers with a different version are rejected
   bool elastic = false;                    // allows restarted peers to rejoin; must be equal on all peers
 
+  // Elastic runs: further addresses at which to look for a run in progress. If `port` is 0, a rank other than
+  // 0 binds the first one that is local and free.
+  std::vector<std::string> fallback_addresses;
+  // Set if this process was a member before: the addresses of the other members. It then never starts a new
+  // run, and join() fails with peer_gone once all of them are known to have left the run.
+  std::optional<std::vector<std::string>> rejoin_addresses;
+  // An elastic run starts once `initial_peers` have joined, or `last_call` after `min_peers` have. Rank 0 is
+  // always required. The roster lists missing ranks as not alive, and they can join later.
+  std::size_t initial_peers = 0;  // 0 means `peers`
+  std::size_t min_peers = 0;      // 0 means `initial_peers`
+  Duration last_call = std::chrono::seconds(30);
+
   Duration join_timeout = std::chrono::seconds(60);
   Duration heartbeat_interval = std::chrono::seconds(1);
   // A peer that sends nothing for this long is declared dead.
@@ -99,7 +111,7 @@ struct Roster {
     std::int64_t pid = 0;
     Incarnation incarnation = 0;
     std::string transport_address;
-    bool alive = true;  // false if the peer had died or left when the roster was created
+    bool alive = true;  // false if the peer had died, left or never joined when the roster was created
   };
   PeerId self = 0;
   std::vector<Entry> peers;  // indexed by rank

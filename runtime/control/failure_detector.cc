@@ -17,11 +17,28 @@ FailureDetector::FailureDetector(const ControlOptions& options, MemberTable& mem
 void FailureDetector::update_targets() {
   std::erase_if(targets_, [&](PeerId rank) { return !members_.alive(rank); });
   if (!members_.active()) return;  // a leaving peer takes on no new targets
-  const std::set<PeerId> previous = std::exchange(targets_, members_.successors());
-  for (const PeerId rank : targets_) {
-    if (previous.contains(rank)) continue;
+  for (const PeerId rank : members_.successors()) {
+    if (!targets_.insert(rank).second) continue;
     record_activity(rank);
     connections_.open(rank);
+  }
+}
+
+void FailureDetector::monitor_all_if_isolated(Instant now) {
+  const std::set<PeerId> successors = members_.successors();
+  Instant latest{};
+  for (const PeerId rank : successors) latest = std::max(latest, last_activity_[rank]);
+  if (now - latest < timeout_ / 2) {
+    // Additional targets stay until they respond.
+    std::erase_if(targets_, [&](PeerId rank) {
+      return !successors.contains(rank) && now - last_activity_[rank] < timeout_ / 2;
+    });
+    return;
+  }
+  for (PeerId rank = 0; rank < members_.size(); ++rank) {
+    if (rank == members_.self() || !members_.alive(rank) || !targets_.insert(rank).second) continue;
+    connections_.open(rank);
+    last_activity_[rank] = now - timeout_ / 2;  // expires together with the successors
   }
 }
 
@@ -34,6 +51,7 @@ void FailureDetector::tick() {
     std::ranges::fill(last_activity_, now);
   }
   if (!members_.in_run()) return;
+  if (members_.active()) monitor_all_if_isolated(now);
 
   wire::Frame ping;
   ping.mutable_ping()->set_count(++pings_);

@@ -2,6 +2,9 @@
 //
 // Each peer pings its successors on the ring of ranks. A successor, or a peer to which a connection is being
 // opened, is declared dead if it sends nothing for the heartbeat timeout.
+//
+// A peer whose successors are all silent pings every peer. A network partition is then detected within one
+// timeout. Otherwise, if it ended half detected, the two sides would evict each other's members.
 #pragma once
 
 #include <set>
@@ -25,6 +28,8 @@ class FailureDetector {
   void declare_dead(PeerId rank, wire::Departure::Kind kind);
 
  private:
+  void monitor_all_if_isolated(Instant now);
+
   const Duration interval_;
   const Duration timeout_;
   MemberTable& members_;

@@ -10,9 +10,9 @@ using boost::system::error_code;
 void Inviter::tick(const Tcp::endpoint& rendezvous) {
   constexpr Duration kConnectTimeout = std::chrono::seconds(3);
   if (!members_.active() || members_.leader() != members_.self()) return;
-  // A host can have many addresses, so only the port identifies the owner of the rendezvous address.
-  for (PeerId rank = 0; rank < members_.size(); ++rank)
-    if (members_.alive(rank) && members_[rank].control_port() == rendezvous.port()) return;
+  // A host can have many addresses, so the port identifies rank 0 as the owner. Any other rank with this port
+  // may be on another host. If it does own the address, it ignores the invitation.
+  if (members_.alive(0) && members_[0].control_port() == rendezvous.port()) return;
   if (connecting_since_) {
     error_code ignored;
     if (steady_now() - *connecting_since_ > kConnectTimeout) socket_.close(ignored);

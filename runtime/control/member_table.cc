@@ -27,6 +27,7 @@ std::string_view describe(wire::Departure::Kind kind) {
     case wire::Departure::EXITED: return "process exited";
     case wire::Departure::PROTOCOL_VIOLATION: return "protocol violation";
     case wire::Departure::DUPLICATE_PROCESS: return "two processes joined with the same rank";
+    case wire::Departure::ABSENT: return "has not joined";
     default: return "unknown reason";
   }
 }

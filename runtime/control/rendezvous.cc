@@ -28,6 +28,7 @@ wire::Join make_request(const ControlOptions& options) {
   join.set_instance(random_id());
   join.set_elastic(options.elastic);
   join.set_launch(options.launch);
+  join.set_rejoin(options.rejoin_addresses.has_value());
   std::size_t bytes = 0;
   for (const ConfigField& field : options.config_fields) {
     bytes += field.name.size() + field.value.size() + 16;
@@ -61,6 +62,15 @@ Result<> Rendezvous::bind(std::uint16_t port) {
   return listener_.bind({listen_address_.bind, port}, false);
 }
 
+bool Rendezvous::bind_fallback_address() {
+  return std::ranges::any_of(options_.fallback_addresses, [this](const std::string& text) {
+    const auto address = parse_host_port(text);
+    if (!address) return false;
+    const auto resolved = resolve(address->host);
+    return resolved && std::ranges::any_of(*resolved, is_local) && bind(address->port);
+  });
+}
+
 Result<> Rendezvous::listen() {
   GOSSAMER_TRY_ASSIGN(listen_address_, resolve_listen_address(options_.host));
   // Cluster DNS may register a host only after its first process starts, so an unknown name counts as local.
@@ -80,7 +90,9 @@ Result<> Rendezvous::listen() {
   const bool claim_port =
       local && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
   const std::uint16_t port = claim_port ? target_.address.port : options_.port;
-  if (auto result = bind(port)) {
+  if (port == 0 && bind_fallback_address()) {
+    start_as_coordinator_ = false;
+  } else if (auto result = bind(port)) {
     start_as_coordinator_ = options_.rendezvous.empty() || (local && port == target_.address.port);
   } else if (claim_port && result.error().code == Errc::address_in_use) {
     log_.debug("control: {} is in use; connecting to it as a client", options_.rendezvous);
@@ -89,6 +101,8 @@ Result<> Rendezvous::listen() {
   } else {
     return result;
   }
+
+  if (request_.rejoin()) start_as_coordinator_ = target_.port_in_use = false;
 
   const Tcp::endpoint& endpoint = listener_.endpoint();
   request_.set_address(listen_address_.advertise);
@@ -155,7 +169,9 @@ bool Rendezvous::handle(Link& link, const wire::Frame& frame) {
 }
 
 bool Rendezvous::on_join(Link& link, const wire::Frame& frame) {
-  if (frame.join().instance() == request_.instance()) {  // this peer has connected to itself
+  if (state_ != State::finished && (request_.rejoin() || frame.join().rejoin())) {
+    send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of a run in progress");
+  } else if (frame.join().instance() == request_.instance()) {  // this peer has connected to itself
     link.send(make_redirect(""));
     link.finish(kCloseTimeout);
   } else if (state_ == State::finished) {
@@ -225,7 +241,7 @@ void Rendezvous::tick() {
     log_.info("control: waiting for {}", waiting_for());
     next_log_ = steady_now() + std::chrono::minutes(1);
   }
-  if (state_ == State::coordinator) coordinator_.broadcast_status();
+  if (state_ == State::coordinator) coordinator_.tick();
 }
 
 void Rendezvous::cancel() {

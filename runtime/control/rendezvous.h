@@ -40,6 +40,7 @@ class Rendezvous {
   enum class State : std::uint8_t { idle, client, coordinator, finished };
 
   Result<> bind(std::uint16_t port);
+  bool bind_fallback_address();
   void become_client();
   void become_coordinator();
   bool on_join(Link& link, const wire::Frame& frame);

@@ -47,10 +47,14 @@ Result<PeerId> validate_roster(const wire::Roster& roster, const wire::Join& req
   const std::size_t peers = request.peers();
   if (static_cast<std::size_t>(roster.members_size()) != peers) return invalid("wrong number of peers");
   if (roster.started() && !request.elastic()) return invalid("the run has already started");
+  std::set<PeerId> departed;  // ranks that never joined have no address
+  for (const wire::MembershipChange& change : roster.changes())
+    if (change.has_departure() && request.elastic()) departed.insert(change.departure().rank());
   std::optional<PeerId> self;
   for (PeerId rank = 0; rank < peers; ++rank) {
     const wire::Member& member = roster.members(static_cast<int>(rank));
-    if (member.rank() != rank || !is_valid(member, peers)) return invalid("malformed member");
+    if (member.rank() != rank || !(is_valid(member, peers) || departed.contains(rank)))
+      return invalid("malformed member");
     if (member.instance() != request.instance()) continue;
     if (self || (request.has_rank() && request.rank() != rank)) return invalid("wrong rank for this peer");
     self = rank;
@@ -78,7 +82,12 @@ RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOpt
       done_(std::move(done)),
       elected_(std::move(elected)),
       resolver_(io),
-      timer_(io) {}
+      timer_(io) {
+  for (const auto& list :
+       {options.fallback_addresses, options.rejoin_addresses.value_or(std::vector<std::string>())})
+    for (const std::string& text : list)
+      if (auto address = parse_host_port(text)) configured_.push_back(std::move(*address));
+}
 
 void RendezvousClient::start(wire::Join request, Target target) {
   request_ = std::move(request);
@@ -106,13 +115,16 @@ void RendezvousClient::set_fallbacks(const google::protobuf::RepeatedPtrField<st
 void RendezvousClient::begin_attempt() {
   redirected_by_.clear();
   accepted_ = false;
-  const std::size_t index = attempts_++ % (1 + fallbacks_.size());
-  contact(index == 0 ? target_.address : fallbacks_[index - 1]);
+  std::vector<HostPort> addresses{target_.address};
+  addresses.insert(addresses.end(), fallbacks_.begin(), fallbacks_.end());
+  addresses.insert(addresses.end(), configured_.begin(), configured_.end());
+  contact(addresses[attempts_++ % addresses.size()]);
 }
 
 void RendezvousClient::contact(HostPort address) {
   stop();
   contacted_ = format_host_port(address.host, address.port);
+  vacated_.erase(contacted_);
   expect_reply(kReplyTimeout);
   error_code parse_error;
   const IpAddress literal = boost::asio::ip::make_address(address.host, parse_error);
@@ -132,7 +144,9 @@ void RendezvousClient::connect(const std::vector<Tcp::endpoint>& endpoints) {
   boost::asio::async_connect(
       *socket, endpoints, [this, generation = generation_, socket](error_code error, const Tcp::endpoint&) {
         if (generation != generation_) return;
-        if (error) return retry("cannot connect to " + contacted_ + ": " + error.message());
+        if (error)
+          return retry("cannot connect to " + contacted_ + ": " + error.message(),
+                       error == boost::asio::error::connection_refused);
         link_ = links_.add(std::move(*socket), Link::Direction::outbound, this, kRosterBodyLimit);
         request_.set_time_ns(Duration(std::chrono::system_clock::now().time_since_epoch()).count());
         wire::Frame frame;
@@ -150,17 +164,28 @@ void RendezvousClient::expect_reply(Duration timeout) {
   });
 }
 
-void RendezvousClient::retry(const std::string& reason) {
+// A member that does not respond may still be training on the other side of a network partition.
+bool RendezvousClient::run_is_gone() const {
+  return options_.rejoin_addresses &&
+         std::ranges::all_of(*options_.rejoin_addresses,
+                             [this](const std::string& address) { return vacated_.contains(address); });
+}
+
+void RendezvousClient::retry(const std::string& reason, bool no_member) {
   stop();
+  if (no_member) vacated_.insert(contacted_);
+  if (run_is_gone()) return report_failure({Errc::peer_gone, "no other member is still training"});
   last_failure_ = reason;
   if (consecutive_failures_ == kFailuresBeforeLogging && !target_.loopback)
-    log_.info("control: {}; retrying until timeouts.join expires", reason);
+    log_.info("control: {}; retrying until timeouts.{} expires", reason,
+              request_.rejoin() ? "rejoin" : "join");
   else
     log_.debug("control: {}; retrying", reason);
   // Only rank 0 binds the rendezvous port in this case, so whatever holds it is not a peer.
   if (target_.port_in_use && !options_.first_on_host && fallbacks_.empty() && !rejoining_)
     return report_failure({Errc::address_in_use, reason});
-  if (rejoining_ && consecutive_failures_ > kMaxRejoinFailures + 2 * fallbacks_.size())
+  if (rejoining_ && !request_.rejoin() &&
+      consecutive_failures_ > kMaxRejoinFailures + 2 * (fallbacks_.size() + configured_.size()))
     return report_failure(
         {Errc::finished, "the run ended while this peer was waiting to rejoin: " + status_});
 
@@ -186,6 +211,8 @@ void RendezvousClient::on_redirect(const wire::Redirect& redirect) {
   if (redirect.instance() == request_.instance()) {
     // A run in progress redirected this peer to its own previous incarnation.
     if (!fallbacks_.empty()) return retry("redirected to a peer that has exited");
+    if (!configured_.empty() && options_.rank != PeerId{0})
+      return retry(contacted_ + " is this peer's own address");
     if (redirected_by_.empty() || request_.instance() < *redirected_by_.begin()) return elected_();
     return retry("the rendezvous addresses form a cycle; another peer will become the coordinator");
   }
@@ -200,7 +227,7 @@ void RendezvousClient::on_redirect(const wire::Redirect& redirect) {
 void RendezvousClient::on_rejection(const Link& link, const wire::Rejection& rejection) {
   const wire::Rejection::Code code = rejection.code();
   if (code == wire::Rejection::NOT_IN_RUN && request_.failure().empty())
-    return retry("the peer at " + link.remote_name() + " replied: " + rejection.reason());
+    return retry("the peer at " + link.remote_name() + " replied: " + rejection.reason(), true);
   const bool whole_run_failed = code == wire::Rejection::INCOMPLETE || code == wire::Rejection::UNREACHABLE ||
                                 code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED;
   const std::string prefix =
@@ -252,6 +279,8 @@ std::string RendezvousClient::waiting_for() const {
 
 void RendezvousClient::on_timeout() {
   const double timeout_s = seconds(options_.join_timeout);
+  if (request_.rejoin())
+    return report_failure({Errc::timed_out, "timeouts.rejoin expired while waiting for " + waiting_for()});
   if (accepted_)
     return report_failure(
         {Errc::timed_out, fmt::format("{} timed out after {:.1f} s (timeouts.join): {}",

@@ -5,7 +5,7 @@
 // becomes the coordinator.
 //
 // A restarted peer finds the leader of a run in progress in the same way. If the leader does not respond, the
-// client tries the fallback addresses from earlier replies.
+// client tries the fallback addresses from earlier replies and from ControlOptions.
 #pragma once
 
 #include <functional>
@@ -51,7 +51,9 @@ class RendezvousClient final : private Link::Handler {
   void contact(HostPort address);
   void connect(const std::vector<Tcp::endpoint>& endpoints);
   void expect_reply(Duration timeout);
-  void retry(const std::string& reason);
+  // `no_member` is true if the contacted host responded, but has no member at that address.
+  void retry(const std::string& reason, bool no_member = false);
+  bool run_is_gone() const;
   void on_redirect(const wire::Redirect& redirect);
   void on_rejection(const Link& link, const wire::Rejection& rejection);
   void on_waiting(const wire::Waiting& waiting);
@@ -67,7 +69,9 @@ class RendezvousClient final : private Link::Handler {
   const std::function<void()> elected_;
   wire::Join request_;
   Target target_;
-  std::vector<HostPort> fallbacks_;
+  std::vector<HostPort> fallbacks_;   // from replies
+  std::vector<HostPort> configured_;  // from ControlOptions
+  std::set<std::string> vacated_;     // addresses that had no member at the last attempt
 
   // The current connection.
   Tcp::resolver resolver_;

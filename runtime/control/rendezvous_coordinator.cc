@@ -95,6 +95,24 @@ void RendezvousCoordinator::check_clock(const wire::Join& join) {
     log_.warn("control: {}", problem);
 }
 
+bool RendezvousCoordinator::has_min_peers() const {
+  return options_.elastic && !failure_ &&
+         state_->can_start_with(options_.min_peers > 0 ? options_.min_peers : initial_peers());
+}
+
+void RendezvousCoordinator::tick() {
+  if (!has_min_peers()) {
+    min_peers_since_.reset();
+    return broadcast_status();
+  }
+  if (!min_peers_since_) min_peers_since_ = steady_now();
+  // The missing ranks may be running already. Their Inviter needs time to prevent a second run.
+  Duration delay = 3 * options_.heartbeat_interval;
+  if (!state_->can_start_with(initial_peers())) delay = std::max(delay, options_.last_call);
+  if (steady_now() - *min_peers_since_ < delay) return broadcast_status();
+  complete();
+}
+
 void RendezvousCoordinator::broadcast_status() {
   wire::Frame frame;
   frame.mutable_waiting()->set_status(status());
@@ -109,6 +127,8 @@ void RendezvousCoordinator::redirect_all(const wire::Frame& redirect) {
 }
 
 void RendezvousCoordinator::complete() {
+  if (!state_->can_start_with(initial_peers()))
+    log_.warn("control: starting without some peers, which can join later; {}", status());
   const auto roster = state_->roster(random_id());
   if (!roster) return fail_all(wire::Rejection::UNREACHABLE, roster.error());
   wire::Frame frame;
@@ -134,6 +154,7 @@ void RendezvousCoordinator::fail_all(wire::Rejection::Code code, const Error& er
 
 void RendezvousCoordinator::on_timeout() {
   if (failure_) return done_(Failure(failure_->error));
+  if (has_min_peers()) return complete();
   fail_all(wire::Rejection::INCOMPLETE,
            {Errc::timed_out, fmt::format("rendezvous timed out after {:.1f} s (timeouts.join): {}{}",
                                          seconds(options_.join_timeout), state_->timeout_report(),

@@ -33,7 +33,8 @@ class RendezvousCoordinator final : private Link::Handler {
   void on_key_mismatch(const Link& link);
   void on_timeout();
   std::string status() const { return state_->status(); }
-  void broadcast_status();
+  // Starts an elastic run without the missing peers if it is due, and otherwise repeats the status.
+  void tick();
   // Sends a Redirect frame to all waiting peers and disconnects them.
   void redirect_all(const wire::Frame& redirect);
 
@@ -52,6 +53,11 @@ class RendezvousCoordinator final : private Link::Handler {
   void reject(Link& link, const wire::Join& join, const wire::Rejection& rejection);
   void on_startup_failure(Link& link, const wire::Join& join);
   void check_clock(const wire::Join& join);
+  void broadcast_status();
+  std::size_t initial_peers() const {
+    return options_.initial_peers > 0 ? options_.initial_peers : options_.peers;
+  }
+  bool has_min_peers() const;
   void complete();
   void fail_all(wire::Rejection::Code code, const Error& error);
 
@@ -63,6 +69,7 @@ class RendezvousCoordinator final : private Link::Handler {
   std::optional<RendezvousState> state_;
   std::map<std::uint64_t, LinkPtr> clients_;  // by instance ID
   std::optional<PendingFailure> failure_;
+  std::optional<Instant> min_peers_since_;
   std::set<std::string> checked_hosts_;  // hosts whose clock skew has been checked
 };
 

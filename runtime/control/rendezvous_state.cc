@@ -193,6 +193,12 @@ void RendezvousState::remove(std::uint64_t instance) {
   entries_.erase(found);
 }
 
+bool RendezvousState::can_start_with(std::size_t count) const {
+  // rank() is also 0 for a peer that requested no rank.
+  return entries_.size() >= count &&
+         std::ranges::any_of(entries_, [](const Entry& entry) { return entry.join.rank() == 0; });
+}
+
 std::string RendezvousState::missing() const {
   std::vector<bool> taken(own_.peers(), false);
   std::size_t ranked = 0;
@@ -243,7 +249,7 @@ std::string RendezvousState::timeout_report() const {
 }
 
 Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
-  GOSSAMER_CHECK(complete(), "a roster requires all peers");
+  GOSSAMER_CHECK(can_start_with(1), "a roster requires rank 0");
   wire::Roster roster;
   roster.set_run(run);
 
@@ -264,6 +270,14 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
   const std::string local = remote != nullptr ? unmap_v4(remote->endpoints.to).to_string() : std::string();
 
   for (PeerId rank = 0; rank < own_.peers(); ++rank) {
+    if (by_rank[rank] == nullptr) {
+      *roster.add_members() = make_member({}, rank, 1, "");
+      wire::Departure& absence = *roster.add_changes()->mutable_departure();
+      absence.set_rank(rank);
+      absence.set_incarnation(1);
+      absence.set_kind(wire::Departure::ABSENT);
+      continue;
+    }
     const Entry& entry = *by_rank[rank];
     const bool own = entry.join.instance() == own_.instance();
     std::string address = entry.join.address();

@@ -54,6 +54,8 @@ class RendezvousState {
   void remove(std::uint64_t instance);
 
   bool complete() const { return entries_.size() == own_.peers(); }
+  // Whether at least `count` peers have joined, one of which can be rank 0.
+  bool can_start_with(std::size_t count) const;
   // Records a rejected process for status(), because it may explain why a rank is missing.
   void record_rejection(std::optional<PeerId> rank, const std::string& process, const std::string& reason);
 
@@ -65,7 +67,8 @@ class RendezvousState {
   std::string timeout_report() const;
 
   // Assigns free ranks in arrival order and selects the advertised address of each peer.
-  // REQUIRES: complete(). Errors: unsupported if a peer listens only on loopback and another is remote.
+  // Missing ranks are listed as departed.
+  // Errors: unsupported if a peer listens only on loopback and another is remote.
   Result<wire::Roster> roster(std::uint64_t run) const;
 
  private:

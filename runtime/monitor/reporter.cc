@@ -23,8 +23,6 @@ constexpr std::uint64_t kIntervalsPerDoubling = 32;  // if the run length is unk
 // Long runs start with shorter intervals to give early feedback.
 constexpr std::uint64_t kFirstInterval = 10, kFirstIntervalsPerDoubling = 8;
 constexpr std::size_t kRowsKept = 1000;
-// A deadlock that lasts this multiple of timeouts.stall is treated as a network failure.
-constexpr int kDeadlockFactor = 120;
 
 std::optional<Incident::Kind> incident_kind(Event::Kind kind) {
   switch (kind) {
@@ -84,11 +82,22 @@ Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed)
   started_ = clock_.now();
   if (session.joining()) {
     known_aggregator_.reset();
-    aggregator_.reset();  // left over from the previous incarnation
     log_.info("the run is in progress; requesting the model from a neighbour");
     return {};
   }
   return session.rank() == 0 ? become_aggregator(false, resumed) : Result<>();
+}
+
+void Reporter::detach() {
+  session_ = nullptr;
+  status_reports_.reset();
+  known_aggregator_.reset();
+  observers_.clear();
+  status_.reset();
+  aggregator_.reset();
+  directory_lock_.reset();
+  final_stats_.reset();
+  packed_summary_.clear();
 }
 
 void Reporter::started(std::uint64_t step) {
@@ -317,12 +326,12 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
       add_incident(change);
     }
     log_.warn("peer {} is now the metrics aggregator and writes to {}", session_->rank(), setup_.out);
-    for (PeerId peer = 0; peer < session_->peers(); ++peer) {
-      if (session_->member(peer)) continue;
-      aggregator_->left(peer);
-      // The peer may be rejoining and still waiting for the previous aggregator's reply.
-      GOSSAMER_TRY(send_directory(peer));
-    }
+  }
+  for (PeerId peer = 0; peer < session_->peers(); ++peer) {
+    if (session_->member(peer)) continue;
+    aggregator_->left(peer);
+    // The peer may be rejoining and still waiting for the previous aggregator's reply.
+    GOSSAMER_TRY(send_directory(peer));
   }
   if (setup_.show_progress) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return {};
@@ -361,7 +370,7 @@ Result<> Reporter::exchange_status_reports() {
   if (!aggregator_) return {};
   show_progress();
   const Duration deadlock_time = status_reports_->deadlock_time();
-  if (deadlock_time < kDeadlockFactor * run_.timeouts.stall) return {};
+  if (deadlock_time < run_.timeouts.hang) return {};
   return fail(
       Errc::timed_out,
       fmt::format(

@@ -79,6 +79,8 @@ class Reporter final : public SessionObserver {
   // Call between Session::join() and Session::start(). `resumed` is the step of the loaded checkpoint, up to
   // which existing records are kept.
   Result<> begin(Session& session, std::optional<std::uint64_t> resumed = {});
+  // Releases the session and the role of the aggregator. Call begin() to continue with a new session.
+  void detach();
   // Starts the clock at the given step. Call after Session::start().
   void started(std::uint64_t step);
   // Training time in seconds, including the time before a checkpoint.

@@ -79,6 +79,7 @@ class NodeSession final : public Session {
   std::optional<PeerId> aggregator() const override { return inter_node_->aggregator(); }
   bool member(PeerId peer) const override { return inter_node_->member(peer); }
   std::optional<PeerId> server() const override { return inter_node_->server(); }
+  std::vector<std::string> member_addresses() const override { return inter_node_->member_addresses(); }
   bool joining() const override { return false; }
 
   Result<> start(ModelState& state) override {

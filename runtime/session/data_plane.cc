@@ -102,7 +102,8 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   std::iota(needed.begin(), needed.end(), PeerId{0});
   if (engine_->traits().uses_graph && !elastic) needed = potential_neighbours(*topology_, roster.self);
   for (const PeerId peer : needed)
-    if (peer != roster.self) GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
+    if (peer != roster.self && roster.peers[peer].alive)
+      GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
 
   // Created last, because its thread starts immediately.
   driver_ = world_.make_driver({.engine = *engine_,

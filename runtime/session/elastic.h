@@ -35,6 +35,7 @@ class Elastic {
           Engine& engine, ModelState& state, Stream& stream);
 
   void died(PeerId peer, Incarnation incarnation);
+  void left(PeerId peer, Incarnation incarnation) { membership_.left(peer, incarnation); }
   void returned(PeerId peer, Incarnation incarnation);
   // Errors: corrupt if the message is malformed.
   Result<> receive(PeerId from, std::string_view topic, std::string_view bytes);

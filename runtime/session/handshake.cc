@@ -32,7 +32,7 @@ Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log
   std::set<std::string> hosts;
   std::vector<Destination> destinations;
   for (const Roster::Entry& peer : roster.peers) {
-    if (!hosts.insert(peer.host).second) continue;
+    if (!peer.alive || !hosts.insert(peer.host).second) continue;
     if (peer.host == self.host && peer.rank != self.rank) return {};
     GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
     if (peer.rank == self.rank || handshake.probe_port == 0) continue;

@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "runtime/session/handshake.h"
+#include "runtime/session/watchdog.h"
 
 namespace gossamer {
 namespace {
@@ -20,9 +21,10 @@ Result<> PeerTracker::rendezvous() {
   barrier_ = Barrier(rank(), size());
   for (const Roster::Entry& peer : roster_.peers) {
     presence_.push_back(peer.alive ? Presence::alive : Presence::failed);
-    initial_.push_back(peer.incarnation);
+    initial_.push_back(peer.alive ? peer.incarnation : 0);
   }
   if (!roster_.started) aggregator_ = 0;
+  if (world_.watchdog) world_.watchdog->start(rank());
   return {};
 }
 
@@ -36,9 +38,13 @@ void PeerTracker::start_elastic(ModelState& state) {
                         .member = !roster_.started};
   for (const Roster::Entry& peer : roster_.peers)
     (peer.alive ? setup.alive : setup.ended)[peer.rank] = peer.incarnation;
+  for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
+    if (initial_[peer] == 0) setup.absent.push_back(peer);
   elastic_ = std::make_unique<Elastic>(std::move(setup), data_.topology(), options_.exchange.synchronization,
                                        data_.engine(), state, data_.stream());
-  // Replay the failures since the rendezvous.
+  // Replay the absences, and the failures since the rendezvous.
+  for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
+    if (initial_[peer] == 0) elastic_->died(peer, 1);
   for (const Roster::Entry& peer : roster_.peers)
     if (peer.alive && !is_alive(peer.rank)) elastic_->died(peer.rank, peer.incarnation);
 }
@@ -49,6 +55,18 @@ bool PeerTracker::is_participant(PeerId peer) const {
   return is_alive(peer) &&
          (position_.stage >= SessionStage::finished ? elastic_->view().has(peer, incarnation)
                                                     : incarnation == initial_[peer]);
+}
+
+std::vector<std::string> PeerTracker::member_addresses() const {
+  std::vector<std::string> addresses;
+  for (const Roster::Entry& peer : roster_.peers) {
+    if (peer.rank == rank() || peer.address.empty() || !(is_member(peer.rank) || is_alive(peer.rank)))
+      continue;
+    const bool ipv6 = peer.address.find(':') != std::string::npos;
+    addresses.push_back(
+        fmt::format("{}:{}", ipv6 ? "[" + peer.address + "]" : peer.address, peer.control_port));
+  }
+  return addresses;
 }
 
 // Even an elastic run needs rank 0 until it has broadcast the initial model.
@@ -70,6 +88,7 @@ void PeerTracker::notify(const Event& event) const {
 }
 
 Result<> PeerTracker::poll(bool between_steps) {
+  if (world_.watchdog) world_.watchdog->record_activity();
   const bool has_events = world_.control->has_events();
   if (!has_events && !elastic_ && messenger_.flushed() && barrier_.released() && !barrier_.has_messages())
     return check_interrupted();
@@ -90,11 +109,13 @@ Result<> PeerTracker::handle_events(bool has_events, bool between_steps) {
     messenger_.fetch();  // after departed(), to include everything that those peers sent
   }
   // Checked after the deaths: a launcher stops all peers when one dies, and the death is the real cause.
+  GOSSAMER_TRY(handle_hangs());
   GOSSAMER_TRY(check_interrupted());
   GOSSAMER_TRY(handle_aborts());
   for (const PeerId peer : departed) GOSSAMER_TRY(handle_departure(peer));
   if (elastic_) GOSSAMER_TRY(advance_elastic(between_steps));
   GOSSAMER_TRY(advance_barrier());
+  GOSSAMER_TRY(check_admission_possible());
   auto status = world_.control->membership_status();
   if (!status && is_elastic() && status.error().code == Errc::timed_out) status.error().code = Errc::evicted;
   return status;
@@ -124,13 +145,41 @@ Result<> PeerTracker::handle_death(const Death& death) {
 }
 
 void PeerTracker::handle_restart(const Roster::Entry& peer) {
+  // A rejoin can overtake the report of a departure, but not that of a death.
+  if (is_alive(peer.rank)) remove(peer.rank, Presence::left);
+  const bool first_time = roster_.peers[peer.rank].pid == 0;
   roster_.peers[peer.rank] = peer;
   presence_[peer.rank] = Presence::alive;
   events_.push_back({Event::Kind::returned, peer.rank,
-                     fmt::format("peer {} is back: pid {} on {}, incarnation {}", peer.rank, peer.pid,
-                                 peer.host, peer.incarnation),
+                     fmt::format("peer {} is {}: pid {} on {}, incarnation {}", peer.rank,
+                                 first_time ? "joining" : "back", peer.pid, peer.host, peer.incarnation),
                      peer.host});
   if (elastic_) elastic_->returned(peer.rank, peer.incarnation);
+}
+
+Result<> PeerTracker::handle_hangs() {
+  for (const auto& [peer, bytes] : messenger_.take(Watchdog::kProbe))
+    messenger_.send(peer, Watchdog::kReply, "");
+  messenger_.take(Watchdog::kReply);  // obsolete, because this thread is running again
+  for (const auto& [peer, report] : messenger_.take(Watchdog::kHung)) {
+    const std::string text = fmt::format("peer {} on {} is hung: {}", peer, roster_.peers[peer].host, report);
+    // All peers receive the report, but one incident is enough.
+    PeerId first = 0;
+    while (first == peer || !is_alive(first)) ++first;
+    if (first == rank()) events_.push_back({Event::Kind::hung, peer, text});
+    if (!is_required(peer)) continue;  // its departure follows
+    failure_reported_ = true;
+    return fail(Errc::timed_out, text.substr(0, text.find('\n')));
+  }
+  return {};
+}
+
+// Without this check, joining peers would keep waiting for each other after the last member has gone.
+Result<> PeerTracker::check_admission_possible() const {
+  if (!roster_.started || (elastic_ && elastic_->member()) || missed_run()) return {};
+  for (const Roster::Entry& peer : roster_.peers)
+    if (peer.rank != rank() && is_alive(peer.rank) && peer.incarnation == initial_[peer.rank]) return {};
+  return fail(Errc::evicted, "the running peers did not admit this peer before they all failed or left");
 }
 
 Result<> PeerTracker::handle_aborts() {
@@ -169,6 +218,7 @@ Result<> PeerTracker::handle_departure(PeerId peer) {
 void PeerTracker::remove(PeerId peer, Presence presence) {
   presence_[peer] = presence;
   barrier_.forget(peer);
+  if (elastic_ && presence != Presence::failed) elastic_->left(peer, roster_.peers[peer].incarnation);
   if (elastic_) elastic_->died(peer, roster_.peers[peer].incarnation);
 }
 
@@ -194,8 +244,12 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
       events_.push_back({Event::Kind::aggregator, view.aggregator,
                          fmt::format("peer {} is now the metrics aggregator", view.aggregator)});
   }
-  if (elastic_->error() && !shutting_down_ && !missed_run()) return Failure(*elastic_->error());
-  return {};
+  if (!elastic_->error() || shutting_down_ || missed_run()) return {};
+  Error error = *elastic_->error();
+  if (error.code == Errc::evicted && !std::exchange(failure_reported_, true))
+    events_.push_back({Event::Kind::quorum_lost, rank(), error.message});
+  if (error.code == Errc::timed_out) error.code = Errc::evicted;
+  return Failure(std::move(error));
 }
 
 Result<> PeerTracker::advance_barrier() {
@@ -223,6 +277,7 @@ Error PeerTracker::diagnose(Error error) {
 }
 
 void PeerTracker::abort(const Error& error) {
+  if (world_.watchdog) world_.watchdog->stop();
   // Every peer sees the failures that the control plane reports. A failure that only this peer's transport
   // detected must be forwarded.
   const bool lost_peer = error.code == Errc::peer_gone;

@@ -30,7 +30,10 @@ class PeerTracker {
   PeerId rank() const { return roster_.self; }
   std::size_t size() const { return roster_.peers.size(); }
   bool is_elastic() const { return options_.exchange.membership.mode == MembershipMode::elastic; }
-  bool is_member(PeerId peer) const { return elastic_ ? elastic_->view().has(peer) : peer < size(); }
+  bool is_member(PeerId peer) const {
+    return elastic_ ? elastic_->view().has(peer) : peer < size() && initial_[peer] != 0;
+  }
+  std::vector<std::string> member_addresses() const;
   // Whether the peer takes part in collectives. In an elastic run these are the surviving initial peers
   // before training, and the live members after it.
   bool is_participant(PeerId peer) const;
@@ -63,6 +66,8 @@ class PeerTracker {
   Result<> handle_death(const Death& death);
   void handle_restart(const Roster::Entry& peer);
   Result<> handle_aborts();
+  Result<> handle_hangs();
+  Result<> check_admission_possible() const;
   Result<> handle_departure(PeerId peer);
   Result<> advance_elastic(bool between_steps);
   Result<> advance_barrier();
@@ -76,7 +81,7 @@ class PeerTracker {
 
   Roster roster_;
   std::vector<Presence> presence_;
-  std::vector<Incarnation> initial_;  // each rank's incarnation at the rendezvous
+  std::vector<Incarnation> initial_;  // each rank's incarnation at the rendezvous; 0 if it was absent
   std::unique_ptr<Elastic> elastic_;
   Barrier barrier_{0, 1};
   std::optional<PeerId> aggregator_;

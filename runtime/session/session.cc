@@ -11,6 +11,7 @@
 #include "runtime/session/handshake.h"
 #include "runtime/session/memory_check.h"
 #include "runtime/session/transport_log.h"
+#include "runtime/session/watchdog.h"
 
 namespace gossamer {
 namespace {
@@ -60,6 +61,7 @@ class PeerSession final : public Session {
   std::optional<PeerId> aggregator() const override { return peers_.aggregator(); }
   bool member(PeerId peer) const override { return peers_.is_member(peer); }
   std::optional<PeerId> server() const override { return data_.engine().traits().server; }
+  std::vector<std::string> member_addresses() const override { return peers_.member_addresses(); }
   bool joining() const override { return peers_.roster().started; }
   std::uint32_t view() const override { return peers_.view(); }
   bool exchanged() const override { return exchanged_; }
@@ -313,14 +315,9 @@ class PeerSession final : public Session {
     return messenger_.take(fmt::format("/{}", topic));
   }
 
-  // `done` may call back into the session, so it must run outside the wait loop's lock.
   Result<> wait(const std::function<bool()>& done) override {
-    while (!done()) {
-      bool woken = false;
-      GOSSAMER_TRY(wait_.for_control([&] { return std::exchange(woken, true); }));
-      GOSSAMER_TRY(leave_if_run_missed());
-    }
-    return {};
+    GOSSAMER_TRY(wait_.for_caller([&] { return done() || peers_.missed_run(); }));
+    return leave_if_run_missed();
   }
 
   SessionStats stats() const override {
@@ -340,6 +337,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(peers_.poll());
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.may_leave() && messenger_.flushed(); }));
     position_.stage = SessionStage::left;
+    if (world_.watchdog) world_.watchdog->stop();
     return world_.control->leave(std::chrono::seconds(5));
   }
 

@@ -12,9 +12,9 @@
 //   (*session)->leave();
 //
 // The caller owns the loop, the optimizer and the vectors. Peers may take different numbers of steps. For a
-// skipped update, call exchange() with the unchanged model. A peer may pause between calls for any length of
-// time; the others wait and report a stall. A peer failure ends the wait with an error or, in an elastic run,
-// with a new view. A view is a numbered list of the current members.
+// skipped update, call exchange() with the unchanged model. If a peer pauses between calls, the others wait
+// and report a stall. After timeouts.hang, the paused process exits. A peer failure ends the wait with an
+// error or, in an elastic run, with a new view. A view is a numbered list of the current members.
 //
 // A session writes no files and prints nothing. See runtime/worker/worker.h for metrics and checkpoints.
 //
@@ -126,14 +126,25 @@ class SessionObserver {
   virtual bool interrupted() { return false; }
 };
 
+// Optional callbacks for hang detection (timeouts.hang). They run on a background thread.
+struct WatchdogOptions {
+  std::function<std::string()> stack_trace = {};  // default: the native stack of the thread that joined
+  std::function<Duration()> extension = {};       // added to the timeout; a new value restarts it
+};
+
 struct SessionOptions {
   ExchangeOptions exchange;                // must be equal on all peers
   std::vector<ConfigField> config_fields;  // further values that must be equal on all peers
   std::optional<PeerId> rank;              // default: any free rank
   // host:port of any peer. Rank 0 listens there if the address is its own.
   std::string rendezvous;
-  bool first_on_host = false;  // as in ControlOptions
-  std::string launch;          // as in ControlOptions
+  bool first_on_host = false;                   // as in ControlOptions
+  std::string launch;                           // as in ControlOptions
+  std::vector<std::string> fallback_addresses;  // as in ControlOptions
+  // To rejoin after Errc::evicted: member_addresses() of the previous session. join() then waits for up to
+  // timeouts.rejoin, and never starts a new run.
+  std::optional<std::vector<std::string>> rejoin_addresses;
+  WatchdogOptions watchdog;
   // The CUDA device that holds all vectors. Default: host memory.
   std::optional<int> device;
   // Provides device memory for the algorithm state and snapshots. Default: the CUDA driver.
@@ -184,7 +195,8 @@ class Session {
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before start().
   virtual std::optional<PeerId> aggregator() const = 0;
-  virtual bool member(PeerId peer) const = 0;  // whether the peer is currently a member
+  virtual bool member(PeerId peer) const = 0;                     // whether the peer is currently a member
+  virtual std::vector<std::string> member_addresses() const = 0;  // host:port of the other members
   // The parameter server, if the algorithm has one whose model is the result of the run.
   virtual std::optional<PeerId> server() const = 0;
 

@@ -15,6 +15,7 @@
 #include "runtime/session/config_fields.h"
 #include "runtime/session/engine_driver.h"
 #include "runtime/session/session.h"
+#include "runtime/session/watchdog.h"
 #include "runtime/session/world.h"
 #include "transports/factory/transports.h"
 
@@ -99,7 +100,12 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .key = std::move(key),
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
-          .join_timeout = exchange.timeouts.join,
+          .fallback_addresses = options.fallback_addresses,
+          .rejoin_addresses = options.rejoin_addresses,
+          .initial_peers = exchange.initial_peers(),
+          .min_peers = exchange.membership.min_peers,
+          .last_call = exchange.membership.last_call,
+          .join_timeout = options.rejoin_addresses ? exchange.timeouts.rejoin : exchange.timeouts.join,
           .heartbeat_interval = exchange.timeouts.heartbeat_interval,
           .heartbeat_timeout = exchange.timeouts.heartbeat};
 }
@@ -187,12 +193,14 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   control_plane.config_fields = consistency_fields_of(options, layout);
   control_plane.run_hash = hash_of(control_plane.config_fields);
   GOSSAMER_TRY_ASSIGN(auto control, Control::start(std::move(control_plane), log));
+  auto watchdog = std::make_shared<Watchdog>(options, *control, log);
   SessionWorld world{
       .clock = std::make_shared<SteadyClock>(),
       .fabric = std::move(fabric),
       .control = std::move(control),
       .make_driver = [](const DriverSetup& setup) { return std::make_unique<EngineDriver>(setup); },
-      .stream = std::move(stream)};
+      .stream = std::move(stream),
+      .watchdog = std::move(watchdog)};
   if (single_host || !over_ip) return world;
   if (!interface.empty()) {
     GOSSAMER_TRY_ASSIGN(world.host, advertised_address(host_of(interface)));
@@ -207,7 +215,8 @@ SessionOptions session_options_for(const LaunchInfo& launch) {
   return {.rank = launch.rank,
           .rendezvous = launch.rendezvous,
           .first_on_host = launch.first_on_host,
-          .launch = launch.launch};
+          .launch = launch.launch,
+          .fallback_addresses = launch.fallback_addresses};
 }
 
 Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout) {

@@ -17,7 +17,9 @@ void log_transport_choice(const Fabric& fabric, const Roster& roster, PeerId ran
 
   const std::string description = fabric.description();
   const std::string summary = description.substr(0, description.find("; "));
-  if (std::ranges::all_of(roster.peers, is_local)) return log.debug("transport: {}", summary);
+  if (std::ranges::all_of(roster.peers,
+                          [&](const Roster::Entry& peer) { return !peer.alive || is_local(peer); }))
+    return log.debug("transport: {}", summary);
   if (rank == 0) log.info("transport: {}", summary);
 
   const std::vector<std::string> devices = rdma_devices();

@@ -12,16 +12,17 @@ Result<> WaitLoop::progress(std::unique_lock<std::mutex> guard) {
   return {};
 }
 
-Result<> WaitLoop::wait(bool for_engine, const Condition& done) {
+Result<> WaitLoop::wait(Source source, const Condition& done) {
   constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
   const Duration stall = options_.exchange.timeouts.stall;
   const Time start = clock_.now();
   for (Time next_report = start + stall;;) {
+    if (source == Source::caller && done()) break;
     auto guard = data_.lock();
-    if (done()) break;
+    if (source != Source::caller && done()) break;
     waiting_since_ = start;
-    auto status =
-        for_engine && !data_.engine().held() ? data_.driver().wait(guard) : data_.driver().pause(guard);
+    auto status = source == Source::engine && !data_.engine().held() ? data_.driver().wait(guard)
+                                                                     : data_.driver().pause(guard);
     guard.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));
     GOSSAMER_TRY(peers_.poll());

@@ -22,8 +22,10 @@ class WaitLoop {
       : options_(options), clock_(clock), data_(data), peers_(peers), calls_(calls) {}
 
   // Block until `done` is true. for_engine() wakes on engine progress, for_control() on control messages.
-  Result<> for_engine(const Condition& done) { return wait(true, done); }
-  Result<> for_control(const Condition& done) { return wait(false, done); }
+  Result<> for_engine(const Condition& done) { return wait(Source::engine, done); }
+  Result<> for_control(const Condition& done) { return wait(Source::control, done); }
+  // Like for_control(), but evaluates `done` without the lock, so that it can call the session.
+  Result<> for_caller(const Condition& done) { return wait(Source::caller, done); }
 
   // Waits until no round is open.
   Result<> for_rounds() {
@@ -42,7 +44,9 @@ class WaitLoop {
   Duration completed_waits() const { return waited_; }
 
  private:
-  Result<> wait(bool for_engine, const Condition& done);
+  enum class Source : std::uint8_t { engine, control, caller };
+
+  Result<> wait(Source source, const Condition& done);
   void report_stall(Duration waited);
 
   const SessionOptions& options_;

@@ -16,6 +16,8 @@
 
 namespace gossamer {
 
+class Watchdog;
+
 struct SessionWorld {
   std::shared_ptr<const Clock> clock;
   std::unique_ptr<Fabric> fabric;
@@ -34,6 +36,7 @@ struct SessionWorld {
   std::function<void(const View&)> on_view;
   // Read before the rendezvous, when no peer has allocated its buffers yet.
   std::vector<MemoryLimit> memory_limits = {};
+  std::shared_ptr<Watchdog> watchdog = {};  // uses `control`; null in simulations
 };
 
 }  // namespace gossamer

@@ -77,7 +77,7 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   RunConfig& config = script->config;
   GOSSAMER_TRY_ASSIGN(config, load_script_config(options));
   GOSSAMER_TRY_ASSIGN(script->launch, detect_script_launch(options, config, environment));
-  if (script->launch.peers != config.topology.peers) {
+  if (script->launch.peers != config.initial_peers()) {
     GOSSAMER_TRY_ASSIGN(config, load_script_config(options, script->launch.peers));
   }
   GOSSAMER_TRY(check_run(config));
@@ -100,8 +100,9 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   const Environment environment = process_environment();
   const RunConfig& config = script.config;
   if (script.launch.peers == 1 && script.launch.rendezvous.empty()) {
-    GOSSAMER_TRY_ASSIGN(const ReservedPort port, reserve_port());
+    GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
     script.launch.rendezvous = fmt::format("127.0.0.1:{}", port.number);
+    script.launch.port = std::make_shared<const ReservedPort>(std::move(port));
   }
   GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface, config.timeouts.join,
                                options.interrupted));
@@ -110,6 +111,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
                        .layout = std::move(layout),
                        .reporter = {.defer_records = true, .interrupted = options.interrupted}};
   worker.session.config_fields = consistency_fields(options, worker.layout);
+  worker.session.watchdog.stack_trace = options.stack_trace;
   worker.session.device = options.device;
   if (options.node) {
     worker.local_group = options.node->group;

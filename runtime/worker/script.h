@@ -27,8 +27,9 @@ struct ScriptOptions {
   bool force = false;       // overwrite results in the output directory
   LaunchFlags launch = {};  // overrides the launcher's environment
   std::optional<ScriptNode> node = {};
-  std::optional<int> device = {};          // CUDA device of all vectors
-  std::function<bool()> interrupted = {};  // polled often; true fails the call with Errc::interrupted
+  std::optional<int> device = {};                 // CUDA device of all vectors
+  std::function<bool()> interrupted = {};         // polled often; true fails the call with Errc::interrupted
+  std::function<std::string()> stack_trace = {};  // see WatchdogOptions
   // Default: log to standard error.
   std::function<std::unique_ptr<Log>(const std::string& name, LogLevel level)> make_log = {};
 };

@@ -114,8 +114,13 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   worker_ = std::make_unique<Worker>(run_, std::move(worker), clock_, log_);
 
   Result<> status = worker_->join();
-  if (status) status = train();
-  if (status) status = write_results();
+  if (status) status = begin();
+  while (status) {
+    status = train();
+    if (status) status = write_results();
+    if (status || status.error().code != Errc::evicted) break;
+    status = worker_->rejoin(status.error());
+  }
   if (status) return worker_->leave();
   if (status.error().code == Errc::finished) {
     log_.info("{}", status.error().message);
@@ -161,7 +166,7 @@ Result<> TrainingPeer::build_trainer() {
 // A stop request interrupts the run only if the final checkpoint takes longer than timeouts.stop.
 bool TrainingPeer::interrupted() {
   if (!setup_.interrupted || !setup_.interrupted()) return false;
-  if (checkpoint_dir_.empty()) return true;
+  if (checkpoint_dir_.empty() || !worker_->joined()) return true;
   if (!stop_requested_) stop_requested_ = clock_.now();
   worker_->request_stop();
   return clock_.now() - *stop_requested_ > run_.timeouts.stop;
@@ -226,7 +231,6 @@ Result<> TrainingPeer::save_if_due() {
 }
 
 Result<> TrainingPeer::train() {
-  GOSSAMER_TRY(begin());
   while (!is_done()) {
     const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();

@@ -73,6 +73,7 @@ Result<> Worker::connect() {
   options.observer = reporter_.get();
   options.log = &log_;
   options.local_world_size = options_.local_group.size;
+  options.watchdog.extension = [this] { return hang_extension_.load(); };
   GOSSAMER_TRY_ASSIGN(auto session, options_.join ? options_.join(std::move(options), options_.layout)
                                                   : Session::join(std::move(options), options_.layout));
   checkpoints_ =
@@ -111,11 +112,33 @@ Result<> Worker::start_clocks() {
   return checkpoints_->start(steps_);
 }
 
-Result<> Worker::rejoin(const Error& cause) {
-  log_.warn("{}; rejoining the run", cause.message);
+// Frees the session's port and buffers, which the next session needs.
+void Worker::disconnect(const Error& cause) {
   session_->abort(cause);
-  GOSSAMER_TRY(connect());
-  return start(*state_);
+  reporter_->detach();
+  checkpoints_.reset();
+  session_.reset();
+}
+
+Result<> Worker::rejoin(Error cause) {
+  if (!checkpoint_dir_.empty() && state_->can_save())
+    checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
+                                 [this](StateFileWriter& file) { return write_state(file); });
+  log_.warn("{}; rejoining the run", cause.message);
+  options_.session.rank = session_->rank();
+  options_.session.rejoin_addresses = session_->member_addresses();
+  finished_ = false;
+  disconnect(cause);
+  const Time deadline = clock_.now() + config_.timeouts.rejoin;
+  for (;;) {
+    Result<> status = connect();
+    if (status) status = start(*state_);
+    if (status) return {};
+    if (session_) disconnect(status.error());
+    // The contacted peer may have been on this side of a partition, and have lost its quorum since.
+    if (status.error().code != Errc::evicted || clock_.now() > deadline)
+      return fail(cause.message + "; cannot rejoin", status.error());
+  }
 }
 
 std::size_t Worker::member_count() const {
@@ -355,7 +378,8 @@ void Worker::abort(const Error& error) {
     drain_checkpoint();
   if (reporter_) reporter_->failed(error);
   if (!session_) return;
-  if (error.code == Errc::peer_gone && elastic() && !checkpoint_dir_.empty() && state_ && state_->can_save())
+  if ((error.code == Errc::peer_gone || error.code == Errc::evicted) && elastic() &&
+      !checkpoint_dir_.empty() && state_ && state_->can_save())
     checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
                                  [this](StateFileWriter& file) { return write_state(file); });
   session_->abort(error);

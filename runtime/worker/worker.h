@@ -18,6 +18,7 @@
 // Call abort() after an error. All processes of a multi-process peer make the same calls. Not thread-safe.
 #pragma once
 
+#include <atomic>
 #include <functional>
 #include <memory>
 #include <optional>
@@ -113,6 +114,13 @@ class Worker final : private ModelState {
   Result<> record(double lr);
   Result<> poll();
 
+  // Call after Errc::evicted, which includes the loss of the quorum. Saves an emergency checkpoint, waits for
+  // up to timeouts.rejoin until a member is reachable, and loads that member's state. Errors: peer_gone if no
+  // member is left; timed_out; finished.
+  Result<> rejoin(Error cause);
+  // Adds `extension` to timeouts.hang for this process, and returns the previous extension.
+  Duration extend_hang_timeout(Duration extension) { return hang_extension_.exchange(extension); }
+
   // Adds a scalar to the next metrics record. "test_loss" and "accuracy" keep their last value; "loss" and
   // all other names are averaged over the record's interval. NaN is ignored.
   void log(std::string_view name, double value) { reporter_->log(name, value); }
@@ -165,8 +173,8 @@ class Worker final : private ModelState {
   bool elastic() const { return config_.membership.mode == MembershipMode::elastic; }
   bool is_root() const { return session_->rank() == 0 && options_.local_group.is_leader(); }
   Result<> connect();
+  void disconnect(const Error& cause);
   Result<> start_clocks();
-  Result<> rejoin(const Error& cause);
   Stream* device_stream();
   Manifest describe_run() const;
   Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory);
@@ -179,7 +187,8 @@ class Worker final : private ModelState {
   Log& log_;
   std::unique_ptr<Topology> topology_;
   Layout full_layout_;
-  std::unique_ptr<Stream> device_stream_;  // downloads device tensors; null on the host
+  std::unique_ptr<Stream> device_stream_;   // downloads device tensors; null on the host
+  std::atomic<Duration> hang_extension_{};  // read by the session's watchdog thread
   std::unique_ptr<Reporter> reporter_;
   std::unique_ptr<Session> session_;
   std::optional<DirectoryLock> checkpoint_lock_;

@@ -336,13 +336,15 @@ def test_resume_without_lost_host():
 
 
 def test_data_network_failure():
-    """Heartbeats still arrive over the control network, so only the stall timeout detects the failure."""
+    """Heartbeats still arrive over the control network, so only timeouts.hang detects the failure."""
     process = start_slow_run(
         "apart",
         "--set",
         "transport.interface=eth1",
         "--set",
         "timeouts.stall=50 ms",
+        "--set",
+        "timeouts.hang=6 s",
         "--set",
         "checkpoint.every=5 steps",
     )

@@ -238,7 +238,7 @@ TEST(Membership, MinorityStops) {
   cluster.settle();
   const auto& error = cluster.peers().at(2).membership->error();
   ASSERT_TRUE(error);
-  EXPECT_EQ(error->code, Errc::peer_gone);
+  EXPECT_EQ(error->code, Errc::evicted);
   EXPECT_NE(error->message.find("2 of 4 members"), std::string::npos) << error->message;
 }
 

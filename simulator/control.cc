@@ -12,6 +12,10 @@ namespace {
 // Random streams distinct from those of the data plane.
 constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kUpdates = std::uint64_t{0xC4} << 32;
 
+bool crosses(const PartitionFault& cut, PeerId from, PeerId to) {
+  return (std::ranges::count(cut.peers, from) > 0) != (std::ranges::count(cut.peers, to) > 0);
+}
+
 }  // namespace
 
 SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
@@ -29,11 +33,17 @@ SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, 
 
 void SimControlBus::arrive(PeerId peer, std::string address) {
   arrived_[peer] = std::move(address);
-  if (begun_ ||
-      !std::all_of(arrived_.begin(), arrived_.end(), [](const auto& one) { return one.has_value(); }))
-    return;
+  start_with(arrived_.size());
+}
+
+void SimControlBus::start_with(std::size_t min_peers) {
+  const auto registered = std::ranges::count_if(arrived_, [](const auto& one) { return one.has_value(); });
+  if (begun_ || static_cast<std::size_t>(registered) < min_peers) return;
   begun_ = true;
+  for (PeerId one = 0; one < arrived_.size(); ++one) now_[one].alive = arrived_[one].has_value();
   for (PeerId one = 0; one < arrived_.size(); ++one) {
+    if (!arrived_[one]) continue;
+    peer_states_[one].known = peer_states_[one].notified = now_;
     addresses_[{one, 1}] = *arrived_[one];
     queue_.at(arrival(update_wire(one, one), {}), [this, one] { wake_(one); });
   }
@@ -110,8 +120,26 @@ void SimControlBus::end(const MembershipUpdate& update, Duration after) {
   announce(update, after);
 }
 
+void SimControlBus::partition(const PartitionFault& cut, Duration timeout) {
+  partitions_.push_back(&cut);
+  queue_.at(EventQueue::kStart + cut.until, [this, &cut] { std::erase(partitions_, &cut); });
+  if (cut.until - cut.from <= timeout) return;
+  queue_.at(queue_.now() + timeout, [this, &cut] {
+    for (PeerId to = 0; begun_ && to < now_.size(); ++to) {
+      for (PeerId lost = 0; lost < now_.size(); ++lost) {
+        if (!alive(to) || !alive(lost) || !crosses(cut, lost, to)) continue;
+        separated_.insert({lost, incarnation(lost), to, incarnation(to)});
+        notify_after(to, {lost, incarnation(lost), UpdateKind::died, Death::Cause::heartbeat_timeout}, {});
+      }
+    }
+  });
+}
+
 bool SimControlBus::admits(PeerId peer) const {
-  if (now_[peer].alive) return false;
+  if (now_[peer].alive || !partitions_.empty()) return false;
+  // The bus numbers incarnations globally, so it waits until only one side of a partition is left.
+  for (const auto& [a, first, b, second] : separated_)
+    if (alive(a) && alive(b) && separated(a, b)) return false;
   for (PeerId other = 0; other < now_.size(); ++other)
     if (now_[other].alive)
       return peer_states_[other].notified[peer].incarnation == now_[peer].incarnation &&
@@ -154,13 +182,15 @@ void SimControlBus::admit(PeerId peer) {
 
 // Notifies each peer in order, after an independent delay.
 void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
-  for (PeerId to = 0; to < now_.size(); ++to) {
-    if (to == update.peer || !now_[to].alive) continue;
-    queue_.at(arrival(update_wire(update.peer, to), after),
-              [this, to, incarnation = now_[to].incarnation, update] {
-                if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
-              });
-  }
+  for (PeerId to = 0; to < now_.size(); ++to)
+    if (to != update.peer && now_[to].alive) notify_after(to, update, after);
+}
+
+void SimControlBus::notify_after(PeerId to, const MembershipUpdate& update, Duration after) {
+  queue_.at(arrival(update_wire(update.peer, to), after),
+            [this, to, incarnation = now_[to].incarnation, update] {
+              if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
+            });
 }
 
 void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
@@ -198,12 +228,15 @@ bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string 
     return true;
   }
   Wire& line = wire(from, incarnation, to);
+  for (const PartitionFault* cut : partitions_)
+    if (crosses(*cut, from, to)) line.last = std::max(line.last, EventQueue::kStart + cut->until);
   const std::uint64_t number = line.sent++;
   queue_.trace().record({6, static_cast<std::uint64_t>(queue_.now().ns), from, to, bytes.size()});
   queue_.at(arrival(line, {}), [this, from, to, incarnation, number, &line, receiver = known.incarnation,
                                 message = Message{from, std::move(topic), std::move(bytes)}]() mutable {
     if (line.cut && number >= *line.cut) return;
     if (!now_[to].alive || now_[to].incarnation != receiver) return;
+    if (separated_.contains({from, incarnation, to, receiver})) return;
     line.arrived = number + 1;
     PeerState& inbox = peer_states_[to];
     if (inbox.known[from].incarnation > incarnation) return;
@@ -275,11 +308,15 @@ bool SimControlBus::waits(PeerId peer) const {
 Result<Roster> SimControl::join(std::string transport_address, const std::function<bool()>& interrupted) {
   constexpr Duration kRetryInterval = std::chrono::milliseconds(5);
   bus_.arrive(self_, std::move(transport_address));
-  for (Duration waited{}; waited < join_timeout_; waited += kRetryInterval) {
+  for (Duration waited{}; waited < options_.join_timeout; waited += kRetryInterval) {
+    if (self_ == 0 && options_.min_peers > 0 && waited >= options_.last_call)
+      bus_.start_with(options_.min_peers);
     if (auto roster = bus_.joined(self_)) {
       incarnation_ = bus_.incarnation(self_);
       return std::move(*roster);
     }
+    if (bus_.over() && options_.rejoin_addresses && !bus_.run_ended())
+      return fail(Errc::peer_gone, "no other member is still training");
     if (bus_.over()) return fail(Errc::finished, "all other peers have exited");
     if (interrupted()) return fail(Errc::interrupted, "interrupted while waiting for the other peers");
     wait_(kRetryInterval);

@@ -18,6 +18,7 @@
 #include <functional>
 #include <map>
 #include <optional>
+#include <set>
 #include <string>
 #include <tuple>
 #include <utility>
@@ -40,6 +41,8 @@ class SimControlBus {
   // Registers a join request. The run starts when all peers have registered. Later, a peer may rejoin once
   // its previous incarnation is known to be gone.
   void arrive(PeerId peer, std::string address);
+  // Starts the run if at least `min_peers` have registered.
+  void start_with(std::size_t min_peers);
   // Returns nullopt until the peer is admitted.
   std::optional<Roster> joined(PeerId peer);
   bool begun() const { return begun_; }
@@ -51,6 +54,14 @@ class SimControlBus {
   void died(PeerId peer, Duration noticed_after, Death::Cause how);
   // Records a graceful departure, at or before the end of the run.
   void left(PeerId peer, bool run_ended);
+
+  // Holds the messages that cross `cut`, and admits no peer, until it ends. If it outlasts `timeout`, each
+  // side declares the other dead. `cut` must outlive the bus.
+  void partition(const PartitionFault& cut, Duration timeout);
+  // Whether a partition made the current incarnations of two peers declare each other dead.
+  bool separated(PeerId a, PeerId b) const {
+    return separated_.contains({a, incarnation(a), b, incarnation(b)});
+  }
 
   Incarnation incarnation(PeerId peer) const { return now_[peer].incarnation; }
   bool alive(PeerId peer) const { return now_[peer].alive; }
@@ -109,6 +120,7 @@ class SimControlBus {
   Roster::Entry entry(PeerId peer, Incarnation incarnation, bool alive) const;
   void end(const MembershipUpdate& update, Duration after);
   void announce(const MembershipUpdate& update, Duration after);
+  void notify_after(PeerId to, const MembershipUpdate& update, Duration after);
   void notify(PeerId to, const MembershipUpdate& update);
 
   EventQueue& queue_;
@@ -119,6 +131,8 @@ class SimControlBus {
   std::vector<PeerState> peer_states_;
   std::map<std::tuple<PeerId, Incarnation, PeerId>, Wire> wires_;
   std::map<std::pair<PeerId, PeerId>, Wire> update_wires_;  // keyed by (subject, receiver)
+  std::vector<const PartitionFault*> partitions_;           // those in progress
+  std::set<std::tuple<PeerId, Incarnation, PeerId, Incarnation>> separated_;
   Random random_;
   bool begun_ = false;
   bool run_ended_ = false;
@@ -132,8 +146,13 @@ class SimControl final : public ControlPlane {
   // Suspends the peer until it is woken or the timeout expires.
   using Wait = std::function<void(Duration)>;
 
-  SimControl(SimControlBus& bus, PeerId self, Duration join_timeout, Wait wait)
-      : bus_(bus), self_(self), join_timeout_(join_timeout), wait_(std::move(wait)) {}
+  // Uses the rank, the join timeout and the elastic settings of `options`.
+  SimControl(SimControlBus& bus, ControlOptions options, Wait wait, std::function<void()> on_abort)
+      : bus_(bus),
+        self_(*options.rank),
+        options_(std::move(options)),
+        wait_(std::move(wait)),
+        on_abort_(std::move(on_abort)) {}
 
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted) override;
   Result<> send(PeerId to, std::string_view topic, std::string&& bytes) override;
@@ -146,7 +165,10 @@ class SimControl final : public ControlPlane {
   bool has_events() const override { return bus_.waits(self_) || !membership_status(); }
   int wake_fd() const override { return -1; }
   Result<> leave(Duration) override { return leave(true); }
-  Result<> abort(Duration) override { return leave(false); }
+  Result<> abort(Duration) override {
+    on_abort_();
+    return leave(false);
+  }
 
  private:
   Result<> leave(bool run_ended);
@@ -154,8 +176,9 @@ class SimControl final : public ControlPlane {
   SimControlBus& bus_;
   PeerId self_;
   Incarnation incarnation_ = 0;
-  Duration join_timeout_;
+  ControlOptions options_;
   Wait wait_;
+  std::function<void()> on_abort_;
 };
 
 }  // namespace gossamer::sim

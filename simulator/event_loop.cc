@@ -102,6 +102,19 @@ void Simulation::stop(Peer& peer) {
   --busy_;
 }
 
+// Called when an elastic peer aborts its session, which it destroys next if it rejoins.
+void Simulation::disconnect(Peer& peer) {
+  late_change_ |= peer.finished || others_finished(peer);
+  network_->crash(peer.id, kDisconnectDelay);
+  for (auto& checkers : checkers_) checkers->died(peer.id);
+  peer.outcome.bytes_sent += peer.fabric->traffic().bytes_sent;
+  peer.outcome.bytes_received += peer.fabric->traffic().bytes_received;
+  peer.fabric = nullptr;
+  peer.trains = peer.finished = false;
+  peer.engine_error.reset();
+  peer.mixers.clear();
+}
+
 // Handles the result of a peer's training loop.
 void Simulation::ended(Peer& peer, const Result<>& result) {
   const Time now = queue_.now();
@@ -131,7 +144,7 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
 bool Simulation::others_finished(const Peer& peer) const {
   return std::all_of(peers_.begin(), peers_.end(), [&](const auto& other) {
     const bool joining = other->incarnation > 1 && !other->trains;
-    return other.get() == &peer || other->finished || other->outcome.evicted || joining ||
+    return other.get() == &peer || other->finished || !bus_->alive(other->id) || joining ||
            other->state == Peer::State::ended;
   });
 }
@@ -191,9 +204,11 @@ void Simulation::restart(PeerId id) {
   const bool finished = !before.crashed && !before.error;
   if (peers_[id]->state != Peer::State::ended || finished || busy_ == 0) return;
   auto peer = std::make_unique<Peer>(id, peers_[id]->incarnation + 1, setup_.seed);
+  peer->outcome.bytes_sent = before.bytes_sent;
+  peer->outcome.bytes_received = before.bytes_received;
   if (peers_[id]->fabric) {
-    peer->outcome.bytes_sent = before.bytes_sent + peers_[id]->fabric->traffic().bytes_sent;
-    peer->outcome.bytes_received = before.bytes_received + peers_[id]->fabric->traffic().bytes_received;
+    peer->outcome.bytes_sent += peers_[id]->fabric->traffic().bytes_sent;
+    peer->outcome.bytes_received += peers_[id]->fabric->traffic().bytes_received;
   }
   past_.push_back(std::exchange(peers_[id], std::move(peer)));
   ++busy_;
@@ -249,6 +264,10 @@ void Simulation::simulate() {
   for (const CrashOptions& one : setup_.faults.crashes)
     queue_.at(EventQueue::kStart + one.at,
               [this, &one] { crash(one.peer, one.noticed_after, one.restart_after); });
+  for (const PartitionFault& cut : setup_.faults.partitions)
+    if (cut.control)
+      queue_.at(EventQueue::kStart + cut.from,
+                [this, &cut] { bus_->partition(cut, run_.timeouts.heartbeat); });
   for (auto& peer : peers_) wake(peer->id);
   run_watchdog();
   while (!queue_.empty() && busy_ > 0) {

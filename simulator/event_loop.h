@@ -95,6 +95,7 @@ class Simulation {
   void run(Peer& peer);
   void resume(Peer& peer);
   void ended(Peer& peer, const Result<>& result);
+  void disconnect(Peer& peer);
   void stop(Peer& peer);
   void crash(PeerId id, std::optional<Duration> noticed_after, std::optional<Duration> restart_after);
   void pause(PeerId id, const PauseOptions& pause);

@@ -279,11 +279,15 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
     for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
       cut.peers.push_back(static_cast<PeerId>(peer));
     cut.one_way = map.boolean("one_way", false);
+    cut.control = map.boolean("control", false);
     if (cut.peers.empty())
       map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
     if (cut.until <= cut.from) map.fail("ends before it begins; `until` must be later than `from`");
     faults.partitions.push_back(std::move(cut));
   }
+  for (const YamlMap& map : top.maps("late_starts"))
+    faults.late_starts.push_back(
+        {static_cast<PeerId>(map.require("peer").count(kPeers)), map.require("at").duration(kPositive)});
   for (const YamlMap& map : top.maps("pauses")) {
     PauseOptions pause{.length = map.require("length").duration(kPositive),
                        .restart_after = read_restart(map)};
@@ -355,6 +359,7 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
     for (const PeerId peer : cut.peers) GOSSAMER_TRY(check("faults: partitions", peer));
   for (const PauseOptions& pause : faults.pauses)
     GOSSAMER_TRY(check("faults: pauses", pause.peer.value_or(0)));
+  for (const LateStart& start : faults.late_starts) GOSSAMER_TRY(check("faults: late_starts", start.peer));
   for (const CrashOptions& crash : faults.crashes) GOSSAMER_TRY(check("faults: crashes", crash.peer));
   return {};
 }

@@ -84,6 +84,15 @@ struct PartitionFault {
   Duration from{}, until{};   // since the start of the run
   std::vector<PeerId> peers;  // on one side; all other peers are on the other side
   bool one_way = false;       // only messages from `peers` to the others are lost
+  // Also cuts the control plane, in both directions. After timeouts.heartbeat, each side declares the other
+  // dead.
+  bool control = false;
+};
+
+// A peer whose process starts after the others. With membership.min_peers, the run starts without it.
+struct LateStart {
+  PeerId peer = 0;
+  Duration at{};
 };
 
 struct PauseOptions {
@@ -115,6 +124,7 @@ struct FaultPlan {
   std::vector<PartitionFault> partitions;
   std::vector<PauseOptions> pauses;
   std::vector<CrashOptions> crashes;
+  std::vector<LateStart> late_starts;
 };
 
 // Paths in `yaml` are relative to `directory`.

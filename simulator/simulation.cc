@@ -204,15 +204,28 @@ Result<> Simulation::begin(Peer& peer) {
 }
 
 Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
+  // The fault plan decides whether a paused peer comes back.
+  if (peer.outcome.evicted) return fail(Errc::timed_out, "the peer was evicted");
   SessionWorld world{.clock = peer.clock,
                      .fabric = network_->make_fabric(peer.id),
                      .resend_after = setup_.network.resend_after,
                      .size_multiplier = enlarged_,
                      .verify_replicas = setup_.verify_replicas};
   peer.fabric = world.fabric.get();
-  world.control =
-      std::make_unique<SimControl>(*bus_, peer.id, run_.timeouts.join,
-                                   [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); });
+  for (const LateStart& late : setup_.faults.late_starts)
+    if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
+      compute(peer, start);
+  ControlOptions control{
+      .rank = peer.id,
+      .rejoin_addresses = options.rejoin_addresses,
+      .min_peers = run_.membership.min_peers,
+      .last_call = run_.membership.last_call,
+      .join_timeout = options.rejoin_addresses ? run_.timeouts.rejoin : run_.timeouts.join};
+  world.control = std::make_unique<SimControl>(
+      *bus_, std::move(control), [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); },
+      [this, &peer] {
+        if (run_.membership.mode == MembershipMode::elastic) disconnect(peer);
+      });
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
     peer.reserved = network_->memory(peer.id);
@@ -236,6 +249,10 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
     if (view.number == 0) return;
     late_change_ |= peer.finished && others_finished(peer);
     for (auto& checkers : checkers_) checkers->installed(peer.id, view);
+    // If the other side of a partition installs a view as well, the checkers report the conflict.
+    for (PeerId other = 0; other < peers_.size(); ++other)
+      if (!view.has(other) && (bus_->separated(peer.id, other) || !bus_->alive(other)))
+        for (auto& checkers : checkers_) checkers->died(other);
     if (peer.incarnation == 1 || std::exchange(peer.trains, true)) return;
     for (std::size_t chunk = 0; chunk < checkers_.size(); ++chunk)
       checkers_[chunk]->started(peer.id, range(peer, chunk));
@@ -248,7 +265,10 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   peer.incarnation = bus_->incarnation(peer.id);
   peer.outcome.incarnations = peer.incarnation;
   if ((*session)->joining())
-    for (auto& checkers : checkers_) checkers->returned(peer.id, peer.incarnation);
+    for (auto& checkers : checkers_) {
+      checkers->died(peer.id);  // the rank may have been absent until now
+      checkers->returned(peer.id, peer.incarnation);
+    }
   return session;
 }
 
@@ -429,8 +449,10 @@ Result<SimulationOutcome> Simulation::collect_results() {
       one.compute_s = words.compute_s;
       one.wait_s = words.wait_s;
       one.finished_s = words.wall_s;
-      one.bytes_sent += words.bytes_sent;
-      one.bytes_received += words.bytes_received;
+      if (peer->fabric) {  // otherwise disconnect() has counted the traffic
+        one.bytes_sent += words.bytes_sent;
+        one.bytes_received += words.bytes_received;
+      }
       one.cut_short = session->stats().cut_short;
       one.dropped = session->stats().dropped;
       rounds = std::max(rounds, one.rounds);

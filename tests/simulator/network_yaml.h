@@ -74,8 +74,12 @@ inline std::string to_yaml(const FaultPlan& faults) {
       faults.repair);
   if (!faults.partitions.empty()) text += "partitions:\n";
   for (const PartitionFault& cut : faults.partitions)
-    text += fmt::format("  - {{from: {}, until: {}, peers: [{}], one_way: {}}}\n", yaml_duration(cut.from),
-                        yaml_duration(cut.until), fmt::join(cut.peers, ", "), cut.one_way);
+    text += fmt::format("  - {{from: {}, until: {}, peers: [{}], one_way: {}, control: {}}}\n",
+                        yaml_duration(cut.from), yaml_duration(cut.until), fmt::join(cut.peers, ", "),
+                        cut.one_way, cut.control);
+  if (!faults.late_starts.empty()) text += "late_starts:\n";
+  for (const LateStart& start : faults.late_starts)
+    text += fmt::format("  - {{peer: {}, at: {}}}\n", start.peer, yaml_duration(start.at));
   if (!faults.pauses.empty()) text += "pauses:\n";
   for (const PauseOptions& pause : faults.pauses)
     text += fmt::format("  - {{{}{}: {}, length: {}{}}}\n",

@@ -55,6 +55,9 @@ Result<> write_and_flush(const std::string& temporary, std::span<const std::stri
                          const std::string& path) {
   FileDescriptor file(::open(temporary.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0666));
   if (file.number() < 0) return system_failure("cannot write", path, errno);
+  // Replacing a private file must not make it readable by others.
+  if (struct stat replaced{}; ::stat(path.c_str(), &replaced) == 0)
+    ::fchmod(file.number(), replaced.st_mode & 0777);
   for (const std::string_view bytes : pieces) GOSSAMER_TRY(write_all(file.number(), bytes, path));
   if (::fsync(file.number()) != 0) return system_failure("cannot write", path, errno);
   if (const int error = file.close(); error != 0) return system_failure("cannot write", path, error);

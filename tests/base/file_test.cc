@@ -47,6 +47,13 @@ TEST_F(File, RoundTripsAndOverwrites) {
   EXPECT_EQ(entries(directory_), 1u) << "a temporary file was left behind";
 }
 
+TEST_F(File, OverwriteKeepsPermissions) {
+  ASSERT_TRUE(write_file_atomically(path("f"), std::string_view("old")));
+  ASSERT_EQ(::chmod(path("f").c_str(), 0600), 0);
+  ASSERT_TRUE(write_file_atomically(path("f"), std::string_view("new")));
+  EXPECT_EQ(std::filesystem::status(path("f")).permissions(), std::filesystem::perms{0600});
+}
+
 TEST_F(File, ReadDoesNotDoubleItsBuffer) {
   constexpr std::size_t kSize = 1'000'000;
   ASSERT_TRUE(write_file_atomically(path("f"), std::string_view(std::string(kSize, 'x'))));

@@ -211,10 +211,12 @@ TEST_P(ChannelHostile, RepliesToHelloAtMostOnce) {
     answers += static_cast<int>(std::count_if(attacker_.events.notifications.begin(),
                                               attacker_.events.notifications.end(), is_hello));
   }
+  EXPECT_GT(answers, 0);
   EXPECT_LE(answers, 500);
   ask.flags = 3;
   for (int i = 0; i < 500; ++i) {
     inject(attacker_.hello(ask));
+    victim_.poll();
     attacker_.poll();
     EXPECT_EQ(
         std::count_if(attacker_.events.notifications.begin(), attacker_.events.notifications.end(), is_hello),

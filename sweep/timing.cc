@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "base/file.h"
 #include "trainer/tasks.h"
 
 namespace gossamer::sweep {
@@ -128,6 +129,9 @@ Result<std::vector<CellTrial>> prepare_trials(const SweepFile& file, const std::
     for (std::string argument : file.command) {
       if (argument == "{seed}") argument = std::to_string(cell.seed);
       entry.trial.command.push_back(expand_placeholders(std::move(argument), file, cell.at));
+      if (const std::string& path = entry.trial.command.back();
+          path.ends_with(".py") || path.ends_with(".sh"))
+        entry.trial.scripts += read_file(path).value_or("");
     }
     Trial on_network = entry.trial;
     if (!file.networks.empty()) {

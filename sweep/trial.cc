@@ -221,9 +221,9 @@ Result<TrialResult> run_processes(const Trial& trial, const std::string& scratch
 std::string trial_id(const Trial& trial) {
   RunConfig run = trial.run;
   run.name = "run";
-  const std::string all =
-      fmt::format("{}\n{}\n{}\n{}\n{}\n{}", gossamer_version(), to_yaml(run), trial.points,
-                  trial.simulated ? "simulate" : "run", trial.network_yaml, fmt::join(trial.command, "\n"));
+  const std::string all = fmt::format("{}\n{}\n{}\n{}\n{}\n{}{}", gossamer_version(), to_yaml(run),
+                                      trial.points, trial.simulated ? "simulate" : "run", trial.network_yaml,
+                                      fmt::join(trial.command, "\n"), trial.scripts);
   const XXH128_hash_t hash = XXH3_128bits(all.data(), all.size());
   return fmt::format("{:016x}{:016x}", hash.high64, hash.low64);
 }

@@ -28,6 +28,8 @@ struct Trial {
   std::optional<sim::FaultPlan> faults;
   std::string network_yaml;  // source text of `network` and `faults`
   std::vector<std::string> command;
+  std::string scripts =
+      {};  // contents of the scripts that `command` names, so that edits invalidate the cache
 };
 
 // The metrics of a run at one step, which form one row of the results.

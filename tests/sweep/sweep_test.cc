@@ -4,6 +4,7 @@
 #include <algorithm>
 #include <filesystem>
 
+#include "sweep/timing.h"
 #include "tests/sweep/files.h"
 
 namespace gossamer::sweep {
@@ -138,6 +139,19 @@ TEST_F(Sweep, SlurmTopologyChangeInvalidatesCache) {
   write("topology.conf", "BlockName=a Nodes=n[1-2]\nBlockName=b Nodes=n[3-4]\n");
   run(text);
   EXPECT_NE(read("out/results.csv"), one_block);
+}
+
+TEST_F(Sweep, ScriptChangeInvalidatesCache) {
+  write("small.yaml",
+        "base: base.yaml\nengine: run\ncommand: [python, " + std::string(directory_ / "train.py") + "]\n");
+  const SweepFile file = load_sweep_file(directory_ / "small.yaml").value();
+  TrialRunner runner(directory_ / "out", 1, [](const std::string&) {});
+  const auto id_with = [&](const std::string& script) {
+    write("train.py", script);
+    return trial_id(prepare_trials(file, make_cells(file).value(), runner, false).value().front().trial);
+  };
+  EXPECT_EQ(id_with("lr = 1"), id_with("lr = 1"));
+  EXPECT_NE(id_with("lr = 1"), id_with("lr = 2"));
 }
 
 TEST_F(Sweep, CachesDivergedRun) {

@@ -48,10 +48,13 @@ TrialResult to_trial_result(const sim::SimulationOutcome& outcome) {
   const double share = 1 / static_cast<double>(outcome.peers.size());
   std::uint64_t steps = 0, finished = 0;  // over the peers that finished
   for (const sim::PeerOutcome& peer : outcome.peers) {
-    if (!peer.crashed && !peer.evicted) steps += peer.steps, ++finished;
     end.bytes += static_cast<double>(peer.bytes_sent) * share;
-    end.own_accuracy += peer.accuracy * share;
+    if (peer.crashed || peer.evicted) continue;
+    ++finished;
+    steps += peer.steps;
+    end.own_accuracy += peer.accuracy;
   }
+  end.own_accuracy /= static_cast<double>(finished);
   end.step = steps / std::max<std::uint64_t>(finished, 1);
   // Drop any curve point at the last step, because it was evaluated on a subset of the test set.
   while (!result.points.empty() && result.points.back().step >= end.step) result.points.pop_back();

@@ -12,6 +12,7 @@
 #include <set>
 
 #include "base/random.h"
+#include "gossip/algorithms.h"
 #include "sweep/results.h"
 #include "sweep/timing.h"
 #include "trainer/tasks.h"
@@ -78,6 +79,11 @@ Tuning::Tuning(const SweepFile& file, const std::vector<Cell>& cells) : file_(fi
     for (const std::size_t axis : file.tune.per) which.push_back(cell.at[axis]);
     if (!cell.rejected.empty() || !seen.insert(which).second) continue;
     TunedGroup group{.at = cell.at, .keys = keys_for(file, cell.at)};
+    // These algorithms reject the optimizer's momentum, which would leave them with fewer candidates.
+    if (find_algorithm(cell.run.algorithm)->own_momentum &&
+        std::ranges::count(group.keys, "mixing.momentum", &Tunable::key) == 0)
+      for (Tunable& key : group.keys)
+        if (key.key == "trainer.optimizer.momentum") key.key = "mixing.momentum";
     if (!group.keys.empty()) groups_.push_back(std::move(group));
   }
   budget_ = file.tune.trials;

@@ -154,6 +154,11 @@ TEST_F(Sweep, ScriptChangeInvalidatesCache) {
   EXPECT_NE(id_with("lr = 1"), id_with("lr = 2"));
 }
 
+TEST_F(Sweep, TunesMomentumOfAlgorithm) {
+  run("seeds: 1\ngrid: {algorithm: [qg-dsgdm]}\ntune: {trainer.optimizer.momentum: [0.5, 0.9]}\n");
+  EXPECT_NE(read("out/tuning.csv").find("mixing.momentum"), std::string::npos) << read("out/tuning.csv");
+}
+
 TEST_F(Sweep, CachesDivergedRun) {
   const std::string output = run("seeds: 1\ngrid: {learning_rate: [0.1, 1e30]}\n");
   EXPECT_NE(output.find("- 1e30: peer "), std::string::npos) << output;

@@ -25,18 +25,26 @@ HWY_INLINE void tile(D d, std::size_t depth, StridedMatrix a, const float* b, st
                      std::size_t c_row) {
   const std::size_t lanes = hn::Lanes(d);
   hn::Vec<D> sum[Rows][Vectors];
+#pragma GCC unroll 4
   for (std::size_t i = 0; i < Rows; ++i)
+#pragma GCC unroll 2
     for (std::size_t j = 0; j < Vectors; ++j) sum[i][j] = hn::LoadU(d, c + i * c_row + j * lanes);
   for (std::size_t k = 0; k < depth; ++k) {
     hn::Vec<D> right[Vectors];
+    // Below -O3, GCC would keep the loops, and with them the tile in memory.
+#pragma GCC unroll 2
     for (std::size_t j = 0; j < Vectors; ++j) right[j] = hn::LoadU(d, b + k * b_row + j * lanes);
+#pragma GCC unroll 4
     for (std::size_t i = 0; i < Rows; ++i) {
       const auto left = hn::Set(d, a.data[i * a.row + k * a.column]);
       // Avoid MulAdd so that rounding is identical on all CPUs.
+#pragma GCC unroll 2
       for (std::size_t j = 0; j < Vectors; ++j) sum[i][j] = hn::Add(sum[i][j], hn::Mul(left, right[j]));
     }
   }
+#pragma GCC unroll 4
   for (std::size_t i = 0; i < Rows; ++i)
+#pragma GCC unroll 2
     for (std::size_t j = 0; j < Vectors; ++j) hn::StoreU(sum[i][j], d, c + i * c_row + j * lanes);
 }
 

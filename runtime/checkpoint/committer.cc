@@ -12,8 +12,6 @@ namespace {
 
 constexpr std::string_view kFilesTopic = "checkpoint-files";      // to the leader
 constexpr std::string_view kOutcomeTopic = "checkpoint-outcome";  // from the leader
-constexpr std::string_view kRestartTopic = "checkpoint-restart";
-constexpr const char* kDeclined = "a peer had already finished training";
 
 // Runs `work` on a new thread with a lower priority than training.
 template <class Work>
@@ -57,24 +55,17 @@ void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file)
   flushing_ = in_background(
       [file = std::move(file), root = job.root, manifest = job.manifest, rank = session_.rank()] {
         Report report{.manifest = manifest};
-        report.manifest.sequence = next_sequence(root, manifest.independent_since.has_value());
-        if (const auto entry = file->finish())
-          report.manifest.files = {*entry};
-        else
-          report.error = fmt::format("peer {}: {}", rank, entry.error().message);
+        if (manifest.sequence == 0)
+          report.manifest.sequence = next_sequence(root, manifest.independent_since.has_value());
+        const auto entry = file->finish();
+        if (entry) report.manifest.files = {*entry};
+        Result<> status = entry ? Result<>() : Failure(entry.error());
+        // Commit without the training thread, which may be about to lose its session.
+        if (status && manifest.elastic) status = write_manifest(root, report.manifest);
+        if (!status) report.error = fmt::format("peer {}: {}", rank, status.error().message);
         return report;
       });
   job_ = std::move(job);
-}
-
-Result<> CheckpointCommitter::decline(PeerId leader, std::uint64_t step) {
-  return session_.send(leader, kFilesTopic, Report{{.step = step}, kDeclined}.pack());
-}
-
-Result<> CheckpointCommitter::announce_restart() {
-  for (PeerId peer = 0; peer < session_.peers(); ++peer)
-    if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRestartTopic, ""));
-  return {};
 }
 
 // Sends the files of all local processes to the leader, once all are flushed.
@@ -99,35 +90,24 @@ Result<> CheckpointCommitter::report_files() {
 Result<> CheckpointCommitter::handle_messages() {
   for (const auto& [peer, bytes] : session_.receive(kFilesTopic)) {
     GOSSAMER_TRY_ASSIGN(reports_[peer], Report::unpack(bytes));
-    declined_ |= reports_[peer].error == kDeclined;
   }
   for (const auto& [peer, bytes] : session_.receive(kOutcomeTopic)) {
     GOSSAMER_TRY_ASSIGN(Report outcome, Report::unpack(bytes));
     if (job_ && peer == job_->leader && outcome.manifest.step == status_.step) complete(std::move(outcome));
   }
-  bool leader_lost = job_ && !session_.member(job_->leader);
-  for (const auto& [peer, bytes] : session_.receive(kRestartTopic)) {
-    if (!job_) continue;
-    std::erase(job_->writers, peer);
-    leader_lost |= peer == job_->leader;
-  }
-  // Keep the files, because the leader may have committed them before it failed.
-  if (leader_lost)
-    status_.error = fmt::format("peer {} was lost while committing it", std::exchange(job_, {})->leader);
   return {};
 }
 
 void CheckpointCommitter::commit_if_complete() {
   Report outcome{.manifest = job_->manifest};
   for (const PeerId peer : job_->writers) {
-    if (!session_.member(peer)) continue;
     const auto report = reports_.find(peer);
     if (report == reports_.end() || report->second.manifest.step != status_.step) return;
     outcome.merge(report->second);
   }
   reports_.clear();
   committing_ = in_background([root = job_->root, outcome]() mutable {
-    if (!outcome.error.empty()) return outcome;
+    if (!outcome.error.empty() || outcome.manifest.elastic) return outcome;
     if (const auto written = write_manifest(root, outcome.manifest); !written)
       outcome.error = written.error().message;
     return outcome;
@@ -141,8 +121,9 @@ void CheckpointCommitter::complete(Report outcome) {
       in_background([job = *std::exchange(job_, {}), outcome = std::move(outcome), rank = session_.rank()] {
         if (outcome.error.empty()) {
           // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
-          if (!write_manifest(job.root, outcome.manifest)) return;
-          prune_checkpoints(job.root, job.keep, job.manifest.step);
+          if (!job.manifest.elastic && !write_manifest(job.root, outcome.manifest)) return;
+          prune_checkpoints(job.root, job.keep, job.manifest.step,
+                            job.manifest.elastic ? std::optional(rank) : std::nullopt);
         }
         remove_uncommitted_files(job.root, job.manifest.step, rank);
       });
@@ -154,7 +135,7 @@ Result<> CheckpointCommitter::poll() {
   if (job_ && job_->leader == session_.rank() && !committing_.valid()) commit_if_complete();
   if (is_ready(committing_)) {
     Report outcome = committing_.get();
-    if (!outcome.error.empty() && outcome.error != kDeclined)
+    if (!outcome.error.empty())
       log_.warn("the checkpoint at step {} failed, and earlier checkpoints are kept: {}", status_.step,
                 outcome.error);
     const std::string message = outcome.pack();

@@ -2,7 +2,7 @@
 //
 // Every peer flushes its files on a background thread and reports their checksums to the leader. The leader
 // then writes the manifest and sends it to all peers, which store a copy and apply the retention policy to
-// their disks.
+// their disks. In an elastic run, each peer is the leader and only writer of its own checkpoints.
 //
 // Not thread-safe.
 #pragma once
@@ -40,10 +40,6 @@ class CheckpointCommitter {
 
   // Starts flushing and committing `file` in the background. REQUIRES: !busy().
   void submit(Job job, std::unique_ptr<StateFileWriter> file);
-  // Cancels a checkpoint that was requested after this peer's last step.
-  Result<> decline(PeerId leader, std::uint64_t step);
-  // Tells the other peers not to wait for this peer's previous incarnation.
-  Result<> announce_restart();
 
   // Makes progress without blocking. Safe to call while the session waits.
   Result<> poll();
@@ -58,8 +54,6 @@ class CheckpointCommitter {
   bool busy() const { return job_.has_value() || cleaning_.valid(); }
   const CheckpointStatus& status() const { return status_; }
   std::uint64_t last_committed() const { return last_committed_; }
-  // Whether a peer has declined a checkpoint, so that no later one can be complete.
-  bool declined() const { return declined_; }
 
  private:
   // The files of a process, a peer or the whole checkpoint, or the reason why they are missing.
@@ -87,7 +81,6 @@ class CheckpointCommitter {
   std::future<void> cleaning_;        // removes old and uncommitted files
   CheckpointStatus status_;
   std::uint64_t last_committed_ = 0;
-  bool declined_ = false;
 };
 
 }  // namespace gossamer

@@ -9,14 +9,15 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kWantedTopic = "checkpoint-wanted";    // to the aggregator
-constexpr std::string_view kRequestTopic = "checkpoint-request";  // from the aggregator; carries the step
+constexpr std::string_view kRequestTopic = "checkpoint-request";  // carries the sender's step
 
 constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
 
-// The peers of an elastic run are often stopped one after another. A recent checkpoint of all of them is
-// worth more than a newer one of the few that remain.
-constexpr Duration kRecent = std::chrono::seconds(10);
+// Peers that save because of the same event may be a few steps apart. Their models can still be averaged.
+std::uint64_t oldest_similar_step(std::uint64_t step) {
+  constexpr std::uint64_t kStepsApartMax = 16;
+  return step - std::min(step, kStepsApartMax);
+}
 
 }  // namespace
 
@@ -34,35 +35,25 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& s
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = step;
   interval_start_ = clock_.now();
-  return session_.joining() ? committer_.announce_restart() : Result<>();
+  return {};
 }
 
-void CheckpointCoordinator::finish() {
-  pauses_.end();
-  finished_ = true;
-}
-
-bool CheckpointCoordinator::saved_recently() const {
-  return last_save_ && status().error.empty() && clock_.now() - *last_save_ < kRecent;
-}
+void CheckpointCoordinator::finish() { pauses_.end(); }
 
 void CheckpointCoordinator::request_stop() {
   if (std::exchange(stop_requested_, true)) return;
-  if (elastic_)
-    (saved_recently() ? stopping_ : save_wanted_) = true;
-  else if (group_.is_leader())
-    pauses_.request(kSave | kStop);
+  if (!elastic_ && group_.is_leader()) pauses_.request(kSave | kStop);
 }
 
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
   if (!elastic_) return pauses_.poll();
-  save_wanted_ |= !session_.receive(kWantedTopic).empty();
-  for (const auto& [peer, step] : session_.receive(kRequestTopic))
-    request_ = ElasticRequest{.step = std::strtoull(step.c_str(), nullptr, 10), .leader = peer};
-  if (!finished_ || !request_) return {};
-  const ElasticRequest request = *std::exchange(request_, {});
-  return committer_.decline(request.leader, request.step);
+  for (const auto& [peer, text] : session_.receive(kRequestTopic)) {
+    const std::uint64_t step = std::strtoull(text.c_str(), nullptr, 10);
+    // Peers that stop together all send a request, and one checkpoint serves them all.
+    if (status().step < step || asynchronous_) requested_at_ = step;
+  }
+  return {};
 }
 
 void CheckpointCoordinator::drain(Duration timeout) {
@@ -89,9 +80,9 @@ std::vector<PeerId> CheckpointCoordinator::members() const {
 bool CheckpointCoordinator::take_scheduled(std::uint64_t step, const CheckpointOptions& schedule) {
   if (session_.aggregator() != session_.rank() || committer_.busy()) return false;
   const bool by_step =
-      (elastic_ || asynchronous_) && schedule.every_steps > 0 && step % schedule.every_steps == 0;
+      !elastic_ && asynchronous_ && schedule.every_steps > 0 && step % schedule.every_steps == 0;
   const bool by_time = schedule.every > Duration::zero() && clock_.now() - interval_start_ >= schedule.every;
-  if (!std::exchange(save_wanted_, false) && (committer_.declined() || !(by_step || by_time))) return false;
+  if (!by_step && !by_time) return false;
   interval_start_ = clock_.now();
   return true;
 }
@@ -120,15 +111,13 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step, const Check
 }
 
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step, const CheckpointOptions& schedule) {
-  if (session_.aggregator() != session_.rank() && std::exchange(save_wanted_, false))
-    GOSSAMER_TRY(session_.send(*session_.aggregator(), kWantedTopic, ""));
-  if (take_scheduled(step, schedule)) {
-    request_ = ElasticRequest{std::max(step, status().step + 1), session_.rank(), members()};
-    for (const PeerId peer : request_->writers)
-      if (peer != session_.rank())
-        GOSSAMER_TRY(session_.send(peer, kRequestTopic, std::to_string(request_->step)));
+  if (stopping_) return false;
+  if (stop_requested_ || take_scheduled(step, schedule)) {
+    requested_at_ = step;
+    for (const PeerId peer : members())
+      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRequestTopic, std::to_string(step)));
   }
-  return request_.has_value();
+  return requested_at_ || (schedule.every_steps > 0 && step % schedule.every_steps == 0);
 }
 
 Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
@@ -156,20 +145,17 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   if (!elastic_) {
     GOSSAMER_TRY_ASSIGN(step, agree_on_step(step));
     job.writers = members();
-  } else if (auto request = std::exchange(request_, {})) {
-    step = request->step;
-    job.leader = request->leader;
-    job.writers = std::move(request->writers);
   } else {
-    // The caller chose this step. A rejoined peer may never reach it, so each peer commits its own file.
     job.leader = session_.rank();
     job.writers = {job.leader};
-    job.manifest.independent_since = std::max<std::uint64_t>(step, 1) - 1;
+    job.manifest.independent_since = requested_at_ ? oldest_similar_step(std::min(step, *requested_at_))
+                                                   : std::max<std::uint64_t>(step, 1) - 1;
+    requested_at_.reset();
   }
   auto file = std::make_unique<StateFileWriter>(root, step, session_.rank(), group_.rank);
   GOSSAMER_TRY(write(*file));
   committer_.submit(std::move(job), std::move(file));
-  last_save_ = interval_start_ = clock_.now();
+  interval_start_ = clock_.now();
   stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
   // Only fixed-membership runs block here. An elastic peer keeps training until the commit, because the
   // other peers may need its payloads to finish their current step and save.
@@ -180,14 +166,12 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
 void CheckpointCoordinator::save_emergency(const std::string& root, Manifest manifest,
                                            const WriteState& write) {
   committer_.join_threads();
-  manifest.independent_since = std::max(first_step_, committer_.last_committed());
-  if (manifest.step <= *manifest.independent_since ||
-      (saved_recently() && committer_.last_committed() == status().step))
-    return;
-  // An interrupted commit may have succeeded even though its outcome did not arrive.
-  for (const Manifest& committed : list_checkpoints(root).manifests)
-    if (saved_recently() && committed.step == status().step && committed.find(session_.rank(), 0)) return;
-  manifest.sequence = next_sequence(root, true);
+  if (manifest.step <= first_step_) return;
+  if (manifest.sequence == 0) manifest.sequence = next_sequence(root, true);
+  for (const Manifest& saved : list_checkpoints(root).manifests)
+    if (saved.sequence == manifest.sequence && saved.step == manifest.step && saved.find(session_.rank(), 0))
+      return;
+  manifest.independent_since = oldest_similar_step(manifest.step);
   const auto save = [&]() -> Result<> {
     StateFileWriter file(root, manifest.step, session_.rank(), 0);
     GOSSAMER_TRY(write(file));

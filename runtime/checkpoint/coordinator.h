@@ -1,8 +1,9 @@
 // Decides with the other peers when to save a checkpoint and when to stop.
 //
 // With fixed membership, all peers save after the same step; asynchronous peers save at their own steps,
-// while no exchange is in flight. In an elastic run, the metrics aggregator asks the current members to save
-// after their next step, so no peer blocks. Not thread-safe.
+// while no exchange is in flight. In an elastic run, each peer commits its own file, so that no failure can
+// block or invalidate a checkpoint. The metrics aggregator and stopping peers ask all members to save after
+// their next step. Not thread-safe.
 #pragma once
 
 #include <functional>
@@ -23,7 +24,7 @@ class CheckpointCoordinator {
 
   // Call when training starts or resumes at `step`.
   Result<> start(std::uint64_t step);
-  // Call after the last step. Later requests from other peers are declined.
+  // Call after the last step. Later requests from other peers are ignored.
   void finish();
 
   // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
@@ -33,6 +34,7 @@ class CheckpointCoordinator {
   // Like wait(), but waits at most `timeout` for the other peers, and only logs failures.
   void drain(Duration timeout);
   void request_stop();
+  bool stop_requested() const { return stop_requested_; }
   bool stopping() const { return stopping_; }
   bool should_stop() const { return stopping_ && !committer_.busy(); }
   const CheckpointStatus& status() const { return committer_.status(); }
@@ -45,13 +47,6 @@ class CheckpointCoordinator {
   Result<> poll_group();
 
  private:
-  struct ElasticRequest {
-    std::uint64_t step = 0;
-    PeerId leader = 0;
-    std::vector<PeerId> writers;
-  };
-
-  bool saved_recently() const;
   bool take_scheduled(std::uint64_t step, const CheckpointOptions& schedule);
   Result<bool> decide_fixed(std::uint64_t step, const CheckpointOptions& schedule);
   Result<bool> decide_elastic(std::uint64_t step, const CheckpointOptions& schedule);
@@ -68,13 +63,10 @@ class CheckpointCoordinator {
   std::uint64_t decisions_ = 0;  // should_checkpoint() calls, which pauses_ counts in place of steps
   std::uint64_t first_step_ = 0;
   Time interval_start_;
-  std::optional<Time> last_save_;
   bool stop_requested_ = false;
-  bool stop_agreed_ = false;  // the next checkpoint is the final one
-  bool stopping_ = false;     // the final checkpoint has been started
-  bool finished_ = false;
-  bool save_wanted_ = false;               // elastic: a stopping peer needs a checkpoint
-  std::optional<ElasticRequest> request_;  // elastic: the checkpoint to save next
+  bool stop_agreed_ = false;                   // the next checkpoint is the final one
+  bool stopping_ = false;                      // the final checkpoint has been started
+  std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for a checkpoint
 };
 
 }  // namespace gossamer

@@ -187,20 +187,25 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
   return write_file_atomically(path, std::string_view(text));
 }
 
-void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step) {
+void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
+                       std::optional<PeerId> independent_peer) {
   const CheckpointListing listing = list_checkpoints(root);
   std::set<std::uint64_t> kept, committed;
-  for (const Manifest& manifest : listing.manifests) {
-    committed.insert(manifest.step);
-    if (kept.size() < keep) kept.insert(manifest.step);
+  for (const Manifest& manifest : listing.manifests) committed.insert(manifest.step);
+  for (std::span<const Manifest> rest(listing.manifests); !rest.empty() && keep > 0; --keep) {
+    const auto group = newest_group(rest);
+    for (const Manifest& manifest : group) kept.insert(manifest.step);
+    rest = rest.subspan(group.size());
   }
+  const std::string own_prefix = independent_peer ? fmt::format("peer-{}.", *independent_peer) : "";
   for (const std::string& directory : list_names(root)) {
     const auto old = parse_step(directory);
     if (!old || *old == step || kept.contains(*old) || (*old > step && !committed.contains(*old))) continue;
     // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
     remove_files_if(root, *old, is_manifest);
     remove_files_if(root, *old, [&](const std::string& name) {
-      return is_state_file(name) && (*old < step || is_listed(listing, *old, name));
+      return is_state_file(name) &&
+             ((*old < step && name.starts_with(own_prefix)) || is_listed(listing, *old, name));
     });
   }
 }

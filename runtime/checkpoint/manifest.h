@@ -32,7 +32,7 @@ struct CheckpointFile {
 struct Manifest {
   std::uint64_t step = 0;  // names the subdirectory; asynchronous peers may be at earlier steps
   // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older
-  // checkpoint or with more peers.
+  // checkpoint or with more peers. All checkpoints of one elastic run share a number.
   std::uint64_t sequence = 0;
   double epoch = 0;
   std::string algorithm;
@@ -73,8 +73,10 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest);
 
 // Removes all but the newest `keep` checkpoints. Uncommitted ones from `step` on are kept, because they may
 // still be in progress. This function and the next never remove unrelated files, and they ignore errors
-// because leftover files are harmless.
-void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step);
+// because leftover files are harmless. With `independent_peer`, all uncommitted files of other peers are
+// kept.
+void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
+                       std::optional<PeerId> independent_peer = {});
 // Removes the files of `peer` at `step` that no manifest lists.
 void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer);
 

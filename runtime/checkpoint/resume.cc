@@ -77,7 +77,9 @@ class ResumeSearch {
       rest = rest.subspan(group.size());
       GOSSAMER_TRY(check_compatible(group.front()));
       GOSSAMER_TRY_ASSIGN(auto point, read_averaged(group));
-      if (point) return point;
+      if (!point) continue;
+      point->newest_sequence = manifests.front().sequence;
+      return point;
     }
     return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
                                            "files, or remove the directory to start from step 0",
@@ -160,12 +162,15 @@ class ResumeSearch {
   Result<std::optional<ResumePoint>> read_averaged(std::span<const Manifest> manifests) {
     GOSSAMER_TRY_ASSIGN(std::vector<SavedReplica> replicas, locate_replicas(manifests));
     if (replicas.empty()) return std::nullopt;
-    const Manifest& newest = manifests.front();
+    const Manifest& newest = *std::ranges::find(manifests, replicas.front().step, &Manifest::step);
     ResumePoint point{.manifest = newest, .same_config = same_config(newest)};
     // Peers that average gradients stay identical only if they start with the same optimizer state.
     const Algorithm* const saved = find_algorithm(newest.algorithm);
     const bool states_agree = saved && saved->exchanges == Exchanges::gradient && !newest.elastic;
-    const std::size_t candidates = session_.exchanges_gradients() && !states_agree ? 1 : replicas.size();
+    // Schedulers and counters must match the step that the run resumes from.
+    const auto current =
+        static_cast<std::size_t>(std::ranges::count(replicas, newest.step, &SavedReplica::step));
+    const std::size_t candidates = session_.exchanges_gradients() && !states_agree ? 1 : current;
     GOSSAMER_TRY_ASSIGN(point.file, obtain_file(std::span(replicas).first(candidates)));
     point.state = point.file.state();
     for (StateTensor& tensor : point.state.tensors) {
@@ -224,7 +229,10 @@ class ResumeSearch {
     }
     for (const SavedReplica& replica : replicas)
       if (!replica.reader) add_error(replica.error);
-    std::erase_if(replicas, [](const SavedReplica& replica) { return !replica.reader; });
+    std::set<PeerId> seen;  // a peer may have saved twice in quick succession
+    std::erase_if(replicas, [&](const SavedReplica& replica) {
+      return !replica.reader || !seen.insert(replica.entry.peer).second;
+    });
     return replicas;
   }
 
@@ -304,7 +312,11 @@ class ResumeSearch {
 
 Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
                                                      const std::string& root, const Manifest& run, Log& log) {
-  return ResumeSearch(session, group, root, run, log).find();
+  for (;;) {
+    auto point = ResumeSearch(session, group, root, run, log).find();
+    // In an elastic run, the survivors search again if a peer fails while it sends its files.
+    if (point || point.error().code != Errc::not_found || !run.elastic) return point;
+  }
 }
 
 }  // namespace gossamer

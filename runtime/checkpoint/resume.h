@@ -21,6 +21,7 @@ struct ResumePoint {
   StateFile file;
   StateDict state;  // refers to `file` and `averaged`
   std::vector<AlignedBuffer<std::byte>> averaged;
+  std::uint64_t newest_sequence = 0;  // unless `exact`: the largest Manifest::sequence on any host
 };
 
 // Collective. `run` describes the current run. Returns no value if no host has a checkpoint under `root`.

@@ -24,11 +24,12 @@ std::span<const T> elements(const Arrival& arrival) {
 
 }  // namespace
 
-void Average::begin(const View& view, std::span<const float> vector, std::span<float> mean) {
+void Average::begin(const View& view, std::span<const float> vector, std::span<float> mean,
+                    std::optional<Round> number) {
   GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
   GOSSAMER_CHECK(view.has(self_) && vector.size() == mean.size(),
                  "average() requires a member, and input and output of equal size");
-  call_ = {view.number, call_.view == view.number ? call_.number + 1 : 1};
+  call_ = {view.number, number.value_or(call_.view == view.number ? call_.number + 1 : 1)};
   vector_ = vector;
   mean_ = mean;
   ring_.clear();

@@ -33,7 +33,8 @@ class Average {
       : self_(self), bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
 
   // See Engine::average() and Engine::average_status().
-  void begin(const View& view, std::span<const float> vector, std::span<float> mean);
+  void begin(const View& view, std::span<const float> vector, std::span<float> mean,
+             std::optional<Round> number = {});
   std::optional<Errc> outcome() const { return outcome_; }
   std::vector<PeerId> waiting_for() const;
 

@@ -136,6 +136,7 @@ void Engine::apply(std::span<float> vector) {
 }
 
 void Engine::cancel() {
+  average_->members_changed();
   for (auto& engine : engines_) engine->cancel();
 }
 
@@ -152,6 +153,12 @@ void Engine::load_corrections(Reader& from) {
 void Engine::average(std::span<const float> vector, std::span<float> mean) {
   GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() called while a round is open");
   average_->begin(view(), vector, mean);
+}
+
+void Engine::average(std::span<const float> vector, std::span<float> mean, const View& members,
+                     Round number) {
+  GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() called while a round is open");
+  average_->begin(members, vector, mean, number);
 }
 
 std::optional<Errc> Engine::average_status() const { return average_->outcome(); }

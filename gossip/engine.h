@@ -160,7 +160,7 @@ class Engine {
   void apply(std::span<float> vector);
 
   // Stops accessing a vector that is being mixed in place, after the trainer has stopped waiting for the
-  // round. If there is such a round, step() fails from then on.
+  // round. If there is such a round, step() fails from then on. Also aborts an average().
   void cancel();
   // Applies the corrections of one bucket whose rounds have closed.
   void apply(std::size_t bucket, std::span<float> range);
@@ -178,6 +178,9 @@ class Engine {
   // REQUIRES: Transport::set_peer() was called for all members, no other average is in progress, and no
   // synchronous round is open.
   void average(std::span<const float> vector, std::span<float> mean);
+  // Averages over `members`, a subset of view(). They may have taken part in different
+  // earlier calls, so they must agree on a `number` for this one that exceeds all previous numbers.
+  void average(std::span<const float> vector, std::span<float> mean, const View& members, Round number);
   // Status of the last average(): nullopt while in progress, ok when `mean` is complete, or peer_gone if a
   // member was lost or the view changed (retry in the next view). A failure may affect only some members, so
   // they must agree on the status before using the result.

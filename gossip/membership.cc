@@ -10,7 +10,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x56535347;  // "GSSV"
-constexpr std::uint16_t kVersion = 4;
+constexpr std::uint16_t kVersion = 5;
 enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5 };
 
 Writer begin(Kind kind) {
@@ -31,6 +31,7 @@ void put_ballot(Writer& writer, const Ballot& ballot) {
 void put(Writer& writer, const View& view) {
   writer.put(view.number);
   writer.put(view.first_round);
+  writer.put(view.first_step);
   writer.put(view.aggregator);
   writer.array(std::span<const Incarnation>(view.incarnations));
 }
@@ -48,6 +49,7 @@ View get_view(Reader& reader, std::size_t peers) {
   View view;
   view.number = reader.get<std::uint32_t>();
   view.first_round = reader.get<Round>();
+  view.first_step = reader.get<std::uint64_t>();
   view.aggregator = reader.get<PeerId>();
   view.incarnations.resize(peers);
   reader.array(std::span<Incarnation>(view.incarnations));
@@ -211,6 +213,7 @@ void Membership::promise(PeerId to, const Ballot& ballot, Round next_round) {
   put_ballot(writer, ballot);
   // A joining peer may not have reached the first round of its first view yet.
   writer.put(std::max(next_round, view_.first_round));
+  writer.put(step_);
   writer.put<std::uint8_t>(closed_);
   put(writer, view_);
   send(to, writer);
@@ -226,7 +229,7 @@ void Membership::count_promises() {
     first = std::max(first, promised->second);
   }
   View next{proposal_->ballot.number, setup_.rounds_shared ? first : 0, proposal_->incarnations,
-            view_.aggregator};
+            view_.aggregator, step_};
   const auto continues = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };
@@ -275,6 +278,7 @@ void Membership::forward_view() {
 
 void Membership::installed(const View& view, const Ballot& ballot) {
   view_ = view;
+  set_step(view.first_step);
   chosen_ = ballot;
   fresh_.push_back(view);
   member_ = true;
@@ -359,6 +363,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
   const auto ballot = get_ballot<Ballot>(reader);
   const auto chosen = kind == Kind::prepare ? get_ballot<Ballot>(reader) : Ballot{};
   const Round theirs = kind == Kind::promise ? reader.get<Round>() : 0;
+  const auto step = kind == Kind::promise ? reader.get<std::uint64_t>() : 0;
   const bool closed = kind == Kind::promise && reader.get<std::uint8_t>() != 0;
   const View view = get_view(reader, setup_.alive.size());
   if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
@@ -378,6 +383,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
     case Kind::promise: {
       if (!member_) return {};
       closed_ |= closed;
+      set_step(step);
       const bool asked =
           proposal_ && proposal_->ballot == promised_ &&
           std::pair(ballot.number, ballot.order) == std::pair(promised_.number, promised_.order);

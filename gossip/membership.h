@@ -78,6 +78,8 @@ class Membership {
   Result<> receive(PeerId from, std::span<const std::byte> bytes, Round next_round);
   // Call after died() and returned(), and after starting rounds, to keep a proposer's own promise current.
   void advance(Round next_round);
+  // Sets the step count that later promises report. See View::first_step.
+  void set_step(std::uint64_t step) { step_ = std::max(step_, step); }
 
   struct Message {
     PeerId to = 0;
@@ -90,6 +92,9 @@ class Membership {
   bool frozen() const {
     return !fresh_.empty() || (setup_.rounds_shared && member_ && promised_.number > view_.number);
   }
+
+  // Like frozen(), but also for asynchronous algorithms.
+  bool changing() const { return !fresh_.empty() || promised_.number > view_.number; }
 
   // Returns the views installed since the last call, in order. A view is withheld until the control plane has
   // reported the addresses of all its members, or of all members of a later view.
@@ -145,6 +150,7 @@ class Membership {
   std::vector<View> fresh_;          // views not yet returned by take_views()
   Ballot chosen_;                    // ballot of view_
   Ballot promised_;
+  std::uint64_t step_ = 0;  // the largest step count of any member that this peer knows of
   std::uint32_t attempts_ = 0;
   std::uint32_t rejected_ = 0;      // latest view rejected for an outdated ballot
   std::optional<PeerId> proposer_;  // proposer of view_, while the view may need forwarding

@@ -19,6 +19,8 @@ struct View {
   std::vector<Incarnation> incarnations;  // incarnation of each rank; 0 if not a member
   // The member that writes the results. Initially rank 0; if it leaves, the lowest surviving rank takes over.
   PeerId aggregator = 0;
+  // The largest step count of any member when the view was decided. New members continue from there.
+  std::uint64_t first_step = 0;
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }
 

@@ -125,8 +125,6 @@ Result<> AlgorithmState::reanchor() {
   GOSSAMER_TRY(exchange_.prepare_save());
   // Replicas and outer optimizers must restart from the same model on all peers. Use the mean if they differ.
   GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model_bytes()));
-  if (!equal && options_.membership.mode == MembershipMode::elastic)
-    return fail(Errc::invalid_argument, "all peers of an elastic run must load the same weights");
   {
     const auto guard = data_.lock();
     Engine& engine = data_.engine();

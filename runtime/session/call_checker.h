@@ -26,9 +26,9 @@ class CallChecker {
     CallChecker& checker_;
   };
 
-  // With `lockstep`, all peers must make each call at the same step.
-  CallChecker(const SessionPosition& position, Messenger& messenger, bool lockstep)
-      : position_(position), messenger_(messenger), lockstep_(lockstep) {}
+  // With `lockstep`, all peers must make each call at the same step. See CallId for `elastic`.
+  CallChecker(const SessionPosition& position, Messenger& messenger, bool lockstep, bool elastic)
+      : position_(position), messenger_(messenger), lockstep_(lockstep || elastic), elastic_(elastic) {}
 
   // Describes the latest call, such as "barrier()".
   const std::string& name() const { return latest_.name; }
@@ -39,7 +39,7 @@ class CallChecker {
 
  private:
   struct Call {
-    std::uint64_t sequence = 0;
+    CallId id;
     SessionPosition position;
     std::string name;
   };
@@ -48,7 +48,8 @@ class CallChecker {
 
   const SessionPosition& position_;
   Messenger& messenger_;
-  bool lockstep_;
+  bool lockstep_, elastic_;
+  CallId previous_;  // the call before latest_
   Call latest_;
   bool active_ = false;
   std::map<PeerId, Call> announced_;

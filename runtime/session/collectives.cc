@@ -7,12 +7,11 @@
 #include <deque>
 
 #include "kernels/buffer.h"
+#include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kContributionTopic = "contribution";  // to the coordinator: call name and value
-constexpr std::string_view kReductionTopic = "reduction";        // from the coordinator: error and result
 constexpr std::string_view kChunkRequestTopic = "chunk-request";
 constexpr std::string_view kChunkTopic = "chunk";
 
@@ -29,18 +28,27 @@ Failure malformed_collective(PeerId peer) {
 }
 
 Failure lost_in_collective(PeerId peer, const std::string& call) {
-  return fail(Errc::peer_gone, fmt::format("peer {} was lost during {}", peer, call));
+  return fail(Errc::not_found, fmt::format("{} failed because peer {} has left the run or one of the two "
+                                           "peers has only just joined; use a current member as the source",
+                                           call, peer));
 }
 
 std::string no_result(const std::map<PeerId, std::string>&) { return {}; }
+
+std::string largest_value(const std::map<PeerId, std::string>& values) {
+  std::string largest;
+  for (const auto& [peer, value] : values) largest = std::max(largest, value);
+  return largest;
+}
 
 // One peer's link in a broadcast chain. Receivers pull the chunks, which bounds the memory in flight and lets
 // them switch to another source.
 class ChunkRelay {
  public:
-  // Without a `source`, the buffer is already complete.
-  ChunkRelay(Messenger& messenger, Stream& stream, MemoryView buffer, std::optional<PeerId> source)
+  // Without a `source`, the buffer is already complete. `id` filters out messages of a failed broadcast.
+  ChunkRelay(Messenger& messenger, Stream& stream, MemoryView buffer, std::optional<PeerId> source, CallId id)
       : messenger_(messenger),
+        suffix_(fmt::format("/{}/{}", id.step, id.number)),
         device_(buffer.kind == MemoryKind::host ? nullptr : &stream),
         buffer_(buffer),
         source_(source.value_or(0)),
@@ -56,7 +64,7 @@ class ChunkRelay {
   }
 
   Result<> pull() {
-    for (const auto& [peer, bytes] : messenger_.take(kChunkTopic)) {
+    for (const auto& [peer, bytes] : take(kChunkTopic)) {
       if (peer != source_) continue;
       const std::span<std::byte> chunk = chunk_at(buffer_, received_);
       if (bytes.size() != chunk.size()) return malformed_collective(peer);
@@ -68,22 +76,31 @@ class ChunkRelay {
          requested_ += kChunkSize) {
       Writer request;
       request.put<std::uint64_t>(requested_);
-      messenger_.send(source_, kChunkRequestTopic, request.string());
+      messenger_.send(source_, kChunkRequestTopic, request.string() + suffix_);
     }
     return {};
   }
 
   void serve() {
-    for (const auto& [peer, bytes] : messenger_.take(kChunkRequestTopic))
+    for (const auto& [peer, bytes] : take(kChunkRequestTopic))
       requests_[peer].push_back(Reader(bytes).get<std::uint64_t>());
     for (auto& [peer, offsets] : requests_)
       for (; !offsets.empty() && offsets.front() < received_; offsets.pop_front())
-        messenger_.send(peer, kChunkTopic,
-                        string_of(OnHost<std::byte>(device_, chunk_at(buffer_, offsets.front())).span()));
+        messenger_.send(
+            peer, kChunkTopic,
+            string_of(OnHost<std::byte>(device_, chunk_at(buffer_, offsets.front())).span()) + suffix_);
   }
 
  private:
+  Messenger::Messages take(std::string_view topic) {
+    Messenger::Messages messages = messenger_.take(topic);
+    std::erase_if(messages, [this](const auto& message) { return !message.second.ends_with(suffix_); });
+    for (auto& [peer, bytes] : messages) bytes.resize(bytes.size() - suffix_.size());
+    return messages;
+  }
+
   Messenger& messenger_;
+  std::string suffix_;
   Stream* device_;  // null for host memory
   MemoryView buffer_;
   PeerId source_;
@@ -97,44 +114,33 @@ class ChunkRelay {
 // waiting.
 Result<std::string> Collectives::all_reduce(std::string_view value, const Reducer& reduce,
                                             const std::function<void()>& serve) {
-  const PeerId coordinator = *peers_.aggregator();
+  if (const Elastic* elastic = peers_.elastic())
+    GOSSAMER_TRY(wait_.for_control([&] { return !elastic->changing(); }));
   Writer contribution;
   contribution.text(calls_.name());
   contribution.text(value);
-  messenger_.send(coordinator, kContributionTopic, contribution.string());
-  if (coordinator == peers_.rank()) GOSSAMER_TRY(coordinate(reduce, serve));
-
-  Messenger::Messages replies;
+  Agreement& agreement = peers_.begin_agreement(contribution.string());
   GOSSAMER_TRY(wait_.for_control([&] {
     if (serve) serve();
-    replies = messenger_.take(kReductionTopic);
-    return !replies.empty() || !peers_.is_participant(coordinator);
+    if (auto values = agreement.take_values()) agreement.decide(check_and_reduce(std::move(*values), reduce));
+    peers_.flush_agreement();
+    return agreement.result().has_value();
   }));
-  if (replies.empty()) return lost_in_collective(coordinator, calls_.name());
-  Reader reader(replies.front().second);
+  Reader reader(*agreement.result());
   std::string error = reader.text(), result = reader.text();
-  if (!reader.ok()) return malformed_collective(coordinator);
+  if (!reader.ok()) return fail(Errc::corrupt, "received a malformed collective result");
   if (!error.empty()) return fail(Errc::invalid_argument, std::move(error));
   return result;
 }
 
-Result<> Collectives::coordinate(const Reducer& reduce, const std::function<void()>& serve) {
-  Contributions values;
-  PeerId next = 0;
-  GOSSAMER_TRY(wait_.for_control([&] {
-    if (serve) serve();
-    for (auto& [peer, bytes] : messenger_.take(kContributionTopic)) values[peer] = std::move(bytes);
-    while (next < peers_.size() && (values.contains(next) || !peers_.is_participant(next))) ++next;
-    return next == peers_.size();
-  }));
-  std::erase_if(values, [&](const auto& entry) { return !peers_.is_participant(entry.first); });
+// Runs on the coordinator. Returns an error message, which is empty on success, and the result.
+std::string Collectives::check_and_reduce(Contributions values, const Reducer& reduce) const {
   std::string error;
   for (auto& [peer, value] : values) {
     Reader reader(value);
     const std::string call = reader.text();
     value = reader.text();
-    if (!reader.ok()) return malformed_collective(peer);
-    if (call != calls_.name())
+    if (!reader.ok() || call != calls_.name())
       error = fmt::format(
           "peer {} called {}, but peer {} called {}; all peers must make the same collective calls in the "
           "same order",
@@ -143,8 +149,7 @@ Result<> Collectives::coordinate(const Reducer& reduce, const std::function<void
   Writer reply;
   reply.text(error);
   reply.text(error.empty() ? reduce(values) : "");
-  for (const auto& [peer, value] : values) messenger_.send(peer, kReductionTopic, reply.string());
-  return {};
+  return reply.string();
 }
 
 Result<> Collectives::barrier() {
@@ -193,17 +198,22 @@ Result<> Collectives::broadcast(MemoryView buffer, PeerId root) {
     previous = peer;
   }
 
-  ChunkRelay relay(messenger_, data_.stream(), buffer, source);
+  ChunkRelay relay(messenger_, data_.stream(), buffer, source, peers_.agreement_id());
+  const View members = peers_.participants();
+  const auto is_alive = [&](PeerId peer) { return peers_.is_alive(peer, members.incarnations[peer]); };
   Result<> status;
   GOSSAMER_TRY(wait_.for_control([&] {
-    if (!peers_.is_participant(relay.source())) relay.switch_source(root);
-    status = peers_.is_participant(root) ? relay.pull() : lost_in_collective(root, calls_.name());
+    if (!is_alive(root)) return true;
+    if (!is_alive(relay.source())) relay.switch_source(root);
+    status = relay.pull();
     relay.serve();
     return !status || relay.complete();
   }));
   GOSSAMER_TRY(status);
   // The caller may modify the buffer only after the rest of the chain has read it.
-  GOSSAMER_TRY(all_reduce("", no_result, [&] { relay.serve(); }));
+  GOSSAMER_TRY_ASSIGN(const std::string failed,
+                      all_reduce(relay.complete() ? "" : "failed", largest_value, [&] { relay.serve(); }));
+  if (!failed.empty()) return lost_in_collective(root, calls_.name());
   return {};
 }
 
@@ -228,36 +238,96 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
     std::string& value = gathered[peer] = peer == peers_.rank() ? std::string(bytes) : string_of(inlined);
     if (size <= kInlineSizeMax) continue;
     value.resize(size);
-    GOSSAMER_TRY(broadcast({reinterpret_cast<std::byte*>(value.data()), size}, peer));
+    const Result<> status = broadcast({reinterpret_cast<std::byte*>(value.data()), size}, peer);
+    if (!status && status.error().code != Errc::not_found) return Failure(status.error());
+    if (!status) value.clear();
   }
   return gathered;
 }
 
 Result<> Collectives::average(std::span<const float> input, std::span<float> mean) {
-  Engine& engine = data_.engine();
-  for (;;) {
-    GOSSAMER_TRY(peers_.poll());
-    GOSSAMER_TRY(wait_.for_engine([&] { return engine.open_rounds() == 0 && !engine.held(); }));
-    auto guard = data_.lock();
-    // The ring neighbours may not be neighbours in the topology. Elastic runs register all members.
-    if (!peers_.is_elastic() && peers_.size() > 1) {
-      for (const std::size_t distance : {std::size_t{1}, peers_.size() - 1}) {
-        const Roster::Entry& peer = peers_.roster().peers[(peers_.rank() + distance) % peers_.size()];
-        GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
-      }
-    }
-    engine.average(input, mean);
-    GOSSAMER_TRY(wait_.progress(std::move(guard)));
-    std::optional<Errc> status;
-    GOSSAMER_TRY(wait_.for_engine([&] { return (status = engine.average_status()).has_value(); }));
-    if (!peers_.is_elastic()) {
-      if (status == Errc::ok) return {};
-      return Failure(peers_.diagnose({Errc::peer_gone, "lost the connection to a peer while averaging"}));
-    }
-    // After a failure only some members may have the result, so all must agree on whether to retry.
-    GOSSAMER_TRY_ASSIGN(const std::uint64_t failed, all_max(status == Errc::ok ? 0 : 1));
-    if (failed == 0) return {};
+  if (!peers_.is_elastic() || input.data() != mean.data()) return average_on_ring(input, mean);
+
+  // A retry needs the input, so an elastic run averages in place through a bounded buffer.
+  constexpr std::size_t kBufferSize = std::size_t{4} << 20;  // elements
+  Buffer<float> buffer(&data_.stream(), std::min(kBufferSize, mean.size()));
+  while (!mean.empty()) {
+    const std::span<float> chunk = mean.first(std::min(kBufferSize, mean.size()));
+    const std::span<float> result = buffer.span().first(chunk.size());
+    GOSSAMER_TRY(average(chunk, result));
+    const auto guard = data_.lock();
+    copy(data_.stream(), result, chunk);
+    GOSSAMER_TRY(data_.stream().finish());
+    mean = mean.subspan(chunk.size());
   }
+  return {};
+}
+
+// An elastic run repeats the average among the survivors of a failure.
+Result<> Collectives::average_on_ring(std::span<const float> input, std::span<float> mean) {
+  GOSSAMER_TRY(peers_.poll());
+  GOSSAMER_TRY(wait_.for_rounds());
+  while (peers_.is_elastic()) {
+    GOSSAMER_TRY_ASSIGN(const bool succeeded, try_average(input, mean));
+    // After a failure only some members may have the result, so all must agree on whether to retry.
+    GOSSAMER_TRY_ASSIGN(const std::string failed, all_reduce(succeeded ? "" : "failed", largest_value));
+    if (failed.empty()) return {};
+  }
+  auto guard = data_.lock();
+  // The ring neighbours may not be neighbours in the topology. Elastic runs register all members.
+  for (const std::size_t distance : {std::size_t{1}, peers_.size() - 1}) {
+    const Roster::Entry& peer = peers_.roster().peers[(peers_.rank() + distance) % peers_.size()];
+    if (peer.rank != peers_.rank()) GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
+  }
+  data_.engine().average(input, mean);
+  GOSSAMER_TRY_ASSIGN(const bool succeeded, wait_for_average(std::move(guard)));
+  if (succeeded) return {};
+  return Failure(peers_.diagnose({Errc::peer_gone, "lost the connection to a peer while averaging"}));
+}
+
+// One attempt in an elastic run. All participants must use the same view, so that the next view either aborts
+// the attempt on a peer or keeps it from starting.
+Result<bool> Collectives::try_average(std::span<const float> input, std::span<float> mean) {
+  const auto pack = [](std::uint32_t view, Round calls) {
+    Writer writer;
+    writer.put(view);
+    writer.put(calls);
+    return writer.string();
+  };
+  const auto find_latest = [&](const Contributions& values) {
+    std::uint32_t view = 0;
+    Round calls = 0;
+    for (const auto& [peer, value] : values) {
+      Reader reader(value);
+      view = std::max(view, reader.get<std::uint32_t>());
+      calls = std::max(calls, reader.get<Round>());
+    }
+    return pack(view, calls);
+  };
+  GOSSAMER_TRY_ASSIGN(const std::string latest, all_reduce(pack(peers_.view(), ring_calls_), find_latest));
+  Reader reader(latest);
+  const auto view = reader.get<std::uint32_t>();
+  ring_calls_ = reader.get<Round>() + 1;
+  Engine& engine = data_.engine();
+  GOSSAMER_TRY(wait_.for_control([&] { return engine.view().number >= view; }));
+  const View members = peers_.participants();
+  if (members.number != view) return false;
+  auto guard = data_.lock();
+  engine.average(input, mean, members, ring_calls_);
+  return wait_for_average(std::move(guard));
+}
+
+// Returns whether the average succeeded on this peer.
+Result<bool> Collectives::wait_for_average(std::unique_lock<std::mutex> guard) {
+  std::optional<Errc> outcome;
+  auto status = wait_.progress(std::move(guard));
+  if (status)
+    status = wait_.for_engine([&] { return (outcome = data_.engine().average_status()).has_value(); });
+  if (status) return outcome == Errc::ok;
+  // The caller may free its vectors as soon as this call returns.
+  guard = data_.lock();
+  data_.engine().cancel();
+  return Failure(status.error());
 }
 
 Result<std::uint64_t> Collectives::all_max(std::uint64_t value) {

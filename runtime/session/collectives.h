@@ -1,4 +1,4 @@
-// Collective operations over all peers.
+// Collective operations over all peers, or over the current members of an elastic run.
 //
 // Byte collectives use the control plane. Each starts with a round trip to a coordinator, which checks that
 // all peers are in the same call. Bulk data is then streamed in chunks along a chain, so every peer sends it
@@ -33,12 +33,15 @@ class Collectives {
   Result<std::uint64_t> all_max(std::uint64_t value);
 
  private:
-  using Contributions = std::map<PeerId, std::string>;
+  using Contributions = Agreement::Values;
   using Reducer = std::function<std::string(const Contributions&)>;
 
   Result<std::string> all_reduce(std::string_view value, const Reducer& reduce,
                                  const std::function<void()>& serve = {});
-  Result<> coordinate(const Reducer& reduce, const std::function<void()>& serve);
+  std::string check_and_reduce(Contributions values, const Reducer& reduce) const;
+  Result<> average_on_ring(std::span<const float> input, std::span<float> mean);
+  Result<bool> try_average(std::span<const float> input, std::span<float> mean);
+  Result<bool> wait_for_average(std::unique_lock<std::mutex> guard);
   std::string hash(MemoryView buffer);
 
   Messenger& messenger_;
@@ -46,6 +49,7 @@ class Collectives {
   PeerTracker& peers_;
   WaitLoop& wait_;
   const CallChecker& calls_;
+  Round ring_calls_ = 0;  // elastic: the number of the latest call on the data transport
 };
 
 }  // namespace gossamer

@@ -5,24 +5,17 @@
 #include <utility>
 
 #include "base/serial.h"
-#include "kernels/buffer.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
-namespace {
-
-// The state can exceed the control plane's 4 GiB message limit. Each chunk starts with a marker byte.
-constexpr std::size_t kStateChunkSize = std::size_t{4} << 20;
-constexpr char kMoreChunks = 0, kLastChunk = 1;
-
-}  // namespace
 
 Elastic::Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization,
-                 Engine& engine, ModelState& state, Stream& stream)
+                 const SessionPosition& position, Engine& engine, ModelState& state, Stream& stream)
     : self_(setup.self),
       peers_(setup.alive.size()),
       synchronization_(synchronization),
       graph_(graph),
+      position_(position),
       engine_(engine),
       state_(state),
       stream_(stream),
@@ -38,7 +31,7 @@ void Elastic::died(PeerId peer, Incarnation incarnation) {
                                                 peer)};
   requesters_.erase(peer);
   membership_.died(peer, incarnation);
-  if (donor_ == peer) donor_.reset();
+  if (transfer_ && transfer_->sender() == peer) transfer_.reset();
   request_state();
   advance();
 }
@@ -53,7 +46,7 @@ void Elastic::returned(PeerId peer, Incarnation incarnation) {
 
 // Asks one live peer at a time, preferring neighbours.
 void Elastic::request_state() {
-  if (member_ || has_state_ || donor_) return;
+  if (member_ || has_state_ || transfer_) return;
   std::vector<PeerId> peers = potential_neighbours(graph_, self_);
   for (PeerId peer = 0; peer < peers_; ++peer) peers.push_back(peer);
   const auto is_candidate = [&](PeerId peer) {
@@ -61,71 +54,83 @@ void Elastic::request_state() {
   };
   const auto found = std::find_if(peers.begin(), peers.end(), is_candidate);
   if (found == peers.end()) return;
-  donor_ = *found;
-  partial_state_.clear();
+  transfer_.emplace(*found, state_, stream_);
   messages_.push_back({*found, kStateRequest, ""});
 }
 
 Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view bytes) {
   if (topic == kViews) {
+    membership_.set_step(completed_steps());
     GOSSAMER_TRY(membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())),
                                      engine_.next_round()));
     advance();
   } else if (topic == kStateRequest) {
-    if (!member_) messages_.push_back({from, kState, ""});
-    requesters_.insert(from);
-  } else if (topic == kState && !member_ && !has_state_ && from == donor_) {
-    if (bytes.empty()) {
-      non_members_.insert(from);
-      donor_.reset();
-      request_state();
-      return {};
-    }
-    partial_state_ += bytes.substr(1);
-    if (bytes.front() == kLastChunk) return load_state(from, std::exchange(partial_state_, {}));
+    if (member_)
+      requesters_.insert(from);
+    else
+      messages_.push_back({from, kState, ""});
+  } else if (topic == kState && transfer_ && transfer_->sender() == from) {
+    return receive_state(bytes);
   }
   return {};
 }
 
-Result<> Elastic::load_state(PeerId from, std::string_view bytes) {
-  Reader reader(bytes);
-  const std::span<std::byte> model = std::as_writable_bytes(state_.model().span());
-  const auto received = reader.bytes(reader.get<std::uint64_t>());
-  const auto step = reader.get<std::uint64_t>();
-  first_step_ = reader.get<std::uint64_t>();
-  if (!reader.ok() || received.size() != model.size())
-    return fail(Errc::corrupt,
-                fmt::format("peer {} sent a truncated model or one of a different size", from));
-  GOSSAMER_TRY(state_.load(reader));
-  if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent truncated training state", from));
-  state_.set_step(step);
-  from_host(&stream_, received, model);
-  GOSSAMER_TRY(stream_.finish());
-  has_state_ = true;
+Result<> Elastic::receive_state(std::string_view bytes) {
+  if (bytes.empty()) {
+    non_members_.insert(transfer_->sender());
+    transfer_.reset();
+    request_state();
+    return {};
+  }
+  GOSSAMER_TRY_ASSIGN(has_state_, transfer_->receive(bytes));
+  if (!has_state_) return {};
+  base_step_ = transfer_->base_step();
+  transfer_.reset();
   membership_.request_join();
   advance();
   return {};
 }
 
 Result<> Elastic::serve_state(std::span<const float> model) {
-  if (requesters_.empty() || !member_) return {};
-  Writer writer;
-  writer.array(std::as_bytes(OnHost<float>(&stream_, model).span()));
-  writer.put(state_.step());
-  writer.put(first_step_);
-  GOSSAMER_TRY(state_.save(writer));
-  for (auto rest = writer.view(); !rest.empty();) {
-    const auto chunk = rest.first(std::min(kStateChunkSize, rest.size()));
-    rest = rest.subspan(chunk.size());
-    for (const PeerId peer : requesters_)
-      messages_.push_back({peer, kState, (rest.empty() ? kLastChunk : kMoreChunks) + string_of(chunk)});
+  for (const PeerId peer : std::exchange(requesters_, {})) {
+    GOSSAMER_TRY_ASSIGN(auto chunks, snapshot_state(state_, model, base_step_, stream_));
+    for (std::string& chunk : chunks) messages_.push_back({peer, kState, std::move(chunk)});
   }
-  requesters_.clear();
   return {};
+}
+
+View Elastic::participants() const {
+  const auto is_new = [this](PeerId peer) {
+    const auto found = admitted_at_.find(peer);
+    return found != admitted_at_.end() && position_.collective_step() <= found->second;
+  };
+  View result = view();
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    if (peer != self_ && (is_new(peer) || is_new(self_))) result.incarnations[peer] = 0;
+  return result;
+}
+
+// A step that is waiting to start its round is not complete.
+std::uint64_t Elastic::completed_steps() const {
+  if (engine_.traits().asynchronous) return position_.step;
+  const Round exchanges = synchronization_.exchanges_in(base_step_) + engine_.next_round();
+  return std::min(position_.step, synchronization_.step_of(exchanges + 1) - 1);
+}
+
+void Elastic::enter(const View& view) {
+  member_ = true;
+  admitted_at_[self_] = view.first_step;
+  const Round skipped = synchronization_.exchanges_in(base_step_);
+  if (engine_.traits().asynchronous)
+    return engine_.enter(view, synchronization_.exchanges_in(state_.step()) - skipped);
+  engine_.enter(view, view.first_round);
+  // Members that have finished start rounds without taking steps.
+  state_.set_step(std::max(view.first_step, synchronization_.step_of(skipped + view.first_round)));
 }
 
 // Applies the Membership's output after each event or message.
 void Elastic::advance() {
+  membership_.set_step(completed_steps());
   membership_.advance(engine_.next_round());
   const std::vector<View> views = membership_.take_views();
   if (!views.empty()) {
@@ -135,15 +140,12 @@ void Elastic::advance() {
         joining_peers_.push_back({peer, views.back().incarnations[peer]});
   }
   for (const View& view : views) {
-    if (member_) {
-      engine_.install(view);
+    if (!member_) {
+      enter(view);
       continue;
     }
-    member_ = true;
-    const Round skipped = synchronization_.exchanges_in(first_step_);
-    const Round reached = synchronization_.exchanges_in(state_.step()) - skipped;
-    engine_.enter(view, engine_.traits().asynchronous ? reached : view.first_round);
-    state_.set_step(std::max(first_step_, synchronization_.step_of(skipped + engine_.next_round())));
+    for (const PeerId peer : changed(engine_.view(), view)) admitted_at_[peer] = view.first_step;
+    engine_.install(view);
   }
   engine_.hold(membership_.frozen());
   for (auto& message : membership_.take_messages())

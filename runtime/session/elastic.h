@@ -4,11 +4,12 @@
 // in the engine. The class performs no I/O: its owner delivers the messages.
 //
 // A joining peer requests the training state from its lowest-ranked live neighbour and then asks to become a
-// member. It starts at the first round of the view that admits it, with a model that is a few rounds old.
+// member. It starts at the first round and step of the view that admits it, with a slightly older model.
 //
 // Requires the engine's lock.
 #pragma once
 
+#include <map>
 #include <optional>
 #include <set>
 #include <string>
@@ -18,7 +19,8 @@
 #include "base/result.h"
 #include "gossip/engine.h"
 #include "gossip/membership.h"
-#include "runtime/session/session.h"
+#include "runtime/session/position.h"
+#include "runtime/session/state_transfer.h"
 #include "topologies/topology.h"
 
 namespace gossamer {
@@ -32,7 +34,7 @@ class Elastic {
 
   // `graph` is the full topology. The references, except `synchronization`, must outlive this object.
   Elastic(MembershipSetup setup, const Topology& graph, const SynchronizationOptions& synchronization,
-          Engine& engine, ModelState& state, Stream& stream);
+          const SessionPosition& position, Engine& engine, ModelState& state, Stream& stream);
 
   void died(PeerId peer, Incarnation incarnation);
   void left(PeerId peer, Incarnation incarnation) { membership_.left(peer, incarnation); }
@@ -46,7 +48,7 @@ class Elastic {
   // Sends the training state to the peers that have requested it. Call only between steps.
   Result<> serve_state(std::span<const float> model);
   // Sets the step count at round 0, which is not zero after resuming from the averaged model.
-  void set_first_step(std::uint64_t step) { first_step_ = step; }
+  void set_base_step(std::uint64_t step) { base_step_ = step; }
 
   struct Message {
     PeerId to = 0;
@@ -65,28 +67,36 @@ class Elastic {
   // False on a joining peer until a view admits it.
   bool member() const { return member_; }
   const View& view() const { return membership_.view(); }
+  // Whether a view is being decided. A collective must not start then, because the view may admit a peer at
+  // an earlier step.
+  bool changing() const { return membership_.changing(); }
+  // See PeerTracker::participants().
+  View participants() const;
   // Set when this peer cannot continue.
   const std::optional<Error>& error() const { return error_ ? error_ : membership_.error(); }
 
  private:
   void request_state();
-  Result<> load_state(PeerId from, std::string_view bytes);
+  Result<> receive_state(std::string_view bytes);
+  std::uint64_t completed_steps() const;
+  void enter(const View& view);
   void advance();
 
   const PeerId self_;
   const std::size_t peers_;
   const SynchronizationOptions synchronization_;
   const Topology& graph_;
+  const SessionPosition& position_;
   Engine& engine_;
   ModelState& state_;
   Stream& stream_;  // stream of the device that holds the model
   Membership membership_;
   bool member_;
-  std::uint64_t first_step_ = state_.step();
+  std::uint64_t base_step_ = state_.step();
+  std::map<PeerId, std::uint64_t> admitted_at_;  // View::first_step of each member that joined later
   // Used on joining peers only.
   bool has_state_ = false;
-  std::string partial_state_;     // chunks received so far
-  std::optional<PeerId> donor_;   // the peer that was asked for the state
+  std::optional<StateReceiver> transfer_;
   std::set<PeerId> non_members_;  // peers that are joining themselves
   std::set<PeerId> requesters_;   // joining peers that wait for this peer's state
   std::vector<Message> messages_;

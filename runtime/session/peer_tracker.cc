@@ -19,6 +19,8 @@ Result<> PeerTracker::rendezvous() {
   GOSSAMER_TRY_ASSIGN(
       roster_, world_.control->join(make_session_handshake(world_), [this] { return !check_interrupted(); }));
   barrier_ = Barrier(rank(), size());
+  agreement_ =
+      Agreement(rank(), [this](PeerId peer, Incarnation incarnation) { return is_alive(peer, incarnation); });
   for (const Roster::Entry& peer : roster_.peers) {
     presence_.push_back(peer.alive ? Presence::alive : Presence::failed);
     initial_.push_back(peer.alive ? peer.incarnation : 0);
@@ -41,7 +43,7 @@ void PeerTracker::start_elastic(ModelState& state) {
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) setup.absent.push_back(peer);
   elastic_ = std::make_unique<Elastic>(std::move(setup), data_.topology(), options_.exchange.synchronization,
-                                       data_.engine(), state, data_.stream());
+                                       position_, data_.engine(), state, data_.stream());
   // Replay the absences, and the failures since the rendezvous.
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) elastic_->died(peer, 1);
@@ -49,12 +51,28 @@ void PeerTracker::start_elastic(ModelState& state) {
     if (peer.alive && !is_alive(peer.rank)) elastic_->died(peer.rank, peer.incarnation);
 }
 
-bool PeerTracker::is_participant(PeerId peer) const {
-  if (!is_elastic()) return true;
-  const Incarnation incarnation = roster_.peers[peer].incarnation;
-  return is_alive(peer) &&
-         (position_.stage >= SessionStage::finished ? elastic_->view().has(peer, incarnation)
-                                                    : incarnation == initial_[peer]);
+View PeerTracker::participants() const {
+  if (elastic_ && elastic_->member()) return elastic_->participants();
+  View view{.incarnations = initial_};
+  for (PeerId peer = 0; peer < size(); ++peer)
+    if (roster_.started && peer != rank()) view.incarnations[peer] = 0;
+  return view;
+}
+
+// With fixed membership, a failure ends the run instead.
+bool PeerTracker::is_alive(PeerId peer, Incarnation incarnation) const {
+  return !is_elastic() || (is_alive(peer) && roster_.peers[peer].incarnation == incarnation);
+}
+
+Agreement& PeerTracker::begin_agreement(std::string value) {
+  agreement_id_ = agreement_id_.next(is_elastic() ? position_.collective_step() : 0);
+  agreement_.begin(agreement_id_, participants().incarnations, std::move(value));
+  return agreement_;
+}
+
+void PeerTracker::flush_agreement() {
+  for (auto& [peer, bytes] : agreement_.take_messages())
+    messenger_.send(peer, Agreement::kTopic, std::move(bytes));
 }
 
 std::vector<std::string> PeerTracker::member_addresses() const {
@@ -116,6 +134,9 @@ Result<> PeerTracker::handle_events(bool has_events, bool between_steps) {
   if (elastic_) GOSSAMER_TRY(advance_elastic(between_steps));
   GOSSAMER_TRY(advance_barrier());
   GOSSAMER_TRY(check_admission_possible());
+  for (const auto& [peer, bytes] : messenger_.take(Agreement::kTopic))
+    GOSSAMER_TRY(agreement_.receive(peer, bytes));
+  flush_agreement();
   auto status = world_.control->membership_status();
   if (!status && is_elastic() && status.error().code == Errc::timed_out) status.error().code = Errc::evicted;
   return status;

@@ -6,6 +6,7 @@
 #include <optional>
 #include <vector>
 
+#include "runtime/session/agreement.h"
 #include "runtime/session/barrier.h"
 #include "runtime/session/data_plane.h"
 #include "runtime/session/elastic.h"
@@ -34,9 +35,15 @@ class PeerTracker {
     return elastic_ ? elastic_->view().has(peer) : peer < size() && initial_[peer] != 0;
   }
   std::vector<std::string> member_addresses() const;
-  // Whether the peer takes part in collectives. In an elastic run these are the surviving initial peers
-  // before training, and the live members after it.
-  bool is_participant(PeerId peer) const;
+  // The members that take part in a collective at the current step. A joining peer does so from the end of
+  // its first step on, and is its own only participant until then.
+  View participants() const;
+  bool is_alive(PeerId peer, Incarnation incarnation) const;
+  // Starts the next reduction among participants().
+  Agreement& begin_agreement(std::string value);
+  CallId agreement_id() const { return agreement_id_; }
+  // Sends the reduction's pending messages.
+  void flush_agreement();
   std::optional<PeerId> aggregator() const { return aggregator_; }
   std::uint32_t view() const { return view_.value_or(0); }
   Elastic* elastic() const { return elastic_.get(); }  // null until start_elastic()
@@ -84,6 +91,8 @@ class PeerTracker {
   std::vector<Incarnation> initial_;  // each rank's incarnation at the rendezvous; 0 if it was absent
   std::unique_ptr<Elastic> elastic_;
   Barrier barrier_{0, 1};
+  Agreement agreement_{0, {}};
+  CallId agreement_id_;
   std::optional<PeerId> aggregator_;
   std::optional<std::uint32_t> view_;
   std::vector<Event> events_;      // delivered after the lock is released

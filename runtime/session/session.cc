@@ -214,17 +214,10 @@ class PeerSession final : public Session {
   }
 
   Result<> average(Vector own, Vector mean) override {
-    if (position_.stage != SessionStage::finished) {
-      GOSSAMER_TRY(require(SessionStage::training, "average()"));
-      GOSSAMER_TRY(require_fixed("average() before finish()"));
-    }
+    if (position_.stage != SessionStage::finished) GOSSAMER_TRY(require(SessionStage::training, "average()"));
     GOSSAMER_TRY(check_vector(own, own.size));
     GOSSAMER_TRY(check_vector(mean, own.size));
     GOSSAMER_TRY(layerwise_.require_none_pending());
-    if (peers_.is_elastic() && own.data == mean.data)
-      return fail(Errc::invalid_argument,
-                  "an elastic run cannot average in place, because it retries after a failure; pass a "
-                  "separate output vector");
     const StreamGuard stream(data_, own);
     const CallChecker::Scope call(calls_, fmt::format("average() of {} elements", own.size));
     return collectives_.average(own.span(), mean.span());
@@ -252,7 +245,6 @@ class PeerSession final : public Session {
 
   Result<> flush(Vector model, double lr) override {
     GOSSAMER_TRY(check_step_call("flush()", model));
-    GOSSAMER_TRY(require_fixed("flush()"));
     const StreamGuard stream(data_, model);
     data_.set_model(model.span());
     if (!is_free_running(options_.exchange)) return {};
@@ -290,7 +282,8 @@ class PeerSession final : public Session {
 
   Result<> reanchor(Vector model, std::optional<std::uint64_t> step) override {
     GOSSAMER_TRY(check_step_call("reanchor()", model));
-    GOSSAMER_TRY(check_collective("replacing the weights"));
+    if (!state_.is_initial() || joining())
+      GOSSAMER_TRY(require_fixed("replacing the weights during training"));
     if (layerwise_.in_step())
       return fail(Errc::invalid_argument,
                   "the weights cannot be replaced during a layerwise exchange; finish the step first");
@@ -300,7 +293,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(data_.accept_model(model.view(), step.value_or(position_.step) > 0));
     GOSSAMER_TRY(state_.reanchor());
     position_.step = step.value_or(position_.step);
-    if (peers_.elastic()) peers_.elastic()->set_first_step(position_.step);
+    if (peers_.elastic()) peers_.elastic()->set_base_step(position_.step);
     return {};
   }
 
@@ -405,10 +398,8 @@ class PeerSession final : public Session {
   }
 
   Result<> check_collective(std::string_view call) const {
-    if (position_.stage == SessionStage::finished) return {};
-    if (position_.stage != SessionStage::joined) GOSSAMER_TRY(require(SessionStage::training, call));
-    return state_.is_initial() && !joining() ? Result<>()
-                                             : require_fixed(fmt::format("{} during training", call));
+    if (position_.stage == SessionStage::joined || position_.stage == SessionStage::finished) return {};
+    return require(SessionStage::training, call);
   }
 
   Result<> start(Vector model, ModelState* state) {
@@ -510,7 +501,7 @@ class PeerSession final : public Session {
   Messenger messenger_{*world_.control};
   DataPlane data_{options_, world_};
   PeerTracker peers_{options_, world_, position_, messenger_, data_};
-  CallChecker calls_{position_, messenger_, !is_free_running(options_.exchange)};
+  CallChecker calls_{position_, messenger_, !is_free_running(options_.exchange), peers_.is_elastic()};
   WaitLoop wait_{options_, *world_.clock, data_, peers_, calls_};
   Collectives collectives_{messenger_, data_, peers_, wait_, calls_};
   VectorExchange exchange_{options_.exchange, data_, wait_};

@@ -89,7 +89,7 @@ class ModelState {
   virtual void set_step(std::uint64_t step) = 0;  // the number of completed steps
   // All state other than the model vector, such as the optimizer's.
   virtual Result<> save(Writer&) { return {}; }
-  virtual Result<> load(Reader&) { return {}; }
+  virtual Result<> load(Reader&) { return {}; }  // the input is 8-byte aligned
 };
 
 // A membership change, a stall or a fault.
@@ -253,25 +253,27 @@ class Session {
   virtual Result<> finish(Vector model, double lr) = 0;
 
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
-  // alias `own`. Call it between steps; elastic runs support it only after finish() and without aliasing.
+  // alias `own`. Call it between steps.
   virtual Result<> average(Vector own, Vector mean) = 0;
 
   // Collectives on host memory of any size, available from join() to leave(). All peers must make the same
   // calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.
-  // Elastic runs support them among the initial peers before the first step, and among all members after
-  // finish().
+  //
+  // In an elastic run, members must make each collective call after the same number of steps. It covers the
+  // members that survive it. Until a joining peer has completed a step, its calls cover only itself.
   virtual Result<> barrier() = 0;
   // Copies the root's bytes into the equally sized buffers of all other peers, using constant extra memory.
+  // Errors: not_found on all members if the root is absent or fails; the session remains usable.
   virtual Result<> broadcast(std::span<std::byte> bytes, PeerId root) = 0;
   // Returns every peer's bytes by rank. Sizes may differ. The entries of absent peers are empty.
   virtual Result<std::vector<std::string>> all_gather(std::string_view bytes) = 0;
 
   // Collective. In the stale and async modes, completes and applies all exchanges in flight, so that the
-  // models form a consistent snapshot. Does nothing in sync mode. Requires fixed membership.
+  // models form a consistent snapshot. Does nothing in sync mode.
   virtual Result<> flush(Vector model, double lr) = 0;
   // Collective. Call it after replacing the weights. Discards pending corrections and restarts the algorithm
   // state (replicas, trackers, outer optimizer) from the new models, which may differ and are not modified.
-  // `step` replaces the step count. Elastic runs support it only before the first step, with equal models.
+  // `step` replaces the step count. Elastic runs support it only before the first step.
   virtual Result<> reanchor(Vector model, std::optional<std::uint64_t> step = {}) = 0;
 
   // Collective. Calls flush() and serializes the algorithm state (round, replicas, residuals, trackers) with

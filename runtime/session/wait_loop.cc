@@ -49,10 +49,9 @@ void WaitLoop::report_stall(Duration waited) {
     peers_.notify({Event::Kind::stalled, missing.front(),
                    fmt::format("round {} has waited for peer{} {} for {:.0f} s", round,
                                missing.size() > 1 ? "s" : "", fmt::join(missing, ", "), seconds(waited))});
-  // A rejoined peer has missed earlier calls, so its sequence numbers are not comparable.
-  if (peers_.roster().started) return;
-  for (const Roster::Entry& peer : peers_.roster().peers)
-    if (peer.rank != peers_.rank() && peer.incarnation == 1) calls_.announce(peer.rank);
+  const View participants = peers_.participants();
+  for (PeerId peer = 0; peer < peers_.size(); ++peer)
+    if (peer != peers_.rank() && participants.has(peer)) calls_.announce(peer);
 }
 
 }  // namespace gossamer

@@ -121,9 +121,7 @@ void Worker::disconnect(const Error& cause) {
 }
 
 Result<> Worker::rejoin(Error cause) {
-  if (!checkpoint_dir_.empty() && state_->can_save())
-    checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
-                                 [this](StateFileWriter& file) { return write_state(file); });
+  save_emergency();
   log_.warn("{}; rejoining the run", cause.message);
   options_.session.rank = session_->rank();
   options_.session.rejoin_addresses = session_->member_addresses();
@@ -211,6 +209,7 @@ void Worker::set_step(std::uint64_t step) {
 }
 
 Result<> Worker::save(Writer& to) {
+  to.put(checkpoint_sequence_);
   GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(false));
   const Result<> status = serialize_state(state, device_stream(), to);
   state_->release();
@@ -218,9 +217,8 @@ Result<> Worker::save(Writer& to) {
 }
 
 Result<> Worker::load(Reader& from) {
-  AlignedBuffer<std::byte> aligned(from.left());
-  std::ranges::copy(from.bytes(from.left()), aligned.data());
-  GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(aligned.span()));
+  checkpoint_sequence_ = from.get<std::uint64_t>();
+  GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(from.bytes(from.left())));
   return state_->load(file.state(), StateSource::peer);
 }
 
@@ -235,6 +233,7 @@ Result<> Worker::reanchor() { return session_->reanchor(model()); }
 
 Result<> Worker::save_algorithm_state(Writer& to) {
   to.put(steps_);
+  if (elastic()) return {};  // the algorithm state is only valid for the current members
   GOSSAMER_TRY(session_->save(model(), last_lr_.value_or(0), to));
   if (config_.synchronization.mode != Synchronization::sync) state_->model_updated(model());
   return {};
@@ -242,7 +241,7 @@ Result<> Worker::save_algorithm_state(Writer& to) {
 
 Result<> Worker::load_algorithm_state(Reader& from) {
   const auto step = from.get<std::uint64_t>();
-  GOSSAMER_TRY(session_->load(from));
+  GOSSAMER_TRY(elastic() || from.left() == 0 ? session_->reanchor(model(), step) : session_->load(from));
   set_step(step);
   return start_clocks();
 }
@@ -252,6 +251,7 @@ Manifest Worker::describe_run() const {
   std::vector<ConfigField> settings = algorithm_fields(config_, full_layout_);
   settings.push_back({"batch size", std::to_string(config_.trainer.batch_size)});
   return {.step = steps_,
+          .sequence = checkpoint_sequence_,
           .epoch = reporter_->epoch(steps_),
           .algorithm = config_.algorithm,
           .peers = static_cast<std::uint32_t>(session_->peers()),
@@ -265,6 +265,7 @@ Manifest Worker::describe_run() const {
 Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(auto point,
                       find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
+  if (elastic()) checkpoint_sequence_ = point ? point->newest_sequence + 1 : 1;
   if (!point) {
     if (is_root()) log_.info("no checkpoint in {}; starting from step 0", directory);
     return point;
@@ -371,6 +372,14 @@ Result<> Worker::leave() {
   return {};
 }
 
+// A peer that has not been admitted yet may hold a partially received state.
+void Worker::save_emergency() {
+  if (elastic() && !checkpoint_dir_.empty() && state_ && state_->can_save() &&
+      session_->member(session_->rank()))
+    checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
+                                 [this](StateFileWriter& file) { return write_state(file); });
+}
+
 void Worker::abort(const Error& error) {
   // The session still works after an application error, so a checkpoint in progress can be committed.
   // A local group would need a blocking collective.
@@ -378,10 +387,7 @@ void Worker::abort(const Error& error) {
     drain_checkpoint();
   if (reporter_) reporter_->failed(error);
   if (!session_) return;
-  if ((error.code == Errc::peer_gone || error.code == Errc::evicted) && elastic() &&
-      !checkpoint_dir_.empty() && state_ && state_->can_save())
-    checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
-                                 [this](StateFileWriter& file) { return write_state(file); });
+  if (error.code == Errc::peer_gone || error.code == Errc::evicted) save_emergency();
   session_->abort(error);
 }
 

@@ -180,6 +180,7 @@ class Worker final : private ModelState {
   Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory);
   Result<> restore_algorithm(const ResumePoint& point);
   Result<> write_state(StateFileWriter& file);
+  void save_emergency();
 
   const RunConfig& config_;
   WorkerOptions options_;
@@ -194,6 +195,8 @@ class Worker final : private ModelState {
   std::optional<DirectoryLock> checkpoint_lock_;
   std::unique_ptr<CheckpointCoordinator> checkpoints_;
   std::string checkpoint_dir_;
+  // Elastic: the Manifest::sequence of all peers, whose disks may have different histories. 0 if unknown.
+  std::uint64_t checkpoint_sequence_ = 0;
   TrainingState* state_ = nullptr;
   std::uint64_t steps_ = 0;
   std::optional<double> last_lr_;

@@ -24,6 +24,8 @@ class FileDescriptor {
 
   int number() const { return number_; }
   explicit operator bool() const { return number_ >= 0; }
+  // Gives up ownership without closing the descriptor.
+  int release() { return std::exchange(number_, -1); }
   // Returns 0 or an errno value. Some file systems report a full disk only on close.
   int close() {
     if (number_ < 0) return 0;

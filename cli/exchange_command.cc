@@ -176,7 +176,7 @@ Command exchange_command() {
                          .value = &exchange.transport,
                          .help = "ucx or libfabric",
                          .type = "KIND",
-                         .choices = {"ucx", "libfabric"}},
+                         .choices = {"tcp", "ucx", "libfabric"}},
                         {"--copy", &exchange.copy, "Disable zero-copy transfers of large payloads"},
                         {"--spin", &exchange.spin_us, "Time that a waiting peer polls before it sleeps",
                          "MICROSECONDS"},

@@ -253,7 +253,7 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   if (process.run.transport.backend == "loopback" && process.launch.peers > 1)
     return fail(Errc::invalid_argument,
                 "the loopback transport only works within one process; use `gossamer run`, or "
-                "transport.backend: ucx (or libfabric)");
+                "transport.backend: auto");
   process.out = arguments.out;
   if (!process.out.empty()) {
     GOSSAMER_TRY(make_output_directory(process.out));
@@ -329,8 +329,7 @@ std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument>
   others.push_back({"--set", &overrides.sets,
                     "Override a config value, e.g. --set trainer.epochs=3; may be repeated", "KEY=VALUE"});
   others.push_back({"--peers", &overrides.peers, "Number of peers; overrides topology.peers", "N"});
-  others.push_back(
-      {"--transport", &overrides.transport, "Same as --set transport.backend=...", "loopback|ucx|libfabric"});
+  others.push_back({"--transport", &overrides.transport, "Same as --set transport.backend=...", "BACKEND"});
   return others;
 }
 

@@ -60,6 +60,7 @@ struct Network::Endpoint {
   std::map<std::uint32_t, std::uint64_t> links;    // open links and their remote incarnations
   std::map<std::uint32_t, std::size_t> in_flight;  // puts per link
   std::set<std::uint32_t> down;
+  std::set<std::uint32_t> reset;  // broken links, including those that are not yet reported as down
   std::map<std::uint64_t, std::shared_ptr<Transfer>> puts;  // in flight, in submission order
   Random rejections;
 
@@ -189,6 +190,7 @@ class SimLink final : public Link {
     return Errc::ok;
   }
 
+  bool can_reset() const override { return network_.faults_.reset > 0; }
   std::uint32_t id() const override { return id_; }
 
  private:
@@ -364,6 +366,14 @@ std::size_t Network::counted(const Transfer& put) const {
   return static_cast<std::size_t>(std::llround(static_cast<double>(put.size) * (plain ? plain_ : encoded_)));
 }
 
+void Network::report_reset(const Transfer& transfer, Duration delay) {
+  queue_.at(queue_.now() + delay, [this, from = transfer.from, link = transfer.link] {
+    if (!from->alive || !from->links.contains(link) || !from->down.insert(link).second) return;
+    from->events.down.push_back(link);
+    wake_(from->peer);
+  });
+}
+
 // Samples the message's faults and delays in a fixed order, then starts sending it.
 void Network::launch(std::shared_ptr<Transfer> transfer) {
   Endpoint& from = *transfer->from;
@@ -376,6 +386,13 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   const std::size_t bytes = transfer->counted = counted(*transfer) + transfer->notification.size();
   from.traffic.bytes_sent += bytes;
   transfer->lost = happens(loss) || partitioned(from.peer, transfer->to->peer);
+  if (from.reset.contains(transfer->link) || happens(faults_.reset)) {
+    transfer->lost = true;
+    const bool first = from.reset.insert(transfer->link).second;
+    counts_.resets += first;
+    // Half of the resets leave the link half-open: its sender notices only with the next message.
+    if (!first || happens(0.5)) report_reset(*transfer, route.link.draw_latency(random));
+  }
   if (transfer->lost) {
     ++counts_.lost;
     transfer->lands = random.below(transfer->size + 1);

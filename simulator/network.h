@@ -33,6 +33,7 @@ struct NetworkCounts {
   std::uint64_t reordered = 0;
   std::uint64_t rejected = 0;
   std::uint64_t broken = 0;
+  std::uint64_t resets = 0;
 };
 
 class SimFabric;
@@ -83,6 +84,7 @@ class Network {
   std::size_t counted(const Transfer& put) const;  // size in bytes after scaling
   bool partitioned(PeerId from, PeerId to) const;
   Time cross_shared_links(const Path& route, std::size_t bytes);
+  void report_reset(const Transfer& transfer, Duration delay);
   void launch(std::shared_ptr<Transfer> transfer);
   void send_piece(const std::shared_ptr<Endpoint>& from);
   void leave(const std::shared_ptr<Transfer>& transfer);

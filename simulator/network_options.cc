@@ -270,6 +270,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
   faults.reorder = top.number("reorder", faults.reorder, kProbability);
   faults.reorder_delay = top.duration("reorder_delay", faults.reorder_delay, kPositive);
   faults.reject = top.number("refuse", faults.reject, kLoss);
+  faults.reset = top.number("reset", faults.reset, kLoss);
   faults.broken_puts = top.number("broken_puts", faults.broken_puts, kProbability);
   faults.repair = top.boolean("repair", faults.repair);
   for (const YamlMap& map : top.maps("partitions")) {

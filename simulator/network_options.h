@@ -117,6 +117,7 @@ struct FaultPlan {
   double reorder = 0;    // a message is held back so that later ones overtake it
   Duration reorder_delay = std::chrono::milliseconds(1);  // maximum extra delay
   double reject = 0;                                      // put() and notify() spuriously return would_block
+  double reset = 0;  // a message breaks its link, and is lost with all later messages on that link
   // Delivers the notification without the data. This violates the Fabric contract, to test the checkers.
   double broken_puts = 0;
   // If false, a lossy fabric claims to be reliable, so nothing is retransmitted.

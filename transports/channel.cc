@@ -157,6 +157,7 @@ Result<> Transport::open(PeerId id, bool receive) {
   if (!peer.link) {
     GOSSAMER_TRY_ASSIGN(peer.link, fabric_.connect(peer.address));
     links_[peer.link->id()] = id;
+    peer.resettable = setup_.reconnect_timeout > Duration::zero() && peer.link->can_reset();
     peer.hello_due = true;
   }
   if (receive) peer.receive = true;
@@ -220,7 +221,8 @@ void Transport::reassign_mailboxes() {
 // The time at which the current grant or revocation must be sent or retransmitted.
 Time Transport::grant_deadline(const Peer& peer) const {
   const Peer::Grant& grant = peer.grant;
-  if (grant.acknowledged || (grant.sent && reliable_)) return Time{std::numeric_limits<std::int64_t>::max()};
+  if (grant.acknowledged || (grant.sent && !may_lose_messages(peer)))
+    return Time{std::numeric_limits<std::int64_t>::max()};
   return grant.sent ? *grant.sent + retry_interval(grant.attempts - 1) : Time{};
 }
 
@@ -233,6 +235,8 @@ void Transport::send_grant(Peer& peer) {
   ++peer.grant.attempts;
 }
 
+bool Transport::may_lose_messages(const Peer& peer) const { return !reliable_ || peer.resettable; }
+
 bool Transport::has_credit(PeerId to) const {
   const auto found = peers_.find(to);
   if (found == peers_.end()) return false;
@@ -240,14 +244,14 @@ bool Transport::has_credit(PeerId to) const {
   if (peer.gone || !peer.target || peer.remote_grant.revoked() ||
       peer.sent >= peer.remote_consumed + peer.slots)
     return false;
-  // On an unreliable fabric, a retransmission that is still in flight would overwrite the next payload in its
-  // slot.
-  return reliable_ || peer.unacked.empty() || peer.sent < peer.unacked.front().sequence - 1 + peer.slots;
+  // A retransmission that is still in flight would overwrite the next payload in its slot.
+  return !may_lose_messages(peer) || peer.unacked.empty() ||
+         peer.sent < peer.unacked.front().sequence - 1 + peer.slots;
 }
 
 std::size_t Transport::count_in_flight(const Peer& peer) {
   return static_cast<std::size_t>(std::ranges::count_if(peer.unacked, [](const Unacked& sent) {
-    return !sent.zero_copy && (sent.in_flight || sent.retained);
+    return !sent.zero_copy && (sent.in_flight || (sent.retained && !sent.awaits_ack));
   }));
 }
 
@@ -316,6 +320,7 @@ void Transport::send(const SendBuffer& buffer, const PayloadHeader& header, std:
     if (full.sequence <= kPings && !peer.round_trip_valid) ping(peer, clock_.now().ns, false);
     sent_to_[id] += header.used;
     peer.newest = full;
+    if (!peer.reconnection) peer.restart_pings(clock_.now());
     const bool zero_copy = can_zero_copy(peer, *buffers_[buffer.index], header.used);
     if (zero_copy) pin_zero_copy(peer, full.sequence, buffer.index);
     peer.unacked.push_back({.sequence = full.sequence,
@@ -335,6 +340,7 @@ Result<std::uint32_t> Transport::checksum_of(std::uint32_t buffer, std::size_t s
 
 // Starts the put for an unacknowledged payload. Returns false on failure; send_pending() retries.
 bool Transport::put(Peer& peer, Unacked& sent) {
+  if (peer.reconnection) return false;
   if (setup_.checksum && sent.header.checksum == 0) {
     const auto checksum = checksum_of(sent.buffer, sent.header.used);
     if (!checksum) return report_unreadable(peer, sent, checksum.error().message);
@@ -377,8 +383,8 @@ bool Transport::put(Peer& peer, Unacked& sent) {
   sent.sent = clock_.now();
   ++sent.attempts;
   ++buffers_[sent.buffer]->pins;
-  // A reliable fabric needs no retransmissions.
-  if (reliable_) release_retained(sent);
+  sent.awaits_ack = reliable_ && peer.resettable;
+  if (!may_lose_messages(peer)) release_retained(sent);
   return true;
 }
 
@@ -537,8 +543,13 @@ Duration Transport::retry_interval(unsigned repeated) const {
 
 // Sends all pending control messages, payloads and retransmissions to a peer.
 void Transport::send_pending(Peer& peer) {
-  if (!peer.link || peer.gone) return;
+  if (!peer.link || peer.gone || peer.link_down()) return;
   const Time now = clock_.now();
+  if (now >= ping_deadline(peer)) {
+    ping(peer, now.ns, false);
+    peer.pinged = now;
+    ++peer.pings;
+  }
   // Retransmit the hello until it is confirmed. It may be lost, or arrive before the peer's set_peer() call.
   if (!peer.hello_confirmed && peer.hello_sent && now - *peer.hello_sent >= retry_interval(peer.hellos)) {
     peer.hello_due = true;
@@ -560,7 +571,7 @@ void Transport::send_pending(Peer& peer) {
     peer.declined.erase(peer.declined.begin());
   }
   for (Unacked& sent : peer.unacked) {
-    if (sent.in_flight || !sent.retained) continue;
+    if (sent.in_flight || !sent.retained || sent.awaits_ack) continue;
     if (!sent.sent || now - *sent.sent >= retry_interval(sent.attempts - 1))
       if (!put(peer, sent)) break;
   }
@@ -590,17 +601,23 @@ void Transport::poll(TransportEvents* events) {
     Peer* peer = find(put.peer);
     if (!peer || peer->generation != put.generation) continue;  // the peer was dropped
     if (put.size > 0) update_pipeline_depth(*peer, clock_.now() - put.ready);
-    for (Unacked& sent : peer->unacked)
-      if (sent.sequence == put.sequence) sent.in_flight = false;
+    for (Unacked& sent : peer->unacked) {
+      if (sent.sequence != put.sequence) continue;
+      sent.in_flight = false;
+      if (completion.status != Errc::ok) sent.awaits_ack = false;
+    }
     drop_acknowledged(*peer);
   }
   for (const Notification& notification : fabric_events_.notifications)
     on_notification(notification.bytes(), events);
   for (const std::uint32_t link : fabric_events_.down)
     if (const auto found = links_.find(link); found != links_.end())
-      if (Peer* peer = find(found->second)) mark_lost(*peer, events);
+      if (Peer* peer = find(found->second)) on_link_down(*peer, events);
   if (shares_mailboxes()) reassign_mailboxes();
-  for (auto& [id, peer] : peers_) send_pending(*peer);
+  for (auto& [id, peer] : peers_) {
+    if (peer->reconnection && !peer->gone) reconnect(*peer, events);
+    send_pending(*peer);
+  }
   events->faults.insert(events->faults.end(), device_faults_.begin(), device_faults_.end());
   device_faults_.clear();
 }
@@ -642,6 +659,8 @@ Time Transport::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
   for (const auto& [id, peer] : peers_) {
     if (peer->gone || !peer->link) continue;
+    next = std::min(next, peer->link_down() ? peer->reconnection->attempt_at : ping_deadline(*peer));
+    if (peer->link_down()) continue;
     if (peer->hello_due) next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
     if (!peer->hello_confirmed && peer->hello_sent)
       next = std::min(next, *peer->hello_sent + retry_interval(peer->hellos));
@@ -650,7 +669,7 @@ Time Transport::next_deadline() const {
     if (peer->ack_due || peer->grant_ack_due() || !peer->declined.empty())
       next = std::min(next, clock_.now() + std::chrono::milliseconds(1));
     for (const Unacked& sent : peer->unacked) {
-      if (sent.in_flight || !sent.retained) continue;
+      if (sent.in_flight || !sent.retained || sent.awaits_ack || peer->reconnection) continue;
       Time due = clock_.now() + std::chrono::milliseconds(1);
       if (sent.sent) {
         due = *sent.sent + retry_interval(sent.attempts - 1);

@@ -22,11 +22,13 @@
 // dropped and reported as a Fault; the channel stays open.
 //
 // On an unreliable fabric (see FabricLimits::reliable), the sender retransmits unacknowledged payloads, and
-// the receiver discards duplicates and restores the order.
+// the receiver discards duplicates and restores the order. The same happens after a network link broke and
+// was reopened (see TransportSetup::reconnect_timeout).
 //
 // All calls are non-blocking. Use a Transport only on the thread that polls its fabric.
 #pragma once
 
+#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <limits>
@@ -68,6 +70,9 @@ struct TransportSetup {
   std::size_t zero_copy_min_bytes = std::size_t{64} << 10;
   // Initial retransmission timeout. Applies to hellos on every fabric, and to payloads on unreliable fabrics.
   Duration resend_after = std::chrono::milliseconds(200);
+  // How long to keep reopening a broken link (see Link::can_reset()) before the peer is reported as gone.
+  // Payloads on such links pin their buffers until they are acknowledged. Zero disables reconnection.
+  Duration reconnect_timeout{};
   // Verifies every payload with an XXH3 checksum. Device payloads are copied to the host for hashing.
   bool checksum = false;
   // Location of mailboxes and send buffers. MemoryKind::cuda requires a fabric with a device, and allocates
@@ -111,6 +116,15 @@ struct Fault {
   Error error;
 };
 
+// A link failure that has ended.
+struct Outage {
+  PeerId peer = 0;
+  Incarnation incarnation = 0;
+  bool restored = false;  // otherwise reconnection timed out
+  Duration duration{};
+  std::string cause;  // may be empty
+};
+
 struct TransportEvents {
   std::vector<Arrival> arrivals;
   std::vector<Delivery> deliveries;
@@ -147,6 +161,11 @@ class Transport {
   Result<> set_peer(PeerId peer, std::string address, Incarnation incarnation);
   // Drops a peer and its channels. The next poll() reports its unfinished sends as peer_gone.
   void drop_peer(PeerId peer);
+  // Declares that an incarnation has died or left, so that it is reported as gone as soon as its link breaks.
+  void stop_reconnecting(PeerId peer, Incarnation incarnation);
+  // Returns the outages since the last call. has_outages() may be called from any thread.
+  std::vector<Outage> take_outages();
+  bool has_outages() const { return has_outages_; }
 
   // Connects to a peer and, if `receive` is set, allocates a mailbox for it. Idempotent. Sending becomes
   // possible once the peer has granted a mailbox in return (see has_credit()).
@@ -276,6 +295,11 @@ class Transport {
   void arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events);
   void deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events);
   std::optional<Fault> checksum_fault(const Arrival& arrival) const;
+  bool may_lose_messages(const Peer& peer) const;
+  void on_link_down(Peer& peer, TransportEvents* events);
+  void reconnect(Peer& peer, TransportEvents* events);
+  void end_outage(Peer& peer, bool restored);
+  Time ping_deadline(const Peer& peer) const;
   void mark_lost(Peer& peer, TransportEvents* events);
 
   TransportSetup setup_;
@@ -298,6 +322,8 @@ class Transport {
   std::vector<Retired> retired_;
   std::vector<Delivery> dropped_;     // sends to dropped peers, reported by the next poll()
   std::vector<Fault> device_faults_;  // local device errors, reported by the next poll()
+  std::vector<Outage> outages_;
+  std::atomic<bool> has_outages_ = false;
   FabricEvents fabric_events_;
 };
 

@@ -145,8 +145,9 @@ bool Transport::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEv
   auto target = peer.link->open(mailbox);
   if (target) {
     peer.target = std::move(*target);
+    peer.remote_mailbox = mailbox;
   } else if (target.error().code == Errc::peer_gone) {
-    mark_lost(peer, events);  // the peer died after granting the mailbox
+    on_link_down(peer, events);  // a live peer retransmits the grant
   } else {
     fault(peer.id, target.error().code,
           fmt::format("cannot open the mailbox of peer {}: {}", peer.id, target.error().message), events);
@@ -187,6 +188,7 @@ void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
                  events);
   peer.probed = clock_.now();
   peer.probes = 0;
+  if (!peer.reconnection) peer.restart_pings(peer.probed);
   peer.remote_consumed = std::max(peer.remote_consumed, consumed);
   unpin_zero_copy(peer, peer.remote_consumed);
   while (peer.remote_received < received)
@@ -334,6 +336,8 @@ void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   const Time now = clock_.now();
   if (time < 0 || time > now.ns) return;
   peer.record_round_trip(Duration(now.ns - time));
+  if (peer.reconnection && !peer.link_down() && time >= peer.reconnection->attempt_at.ns)
+    end_outage(peer, true);
 }
 
 void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
@@ -347,9 +351,8 @@ void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents
 void Transport::deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
   const PayloadHeader& header = payload.header;
   peer.received = header.sequence;
-  // On a reliable fabric, the acknowledgement can wait until release(). On an unreliable one it cannot, or
-  // the sender would retransmit the payload while it is being read.
-  if (!reliable_) peer.ack_due = true;
+  // The acknowledgement can wait until release(), unless the sender keeps the payload for retransmission.
+  if (may_lose_messages(peer)) peer.ack_due = true;
   peer.held.emplace(header.sequence, payload);
   Arrival arrival{peer.id, header, {}};
   arrival.bytes = payload.from ? PayloadBytes(payload.from->mapping->bytes())

@@ -92,6 +92,7 @@ struct Transport::Unacked {
   // Pins the buffer for a future put. A put in flight holds its own pin.
   bool retained = true;
   bool in_flight = false;
+  bool awaits_ack = false;   // sent over a reliable link, and retransmitted only if that link breaks
   Time ready;                // time of the send() call
   bool unreadable = false;   // a device read error has been reported
   std::optional<Time> sent;  // time of the last attempt
@@ -127,7 +128,28 @@ struct Transport::Peer {
   std::unique_ptr<Link> link;
   bool gone = false;
 
+  // Lasts from a link failure until the reply to a ping over a new link.
+  struct Reconnection {
+    Time since;
+    std::string cause;
+    unsigned attempts = 0;
+    Time attempt_at;         // time of the next attempt or, if `connected`, the current one
+    bool connected = false;  // `link` is new and has not failed
+  };
+  std::optional<Reconnection> reconnection;
+  bool resettable = false;  // the link is reopened if it breaks
+  bool departed = false;    // see stop_reconnecting()
+  Time pinged;              // see ping_deadline()
+  unsigned pings = 0;
+
+  bool link_down() const { return reconnection && !reconnection->connected; }
+  void restart_pings(Time now) {
+    pinged = now;
+    pings = 0;
+  }
+
   // Send state.
+  RemoteRegion remote_mailbox;
   std::unique_ptr<Target> target;  // the remote mailbox; null unless currently granted
   std::uint64_t slot_size = 0;
   std::uint32_t slots = 0;

@@ -1,4 +1,4 @@
-// The interface implemented by every transport backend: loopback, UCX, libfabric and the simulator.
+// The interface implemented by every transport backend: loopback, TCP, UCX, libfabric and the simulator.
 //
 // A put copies data from local registered memory into a peer's registered memory, and then delivers a small
 // notification. The receiver posts no buffers; it only polls. There is one ordering guarantee: when poll()
@@ -113,6 +113,10 @@ class Link {
 
   // Sends a notification without a put. Returns the same codes as put(); no Completion follows.
   virtual Errc notify(std::span<const std::byte> notification) = 0;
+
+  // True if the link can go down while the peer is alive, as a network connection can. Messages may be lost
+  // even if their puts completed, and the fabric may notice only when the link is next used.
+  virtual bool can_reset() const { return false; }
 
   // Identifies this link in FabricEvents::down; unique within its fabric.
   virtual std::uint32_t id() const = 0;

@@ -1,6 +1,7 @@
 # Moves bytes between peers. Backends implement fabric.h; channel.h sends payloads over any backend.
 transports_sources = ['channel.cc', 'channel_notifications.cc', 'cuda_memory.cc', 'common/doorbell.cc', 'loopback.cc',
-  'common/shm_transport.cc', 'common/shared_memory.cc', 'factory/transports.cc', 'common/waiter.cc', 'common/wire.cc']
+  'common/shm_transport.cc', 'common/shared_memory.cc', 'factory/transports.cc', 'common/waiter.cc', 'common/wire.cc',
+  'channel_reconnect.cc', 'tcp/tcp.cc']
 transports_backend_deps = []
 if ucx_dep.found()
   transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_library.cc', 'ucx/ucx_messages.cc', 'ucx/ucx_wire.cc']
@@ -15,7 +16,17 @@ else
   transports_sources += 'libfabric/ofi_stub.cc'
 endif
 
+# Each io_context runs on one thread and its queue lock orders all handlers, so Asio's fences are redundant.
+# ThreadSanitizer does not support them.
+asio_args = ['-DBOOST_ASIO_NO_DEPRECATED', '-DBOOST_ASIO_SEPARATE_COMPILATION', '-DBOOST_ASIO_DISABLE_FENCED_BLOCK']
+
+# The sockets of the TCP backend. The control plane shares its TLS stream.
+tcp_lib = static_library('gossamer_tcp',
+  'tcp/asio.cc', 'tcp/connection.cc', 'tcp/frame_parser.cc', 'tcp/inbox.cc', 'tcp/io_thread.cc', 'tcp/stream.cc',
+  cpp_args: asio_args, include_directories: root_inc, dependencies: [base_dep, boost_dep, openssl_dep, threads_dep],
+  override_options: unity + ['optimization=1'], install: true)
+
 transports_lib = static_library('gossamer_transports', transports_sources,
   include_directories: root_inc, dependencies: [base_dep, xxhash_dep] + transports_backend_deps,
-  override_options: unity, install: true)
+  link_with: tcp_lib, override_options: unity, install: true)
 transports_dep = declare_dependency(link_with: transports_lib, include_directories: root_inc, dependencies: [base_dep])

@@ -19,5 +19,4 @@ trainer:
   batch_size: 32
   schedule: {kind: cosine}
   epochs: 100
-transport: {backend: ucx}
 seed: 1

@@ -242,7 +242,7 @@ Result<> check_compatibility(const RunConfig& run) {
     if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
                   "node.local_world_size > 1 needs separate processes, but the loopback transport only works "
-                  "within one; use transport: {backend: ucx}");
+                  "within one; use transport: {backend: auto}");
   }
   return check_exchange(run);
 }

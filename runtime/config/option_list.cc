@@ -400,14 +400,15 @@ void add_process(RunConfig& run, Options& options) {
   TimeoutOptions& timeouts = run.timeouts;
   MembershipOptions& membership = run.membership;
   constexpr Option::Condition kElastic{"membership.mode", "elastic"};
-  options.add("transport.backend", choice(transport.backend, {"ucx", "libfabric", "loopback"}),
-              "communication library (see [transports](transports.md)); `loopback` runs all peers as threads "
-              "of one process and needs no library");
+  options.add(
+      "transport.backend", choice(transport.backend, {"auto", "tcp", "ucx", "libfabric", "loopback"}),
+      "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
+      "`tcp`; `loopback` runs all peers as threads of one process (see [transports](transports.md))");
   options.add("transport.interface", text(transport.interface, "interface, subnet or address"),
               "network for model traffic, e.g. `eth0`, `10.1.0.0/16`, or a device name such as `mlx5_0:1`",
               {}, "the fastest (see [clusters](clusters.md))");
   options.add("transport.ucx_tls", text(transport.ucx_tls), "UCX transport list (UCX_TLS), e.g. `tcp,self`",
-              {"transport.backend", "ucx"}, "chosen by UCX");
+              {"transport.backend", "ucx, auto"}, "chosen by UCX");
   options.add(
       "transport.provider", text(transport.provider),
       "provider, e.g. `tcp`, `verbs;ofi_rxm`, `efa` or `cxi`; `gossamer doctor` lists the available ones",
@@ -428,6 +429,13 @@ void add_process(RunConfig& run, Options& options) {
 
   options.add("control.interface", text(run.control_interface, "interface, subnet or address"),
               "network for the [control plane](control-plane.md)", {}, "the rendezvous network");
+  options.add(
+      "control.port", count(run.control_port, {.min = 0, .max = 65535}),
+      "TCP port for the control plane and the `tcp` backend; 0 selects a free port. Further peers on the "
+      "same host use the following ports (see [firewalls and NAT](clusters.md#firewalls-and-nat))");
+  options.add("control.advertise", text(run.control_advertise, "host or host:port"),
+              "address at which the other peers reach this one, e.g. a forwarded port of a NAT gateway", {},
+              "the listening address");
 
   options.add(
       "timeouts.join", duration(timeouts.join, kTimeoutRange),

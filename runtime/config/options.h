@@ -65,7 +65,7 @@ enum class Overlap : std::uint8_t {
 };
 
 struct TransportOptions {
-  std::string backend = "ucx";      // ucx | libfabric | loopback
+  std::string backend = "auto";     // auto | tcp | ucx | libfabric | loopback
   std::string interface;            // interface name or subnet; empty selects one automatically
   std::string ucx_tls;              // UCX_TLS; empty lets UCX choose
   std::string provider;             // libfabric provider; empty lets libfabric choose
@@ -133,7 +133,9 @@ struct ExchangeOptions {
   bool priority_scheduling =
       false;  // layerwise overlap: start the next step as soon as the first layers are exchanged
   TransportOptions transport;
-  std::string control_interface;  // like transport.interface; empty uses the route to the rendezvous
+  std::string control_interface;   // like transport.interface; empty uses the route to the rendezvous
+  std::uint16_t control_port = 0;  // the port to listen on; 0 selects a free port
+  std::string control_advertise;   // the host or host:port at which other peers reach this one
   TimeoutOptions timeouts;
   MembershipOptions membership;
   std::uint32_t max_weight_growth =

@@ -169,6 +169,20 @@ Result<ListenAddress> resolve_listen_address(const std::string& host) {
   return ListenAddress{chosen, chosen.to_string(), is_loopback(chosen)};
 }
 
+Result<HostPort> resolve_advertised(const std::string& text) {
+  const bool has_port = !parse_literal(text) && text.find(':') != std::string::npos;
+  const auto parsed = has_port ? parse_host_port(text) : HostPort{text};
+  if (!parsed) return fail("control.advertise", parsed.error());
+  const auto addresses = resolve(parsed->host);
+  if (!addresses) return fail("control.advertise", addresses.error());
+  const IpAddress& address = addresses->front();
+  if (address.is_unspecified() || (is_loopback(address) && !parse_literal(parsed->host)))
+    return fail(Errc::invalid_argument, "control.advertise: other hosts cannot connect to " +
+                                            address.to_string() +
+                                            "; specify the public IP address of this host");
+  return HostPort{address.to_string(), parsed->port};
+}
+
 Result<std::vector<IpAddress>> resolve(const std::string& host) {
   if (const auto literal = parse_literal(host)) return std::vector{*literal};
   addrinfo hints{};

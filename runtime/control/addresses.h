@@ -46,6 +46,9 @@ struct ListenAddress {
 };
 Result<ListenAddress> resolve_listen_address(const std::string& host);
 
+// Resolves ControlOptions::advertise to an IP address. The port is 0 if `text` has none.
+Result<HostPort> resolve_advertised(const std::string& text);
+
 // Resolves a host name or numeric address. Blocks in the system resolver. Errors: not_found.
 Result<std::vector<IpAddress>> resolve(const std::string& host);
 

@@ -14,7 +14,7 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
       options_(std::move(options)),
       tick_timer_(io),
       warnings_(log),
-      links_(options_.key, warnings_),
+      links_(options_.key, warnings_, options_.data_port.get()),
       listener_(io, options_.peers, links_, warnings_, *this),
       rendezvous_(io, options_, listener_, links_, warnings_, log),
       members_(*this),
@@ -47,6 +47,7 @@ void ControlAgent::schedule_tick() {
     listener_.tick();
     warnings_.flush();
     rendezvous_.tick();
+    messenger_.tick();
     rejoin_.tick();
     detector_.tick();
     if (options_.elastic && rendezvous_.configured_endpoint())
@@ -151,6 +152,13 @@ Result<> ControlAgent::on_chunk(PeerId rank, const wire::Chunk& chunk, const std
 Result<> ControlAgent::on_ack(PeerId rank, const wire::Ack& ack) {
   GOSSAMER_TRY(messenger_.on_ack(rank, ack));
   shutdown_.progress();
+  return {};
+}
+
+Result<> ControlAgent::on_reconnected(PeerId rank, std::uint64_t received) {
+  GOSSAMER_TRY(messenger_.resume(rank, received));
+  // Deferred, because the connection is not ready until the caller returns.
+  boost::asio::post(io_, [this] { shutdown_.progress(); });
   return {};
 }
 

@@ -60,6 +60,8 @@ class ControlAgent final : private Listener::Observer,
   }
   Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) override;
   Result<> on_ack(PeerId rank, const wire::Ack& ack) override;
+  std::uint64_t received_from(PeerId rank) const override { return messenger_.received_from(rank); }
+  Result<> on_reconnected(PeerId rank, std::uint64_t received) override;
   void on_writable(PeerId rank) override { messenger_.flush(rank); }
   void on_disconnected(PeerId rank) override;
 

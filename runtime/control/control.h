@@ -35,6 +35,8 @@
 
 namespace gossamer {
 
+class SharedPort;  // transports/tcp/shared_port.h
+
 // A setting that must be equal on all peers. Values starting with # are hashes, which errors do not print.
 struct ConfigField {
   std::string name;  // shown in mismatch errors
@@ -60,6 +62,13 @@ struct ControlOptions {
   // interfaces and advertises the source address of its connection to the coordinator.
   std::string host;
   std::uint16_t port = 0;  // 0 selects a free port
+  // If nonzero, a free port is searched among the `peers` ports that start at this one.
+  std::uint16_t first_port = 0;
+  // The host or host:port to advertise instead of the bound address, for example behind NAT. With a port,
+  // this peer binds exactly `first_port`, which defaults to the advertised port.
+  std::string advertise;
+  // Receives the data connections that arrive at this peer's port; may be null.
+  std::shared_ptr<SharedPort> data_port;
 
   // Pre-shared key for authentication and encryption. If empty, connections use plain TCP, which is meant for
   // single-host runs and tests.
@@ -118,6 +127,9 @@ struct Roster {
   bool started = false;      // true if this peer joined a run in progress
 };
 
+// An empty message with this topic reports that the connection to `from` broke and has been restored.
+inline constexpr std::string_view kReconnectedTopic = "reconnected";
+
 struct Message {
   PeerId from = 0;
   std::string topic;
@@ -126,7 +138,7 @@ struct Message {
 
 struct Death {
   enum class Cause : std::uint8_t {
-    connection_reset,    // a connection closed without a leave message, e.g. after SIGKILL
+    connection_reset,    // a connection broke and a new one was refused, e.g. after SIGKILL
     heartbeat_timeout,   // the process is suspended, or its host or network is down
     process_exited,      // the process no longer listens on its port
     protocol_violation,  // the peer sent an invalid frame

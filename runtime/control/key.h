@@ -1,7 +1,7 @@
 // The user's pre-shared key: 64 hexadecimal digits in a file that only the user can read.
 //
-// Peers use it to authenticate each other and to encrypt the control plane (stream.h). All peers need the
-// same key, for example through a shared home directory.
+// Peers use it to authenticate each other and to encrypt the control plane and the tcp backend. All peers
+// need the same key, for example through a shared home directory.
 #pragma once
 
 #include <string>

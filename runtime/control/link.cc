@@ -56,6 +56,10 @@ Link::Link(asio::ip::tcp::socket socket, Handler& handler, std::size_t body_limi
       body_limit_(body_limit) {
   error_code ignored;
   stream_.socket().set_option(asio::ip::tcp::no_delay(true), ignored);
+  // Keepalives stop NAT gateways from forgetting connections that carry no heartbeats.
+  constexpr int kKeepaliveSeconds = 30;
+  stream_.socket().set_option(asio::socket_base::keep_alive(true), ignored);
+  ::setsockopt(stream_.socket().native_handle(), IPPROTO_TCP, TCP_KEEPIDLE, &kKeepaliveSeconds, sizeof(int));
   error_code disconnected;
   remote_ = stream_.socket().remote_endpoint(disconnected);
   local_ = stream_.socket().local_endpoint(disconnected);
@@ -66,17 +70,17 @@ std::string Link::remote_name() const {
   return peer ? "rank " + std::to_string(*peer) + " (" + address + ")" : address;
 }
 
-void Link::start() {
+void Link::start(SharedPort* data_port) {
+  if (inbound() && (tls_ != nullptr || data_port != nullptr)) return detect_protocol(data_port);
   if (tls_ == nullptr) return start_io();
-  if (inbound()) return detect_tls();
   encrypt(Stream::Encrypted::client);
 }
 
 // Allocates TLS state only after the first byte of a handshake, so that idle connections stay cheap. Other
 // data may come from a peer without a key, which gets an unencrypted rejection.
-void Link::detect_tls() {
+void Link::detect_protocol(SharedPort* data_port) {
   stream_.socket().async_wait(
-      asio::ip::tcp::socket::wait_read, [self = shared_from_this()](error_code error) {
+      asio::ip::tcp::socket::wait_read, [self = shared_from_this(), data_port](error_code error) {
         if (self->handler_ == nullptr) return;
         constexpr unsigned char kHandshake = 22;  // TLS record type
         unsigned char first = 0;
@@ -84,6 +88,11 @@ void Link::detect_tls() {
           self->stream_.socket().receive(asio::buffer(&first, 1), asio::socket_base::message_peek, error);
         if (error)
           return self->close(Stream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
+        if (first == SharedPort::kPreamble && data_port != nullptr) {
+          data_port->hand_over(FileDescriptor(self->stream_.socket().release(error)));
+          return self->close(CloseReason::end_of_stream);
+        }
+        if (self->tls_ == nullptr) return self->start_io();
         if (first == kHandshake) return self->encrypt(Stream::Encrypted::server);
         self->open_ = true;
         self->reject("this run requires a key, but the client has none; set GOSSAMER_KEY_FILE");
@@ -270,10 +279,8 @@ void Link::close(CloseReason reason) {
 
 void Link::abort() {
   handler_ = nullptr;
-  error_code ignored;
   timeout_.cancel();
-  stream_.socket().close(ignored);
-  queue_.clear();
+  stream_.close();  // queue_ is kept, because a pending write may still read from it
 }
 
 }  // namespace gossamer::control

@@ -1,4 +1,4 @@
-// A framed TCP connection, encrypted if the run has a key (stream.h).
+// A framed TCP connection, encrypted if the run has a key (transports/tcp/stream.h).
 //
 //   frame := magic "GSC1" | u32 body size | u32 payload size | body (wire::Frame) | payload
 //
@@ -23,9 +23,13 @@
 #include "base/clock.h"
 #include "base/ids.h"
 #include "runtime/control/control.pb.h"
-#include "runtime/control/stream.h"
+#include "transports/tcp/shared_port.h"
+#include "transports/tcp/stream.h"
 
 namespace gossamer::control {
+
+using tcp::Stream;
+using tcp::Tls;
 
 inline constexpr std::uint32_t kMagic = 0x31435347;  // "GSC1"
 inline constexpr std::size_t kFrameHeaderSize = 12;
@@ -63,8 +67,9 @@ class Link : public std::enable_shared_from_this<Link> {
   Link(boost::asio::ip::tcp::socket socket, Handler& handler, std::size_t body_limit, Tls* tls = nullptr,
        Direction direction = Direction::inbound);
 
-  // Performs the TLS handshake, if any, and starts sending and receiving frames.
-  void start();
+  // Performs the TLS handshake, if any, and starts sending and receiving frames. An inbound data
+  // connection is handed over to `data_port` instead, and reported as closed.
+  void start(SharedPort* data_port = nullptr);
   // Stops reading after the current frame.
   void pause() { paused_ = true; }
   bool paused() const { return paused_; }
@@ -107,7 +112,7 @@ class Link : public std::enable_shared_from_this<Link> {
     std::size_t size = 0;
   };
 
-  void detect_tls();
+  void detect_protocol(SharedPort* data_port);
   void encrypt(Stream::Encrypted::handshake_type side);
   void start_io();
   void read_header();

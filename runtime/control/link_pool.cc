@@ -12,15 +12,17 @@ void send_rejection(Link& link, wire::Rejection::Code code, const std::string& r
   link.finish(kRejectionTimeout);
 }
 
-LinkPool::LinkPool(const Key& key, RateLimitedWarnings& warnings)
-    : tls_(key.secret.empty() ? nullptr : std::make_unique<Tls>(key.secret)), warnings_(warnings) {}
+LinkPool::LinkPool(const Key& key, RateLimitedWarnings& warnings, SharedPort* data_port)
+    : tls_(key.secret.empty() ? nullptr : std::make_unique<Tls>(key.secret)),
+      warnings_(warnings),
+      data_port_(data_port) {}
 
 LinkPtr LinkPool::add(Tcp::socket socket, Link::Direction direction, Link::Handler* handler,
                       std::size_t body_limit) {
   Link::Handler& router = *this;
   auto link = std::make_shared<Link>(std::move(socket), router, body_limit, tls_.get(), direction);
   links_.emplace(link, handler);
-  link->start();
+  link->start(data_port_);
   return link;
 }
 

@@ -30,7 +30,7 @@ void send_rejection(Link& link, wire::Rejection::Code code, const std::string& r
 
 class LinkPool final : private Link::Handler {
  public:
-  LinkPool(const Key& key, RateLimitedWarnings& warnings);
+  LinkPool(const Key& key, RateLimitedWarnings& warnings, SharedPort* data_port = nullptr);
 
   // Wraps a connected socket and starts it. With a null `handler`, the link's events are ignored.
   LinkPtr add(Tcp::socket socket, Link::Direction direction, Link::Handler* handler,
@@ -55,6 +55,7 @@ class LinkPool final : private Link::Handler {
 
   const std::unique_ptr<Tls> tls_;  // null without a key
   RateLimitedWarnings& warnings_;
+  SharedPort* const data_port_;
   std::map<LinkPtr, Link::Handler*> links_;
 };
 

@@ -100,6 +100,8 @@ void Listener::tick() {
 }
 
 void Listener::stop() {
+  // Frees the port even if a forked child has inherited the socket.
+  if (acceptor_.is_open()) ::shutdown(acceptor_.native_handle(), SHUT_RDWR);
   error_code ignored;
   acceptor_.close(ignored);
   retry_timer_.cancel();

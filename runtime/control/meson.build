@@ -9,19 +9,15 @@ control_proto_lib = static_library('gossamer_control_proto', control_proto,
   cpp_args: cpp.get_supported_arguments('-w'), override_options: ['werror=false', 'optimization=1'], dependencies: [protobuf_dep],
   install: true)
 
-# Each io_context runs on one thread and its queue lock orders all handlers, so Asio's fences are redundant.
-# ThreadSanitizer does not support them.
-control_asio_args = ['-DBOOST_ASIO_NO_DEPRECATED', '-DBOOST_ASIO_SEPARATE_COMPILATION', '-DBOOST_ASIO_DISABLE_FENCED_BLOCK']
-
 control_lib = static_library('gossamer_control',
-  'addresses.cc', 'agent.cc', 'asio.cc', 'control.cc', 'failure_detector.cc', 'graceful_shutdown.cc', 'inviter.cc',
+  'addresses.cc', 'agent.cc', 'control.cc', 'failure_detector.cc', 'graceful_shutdown.cc', 'inviter.cc',
   'key.cc', 'launcher_store.cc', 'link.cc', 'link_pool.cc', 'listener.cc', 'mailbox.cc', 'member_table.cc',
   'membership_log.cc', 'membership_reporter.cc', 'messenger.cc', 'peer_connections.cc', 'preflight.cc', 'printable.cc',
   'rejoin_service.cc', 'rendezvous.cc', 'rendezvous_client.cc', 'rendezvous_coordinator.cc', 'rendezvous_state.cc',
-  'send_window.cc', 'stream.cc', control_proto[1],
-  cpp_args: control_asio_args,
-  include_directories: root_inc, link_with: control_proto_lib,
+  'send_window.cc', control_proto[1],
+  cpp_args: asio_args,
+  include_directories: root_inc, link_with: [control_proto_lib, tcp_lib],
   dependencies: [base_dep, protobuf_dep, boost_dep, openssl_dep, threads_dep],
   override_options: unity + ['optimization=1'], install: true)
-control_dep = declare_dependency(link_with: [control_lib, control_proto_lib], include_directories: root_inc,
+control_dep = declare_dependency(link_with: [control_lib, control_proto_lib, tcp_lib], include_directories: root_inc,
   dependencies: [base_dep, protobuf_dep, openssl_dep])

@@ -49,7 +49,7 @@ void Messenger::flush(PeerId rank) {
     sender.sent += cost_of(size);
     message.offset += size;
     if (message.offset < total) continue;
-    sender.unacked.push_back({sender.sent, cost_of(total)});
+    sender.unacked.push_back({sender.sent, std::move(message)});
     sender.queue.pop_front();
   }
 }
@@ -64,11 +64,39 @@ Result<> Messenger::on_ack(PeerId rank, const wire::Ack& ack) {
     return fail(Errc::corrupt, "acknowledgement is outside the range of sent data");
   sender.acked = ack.cost();
   while (!sender.unacked.empty() && sender.unacked.front().end <= sender.acked) {
-    send_window_.release(rank, members_[rank].incarnation(), sender.unacked.front().cost);
+    send_window_.release(rank, members_[rank].incarnation(),
+                         cost_of(sender.unacked.front().message.bytes->size()));
     sender.unacked.pop_front();
   }
   flush(rank);
   return {};
+}
+
+Result<> Messenger::resume(PeerId rank, std::uint64_t received) {
+  Sender& sender = senders_[rank];
+  while (sender.sent > std::max(received, sender.acked)) {
+    if (sender.queue.empty() || sender.queue.front().offset == 0) {
+      sender.queue.push_front(std::move(sender.unacked.back().message));
+      sender.unacked.pop_back();
+    }
+    std::size_t& offset = sender.queue.front().offset;
+    const std::size_t last_chunk = offset == 0 ? 0 : (offset - 1) % kChunkSize + 1;
+    offset -= last_chunk;
+    sender.sent -= cost_of(last_chunk);
+  }
+  wire::Ack ack;
+  ack.set_cost(received);
+  GOSSAMER_TRY(on_ack(rank, ack));
+  mailbox_.add(Message{rank, std::string(kReconnectedTopic), {}}, members_[rank].incarnation());
+  return {};
+}
+
+void Messenger::tick() {
+  wire::Frame ping;
+  ping.mutable_ping();
+  for (PeerId rank = 0; rank < senders_.size(); ++rank)
+    if (Link* link = connections_.outbound(rank); link && has_undelivered(rank) && !link->writing())
+      link->send(ping);
 }
 
 Result<> Messenger::on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) {

@@ -2,6 +2,7 @@
 //
 // A sender keeps a bounded number of unacknowledged bytes in flight per peer. A receiver withholds
 // acknowledgements while its Mailbox is full. Heartbeats and membership changes bypass flow control.
+// A message is kept until it is acknowledged, so that sending can resume after a reconnection.
 #pragma once
 
 #include <deque>
@@ -36,6 +37,13 @@ class Messenger {
   // Sends the acknowledgements that were withheld while the Mailbox was full.
   void resume_receiving();
 
+  // The cumulative cost of all chunks received from a peer.
+  std::uint64_t received_from(PeerId rank) const { return receivers_[rank].received; }
+  // Requeues the chunks that were lost with a connection. Errors: corrupt.
+  Result<> resume(PeerId rank, std::uint64_t received);
+  // Pings peers that owe an acknowledgement, which exposes half-open connections. Call periodically.
+  void tick();
+
   // If the rank has departed, drops the messages that can no longer be completed.
   void drop_undeliverable(PeerId rank);
   // Clears all state for a new incarnation.
@@ -49,7 +57,7 @@ class Messenger {
   };
   struct Unacked {
     std::uint64_t end = 0;  // Sender::sent after the last chunk
-    std::size_t cost = 0;   // held in the SendWindow
+    Outgoing message;
   };
   // The counters are cumulative sums of cost_of(chunk size).
   struct Sender {

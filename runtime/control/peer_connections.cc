@@ -54,7 +54,9 @@ void PeerConnections::connect(PeerId rank) {
   auto socket = std::make_shared<Tcp::socket>(io_);
   socket->async_connect(endpoint, [this, rank, incarnation = member.incarnation(), socket](error_code error) {
     if (!is_current(rank, incarnation)) return;
-    if (error) return retry(rank, error.message(), error == boost::asio::error::connection_refused);
+    const bool refused = error == boost::asio::error::connection_refused;
+    if (refused && peers_[rank].suspect) return observer_.on_peer_failure(rank, wire::Departure::RESET);
+    if (error) return retry(rank, error.message(), refused);
     peers_[rank].outbound = links_.add(std::move(*socket), Link::Direction::outbound, this);
     peers_[rank].outbound->peer = rank;
     send_hello(rank);
@@ -88,6 +90,7 @@ void PeerConnections::send_hello(PeerId rank) {
   hello.set_run(members_.run_id());
   hello.set_rank(members_.self());
   hello.set_incarnation(members_.local().incarnation());
+  hello.set_attempt(++peers_[rank].outbound_attempt);
   hello.set_to_instance(members_[rank].instance());
   hello.set_to_incarnation(members_[rank].incarnation());
   if (members_.local_arrival()) *hello.mutable_arrival() = *members_.local_arrival();
@@ -143,13 +146,17 @@ void PeerConnections::accept(Link& link, const wire::Hello& hello) {
   // The sender connected to deliver its leave message, which a third peer has already forwarded.
   if (!members_.alive(rank))
     return send_rejection(link, wire::Rejection::STARTED, fmt::format("rank {} has left", rank));
-  if (inbound(rank))
+  Peer& peer = peers_[rank];
+  if (peer.inbound && hello.attempt() <= peer.inbound_attempt)
     return links_.reject(link, wire::Rejection::DUPLICATE, fmt::format("rank {} is already connected", rank));
+  if (peer.inbound) links_.abort(peer.inbound);  // only the sender has noticed that it broke
+  peer.inbound_attempt = hello.attempt();
 
   adopt(rank, link.shared_from_this());
   observer_.on_activity(rank);
   wire::Frame frame;
   frame.mutable_hello_ack()->set_incarnation(members_.local().incarnation());
+  frame.mutable_hello_ack()->set_received(observer_.received_from(rank));
   link.send(frame);
   send_changes(link, 0);
   if (leave_) finish_for_leave(link);
@@ -210,6 +217,8 @@ Result<> PeerConnections::on_hello_ack(PeerId rank, const wire::HelloAck& ack) {
     observer_.on_peer_failure(rank, wire::Departure::EXITED);
     return {};
   }
+  if (std::exchange(peer.resuming, false)) GOSSAMER_TRY(observer_.on_reconnected(rank, ack.received()));
+  peer.suspect = false;
   peer.refused_since.reset();
   peer.state = State::ready;
   update_peer(rank);
@@ -256,8 +265,13 @@ void PeerConnections::on_closed(Link& link, Link::CloseReason reason) {
       return retry(rank, reason == Link::CloseReason::reset ? "connection reset" : "connection closed",
                    link.open() || reason == Link::CloseReason::key_mismatch);
     peer.state = State::closed;
+    peer.resuming = true;
   }
-  if (!link.finishing()) observer_.on_peer_failure(rank, wire::Departure::RESET);
+  // Connecting tells a network fault from a crash. If the outbound connection is up, a crash breaks it too.
+  if (!link.finishing() && members_.alive(rank) && peer.state != State::ready) {
+    peer.suspect = true;
+    open(rank);
+  }
   observer_.on_disconnected(rank);
 }
 

@@ -4,6 +4,8 @@
 // connection. Two peers thus share at most two connections and never negotiate who connects. A connection
 // belongs to one incarnation at each end. It starts with the full membership log; later changes go to the
 // neighbours on the ring of ranks, which forward them.
+//
+// The side that opened a connection reopens it if it breaks. The peer is dead if it then refuses to connect.
 #pragma once
 
 #include <memory>
@@ -25,6 +27,9 @@ class PeerConnections final : private Link::Handler {
     // An error returned by on_chunk() or on_ack() is treated as a protocol violation by the sender.
     virtual Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) = 0;
     virtual Result<> on_ack(PeerId rank, const wire::Ack& ack) = 0;
+    // The value of HelloAck::received, and its use after the outbound connection was restored.
+    virtual std::uint64_t received_from(PeerId rank) const = 0;
+    virtual Result<> on_reconnected(PeerId rank, std::uint64_t received) = 0;
     // The outbound connection is ready for more data.
     virtual void on_writable(PeerId rank) = 0;
     // A connection closed, or an attempt to connect was abandoned.
@@ -68,6 +73,9 @@ class PeerConnections final : private Link::Handler {
   struct Peer {
     LinkPtr inbound, outbound;
     State state = State::closed;  // state of the outbound connection
+    bool suspect = false;         // a connection broke, and the outbound one has not been established since
+    bool resuming = false;        // the outbound connection broke, so messages may have been lost
+    std::uint64_t outbound_attempt = 0, inbound_attempt = 0;  // see Hello::attempt
     std::optional<Instant> refused_since;
     std::unique_ptr<Timer> retry_timer;
     std::uint64_t sent_sequence = 0;  // last membership log entry sent to this peer

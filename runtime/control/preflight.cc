@@ -139,8 +139,8 @@ std::vector<std::string> unreachable(const std::vector<Destination>& destination
         probe_batch(&destinations[i], std::min(kMaxConcurrentProbes, destinations.size() - i), from, timeout);
   if (!problems.empty())
     problems.front() +=
-        "; allow all TCP ports between the hosts in the firewall, or select another network with "
-        "transport.interface";
+        "; open the peers' ports in the firewall (control.port), set control.advertise behind NAT, or select "
+        "another network with transport.interface";
   return problems;
 }
 

@@ -53,7 +53,22 @@ Rendezvous::Rendezvous(boost::asio::io_context& io, const ControlOptions& option
       request_(make_request(options)),
       timer_(io) {}
 
+// Binds `port`, or a free port if it is 0. A forwarded port takes precedence.
 Result<> Rendezvous::bind(std::uint16_t port) {
+  const std::uint16_t first = options_.first_port;
+  if (advertised_.port != 0) return bind_exactly(first != 0 ? first : advertised_.port);
+  if (port != 0 || first == 0) return bind_exactly(port);
+  const std::size_t last = std::min<std::size_t>(first + options_.peers - 1, 65535);
+  for (std::size_t next = first; next <= last; ++next) {
+    auto result = bind_exactly(static_cast<std::uint16_t>(next));
+    if (result || result.error().code != Errc::address_in_use) return result;
+  }
+  return fail(
+      Errc::address_in_use,
+      fmt::format("ports {} to {} are in use on this machine; choose another control.port", first, last));
+}
+
+Result<> Rendezvous::bind_exactly(std::uint16_t port) {
   if (options_.host.empty()) {
     // Prefer a dual-stack socket, and fall back to IPv4 if the host has no IPv6.
     auto result = listener_.bind({boost::asio::ip::address_v6::any(), port}, true);
@@ -73,6 +88,11 @@ bool Rendezvous::bind_fallback_address() {
 
 Result<> Rendezvous::listen() {
   GOSSAMER_TRY_ASSIGN(listen_address_, resolve_listen_address(options_.host));
+  if (!options_.advertise.empty()) {
+    GOSSAMER_TRY_ASSIGN(advertised_, resolve_advertised(options_.advertise));
+    listen_address_.advertise = advertised_.host;
+    listen_address_.loopback_only = false;
+  }
   // Cluster DNS may register a host only after its first process starts, so an unknown name counts as local.
   bool local = true;
   if (!options_.rendezvous.empty()) {
@@ -81,6 +101,7 @@ Result<> Rendezvous::listen() {
       configured_endpoint_.emplace(addresses->front(), target_.address.port);
       target_.loopback = std::ranges::all_of(*addresses, is_loopback);
       local = std::ranges::any_of(*addresses, [&](const IpAddress& address) {
+        if (address.to_string() == advertised_.host) return true;
         const IpAddress& bound = listen_address_.bind;
         return bound.is_unspecified() ? is_local(address) : unmap_v4(address) == unmap_v4(bound);
       });
@@ -102,11 +123,16 @@ Result<> Rendezvous::listen() {
     return result;
   }
 
-  if (request_.rejoin()) start_as_coordinator_ = target_.port_in_use = false;
-
   const Tcp::endpoint& endpoint = listener_.endpoint();
   request_.set_address(listen_address_.advertise);
-  request_.set_control_port(endpoint.port());
+  request_.set_control_port(advertised_.port != 0 ? advertised_.port : endpoint.port());
+  // With configured ports, whichever peer has the rendezvous address coordinates, regardless of its rank.
+  if (configured_endpoint_ && (options_.first_port != 0 || advertised_.port != 0)) {
+    const bool forwarded = configured_endpoint_->address().to_string() == advertised_.host;
+    start_as_coordinator_ =
+        local && target_.address.port == (forwarded ? request_.control_port() : endpoint.port());
+  }
+  if (request_.rejoin()) start_as_coordinator_ = target_.port_in_use = false;
   request_.set_loopback_only(listen_address_.loopback_only);
   log_.debug("control: listening on {}, advertising {}",
              format_host_port(unmap_v4(endpoint.address()).to_string(), endpoint.port()), address());

@@ -43,6 +43,7 @@ class Rendezvous {
   bool bind_fallback_address();
   void become_client();
   void become_coordinator();
+  Result<> bind_exactly(std::uint16_t port);
   bool on_join(Link& link, const wire::Frame& frame);
   void on_invitation(const wire::Invitation& invitation);
   wire::Frame make_redirect(const std::string& address) const;
@@ -57,6 +58,7 @@ class Rendezvous {
   RendezvousClient client_;
 
   ListenAddress listen_address_;
+  HostPort advertised_;  // ControlOptions::advertise
   std::optional<Tcp::endpoint> configured_endpoint_;
   RendezvousClient::Target target_;
   bool start_as_coordinator_ = false;

@@ -13,6 +13,8 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   run.name.clear();
   run.transport.interface.clear();
   run.control_interface.clear();
+  run.control_port = 0;
+  run.control_advertise.clear();
   run.trainer.device = TrainerOptions{}.device;
   DataOptions& data = run.trainer.data;
   for (std::string* path :

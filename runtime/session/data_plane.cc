@@ -60,19 +60,21 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
       limits.active_chunks <= limits.window)
     limits.active_chunks = 2;
   transport_ = std::make_unique<Transport>(
-      TransportSetup{.self = roster.self,
-                     .peers = peers,
-                     .incarnation = roster.peers[roster.self].incarnation,
-                     .run = mix_seed(exchange.seeds.exchange, layout.size()),
-                     .payload_size_max = payload_size,
-                     .window = limits.window,
-                     .mailboxes_max = limits.mailboxes,
-                     .zero_copy_min_bytes = exchange.transport.zero_copy
-                                                ? TransportSetup{}.zero_copy_min_bytes
-                                                : kZeroCopyDisabled,
-                     .resend_after = world_.resend_after,
-                     .checksum = exchange.transport.checksum,
-                     .memory = stream().kind()},
+      TransportSetup{
+          .self = roster.self,
+          .peers = peers,
+          .incarnation = roster.peers[roster.self].incarnation,
+          .run = mix_seed(exchange.seeds.exchange, layout.size()),
+          .payload_size_max = payload_size,
+          .window = limits.window,
+          .mailboxes_max = limits.mailboxes,
+          .zero_copy_min_bytes =
+              exchange.transport.zero_copy ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
+          .resend_after = world_.resend_after,
+          // Long enough for the control plane to report a dead or partitioned peer first.
+          .reconnect_timeout = std::max<Duration>(3 * exchange.timeouts.heartbeat, std::chrono::seconds(30)),
+          .checksum = exchange.transport.checksum,
+          .memory = stream().kind()},
       *world_.fabric, *world_.clock);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
   if (const BufferPlan& plan = mixers_->buffers(); plan.preallocates(stream().kind())) {
@@ -116,8 +118,8 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
 }
 
 Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation) {
-  GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
-  return transport_->set_peer(peer.rank, handshake.fabric_address, incarnation);
+  GOSSAMER_TRY_ASSIGN(std::string address, fabric_address_of(peer, *world_.fabric));
+  return transport_->set_peer(peer.rank, std::move(address), incarnation);
 }
 
 Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait) {

@@ -37,6 +37,7 @@ class DataPlane {
   std::unique_lock<std::mutex> lock() const { return driver_->lock(); }
   Driver& driver() const { return *driver_; }
   Engine& engine() const { return *engine_; }
+  Transport& transport() const { return *transport_; }
   BucketMixers& mixers() const { return *mixers_; }
   Stream& stream() const { return *world_.stream; }
   const Topology& topology() const { return *topology_; }

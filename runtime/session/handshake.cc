@@ -5,12 +5,15 @@
 #include <set>
 
 #include "base/serial.h"
+#include "transports/tcp/tcp.h"
 
 namespace gossamer {
 
 std::string make_session_handshake(const SessionWorld& world) {
   Writer writer;
+  writer.text(world.fabric->name());
   writer.text(world.fabric->address());
+  writer.text(world.preferred_fabric ? world.preferred_fabric->address() : "");
   writer.text(world.host);
   writer.put(world.probe_listener.port());
   for (const MemoryLimit& limit : world.memory_limits) writer.put(limit.id);
@@ -19,15 +22,40 @@ std::string make_session_handshake(const SessionWorld& world) {
 
 Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer) {
   Reader reader(peer.transport_address);
-  SessionHandshake handshake{reader.text(), reader.text(), reader.get<std::uint16_t>()};
+  SessionHandshake handshake{reader.text(), reader.text(), reader.text(), reader.text(),
+                             reader.get<std::uint16_t>()};
   while (reader.left() > 0) handshake.memory_limits.push_back(reader.get<std::uint64_t>());
   if (!reader.ok())
     return fail(Errc::corrupt, fmt::format("peer {} on {} sent a malformed address", peer.rank, peer.host));
   return handshake;
 }
 
+Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log) {
+  std::unique_ptr<Fabric> preferred = std::move(world.preferred_fabric);
+  for (const Roster::Entry& peer : roster.peers) {
+    if (!peer.alive) continue;
+    GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
+    if (handshake.backend != world.fabric->name())
+      return fail(Errc::version, fmt::format("peer {} on {} selected the {} backend, but this peer selected "
+                                             "{}; set transport.backend to tcp if only some hosts have RDMA",
+                                             peer.rank, peer.host, handshake.backend, world.fabric->name()));
+    if (!preferred || !handshake.preferred_address.empty()) continue;
+    if (log) log->debug("not using {}, which peer {} on {} lacks", preferred->name(), peer.rank, peer.host);
+    preferred.reset();
+  }
+  if (preferred) world.fabric = std::move(preferred);
+  return {};
+}
+
+Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& selected) {
+  GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
+  if (selected.name() == "tcp")
+    return complete_tcp_address(handshake.fabric_address, peer.address, peer.control_port);
+  return handshake.preferred_address.empty() ? handshake.fabric_address : handshake.preferred_address;
+}
+
 Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log* log) {
-  if (world.probe_listener.port() == 0 || roster.started) return {};
+  if (!world.checks_connectivity || roster.started) return {};
   const Roster::Entry& self = roster.peers[roster.self];
   std::set<std::string> hosts;
   std::vector<Destination> destinations;
@@ -35,9 +63,10 @@ Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log
     if (!peer.alive || !hosts.insert(peer.host).second) continue;
     if (peer.host == self.host && peer.rank != self.rank) return {};
     GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
-    if (peer.rank == self.rank || handshake.probe_port == 0) continue;
+    if (peer.rank == self.rank) continue;
     destinations.push_back({fmt::format("peer {} ({})", peer.rank, peer.host),
-                            handshake.host.empty() ? peer.address : handshake.host, handshake.probe_port});
+                            handshake.host.empty() ? peer.address : handshake.host,
+                            handshake.probe_port == 0 ? peer.control_port : handshake.probe_port});
   }
   const std::vector<std::string> errors = unreachable(destinations, world.host);
   if (errors.empty()) return {};

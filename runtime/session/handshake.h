@@ -9,14 +9,22 @@
 namespace gossamer {
 
 struct SessionHandshake {
+  std::string backend;
   std::string fabric_address;
-  std::string host;  // address on the data network; empty if it equals the control plane's
+  std::string preferred_address;  // of SessionWorld::preferred_fabric; may be empty
+  std::string host;               // address on the data network; empty if it equals the control plane's
   std::uint16_t probe_port = 0;
   std::vector<std::uint64_t> memory_limits = {};  // values of MemoryLimit::id
 };
 
 std::string make_session_handshake(const SessionWorld& world);
 Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer);
+
+// Switches to the preferred fabric if all peers have one, and otherwise discards it.
+// Errors: version if the peers have different backends.
+Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log);
+// Returns the peer's address on the selected fabric.
+Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& selected);
 
 // Checks that every other host is reachable on the data network. Only the first peer of each host probes.
 Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log* log);

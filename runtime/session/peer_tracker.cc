@@ -107,7 +107,7 @@ void PeerTracker::notify(const Event& event) const {
 
 Result<> PeerTracker::poll(bool between_steps) {
   if (world_.watchdog) world_.watchdog->record_activity();
-  const bool has_events = world_.control->has_events();
+  const bool has_events = world_.control->has_events() || data_.transport().has_outages();
   if (!has_events && !elastic_ && messenger_.flushed() && barrier_.released() && !barrier_.has_messages())
     return check_interrupted();
   auto guard = data_.lock();
@@ -131,6 +131,7 @@ Result<> PeerTracker::handle_events(bool has_events, bool between_steps) {
   GOSSAMER_TRY(check_interrupted());
   GOSSAMER_TRY(handle_aborts());
   for (const PeerId peer : departed) GOSSAMER_TRY(handle_departure(peer));
+  if (has_events) GOSSAMER_TRY(handle_outages());
   if (elastic_) GOSSAMER_TRY(advance_elastic(between_steps));
   GOSSAMER_TRY(advance_barrier());
   GOSSAMER_TRY(check_admission_possible());
@@ -225,6 +226,7 @@ Result<> PeerTracker::handle_departure(PeerId peer) {
   shutting_down_ |= position_.stage == SessionStage::leaving;
   if (shutting_down_ || !is_elastic()) {
     presence_[peer] = Presence::left;
+    data_.transport().stop_reconnecting(peer, roster_.peers[peer].incarnation);
     return {};
   }
   if (is_required(peer)) {
@@ -236,10 +238,30 @@ Result<> PeerTracker::handle_departure(PeerId peer) {
   return {};
 }
 
+Result<> PeerTracker::handle_outages() {
+  for (const auto& [peer, bytes] : messenger_.take(kReconnectedTopic))
+    events_.push_back(
+        {Event::Kind::reconnected, peer, fmt::format("restored the control connection to peer {}", peer)});
+  for (const Outage& outage : data_.transport().take_outages()) {
+    const std::string details =
+        fmt::format("the data connection to peer {} after {:.2f} s{}", outage.peer, seconds(outage.duration),
+                    outage.cause.empty() ? "" : " (" + outage.cause + ")");
+    if (outage.restored) {
+      events_.push_back({Event::Kind::reconnected, outage.peer, "restored " + details});
+    } else if (is_alive(outage.peer) && roster_.peers[outage.peer].incarnation == outage.incarnation) {
+      return fail(is_elastic() ? Errc::evicted : Errc::peer_gone,
+                  "cannot restore " + details +
+                      ", although the peer is running; check the firewall and transport.interface");
+    }
+  }
+  return {};
+}
+
 void PeerTracker::remove(PeerId peer, Presence presence) {
   presence_[peer] = presence;
   barrier_.forget(peer);
   if (elastic_ && presence != Presence::failed) elastic_->left(peer, roster_.peers[peer].incarnation);
+  data_.transport().stop_reconnecting(peer, roster_.peers[peer].incarnation);
   if (elastic_) elastic_->died(peer, roster_.peers[peer].incarnation);
 }
 

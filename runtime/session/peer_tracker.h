@@ -75,6 +75,7 @@ class PeerTracker {
   Result<> handle_aborts();
   Result<> handle_hangs();
   Result<> check_admission_possible() const;
+  Result<> handle_outages();
   Result<> handle_departure(PeerId peer);
   Result<> advance_elastic(bool between_steps);
   Result<> advance_barrier();

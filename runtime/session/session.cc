@@ -46,7 +46,8 @@ class PeerSession final : public Session {
   Result<> connect() {
     GOSSAMER_TRY(data_.configure());
     GOSSAMER_TRY(peers_.rendezvous());
-    auto status = check_connectivity(world_, peers_.roster(), options_.log);
+    auto status = select_fabric(world_, peers_.roster(), options_.log);
+    if (status) status = check_connectivity(world_, peers_.roster(), options_.log);
     if (status) status = allocate();
     if (!status) abort(status.error());  // the other peers are already waiting for this one
     GOSSAMER_TRY(status);

@@ -54,6 +54,7 @@ Log& log_of(const SessionOptions& options) {
 
 // Returns the loopback address if all peers are on this host, and otherwise an empty string.
 std::string single_host_address(const SessionOptions& options) {
+  if (!options.exchange.control_advertise.empty()) return {};
   if (options.exchange.topology.peers == 1 && options.rendezvous.empty()) return "127.0.0.1";
   return loopback_host(options.rendezvous);
 }
@@ -97,6 +98,8 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .first_on_host = options.first_on_host,
           .launch = options.launch,
           .host = single_host_address(options),
+          .first_port = exchange.control_port,
+          .advertise = exchange.control_advertise,
           .key = std::move(key),
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
@@ -129,7 +132,7 @@ Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transpor
   const std::string tls = fabric.ucx.tls;
   const auto make = [&](DevicePath path) {
     device.path = path;
-    fabric.ucx.device = fabric.ofi.device = fabric.loopback.device = device;
+    fabric.tcp.device = fabric.ucx.device = fabric.ofi.device = fabric.loopback.device = device;
     fabric.ucx.tls = tls.empty() || path == DevicePath::staged ? tls : tls + ",cuda_copy,cuda_ipc";
     return make_fabric(fabric);
   };
@@ -150,6 +153,82 @@ Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transpor
   const std::string& error = made.error().message;
   report_path(fmt::format("are staged through host memory, because {}", error.substr(0, error.find(": "))));
   return make(DevicePath::staged);
+}
+
+// Resolves `auto` to tcp, unless another option applies only to UCX.
+std::string backend_of(const TransportOptions& transport) {
+  if (transport.backend != "auto") return transport.backend;
+  const bool names_device = !transport.interface.empty() && host_of(transport.interface).empty();
+  return names_device || !transport.ucx_tls.empty() || transport.gpu_memory == "direct" ? "ucx" : "tcp";
+}
+
+// Returns the backend that `auto` prefers to tcp, or an empty string. If RDMA is unusable, sets the reason in
+// `fabric.tcp`.
+std::string preferred_backend(const SessionOptions& options, FabricOptions& fabric) {
+  if (options.exchange.transport.backend != "auto" || fabric.kind != "tcp") return {};
+  if (!single_host_address(options).empty())
+    return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
+  if (rdma_devices().empty() || !options.exchange.control_advertise.empty()) return {};
+  std::string causes;
+  for (const char* backend : {"ucx", "libfabric"}) {
+    FabricOptions candidate = fabric;
+    candidate.kind = backend;
+    const auto made = make_fabric(candidate);
+    const std::string cause = made ? (*made)->tcp_fallback_cause() : made.error().message;
+    if (cause.empty()) {
+      fabric.tcp.fallback_cause =
+          "another host has no usable RDMA device; run `gossamer doctor` on every host";
+      return backend;
+    }
+    causes += (causes.empty() ? "" : "; ") + cause;
+  }
+  fabric.tcp.fallback_cause = causes;
+  return {};
+}
+
+// Returns this peer's IP address on the data network, or an empty string if payloads go to the address of the
+// control plane.
+Result<std::string> data_host(const SessionOptions& options, const std::string& interface) {
+  const ExchangeOptions& exchange = options.exchange;
+  const bool firewalled = exchange.control_port != 0 && exchange.transport.interface.empty();
+  if (!single_host_address(options).empty() || !exchange.control_advertise.empty() || firewalled ||
+      host_of(interface).empty())
+    return std::string();
+  return advertised_address(host_of(interface));
+}
+
+// The tcp backend shares the control plane's socket, unless that is bound to another network.
+Result<TcpOptions> tcp_options(const ControlOptions& control, const std::string& control_address,
+                               const std::string& host) {
+  GOSSAMER_TRY_ASSIGN(const control::HostPort bound, control::parse_host_port(control_address));
+  const bool shared = host.empty() || control.host.empty() || host == bound.host;
+  return TcpOptions{.key = control.key.secret,
+                    .host = host,
+                    .port = shared || control.first_port == 0 ? std::uint16_t{0} : bound.port,
+                    .shared_port = shared ? control.data_port : nullptr,
+                    .timeout = std::max(TcpOptions{}.timeout, control.heartbeat_timeout)};
+}
+
+// Creates world.fabric and, if `auto` has a choice, world.preferred_fabric.
+Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const Device& device,
+                     SessionWorld& world) {
+  const auto make = [&](const std::string& backend, bool verbose) {
+    FabricOptions selected = fabric;
+    selected.kind = backend;
+    return make_fabric_for(options.exchange.transport, std::move(selected), device,
+                           verbose && options.rank.value_or(0) == 0, log_of(options));
+  };
+  if (const std::string preferred = preferred_backend(options, fabric); !preferred.empty()) {
+    // The members of an elastic run change, so its backend cannot depend on them.
+    const bool elastic = options.exchange.membership.mode == MembershipMode::elastic;
+    GOSSAMER_TRY_ASSIGN((elastic ? world.fabric : world.preferred_fabric), make(preferred, true));
+  }
+  if (!world.fabric) {
+    GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.kind, !world.preferred_fabric));
+  }
+  log_of(options).debug("transport: {}",
+                        (world.preferred_fabric ? world.preferred_fabric : world.fabric)->description());
+  return {};
 }
 
 Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
@@ -175,15 +254,11 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     GOSSAMER_TRY_ASSIGN(stream, make_cuda_stream(*options.device));
     GOSSAMER_TRY_ASSIGN(device.memory, make_cuda_memory({.device = *options.device}));
   }
-  GOSSAMER_TRY_ASSIGN(
-      auto fabric, make_fabric_for(exchange.transport,
-                                   {.kind = exchange.transport.backend,
-                                    .ucx = {.tls = tls, .interface = interface},
-                                    .ofi = {.provider = exchange.transport.provider, .interface = interface},
-                                    .loopback = {},
-                                    .hub = options.hub},
-                                   std::move(device), options.rank.value_or(0) == 0, log));
-  log.debug("transport: {}", fabric->description());
+  FabricOptions fabric{.kind = backend_of(exchange.transport),
+                       .ucx = {.tls = tls, .interface = interface},
+                       .ofi = {.provider = exchange.transport.provider, .interface = interface},
+                       .loopback = {},
+                       .hub = options.hub};
   ControlOptions control_plane = control_options(options, std::move(key));
   if (!exchange.control_interface.empty()) {
     control_plane.host = host_of(exchange.control_interface);
@@ -192,20 +267,25 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   }
   control_plane.config_fields = consistency_fields_of(options, layout);
   control_plane.run_hash = hash_of(control_plane.config_fields);
-  GOSSAMER_TRY_ASSIGN(auto control, Control::start(std::move(control_plane), log));
+  control_plane.data_port = std::make_shared<SharedPort>();
+  GOSSAMER_TRY_ASSIGN(auto control, Control::start(control_plane, log));
+  GOSSAMER_TRY_ASSIGN(const std::string host, data_host(options, interface));
+  GOSSAMER_TRY_ASSIGN(fabric.tcp, tcp_options(control_plane, control->address(), host));
   auto watchdog = std::make_shared<Watchdog>(options, *control, log);
   SessionWorld world{
       .clock = std::make_shared<SteadyClock>(),
-      .fabric = std::move(fabric),
       .control = std::move(control),
       .make_driver = [](const DriverSetup& setup) { return std::make_unique<EngineDriver>(setup); },
       .stream = std::move(stream),
       .watchdog = std::move(watchdog)};
-  if (single_host || !over_ip) return world;
-  if (!interface.empty()) {
-    GOSSAMER_TRY_ASSIGN(world.host, advertised_address(host_of(interface)));
+  GOSSAMER_TRY(add_fabrics(options, fabric, device, world));
+  const bool uses_tcp = world.fabric->name() == "tcp";
+  world.checks_connectivity = !single_host && (over_ip || uses_tcp);
+  if (uses_tcp || exchange.control_port == 0) world.host = host;
+  // A backend that selects its own port needs all ports to be open.
+  if (world.checks_connectivity && exchange.control_port == 0 && !(uses_tcp && fabric.tcp.shared_port)) {
+    GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
   }
-  GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
   return world;
 }
 

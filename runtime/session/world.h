@@ -25,8 +25,11 @@ struct SessionWorld {
   MakeDriver make_driver;
   std::unique_ptr<Stream> stream = {};  // stream of the device that holds the vectors; null on the host
   // The address at which other hosts test their connectivity on the data network before training starts.
-  std::string host = {};  // defaults to the control plane's address
-  ProbeListener probe_listener = {};
+  std::string host = {};              // defaults to the control plane's address
+  ProbeListener probe_listener = {};  // defaults to the control plane's port
+  bool checks_connectivity = false;
+  // Replaces `fabric` if all peers have one; see select_fabric().
+  std::unique_ptr<Fabric> preferred_fabric = {};
 
   Duration resend_after = TransportSetup{}.resend_after;
   double size_multiplier = 1;    // simulated elements per real model element

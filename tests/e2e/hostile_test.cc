@@ -9,15 +9,15 @@
 #include <fstream>
 #include <random>
 
-#include "runtime/control/stream.h"
 #include "tests/e2e/command.h"
+#include "transports/tcp/stream.h"
 
 namespace gossamer::e2e {
 namespace {
 
 // Returns the TLS ClientHello of a peer with `key`, as an eavesdropper could record it.
 std::string first_message(const std::string& key) {
-  control::Tls tls(key);
+  gossamer::tcp::Tls tls(key);
   SSL* const ssl = ::SSL_new(tls.context().native_handle());
   BIO* const written = ::BIO_new(::BIO_s_mem());
   ::SSL_set_bio(ssl, ::BIO_new(::BIO_s_mem()), written);

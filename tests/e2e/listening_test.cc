@@ -65,14 +65,14 @@ TEST_P(Listening, LocalRunUsesOnlyLoopback) {
   for (const std::string& address : addresses)
     EXPECT_TRUE(loopback.contains(address.substr(0, address.find(':')))) << address;
   EXPECT_EQ(segments(out_), 0u) << "such segments would be group-writable";
-  if (GetParam() == std::string("{backend: ucx}")) {
+  if (GetParam() == std::string("{backend: auto}") || GetParam() == std::string("{backend: ucx}")) {
     EXPECT_EQ(addresses.size(), 9u) << "expected one control socket per peer, plus the dashboard";
   }
   stop();
 }
 
 std::vector<const char*> transports() {
-  std::vector<const char*> all = {"{backend: ucx}", "{backend: ucx, interface: lo}",
+  std::vector<const char*> all = {"{backend: auto}", "{backend: ucx}", "{backend: ucx, interface: lo}",
                                   "{backend: ucx, ucx_tls: tcp}", "{backend: loopback}"};
 #ifdef GOSSAMER_HAVE_LIBFABRIC
   all.push_back("{backend: libfabric}");

@@ -54,7 +54,7 @@ foreach kind : ['d_psgd', 'choco_sgd', 'ad_psgd']
     suite: ['e2e', 'chaos'], args: '--gtest_filter=*/' + kind)
 endforeach
 
-hostile_test = executable('hostile_test', 'hostile_test.cc', link_with: e2e_command, cpp_args: control_asio_args,
+hostile_test = executable('hostile_test', 'hostile_test.cc', link_with: e2e_command, cpp_args: asio_args,
   dependencies: [json_dep.as_system(), control_dep, boost_dep, base_dep, gtest_dep])
 test('e2e-hostile', hostile_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: ['e2e', 'full'],
   args: '--gtest_filter=*/3000')

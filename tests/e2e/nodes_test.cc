@@ -107,7 +107,7 @@ TEST(Nodes, RejectUnsupportedSettings) {
        std::map<std::string, std::string>{{"algorithm=clipped-gossip", "norm of the whole model"},
                                           {"overlap=layerwise", "use overlap: delayed"},
                                           {"membership.mode=elastic", "use membership: {mode: fixed}"},
-                                          {"transport.backend=loopback", "use transport: {backend: ucx}"}}) {
+                                          {"transport.backend=loopback", "use transport: {backend: auto}"}}) {
     const ProcessResult run =
         gossamer(digits("d-psgd", scratch / "out", {"node.local_world_size=2", set}), scratch);
     EXPECT_EQ(run.code, 2) << set;

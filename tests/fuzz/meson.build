@@ -15,7 +15,7 @@ fuzz_replay = static_library('fuzz_replay', 'replay.cc', dependencies: base_dep)
 foreach name, deps : fuzz_deps
   target = {
     'sources': [name + '_fuzz.cc', fuzz_sources.get(name, [])],
-    'cpp_args': name == 'control' ? control_asio_args : [],
+    'cpp_args': name == 'control' ? asio_args : [],
     'dependencies': [deps, base_dep],
   }
   test('corpus-' + name, executable(name + '_replay', link_whole: fuzz_replay, kwargs: target),

@@ -10,7 +10,8 @@ ROOT = Path(__file__).resolve().parents[2]
 # A directory may include itself and the directories before it.
 LAYERS = """
     base topologies topologies/analysis kernels
-    transports transports/common transports/ucx transports/libfabric transports/factory gossip trainer
+    transports transports/common transports/tcp transports/ucx transports/libfabric transports/factory
+    gossip trainer
     runtime/control runtime/config runtime/session runtime/node runtime/metrics runtime/checkpoint
     runtime/report runtime/monitor runtime/dashboard runtime/launcher runtime/worker
     simulator sweep benchmarks cli python examples tests

@@ -72,6 +72,7 @@ inline std::string to_yaml(const FaultPlan& faults) {
       yaml_number(faults.loss), yaml_number(faults.duplicate), yaml_number(faults.reorder),
       yaml_duration(faults.reorder_delay), yaml_number(faults.reject), yaml_number(faults.broken_puts),
       faults.repair);
+  text += fmt::format("reset: {}\n", yaml_number(faults.reset));
   if (!faults.partitions.empty()) text += "partitions:\n";
   for (const PartitionFault& cut : faults.partitions)
     text += fmt::format("  - {{from: {}, until: {}, peers: [{}], one_way: {}, control: {}}}\n",

@@ -249,6 +249,7 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       if (buffers.chance(0.3)) setup.run.mixing.replica_dtype = "bf16";
     }
     draw_network(draw, setup.run.topology.peers, &setup);
+    if (Draw resets(mix_seed(seed, 20)); resets.chance(0.4)) setup.faults.reset = resets.real(0.02);
     if (Draw churn(mix_seed(seed, 1)); find_algorithm(setup.run.algorithm)->elastic && churn.chance(0.5)) {
       sim::SimulationSetup baseline = setup;
       setup.run.membership.mode = MembershipMode::elastic;
@@ -322,6 +323,7 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
 struct Tally {
   std::uint64_t simulated = 0, elastic = 0, views = 0, returns = 0, lost = 0;
   std::map<std::string, int> algorithms;
+  std::uint64_t resets = 0;
 };
 
 void one(std::uint64_t seed, Tally* tally) {
@@ -331,6 +333,7 @@ void one(std::uint64_t seed, Tally* tally) {
   const auto outcome = sim::simulate(*setup);
   ASSERT_TRUE(outcome) << "seed " << seed << ": " << outcome.error().message;
   ++tally->simulated;
+  tally->resets += outcome->network.resets;
   ++tally->algorithms[setup->run.algorithm];
   const bool elastic = setup->run.membership.mode == MembershipMode::elastic;
   tally->elastic += elastic;
@@ -369,11 +372,13 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
   if (request().seeds >= 100) {
     for (const Algorithm& algorithm : algorithms())
       EXPECT_GT(tally.algorithms[std::string(algorithm.name)], 0) << algorithm.name;
+    EXPECT_GT(tally.resets, request().seeds);
     EXPECT_GT(10 * tally.elastic, request().seeds);
     EXPECT_GT(tally.views, tally.elastic);
     EXPECT_GT(tally.returns, tally.elastic / 2);
     EXPECT_LT(4 * tally.lost, tally.elastic);  // three peers lose their majority easily
   }
+  fmt::print("{} links were reset\n", tally.resets);
   for (const auto& [name, times] : tally.algorithms) fmt::print("{}: {} runs\n", name, times);
   fmt::print("{} elastic runs had {} view changes and {} rejoins; {} lost their quorum\n", tally.elastic,
              tally.views, tally.returns, tally.lost);

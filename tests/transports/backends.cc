@@ -4,6 +4,7 @@
 #include "tests/transports/faulty.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/loopback.h"
+#include "transports/tcp/tcp.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
@@ -31,6 +32,21 @@ class FaultlessWorld final : public World {
   Device device_;
   std::shared_ptr<LoopbackHub> hub_ = std::make_shared<LoopbackHub>();
 };
+
+class TcpWorld final : public World {
+ public:
+  explicit TcpWorld(TcpOptions options) : options_(std::move(options)) {}
+  Result<std::unique_ptr<Fabric>> make() override { return make_tcp(options_); }
+
+ private:
+  TcpOptions options_;
+};
+
+Backend tcp(std::string name, TcpOptions options) {
+  options.key = std::string(32, 'k');
+  return {std::move(name), [options] { return std::make_unique<TcpWorld>(options); }, "", true,
+          options.device.memory};
+}
 
 class UcxWorld final : public World {
  public:
@@ -73,6 +89,8 @@ std::vector<Backend> probe_host_backends() {
   return {
       {"loopback", [] { return std::make_unique<LoopbackWorld>(); }, ""},
       {"faulty_without_faults", [] { return std::make_unique<FaultlessWorld>(); }, ""},
+      tcp("tcp", {.use_shared_memory = false}),
+      tcp("tcp_mapped", {}),
       ucx("ucx_tcp", {.tls = "tcp,self", .interface = "lo"}, true),
       // Forces the rendezvous protocol for large puts, which is otherwise used only over RDMA.
       ucx("ucx_tcp_rendezvous", {.tls = "tcp,self", .interface = "lo", .settings = {{"RNDV_THRESH", "8K"}}},
@@ -104,6 +122,7 @@ std::vector<Backend> probe_device_backends() {
       {"loopback", [staged] { return std::make_unique<LoopbackWorld>(staged); }, "", true, fake},
       {"faulty_without_faults", [staged] { return std::make_unique<FaultlessWorld>(staged); }, "", true,
        fake},
+      tcp("tcp_staged", {.device = staged}),
       ucx("ucx_tcp_staged", {.tls = "tcp,self", .interface = "lo", .device = staged}, true),
       ucx("ucx_tcp_rendezvous_staged",
           {.tls = "tcp,self", .interface = "lo", .settings = {{"RNDV_THRESH", "8K"}}, .device = staged},

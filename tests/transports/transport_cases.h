@@ -8,19 +8,21 @@
 
 #include "transports/fabric.h"
 #include "transports/libfabric/ofi.h"
+#include "transports/tcp/tcp.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
 
 struct TransportCase {
   std::string name;
-  std::string kind;  // ucx or libfabric
+  std::string kind;  // tcp, ucx or libfabric
   // UCX transports and devices, or libfabric provider and interface.
   std::string transport, network;
   bool maps = true;  // map the memory of local peers instead of using messages
 };
 
 inline Result<std::unique_ptr<Fabric>> make_fabric(const TransportCase& config) {
+  if (config.kind == "tcp") return make_tcp({.key = std::string(32, 'k'), .use_shared_memory = config.maps});
   if (config.kind == "ucx")
     return make_ucx({.tls = config.transport,
                      .interface = config.network,
@@ -34,7 +36,9 @@ inline Result<std::unique_ptr<Fabric>> make_fabric(const TransportCase& config) 
 
 // All configurations, including those that are unavailable on this host.
 inline std::vector<TransportCase> all_transport_cases() {
-  return {{"tcp", "ucx", "tcp,self", "lo"},
+  return {{"builtin_tcp", "tcp", "", "", false},
+          {"builtin_shared_memory", "tcp", "", ""},
+          {"tcp", "ucx", "tcp,self", "lo"},
           {"shared_memory", "ucx", "posix,sysv,self", ""},
           {"shared_memory_by_messages", "ucx", "posix,sysv,self", "", false},
           {"default", "ucx", "", ""},

@@ -1,4 +1,4 @@
-// The Fabric implementation shared by the UCX and libfabric backends. Internal.
+// The Fabric implementation shared by the TCP, UCX and libfabric backends. Internal.
 //
 // CoreFabric validates each request and routes it either through the network library (the Core) or, for peers
 // on the same host, through shared memory (see shm_transport.h).
@@ -170,6 +170,7 @@ class CoreFabric final : public Fabric {
                        : shared_.core->notify(library_, notification);
     }
 
+    bool can_reset() const override { return !shm_link_; }
     std::uint32_t id() const override { return shm_link_ ? shm_link_->id : library_->id; }
 
    private:

@@ -1,4 +1,4 @@
-// State shared by the UCX and libfabric backends. Internal; see core_fabric.h.
+// State shared by the TCP, UCX and libfabric backends. Internal; see core_fabric.h.
 #pragma once
 
 #include <cstddef>
@@ -90,7 +90,7 @@ struct PendingEvents {
   }
 };
 
-// Base class of ucx::Core and ofi::Core.
+// Base class of each backend's Core.
 template <class Endpoint, class Region, class Options>
 class CoreState {
  public:

@@ -55,8 +55,7 @@ std::string pack(const Address& address) {
 
 Result<Address> unpack(std::string_view bytes) {
   Reader reader(bytes);
-  if (reader.get<std::uint64_t>() != kAddressMagic)
-    return fail(Errc::corrupt, "not a valid UCX or libfabric peer address");
+  if (reader.get<std::uint64_t>() != kAddressMagic) return fail(Errc::corrupt, "not a valid peer address");
   Address address;
   for (std::uint64_t* field :
        {&address.nonce, &address.machine, &address.network, &address.process.id, &address.process.started})

@@ -1,4 +1,4 @@
-// Wire format of the UCX and libfabric backends. Internal.
+// Wire format of the TCP, UCX and libfabric backends. Internal.
 //
 // A message consists of a Header, the notification, and any inline put data. Each fabric is identified by a
 // random nonce, so a restarted peer rejects messages addressed to its previous fabric.
@@ -43,7 +43,7 @@ struct Header {
   std::uint64_t region = 0;
   std::uint64_t offset = 0;
   std::uint64_t size = 0;
-  // Sequence number per sender and receiver, starting at 1; 0 if unused.
+  // Sequence number per sender and receiver; 0 if unused.
   std::uint64_t sequence = 0;
 };
 static_assert(sizeof(Header) == 56 && std::is_trivially_copyable_v<Header>);

@@ -7,13 +7,15 @@
 #include "transports/fabric.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/loopback.h"
+#include "transports/tcp/tcp.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer {
 
 struct FabricOptions {
-  std::string kind = "ucx";  // "ucx" or "libfabric"; "loopback" if the peers are threads of one process
+  std::string kind = "ucx";  // "tcp", "ucx", "libfabric", or "loopback" for threads of one process
 
+  TcpOptions tcp;                    // used if kind is "tcp"
   UcxOptions ucx;                    // used if kind is "ucx"
   OfiOptions ofi;                    // used if kind is "libfabric"
   LoopbackOptions loopback;          // used if kind is "loopback"

@@ -354,7 +354,7 @@ void Core::shutdown() {
   (void)progress();  // handle bye messages received since the last poll
   check_processes();
   for (const auto& endpoint : all)
-    if (!endpoint->failed) send_control(wire::Kind::bye, endpoint, 0);
+    if (!endpoint->failed) (void)send(prepare(endpoint, {.kind = wire::Kind::bye}, {}));
   if (bell_) bell_->close();
   // Flush accepted messages, for a bounded time, before closing the connections.
   for (int round = 0; round < kFlushRounds; ++round) {

@@ -60,6 +60,7 @@ struct Endpoint {
   bool accepts_writes = true;
   std::optional<RemoteDoorbell> bell;  // set if the provider cannot wake a sleeping peer
   bool failed = false;
+  std::uint64_t first_sequence = 0;      // greater than all numbers used by earlier connections
   std::uint64_t sent = 0, received = 0;  // last sequence numbers
   std::deque<Outgoing*> queue;           // messages that libfabric has not fully accepted, in order
 };
@@ -168,7 +169,6 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   // ofi_endpoints.cc
   std::shared_ptr<Endpoint> open_endpoint(const wire::Address& address);
-  void send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoint, std::uint64_t value);
   void receive_hello(const wire::Header& header, std::span<const std::byte> body);
   void fail_endpoint(std::uint64_t nonce, std::size_t polls);
   void abort(const Closing& closing);
@@ -215,6 +215,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   unsigned empty_wakes_ = 0;       // wake-ups in a row without an event, see arm()
   bool ignores_queue_fd_ = false;  // queue_fd_ is not watched, see arm()
   std::optional<Doorbell> bell_;   // set if the completion queue has no descriptor
+  std::uint64_t connections_ = 0;  // number of endpoints opened so far
   long sleep_ns_ = 0;
   std::string own_name_;       // libfabric's address of the endpoint
   std::string own_network_;    // the endpoint's IP address

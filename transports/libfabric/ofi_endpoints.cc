@@ -37,6 +37,7 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
     return nullptr;
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->nonce = address.nonce;
+  endpoint->first_sequence = endpoint->sent = connections_++ << 40;
   endpoint->is_local = machine_ != 0 && address.machine == machine_;
   if (endpoint->is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
   if (endpoint->is_local && has_doorbell && bell_) {
@@ -65,10 +66,6 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
 
 RemoteState Core::open_remote(const LinkState& link, const wire::RegionKey& key) {
   return {key.region, key.rma != 0 && link.endpoint->accepts_writes, key.rma_key, key.rma_base};
-}
-
-void Core::send_control(wire::Kind kind, const std::shared_ptr<Endpoint>& endpoint, std::uint64_t value) {
-  (void)send(prepare(endpoint, {.kind = kind, .region = value}, {}));
 }
 
 void Core::receive_hello(const wire::Header& header, std::span<const std::byte> body) {

@@ -260,7 +260,7 @@ Core::Step Core::post_message(Outgoing& outgoing) {
                           outgoing.message.descriptor, endpoint.address, &outgoing.message.context),
                   outgoing);
   if (step != Step::posted) return step;
-  endpoint.sent = outgoing.header.sequence;
+  if (outgoing.header.kind != wire::Kind::rejected) endpoint.sent = outgoing.header.sequence;
   outgoing.message_posted = true;
   if (endpoint.bell) endpoint.bell->ring();
   return step;
@@ -370,9 +370,14 @@ void Core::received(Operation& operation, std::size_t size) {
     ++rejected_;
     return;
   }
-  if (header.kind == wire::Kind::rejected)
-    // `region` holds the nonce of the rejecting fabric
-    return fail_endpoint(header.region, options_.abandon_polls);
+  if (header.kind == wire::Kind::rejected) {
+    // `region` and `offset` hold the addressee and sequence number of the rejected message. The rejection of
+    // an earlier connection's message must not break the current connection.
+    const auto found = endpoints_.find(header.region);
+    if (found != endpoints_.end() && header.offset > found->second->first_sequence)
+      fail_endpoint(header.region, options_.abandon_polls);
+    return;
+  }
   if (header.to != nonce_) return reject(header);
   if (header.kind == wire::Kind::hello) return receive_hello(header, body);
   const auto from = endpoints_.find(header.from);
@@ -428,11 +433,12 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notifi
 // reply echoes the nonce that the sender used, which may belong to an earlier fabric.
 void Core::reject(const wire::Header& header) {
   ++rejected_;
+  const wire::Header reply{.kind = wire::Kind::rejected, .region = header.to, .offset = header.sequence};
   if (const auto found = endpoints_.find(header.from); found != endpoints_.end())
-    return send_control(wire::Kind::rejected, std::shared_ptr(found->second), header.to);
+    return (void)send(prepare(found->second, reply, {}));
   const auto lost = lost_.find(header.from);
   if (lost == lost_.end() || is_closed(*lost->second)) return;
-  Outgoing* outgoing = prepare(lost->second, {.kind = wire::Kind::rejected, .region = header.to}, {});
+  Outgoing* outgoing = prepare(lost->second, reply, {});
   if (post_message(*outgoing) != Step::posted) recycle(outgoing);  // retried on the next message
 }
 

@@ -125,7 +125,9 @@ RunConfig random_run(std::uint64_t seed) {
   t.min_step_time = std::chrono::milliseconds(random.below(1000));
   if (random.below(2) == 0)
     t.straggler = {.peer = static_cast<PeerId>(random.below(2)), .factor = 1.5 + real(9)};
-  run.transport.backend = pick("ucx", "libfabric", "loopback");
+  run.transport.backend = pick("auto", "tcp", "ucx", "libfabric", "loopback");
+  run.control_port = static_cast<std::uint16_t>(pick(0, 7000));
+  run.control_advertise = pick("", "example.org", "[::1]:7000");
   run.control_interface = run.transport.interface = pick("", "eth0", "10.0.0.0/8");
   if (run.transport.backend == "ucx") run.transport.ucx_tls = pick("", "tcp,self", "^ib");
   if (run.transport.backend == "libfabric") run.transport.provider = pick("", "tcp", "verbs;ofi_rxm");
@@ -217,6 +219,8 @@ void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(s.min_step_time, t.min_step_time);
   EXPECT_EQ(s.straggler.peer, t.straggler.peer);
   EXPECT_EQ(s.straggler.factor, t.straggler.factor);
+  EXPECT_EQ(a.control_port, b.control_port);
+  EXPECT_EQ(a.control_advertise, b.control_advertise);
   EXPECT_EQ(a.transport.backend, b.transport.backend);
   EXPECT_EQ(a.transport.interface + a.control_interface, b.transport.interface + b.control_interface);
   EXPECT_EQ(a.transport.ucx_tls, b.transport.ucx_tls);

@@ -14,6 +14,6 @@ control_tests = {
   'control-preflight': ['preflight_test.cc'],
 }
 foreach name, sources : control_tests
-  test(name, executable(name.underscorify() + '_test', sources, control_proto[1], cpp_args: control_asio_args,
+  test(name, executable(name.underscorify() + '_test', sources, control_proto[1], cpp_args: asio_args,
     dependencies: [control_dep, boost_dep, protobuf_dep, gtest_dep]), protocol: 'gtest', timeout: 60)
 endforeach

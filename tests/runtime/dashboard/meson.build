@@ -1,6 +1,6 @@
 # Asio's macros change function signatures, so they must match those of the library.
 test('dashboard', executable('watch_units_test', 'http_server_test.cc', 'live_run_test.cc',
-  cpp_args: control_asio_args,
+  cpp_args: asio_args,
   dependencies: [dashboard_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep]), protocol: 'gtest', timeout: 60)
 
 # A preview server for work on the dashboard; see showcase.cc.

@@ -1,4 +1,4 @@
-// A TCP connection with optional encryption.
+// A TCP connection with optional encryption, used by the TCP backend and the control plane.
 //
 // Encryption uses TLS 1.3 with a pre-shared key and no certificates. Authentication is mutual, and a client
 // with the wrong key receives only an alert. Ephemeral session keys provide forward secrecy.
@@ -14,7 +14,7 @@
 #include <string>
 #include <utility>
 
-namespace gossamer::control {
+namespace gossamer::tcp {
 
 // The TLS context shared by all connections of a peer. It must outlive their handshakes.
 class Tls {
@@ -41,6 +41,13 @@ class Stream {
   Socket& socket() { return socket_; }
   executor_type get_executor() { return socket_.get_executor(); }
   bool encrypted() const { return encrypted_.has_value(); }
+
+  // Also ends the connection if a forked child, such as a data loader worker, has inherited the socket.
+  void close() {
+    boost::system::error_code ignored;
+    socket_.shutdown(Socket::shutdown_both, ignored);
+    socket_.close(ignored);
+  }
 
   // Performs the handshake and calls done(error). key_mismatch(error) is true if the remote side has a
   // different key or none.
@@ -87,4 +94,4 @@ class Stream {
   std::optional<Encrypted> encrypted_;
 };
 
-}  // namespace gossamer::control
+}  // namespace gossamer::tcp

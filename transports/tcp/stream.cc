@@ -1,10 +1,10 @@
-#include "runtime/control/stream.h"
+#include "transports/tcp/stream.h"
 
 #include <openssl/ssl.h>
 
 #include <cstring>
 
-namespace gossamer::control {
+namespace gossamer::tcp {
 namespace {
 
 // The PSK identity is sent unencrypted, so it must not reveal anything about the run.
@@ -36,7 +36,7 @@ unsigned server_psk(SSL* ssl, const char* identity, unsigned char* to, unsigned 
 }
 
 boost::asio::ssl::context new_context() {
-  // OpenSSL's exit handler would free state that the control thread may still be using.
+  // OpenSSL's exit handler would free state that an I/O thread may still be using.
   ::OPENSSL_init_crypto(OPENSSL_INIT_NO_ATEXIT, nullptr);
   return boost::asio::ssl::context(boost::asio::ssl::context::tlsv13);
 }
@@ -59,4 +59,4 @@ Tls::Tls(std::string key) : key_(std::move(key)), context_(new_context()) {
 
 bool Stream::used_key() { return ::SSL_session_reused(encrypted_->native_handle()) == 1; }
 
-}  // namespace gossamer::control
+}  // namespace gossamer::tcp

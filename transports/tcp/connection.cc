@@ -1,0 +1,140 @@
+#include "transports/tcp/connection.h"
+
+#include <boost/asio/write.hpp>
+
+namespace gossamer::tcp {
+
+namespace asio = boost::asio;
+using boost::system::error_code;
+
+Connection::Connection(Stream::Socket socket, Tls* tls, std::uint64_t nonce, Inbox& inbox,
+                       Callbacks callbacks)
+    : stream_(std::move(socket)),
+      tls_(tls),
+      inbox_(inbox),
+      callbacks_(std::move(callbacks)),
+      parser_(nonce, inbox),
+      header_{.from = nonce} {}
+
+// Closes the connection on an error. Returns true if it is closed for any reason.
+bool Connection::failed(const error_code& error) {
+  if (error) close(Stream::is_eof(error) ? "closed by the peer" : error.message());
+  return closed_;
+}
+
+void Connection::connect(const asio::ip::tcp::endpoint& endpoint, std::uint64_t remote_nonce,
+                         std::uint64_t number) {
+  header_.to = remote_nonce;
+  header_.sequence = number;
+  send({});  // the hello
+  stream_.socket().async_connect(endpoint, [this, self = shared_from_this()](error_code error) {
+    // The send buffer of a new socket is empty, so this does not block.
+    if (!error) stream_.socket().write_some(asio::buffer(&preamble_, 1), error);
+    if (!failed(error)) handshake(Stream::Encrypted::client);
+  });
+}
+
+void Connection::accept() {
+  stream_.socket().async_read_some(asio::buffer(&preamble_, 1),
+                                   [this, self = shared_from_this()](error_code error, std::size_t) {
+                                     if (failed(error)) return;
+                                     if (preamble_ != SharedPort::kPreamble)
+                                       return close("not a Gossamer data connection");
+                                     handshake(Stream::Encrypted::server);
+                                   });
+}
+
+void Connection::handshake(Stream::Encrypted::handshake_type side) {
+  error_code ignored;
+  stream_.socket().set_option(asio::ip::tcp::no_delay(true), ignored);
+  auto done = [this, self = shared_from_this()](error_code error) {
+    if (Stream::key_mismatch(error))
+      return close("TLS handshake failed (" + error.message() + "); check that all hosts have the same key");
+    if (failed(error)) return;
+    established_ = true;
+    read();
+    write();
+  };
+  if (tls_ == nullptr) return done({});
+  stream_.encrypt(*tls_, side, std::move(done));
+}
+
+void Connection::read() {
+  const std::span<std::byte> buffer = parser_.buffer();
+  stream_.async_read_some(asio::buffer(buffer.data(), buffer.size()),
+                          [this, self = shared_from_this()](error_code error, std::size_t size) {
+                            if (failed(error)) return;
+                            silent_ticks_ = 0;
+                            const bool was_identified = parser_.hello().has_value();
+                            if (const auto parsed = parser_.advance(size); !parsed)
+                              return close(parsed.error().message);
+                            if (!was_identified && parser_.hello() && callbacks_.identified) {
+                              header_.to = parser_.hello()->from;
+                              callbacks_.identified(*parser_.hello());
+                            }
+                            if (!closed_) read();
+                          });
+}
+
+void Connection::send(const OutgoingMessage& message) {
+  queue_.push_back(message);
+  write();
+}
+
+void Connection::write() {
+  if (writing_) return;
+  while (closed_ && !queue_.empty()) complete_front(Errc::peer_gone);
+  if (closed_ || !established_) return;
+  if (queue_.empty()) {
+    error_code ignored;
+    if (finishing_) stream_.socket().shutdown(Stream::Socket::shutdown_send, ignored);
+    return;
+  }
+  const OutgoingMessage& message = queue_.front();
+  const bool last = message.body.size() <= kFrameBodyMax;
+  header_.kind = message.id == 0 ? wire::Kind::hello : last ? wire::Kind::put : wire::Kind::fragment;
+  header_.notification_size = last ? message.notification.size : 0;
+  header_.region = message.region;
+  header_.offset = message.offset;
+  header_.size = std::min(message.body.size(), kFrameBodyMax);
+  const std::array<asio::const_buffer, 3> buffers{
+      {{&header_, sizeof header_},
+       {message.notification.data.data(), header_.notification_size},
+       {message.body.data(), header_.size}}};
+  writing_ = true;
+  asio::async_write(stream_, buffers, [this, self = shared_from_this()](error_code error, std::size_t) {
+    writing_ = false;
+    if (!failed(error)) {
+      OutgoingMessage& front = queue_.front();
+      front.offset += header_.size;
+      front.body = front.body.subspan(header_.size);
+      if (front.body.empty()) complete_front(Errc::ok);
+    }
+    write();
+  });
+}
+
+void Connection::complete_front(Errc status) {
+  if (queue_.front().id != 0) inbox_.report_sent({queue_.front().id, status}, queue_.front().wake);
+  queue_.pop_front();
+}
+
+void Connection::finish() {
+  finishing_ = true;
+  write();
+}
+
+void Connection::close(const std::string& reason) {
+  if (std::exchange(closed_, true)) return;
+  const auto self = shared_from_this();  // the callback may drop the last other reference
+  stream_.close();
+  callbacks_.closed(reason);
+  write();  // fails the queued messages, unless a pending write still reads one of them
+}
+
+void Connection::tick() {
+  if (++silent_ticks_ > kTicksPerTimeout) return close("timed out");
+  if (header_.to != 0 && queue_.empty() && !finishing_) send({});
+}
+
+}  // namespace gossamer::tcp

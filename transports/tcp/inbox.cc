@@ -1,0 +1,84 @@
+#include "transports/tcp/inbox.h"
+
+#include <sys/eventfd.h>
+
+namespace gossamer::tcp {
+namespace {
+
+// Bounds memory while the fabric is not polled. Peers that respect their credits stay far below it.
+constexpr std::size_t kUnreadNotificationsMax = 1 << 16;
+
+}  // namespace
+
+Inbox::Inbox() : wake_(::eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)) {}
+
+void Inbox::add_region(std::shared_ptr<RegionMemory> region) {
+  const std::lock_guard lock(mutex_);
+  regions_.emplace(region->id, region);
+}
+
+void Inbox::remove_region(std::uint64_t id) {
+  const std::lock_guard lock(mutex_);
+  regions_.erase(id);
+}
+
+Result<std::shared_ptr<RegionMemory>> Inbox::target_of(const wire::Header& header) const {
+  const auto found = regions_.find(header.region);
+  if (found == regions_.end() || header.offset > found->second->memory.size ||
+      header.size > found->second->memory.size - header.offset)
+    return fail(Errc::corrupt, "received data for memory that is not registered");
+  return found->second;
+}
+
+Result<std::shared_ptr<std::byte[]>> Inbox::body_buffer(const wire::Header& header) {
+  const std::lock_guard lock(mutex_);
+  GOSSAMER_TRY_ASSIGN(const auto region, target_of(header));
+  if (region->device) return region->device->staging_buffer(header.size);
+  // The caller may free its own memory in the middle of a read.
+  if (!region->allocated) return std::shared_ptr<std::byte[]>(new std::byte[header.size]);
+  return std::shared_ptr<std::byte[]>(region, region->memory.data + header.offset);
+}
+
+Result<> Inbox::deliver(const wire::Header& header, const Notification& notification, const std::byte* body) {
+  const std::lock_guard lock(mutex_);
+  if (header.size > 0) {
+    GOSSAMER_TRY_ASSIGN(const auto region, target_of(header));
+    std::byte* const target = region->memory.data + header.offset;
+    if (body != target &&
+        !copy_bytes(region->device.get(), body, target, header.size, &events_.device_error)) {
+      signal();
+      return fail(Errc::io, events_.device_error);
+    }
+  }
+  events_.bytes_received += header.size + notification.size;
+  if (header.kind == wire::Kind::fragment) return {};
+  if (events_.notifications.size() >= kUnreadNotificationsMax)
+    return fail(Errc::io, "too many unread notifications");
+  events_.notifications.push_back(notification);
+  signal();
+  return {};
+}
+
+void Inbox::report_sent(Completion completion, bool wake) {
+  const std::lock_guard lock(mutex_);
+  events_.sent.push_back(completion);
+  if (wake) signal();
+}
+
+void Inbox::report_closed(std::uint64_t connection, std::string reason) {
+  const std::lock_guard lock(mutex_);
+  events_.closed.push_back({connection, std::move(reason)});
+  signal();
+}
+
+Inbox::Events Inbox::take_events() {
+  const std::lock_guard lock(mutex_);
+  if (eventfd_t count; signalled_.exchange(false)) ::eventfd_read(wake_.number(), &count);
+  return std::exchange(events_, {});
+}
+
+void Inbox::signal() {
+  if (!signalled_.exchange(true)) ::eventfd_write(wake_.number(), 1);
+}
+
+}  // namespace gossamer::tcp

@@ -1,0 +1,38 @@
+// The background thread of a TCP fabric, which owns its sockets. This header hides Asio. Internal.
+#pragma once
+
+#include "transports/tcp/inbox.h"
+#include "transports/tcp/tcp.h"
+
+namespace gossamer::tcp {
+
+// A put or a notification.
+struct OutgoingMessage {
+  std::uint64_t id = 0;  // 0 for a hello, whose completion is not reported
+  bool wake = false;     // its completion wakes the fabric
+  std::uint64_t region = 0, offset = 0;
+  std::span<const std::byte> body;  // must stay valid until the completion
+  Notification notification;
+};
+
+// The methods return immediately, and results appear in the Inbox.
+class IoThread {
+ public:
+  // `inbox` must outlive the thread. Errors: io.
+  static Result<std::unique_ptr<IoThread>> start(const TcpOptions& options, std::uint64_t nonce,
+                                                 Inbox& inbox);
+  // Waits up to 200 ms for queued messages to be sent.
+  virtual ~IoThread() = default;
+
+  virtual std::uint16_t port() const = 0;
+
+  // Connects to fabric `nonce`. The caller numbers its connections in increasing order.
+  virtual void connect(std::uint64_t connection, std::string host, std::uint16_t port,
+                       std::uint64_t nonce) = 0;
+  // Every message completes exactly once, even if its connection has closed.
+  virtual void send(std::uint64_t connection, const OutgoingMessage& message) = 0;
+  // If `flush` is set, sends the queued messages first.
+  virtual void close(std::uint64_t connection, bool flush) = 0;
+};
+
+}  // namespace gossamer::tcp

@@ -1,0 +1,227 @@
+#include "transports/tcp/tcp.h"
+
+#include "base/interfaces.h"
+#include "base/serial.h"
+#include "transports/common/core_fabric.h"
+#include "transports/tcp/io_thread.h"
+
+namespace gossamer::tcp {
+namespace {
+
+constexpr std::string_view kProtocolId = "tcp";
+
+// The contents of wire::Address::endpoint.
+struct SocketAddress {
+  std::string host;
+  std::uint16_t port = 0;
+
+  static SocketAddress unpack(std::string_view bytes) {
+    Reader reader(bytes);
+    return {reader.text(), reader.get<std::uint16_t>()};
+  }
+  std::string pack() const {
+    Writer writer;
+    writer.text(host);
+    writer.put(port);
+    return writer.string();
+  }
+};
+
+// The connection to another fabric, shared by all links to it.
+struct Endpoint {
+  std::uint64_t nonce = 0;
+  std::uint64_t connection = 0;
+  std::size_t links = 0;
+  bool failed = false;
+};
+
+// The part of the fabric that runs on the caller's thread; see core_fabric.h.
+class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
+ public:
+  struct RemoteState {
+    std::uint64_t region = 0;
+  };
+  static constexpr std::string_view kName = "tcp";
+
+  explicit Core(TcpOptions options) : CoreState(std::move(options)) {}
+
+  Result<> start() {
+    nonce_ = wire::new_nonce();
+    machine_ = wire::this_machine();
+    GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
+    GOSSAMER_TRY(waiter_.watch(inbox_.fd()));
+    GOSSAMER_TRY_ASSIGN(io_, IoThread::start(options_, nonce_, inbox_));
+    return {};
+  }
+
+  void shutdown() {
+    io_.reset();
+    for (const auto& [id, link] : links_) link->down = true;
+    while (!in_flight_.empty()) complete({in_flight_.begin()->first, Errc::peer_gone});
+    pending_.discard_completions();
+  }
+
+  Result<std::shared_ptr<RegionState>> map(MemoryView memory) {
+    GOSSAMER_TRY_ASSIGN(auto region, new_region(memory));
+    inbox_.add_region(region);
+    return region;
+  }
+  void retire(const std::shared_ptr<RegionState>& region) { inbox_.remove_region(region->id); }
+  RemoteState open_remote(const LinkState&, const wire::RegionKey& key) { return {key.region}; }
+
+  Result<std::shared_ptr<LinkState>> connect(const wire::Address& address, std::uint32_t id) {
+    if (!io_) return fail(Errc::peer_gone, "this fabric has been shut down");
+    std::shared_ptr<Endpoint>& endpoint = endpoints_[address.nonce];
+    if (!endpoint) {
+      endpoint = std::make_shared<Endpoint>(Endpoint{address.nonce, ++connections_});
+      const SocketAddress remote = SocketAddress::unpack(address.endpoint);
+      io_->connect(endpoint->connection, remote.host, remote.port, address.nonce);
+      if (!source_ || source_->loopback) source_ = source_for(remote.host);
+    }
+    ++endpoint->links;
+    return new_link(id, endpoint);
+  }
+
+  void forget(const std::shared_ptr<LinkState>& link) {
+    links_.erase(link->id);
+    link->down = link->reported_down = true;
+    if (--link->endpoint->links == 0 && !link->endpoint->failed)
+      disconnect(link->endpoint->nonce, link->puts == 0);
+  }
+  void on_shm_connect(const wire::Address&) {}
+  void on_peer_left(std::uint64_t nonce, bool /*died*/) { disconnect(nonce, false); }
+
+  Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
+           const RemoteState* remote) {
+    if (link->down) return Errc::peer_gone;
+    if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
+    const std::byte* data = put.size > 0 ? source->memory.data + put.source_offset : nullptr;
+    std::shared_ptr<std::byte[]> staged;
+    if (data != nullptr && source->device) {
+      staged = source->device->staging_buffer(put.size);
+      if (!copy_bytes(source->device.get(), data, staged.get(), put.size, &device_error_)) return Errc::io;
+      data = staged.get();
+    }
+    ++link->puts;
+    if (source) ++source->pending_puts;
+    traffic_.count(put);
+    in_flight_[++messages_] = {link, put.token, source, std::move(staged)};
+    io_->send(link->endpoint->connection, {.id = messages_,
+                                           .wake = true,
+                                           .region = remote != nullptr ? remote->region : 0,
+                                           .offset = put.target_offset,
+                                           .body = {data, put.size},
+                                           .notification = Notification(put.notification)});
+    return Errc::ok;
+  }
+
+  Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
+    if (link->down) return Errc::peer_gone;
+    if (link->notifications >= kNotificationsInFlightMax) return Errc::would_block;
+    // The caller needs to learn of the completion only if it may be waiting for room in the queue.
+    const bool full = ++link->notifications == kNotificationsInFlightMax;
+    traffic_.count_notification(notification);
+    in_flight_[++messages_] = {.link = link};
+    io_->send(link->endpoint->connection,
+              {.id = messages_, .wake = full, .notification = Notification(notification)});
+    return Errc::ok;
+  }
+
+  void poll(FabricEvents* events) {
+    Inbox::Events taken = inbox_.take_events();
+    traffic_.bytes_received += taken.bytes_received;
+    if (!taken.device_error.empty()) device_error_ = taken.device_error;
+    pending_.notifications = std::move(taken.notifications);
+    for (const Completion& sent : taken.sent) complete(sent);
+    for (const auto& closed : taken.closed) {
+      const auto found = std::ranges::find(endpoints_, closed.connection,
+                                           [](const auto& entry) { return entry.second->connection; });
+      if (found == endpoints_.end()) continue;
+      connection_error_ = closed.reason;
+      remove_endpoint(found->first);
+    }
+    pending_.flush_events(events);
+  }
+  bool busy() const { return !endpoints_.empty() || !arm(); }
+  bool arm() const { return !inbox_.has_events() && pending_.empty(); }
+
+  std::string_view protocol_id() const { return kProtocolId; }
+  std::string address(std::string shm_address) const {
+    return wire::pack(wire::Address{.nonce = nonce_,
+                                    .machine = machine_,
+                                    .process = wire::this_process(),
+                                    .protocol_id = std::string(kProtocolId),
+                                    .endpoint = SocketAddress{options_.host, io_->port()}.pack(),
+                                    .shm_address = std::move(shm_address)});
+  }
+  std::string description() const {
+    return std::string(options_.key.empty() ? "no encryption" : "TLS 1.3") + " over tcp" +
+           (source_ ? "/" + source_->interface : "") + device_text();
+  }
+  std::string tcp_fallback_cause() const { return options_.fallback_cause; }
+  std::string last_error() const { return device_error_.empty() ? connection_error_ : device_error_; }
+
+ private:
+  // Keeps the memory of a message alive while the I/O thread sends it.
+  struct InFlight {
+    std::shared_ptr<LinkState> link;
+    std::optional<std::uint64_t> token;  // unset for a standalone notification
+    std::shared_ptr<RegionState> source;
+    std::shared_ptr<std::byte[]> staged;
+  };
+
+  static std::optional<NetworkAddress> source_for(const std::string& host) {
+    const std::string source = source_address_for(host);
+    for (const NetworkAddress& address : network_addresses())
+      if (address.text == source) return address;
+    return std::nullopt;
+  }
+
+  void complete(Completion sent) {
+    const InFlight message = std::move(in_flight_.extract(sent.token).mapped());
+    if (message.token) {
+      pending_.completions.push_back({{*message.token, sent.status}, message.link, message.source});
+    } else {
+      --message.link->notifications;
+    }
+  }
+
+  void disconnect(std::uint64_t nonce, bool flush) {
+    if (const auto endpoint = remove_endpoint(nonce); endpoint && io_)
+      io_->close(endpoint->connection, flush);
+  }
+
+  Inbox inbox_;
+  std::unordered_map<std::uint64_t, InFlight> in_flight_;  // by message ID
+  std::uint64_t messages_ = 0, connections_ = 0;
+  std::optional<NetworkAddress> source_;  // the local end of the route to other hosts
+  std::string connection_error_;
+  std::unique_ptr<IoThread> io_;  // null after shutdown()
+};
+
+}  // namespace
+}  // namespace gossamer::tcp
+
+namespace gossamer {
+
+Result<std::unique_ptr<Fabric>> make_tcp(const TcpOptions& options) {
+  if (options.device.is_direct())
+    return fail(Errc::unsupported,
+                "the tcp backend cannot access GPU memory: set transport.gpu_memory to staged, or "
+                "transport.backend to ucx");
+  auto core = std::make_shared<tcp::Core>(options);
+  GOSSAMER_TRY(core->start());
+  return CoreFabric<tcp::Core>::make(std::move(core));
+}
+
+std::string complete_tcp_address(const std::string& bytes, const std::string& host, std::uint16_t port) {
+  auto address = wire::unpack(bytes);
+  if (!address || address->protocol_id != tcp::kProtocolId) return bytes;
+  auto socket = tcp::SocketAddress::unpack(address->endpoint);
+  if (socket.host.empty()) socket.host = host;
+  if (socket.port == 0) socket.port = port;
+  address->endpoint = socket.pack();
+  return wire::pack(*address);
+}
+
+}  // namespace gossamer

@@ -14,10 +14,12 @@
 
 #include <algorithm>
 #include <cmath>
+#include <csignal>
 #include <exception>
 #include <memory>
 #include <utility>
 
+#include "base/file.h"
 #include "base/version.h"
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
@@ -81,6 +83,17 @@ bool signal_raised() {
   return !call_python([] {
     if (PyErr_CheckSignals() != 0) throw nb::python_error();
   });
+}
+
+// Returns the stacks of all Python threads, which faulthandler writes to `fd` on `signal`. This does not need
+// the GIL, which a hung thread may hold.
+std::string python_stack_trace(int signal, int fd) {
+  sigset_t signals;
+  sigemptyset(&signals);
+  sigaddset(&signals, signal);
+  pthread_sigmask(SIG_UNBLOCK, &signals, nullptr);
+  std::raise(signal);
+  return read_file("/proc/self/fd/" + std::to_string(fd)).value_or("no stack trace is available");
 }
 
 std::string to_string(const nb::bytes& bytes) { return {bytes.c_str(), bytes.size()}; }
@@ -329,6 +342,15 @@ void bind_options(nb::module_& module) {
       .def_rw("device", &Options::device, nb::for_setter(nb::arg().none()))
       .def("add_tensor", [](Options& options, const std::string& name,
                             const TensorShape& shape) { options.layout.add(name, shape); })
+      .def("set_stack_dump",
+           [](Options& options, int signal, int fd) {
+             options.stack_trace = [=] { return python_stack_trace(signal, fd); };
+           })
+      .def("is_elastic",
+           [](const Options& options) {
+             return call_runtime([&] { return load_script_config(options); }).membership.mode ==
+                    MembershipMode::elastic;
+           })
       .def("set_launch",
            [](Options& options, std::size_t rank, std::size_t peers, const std::string& rendezvous) {
              options.launch = {.rank = rank, .peers = peers, .rendezvous = rendezvous};
@@ -414,6 +436,9 @@ void bind_training(nb::class_<PythonWorker>& type) {
   });
   type.def("set_local_steps", [](Self self, std::uint32_t steps) {
     self.call([&](Worker& worker) { return worker.session().set_local_steps(steps); });
+  });
+  type.def("extend_hang_timeout", [](Self self, double extension_s) {
+    return seconds(self.worker().extend_hang_timeout(from_seconds(extension_s)));
   });
   type.def("flush", blocking(&Worker::flush));
   type.def("reanchor", blocking(&Worker::reanchor));

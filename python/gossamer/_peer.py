@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import faulthandler
 import json
 import logging
 import os
+import signal
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from types import TracebackType
@@ -26,6 +29,8 @@ StrPath = str | os.PathLike[str]
 
 # All ranks usually hit the same ConfigError. This delay lets the launcher stop them after rank 0's traceback.
 _DUPLICATE_ERROR_DELAY_S = 2
+_STACK_DUMP_SIGNAL = signal.SIGRTMAX - 1
+_MAX_TIMEOUT_S = 365 * 24 * 3600
 
 
 def make_options(config: StrPath | None, out: StrPath | None, force: bool, **settings: Any) -> _core.Options:
@@ -69,6 +74,18 @@ def _to_json(value: Any) -> Any:
     )
 
 
+@contextlib.contextmanager
+def _stack_dumps(options: _core.Options) -> Iterator[None]:
+    """Lets the runtime's watchdog read the Python stacks after a hang."""
+    with tempfile.TemporaryFile() as file:
+        faulthandler.register(_STACK_DUMP_SIGNAL, file)
+        options.set_stack_dump(_STACK_DUMP_SIGNAL, file.fileno())
+        try:
+            yield
+        finally:
+            faulthandler.unregister(_STACK_DUMP_SIGNAL)
+
+
 class Peer:
     """Owns the worker and notifies the other peers if this process fails.
 
@@ -83,8 +100,10 @@ class Peer:
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
-        self._worker: _core.Worker | None = _core.Worker(options, node.all_gather if node else None)
-        self.cleanup = contextlib.ExitStack()
+        with contextlib.ExitStack() as cleanup:
+            cleanup.enter_context(_stack_dumps(options))
+            self._worker: _core.Worker | None = _core.Worker(options, node.all_gather if node else None)
+            self.cleanup = cleanup.pop_all()
         Peer._current = self
         atexit.register(close_at_exit)
         if self.worker.standalone:
@@ -125,6 +144,17 @@ class Peer:
             if not (recoverable and isinstance(error, ConfigError)):
                 self.abort(error)
             raise
+
+    @contextlib.contextmanager
+    def extend_timeout(self, seconds: float) -> Iterator[None]:
+        if not seconds >= 0:
+            raise ConfigError(f"seconds must not be negative, got {seconds}")
+        previous = self.worker.extend_hang_timeout(min(seconds, _MAX_TIMEOUT_S)) if self.active else 0
+        try:
+            yield
+        finally:
+            if self.active:
+                self.worker.extend_hang_timeout(previous)
 
     def announce_report(self) -> None:
         worker = self.worker

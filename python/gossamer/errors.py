@@ -31,6 +31,7 @@ _TYPES: dict[ErrorCode, type[Error]] = {
     ErrorCode.VERSION: ConfigError,
     ErrorCode.PEER_GONE: PeerLostError,
     ErrorCode.TIMED_OUT: PeerLostError,
+    ErrorCode.EVICTED: PeerLostError,
     ErrorCode.ABORTED: PeerLostError,
 }
 

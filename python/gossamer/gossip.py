@@ -241,6 +241,20 @@ class Gossip:
         finally:
             self._hooks.sync = previous
 
+    def extend_timeout(self, seconds: float) -> contextlib.AbstractContextManager[None]:
+        """Lets this process keep the others waiting for longer than ``timeouts.hang`` inside the block.
+
+        Use it for long work on only some of the peers::
+
+            with gossip.extend_timeout(3600):
+                if gossip.rank == 0:
+                    evaluate(model)
+
+        Args:
+            seconds: The additional time. May be ``math.inf``.
+        """
+        return self._peer.extend_timeout(seconds)
+
     def set_local_steps(self, steps: int) -> None:
         """Collective: sets the number of optimizer steps between exchanges."""
         _check_positive("steps", steps)

@@ -296,8 +296,8 @@ Result<> check_slices(const ExchangeOptions& run) {
     return reject(run.algorithm, "it compresses whole matrices, which slicing would split",
                   "use choco-sgd, whose codecs work on any vector");
   if (run.membership.mode == MembershipMode::elastic)
-    return reject("membership.mode: elastic", "a node cannot continue after losing one of its processes",
-                  "use membership: {mode: fixed} with checkpoints");
+    return reject("membership.mode: elastic", "the built-in trainer cannot replace a node",
+                  "use membership: {mode: fixed} with checkpoints, or node_group in PyTorch");
   if (run.overlap == Overlap::layerwise)
     return reject("overlap: layerwise", "gradient slices are only available after the whole backward pass",
                   "use overlap: delayed");

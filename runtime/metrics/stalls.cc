@@ -131,9 +131,9 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
 }
 
 Duration StallDetector::deadlock_time(Time now) const {
-  const auto stall = current(now);
-  if (!stall || stall->slow || stall->waiting.size() < peers_.size()) return {};
-  double shortest = peers_.at(stall->waiting.begin()->first).status_report.waiting_s;
+  const auto is_blocked = [&](const auto& entry) { return waits(entry.second, now); };
+  if (peers_.empty() || !std::ranges::all_of(peers_, is_blocked)) return {};
+  double shortest = peers_.begin()->second.status_report.waiting_s;
   for (const auto& [peer, received] : peers_)
     shortest = std::min(
         shortest, received.last_sent ? seconds(now - *received.last_sent) : received.status_report.waiting_s);

@@ -26,6 +26,7 @@ class StallDetector {
                 std::function<std::string(PeerId)> host);
 
   void update(PeerId peer, const StatusReport& status_report, Time now);
+  bool has_report(PeerId peer) const { return peers_.contains(peer); }
   void remove(PeerId peer) { peers_.erase(peer); }
 
   struct Stall {

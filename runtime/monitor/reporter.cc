@@ -369,13 +369,12 @@ Result<> Reporter::exchange_status_reports() {
   }
   if (!aggregator_) return {};
   show_progress();
-  const Duration deadlock_time = status_reports_->deadlock_time();
+  const Duration deadlock_time = status_reports_->deadlock_time(run_.membership.min_peers);
   if (deadlock_time < run_.timeouts.hang) return {};
-  return fail(
-      Errc::timed_out,
-      fmt::format(
-          "all peers have been waiting for each other for {}; check the network that the data transport uses",
-          format_duration(seconds(deadlock_time))));
+  return fail(Errc::timed_out,
+              fmt::format("all peers have been waiting for each other for {}; check the data network and the "
+                          "checkpoint storage, or increase timeouts.hang",
+                          format_duration(seconds(deadlock_time))));
 }
 
 // Long runs have few records, so the status line advances the step and time between them.
@@ -480,7 +479,7 @@ void Reporter::failed(const Error& reason) {
                       steps_, run_seconds()};
   if (aggregator_) return aggregator_->add_incident(stop);
   // With fixed membership, a lost aggregator has no successor to record why the run ended.
-  if (rank_ == 1 && reason.code == Errc::peer_gone && !setup_.out.empty())
+  if (rank_ == 1 && (reason.code == Errc::peer_gone || reason.code == Errc::timed_out) && !setup_.out.empty())
     (void)append_incident(setup_.out, stop).has_value();
 }
 

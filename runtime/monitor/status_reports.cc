@@ -40,6 +40,17 @@ StatusReport StatusReports::take(std::uint64_t step, double since_start) {
           .sent_to = std::move(stats.sent_to)};
 }
 
+Duration StatusReports::deadlock_time(std::size_t min_peers) const {
+  const Duration time = stalls_.deadlock_time(clock_.now());
+  if (time == Duration::zero()) return time;
+  std::size_t members = 0;
+  for (PeerId peer = 0; peer < session_.peers(); ++peer) {
+    if (session_.member(peer) && !stalls_.has_report(peer)) return {};
+    members += session_.member(peer);
+  }
+  return members < min_peers ? Duration{} : time;
+}
+
 std::optional<PeerId> StatusReports::backup_of(PeerId aggregator) const {
   for (PeerId peer = 0; peer < session_.peers(); ++peer)
     if (peer != aggregator && session_.member(peer)) return peer;

@@ -41,7 +41,7 @@ class StatusReports {
     return stalls_.next_message(clock_.now(),
                                 aggregator == session_.rank() ? std::nullopt : std::optional(aggregator));
   }
-  Duration deadlock_time() const { return stalls_.deadlock_time(clock_.now()); }
+  Duration deadlock_time(std::size_t min_peers) const;  // 0 while the run is paused below `min_peers`
   void gone(PeerId peer) { stalls_.remove(peer); }
 
  private:

@@ -150,6 +150,7 @@ SessionStats DataPlane::stats() const {
   const Round next = engine_->next_round();
   SessionStats stats{.rounds = engine.rounds,
                      .next_round = next,
+                     .view_start = engine_->view().first_round,
                      .cut_short = engine.cut_short,
                      .dropped = engine.dropped,
                      .bytes_sent = traffic.bytes_sent,

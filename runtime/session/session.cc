@@ -96,7 +96,7 @@ class PeerSession final : public Session {
     state_.mark_modified();
     if (exchanges_gradients()) ++position_.step;
     if (layerwise_.in_step()) return exchanges_gradients() ? end_bucketed_step(gradient.span()) : Result<>();
-    GOSSAMER_TRY(peers_.poll());
+    if (!peers_.is_elastic()) GOSSAMER_TRY(peers_.poll());  // otherwise exchange() reports an eviction
     {
       const auto guard = data_.lock();
       data_.engine().gradient(gradient.span(), lr);

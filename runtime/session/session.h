@@ -163,6 +163,7 @@ SessionOptions session_options_for(const LaunchInfo& launch);
 struct SessionStats {
   Round rounds = 0;      // rounds completed since this peer (re)joined
   Round next_round = 0;  // counted from the start of the run
+  Round view_start = 0;  // first round of the latest view
   Round cut_short = 0;   // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;

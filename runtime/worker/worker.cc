@@ -197,8 +197,35 @@ Result<> Worker::record(double lr) {
   return {};
 }
 
+// All members pause after the first round of the view. None is then blocked in the middle of a step, where it
+// could not send its state to a joining peer.
+bool Worker::below_min_peers() const {
+  if (config_.membership.min_peers == 0 || member_count() >= config_.membership.min_peers) return false;
+  const SessionStats stats = session_->stats();
+  return stats.next_round > stats.view_start && !checkpoints_->stop_requested();
+}
+
+Result<> Worker::wait_for_min_peers() {
+  const std::string problem =
+      fmt::format("the run has {} of the {} members that membership.min_peers requires", member_count(),
+                  config_.membership.min_peers);
+  save_emergency();
+  if (session_->aggregator() == session_->rank())
+    reporter_->event({Event::Kind::quorum_lost, session_->rank(), problem + "; waiting for more"});
+  if (!pause_deadline_) pause_deadline_ = clock_.now() + config_.timeouts.rejoin;
+  Result<> status;
+  GOSSAMER_TRY(session_->wait([&] {
+    status = session_->poll();
+    return !status || !below_min_peers() || clock_.now() > *pause_deadline_;
+  }));
+  if (!status || !below_min_peers()) return status;
+  return fail(Errc::peer_gone, problem + "; start more peers within timeouts.rejoin");
+}
+
 Result<> Worker::poll() {
   GOSSAMER_TRY(session_->poll());
+  if (below_min_peers()) GOSSAMER_TRY(wait_for_min_peers());
+  if (pause_deadline_ && member_count() >= config_.membership.min_peers) pause_deadline_.reset();
   GOSSAMER_TRY(reporter_->waiting());
   return options_.local_group.size > 1 ? checkpoints_->poll_group() : Result<>();
 }

@@ -112,7 +112,7 @@ class Worker final : private ModelState {
   Result<> exchange(double lr);
   void count_step(double loss, Duration compute_time);
   Result<> record(double lr);
-  Result<> poll();
+  Result<> poll();  // blocks while the run has fewer than membership.min_peers members
 
   // Call after Errc::evicted, which includes the loss of the quorum. Saves an emergency checkpoint, waits for
   // up to timeouts.rejoin until a member is reachable, and loads that member's state. Errors: peer_gone if no
@@ -173,6 +173,8 @@ class Worker final : private ModelState {
   bool elastic() const { return config_.membership.mode == MembershipMode::elastic; }
   bool is_root() const { return session_->rank() == 0 && options_.local_group.is_leader(); }
   Result<> connect();
+  bool below_min_peers() const;
+  Result<> wait_for_min_peers();
   void disconnect(const Error& cause);
   Result<> start_clocks();
   Stream* device_stream();
@@ -201,6 +203,7 @@ class Worker final : private ModelState {
   std::uint64_t steps_ = 0;
   std::optional<double> last_lr_;
   Time step_started_;
+  std::optional<Time> pause_deadline_;  // set while the run is below membership.min_peers
   bool finished_ = false;
 };
 

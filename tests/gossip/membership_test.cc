@@ -404,5 +404,18 @@ TEST(Membership, ChurnRegressions) {
     EXPECT_TRUE(survives_churn(seed)) << "seed " << seed;
 }
 
+TEST(Membership, AnnouncedDeparturesKeepQuorum) {
+  for (const bool announced : {true, false}) {
+    Membership membership({.self = 2, .alive = {1, 1, 1}});
+    membership.left(0, 1);
+    if (announced) membership.left(1, 1);
+    membership.died(0, 1);
+    membership.died(1, 1);
+    membership.advance(0);
+    EXPECT_EQ(membership.error().has_value(), !announced);
+    EXPECT_EQ(membership.view().members(), announced ? 1u : 3u);
+  }
+}
+
 }  // namespace
 }  // namespace gossamer

@@ -349,5 +349,47 @@ TEST(ElasticSimulation, IgnoresHandshakeFromDeadPeer) {
   }
 }
 
+TEST(ElasticSimulation, GrowsFromMinimum) {
+  SimulationSetup setup = jittery_setup(choco_top_k("ring", 6), 1);
+  setup.run.membership.min_peers = 2;
+  setup.run.membership.last_call = milliseconds(10);
+  for (const PeerId peer : {1u, 3u, 4u, 5u})
+    setup.faults.late_starts.push_back({peer, milliseconds(50 * peer)});
+  const auto outcome = must_simulate(setup);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
+  for (const sim::PeerOutcome& peer : outcome.peers) EXPECT_EQ(peer.steps, 60u);
+  EXPECT_EQ(outcome.peers[2].rounds, 60u);
+  EXPECT_LT(outcome.peers[5].rounds, outcome.peers[1].rounds);
+}
+
+TEST(ElasticSimulation, PausesBelowMinimum) {
+  SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 4), 1);
+  setup.run.membership.min_peers = 4;
+  setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = seconds(5)}};
+  const auto resumed = must_simulate(setup);
+  EXPECT_TRUE(resumed.good()) << describe(resumed);
+  EXPECT_GT(resumed.peers[2].rounds, 40u);
+
+  setup.run.timeouts.rejoin = seconds(2);
+  const auto expired = must_simulate(setup);
+  ASSERT_TRUE(expired.error);
+  EXPECT_NE(expired.error->message.find("3 of the 4 members"), std::string::npos) << expired.error->message;
+}
+
+TEST(ElasticSimulation, PartitionedMinorityRejoins) {
+  for (const std::vector<PeerId>& minority : {std::vector<PeerId>{0, 1}, {3, 4, 5}}) {
+    SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 6, 150), 1);
+    setup.run.timeouts.heartbeat = milliseconds(100);
+    setup.faults.partitions = {
+        {.from = milliseconds(103), .until = milliseconds(600), .peers = minority, .control = true}};
+    const auto outcome = must_simulate(setup);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
+    for (PeerId peer = 0; peer < 6; ++peer) {
+      EXPECT_EQ(outcome.peers[peer].steps, 150u);
+      EXPECT_EQ(outcome.peers[peer].incarnations, std::ranges::count(minority, peer) > 0 ? 2u : 1u);
+    }
+  }
+}
+
 }  // namespace
 }  // namespace gossamer

@@ -10,7 +10,7 @@
 //
 // For algorithms that support elastic membership, half of the runs include crashes and rejoins. Fewer than
 // half of the peers are down at any time. A reduced view can still lose its quorum during a view change, so
-// that error is accepted.
+// that error is accepted. Some of these runs also grow, or are partitioned so that one side must rejoin.
 //
 //     swarm                      100 seeds, as the test suite does
 //     swarm --seeds 5000         5000 seeds
@@ -224,6 +224,27 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
     if (draw.chance(0.5)) pause.restart_after = draw.time(us / 1000, us / 2);
 }
 
+// Adds peers that start late, or a partition that outlasts the heartbeat timeout, or both.
+void draw_growth_and_outage(Draw draw, double length, sim::SimulationSetup* setup) {
+  const std::size_t peers = setup->run.topology.peers;
+  const bool grows = draw.chance(0.3);
+  const bool splits = draw.chance(0.3) && find_algorithm(setup->run.algorithm)->shape != Shape::star;
+  // The crashes were drawn for the full membership, and would often leave no quorum.
+  if ((grows || splits) && draw.chance(0.6)) setup->faults.crashes.clear();
+  if (grows) {
+    for (PeerId peer = 1; peer < peers; ++peer)
+      if (draw.chance(0.4)) setup->faults.late_starts.push_back({peer, from_seconds(length * draw.real(1))});
+    setup->run.membership.min_peers = draw.between(1, peers - setup->faults.late_starts.size());
+    setup->run.membership.last_call = milliseconds(1);
+  }
+  if (!splits) return;
+  sim::PartitionFault outage{.from = from_seconds(length * draw.real(1)), .control = true};
+  outage.until = outage.from + setup->run.timeouts.heartbeat + from_seconds(length * draw.real(0.3));
+  for (PeerId peer = 0; peer < peers; ++peer)
+    if (draw.chance(0.4)) outage.peers.push_back(peer);
+  if (!outage.peers.empty()) setup->faults.partitions.push_back(std::move(outage));
+}
+
 // Returns nullopt if the seed yields no valid configuration.
 std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
   Draw draw(seed);
@@ -259,6 +280,7 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       const auto without = sim::simulate(baseline);
       if (!without) continue;
       draw_churn(churn, std::max(without->seconds, 1e-3), &setup);
+      draw_growth_and_outage(Draw(mix_seed(seed, 20)), std::max(without->seconds, 1e-3), &setup);
     }
     if (Draw around(mix_seed(seed, 3)); around.chance(0.5)) {
       RunConfig run = setup.run;
@@ -312,8 +334,12 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
   // If rank 0 dies before all peers have its model, the run ends.
   if (outcome.error->message.find("had not finished broadcasting the initial model") != std::string::npos)
     return true;
+  // A partition alone always leaves one side with the quorum.
+  if (setup.faults.crashes.empty() && setup.faults.pauses.empty() && setup.faults.late_starts.empty())
+    return false;
   if (outcome.error->code == Errc::peer_gone &&
-      outcome.error->message.find("members are left") != std::string::npos)
+      (outcome.error->message.find("members are left") != std::string::npos ||
+       outcome.error->message.find("membership.min_peers") != std::string::npos))
     return true;
   return outcome.error->message.find("did not admit this peer") != std::string::npos &&
          std::all_of(outcome.peers.begin(), outcome.peers.end(),
@@ -322,6 +348,7 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
 
 struct Tally {
   std::uint64_t simulated = 0, elastic = 0, views = 0, returns = 0, lost = 0;
+  std::uint64_t grown = 0, partitioned = 0;  // runs that completed
   std::map<std::string, int> algorithms;
   std::uint64_t resets = 0;
 };
@@ -343,6 +370,8 @@ void one(std::uint64_t seed, Tally* tally) {
     ++tally->lost;
     return;
   }
+  tally->grown += !setup->faults.late_starts.empty();
+  tally->partitioned += std::ranges::any_of(setup->faults.partitions, &sim::PartitionFault::control);
   EXPECT_TRUE(outcome->good()) << describe(*setup, *outcome);
   EXPECT_TRUE(std::isfinite(outcome->consensus_distance)) << describe(*setup, *outcome);
   if (setup->run.synchronization.mode == Synchronization::sync &&
@@ -376,12 +405,16 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
     EXPECT_GT(10 * tally.elastic, request().seeds);
     EXPECT_GT(tally.views, tally.elastic);
     EXPECT_GT(tally.returns, tally.elastic / 2);
+    EXPECT_GT(tally.grown, 0u);
+    EXPECT_GT(tally.partitioned, 0u);
     EXPECT_LT(4 * tally.lost, tally.elastic);  // three peers lose their majority easily
   }
   fmt::print("{} links were reset\n", tally.resets);
   for (const auto& [name, times] : tally.algorithms) fmt::print("{}: {} runs\n", name, times);
   fmt::print("{} elastic runs had {} view changes and {} rejoins; {} lost their quorum\n", tally.elastic,
              tally.views, tally.returns, tally.lost);
+  fmt::print("{} runs completed with late starts and {} with a full partition\n", tally.grown,
+             tally.partitioned);
 }
 
 }  // namespace

@@ -230,5 +230,13 @@ TEST(Environment, HidesConfigVariablesFromChildren) {
   EXPECT_NE(std::find(preset.begin(), preset.end(), "OMP_NUM_THREADS=1"), preset.end());
 }
 
+TEST(RendezvousList, IsSplitAndValidated) {
+  const auto info = detect_launch_info({.rank = 1, .peers = 4, .rendezvous = "a:1, [::1]:2,c:3"}, {});
+  ASSERT_TRUE(info);
+  EXPECT_EQ(info->rendezvous, "a:1");
+  EXPECT_EQ(info->fallback_addresses, (std::vector<std::string>{"[::1]:2", "c:3"}));
+  EXPECT_FALSE(detect_launch_info({.rank = 1, .peers = 4, .rendezvous = "a:1,b"}, {}));
+}
+
 }  // namespace
 }  // namespace gossamer

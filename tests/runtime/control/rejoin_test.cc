@@ -353,5 +353,64 @@ TEST(Rejoin, WakesWaitingThreads) {
   EXPECT_EQ(::poll(&waiting, 1, 0), 0);
 }
 
+ControlOptions elastic_options(std::size_t peers, PeerId rank, std::string rendezvous = {}) {
+  ControlOptions options = test_options(peers, rank, std::move(rendezvous));
+  options.elastic = true;
+  return options;
+}
+
+TEST(Rejoin, FillsRankThatWasAbsentAtStart) {
+  Peers run(2, [](ControlOptions& options) {
+    options.elastic = true;
+    options.peers = 3;
+    options.min_peers = 2;
+    options.last_call = 0s;
+  });
+  EXPECT_FALSE(run.rosters[1].started);
+  EXPECT_FALSE(run.rosters[1].peers[2].alive);
+  run.controls.resize(3);
+  run.rosters.resize(3);
+  const auto roster = run.restart(2, 1);
+  ASSERT_TRUE(roster) << error_of(roster);
+  EXPECT_EQ(EventHistory(run[0]).until("+2.2"), "+2.2");
+  expect_all_connected(run);
+}
+
+TEST(Rejoin, TriesFallbackAddresses) {
+  Peers run(4, elastic);
+  ControlOptions options = elastic_options(4, 3, run[0].address());
+  options.fallback_addresses = {run[3].address(), run[2].address()};
+  run.kill(0);
+  run.kill(3);
+  const auto control = Control::start(options, run.log).value();
+  const auto roster = control->join("");
+  ASSERT_TRUE(roster) << error_of(roster);
+  EXPECT_TRUE(roster->started);
+  EXPECT_EQ(control->address(), options.fallback_addresses[0]);
+}
+
+TEST(Rejoin, FormerMemberDoesNotStartNewRun) {
+  Peers run(2, elastic);
+  ControlOptions options = elastic_options(2, 0, run[0].address());
+  options.min_peers = 1;
+  options.last_call = 0s;
+  options.rejoin_addresses = {run[1].address()};
+  run.kill(0);
+  run.kill(1);
+  EXPECT_EQ(error_of(Control::start(options, run.log).value()->join("")),
+            "no other member is still training");
+}
+
+TEST(Rejoin, WaitsForUnreachableMember) {
+  Peers run(2, elastic);
+  ControlOptions options = elastic_options(2, 1, run[0].address());
+  options.rejoin_addresses = {"224.0.0.1:1"};  // TCP rejects multicast addresses as unreachable
+  options.join_timeout = 200ms;
+  run.kill(0);
+  const auto roster = Control::start(options, run.log).value()->join("");
+  ASSERT_FALSE(roster);
+  EXPECT_EQ(roster.error().code, Errc::timed_out) << error_of(roster);
+}
+
 }  // namespace
 }  // namespace gossamer

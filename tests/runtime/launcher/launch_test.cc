@@ -483,5 +483,14 @@ TEST_F(LaunchProcess, CtrlCCancelsPendingRestart) {
   EXPECT_EQ(starts(1), 1);
 }
 
+TEST_F(Launch, ElasticUserProgramOutlivesFirstSuccess) {
+  LaunchOptions options = shells({"exit 0", "sleep 0.2"});
+  options.elastic = options.user_program = true;
+  options.stop_timeout = std::chrono::milliseconds(1);
+  const LaunchReport report = launch(options, clock_).value();
+  EXPECT_EQ(report.exit_code, 0);
+  EXPECT_TRUE(report.statuses[1].succeeded()) << report.message;
+}
+
 }  // namespace
 }  // namespace gossamer

@@ -157,5 +157,11 @@ TEST(PeerList, AbbreviatesLongLists) {
   EXPECT_EQ(peer_list({1, 2, 3, 4, 5}), "peers 1, 2, 3 and 2 others");
 }
 
+TEST_F(StallDetection, DetectsDeadlockInCollective) {
+  status_report(0, 7, 700);
+  status_report(1, 7, 600, {0});
+  EXPECT_EQ(stalls_.deadlock_time(now_), 600 * kSecond);
+}
+
 }  // namespace
 }  // namespace gossamer

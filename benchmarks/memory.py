@@ -2,14 +2,16 @@
 """Measures a peer's peak memory beyond its model and gradient, in multiples of the fp32 model size.
 
 Peers communicate over loopback TCP, so they share no pages. The peak is the resident-set high-water mark of the
-worst peer during training, minus that of the same run with a tiny model. Exits with status 1 if a case exceeds
+worst peer from join to finish, minus that of the same run with a tiny model. Exits with status 1 if a case exceeds
 its limit.
 """
 
 import argparse
 import ctypes
+import os
 import re
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -61,19 +63,19 @@ def take_peak() -> int:
     return int(kib) << 10
 
 
-def run_peer(case: Case, elements: int, steps: int) -> list[int]:
+def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
     """Returns the extra bytes at the peaks of joining, training and finishing."""
     # Make the allocator behave as it does for a large model: no cached blocks, no rounding to huge pages.
     libc = ctypes.CDLL(None)
     libc.mallopt(M_MMAP_THRESHOLD, 1 << 20)
     libc.prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0)
-    model = np.ones(elements, np.float32)
+    model = np.full(elements, 1 + os.getpid() % 64 / 64, np.float32)  # differs, so that it is broadcast
     gradient = np.ones_like(model)
     take_peak()
     start = take_peak()
 
     settings = {"topology": case.topology, "transport": {"ucx_tls": "tcp,self"}, **case.settings}
-    session = gossamer.Session(model, algorithm=case.algorithm, out=None, **settings)
+    session = gossamer.Session(model, algorithm=case.algorithm, out=out, **settings)
     peaks = [take_peak()]
     for _ in range(steps):
         gradient.fill(0.01 * session.rank)
@@ -88,8 +90,11 @@ def run_peer(case: Case, elements: int, steps: int) -> list[int]:
 
 def measure(case: Case, peers: int, mib: int, steps: int) -> list[float]:
     """Returns the peaks of joining, training and finishing, in model sizes."""
-    baseline = np.array(gossamer.launch(run_peer, peers, case, BASELINE_ELEMENTS, steps))
-    full = np.array(gossamer.launch(run_peer, peers, case, mib << 18, steps))
+    with tempfile.TemporaryDirectory() as out:
+        baseline = np.array(
+            gossamer.launch(run_peer, peers, case, BASELINE_ELEMENTS, steps, f"{out}/baseline")
+        )
+        full = np.array(gossamer.launch(run_peer, peers, case, mib << 18, steps, f"{out}/full"))
     return list((full - baseline).max(axis=0) / (mib << 20))
 
 
@@ -112,7 +117,7 @@ def main() -> int:
                 f"| {name} | {peers} | {training:.2f} | {case.limit} | {join:.2f} | {finish:.2f} |",
                 flush=True,
             )
-            exceeded |= training > case.limit
+            exceeded |= max(join, training, finish) > case.limit
     return int(exceeded)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 from typing import Any, SupportsFloat
 
 import numpy
@@ -119,21 +120,36 @@ class Session:
         with self._peer.guard(recoverable=False) as worker:
             worker.set_model(model)
             worker.finish(lr)
-            local = model.copy() if self.output_dir else model  # the report compares it with the average
-            if worker.server is None:
-                worker.average(local, model)
-            else:
-                worker.broadcast(model.reshape(-1).view(numpy.uint8), worker.server)
+            if self.output_dir and worker.saves_local_models:
+                try:
+                    self._save(model, f"model-{self.rank}")
+                except (OSError, safetensors.SafetensorError) as error:  # the final model has priority
+                    warnings.warn(f"cannot save the local model: {error}", stacklevel=2)
+            distance = self._replace_with_result(model.reshape(-1))
             if self.output_dir:
                 if worker.rank == worker.aggregator:
                     self._save(model, "model")
-                if worker.saves_local_models:
-                    self._save(local, f"model-{self.rank}")
-                local -= model
                 unknown = math.nan, math.nan
-                worker.write_results(float(numpy.linalg.norm(local)), unknown, unknown)
+                worker.write_results(distance, unknown, unknown)
                 self._peer.announce_report()
             self._peer.leave()
+
+    def _replace_with_result(self, model: Array) -> float:
+        """Overwrites the flat model block by block, to avoid a copy, and returns how far it moved."""
+        worker = self._peer.worker
+        buffer = numpy.empty(min(max(model.size // 32, 1 << 18), 1 << 23), numpy.float32)
+        distance = 0.0
+        for start in range(0, model.size, buffer.size):
+            block = model[start : start + buffer.size]
+            local = buffer[: block.size]
+            local[:] = block
+            if worker.server is None:
+                worker.average(local, block)
+            else:
+                worker.broadcast(block.view(numpy.uint8), worker.server)
+            local -= block
+            distance = math.hypot(distance, float(numpy.linalg.norm(local)))
+        return distance
 
     def _save(self, model: Array, stem: str) -> None:
         metadata = {"algorithm": self._peer.worker.algorithm}

@@ -4,6 +4,7 @@
 // fp32 and bf16, because all other codes decode to finite numbers (kernels/codes.h).
 #include <algorithm>
 #include <atomic>
+#include <chrono>
 #include <cmath>
 
 #include "base/check.h"
@@ -14,6 +15,7 @@
 #include "kernels/parallel.h"
 #include "kernels/quantizer.h"
 #include "kernels/reduce.h"
+#include "kernels/store_policy.h"
 #include "kernels/tile_payload.h"
 #include "kernels/vector.h"
 #include "kernels/wire.h"
@@ -160,6 +162,12 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
     store(scaling.scale, scale_of(encoded.data(), chunks, chunks.chunks()[c], 0));
   }
 
+  const bool exceeds_cache = 4 * layout.size() >= kStreamingBytes;
+  StorePolicy* const policy =
+      !exceeds_cache && size >= StorePolicy::kMinBytes ? &stream.scratch<StorePolicy>() : nullptr;
+  const bool streaming = policy ? policy->non_temporal() : exceeds_cache;
+  const auto start = std::chrono::steady_clock::now();
+
   std::atomic<bool> fits = true;
   parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
     for_each_chunk_range(
@@ -180,7 +188,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
                           .key = key,
                           .chunk = chunk.number,
                           .codes = codes + chunk.codes + tile * tile_stride(quantizer_.code, kTile),
-                          .streaming = 4 * layout.size() >= kStreamingBytes};
+                          .streaming = streaming};
           if (options_.one_scale)
             job.measure = measures[static_cast<std::size_t>(&chunk - chunks.chunks().data())];
           else
@@ -189,6 +197,8 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
         });
   });
   if (!fits) return rejected();
+  if (policy)
+    policy->record(((std::chrono::steady_clock::now() - start) / static_cast<double>(size)).count());
 
   if (!format_.has_header()) return size;
   const CodecHeader head = format_.header(layout, chunks);

@@ -319,13 +319,13 @@ HWY_INLINE void stream_lines(const std::byte* from, std::byte* to, std::size_t s
 
 // Copies whole tiles and checks them in the same pass. Reads both halves at once, because a single
 // sequential stream does not saturate the memory bandwidth of a core.
-bool copy_finite(const float* from, float* to, std::size_t count) {
+bool copy_finite(const float* from, float* to, std::size_t count, bool non_temporal) {
   VI max_bits = hn::Zero(I());
   for (std::size_t line = 0, half = count / 2; line < half; line += kLine)
     for (std::size_t side = 0; side < 2; ++side)
       for (std::size_t i = 0; i < kLine; i += kLanes) {
         const VF v = load(from + side * half + line + i);
-        store(v, to + side * half + line + i);
+        put(v, to + side * half + line + i, non_temporal);
         max_bits = hn::Max(max_bits, ints(magnitudes(v)));
       }
   return static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), max_bits))) < kInfinityBits;
@@ -344,8 +344,9 @@ bool encode_with(const EncodeTiles& job) {
   alignas(64) float buffer[kTile];
   alignas(64) std::byte temporary[kStride];
 
-  const bool copies = kCode == Code::f32 && job.source == EncodeOf::plain && !streaming;
-  if (copies && !copy_finite(job.x, reinterpret_cast<float*>(job.codes), full * kTile)) return false;
+  const bool copies = kCode == Code::f32 && job.source == EncodeOf::plain;
+  if (copies && !copy_finite(job.x, reinterpret_cast<float*>(job.codes), full * kTile, streaming))
+    return false;
   for (std::size_t t = 0; t < full && !copies; ++t) {
     const float* v = job.x + t * kTile;
     float* const memory = job.memory == nullptr ? nullptr : job.memory + t * kTile;

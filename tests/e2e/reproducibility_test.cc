@@ -72,6 +72,7 @@ GTEST_ALLOW_UNINSTANTIATED_PARAMETERIZED_TEST(LibfabricReproducibility);
 INSTANTIATE_TEST_SUITE_P(
     Methods, Reproducibility,
     testing::Values(Method{"all_reduce", "all-reduce", {}}, Method{"d_psgd_ring", "d-psgd", {}},
+                    Method{"d_psgd_chunked", "d-psgd", {"buffer_mib=0.25"}},
                     Method{"choco_qsgd_hypercube", "choco-sgd", {}},
                     Method{"choco_top_k_ring_aggregate",
                            "choco-sgd",

@@ -4,6 +4,7 @@
 
 #include "kernels/codes.h"
 #include "kernels/parallel.h"
+#include "kernels/store_policy.h"
 #include "kernels/vector.h"
 #include "tests/kernels/codec_cases.h"
 
@@ -121,6 +122,41 @@ TEST(DenseCodecs, UpdateErrorFeedbackResidual) {
     for (std::size_t i = 0; i < n; ++i)
       ASSERT_EQ(error[i], (x[i] + before[i]) - reconstructed[i]) << instance->name() << " " << i;
   }
+}
+
+TEST(DenseCodecs, KeepRejectedValuesOutOfResidual) {
+  const Layout layout = edge_case_layout();
+  const std::size_t n = layout.size();
+  Stream stream;
+  for (const CodecId codec :
+       {CodecId::qsgd, CodecId::top_k, CodecId::random_k, CodecId::threshold, CodecId::low_rank}) {
+    CompressionOptions options{.codec = codec, .ratio = 0.01};
+    options.threshold = 1;
+    const auto instance = compressor(options);
+    auto x = normal_vector(n), residual = normal_vector(n, 2);
+    x[n / 2] = std::numeric_limits<float>::quiet_NaN();
+    std::vector<float> reconstructed(n);
+    std::vector<std::byte> bytes(instance->capacity(layout));
+    EXPECT_FALSE(instance->encode_feedback(stream, x, residual, layout, 3, reconstructed, bytes))
+        << instance->name();
+    for (const float value : residual) ASSERT_TRUE(std::isfinite(value)) << instance->name();
+  }
+}
+
+TEST(StorePolicy, FollowsFasterStores) {
+  StorePolicy policy;
+  const auto non_temporal_share = [&](double cached_cost) {
+    int count = 0;
+    for (int i = 0; i < 2000; ++i) {
+      count += policy.non_temporal();
+      const double preemption = i % 7 == 0 ? 10 : 0;
+      policy.record((policy.non_temporal() ? 1 : cached_cost) + preemption);
+    }
+    return count / 2000.;
+  };
+  EXPECT_LT(non_temporal_share(0.6), 0.15);
+  EXPECT_GT(non_temporal_share(2), 0.85);
+  EXPECT_LT(non_temporal_share(1), 0.15);
 }
 
 TEST(DenseCodecs, RejectMismatchedHeader) {

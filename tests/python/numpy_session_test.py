@@ -1,5 +1,7 @@
 """The NumPy front end."""
 
+import json
+
 import numpy
 import pytest
 import safetensors.torch
@@ -44,6 +46,23 @@ def test_chunking_does_not_change_results(topology, backend):
         return local, model
 
     numpy.testing.assert_array_equal(launch(lambda: run(2), 6), launch(lambda: run(256), 6))
+
+
+def test_finish_saves_models_and_distance(tmp_path):
+    base = numpy.arange(600_000, dtype="float32")  # several blocks
+
+    def run():
+        model = base.copy()
+        with gossamer.Session(model, "d-psgd", "ring", out=tmp_path, report={"save_models": True}) as session:
+            model += 2 * session.rank
+            session.finish(model)
+
+    launch(run, 2)
+    for stem, offset in {"model-0": 0, "model": 1, "model-1": 2}.items():
+        saved = safetensors.torch.load_file(tmp_path / f"{stem}.safetensors")["model"]
+        numpy.testing.assert_array_equal(saved, base + offset)
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert summary["consensus_distance"] == pytest.approx(base.size**0.5, rel=1e-4)
 
 
 def test_rejects_unsuitable_arrays():

@@ -97,6 +97,24 @@ TEST(Streaming, BuffersOfLargeModelsStayBelow512Mib) {
     }
 }
 
+TEST(LongStreaming, CompetingRoundsAreAsFastAsSgp) {
+  const auto seconds_of = [](const char* algorithm, const char* family, std::uint32_t stale) {
+    sim::SimulationSetup setup{.run = small_run(algorithm, family, 16, 60), .check = false};
+    setup.run.trainer.task.dimension = 1280;
+    if (stale > 0) setup.run.synchronization = {.mode = Synchronization::stale, .stale = stale};
+    setup.network = sim::parse_network(
+                        "{card_bandwidth: 100 Mbit/s, as_if: {parameters: 25.6 M, compute: 100 ms}}", "test")
+                        .value();
+    return must_simulate(setup).seconds;
+  };
+  const double sgp = seconds_of("sgp", "one-peer-exponential", 0);
+  const double overlap = seconds_of("sgp", "one-peer-exponential", 1),
+               equidyn = seconds_of("d-psgd", "equidyn", 0);
+  std::printf("SGP %.1f s, Overlap SGP %.1f s, EquiDyn %.1f s\n", sgp, overlap, equidyn);
+  EXPECT_LE(overlap, 1.05 * sgp);
+  EXPECT_LE(equidyn, 1.05 * sgp);
+}
+
 // Counts the chunks that arrive from rank 2 in each round.
 class ChunkCounter final : public testing_support::ForwardingMixer {
  public:

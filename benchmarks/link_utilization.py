@@ -1,0 +1,76 @@
+#!/usr/bin/env python3
+"""Measures the share of a link's bandwidth that the initial broadcast and a D-PSGD exchange reach.
+
+Runs each peer in a rate-limited network namespace, which requires root. The share counts only model bytes, so TCP/IP
+headers limit it to about 95 %. Exits with status 1 if the exchange stays below 90 %.
+"""
+
+import argparse
+import os
+import statistics
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import numpy as np
+
+import gossamer
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "network"))
+
+from namespaces import Network, missing  # noqa: E402
+
+
+def run_peer(args: argparse.Namespace) -> int:
+    """Exchanges the model with one neighbour per round. Rank 0 reports the result."""
+    model = np.full(args.megabytes * 250_000, args.rank, np.float32)
+    start = time.perf_counter()
+    session = gossamer.Session(
+        model, "d-psgd", "one-peer-exponential", out=None, transport={"backend": args.transport}
+    )
+    joining = time.perf_counter() - start
+    times = []
+    for _ in range(args.rounds):
+        start = time.perf_counter()
+        session.exchange(model, 0.0)
+        times.append(time.perf_counter() - start)
+    session.finish(model)
+    if args.rank > 0:
+        return 0
+    seconds = statistics.median(times)
+    share = 8 * args.megabytes / args.megabits / seconds
+    print(f"join and broadcast: {joining:.2f} s\nexchange: {seconds:.3f} s, {share:.1%} of the link")
+    return int(share < 0.9)
+
+
+def main() -> int:
+    """Starts the peers and returns the exit status."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--peers", type=int, default=2)
+    parser.add_argument("--megabytes", type=int, default=100, help="size of the model")
+    parser.add_argument("--megabits", type=int, default=1000, help="link rate per second")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--transport", default="auto")
+    parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.rank is not None:
+        return run_peer(args)
+    if reason := missing():
+        sys.exit(reason)
+
+    network = Network(args.peers, args.megabits, prefix=f"gsu{os.getpid()}")
+    environment = {**os.environ, "GOSSAMER_PEERS": str(args.peers), "GOSSAMER_RENDEZVOUS": "10.77.0.1:29400"}
+    try:
+        peers = []
+        for rank, namespace in enumerate(network.names):
+            isolated = ["ip", "netns", "exec", namespace, "unshare", "--ipc"]  # rules out shared memory
+            command = [*isolated, sys.executable, *sys.argv, f"--rank={rank}"]
+            peers.append(subprocess.Popen(command, env={**environment, "GOSSAMER_RANK": str(rank)}))
+        return int(any([peer.wait() for peer in peers]))
+    finally:
+        network.close()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -111,7 +111,7 @@ Result<> Rendezvous::listen() {
   const bool claim_port =
       local && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
   const std::uint16_t port = claim_port ? target_.address.port : options_.port;
-  if (port == 0 && bind_fallback_address()) {
+  if (port == 0 && options_.first_port == 0 && bind_fallback_address()) {
     start_as_coordinator_ = false;
   } else if (auto result = bind(port)) {
     start_as_coordinator_ = options_.rendezvous.empty() || (local && port == target_.address.port);

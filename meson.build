@@ -75,24 +75,20 @@ ucx_dep = dependency('ucx', version: '>=1.13', required: get_option('ucx')).part
 # Only its headers: transports/libfabric/ofi_library.cc loads it when a run needs it.
 libfabric_dep = dependency('libfabric', version: '>=1.17', required: get_option('libfabric')).partial_dependency(
   compile_args: true, includes: true)
-# Only its headers, likewise: cli/doctor_gpus.cc loads it.
+# Only its headers, likewise: transports/gpu_affinity.cc loads it.
 hwloc_dep = dependency('hwloc', version: '>=2.1', required: get_option('hwloc')).partial_dependency(
   compile_args: true, includes: true)
 
-# The CUDA runtime is linked statically, so that the binaries also start on hosts without CUDA.
+# The toolkit only compiles the kernels. base/cuda_driver.cc loads the driver at run time.
 nvcc = find_program('nvcc', dirs: ['/usr/local/cuda/bin'], required: get_option('cuda'))
 cuda_home = nvcc.found() ? fs.parent(fs.parent(nvcc.full_path())) : '/usr/local/cuda'
-cudart_dep = cpp.find_library('cudart_static', dirs: fs.is_dir(cuda_home / 'lib64') ? [cuda_home / 'lib64'] : [],
-  has_headers: 'cuda_runtime_api.h', header_args: '-I' + cuda_home / 'include', required: get_option('cuda'))
-cuda_found = nvcc.found() and cudart_dep.found()
-cuda_note = '(nvcc and libcudart_static not found: GPU tests are skipped)'
+cuda_found = nvcc.found()
+cuda_note = '(nvcc not found: GPU tests are skipped)'
 if get_option('cuda').disabled()
   cuda_note = '(-Dcuda=disabled: GPU tests are skipped)'
 endif
-if cuda_found
-  cudart_dep = declare_dependency(compile_args: ['-isystem', cuda_home / 'include'],
-    dependencies: [cudart_dep, threads_dep, cpp.find_library('dl', required: false), cpp.find_library('rt', required: false)])
-endif
+# Tests compare the declarations of dynamically loaded functions with these headers.
+cuda_headers = declare_dependency(compile_args: cuda_found ? ['-isystem', cuda_home / 'include'] : [])
 
 # Embeds asset files in a target. With embed.process('assets/report.css') among its sources, the target can include
 # <report.css.h>, which defines gossamer::assets::kReportCss.

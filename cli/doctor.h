@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/result.h"
+#include "transports/gpu_affinity.h"
 
 namespace gossamer {
 
@@ -27,13 +28,6 @@ struct Finding {
   std::string remedy;              // empty if there is nothing to do
 };
 
-struct Gpu {
-  std::string name;               // as reported by CUDA
-  std::string bus;                // "0000:1b:00.0"
-  std::vector<std::string> nics;  // the closest NICs
-  std::string nic_location;       // location of those NICs, e.g. "on its PCI switch"
-};
-
 struct Diagnosis {
   std::vector<Finding> findings;
   bool ready = false;  // at least one transport works between local processes
@@ -50,9 +44,6 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus);
 Finding find_cuda_toolkit();
 Finding find_nccl();
 
-// Lists the NVIDIA GPUs on the PCI bus with their closest NICs. Does not need CUDA. `lstopo_xml` is the path
-// of a saved machine topology, or empty for this machine. Returns nullopt if hwloc is unavailable.
-std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml = "");
 // `visible` lists the GPUs that CUDA reports to this process, in CUDA's order.
 Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<Gpu>>& on_bus,
                       std::size_t local_rank);

@@ -10,8 +10,6 @@ if libfabric_dep.found()
   built_with += '"libfabric"'
 endif
 if hwloc_dep.found()
-  cli_args += '-DGOSSAMER_HAVE_HWLOC'
-  doctor_deps += hwloc_dep
   built_with += '"hwloc"'
 endif
 if cuda_found

@@ -9,6 +9,10 @@ if ucx_dep.found()
 else
   transports_sources += 'ucx/ucx_stub.cc'
 endif
+transports_sources += 'gpu_affinity.cc'
+if hwloc_dep.found()
+  transports_backend_deps += declare_dependency(compile_args: '-DGOSSAMER_HAVE_HWLOC', dependencies: hwloc_dep)
+endif
 if libfabric_dep.found()
   transports_sources += ['libfabric/ofi_core.cc', 'libfabric/ofi_endpoints.cc', 'libfabric/ofi_library.cc', 'libfabric/ofi_messages.cc', 'libfabric/ofi_provider.cc']
   transports_backend_deps += libfabric_dep

@@ -1,242 +1,278 @@
-#include <algorithm>
-#include <bit>
+#include <array>
 #include <cstring>
 #include <map>
+#include <mutex>
+#include <optional>
 #include <utility>
 
+#include "base/check.h"
 #include "kernels/cuda/cuda.h"
-#include "kernels/cuda/launch.h"
+#include "kernels/cuda/memory_pool.h"
+#include "kernels/cuda/module.h"
 
 namespace gossamer {
+namespace cuda {
 namespace {
+
+using KernelTable = std::array<FunctionHandle, kKernelIds>;
+
+Result<> check_build() {
+  if (!kernel_ptx().empty()) return {};
+  return fail(Errc::unsupported,
+              "this build has no CUDA support; install the toolkit and rebuild with -Dcuda=enabled");
+}
+
+// Loads the kernels once per context, which must be current.
+Result<const KernelTable*> load_kernels(const PrimaryContext& context) {
+  static std::mutex mutex;
+  static auto& tables = *new std::map<ContextHandle, KernelTable>;
+  const std::lock_guard lock(mutex);
+  if (const auto found = tables.find(context.handle()); found != tables.end()) return &found->second;
+
+  const std::string_view ptx = kernel_ptx();
+  ModuleHandle module = nullptr;
+  GOSSAMER_TRY(context.check(context.api().cuModuleLoadData(&module, ptx.data()),
+                             "compiling the kernels, which need compute capability 7.5", Errc::unsupported));
+  KernelTable table{};
+  constexpr std::string_view kEntry = ".entry ";
+  for (std::size_t at = ptx.find(kEntry); at != ptx.npos; at = ptx.find(kEntry, at)) {
+    at += kEntry.size();
+    const std::string name(ptx.substr(at, ptx.find('(', at) - at));
+    GOSSAMER_CHECK(name.starts_with(kKernelPrefix), "unexpected kernel name in the PTX");
+    FunctionHandle& function = table.at(std::stoul(name.substr(kKernelPrefix.size())));
+    GOSSAMER_TRY(context.check(context.api().cuModuleGetFunction(&function, module, name.c_str()),
+                               "loading a kernel", Errc::unsupported));
+  }
+  return &(tables[context.handle()] = table);
+}
 
 class CudaStream final : public DeviceStream {
  public:
-  explicit CudaStream(int device) : device_(device) {}
+  explicit CudaStream(const PrimaryContext& context) : context_(context) {}
 
   ~CudaStream() override {
-    const DeviceGuard guard(this);
-    if (stream_ != nullptr) cudaStreamSynchronize(stream_);
-    for (const Scratch& entry : scratch_)
-      if (small_.find(entry.memory) == small_.end()) cudaFree(entry.memory);
-    for (const auto& [memory, size] : small_) cudaFree(memory);
-    if (staging_ != nullptr) cudaFreeHost(staging_);
-    if (begin_ != nullptr) cudaEventDestroy(begin_);
-    if (end_ != nullptr) cudaEventDestroy(end_);
-    if (mark_ != nullptr) cudaEventDestroy(mark_);
-    if (stream_ != nullptr) cudaStreamDestroy(stream_);
+    const Scope scope = enter();
+    pool_.reset();
+    for (const EventHandle event : {mark_, begin_, end_})
+      if (event != nullptr) (void)api_.cuEventDestroy_v2(event);
+    if (stream_ != nullptr) (void)api_.cuStreamDestroy_v2(stream_);
   }
 
-  Result<> open() {
-    const DeviceGuard guard(this);
-    record(cudaStreamCreateWithFlags(&stream_, cudaStreamNonBlocking), "creating a stream");
-    record(cudaEventCreateWithFlags(&mark_, cudaEventDisableTiming), "creating an event");
-    record(cudaEventCreate(&begin_), "creating an event");
-    record(cudaEventCreate(&end_), "creating an event");
-    record(cudaMallocHost(reinterpret_cast<void**>(&staging_), kStaging),
-           "allocating the pinned staging buffer");
-    return status();
+  Result<> open(std::shared_ptr<DeviceAllocator> allocator) {
+    const Scope scope = enter();
+    GOSSAMER_TRY_ASSIGN(kernels_, load_kernels(context_));
+    record(api_.cuStreamCreate(&stream_, kStreamNonBlocking), "creating a stream");
+    record(api_.cuEventCreate(&mark_, kEventDisableTiming), "creating an event");
+    record(api_.cuEventCreate(&begin_, 0), "creating an event");
+    record(api_.cuEventCreate(&end_, 0), "creating an event");
+    GOSSAMER_TRY(status_);
+    pool_.emplace(context_, stream_, std::move(allocator));
+    GOSSAMER_TRY_ASSIGN(staging_, pool_->allocate_pinned(kStagingSize));
+    return {};
   }
 
   Result<> finish() override {
-    const DeviceGuard guard(this);
+    const Scope scope = enter();
     synchronize();
-    return status();
+    return status_;
+  }
+  bool idle() override {
+    const Scope scope = enter();
+    if (!busy_ && !shared_) return true;
+    const Status status = api_.cuStreamQuery(stream_);
+    if (status != kNotReady) completed(status);
+    return status != kNotReady;
+  }
+  void wait_idle() const override {
+    const ContextScope scope(context_);
+    (void)api_.cuStreamSynchronize(stream_);
   }
 
-  void wait_for_stream(void* other) override { order(static_cast<cudaStream_t>(other), stream_); }
-  void signal_stream(void* other) override { order(stream_, static_cast<cudaStream_t>(other)); }
+  void wait_for_stream(void* other) override { order(other, stream_); }
+  void signal_stream(void* other) override { order(stream_, other); }
 
   void call(const std::function<Result<>(void* stream)>& functions) override {
-    const DeviceGuard guard(this);
-    if (callback_status_) callback_status_ = functions(stream_);
+    const Scope scope = enter();
+    busy_ = true;
+    shared_ = true;
+    if (status_) status_ = functions(stream_);
   }
 
   void launch(const device::Work& work) override {
-    const DeviceGuard guard(this);
-    record(cuda::launch(stream_, work), "launching a kernel");
+    std::visit(
+        [&]<class Work>(const Work& item) {
+          unsigned id = kernel_id(work.index());
+          if constexpr (kHasKernelPerCode<Work>) id = kernel_id(work.index(), item.quantizer.code);
+          device::with_kernel(item, [&](const auto& kernel) { launch_kernel(id, &kernel, kernel.warps()); });
+        },
+        work);
   }
 
+  // Small transfers go through pinned memory, because a copy of pageable memory may block.
   void upload(const void* host, void* device, std::size_t size) override {
-    const DeviceGuard guard(this);
     if (size == 0) return;
-    // Stage the copy through pinned memory. With pageable memory, CUDA may either synchronize the stream or
-    // read the caller's buffer after this call returns.
-    if (size > kStaging - staged_) synchronize();
-    const bool stages = size <= kStaging;
-    std::byte* const from = staging_ + staged_;
-    if (stages) {
-      std::memcpy(from, host, size);
-      staged_ += (size + kStagingStep - 1) / kStagingStep * kStagingStep;
-    }
-    record(cudaMemcpyAsync(device, stages ? from : host, size, cudaMemcpyHostToDevice, stream_),
-           "copying to the device");
-    if (!stages) synchronize();
+    const Scope scope = enter();
+    if (size <= kStagingSize) return copy(std::memcpy(take_staging(size), host, size), device, size);
+    copy(host, device, size);
+    synchronize();
   }
   void download(const void* device, void* host, std::size_t size) override {
-    const DeviceGuard guard(this);
-    if (size > 0)
-      record(cudaMemcpyAsync(host, device, size, cudaMemcpyDeviceToHost, stream_), "copying from the device");
+    if (size == 0 || size > kStagedDownloadMax) return copy(device, host, size);
+    const Scope scope = enter();
+    std::byte* const staged = take_staging(size);
+    copy(device, staged, size);
+    downloads_.push_back({staged, host, size});
   }
   void copy(const void* from, void* to, std::size_t size) override {
-    const DeviceGuard guard(this);
-    if (size > 0)
-      record(cudaMemcpyAsync(to, from, size, cudaMemcpyDeviceToDevice, stream_), "copying on the device");
+    if (size == 0) return;
+    const Scope scope = enter();
+    busy_ = true;
+    record(api_.cuMemcpyAsync(to, from, size, stream_), "copying memory");
   }
   void clear(void* device, std::size_t size) override {
-    const DeviceGuard guard(this);
-    if (size > 0) record(cudaMemsetAsync(device, 0, size, stream_), "clearing memory");
+    if (size == 0) return;
+    const Scope scope = enter();
+    busy_ = true;
+    record(api_.cuMemsetD8Async(device, 0, size, stream_), "clearing memory");
   }
 
-  // Small allocations are cached, because cudaMalloc and cudaFree synchronize the whole device.
   Result<std::byte*> allocate(std::size_t size) override {
-    const DeviceGuard guard(this);
-    size = size <= kSmall ? std::bit_ceil(std::max<std::size_t>(size, 4096)) : size;
-    std::vector<std::byte*>* const free_list = size <= kSmall ? &free_lists_[size] : nullptr;
-    if (free_list != nullptr && !free_list->empty()) {
-      std::byte* const memory = free_list->back();
-      free_list->pop_back();
-      return memory;
-    }
-    void* memory = nullptr;
-    if (const cudaError_t error = cudaMalloc(&memory, size); error == cudaErrorMemoryAllocation) {
-      (void)cudaGetLastError();
-      return fail(Errc::unsupported, "CUDA: failed to allocate " + std::to_string(size) +
-                                         " bytes of device memory: " + cudaGetErrorString(error));
-    } else if (error != cudaSuccess) {  // probably an asynchronous error from earlier work
-      record(error, "allocating memory");
-      return Failure(status().error());
-    }
-    if (free_list != nullptr) small_[static_cast<std::byte*>(memory)] = size;
-    return static_cast<std::byte*>(memory);
+    const Scope scope = enter();
+    return pool_->allocate(size);
+  }
+  Result<std::byte*> allocate_pinned(std::size_t size) override {
+    const Scope scope = enter();
+    return pool_->allocate_pinned(size);
   }
   void release(std::byte* memory) override {
-    if (const auto small = small_.find(memory); small != small_.end())
-      return free_lists_[small->second].push_back(memory);
-    const DeviceGuard guard(this);
-    record(cudaFree(memory), "releasing memory");  // synchronizes the device
+    const Scope scope = enter();
+    pool_->release(memory);
   }
 
   Result<std::byte*> scratch(std::size_t size, unsigned slot) override {
-    Scratch& buffer = scratch_[slot];
-    if (size <= buffer.size && buffer.memory != nullptr) return buffer.memory;
-    if (buffer.memory != nullptr) release(std::exchange(buffer.memory, nullptr));
-    // Over-allocate by 25% so that slightly larger requests do not reallocate.
-    GOSSAMER_TRY_ASSIGN(buffer.memory, allocate(size + size / 4));
-    buffer.size = size + size / 4;
-    return buffer.memory;
+    std::span<std::byte>& buffer = scratch_[slot];
+    if (buffer.data() != nullptr && size <= buffer.size()) return buffer.data();
+    if (buffer.data() != nullptr) release(std::exchange(buffer, {}).data());
+    size += size / 4;  // so that slightly larger requests do not reallocate
+    GOSSAMER_TRY_ASSIGN(std::byte* const memory, allocate(size));
+    buffer = {memory, size};
+    return memory;
   }
 
   Result<double> seconds_of(const std::function<void()>& work) override {
-    const DeviceGuard guard(this);
-    record(cudaEventRecord(begin_, stream_), "timing");
+    const Scope scope = enter();
+    record(api_.cuEventRecord(begin_, stream_), "timing");
     work();
-    record(cudaEventRecord(end_, stream_), "timing");
-    GOSSAMER_TRY(finish());
+    record(api_.cuEventRecord(end_, stream_), "timing");
+    completed(api_.cuStreamSynchronize(stream_));
     float milliseconds = 0;
-    record(cudaEventElapsedTime(&milliseconds, begin_, end_), "timing");
-    GOSSAMER_TRY(status());
+    record(api_.cuEventElapsedTime(&milliseconds, begin_, end_), "timing");
+    GOSSAMER_TRY(status_);
     return 1e-3 * static_cast<double>(milliseconds);
   }
 
  private:
-  // Makes the stream's device current for the calling thread, and restores the previous device on
-  // destruction.
-  class DeviceGuard {
-   public:
-    explicit DeviceGuard(CudaStream* stream) {
-      int current = stream->device_;
-      cudaError_t error = cudaGetDevice(&current);
-      if (error == cudaSuccess && current != stream->device_ &&
-          (error = cudaSetDevice(stream->device_)) == cudaSuccess)
-        before_ = current;
-      stream->record(error, "selecting the device");
-    }
-    ~DeviceGuard() {
-      if (before_ >= 0) cudaSetDevice(before_);
-    }
-    DeviceGuard(const DeviceGuard&) = delete;
-    DeviceGuard& operator=(const DeviceGuard&) = delete;
+  static constexpr std::size_t kStagingSize = std::size_t{1} << 20, kStagedDownloadMax = 64 << 10;
 
-   private:
-    int before_ = -1;
+  // The training thread may copy vectors while the engine thread uses the stream.
+  struct Scope {
+    std::lock_guard<std::recursive_mutex> lock;
+    ContextScope context;
+  };
+  struct Download {
+    const std::byte* staged;
+    void* host;
+    std::size_t size;
   };
 
-  void order(cudaStream_t earlier, cudaStream_t later) {
-    const DeviceGuard guard(this);
-    record(cudaEventRecord(mark_, earlier), "ordering streams");
-    record(cudaStreamWaitEvent(later, mark_, 0), "ordering streams");
+  Scope enter() { return {std::lock_guard(mutex_), ContextScope(context_)}; }
+
+  void launch_kernel(unsigned id, const void* argument, std::uint64_t warps) {
+    const std::uint64_t blocks = device::ceil_div(warps, kThreadsPerBlock / device::kLanes);
+    if (blocks == 0) return;
+    GOSSAMER_CHECK(blocks <= 0x7fffffff, "the kernel exceeds the maximum grid size");
+    const Scope scope = enter();
+    busy_ = true;
+    void* arguments[] = {const_cast<void*>(argument)};
+    record(api_.cuLaunchKernel((*kernels_)[id], static_cast<unsigned>(blocks), 1, 1, kThreadsPerBlock, 1, 1,
+                               0, stream_, arguments, nullptr),
+           "launching a kernel");
+  }
+
+  void order(StreamHandle earlier, StreamHandle later) {
+    const Scope scope = enter();
+    busy_ |= later == stream_;
+    record(api_.cuEventRecord(mark_, earlier), "ordering streams");
+    record(api_.cuStreamWaitEvent(later, mark_, 0), "ordering streams");
+  }
+
+  std::byte* take_staging(std::size_t size) {
+    if (size > kStagingSize - staged_) synchronize();
+    return staging_ + std::exchange(staged_, staged_ + (size + 63) / 64 * 64);
   }
 
   void synchronize() {
-    record(cudaStreamSynchronize(stream_), "synchronizing the stream");
+    if (busy_ || shared_) completed(api_.cuStreamSynchronize(stream_));
+  }
+
+  void completed(Status status) {
+    record(status, "running the stream's work");
+    for (const Download& download : downloads_) std::memcpy(download.host, download.staged, download.size);
+    downloads_.clear();
     staged_ = 0;
+    busy_ = false;
   }
 
-  void record(cudaError_t error, const char* operation) {
-    if (error == cudaSuccess) return;
-    (void)cudaGetLastError();  // reset the error so that other CUDA users on this thread do not see it
-    if (error_ != cudaSuccess) return;
-    error_ = error;
-    operation_ = operation;
+  void record(Status status, const char* action) {
+    if (status != kSuccess && status_) status_ = context_.check(status, action, Errc::internal);
   }
 
-  Result<> status() const {
-    if (error_ == cudaSuccess) return callback_status_;
-    const bool missing = error_ == cudaErrorNoKernelImageForDevice || error_ == cudaErrorInsufficientDriver ||
-                         error_ == cudaErrorUnsupportedPtxVersion;
-    return fail(missing ? Errc::unsupported : Errc::internal,
-                std::string("CUDA device ") + std::to_string(device_) + ", " + operation_ + ": " +
-                    cudaGetErrorString(error_));
-  }
-
-  const int device_;
-  cudaStream_t stream_ = nullptr;
-  cudaEvent_t mark_ = nullptr;  // for order()
-  cudaEvent_t begin_ = nullptr, end_ = nullptr;
-  static constexpr std::size_t kStaging = std::size_t{1} << 20, kStagingStep = 64;
-  std::byte* staging_ = nullptr;  // pinned buffer for upload()
-  std::size_t staged_ = 0;        // bytes of staging_ used since the last synchronize()
-  struct Scratch {
-    std::byte* memory = nullptr;
-    std::size_t size = 0;
-  } scratch_[kSlots];
-  static constexpr std::size_t kSmall = std::size_t{1} << 20;
-  std::map<std::byte*, std::size_t> small_;                    // size of every small allocation
-  std::map<std::size_t, std::vector<std::byte*>> free_lists_;  // free small allocations by size
-  cudaError_t error_ = cudaSuccess;                            // first CUDA error
-  const char* operation_ = "";
-  Result<> callback_status_;  // first error returned within call()
+  const PrimaryContext context_;
+  const Api& api_ = context_.api();
+  std::recursive_mutex mutex_;
+  const KernelTable* kernels_ = nullptr;
+  StreamHandle stream_ = nullptr;
+  EventHandle mark_ = nullptr;  // for order()
+  EventHandle begin_ = nullptr, end_ = nullptr;
+  std::optional<MemoryPool> pool_;
+  std::span<std::byte> scratch_[kSlots];
+  bool busy_ = false;    // work was enqueued since the stream was last idle
+  bool shared_ = false;  // call() has exposed the stream, so other code may enqueue work at any time
+  std::byte* staging_ = nullptr;
+  std::size_t staged_ = 0;  // bytes of staging_ in use
+  std::vector<Download> downloads_;
+  Result<> status_;  // the first error
 };
 
 }  // namespace
+}  // namespace cuda
 
 Result<std::vector<CudaDevice>> cuda_devices() {
-  int count = 0;  // unchanged if there is no driver
-  if (const cudaError_t error = cudaGetDeviceCount(&count); error != cudaSuccess) {
-    cudaGetLastError();
-    return fail(Errc::unsupported, std::string("no CUDA device: ") + cudaGetErrorString(error));
-  }
-  if (count == 0)
-    return fail(Errc::unsupported, "no CUDA device found; check nvidia-smi and CUDA_VISIBLE_DEVICES");
+  GOSSAMER_TRY(cuda::check_build());
+  GOSSAMER_TRY_ASSIGN(const cuda::Api api, cuda::load_driver());
   std::vector<CudaDevice> devices;
-  for (int d = 0; d < count; ++d) {
-    cudaDeviceProp properties{};
-    if (const cudaError_t error = cudaGetDeviceProperties(&properties, d); error != cudaSuccess)
-      return fail(Errc::unsupported, "CUDA device " + std::to_string(d) + ": " + cudaGetErrorString(error));
-    devices.push_back({properties.name, properties.totalGlobalMem, properties.major, properties.minor});
+  for (int index = 0; index < api.devices; ++index) {
+    CudaDevice& device = devices.emplace_back();
+    cuda::DeviceHandle handle = 0;
+    char name[256] = {};
+    for (const cuda::Status status :
+         {api.cuDeviceGet(&handle, index), api.cuDeviceGetName(name, sizeof name - 1, handle),
+          api.cuDeviceTotalMem_v2(&device.memory, handle),
+          api.cuDeviceGetAttribute(&device.major, cuda::kCapabilityMajor, handle),
+          api.cuDeviceGetAttribute(&device.minor, cuda::kCapabilityMinor, handle)})
+      if (status != cuda::kSuccess)
+        return fail(Errc::unsupported,
+                    "cannot query CUDA device " + std::to_string(index) + ": " + api.describe(status));
+    device.name = name;
   }
   return devices;
 }
 
-Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int device) {
-  GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, cuda_devices());
-  if (device < 0 || static_cast<std::size_t>(device) >= devices.size())
-    return fail(Errc::invalid_argument, "CUDA device " + std::to_string(device) +
-                                            " does not exist; valid indices are 0 to " +
-                                            std::to_string(devices.size() - 1));
-  auto stream = std::make_unique<CudaStream>(device);
-  GOSSAMER_TRY(stream->open());
+Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int device, const CudaStreamOptions& options) {
+  GOSSAMER_TRY(cuda::check_build());
+  GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(device, options.driver));
+  auto stream = std::make_unique<cuda::CudaStream>(context);
+  GOSSAMER_TRY(stream->open(options.allocator));
   return stream;
 }
 

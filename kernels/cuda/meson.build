@@ -1,20 +1,12 @@
-# Compiles the kernels of ../device for CUDA: machine code for Hopper, and PTX that the driver compiles for
-# any other GPU from Turing on.
+# The kernels of ../device are embedded as PTX, which the driver compiles for the GPU on first use.
+cuda_sources = files('cuda_stream.cc', 'memory_pool.cc', 'ptx.cc', 'torch_allocator.cc')
+cuda_args = []
 if cuda_found
-  nvcc_arguments = ['-std=c++20', '-O3', '--fmad=false', '--expt-relaxed-constexpr', '-I' + meson.project_source_root(),
-    '-gencode', 'arch=compute_90,code=sm_90', '-gencode', 'arch=compute_75,code=compute_75',
-    '-Xcompiler', '-fPIC,-Wall,-Wextra,-ffp-contract=off'] + (get_option('werror') ? ['-Werror', 'all-warnings'] : [])
-  ccache = find_program('ccache', required: false)
-  nvcc_command = ccache.found() ? [ccache, nvcc] : [nvcc]
-  cuda_objects = []
-  foreach source : ['decode', 'encode', 'launch']
-    cuda_objects += custom_target(source + '.cu.o', input: source + '.cu', output: source + '.cu.o', depfile: source + '.cu.d',
-      command: [nvcc_command, nvcc_arguments, '-MD', '-MF', '@DEPFILE@', '-c', '@INPUT@', '-o', '@OUTPUT@'])
-  endforeach
-  cuda_lib = static_library('gossamer_cuda', ['cuda_stream.cc'] + cuda_objects, include_directories: root_inc,
-    dependencies: [kernels_dep, cudart_dep], install: true)
-  cuda_dep = declare_dependency(link_with: cuda_lib, dependencies: [kernels_dep, cudart_dep])
-else
-  cuda_lib = static_library('gossamer_cuda', 'cuda_stub.cc', include_directories: root_inc, dependencies: kernels_dep, install: true)
-  cuda_dep = declare_dependency(link_with: cuda_lib, dependencies: kernels_dep)
+  kernels_ptx = custom_target('kernels.ptx', input: 'kernels.cu', output: 'kernels.ptx', depfile: 'kernels.ptx.d',
+    command: [find_program('compile_ptx.py'), nvcc.full_path(), '@OUTPUT@', '-MD', '-MF', '@DEPFILE@',
+      get_option('werror') ? ['-Werror', 'all-warnings'] : []])
+  cuda_sources += embed.process(kernels_ptx)
+  cuda_args += ['-DGOSSAMER_HAVE_CUDA', '-Wno-overlength-strings']
 endif
+cuda_lib = static_library('gossamer_cuda', cuda_sources, cpp_args: cuda_args, dependencies: kernels_dep, install: true)
+cuda_dep = declare_dependency(link_with: cuda_lib, dependencies: kernels_dep)

@@ -71,7 +71,8 @@ GOSSAMER_HD inline Float4 load_four(const float* from) {
 GOSSAMER_HD inline void store_four(const Float4& four, float* to) {
 #if defined(__CUDA_ARCH__)
   if (aligned(to, 16)) {
-    *reinterpret_cast<Float4*>(to) = four;
+    // nvcc would merge a plain assignment with the fallback below, and emit four 32-bit stores.
+    __stwb(reinterpret_cast<float4*>(to), make_float4(four.v[0], four.v[1], four.v[2], four.v[3]));
     return;
   }
 #endif

@@ -41,6 +41,11 @@ Result<double> dot(DeviceStream& stream, std::span<const float> x, std::span<con
 Result<double> squared_norm(DeviceStream& stream, std::span<const float> x);
 Result<double> squared_distance(DeviceStream& stream, std::span<const float> x, std::span<const float> y);
 
+// Asynchronously adds sketch(x, seed) to `out`, which has device::kSketchBuckets elements. The result differs
+// from the host's by fp64 rounding. Errors: those of DeviceStream::scratch().
+Result<> add_sketch(DeviceStream& stream, std::span<const float> x, std::uint64_t seed,
+                    std::span<double> out);
+
 // True when no element is NaN or infinite.
 Result<bool> all_finite(DeviceStream& stream, std::span<const float> x);
 

@@ -9,6 +9,7 @@
 #include "kernels/device/low_rank_kernels.h"
 #include "kernels/device/positions_kernels.h"
 #include "kernels/device/select_kernels.h"
+#include "kernels/device/sketch_kernels.h"
 #include "kernels/device/sparse_kernels.h"
 #include "kernels/device/tile_kernels.h"
 #include "kernels/device/training_kernels.h"
@@ -20,6 +21,8 @@ using Work = std::variant<
     // Tiles and vectors.
     EncodeWork, DecodeWork, Check, WeightedSum, Mix, CopyAndSquare<float>, CopyAndSquare<double>, Sum, Fold,
     ChunkScale, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
+    // Metrics.
+    SketchRows, FoldSketch,
     // Top-k and threshold selection.
     Sample, SetThreshold, MakeBitmap, PrepareDigits, CountDigits, PickDigit, CountRows, WriteKept,
     // Writing sparse payloads.

@@ -10,7 +10,7 @@
 #include <optional>
 #include <thread>
 
-#include "base/dynamic_library.h"
+#include "base/cuda_driver.h"
 #include "runtime/node/nccl.h"
 #include "runtime/node/node_group.h"
 
@@ -18,39 +18,6 @@ namespace gossamer {
 namespace {
 
 constexpr Duration kNcclTimeout = std::chrono::minutes(2), kNcclPause = std::chrono::microseconds(100);
-
-// Sets the calling thread's CUDA device, from which NCCL selects its GPU, for the current scope.
-class OnDevice {
- public:
-  explicit OnDevice(int device) {
-    auto driver = DynamicLibrary::open({"libcuda.so.1"});
-    if (!driver) return;
-    int (*get)(int*, int) = nullptr;
-    int (*retain)(void**, int) = nullptr;
-    int (*push)(void*) = nullptr;
-    void* context = nullptr;
-    if (driver->bind(get, "cuDeviceGet") && driver->bind(retain, "cuDevicePrimaryCtxRetain") &&
-        driver->bind(release_, "cuDevicePrimaryCtxRelease_v2") && driver->bind(push, "cuCtxPushCurrent_v2") &&
-        driver->bind(pop_, "cuCtxPopCurrent_v2") && get(&handle_, device) == 0 &&
-        retain(&context, handle_) == 0)
-      current_ = push(context) == 0;
-  }
-  ~OnDevice() {
-    void* context = nullptr;
-    if (!current_) return;
-    (void)pop_(&context);
-    (void)release_(handle_);
-  }
-  OnDevice(const OnDevice&) = delete;
-  OnDevice& operator=(const OnDevice&) = delete;
-  explicit operator bool() const { return current_; }
-
- private:
-  int handle_ = 0;
-  int (*release_)(int) = nullptr;
-  int (*pop_)(void**) = nullptr;
-  bool current_ = false;
-};
 
 class NcclGroup final : public NodeGroup {
  public:
@@ -76,14 +43,16 @@ class NcclGroup final : public NodeGroup {
     std::copy(ids.front().begin(), ids.front().end(), id.bytes);
     nccl::Config config;
     const auto size = static_cast<int>(members_.size()), rank = static_cast<int>(members_.rank());
-    const OnDevice on_device(device);
-    if (!on_device)
-      return fail(Errc::unsupported, fmt::format("this process cannot use CUDA device {}", device));
+    GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(device));
+    const cuda::ContextScope scope(context);  // NCCL selects the GPU of the current context
     const std::lock_guard lock(mutex_);
     GOSSAMER_TRY(
         complete(nccl_.ncclCommInitRankConfig(&communicator_, size, id, rank, &config), "initialization"));
     stop_ = FileDescriptor(::eventfd(0, EFD_CLOEXEC));
-    watch_ = std::thread([this] { watch(); });
+    watch_ = std::thread([this, context] {
+      const cuda::ContextScope thread_scope(context);
+      watch();
+    });
     return {};
   }
 

@@ -1,5 +1,5 @@
 // Checks that `trainer.device: cuda` matches CPU training up to rounding. Without a GPU, the executable under
-// test uses the guarded device and a fake cuBLAS.
+// test uses the fake CUDA driver and a fake cuBLAS.
 #include <gtest/gtest.h>
 
 #include <cmath>

@@ -1,5 +1,5 @@
 // Runs every algorithm in device memory. Results must be bitwise identical to the host's, and the CPU must
-// not access device memory (guarded_stream.h).
+// not access device memory (tests/cuda/fake_driver.cc).
 #include <gtest/gtest.h>
 
 #include <map>
@@ -7,13 +7,16 @@
 #include <vector>
 
 #include "kernels/cuda/cuda.h"
+#include "tests/cuda/fake_cuda.h"
 #include "tests/gossip/engine_group.h"
-#include "tests/kernels/guarded_stream.h"
 
 namespace gossamer {
 namespace {
 
-using testing::GuardedStream;
+std::unique_ptr<Stream> make_fake_stream() {
+  return make_cuda_stream(0, {.driver = testing::fake_cuda::driver()}).value();
+}
+
 using testing::PayloadMemory;
 using testing_support::EngineGroup;
 using testing_support::EngineGroupOptions;
@@ -147,7 +150,7 @@ INSTANTIATE_TEST_SUITE_P(Every, GossipOnDevice, ::testing::ValuesIn(kinds()),
 TEST_P(GossipOnDevice, MatchesHostOnEmulatedDevice) {
   EngineGroupOptions options = GetParam().options;
   options.memory.device = testing::fake_cuda::device();
-  options.make_stream = [] { return std::make_unique<GuardedStream>(); };
+  options.make_stream = make_fake_stream;
   compare(GetParam(), options);
 }
 
@@ -175,7 +178,7 @@ TEST(GossipOnDevice, MemoryMatchesDocumentation) {
     options.dimension = 16 * options.chunk;
     options.trainer_waits = true;
     options.memory.device = testing::fake_cuda::device();
-    options.make_stream = [] { return std::make_unique<GuardedStream>(); };
+    options.make_stream = make_fake_stream;
     const auto topology = graph(kind.family, 4);
     EngineGroup group(*topology, options);
     group.run(2, 1);

@@ -263,12 +263,28 @@ std::string check_training_kernels(DeviceStream& stream) {
   return {};
 }
 
+// Sums of small integers are exact, so the order of summation does not matter.
+std::string check_sketch(DeviceStream& stream) {
+  for (const std::size_t size : {0u, 1u, 129u, 256u, 257u, 20'011u}) {
+    std::vector<float> x(size);
+    for (std::size_t i = 0; i < size; ++i) x[i] = static_cast<float>(i * i % 1009 + 1);
+    std::vector<double> expected(device::kSketchBuckets);
+    const OnDevice<double> out(stream, expected, 0);
+    const OnDevice<float> input(stream, x, 1);
+    must(add_sketch(stream, input.span(), size, out.span()));
+    sketch(x, size, expected);
+    if (out.to_host() != expected) return "wrong sketch of " + std::to_string(size) + " elements";
+  }
+  return {};
+}
+
 }  // namespace
 
 std::vector<DeviceCase> vector_cases() {
   return {{"mixes", check_elementwise},
           {"norms", check_fused_norms},
           {"sums", check_reductions},
+          {"sketch", check_sketch},
           {"power iterations", check_power_iteration},
           {"trains", check_training_kernels}};
 }

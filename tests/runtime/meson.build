@@ -5,9 +5,8 @@ subdir('dashboard')
 subdir('node')
 test('launch', executable('launch_test', 'launcher/launch_test.cc', dependencies: [commands_dep, gtest_dep]), protocol: 'gtest')
 test('session', executable('session_test', 'session/barrier_test.cc', 'session/collectives_test.cc', 'session/session_test.cc', 'session/state_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
-test('session-device', executable('session_device_test', 'session/device_test.cc', '../kernels/guarded_cuda.cc', '../transports/fake_cuda.cc',
-    cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(libcuda.full_path()), link_with: emulated_device, dependencies: [runtime_dep, gtest_dep]),
-  protocol: 'gtest', env: {'LD_LIBRARY_PATH': meson.project_build_root() / 'tests' / 'transports' / 'driver'}, depends: libcuda)
+test('session-device', executable('session_device_test', 'session/device_test.cc', dependencies: [fake_cuda_dep, runtime_dep, gtest_dep]),
+  protocol: 'gtest', env: {'LD_LIBRARY_PATH': fake_cuda_dir}, depends: libcuda)
 # The same on a real GPU.
 test('session-gpu', executable('session_gpu_test', 'session/device_test.cc', 'session/gpu_test.cc', dependencies: [runtime_dep, cuda_dep, gtest_dep]),
   protocol: 'gtest', args: '--gtest_filter=*OnAGpu*:*MatchesHostBitwise*')

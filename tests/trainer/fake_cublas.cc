@@ -1,7 +1,8 @@
-// Fake cuBLAS for executables that use the emulated GPU (tests/kernels/guarded_cuda.cc). GEMM is a naive loop
+// Fake cuBLAS for the fake CUDA driver. GEMM is a naive loop
 // enqueued on the stream. Like the real library, it rejects leading dimensions that are too small.
 #include <algorithm>
-#include <functional>
+
+#include "tests/cuda/fake_driver.h"
 
 #if __has_include(<cublas_v2.h>)
 #include <cublas_v2.h>  // the compiler then compares the declarations here with the real ones
@@ -17,9 +18,6 @@ using cublasMath_t = int;
 using cublasHandle_t = void*;
 using cudaStream_t = void*;
 #endif
-
-// Defined by the executable that loads this library.
-void run_on_guarded_stream(void* stream, std::function<void()> kernel);
 
 namespace {
 
@@ -65,7 +63,7 @@ cublasStatus_t cublasSgemm_v2(cublasHandle_t handle, cublasOperation_t transpose
   if (!of(handle).float32 || std::min({m, n, k}) < 0 || lda < std::max(1, a_transposed ? k : m) ||
       ldb < std::max(1, b_transposed ? n : k) || ldc < std::max(1, m))
     return kInvalidValue;
-  run_on_guarded_stream(of(handle).stream, [=, scale = *alpha, keep = *beta] {
+  gossamer::testing::fake_cuda::fake_cuda_enqueue(of(handle).stream, [=, scale = *alpha, keep = *beta] {
     const long a_row = a_transposed ? lda : 1, a_depth = a_transposed ? 1 : lda;
     const long b_row = b_transposed ? ldb : 1, b_depth = b_transposed ? 1 : ldb;
     for (long j = 0; j < n; ++j)

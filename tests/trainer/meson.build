@@ -5,4 +5,5 @@ trainer_test = executable('trainer_test',
   link_with: emulated_device, dependencies: [trainer_dep, zlib_dep, dependency('libhwy'), gtest_dep])
 test('trainer', trainer_test, protocol: 'gtest', timeout: 60)
 # Fake cuBLAS, which executables with the emulated GPU find through LD_LIBRARY_PATH.
-libcublas = shared_module('cublas', 'fake_cublas.cc', name_suffix: 'so.13', dependencies: cudart_dep.partial_dependency(compile_args: true))
+libcublas = shared_module('cublas', 'fake_cublas.cc', name_suffix: 'so.13', include_directories: root_inc,
+  link_with: libcuda, dependencies: cuda_headers)

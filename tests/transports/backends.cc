@@ -1,6 +1,6 @@
 // The backend configurations covered by the conformance suites.
+#include "tests/cuda/fake_cuda.h"
 #include "tests/transports/fabric_harness.h"
-#include "tests/transports/fake_cuda.h"
 #include "tests/transports/faulty.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/loopback.h"

@@ -15,8 +15,8 @@
 
 #include "base/payload.h"
 #include "base/serial.h"
+#include "tests/cuda/fake_cuda.h"
 #include "tests/transports/fabric_harness.h"
-#include "tests/transports/fake_cuda.h"
 #include "tests/transports/faulty.h"
 #include "tests/transports/forwarding_fabric.h"
 #include "transports/channel.h"

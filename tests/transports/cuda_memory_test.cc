@@ -6,8 +6,8 @@
 #include <thread>
 #include <vector>
 
+#include "tests/cuda/fake_cuda.h"
 #include "tests/transports/fabric_harness.h"
-#include "tests/transports/fake_cuda.h"
 #include "transports/device_memory.h"
 
 namespace gossamer::testing {
@@ -127,13 +127,13 @@ TEST(FakeCuda, ReleasesContextsAndMemory) {
     device->release(*memory);
   }
   EXPECT_EQ(fake_cuda::bytes_in_use(), before);
-  EXPECT_EQ(fake_cuda::contexts(), 0) << "a context was left current";
+  EXPECT_EQ(fake_cuda::counters().context_depth, 0u) << "a context was left current";
 }
 
 TEST(FakeCuda, FlushesRemoteWrites) {
-  const int before = fake_cuda::flushes();
+  const auto before = fake_cuda::counters().flushes;
   ASSERT_TRUE(fake_cuda::device()->flush_remote_writes());
-  EXPECT_EQ(fake_cuda::flushes(), before + 1);
+  EXPECT_EQ(fake_cuda::counters().flushes, before + 1);
 }
 
 TEST(NoCuda, ReportsCauseAndRemedy) {
@@ -146,7 +146,7 @@ TEST(NoCuda, ReportsCauseAndRemedy) {
   ASSERT_FALSE(other);
   EXPECT_EQ(other.error().code, Errc::unsupported);
   EXPECT_NE(other.error().message.find("cuMemcpyAsync"), std::string::npos) << other.error().message;
-  const auto number = make_cuda_memory({.device = 3, .driver = fake_cuda::driver()});
+  const auto number = make_cuda_memory({.device = 4, .driver = fake_cuda::driver()});
   ASSERT_FALSE(number);
   EXPECT_EQ(number.error().code, Errc::invalid_argument);
 }

@@ -1,8 +1,8 @@
 // Fabrics with device memory: the cases that the general suites do not cover.
 #include <gtest/gtest.h>
 
+#include "tests/cuda/fake_cuda.h"
 #include "tests/transports/fabric_fixture.h"
-#include "tests/transports/fake_cuda.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/loopback.h"
 #include "transports/ucx/ucx.h"

@@ -1,9 +1,6 @@
 # Conformance suites that run on every backend, followed by backend-specific tests.
 
-# If cuda.h is installed, the compiler checks the fake driver against it.
-fake_cuda_driver = shared_library('fake_cuda_driver', 'fake_cuda_driver.cc',
-  dependencies: [threads_dep, cudart_dep.partial_dependency(compile_args: true)])
-fabric_backends = static_library('fabric_backends', 'backends.cc', 'fake_cuda.cc', 'faulty.cc',
+fabric_backends = static_library('fabric_backends', 'backends.cc', '../cuda/fake_cuda.cc', 'faulty.cc',
   cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(fake_cuda_driver.full_path()), dependencies: [transports_dep, gtest_dep])
 test('cuda-memory', executable('cuda_memory_test', 'cuda_memory_test.cc', link_with: fabric_backends,
   dependencies: [transports_dep, gtest_dep]), protocol: 'gtest', depends: fake_cuda_driver)
@@ -51,4 +48,3 @@ test('channel-backends', channel_test, protocol: 'gtest', env: through_fabrics, 
   args: '--gtest_filter=Every/ChannelBackends.*')
 test('channel-device', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=OnDevice/*')
-subdir('driver')

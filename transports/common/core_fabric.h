@@ -48,7 +48,8 @@ class CoreFabric final : public Fabric {
     ~CoreRegion() override {
       GOSSAMER_CHECK(state_->pending_puts == 0, "region destroyed while a put from it is in flight");
       if (shared_.shm) shared_.shm->remove_region(state_->id);
-      shared_.core->retire(state_);
+      const DeviceScope scope = shared_.core->select_device();
+      shared_.core->retire(std::exchange(state_, nullptr));
     }
 
     MemoryView memory() const override { return state_->memory; }
@@ -126,6 +127,7 @@ class CoreFabric final : public Fabric {
         if (SharedMemory mapped = shared_.shm->map(key); !mapped.bytes().empty())
           return std::make_unique<CoreTarget>(*this, key, std::move(mapped), std::nullopt);
       if (!library_) {
+        const DeviceScope scope = shared_.core->select_device();
         GOSSAMER_TRY_ASSIGN(library_, shared_.core->connect(address_, id()));
       }
       if (library_->down) return gone();
@@ -154,6 +156,7 @@ class CoreFabric final : public Fabric {
           (source && source->core() != shared_.core.get()) || (target && target->link() != this) ||
           !within_bounds(put))
         return Errc::invalid_argument;
+      const DeviceScope scope = shared_.core->select_device();
       if (!shm_link_ || (put.size > 0 && !target->mapped()))
         return down() ? Errc::peer_gone
                       : shared_.core->put(library_, put, source ? source->state() : nullptr,
@@ -212,11 +215,13 @@ class CoreFabric final : public Fabric {
   }
   ~CoreFabric() override {
     if (shm_) shm_->close();
+    const DeviceScope scope = core_->select_device();
     core_->shutdown();
   }
 
   std::string_view name() const override { return Core::kName; }
   std::string description() const override {
+    const DeviceScope scope = core_->select_device();
     std::string text = core_->description();
     if (!shm_) return text;
     // The text before the first semicolon summarizes the transports in use.
@@ -227,7 +232,11 @@ class CoreFabric final : public Fabric {
     if (!shm_->mapping_error().empty()) text += " (last mapping error: " + shm_->mapping_error() + ")";
     return text;
   }
-  std::string tcp_fallback_cause() const override { return core_->tcp_fallback_cause(); }
+  std::string last_error() const override { return core_->last_error(); }
+  std::string tcp_fallback_cause() const override {
+    const DeviceScope scope = core_->select_device();
+    return core_->tcp_fallback_cause();
+  }
   FabricLimits limits() const override {
     return {.put_size_max = std::size_t{1} << 40,
             .puts_in_flight_max = core_->options().puts_in_flight_max,
@@ -245,7 +254,10 @@ class CoreFabric final : public Fabric {
     return total;
   }
   DeviceMemory* device() const override { return core_->options().device.memory.get(); }
-  std::string address() const override { return core_->address(shm_ ? shm_->address() : std::string()); }
+  std::string address() const override {
+    const DeviceScope scope = core_->select_device();
+    return core_->address(shm_ ? shm_->address() : std::string());
+  }
 
   Result<std::unique_ptr<Region>> allocate(std::size_t size) override {
     return new_region({nullptr, size, MemoryKind::host});
@@ -267,6 +279,7 @@ class CoreFabric final : public Fabric {
         core_->on_shm_connect(address);
         return std::make_unique<CoreLink>(shared(), address, std::move(state), nullptr);
       }
+    const DeviceScope scope = core_->select_device();
     GOSSAMER_TRY_ASSIGN(auto state, core_->connect(address, next_link_++));
     return std::make_unique<CoreLink>(shared(), address, nullptr, std::move(state));
   }
@@ -281,6 +294,7 @@ class CoreFabric final : public Fabric {
       if (!std::exchange(armed_, false) && !core_->busy() && ++polls_ % kPollsPerLibrary != 0) return;
     }
     const auto known = static_cast<std::ptrdiff_t>(events->down.size());
+    const DeviceScope scope = core_->select_device();
     core_->poll(events);
     if (!shm_) return;
     // ShmTransport reports failed local links itself, so remove them here to avoid duplicates.
@@ -292,6 +306,7 @@ class CoreFabric final : public Fabric {
   bool arm() override {
     armed_ = true;
     if (shm_ && !shm_->arm()) return false;
+    const DeviceScope scope = core_->select_device();
     if (core_->arm()) return true;
     if (shm_) shm_->disarm();
     return false;
@@ -303,6 +318,7 @@ class CoreFabric final : public Fabric {
   CoreFabric(std::shared_ptr<Core> core, std::shared_ptr<ShmTransport> shm)
       : core_(std::move(core)), shm_(std::move(shm)) {}
   Result<std::unique_ptr<Region>> new_region(MemoryView memory) {
+    const DeviceScope scope = core_->select_device();
     GOSSAMER_TRY_ASSIGN(auto state, core_->map(memory));
     return std::make_unique<CoreRegion>(shared(), std::move(state));
   }

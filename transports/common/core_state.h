@@ -9,6 +9,7 @@
 #include <utility>
 #include <vector>
 
+#include "transports/common/fragment_writer.h"
 #include "transports/common/shared_memory.h"
 #include "transports/common/waiter.h"
 #include "transports/common/wire.h"
@@ -102,6 +103,8 @@ class CoreState {
   bool uses_shared_memory() const { return machine_ != 0 && options_.use_shared_memory; }
   std::uint64_t nonce() const { return nonce_; }
   const Traffic& traffic() const { return traffic_; }
+  // Hold the result during every call into the library.
+  DeviceScope select_device() const { return DeviceScope(options_.device); }
   int wait_fd() const { return waiter_.fd(); }
   // Adds a descriptor to the set that wakes wait_fd().
   Result<> watch(int descriptor) { return waiter_.watch(descriptor); }
@@ -154,6 +157,7 @@ class CoreState {
     const std::shared_ptr<Endpoint>& endpoint = found.mapped();
     endpoint->failed = true;
     waiter_.forget(nonce);
+    fragment_writer_.forget(nonce);
     for (const auto& [id, link] : links_)
       if (link->endpoint == endpoint) pending_.mark_lost(*link);
     return endpoint;
@@ -178,6 +182,7 @@ class CoreState {
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> endpoints_;  // by nonce
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;     // by id
   PendingEvents<LinkState, Region> pending_;
+  FragmentWriter fragment_writer_;
   Traffic traffic_;
   std::uint64_t rejected_ = 0;  // received messages that were invalid or addressed an unknown region
   std::string device_error_;    // the last device copy error

@@ -401,6 +401,7 @@ void Core::shutdown() {
 namespace gossamer {
 
 Result<std::unique_ptr<Fabric>> make_ofi(const OfiOptions& options) {
+  const DeviceScope scope(options.device);
   GOSSAMER_TRY_ASSIGN(auto core, ofi::Core::make(options));
   return CoreFabric<ofi::Core>::make(std::move(core));
 }

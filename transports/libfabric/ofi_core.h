@@ -91,7 +91,7 @@ struct Outgoing {
   // Data to send before the message, as one-sided writes to `remote_key` or as fragments.
   const std::byte* data = nullptr;
   std::size_t size = 0, posted = 0;
-  std::unique_ptr<std::byte[]> staged;  // a host copy of `data`, if the bytes come from a device
+  std::shared_ptr<std::byte[]> staged;  // a host copy of `data`, if the bytes come from a device
   bool by_writes = false;
   std::uint64_t remote_address = 0, remote_key = 0;
   Outgoing* parent = nullptr;  // the put that this fragment belongs to
@@ -146,6 +146,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   // Returns this fabric's packed wire::Address, which includes `shm_address`.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
+  std::string last_error() const { return registration_error_.empty() ? device_error_ : registration_error_; }
   std::string tcp_fallback_cause() const;
 
  private:
@@ -186,6 +187,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   void reject(const wire::Header& header);
   bool load_data(Outgoing& outgoing, const Put& put);
 
+  // Returns null if no message buffer is free and libfabric cannot register more.
   Outgoing* prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
                     std::span<const std::byte> notification);
   void recycle(Outgoing* outgoing);
@@ -232,6 +234,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   };
   std::vector<Slab> slabs_;
   std::vector<std::unique_ptr<Outgoing>> outgoing_;  // all messages; those not in spare_ are in use
+  std::string registration_error_;                   // why prepare() last failed
   std::vector<Outgoing*> spare_;
   std::vector<std::unique_ptr<Operation>> writes_;
   std::vector<Operation*> spare_writes_;

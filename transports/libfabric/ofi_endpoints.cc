@@ -58,6 +58,10 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   const std::string own = this->address();  // the body of the hello
   if (own.size() > body_max_) return nullptr;
   Outgoing* hello = prepare(endpoint, {.kind = wire::Kind::hello, .size = own.size()}, {});
+  if (hello == nullptr) {
+    remove_endpoint(address.nonce);
+    return nullptr;
+  }
   std::memcpy(hello->message.bytes + hello->message_size, own.data(), own.size());
   hello->message_size += own.size();
   (void)send(hello);

@@ -28,8 +28,12 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
   if (spare_.empty()) {
     const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
     Slab slab{std::unique_ptr<std::byte[]>(new std::byte[kSlabMessages * size]), nullptr};
-    if (auto registered = register_memory({slab.memory.get(), kSlabMessages * size}, FI_SEND))
-      slab.registered = std::move(*registered);
+    auto registered = register_memory({slab.memory.get(), kSlabMessages * size}, FI_SEND);
+    if (!registered) {
+      registration_error_ = registered.error().message;
+      return nullptr;
+    }
+    slab.registered = std::move(*registered);
     for (std::size_t i = 0; i < kSlabMessages; ++i) {
       Outgoing* outgoing = outgoing_.emplace_back(std::make_unique<Outgoing>()).get();
       outgoing->message.type = Operation::Type::message;
@@ -78,6 +82,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
                                 .offset = put.target_offset,
                                 .size = put.size},
                                put.notification);
+  if (outgoing == nullptr) return Errc::would_block;
   outgoing->link = link;
   outgoing->source = source;
   outgoing->token = put.token;
@@ -109,7 +114,7 @@ bool Core::load_data(Outgoing& outgoing, const Put& put) {
   outgoing.data = data;
   outgoing.size = put.size;
   if (device == nullptr || outgoing.by_writes) return true;
-  outgoing.staged.reset(new std::byte[put.size]);
+  outgoing.staged = device->staging_buffer(put.size);
   outgoing.data = outgoing.staged.get();
   return copy_bytes(device, data, outgoing.staged.get(), put.size, &device_error_);
 }
@@ -118,6 +123,7 @@ Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::b
   if (link->down || !open_) return Errc::peer_gone;
   if (link->notifications >= kNotificationsInFlightMax) return Errc::would_block;
   Outgoing* outgoing = prepare(link->endpoint, {}, notification);
+  if (outgoing == nullptr) return Errc::would_block;
   outgoing->link = link;
   ++link->notifications;
   traffic_.count_notification(notification);
@@ -229,6 +235,7 @@ Core::Step Core::post_fragments(Outgoing& outgoing) {
     header.offset += outgoing.posted;
     header.size = body_max_;
     Outgoing* fragment = prepare(outgoing.endpoint, header, {});
+    if (fragment == nullptr) return fragments_ > 0 ? Step::held : Step::broken;
     std::memcpy(fragment->message.bytes + fragment->message_size, outgoing.data + outgoing.posted, body_max_);
     fragment->message_size += body_max_;
     fragment->source = outgoing.source;
@@ -412,8 +419,9 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notifi
       if (!body.empty()) {
         if (!in_bounds(header, body.size())) return reject(header);
         const RegionState& region = *regions_.at(header.region);
-        if (!copy_bytes(region.device.get(), body.data(), region.memory.data + header.offset, body.size(),
-                        &device_error_))
+        if (!fragment_writer_.write(header.from, region.device.get(), body,
+                                    region.memory.data + header.offset, header.kind == wire::Kind::put,
+                                    &device_error_))
           return reject(header);
       }
       if (header.kind == wire::Kind::fragment) {
@@ -439,7 +447,8 @@ void Core::reject(const wire::Header& header) {
   const auto lost = lost_.find(header.from);
   if (lost == lost_.end() || is_closed(*lost->second)) return;
   Outgoing* outgoing = prepare(lost->second, reply, {});
-  if (post_message(*outgoing) != Step::posted) recycle(outgoing);  // retried on the next message
+  if (outgoing != nullptr && post_message(*outgoing) != Step::posted)
+    recycle(outgoing);  // retried on the next message
 }
 
 }  // namespace gossamer::ofi

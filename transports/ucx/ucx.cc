@@ -47,16 +47,16 @@ Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
     return fail(Errc::unsupported,
                 what + " with transports '" + tls +
                     "': add cuda_copy (and cuda_ipc for GPUs on one host) to transport.ucx_tls or UCX_TLS");
-  return fail(
-      Errc::unsupported,
-      what +
-          " on this host: install a UCX configured --with-cuda (package ucx-cuda in some distributions) and "
-          "check the driver with nvidia-smi, or set transport.gpu_memory to staged");
+  return fail(Errc::unsupported,
+              what +
+                  " on this host: install a UCX with CUDA support (`conda install -c conda-forge ucx`) and "
+                  "check the driver with nvidia-smi, or set transport.gpu_memory to staged");
 }
 
 }  // namespace ucx
 
 Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options) {
+  const DeviceScope scope(options.device);
   GOSSAMER_TRY_ASSIGN(auto core, ucx::Core::make(options));
   return CoreFabric<ucx::Core>::make(std::move(core));
 }

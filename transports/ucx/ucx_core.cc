@@ -28,7 +28,10 @@ constexpr int kQuiesceRounds = 20;
 constexpr long kBlockedSleepMinNs = 100'000;
 constexpr long kBlockedSleepMaxNs = 10'000'000;
 
-std::string status_text(ucs_status_t status) { return api().ucs_status_string(status); }
+std::string status_text(ucs_status_t status) {
+  const std::string details = recent_errors();
+  return api().ucs_status_string(status) + (details.empty() ? "" : " (" + details + ")");
+}
 
 // UCX reports a full /dev/shm only as a generic lack of resources, so add a hint.
 const char* shared_memory_hint() {
@@ -56,7 +59,7 @@ bool reaches_others(ucp_context_h context) {
   for (std::size_t at = info.find(" resource "); at != std::string::npos;
        at = info.find(" resource ", at + 1)) {
     const std::string line = info.substr(at, info.find('\n', at) - at);
-    if (line.find(" self/") == std::string::npos) return true;
+    if (line.find(" self/") == std::string::npos && line.find("/cuda") == std::string::npos) return true;
     any = true;
   }
   return !any;  // no resource found: another version of UCX may print another format
@@ -66,6 +69,7 @@ bool reaches_others(ucp_context_h context) {
 
 Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   GOSSAMER_TRY(load_ucx());
+  clear_errors();
   std::shared_ptr<Core> core(new Core(options));
 
   ucp_config_t* raw_config = nullptr;
@@ -75,9 +79,9 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
   // first name; 1.22 rejects it and needs the second.
   for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)api().ucp_config_modify(config.get(), name, "y");
-  // Select the v1 protocols, the default in UCX 1.13. With v2, the default in 1.22, TCP sends never complete
-  // immediately, which the hello requires.
-  (void)api().ucp_config_modify(config.get(), "PROTO_ENABLE", "n");
+  // The v1 protocols, the default before UCX 1.16, can send the hello inline; see Endpoint.
+  if (std::getenv("UCX_PROTO_ENABLE") == nullptr)
+    (void)api().ucp_config_modify(config.get(), "PROTO_ENABLE", "n");
   // System V segments are writable by the user's group, which could then modify a peer's memory.
   if (std::getenv("UCX_TLS") == nullptr) (void)api().ucp_config_modify(config.get(), "TLS", "^sysv");
   std::vector<std::pair<std::string, std::string>> settings = options.settings;
@@ -102,6 +106,10 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   const std::string effective = capture_output(
       [&](FILE* to) { api().ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
   core->tls_ = setting(effective, "TLS");
+  if (options.device.is_direct()) {
+    core->tls_ = with_cuda(core->tls_);
+    (void)api().ucp_config_modify(config.get(), "TLS", core->tls_.c_str());
+  }
   // wire_up_timeout replaces the UCX timeout; see Endpoint.
   if (may_wire_up(core->tls_) &&
       std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
@@ -112,7 +120,11 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   const std::string rendezvous = setting(effective, "RNDV_THRESH");
   // These are the default values in UCX 1.13 and 1.22.
   const bool is_default = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
-  core->fragment_puts_ = rendezvous == "inf" || (is_default && !may_use_rdma(core->tls_));
+  core->fragment_puts_ =
+      rendezvous == "inf" || (is_default && !may_use_rdma(core->tls_) && !options.device.is_direct());
+  // Only a rendezvous uses CUDA IPC or GPUDirect. Eager messages are copied through the host in 8 KiB pieces.
+  if (is_default && options.device.is_direct())
+    (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "16k");
   if (core->fragment_puts_) (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
   core->devices_ = setting(effective, "NET_DEVICES");
   core->shared_memory_ = allows_shared_memory(core->tls_);
@@ -172,6 +184,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
       status != UCS_OK)
     return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + status_text(status));
 
+  clear_errors();
   core->nonce_ = wire::new_nonce();
   if (core->shared_memory_) core->machine_ = wire::this_machine();
   return core;

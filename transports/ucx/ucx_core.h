@@ -156,7 +156,7 @@ struct Outgoing {
   std::size_t in_flight = 0;  // incomplete messages of a fragmented put
   Errc status = Errc::ok;
   ucs_memory_type_t memory_type = UCS_MEMORY_TYPE_HOST;  // location of the data
-  std::unique_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
+  std::shared_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
   std::shared_ptr<bool> is_in_flight;   // cleared on completion
   bool waits_for_room = false;          // counted in waiting_for_room_
   bool abandoned = false;               // reported as complete although UCX still holds it
@@ -202,6 +202,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   // Returns this fabric's packed wire::Address, which includes `shm_address`.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
+  std::string last_error() const { return device_error_.empty() ? recent_errors() : device_error_; }
   std::string tcp_fallback_cause() const;
 
  private:
@@ -210,7 +211,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
     Core* core = nullptr;
     std::shared_ptr<RegionState> region;
     // Used if the target is caller-owned memory, or device memory that UCX cannot access.
-    std::unique_ptr<std::byte[]> bounce;
+    std::shared_ptr<std::byte[]> bounce;
     std::uint64_t offset = 0, size = 0;
     std::uint64_t sender = 0;
     Notification notification;

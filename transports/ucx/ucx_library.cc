@@ -2,14 +2,19 @@
 
 #include <dlfcn.h>
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
 #include <cerrno>
 #include <csignal>
+#include <cstdarg>
+#include <cstdio>
 #include <cstdlib>
 #include <filesystem>
+#include <mutex>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -71,16 +76,32 @@ std::vector<std::string> library_candidates() {
   return candidates;
 }
 
-// UCX logs dead peers and missing hardware to standard output, although Gossamer reports both itself.
-// Disables that, for the whole process, unless UCX_LOG_LEVEL is set to a non-default level.
-void silence_log(const DynamicLibrary& library) {
-  // Not every UCX package installs the header that declares these functions.
-  const auto get = library.find<ucs_status_t(const char*, char*, std::size_t)>("ucs_global_opts_get_value");
-  const auto set = library.find<ucs_status_t(const char*, const char*)>("ucs_global_opts_set_value");
-  std::array<char, 32> text{};
-  if (get == nullptr || set == nullptr || get("LOG_LEVEL", text.data(), text.size()) != UCS_OK) return;
-  const std::string_view level = text.data();
-  if (level == "WARN" || level == "warn") (void)set("LOG_LEVEL", "FATAL");
+struct ErrorLog {
+  std::mutex mutex;
+  std::vector<std::string> messages;
+};
+
+ErrorLog& error_log() {
+  static auto* const log = new ErrorLog;  // UCX's threads may log during static destruction
+  return *log;
+}
+
+// A ucs_log_func_t; not every UCX package installs the header that declares it. UCX would print every dead
+// peer to standard output, so messages are printed only if they are fatal or UCX_LOG_LEVEL is set.
+int on_log(const char* /*file*/, unsigned /*line*/, const char* /*function*/, ucs_log_level_t level,
+           const void* /*component*/, const char* format, va_list arguments) {
+  constexpr int kStop = 0, kContinue = 1;
+  if (level != UCS_LOG_LEVEL_ERROR && level != UCS_LOG_LEVEL_WARN) return kContinue;
+  std::array<char, 400> text{};
+  std::vsnprintf(text.data(), text.size(), format, arguments);
+  const std::lock_guard lock(error_log().mutex);
+  std::vector<std::string>& messages = error_log().messages;
+  // Gossamer passes the settings of several UCX versions and transports, so some are always unused.
+  const bool is_noise = std::string_view(text.data()).starts_with("invalid configuration");
+  if (!is_noise && std::ranges::count(messages, text.data()) == 0) messages.emplace_back(text.data());
+  if (messages.size() > 3) messages.erase(messages.begin());
+  static const bool prints = std::getenv("UCX_LOG_LEVEL") != nullptr;
+  return prints ? kContinue : kStop;
 }
 
 struct LoadedLibrary {
@@ -102,7 +123,8 @@ Result<LoadedLibrary> load_library() {
   if (!library->missing().empty())
     return fail(Errc::unsupported,
                 fmt::format("the UCX at {} lacks {}; {}", loaded.path, library->missing(), kInstallHint));
-  silence_log(*library);
+  if (const auto push_handler = library->find<void(decltype(&on_log))>("ucs_log_push_handler"))
+    push_handler(on_log);
   return loaded;
 }
 
@@ -113,6 +135,17 @@ const Result<LoadedLibrary>& loaded_library() {
 }
 
 }  // namespace
+
+std::string recent_errors() {
+  const std::lock_guard lock(error_log().mutex);
+  const std::vector<std::string>& messages = error_log().messages;
+  return messages.empty() ? "" : fmt::format("UCX: {}", fmt::join(messages, "; "));
+}
+
+void clear_errors() {
+  const std::lock_guard lock(error_log().mutex);
+  error_log().messages.clear();
+}
 
 const Api& api() {
   const auto& loaded = loaded_library();

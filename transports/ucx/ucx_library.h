@@ -4,6 +4,8 @@
 #include <ucp/api/ucp.h>
 #include <uct/api/uct.h>
 
+#include <string>
+
 namespace gossamer::ucx {
 
 #define GOSSAMER_UCX_FUNCTIONS(FUNCTION)   \
@@ -54,5 +56,10 @@ struct Api {
 
 // REQUIRES: load_ucx() has succeeded.
 const Api& api();
+
+// Returns the errors and warnings that UCX has logged since clear_errors(), up to the last three. They name
+// the cause of a failure, whereas status codes rarely do. Thread-safe.
+std::string recent_errors();
+void clear_errors();
 
 }  // namespace gossamer::ucx

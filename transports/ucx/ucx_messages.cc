@@ -145,7 +145,7 @@ const std::byte* Core::device_source(Outgoing* outgoing, const std::byte* data, 
     outgoing->memory_type = UCS_MEMORY_TYPE_CUDA;
     return data;
   }
-  outgoing->staged.reset(new std::byte[size]);
+  outgoing->staged = options_.device.memory->staging_buffer(size);
   const bool copied =
       copy_bytes(options_.device.memory.get(), data, outgoing->staged.get(), size, &device_error_);
   return copied ? outgoing->staged.get() : nullptr;
@@ -309,7 +309,9 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
     return reject(header, param);
   std::byte* to = region->memory.data + header.offset;
   if ((param.recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0) {
-    if (!copy_bytes(region->device.get(), static_cast<const std::byte*>(data), to, size, &device_error_))
+    if (!fragment_writer_.write(header.from, region->device.get(),
+                                {static_cast<const std::byte*>(data), size}, to, header.kind == Kind::put,
+                                &device_error_))
       return reject(header, param);
     if (header.kind == Kind::fragment) {
       receive_fragment(header);
@@ -330,7 +332,8 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
   incoming->notification = Notification(notification);
   const bool to_device = region->device && region->allocated && options_.device.is_direct();
   if (!to_device && (region->device || !region->allocated)) {
-    incoming->bounce.reset(new std::byte[size]);
+    incoming->bounce = region->device ? region->device->staging_buffer(size)
+                                      : std::shared_ptr<std::byte[]>(new std::byte[size]);
     to = incoming->bounce.get();
   }
   incoming_.emplace(incoming, std::move(owned));

@@ -18,47 +18,56 @@ std::string protocol_id() {
 
 namespace {
 
-// True if a value of UCX_TLS names one of these transports, or excludes others ("^tcp").
-bool selects_any(std::string_view tls, std::initializer_list<std::string_view> transports) {
-  if (tls.starts_with('^')) return true;
-  while (!tls.empty()) {
-    const std::size_t comma = tls.find(',');
-    std::string_view name = tls.substr(0, comma);
+// True if a UCX list selects an item, given by its name and its aliases. A leading ^ negates the whole list.
+bool selects(std::string_view list, std::initializer_list<std::string_view> names) {
+  const bool negated = list.starts_with('^');
+  if (negated) list.remove_prefix(1);
+  while (!list.empty()) {
+    std::string_view entry = list.substr(0, list.find(','));
+    list.remove_prefix(std::min(entry.size() + 1, list.size()));
     // A leading backslash means "exactly this transport, no alias".
-    if (name.starts_with('\\')) name.remove_prefix(1);
-    if (std::find(transports.begin(), transports.end(), name) != transports.end()) return true;
-    if (comma == std::string_view::npos) break;
-    tls.remove_prefix(comma + 1);
+    if (entry.starts_with('\\')) entry.remove_prefix(1);
+    if (entry == "all" || std::ranges::count(names, entry) > 0) return !negated;
   }
-  return false;
+  return negated;
+}
+
+bool allows_connected_rdma(std::string_view tls) {
+  return selects(tls, {"rc_verbs", "rc_v", "rc", "ib"}) || selects(tls, {"rc_mlx5", "rc_x", "rc", "ib"}) ||
+         selects(tls, {"dc_mlx5", "dc_x", "dc", "ib"});
 }
 
 }  // namespace
 
+std::string with_cuda(std::string_view tls) {
+  const bool decided = tls.starts_with('^') || selects(tls, {"cuda_copy", "cuda"});
+  return std::string(tls) + (decided ? "" : ",cuda_copy,cuda_ipc");
+}
+
 bool allows_shared_memory(std::string_view tls) {
-  return selects_any(tls, {"all", "sm", "shm", "mm", "posix", "sysv", "xpmem"});
+  // xpmem needs a kernel module that few hosts have, so it counts only if it is requested.
+  return selects(tls, {"posix", "sm", "shm", "mm"}) || selects(tls, {"sysv", "sm", "shm", "mm"}) ||
+         (!tls.starts_with('^') && selects(tls, {"xpmem"}));
 }
 
 bool may_use_rdma(std::string_view tls) {
   std::error_code error;
-  return selects_any(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5", "dc", "dc_x", "dc_mlx5",
-                           "ud", "ud_v", "ud_x", "ud_verbs", "ud_mlx5"}) &&
+  return (allows_connected_rdma(tls) || selects(tls, {"ud_verbs", "ud_v", "ud", "ib"}) ||
+          selects(tls, {"ud_mlx5", "ud_x", "ud", "ib"})) &&
          !std::filesystem::is_empty("/sys/class/infiniband", error) && !error;
 }
 
 bool needs_shared_memory(std::string_view tls) {
-  return allows_shared_memory(tls) && !selects_any(tls, {"all", "tcp"}) && !may_use_rdma(tls);
+  return allows_shared_memory(tls) && !selects(tls, {"tcp"}) && !may_use_rdma(tls);
 }
 
-bool may_wire_up(std::string_view tls) {
-  return may_use_rdma(tls) && selects_any(tls, {"all", "ib", "rc", "rc_v", "rc_x", "rc_verbs", "rc_mlx5",
-                                                "dc", "dc_x", "dc_mlx5"});
-}
+bool may_wire_up(std::string_view tls) { return may_use_rdma(tls) && allows_connected_rdma(tls); }
 
 bool are_loopback(std::string_view devices) {
+  if (devices == "all" || devices.starts_with('^')) return false;
   bool any = false;
   for (const NetworkAddress& address : network_addresses()) {
-    if (!selects_any(devices, {address.interface})) continue;
+    if (!selects(devices, {address.interface})) continue;
     if (!address.loopback) return false;
     any = true;
   }
@@ -70,7 +79,7 @@ bool are_loopback(std::string_view devices) {
 std::string advertised(std::string_view devices) {
   std::string text;
   for (const NetworkAddress& address : network_addresses()) {
-    const bool selected = devices == "all" ? !address.loopback : selects_any(devices, {address.interface});
+    const bool selected = devices == "all" ? !address.loopback : selects(devices, {address.interface});
     if (selected && !address.link_local)
       text += (text.empty() ? "" : ", ") + address.interface + " " + address.text;
   }

@@ -26,6 +26,9 @@ bool may_wire_up(std::string_view tls);
 // True if this host has RDMA devices and this value of UCX_TLS allows UCX to use them.
 bool may_use_rdma(std::string_view tls);
 
+// Adds the CUDA transports to a value of UCX_TLS, unless it already decides about them.
+std::string with_cuda(std::string_view tls);
+
 // True if this value of UCX_TLS allows UCX to use shared memory.
 bool allows_shared_memory(std::string_view tls);
 

@@ -16,18 +16,17 @@
 #include "base/file_descriptor.h"
 #include "base/reserved_port.h"
 #include "kernels/buffer.h"
+#include "kernels/cuda/cuda.h"
 #include "kernels/vector.h"
 #include "runtime/node/nccl.h"
 #include "runtime/node/node_group.h"
 #include "runtime/session/session.h"
-#include "tests/kernels/guarded_stream.h"
+#include "tests/cuda/fake_cuda.h"
 #include "tests/runtime/node/fake_nccl.h"
 #include "tests/runtime/session/sessions.h"
 
 namespace gossamer {
 namespace {
-
-using testing::GuardedStream;
 
 // The output of a child process: an error message or result data.
 struct ProcessOutput {
@@ -74,7 +73,7 @@ std::string unique_name() {
 void load_fake_nccl() {
   static const FakeNcclDevice device{
       .enqueue = [](void* stream, void (*work)(void*),
-                    void* data) { static_cast<GuardedStream*>(stream)->run([=] { work(data); }); },
+                    void* data) { testing::fake_cuda::enqueue(stream, [=] { work(data); }); },
       .owns = testing::fake_cuda::owns,
       .copy =
           [](const void* from, void* to, std::size_t size) {
@@ -95,11 +94,17 @@ void load_fake_nccl() {
 struct Member {
   std::unique_ptr<NodeMembers> members;
   std::unique_ptr<NodeGroup> group;
-  GuardedStream stream;
+  const std::unique_ptr<DeviceStream> owned_stream = make_cuda_stream(0).value();
+  DeviceStream& stream = *owned_stream;
+  void* handle = nullptr;  // the CUDA handle of `stream`
 
   static Result<std::unique_ptr<Member>> join(const std::string& name, std::size_t rank, std::size_t size) {
     load_fake_nccl();
     auto member = std::make_unique<Member>();
+    member->stream.call([&](void* cuda_stream) {
+      member->handle = cuda_stream;
+      return Result<>();
+    });
     GOSSAMER_TRY_ASSIGN(member->members, NodeMembers::join({.name = name, .rank = rank, .size = size}));
     GOSSAMER_TRY_ASSIGN(member->group, make_nccl_group(*member->members, 0));
     return member;
@@ -150,14 +155,14 @@ TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
     };
     std::string text;
     fill();
-    GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
+    GOSSAMER_TRY(member.group->average(vector.span(), member.handle));
     text += wrong("average",
                   [&](std::size_t i) { return 1.5 * static_cast<double>(floats) + static_cast<double>(i); });
     fill();
-    GOSSAMER_TRY(member.group->gather(vector.span(), &member.stream));
+    GOSSAMER_TRY(member.group->gather(vector.span(), member.handle));
     text += wrong("gather", [&](std::size_t i) { return i / slice_size(floats, 4) * floats + i; });
     fill();
-    GOSSAMER_TRY(member.group->share(vector.span(), &member.stream));
+    GOSSAMER_TRY(member.group->share(vector.span(), member.handle));
     text += wrong("share", [](std::size_t i) { return i; });
     GOSSAMER_TRY(member.group->check());
     member.leave();
@@ -172,10 +177,10 @@ TEST_P(NodeOfLength, AveragesGathersAndBroadcasts) {
 TEST(Node, KilledProcessUnblocksOthers) {
   const auto outputs = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
-    GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
+    GOSSAMER_TRY(member.group->average(vector.span(), member.handle));
     GOSSAMER_TRY(member.stream.finish());
     if (rank == 2) ::raise(SIGKILL);
-    GOSSAMER_TRY(member.group->average(vector.span(), &member.stream));
+    GOSSAMER_TRY(member.group->average(vector.span(), member.handle));
     GOSSAMER_TRY(member.stream.finish());  // waits for process 2
     GOSSAMER_TRY(member.group->check());
     return "the failure was not detected";
@@ -190,11 +195,11 @@ TEST(Node, KilledProcessUnblocksOthers) {
 TEST(Node, MismatchedOperationsFailEverywhere) {
   const auto outputs = on_a_node([](Member& member, std::size_t rank) -> Result<std::string> {
     Buffer<float> vector(&member.stream, 1000);
-    GOSSAMER_TRY(rank == 1 ? member.group->gather(vector.span(), &member.stream)
-                           : member.group->average(vector.span(), &member.stream));
+    GOSSAMER_TRY(rank == 1 ? member.group->gather(vector.span(), member.handle)
+                           : member.group->average(vector.span(), member.handle));
     GOSSAMER_TRY(member.stream.finish());
     const auto good = member.group->check();
-    const auto again = member.group->average(vector.span(), &member.stream);
+    const auto again = member.group->average(vector.span(), member.handle);
     member.leave();
     if (again) return "the group is still usable";
     return good ? "no error" : good.error().message;
@@ -206,7 +211,7 @@ TEST(Node, MismatchedOperationsFailEverywhere) {
 TEST(Node, RejectsVectorsInHostMemory) {
   const auto outputs = on_a_node([](Member& member, std::size_t) -> Result<std::string> {
     std::vector<float> vector(1000);
-    const auto done = member.group->average(vector, &member.stream);
+    const auto done = member.group->average(vector, member.handle);
     member.leave();
     return done ? "no error" : done.error().message;
   });
@@ -273,20 +278,20 @@ TEST(Node, MatchesKroneckerMixing) {
     options.rendezvous = "127.0.0.1:" + std::to_string(ports[rank]->number);
     options.device = 0;
     GOSSAMER_TRY_ASSIGN(const auto session, Session::join(options, Layout::flat(kSlice)));
-    GuardedStream& stream = member->stream;
+    DeviceStream& stream = member->stream;
     Buffer<float> model(&stream, kFloats), gradient(&stream, kFloats), target(&stream, kFloats);
     std::vector<float> values(kFloats);
     for (std::size_t i = 0; i < kFloats; ++i) values[i] = goal(process, i);
     member->write(values, target.span());
     const std::span<float> slice = model.span().subspan(rank * kSlice, kSlice);
-    testing_support::ModelAt state(Vector(slice.data(), slice.size(), MemoryKind::cuda, &stream));
+    testing_support::ModelAt state(Vector(slice.data(), slice.size(), MemoryKind::cuda, member->handle));
     GOSSAMER_TRY(session->start(state));
     for (std::size_t step = 0; step < kSteps; ++step) {
       add_difference(stream, 0, 1, model.span(), target.span(), gradient.span());
-      GOSSAMER_TRY(member->group->average(gradient.span(), &stream));
+      GOSSAMER_TRY(member->group->average(gradient.span(), member->handle));
       axpy(stream, -kRate, gradient.span(), model.span());
       GOSSAMER_TRY(session->exchange(state.where, kRate));
-      GOSSAMER_TRY(member->group->gather(model.span(), &stream));
+      GOSSAMER_TRY(member->group->gather(model.span(), member->handle));
     }
     const auto found = member->read(model.span());
     GOSSAMER_TRY(member->group->check());

@@ -1,0 +1,33 @@
+// Access to the fake CUDA driver; see fake_driver.cc.
+#pragma once
+
+#include <memory>
+#include <string>
+
+#include "tests/cuda/fake_driver.h"
+#include "transports/device_memory.h"
+
+namespace gossamer::testing::fake_cuda {
+
+std::string driver();  // the path of the driver library
+
+std::shared_ptr<DeviceMemory> device();  // GPU 0
+
+Counters counters();
+inline std::size_t bytes_in_use() { return counters().bytes_in_use; }
+bool owns(const void* data, std::size_t size);  // whether this is device memory
+
+// Lets the next `copies` copies succeed and all later ones fail. Pass -1 to disable failures.
+void fail_after(int copies);
+// While the GPUs are stalled, no work completes, as during a long kernel.
+void set_stalled(bool stalled);
+// Enqueues a function that may access device memory, on behalf of another CUDA library.
+void enqueue(void* stream, std::function<void()> kernel);
+
+// All copies fail during the lifetime of this object.
+struct FailingCopies {
+  FailingCopies() { fail_after(0); }
+  ~FailingCopies() { fail_after(-1); }
+};
+
+}  // namespace gossamer::testing::fake_cuda

@@ -1,0 +1,498 @@
+// A CUDA 12.4 driver with four emulated GPUs, for Gossamer and for UCX's cuda_copy and cuda_ipc modules.
+//
+// - Kernels run on the CPU (tests/kernels/emulated_stream.h), and device memory faults on any other access.
+// - Work is deferred until something waits for it, which exposes missing synchronization. Only the default
+//   stream is synchronous, so that tests can pass host tensors as device vectors.
+// - Calls fail without a current context, and modules fail to load if their PTX version is too new.
+// - Contexts, allocations, copies and synchronizations are counted.
+#include "tests/cuda/fake_driver.h"
+
+#include <algorithm>
+#include <condition_variable>
+#include <cstdio>
+#include <deque>
+#include <mutex>
+#include <vector>
+
+#include "base/cuda_driver.h"
+#include "kernels/cuda/module.h"
+#include "tests/cuda/fake_memory.h"
+#include "tests/kernels/emulated_stream.h"
+
+namespace gossamer::testing::fake_cuda {
+
+using cuda::kSuccess;
+using cuda::Status;
+
+struct Gpu {  // also serves as its primary context
+  std::size_t bytes_in_use = 0;
+};
+
+struct WorkQueue {
+  Gpu* gpu = nullptr;
+  std::deque<std::function<void()>> pending;
+  std::uint64_t enqueued = 0;
+};
+
+struct Marker {  // an event
+  WorkQueue* stream = nullptr;
+  std::uint64_t position = 0;
+};
+
+struct LoadedKernel {
+  Gpu* gpu;
+  std::size_t id;
+};
+
+namespace {
+
+constexpr Status kInvalidValue = 1, kInvalidContext = 201, kUnsupportedPtx = 222, kInvalidHandle = 400,
+                 kNotFound = 500, kLaunchFailed = 719, kNotSupported = 801;
+constexpr int kGpus = 4;
+constexpr std::size_t kGpuMemory = std::size_t{1} << 30;
+
+struct DriverState {
+  std::recursive_mutex mutex;
+  std::condition_variable_any resumed;
+  Gpu gpus[kGpus];
+  AddressSpace memory;
+  std::deque<WorkQueue> streams;  // never freed, because events refer to them
+  std::deque<LoadedKernel> kernels;
+  Counters counters;
+  int copies_until_failure = -1;
+  int running = 0;  // nesting depth of run_until()
+  bool stalled = false;
+};
+
+// The driver is still called during static destruction, so its state has no destructors.
+DriverState& state = *new DriverState;
+thread_local Gpu* context_stack[32];
+thread_local std::size_t context_depth = 0;
+thread_local std::uint64_t thread_synchronizations = 0;
+
+Gpu* current() { return context_depth > 0 ? context_stack[context_depth - 1] : nullptr; }
+int index_of(const Gpu* gpu) { return static_cast<int>(gpu - state.gpus); }
+
+#define GOSSAMER_REQUIRE_CONTEXT()         \
+  const std::lock_guard lock(state.mutex); \
+  if (current() == nullptr) return ++state.counters.calls_without_context, kInvalidContext
+
+template <class T, class Value>
+Status store(T* to, Value value) {
+  if (to != nullptr) *to = static_cast<T>(value);
+  return kSuccess;
+}
+
+Marker end_of(WorkQueue* stream) { return {stream, stream ? stream->enqueued : 0}; }
+
+bool is_reached(Marker marker) {
+  return !marker.stream || marker.stream->enqueued - marker.stream->pending.size() >= marker.position;
+}
+
+void run_until(Marker marker) {
+  ++state.running;
+  while (!is_reached(marker)) {
+    const auto work = std::move(marker.stream->pending.front());
+    marker.stream->pending.pop_front();
+    work();
+  }
+  if (--state.running == 0) state.memory.set_accessible(false);
+}
+
+Status submit(WorkQueue* stream, std::function<void()> work) {
+  WorkQueue immediate;
+  WorkQueue& queue = stream ? *stream : immediate;
+  queue.pending.push_back(std::move(work));
+  ++queue.enqueued;
+  run_until(end_of(&immediate));
+  return kSuccess;
+}
+
+Status query(Marker marker) {
+  if (!state.stalled) run_until(marker);
+  return is_reached(marker) ? kSuccess : cuda::kNotReady;
+}
+
+void count_synchronization() {
+  ++state.counters.synchronizations;
+  ++thread_synchronizations;
+}
+
+// Rebuilds a work item from a kernel argument. Encode and Decode consist of their work item.
+template <std::size_t... kIndices>
+device::Work work_of(std::size_t index, const void* argument, std::index_sequence<kIndices...>) {
+  device::Work work;
+  ((index == kIndices
+        ? void(work.emplace<kIndices>(
+              *static_cast<const std::variant_alternative_t<kIndices, device::Work>*>(argument)))
+        : void()),
+   ...);
+  return work;
+}
+
+bool launch_matches(const device::Work& work, std::size_t id, std::uint64_t threads) {
+  bool matches = true;
+  std::visit(
+      [&]<class Work>(const Work& item) {
+        if constexpr (cuda::kHasKernelPerCode<Work>)
+          matches = item.quantizer.code == static_cast<Code>(id % kCodes);
+        device::with_kernel(
+            item, [&](const auto& kernel) { matches &= threads >= kernel.warps() * device::kLanes; });
+      },
+      work);
+  return matches;
+}
+
+}  // namespace
+
+extern "C" {
+
+// --- Test hooks.
+
+void fake_cuda_counters(Counters* counters) {
+  const std::lock_guard lock(state.mutex);
+  *counters = state.counters;
+  for (const Gpu& gpu : state.gpus) counters->bytes_in_use += gpu.bytes_in_use;
+  counters->thread_synchronizations = thread_synchronizations;
+  counters->context_depth = context_depth;
+}
+void fake_cuda_fail_after(int copies) {
+  const std::lock_guard lock(state.mutex);
+  state.copies_until_failure = copies;
+}
+void fake_cuda_set_stalled(bool stalled) {
+  const std::lock_guard lock(state.mutex);
+  state.stalled = stalled;
+  state.resumed.notify_all();
+}
+bool fake_cuda_owns(const void* data, std::size_t size) {
+  const std::lock_guard lock(state.mutex);
+  return state.memory.find_on_device(data) && state.memory.translate(data, size);
+}
+void fake_cuda_enqueue(void* stream, std::function<void()> kernel) {
+  const std::lock_guard lock(state.mutex);
+  submit(static_cast<WorkQueue*>(stream), [kernel = std::move(kernel)] {
+    state.memory.set_accessible(true);
+    kernel();
+  });
+}
+
+// --- Devices.
+
+Status cuInit(unsigned) { return kSuccess; }
+Status cuDriverGetVersion(int* version) { return store(version, 12040); }
+Status cuGetErrorString(Status error, const char** text) {
+  switch (error) {
+    case cuda::kOutOfMemory: return store(text, "out of memory");
+    case kInvalidContext: return store(text, "invalid device context");
+    case kUnsupportedPtx: return store(text, "unsupported PTX version");
+    case kLaunchFailed: return store(text, "unspecified launch failure");
+    case kNotSupported: return store(text, "operation not supported");
+    default: return store(text, "invalid argument");
+  }
+}
+Status cuDeviceGetCount(int* count) {
+  const char* const visible = std::getenv("CUDA_VISIBLE_DEVICES");
+  return store(
+      count, visible ? std::min<long>(kGpus, 1 + std::ranges::count(std::string_view(visible), ',')) : kGpus);
+}
+Status cuDeviceGet(int* device, int index) { return index < kGpus ? store(device, index) : kInvalidValue; }
+Status cuDeviceGetName(char* name, int size, int) {
+  std::snprintf(name, static_cast<std::size_t>(size), "Fake GPU");
+  return kSuccess;
+}
+Status cuDeviceGetPCIBusId(char* id, int size, int device) {
+  std::snprintf(id, static_cast<std::size_t>(size), "0000:%02X:00.0", 0x1b + device);
+  return kSuccess;
+}
+Status cuDeviceGetUuid(char* uuid, int device) {
+  std::fill_n(uuid, 16, static_cast<char>('a' + device));
+  return kSuccess;
+}
+Status cuDeviceTotalMem_v2(std::size_t* size, int) { return store(size, kGpuMemory); }
+// All other attributes are 0, so RDMA writes need a flush.
+Status cuDeviceGetAttribute(int* value, int attribute, int device) {
+  constexpr int kPciBus = 33;
+  if (attribute == kPciBus) return store(value, 0x1b + device);
+  return store(value, attribute == cuda::kCapabilityMajor ? 9 : 0);
+}
+
+// --- Contexts.
+
+Status cuDevicePrimaryCtxRetain(Gpu** context, int device) {
+  const std::lock_guard lock(state.mutex);
+  state.counters.contexts |= 1u << device;
+  return store(context, &state.gpus[device]);
+}
+Status cuDevicePrimaryCtxRelease_v2(int) { return kSuccess; }
+Status cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* active) {
+  const std::lock_guard lock(state.mutex);
+  *flags = 0;
+  return store(active, (state.counters.contexts & 1u << device) != 0);
+}
+Status cuCtxPushCurrent_v2(Gpu* context) {
+  if (context == nullptr || context_depth == std::size(context_stack)) return kInvalidContext;
+  return store(&context_stack[context_depth++], context);
+}
+Status cuCtxPopCurrent_v2(Gpu** context) {
+  return context_depth > 0 ? store(context, context_stack[--context_depth]) : kInvalidContext;
+}
+Status cuCtxGetCurrent(Gpu** context) { return store(context, current()); }
+Status cuCtxGetDevice(int* device) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  return store(device, index_of(current()));
+}
+Status cuCtxGetId(Gpu* context, std::uint64_t* id) {
+  if (context == nullptr) context = current();
+  return context ? store(id, 1 + index_of(context)) : kInvalidContext;
+}
+Status cuCtxGetApiVersion(Gpu* context, unsigned* version) {
+  return context || current() ? store(version, 3020) : kInvalidContext;
+}
+Status cuCtxSynchronize() {
+  GOSSAMER_REQUIRE_CONTEXT();
+  count_synchronization();
+  for (WorkQueue& stream : state.streams)
+    if (stream.gpu == current()) run_until(end_of(&stream));
+  return kSuccess;
+}
+
+// --- Streams and events.
+
+Status cuStreamCreate(WorkQueue** stream, unsigned flags) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  if (flags != cuda::kStreamNonBlocking) return kNotSupported;
+  return store(stream, &state.streams.emplace_back(WorkQueue{current()}));
+}
+Status cuStreamQuery(WorkQueue* stream) {
+  const std::lock_guard lock(state.mutex);
+  return query(end_of(stream));
+}
+Status cuStreamDestroy_v2(WorkQueue* stream) { return cuStreamQuery(stream); }
+Status cuStreamSynchronize(WorkQueue* stream) {
+  std::unique_lock lock(state.mutex);
+  count_synchronization();
+  ++state.counters.stalled_threads;
+  state.resumed.wait(lock, [end = end_of(stream)] { return query(end) == kSuccess; });
+  --state.counters.stalled_threads;
+  return kSuccess;
+}
+Status cuStreamWaitEvent(WorkQueue* stream, Marker* event, unsigned) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  return submit(stream, [marker = *event] { run_until(marker); });
+}
+Status cuStreamAddCallback(WorkQueue* stream, void (*callback)(WorkQueue*, Status, void*), void* data,
+                           unsigned) {
+  callback(stream, cuStreamQuery(stream), data);
+  return kSuccess;
+}
+Status cuEventCreate(Marker** event, unsigned) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  return store(event, new Marker);
+}
+Status cuEventDestroy_v2(Marker* event) {
+  delete event;
+  return kSuccess;
+}
+Status cuEventRecord(Marker* event, WorkQueue* stream) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  return store(event, end_of(stream));
+}
+Status cuEventQuery(Marker* event) {
+  const std::lock_guard lock(state.mutex);
+  return query(*event);
+}
+Status cuEventElapsedTime(float* milliseconds, Marker*, Marker*) { return store(milliseconds, 1); }
+
+// --- Kernels.
+
+Status cuModuleLoadData(const char** module, const char* ptx) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  const char* const version = std::strstr(ptx, ".version ");
+  return version && std::atof(version + std::strlen(".version ")) <= 8.4 ? store(module, ptx)
+                                                                         : kUnsupportedPtx;
+}
+Status cuModuleGetFunction(LoadedKernel** function, const char*, const char* name) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  if (!std::string_view(name).starts_with(cuda::kKernelPrefix)) return kNotFound;
+  const LoadedKernel kernel{current(), std::stoul(name + cuda::kKernelPrefix.size())};
+  return store(function, &state.kernels.emplace_back(kernel));
+}
+Status cuLaunchKernel(LoadedKernel* kernel, unsigned blocks, unsigned, unsigned, unsigned threads, unsigned,
+                      unsigned, unsigned, WorkQueue* stream, void** arguments, void**) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  if (!kernel || kernel->gpu != current() || (stream && stream->gpu != current())) return kInvalidHandle;
+  const device::Work work = work_of(kernel->id / kCodes, arguments[0],
+                                    std::make_index_sequence<std::variant_size_v<device::Work>>());
+  if (!launch_matches(work, kernel->id, std::uint64_t{blocks} * threads)) return kInvalidValue;
+  fake_cuda_enqueue(stream, [work] { run_emulated(work); });
+  return kSuccess;
+}
+
+// --- Memory.
+
+Status cuMemGetInfo_v2(std::size_t* free, std::size_t* total) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  *total = kGpuMemory;
+  return store(free, kGpuMemory - current()->bytes_in_use);
+}
+Status cuMemAlloc_v2(void** memory, std::size_t size) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  if (size == 0) return kInvalidValue;
+  if (size > kGpuMemory - current()->bytes_in_use) return cuda::kOutOfMemory;
+  ++state.counters.allocations;
+  current()->bytes_in_use += size;
+  return store(memory, state.memory.allocate(index_of(current()), size));
+}
+Status cuMemFree_v2(void* memory) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  const Allocation* const allocation = state.memory.find_on_device(memory);
+  if (!allocation || allocation->base != memory) return kInvalidValue;
+  count_synchronization();
+  state.gpus[allocation->device].bytes_in_use -= allocation->size;
+  state.memory.remove(memory);
+  return kSuccess;
+}
+Status cuMemHostRegister_v2(void* memory, std::size_t size, unsigned) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  state.memory.pin(memory, size);
+  return kSuccess;
+}
+Status cuMemHostUnregister(void* memory) {
+  const std::lock_guard lock(state.mutex);
+  state.memory.remove(memory);
+  return kSuccess;
+}
+Status cuMemAllocHost_v2(void** memory, std::size_t size) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  ++state.counters.pinned_allocations;
+  return ::posix_memalign(memory, 4096, size) == 0 ? cuMemHostRegister_v2(*memory, size, 0)
+                                                   : cuda::kOutOfMemory;
+}
+Status cuMemFreeHost(void* memory) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  state.memory.remove(memory);
+  std::free(memory);
+  return kSuccess;
+}
+Status cuMemsetD8Async(void* memory, unsigned char value, std::size_t size, WorkQueue* stream) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  std::byte* const target = state.memory.translate(memory, size);
+  return target ? submit(stream, [=] { std::memset(target, value, size); }) : kInvalidValue;
+}
+Status cuMemcpyAsync(void* to, const void* from, std::size_t size, WorkQueue* stream) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  if (state.copies_until_failure == 0) return kLaunchFailed;
+  if (state.copies_until_failure > 0) --state.copies_until_failure;
+  std::byte* const target = state.memory.translate(to, size);
+  const std::byte* const source = state.memory.translate(from, size);
+  if (target == nullptr || source == nullptr) return kInvalidValue;
+
+  const Allocation* const written = state.memory.find_on_device(to);
+  const Allocation* const read = state.memory.find_on_device(from);
+  if (!written != !read) {
+    ++state.counters.host_copies;
+    state.counters.pageable_copies += !state.memory.find(read ? to : from);
+    if (read) state.counters.downloaded_bytes += size;
+  } else if (read && (read->imported || written->imported)) {
+    ++state.counters.ipc_copies;
+    state.counters.ipc_bytes += size;
+  }
+  return submit(stream, [=] { std::memmove(target, source, size); });
+}
+Status cuMemcpyDtoDAsync_v2(void* to, const void* from, std::size_t size, WorkQueue* stream) {
+  return cuMemcpyAsync(to, from, size, stream);
+}
+Status cuFlushGPUDirectRDMAWrites(int target, int scope) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  ++state.counters.flushes;
+  return target == cuda::kFlushCurrentContext && scope == cuda::kFlushToOwner ? kSuccess : kInvalidValue;
+}
+
+// --- Pointer queries and IPC.
+
+Status cuMemGetAddressRange_v2(void** base, std::size_t* size, void* address) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  const Allocation* const allocation = state.memory.find_on_device(address);
+  if (!allocation) return kNotFound;
+  store(base, allocation->base);
+  return store(size, allocation->size);
+}
+Status cuPointerSetAttribute(const void*, int attribute, void* address) {
+  return attribute == cuda::kSyncMemops && fake_cuda_owns(address, 1) ? kSuccess : kInvalidValue;
+}
+// Reports zeros for host memory.
+Status cuPointerGetAttributes(unsigned count, const int* attributes, void** values, void* address) {
+  enum {
+    kContext = 1,
+    kType = 2,
+    kId = 7,
+    kOrdinal = 9,
+    kIpcCapable = 10,
+    kBase = 11,
+    kSize = 12,
+    kPool = 17
+  };
+  constexpr int kDeviceMemory = 2;
+  const std::lock_guard lock(state.mutex);
+  const Allocation* const found = state.memory.find_on_device(address);
+  const Allocation allocation = found ? *found : Allocation();
+  for (unsigned i = 0; i < count; ++i) {
+    const auto set = [&](auto value) { std::memcpy(values[i], &value, sizeof value); };
+    switch (attributes[i]) {
+      case kContext: set(found ? &state.gpus[allocation.device] : nullptr); break;
+      case kType: set(found ? kDeviceMemory : 0); break;
+      case kId: set(allocation.id); break;
+      case kOrdinal: set(allocation.device); break;
+      case kIpcCapable: set(found ? 1 : 0); break;
+      case kBase: set(allocation.base); break;
+      case kSize: set(allocation.size); break;
+      case kPool: set(std::uintptr_t{0}); break;
+      default: set(0);
+    }
+  }
+  return kSuccess;
+}
+Status cuPointerGetAttribute(void* value, int attribute, void* address) {
+  return fake_cuda_owns(address, 1) ? cuPointerGetAttributes(1, &attribute, &value, address) : kInvalidValue;
+}
+Status cuIpcGetMemHandle(IpcHandle* handle, void* address) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  Allocation* const allocation = state.memory.find_on_device(address);
+  return allocation ? store(handle, state.memory.export_memory(*allocation)) : kInvalidValue;
+}
+Status cuIpcOpenMemHandle_v2(void** memory, IpcHandle handle, unsigned) {
+  GOSSAMER_REQUIRE_CONTEXT();
+  if (handle.process == ::getpid()) return kInvalidContext;
+  *memory = state.memory.import_memory(index_of(current()), handle);
+  return *memory ? kSuccess : kInvalidHandle;
+}
+Status cuIpcCloseMemHandle(void* memory) { return cuMemHostUnregister(memory); }
+
+// --- Optional features that UCX links against.
+
+Status cuGetProcAddress_v2() { return kNotSupported; }
+Status cuMemAddressFree() { return kNotSupported; }
+Status cuMemAddressReserve() { return kNotSupported; }
+Status cuMemCreate() { return kNotSupported; }
+Status cuMemExportToShareableHandle() { return kNotSupported; }
+Status cuMemGetAllocationGranularity() { return kNotSupported; }
+Status cuMemGetAllocationPropertiesFromHandle() { return kNotSupported; }
+Status cuMemImportFromShareableHandle() { return kNotSupported; }
+Status cuMemMap() { return kNotSupported; }
+Status cuMemPoolDestroy() { return kNotSupported; }
+Status cuMemPoolExportPointer() { return kNotSupported; }
+Status cuMemPoolExportToShareableHandle() { return kNotSupported; }
+Status cuMemPoolImportFromShareableHandle() { return kNotSupported; }
+Status cuMemPoolImportPointer() { return kNotSupported; }
+Status cuMemPoolSetAccess() { return kNotSupported; }
+Status cuMemRangeGetAttribute() { return kNotSupported; }
+Status cuMemRelease() { return kNotSupported; }
+Status cuMemRetainAllocationHandle() { return kNotSupported; }
+Status cuMemSetAccess() { return kNotSupported; }
+Status cuMemUnmap() { return kNotSupported; }
+Status cuMemcpyHtoD_v2() { return kNotSupported; }
+
+}  // extern "C"
+
+}  // namespace gossamer::testing::fake_cuda

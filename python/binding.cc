@@ -340,6 +340,10 @@ void bind_options(nb::module_& module) {
       .def_rw("output_dir", &Options::output_dir, nb::for_setter(nb::arg().none()))
       .def_rw("force", &Options::force)
       .def_rw("device", &Options::device, nb::for_setter(nb::arg().none()))
+      .def("use_torch_allocator",
+           [](Options& options, const std::string& library, int device) {
+             options.allocator = call_runtime([&] { return make_torch_allocator(library, device); });
+           })
       .def("add_tensor", [](Options& options, const std::string& name,
                             const TensorShape& shape) { options.layout.add(name, shape); })
       .def("set_stack_dump",

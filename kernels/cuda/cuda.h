@@ -37,8 +37,8 @@ class DeviceAllocator {
   virtual std::shared_ptr<std::byte> allocate(std::size_t size) = 0;
 };
 
-// Returns PyTorch's allocator for a GPU, or for the CPU if `device` is negative. `library` is the path of
-// libtorch_cpu.so. Errors: unsupported.
+// Returns PyTorch's allocator for a GPU, or for the CPU if `device` is negative. `library` is the name or
+// path of libtorch_cpu.so. Errors: unsupported.
 Result<std::shared_ptr<DeviceAllocator>> make_torch_allocator(const std::string& library, int device);
 
 struct CudaStreamOptions {

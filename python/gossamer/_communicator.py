@@ -41,6 +41,11 @@ class Communicator:
             header_size = self.header.size if self.header else 0
             self.flat = flat = FlatParameters(model, header_size, node.padded_size if node else int)
             self.cuda_device = options.device = _select_device(flat.device)
+            if self.cuda_device is not None:
+                # The loader finds the copy that torch has already loaded.
+                options.use_torch_allocator(
+                    "libtorch_cpu.so", flat.device.index if flat.device.type == "cuda" else -1
+                )
             options.consistency = flat.consistency_fields()
             layout = node.split_layout(options, flat.layout()) if node else flat.layout()
             for name, shape in layout:

@@ -144,7 +144,7 @@ double Reporter::epoch(std::uint64_t step) const {
   return setup_.length.steps_per_epoch > 0 ? static_cast<double>(step) / setup_.length.steps_per_epoch : 0;
 }
 
-void Reporter::record(std::uint64_t step, double learning_rate, std::vector<double> sketch) {
+void Reporter::record(std::uint64_t step, double learning_rate) {
   messages::Record& message = row_.emplace();  // replaces an unsent record of the same step
   IntervalRecord& row = message.record;
   row.peer = session_->rank();
@@ -155,9 +155,6 @@ void Reporter::record(std::uint64_t step, double learning_rate, std::vector<doub
   const double elapsed = row.seconds - interval_seconds_;
   const auto samples = static_cast<double>((row.step - interval_step_) * setup_.batch_size);
   row.samples_per_s = elapsed > 0 && setup_.batch_size > 0 ? samples / elapsed : kUnknown;
-  message.sketch = std::move(sketch);
-  if (!std::ranges::all_of(message.sketch, [](float value) { return std::isfinite(value); }))
-    diverged_after_ = row.step;
   const SessionStats stats = this->stats();
   row.round = stats.rounds;
   row.correction_norm = stats.rounds ? std::hypot(stats.correction_norm, others_.correction_norm) : kUnknown;
@@ -180,8 +177,25 @@ void Reporter::send_row() {
   interval_loss_ = 0;
   losses_ = 0;
   evaluation_ = {kUnknown, kUnknown};
-  std::string packed = messages::pack(*row_);
+  if (row_->sketch.empty())
+    awaiting_sketch_.push_back(std::move(*row_));
+  else
+    send_record(*row_);
   row_.reset();
+}
+
+void Reporter::add_sketch(std::vector<double> sketch) {
+  messages::Record& message = awaiting_sketch_.empty() ? row_.value() : awaiting_sketch_.front();
+  if (!std::ranges::all_of(sketch, [](float value) { return std::isfinite(value); }))
+    diverged_after_ = message.record.step;
+  message.sketch = std::move(sketch);
+  if (awaiting_sketch_.empty()) return;
+  send_record(message);
+  awaiting_sketch_.pop_front();
+}
+
+void Reporter::send_record(const messages::Record& record) {
+  std::string packed = messages::pack(record);
   if (run_.membership.mode == MembershipMode::elastic) {
     rows_.push_back(packed);
     if (rows_.size() > kRowsKept) rows_.pop_front();

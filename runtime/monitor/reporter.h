@@ -95,8 +95,10 @@ class Reporter final : public SessionObserver {
   double epoch(std::uint64_t step) const;
   // The step of the last record.
   std::uint64_t last_row() const { return interval_step_; }
-  // Sends a record to the aggregator. `sketch` is the count sketch of the model.
-  void record(std::uint64_t step, double learning_rate, std::vector<double> sketch);
+  // Creates a record, which is sent to the aggregator once it has its sketch.
+  void record(std::uint64_t step, double learning_rate);
+  // Sets the model's count sketch in the oldest record that has none.
+  void add_sketch(std::vector<double> sketch);
 
   // Sets totals that are added to later records and to the summary.
   void set_node_counts(const NodeCounts& others) { others_ = others; }
@@ -139,6 +141,7 @@ class Reporter final : public SessionObserver {
   Result<> exchange_incidents();
   void show_progress();
   void send_row();
+  void send_record(const messages::Record& record);
   void show();
   void warn_if_diverging(double distance);
   Result<> write_run_results(const FinalResults& results);
@@ -178,7 +181,8 @@ class Reporter final : public SessionObserver {
   Evaluation evaluation_{kUnknown, kUnknown};
   std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count per name
   std::optional<messages::Record> row_;                              // the record that has not been sent yet
-  std::optional<std::uint64_t> diverged_after_;  // step at which the model was found to be non-finite
+  std::deque<messages::Record> awaiting_sketch_;  // earlier records whose sketch the GPU is computing
+  std::optional<std::uint64_t> diverged_after_;   // step at which the model was found to be non-finite
 
   std::optional<StatusReports> status_reports_;
 

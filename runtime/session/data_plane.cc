@@ -4,6 +4,7 @@
 #include <numeric>
 
 #include "base/random.h"
+#include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/handshake.h"
 #include "topologies/topology_spec.h"
@@ -107,13 +108,17 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
     if (peer != roster.self && roster.peers[peer].alive)
       GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
 
+  // In other modes the training thread publishes while rounds are open, so the stream might never be idle.
+  const bool awaits_stream = exchange.overlap == Overlap::delayed && !is_free_running(exchange);
   // Created last, because its thread starts immediately.
-  driver_ = world_.make_driver({.engine = *engine_,
-                                .fabric = *world_.fabric,
-                                .clock = *world_.clock,
-                                .wake_fd = world_.control->wake_fd(),
-                                .background = background,
-                                .spin = exchange.transport.spin});
+  driver_ =
+      world_.make_driver({.engine = *engine_,
+                          .fabric = *world_.fabric,
+                          .clock = *world_.clock,
+                          .wake_fd = world_.control->wake_fd(),
+                          .background = background,
+                          .spin = exchange.transport.spin,
+                          .await_stream = awaits_stream ? dynamic_cast<DeviceStream*>(&stream()) : nullptr});
   return {};
 }
 

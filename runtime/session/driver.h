@@ -14,6 +14,8 @@
 
 namespace gossamer {
 
+class DeviceStream;
+
 class Driver {
  public:
   virtual ~Driver() = default;
@@ -45,6 +47,8 @@ struct DriverSetup {
   int wake_fd = -1;         // readable while the control plane has events
   bool background = false;  // run the engine concurrently with the caller
   Duration spin{};
+  // Optional. The background thread lets this stream become idle before it drives the engine.
+  DeviceStream* await_stream = nullptr;
 };
 
 // Converts to true if, since construction, a round or collective has completed or Engine::can_publish() has

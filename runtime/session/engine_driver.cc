@@ -9,6 +9,7 @@
 
 #include "base/check.h"
 #include "base/relax.h"
+#include "kernels/device/stream.h"
 
 namespace gossamer {
 namespace {
@@ -22,7 +23,8 @@ EngineDriver::EngineDriver(const DriverSetup& setup)
       fabric_(setup.fabric),
       clock_(setup.clock),
       wake_fd_(setup.wake_fd),
-      spin_(setup.spin) {
+      spin_(setup.spin),
+      await_stream_(setup.await_stream) {
   if (!setup.background) return;
   wake_engine_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
   GOSSAMER_CHECK(wake_engine_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
@@ -112,7 +114,14 @@ void EngineDriver::run() {
     Time deadline;
     bool armed = false;
     {
-      const std::lock_guard guard(mutex_);
+      std::unique_lock guard(mutex_);
+      // The stream may be waiting for a whole training step. Holding the lock for that long would block the
+      // training thread until the GPU has no work left.
+      if (await_stream_ && !await_stream_->idle()) {
+        guard.unlock();
+        await_stream_->wait_idle();
+        continue;
+      }
       const Progress progress(engine_);
       const auto result = engine_.step();
       if (!result) error_ = result.error();

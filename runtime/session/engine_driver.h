@@ -40,6 +40,7 @@ class EngineDriver final : public Driver {
   const Clock& clock_;
   int wake_fd_;
   Duration spin_;
+  DeviceStream* await_stream_;
   std::mutex mutex_;
   std::condition_variable changed_;
   std::optional<Error> error_;

@@ -316,6 +316,10 @@ Error PeerTracker::diagnose(Error error) {
       return status.error();
     data_.driver().sleep(std::chrono::milliseconds(5));
   }
+  // The peer is alive, so the cause is in the data transport.
+  const auto guard = data_.lock();
+  if (const std::string cause = world_.fabric->last_error(); !cause.empty())
+    error.message += " (" + cause + ")";
   return error;
 }
 

@@ -129,11 +129,9 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
 Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transport, FabricOptions fabric,
                                                 Device device, bool verbose, Log& log) {
   if (!device.memory) return make_fabric(fabric);
-  const std::string tls = fabric.ucx.tls;
   const auto make = [&](DevicePath path) {
     device.path = path;
     fabric.tcp.device = fabric.ucx.device = fabric.ofi.device = fabric.loopback.device = device;
-    fabric.ucx.tls = tls.empty() || path == DevicePath::staged ? tls : tls + ",cuda_copy,cuda_ipc";
     return make_fabric(fabric);
   };
   const auto report_path = [&](std::string_view what) {
@@ -251,7 +249,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   std::unique_ptr<Stream> stream;
   Device device;
   if (options.device) {
-    GOSSAMER_TRY_ASSIGN(stream, make_cuda_stream(*options.device));
+    GOSSAMER_TRY_ASSIGN(stream, make_cuda_stream(*options.device, {options.allocator}));
     GOSSAMER_TRY_ASSIGN(device.memory, make_cuda_memory({.device = *options.device}));
   }
   FabricOptions fabric{.kind = backend_of(exchange.transport),

@@ -113,6 +113,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   worker.session.config_fields = consistency_fields(options, worker.layout);
   worker.session.watchdog.stack_trace = options.stack_trace;
   worker.session.device = options.device;
+  worker.session.allocator = options.allocator;
   if (options.node) {
     worker.local_group = options.node->group;
     worker.full_size = options.node->parameters;

@@ -27,7 +27,8 @@ struct ScriptOptions {
   bool force = false;       // overwrite results in the output directory
   LaunchFlags launch = {};  // overrides the launcher's environment
   std::optional<ScriptNode> node = {};
-  std::optional<int> device = {};                 // CUDA device of all vectors
+  std::optional<int> device = {};                   // CUDA device of all vectors
+  std::shared_ptr<DeviceAllocator> allocator = {};  // as in SessionOptions
   std::function<bool()> interrupted = {};         // polled often; true fails the call with Errc::interrupted
   std::function<std::string()> stack_trace = {};  // see WatchdogOptions
   // Default: log to standard error.

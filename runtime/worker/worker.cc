@@ -11,12 +11,11 @@
 #include "runtime/config/composition.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/session/config_fields.h"
+#include "runtime/worker/sketch_queue.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
 namespace {
-
-constexpr std::size_t kSketchSize = 256;  // estimates a squared norm to within about 9 %
 
 // Sums the sketches of all slices of a multi-process peer, and returns the totals of the other processes.
 Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& stats,
@@ -61,8 +60,10 @@ Result<> Worker::join() {
   reporter_ = std::make_unique<Reporter>(config_, *topology_, full_layout_, options_.reporter, clock_, log_);
   GOSSAMER_TRY(connect());
   if (options_.session.device) {
-    GOSSAMER_TRY_ASSIGN(device_stream_, make_cuda_stream(*options_.session.device));
+    GOSSAMER_TRY_ASSIGN(device_stream_,
+                        make_cuda_stream(*options_.session.device, {options_.session.allocator}));
   }
+  sketches_ = std::make_unique<SketchQueue>(device_stream_.get());
   return options_.choose_output_dir ? reporter_->share_directory(*session_, options_.choose_output_dir)
                                     : Result<>();
 }
@@ -186,14 +187,24 @@ Result<> Worker::record(double lr) {
       mix_seed(config_.seeds.exchange, config_.synchronization.mode == Synchronization::async ? 0 : steps_);
   const bool sliced = options_.full_size > 0;
   if (sliced) seed = mix_seed(seed, options_.local_group.rank);
-  std::vector<double> values(kSketchSize);
-  sketch(OnHost<float>(device_stream(), model().span()).span(), seed, values);
-  if (sliced) {
-    GOSSAMER_TRY_ASSIGN(const NodeCounts others,
-                        combine_slices(options_.local_group, session_->stats(), values));
-    reporter_->set_node_counts(others);
+  GOSSAMER_TRY(report_sketches(false));
+  GOSSAMER_TRY(sketches_->push(model(), seed));
+  if (!sliced) {
+    reporter_->record(steps_, lr);
+    return report_sketches(finished_);
   }
-  reporter_->record(steps_, lr, std::move(values));
+  GOSSAMER_TRY_ASSIGN(auto slice, sketches_->take(true));
+  GOSSAMER_TRY_ASSIGN(const NodeCounts others,
+                      combine_slices(options_.local_group, session_->stats(), slice.front()));
+  reporter_->set_node_counts(others);
+  reporter_->record(steps_, lr);
+  reporter_->add_sketch(std::move(slice.front()));
+  return {};
+}
+
+Result<> Worker::report_sketches(bool wait) {
+  GOSSAMER_TRY_ASSIGN(auto sketches, sketches_->take(wait));
+  for (std::vector<double>& values : sketches) reporter_->add_sketch(std::move(values));
   return {};
 }
 
@@ -223,6 +234,7 @@ Result<> Worker::wait_for_min_peers() {
 }
 
 Result<> Worker::poll() {
+  GOSSAMER_TRY(report_sketches(false));
   GOSSAMER_TRY(session_->poll());
   if (below_min_peers()) GOSSAMER_TRY(wait_for_min_peers());
   if (pause_deadline_ && member_count() >= config_.membership.min_peers) pause_deadline_.reset();
@@ -366,6 +378,7 @@ Result<> Worker::write_state(StateFileWriter& file) {
 }
 
 Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
+  GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(checkpoints_->save(directory, keep, describe_run(),
                                   [this](StateFileWriter& file) { return write_state(file); }));
   step_started_ = clock_.now();
@@ -374,6 +387,7 @@ Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t kee
 
 Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   checkpoints_->finish();
+  GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(reporter_->finish(model(), lr));
   finished_ = true;
   if (!session_->exchanges_gradients()) state_->model_updated(model());

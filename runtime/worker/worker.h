@@ -34,6 +34,8 @@
 
 namespace gossamer {
 
+class SketchQueue;
+
 // Where the training state came from.
 enum class StateSource : std::uint8_t {
   none,      // there is no checkpoint
@@ -178,6 +180,7 @@ class Worker final : private ModelState {
   void disconnect(const Error& cause);
   Result<> start_clocks();
   Stream* device_stream();
+  Result<> report_sketches(bool wait);
   Manifest describe_run() const;
   Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory);
   Result<> restore_algorithm(const ResumePoint& point);
@@ -192,6 +195,7 @@ class Worker final : private ModelState {
   Layout full_layout_;
   std::unique_ptr<Stream> device_stream_;   // downloads device tensors; null on the host
   std::atomic<Duration> hang_extension_{};  // read by the session's watchdog thread
+  std::unique_ptr<SketchQueue> sketches_;
   std::unique_ptr<Reporter> reporter_;
   std::unique_ptr<Session> session_;
   std::optional<DirectoryLock> checkpoint_lock_;

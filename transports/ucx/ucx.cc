@@ -44,9 +44,8 @@ Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
   if (supports_cuda(context)) return {};
   const std::string what = "UCX " + ucx_version() + " does not support CUDA memory";
   if (ucx_supports_cuda("all"))
-    return fail(Errc::unsupported,
-                what + " with transports '" + tls +
-                    "': add cuda_copy (and cuda_ipc for GPUs on one host) to transport.ucx_tls or UCX_TLS");
+    return fail(Errc::unsupported, what + " with transports '" + tls +
+                                       "': allow cuda_copy and cuda_ipc in transport.ucx_tls or UCX_TLS");
   return fail(Errc::unsupported,
               what +
                   " on this host: install a UCX with CUDA support (`conda install -c conda-forge ucx`) and "

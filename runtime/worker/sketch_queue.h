@@ -1,0 +1,33 @@
+// Computes count sketches of the model for the metrics. On a GPU, this neither downloads the model nor
+// blocks.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <vector>
+
+#include "kernels/buffer.h"
+#include "runtime/session/session.h"
+
+namespace gossamer {
+
+class SketchQueue {
+ public:
+  using Sketches = std::deque<std::vector<double>>;
+
+  // `device` is null for host models, and otherwise must outlive the queue.
+  explicit SketchQueue(Stream* device);
+
+  // Starts sketching the current values of `model`.
+  Result<> push(Vector model, std::uint64_t seed);
+  // Returns all pending sketches in order. Unless `wait` is set, returns none while the GPU is computing
+  // them.
+  Result<Sketches> take(bool wait);
+
+ private:
+  DeviceStream* const device_;
+  Buffer<double> output_;
+  Sketches pending_;
+};
+
+}  // namespace gossamer

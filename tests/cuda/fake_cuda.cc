@@ -34,7 +34,7 @@ Counters counters() {
 }
 bool owns(const void* data, std::size_t size) { return GOSSAMER_HOOK(fake_cuda_owns)(data, size); }
 void fail_after(int copies) { GOSSAMER_HOOK(fake_cuda_fail_after)(copies); }
-void set_stalled(bool stalled) { GOSSAMER_HOOK(fake_cuda_set_stalled)(stalled); }
+void set_stalled(void* stream) { GOSSAMER_HOOK(fake_cuda_set_stalled)(stream); }
 void enqueue(void* stream, std::function<void()> kernel) {
   GOSSAMER_HOOK(fake_cuda_enqueue)(stream, std::move(kernel));
 }

@@ -19,8 +19,8 @@ bool owns(const void* data, std::size_t size);  // whether this is device memory
 
 // Lets the next `copies` copies succeed and all later ones fail. Pass -1 to disable failures.
 void fail_after(int copies);
-// While the GPUs are stalled, no work completes, as during a long kernel.
-void set_stalled(bool stalled);
+// Blocks the work that is enqueued on `stream` from now on, as a long kernel would. Null unblocks it.
+void set_stalled(void* stream);
 // Enqueues a function that may access device memory, on behalf of another CUDA library.
 void enqueue(void* stream, std::function<void()> kernel);
 

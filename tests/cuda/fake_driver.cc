@@ -28,15 +28,21 @@ struct Gpu {  // also serves as its primary context
   std::size_t bytes_in_use = 0;
 };
 
-struct WorkQueue {
-  Gpu* gpu = nullptr;
-  std::deque<std::function<void()>> pending;
-  std::uint64_t enqueued = 0;
-};
+struct WorkQueue;
 
 struct Marker {  // an event
   WorkQueue* stream = nullptr;
   std::uint64_t position = 0;
+};
+
+struct WorkQueue {  // a stream
+  struct Item {
+    std::function<void()> run;
+    Marker dependency;
+  };
+  Gpu* gpu = nullptr;
+  std::deque<Item> pending;
+  std::uint64_t enqueued = 0;
 };
 
 struct LoadedKernel {
@@ -61,7 +67,7 @@ struct DriverState {
   Counters counters;
   int copies_until_failure = -1;
   int running = 0;  // nesting depth of run_until()
-  bool stalled = false;
+  Marker stall;     // its stream does not advance beyond it
 };
 
 // The driver is still called during static destruction, so its state has no destructors.
@@ -92,24 +98,28 @@ bool is_reached(Marker marker) {
 void run_until(Marker marker) {
   ++state.running;
   while (!is_reached(marker)) {
-    const auto work = std::move(marker.stream->pending.front());
+    if (marker.stream == state.stall.stream && is_reached(state.stall)) break;
+    WorkQueue::Item& next = marker.stream->pending.front();
+    run_until(next.dependency);
+    if (!is_reached(next.dependency)) break;
+    const auto work = std::move(next.run);
     marker.stream->pending.pop_front();
     work();
   }
   if (--state.running == 0) state.memory.set_accessible(false);
 }
 
-Status submit(WorkQueue* stream, std::function<void()> work) {
+Status submit(WorkQueue* stream, std::function<void()> work, Marker dependency = {}) {
   WorkQueue immediate;
   WorkQueue& queue = stream ? *stream : immediate;
-  queue.pending.push_back(std::move(work));
+  queue.pending.push_back({std::move(work), dependency});
   ++queue.enqueued;
   run_until(end_of(&immediate));
   return kSuccess;
 }
 
 Status query(Marker marker) {
-  if (!state.stalled) run_until(marker);
+  run_until(marker);
   return is_reached(marker) ? kSuccess : cuda::kNotReady;
 }
 
@@ -160,9 +170,9 @@ void fake_cuda_fail_after(int copies) {
   const std::lock_guard lock(state.mutex);
   state.copies_until_failure = copies;
 }
-void fake_cuda_set_stalled(bool stalled) {
+void fake_cuda_set_stalled(void* stream) {
   const std::lock_guard lock(state.mutex);
-  state.stalled = stalled;
+  state.stall = end_of(static_cast<WorkQueue*>(stream));
   state.resumed.notify_all();
 }
 bool fake_cuda_owns(const void* data, std::size_t size) {
@@ -279,7 +289,8 @@ Status cuStreamSynchronize(WorkQueue* stream) {
 }
 Status cuStreamWaitEvent(WorkQueue* stream, Marker* event, unsigned) {
   GOSSAMER_REQUIRE_CONTEXT();
-  return submit(stream, [marker = *event] { run_until(marker); });
+  return submit(
+      stream, [] {}, *event);
 }
 Status cuStreamAddCallback(WorkQueue* stream, void (*callback)(WorkQueue*, Status, void*), void* data,
                            unsigned) {

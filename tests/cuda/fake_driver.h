@@ -27,7 +27,7 @@ struct Counters {
 extern "C" {
 void fake_cuda_counters(Counters* counters);
 void fake_cuda_fail_after(int copies);
-void fake_cuda_set_stalled(bool stalled);
+void fake_cuda_set_stalled(void* stream);
 bool fake_cuda_owns(const void* data, std::size_t size);
 void fake_cuda_enqueue(void* stream, std::function<void()> kernel);
 }

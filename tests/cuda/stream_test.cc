@@ -1,0 +1,91 @@
+// Tests the CUDA stream and its memory pool on the fake driver.
+#include <gtest/gtest.h>
+
+#include <numeric>
+
+#include "kernels/buffer.h"
+#include "kernels/cuda/cuda.h"
+#include "kernels/vector.h"
+#include "tests/cuda/fake_cuda.h"
+
+namespace gossamer::testing {
+namespace {
+
+using fake_cuda::counters;
+
+std::unique_ptr<DeviceStream> open_stream(std::shared_ptr<DeviceAllocator> allocator = {}) {
+  return make_cuda_stream(0, {std::move(allocator), fake_cuda::driver()}).value();
+}
+
+TEST(CudaStream, CopiesAnySize) {
+  const auto stream = open_stream();
+  for (const std::size_t size : {1, 16'384, 16'385, 200'000, 300'000}) {
+    std::vector<int> values(size), first(size), second(size);
+    std::iota(values.begin(), values.end(), 1);
+    Buffer<int> buffer(stream.get(), size);
+    from_host<int>(stream.get(), std::vector<int>(size, 7), buffer.span());
+    stream->download(buffer.span().data(), first.data(), size * sizeof(int));
+    from_host<int>(stream.get(), values, buffer.span());
+    stream->download(buffer.span().data(), second.data(), size * sizeof(int));
+    ASSERT_TRUE(stream->finish());
+    EXPECT_EQ(first, std::vector<int>(size, 7));
+    EXPECT_EQ(second, values);
+  }
+  EXPECT_EQ(counters().context_depth, 0u);
+}
+
+TEST(CudaStream, ReusesMemoryWithoutSynchronizing) {
+  const auto stream = open_stream();
+  const auto before = counters();
+  for (int i = 0; i < 3; ++i) Buffer<float>(stream.get(), 1 << 19);
+  EXPECT_EQ(counters().allocations, before.allocations + 1);
+  EXPECT_EQ(counters().synchronizations, before.synchronizations);
+}
+
+TEST(CudaStream, KernelsUsePinnedMemory) {
+  const std::unique_ptr<Stream> stream = open_stream();
+  const std::size_t before = fake_cuda::bytes_in_use();
+  Buffer<float> pinned(stream.get(), 1000, Placement::pinned_host);
+  EXPECT_EQ(fake_cuda::bytes_in_use(), before);
+  from_host<float>(stream.get(), std::vector<float>(1000, 2), pinned.span());
+  EXPECT_EQ(squared_norm(*stream, pinned.span()), 4000);
+}
+
+TEST(CudaStream, ReturnsCachedMemoryToExhaustedAllocator) {
+  struct SingleBlockAllocator : DeviceAllocator {
+    std::shared_ptr<std::byte> allocate(std::size_t size) override {
+      if (!block.expired()) return nullptr;
+      const std::shared_ptr<std::byte> memory(fake_cuda::device()->allocate(size).value(),
+                                              [](std::byte* data) { fake_cuda::device()->release(data); });
+      block = memory;
+      return memory;
+    }
+    std::weak_ptr<std::byte> block;
+  };
+  const auto allocator = std::make_shared<SingleBlockAllocator>();
+  auto stream = open_stream(allocator);
+  stream->release(stream->allocate(4096).value());
+  std::byte* const larger = stream->allocate(65536).value();
+  EXPECT_EQ(larger, allocator->block.lock().get());
+  const auto refused = stream->allocate(8192);
+  ASSERT_FALSE(refused);
+  EXPECT_EQ(refused.error().message,
+            "CUDA device 0, allocating 8192 bytes with 1023 of 1024 MiB free: out of memory (2)");
+  stream.reset();
+  EXPECT_TRUE(allocator->block.expired());
+}
+
+TEST(CudaStream, KeepsFirstError) {
+  const auto stream = open_stream();
+  Buffer<float> buffer(stream.get(), 2);
+  {
+    const fake_cuda::FailingCopies failing;
+    stream->copy(buffer.span().data(), buffer.span().data() + 1, sizeof(float));
+  }
+  ASSERT_FALSE(stream->finish());
+  EXPECT_EQ(stream->finish().error().message,
+            "CUDA device 0, copying memory: unspecified launch failure (719)");
+}
+
+}  // namespace
+}  // namespace gossamer::testing

@@ -1,0 +1,242 @@
+// Counts what training processes ask of the CUDA driver. Peer r uses GPU r % 3 + 1 and never makes it
+// current.
+#include <fmt/format.h>
+#include <gtest/gtest.h>
+#include <sys/mman.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include <thread>
+
+#include "base/reserved_port.h"
+#include "kernels/buffer.h"
+#include "kernels/cuda/cuda.h"
+#include "kernels/vector.h"
+#include "runtime/worker/script.h"
+#include "tests/cuda/fake_cuda.h"
+
+namespace gossamer::testing {
+namespace {
+
+using fake_cuda::Counters;
+using fake_cuda::counters;
+
+constexpr std::size_t kFloats = 1 << 16, kModelBytes = kFloats * sizeof(float);
+constexpr std::uint64_t kWarmupSteps = 8, kSteps = 8;
+
+struct Job {
+  std::string name;
+  std::vector<std::pair<std::string, std::string>> settings;
+  bool overlapped = false;
+  bool deterministic = true;
+  std::size_t peers = 3;
+};
+void PrintTo(const Job& job, std::ostream* out) { *out << job.name; }
+
+// Pulls the model towards a target that depends on the rank, on its own stream.
+class Trainer final : public TrainingState {
+ public:
+  Trainer(Worker& worker, std::optional<int> gpu)
+      : worker(worker),
+        stream_(gpu ? std::unique_ptr<Stream>(make_cuda_stream(*gpu).value()) : std::make_unique<Stream>()) {
+    if (gpu)
+      static_cast<DeviceStream&>(*stream_).call([&](void* cuda_stream) {
+        handle = cuda_stream;
+        return Result<>();
+      });
+    std::vector<float> values(kFloats);
+    for (std::size_t i = 0; i < kFloats; ++i)
+      values[i] = static_cast<float>(worker.session().rank() + i % 97);
+    from_host<float>(stream_.get(), values, target_.span());
+    from_host<float>(stream_.get(), values, model_.span());
+  }
+
+  Vector model() override { return vector(model_); }
+  Result<StateDict> save(bool) override { return StateDict(); }
+  Result<> load(const StateDict&, StateSource) override { return {}; }
+
+  Result<> train(std::uint64_t steps) {
+    for (; steps > 0; --steps) {
+      add_difference(*stream_, 0, 1, model_.span(), target_.span(), gradient_.span());
+      if (worker.session().needs_gradients()) GOSSAMER_TRY(worker.session().gradient(vector(gradient_), 0.1));
+      axpy(*stream_, -0.1f, gradient_.span(), model_.span());
+      GOSSAMER_TRY(worker.step(0.1, 1));
+    }
+    return {};
+  }
+
+  std::size_t model_hash() {
+    const OnHost<float> values(stream_.get(), model_.span());
+    return std::hash<std::string_view>()({reinterpret_cast<const char*>(values.span().data()), kModelBytes});
+  }
+
+  Worker& worker;
+  void* handle = nullptr;
+
+ private:
+  Vector vector(Buffer<float>& buffer) { return {buffer.span().data(), kFloats, stream_->kind(), handle}; }
+
+  const std::unique_ptr<Stream> stream_;
+  Buffer<float> model_{stream_.get(), kFloats}, gradient_{stream_.get(), kFloats},
+      target_{stream_.get(), kFloats};
+};
+
+struct Outcome {
+  Counters at_fork, before, after, at_exit;
+  std::uint64_t bytes_received = 0;  // during the whole run
+  std::size_t model_hash = 0;
+
+  std::uint64_t steady(std::uint64_t Counters::*counter) const { return after.*counter - before.*counter; }
+};
+
+using Body = std::function<Result<>(Trainer&)>;
+
+int gpu_of(std::size_t rank) { return static_cast<int>(rank % 3 + 1); }
+
+Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outcome) {
+  GOSSAMER_TRY_ASSIGN(const auto script, configure_script(options));
+  GOSSAMER_TRY(join_script(*script, options, Layout::flat(kFloats)));
+  Worker& worker = *script->worker;
+  Trainer trainer(worker, options.device);
+  GOSSAMER_TRY(worker.start(trainer));
+  GOSSAMER_TRY(trainer.train(kWarmupSteps));
+  outcome.before = counters();
+  GOSSAMER_TRY(body ? body(trainer) : trainer.train(kSteps));
+  outcome.after = counters();
+  GOSSAMER_TRY(worker.finish(0.1));
+  outcome.bytes_received = worker.session().stats().bytes_received;
+  outcome.model_hash = trainer.model_hash();
+  return worker.leave();
+}
+
+// Runs one process per peer, with metrics in every step. An empty `gpu_memory` trains on the host.
+std::vector<Outcome> run_job(Job job, const std::string& gpu_memory, const Body& body = {}) {
+  if (!gpu_memory.empty()) job.settings.emplace_back("transport.gpu_memory", gpu_memory);
+  job.settings.emplace_back("report.interval_steps", "1");
+  const ReservedPort port = reserve_port().value();
+  const std::size_t size = job.peers * sizeof(Outcome);
+  auto* const shared =
+      static_cast<Outcome*>(::mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
+  for (std::size_t rank = 0; rank < job.peers; ++rank) {
+    if (::fork() != 0) continue;
+    ::alarm(120);
+    ::setenv("GOSSAMER_LOG", "warn", 0);
+    ScriptOptions options{
+        .arguments = job.settings,
+        .launch = {.rank = rank, .peers = job.peers, .rendezvous = fmt::format("127.0.0.1:{}", port.number)}};
+    if (!gpu_memory.empty()) options.device = gpu_of(rank);
+    shared[rank].at_fork = counters();
+    const auto status = run_peer(options, body, shared[rank]);
+    shared[rank].at_exit = counters();
+    if (!status) fmt::print(stderr, "peer {}: {}\n", rank, status.error().message);
+    ::_exit(status ? 0 : 1);
+  }
+  for (int status = 0; ::wait(&status) > 0;) EXPECT_EQ(status, 0);
+  const std::vector<Outcome> outcomes(shared, shared + job.peers);
+  ::munmap(shared, size);
+  return outcomes;
+}
+
+// Runs a job on GPUs and checks the properties that hold for every transport.
+std::vector<Outcome> check_job(const Job& job, const std::string& gpu_memory) {
+  const auto outcomes = run_job(job, gpu_memory);
+  const auto reference = job.deterministic ? run_job(job, "") : std::vector<Outcome>();
+  for (std::size_t rank = 0; rank < job.peers; ++rank) {
+    SCOPED_TRACE(fmt::format("peer {}", rank));
+    const Outcome& peer = outcomes[rank];
+    EXPECT_EQ(peer.at_exit.contexts, peer.at_fork.contexts | 1u << gpu_of(rank));
+    EXPECT_EQ(peer.at_exit.calls_without_context, 0u);
+    EXPECT_EQ(peer.at_exit.context_depth, 0u);
+    EXPECT_EQ(peer.at_exit.bytes_in_use, 0u);
+    EXPECT_EQ(peer.steady(&Counters::allocations), 0u);
+    if (job.overlapped) {
+      EXPECT_EQ(peer.steady(&Counters::thread_synchronizations), 0u);
+    }
+    if (job.deterministic) {
+      EXPECT_EQ(peer.model_hash, reference[rank].model_hash);
+    }
+  }
+  return outcomes;
+}
+
+std::string name_of(const ::testing::TestParamInfo<Job>& info) { return info.param.name; }
+
+class DirectTraining : public ::testing::TestWithParam<Job> {};
+
+TEST_P(DirectTraining, StaysOnGpu) {
+  for (const Outcome& peer : check_job(GetParam(), "direct")) {
+    EXPECT_LT(peer.steady(&Counters::downloaded_bytes), kModelBytes / 4) << "in all steps together";
+    EXPECT_GT(peer.at_exit.ipc_bytes, peer.bytes_received * 9 / 10);
+  }
+}
+
+INSTANTIATE_TEST_SUITE_P(
+    , DirectTraining,
+    ::testing::Values(
+        Job{"defaults", {}}, Job{"delayed", {{"overlap", "delayed"}}, true},
+        Job{"streamed", {{"algorithm", "d-psgd"}, {"overlap", "delayed"}, {"buffer_mib", "1"}}, true},
+        Job{"all_reduce", {{"algorithm", "all-reduce"}, {"overlap", "delayed"}}, true},
+        Job{"choco", {{"algorithm", "choco-sgd"}, {"compression", "int8"}, {"overlap", "delayed"}}, true},
+        Job{"ad_psgd", {{"algorithm", "ad-psgd"}}, true, false, 2}),
+    name_of);
+
+class StagedTraining : public ::testing::TestWithParam<Job> {};
+
+TEST_P(StagedTraining, CopiesWholePayloadsThroughPinnedMemory) {
+  Job job = GetParam();
+  job.settings.insert(job.settings.end(), {{"algorithm", "d-psgd"}, {"overlap", "delayed"}});
+  job.overlapped = true;
+  job.peers = 2;
+  for (const Outcome& peer : check_job(job, "staged")) {
+    EXPECT_EQ(peer.steady(&Counters::pageable_copies), 0u);
+    EXPECT_LE(peer.steady(&Counters::pinned_allocations), 2u);
+    // The measured steps may also include the last round of the warm-up.
+    EXPECT_LT(peer.steady(&Counters::downloaded_bytes), (kSteps + 2) * kModelBytes);
+    EXPECT_LE(peer.steady(&Counters::host_copies), (kSteps + 1) * 10);
+  }
+}
+
+INSTANTIATE_TEST_SUITE_P(
+    , StagedTraining,
+    ::testing::Values(Job{"ucx", {{"transport.backend", "ucx"}}},
+                      Job{"libfabric", {{"transport.backend", "libfabric"}, {"transport.provider", "tcp"}}}),
+    name_of);
+
+// The engine thread waits for the GPU. If it held the session's lock meanwhile, this test would time out.
+TEST(OverlappedStep, ReturnsWhileGpuIsBusy) {
+  run_job({.settings = {{"overlap", "delayed"}}, .peers = 2}, "staged", [](Trainer& trainer) -> Result<> {
+    Session& session = trainer.worker.session();
+    GOSSAMER_TRY(session.wait([&] { return session.stats().rounds == kWarmupSteps; }));
+    fake_cuda::set_stalled(trainer.handle);
+    GOSSAMER_TRY(trainer.train(1));
+    while (counters().stalled_threads == 0) std::this_thread::yield();
+    GOSSAMER_TRY(trainer.worker.poll());
+    const Round rounds = session.stats().rounds;
+    fake_cuda::set_stalled(nullptr);
+    if (rounds != kWarmupSteps) return fail(Errc::internal, "the round did not wait for the training stream");
+    return {};
+  });
+}
+
+// A step waits for the previous round, so that round must not queue behind the step's kernels.
+TEST(OverlappedStep, RoundDoesNotWaitForNextStep) {
+  for (const char* algorithm : {"d-psgd", "all-reduce"})
+    run_job({.settings = {{"algorithm", algorithm}, {"overlap", "delayed"}}, .peers = 2}, "staged",
+            [](Trainer& trainer) {
+              fake_cuda::set_stalled(trainer.handle);
+              const auto status = trainer.train(1);
+              fake_cuda::set_stalled(nullptr);
+              return status;
+            });
+}
+
+// Checks the table in docs/gpu.md.
+TEST(DirectBlockingStep, SynchronizesAsDocumented) {
+  for (const auto& [algorithm, limit] : {std::pair("d-psgd", 3u), {"choco-sgd", 5u}, {"all-reduce", 16u}}) {
+    const Job job{.settings = {{"algorithm", algorithm}}, .peers = 8};
+    EXPECT_LE(run_job(job, "direct")[0].steady(&Counters::synchronizations), limit * kSteps) << algorithm;
+  }
+}
+
+}  // namespace
+}  // namespace gossamer::testing

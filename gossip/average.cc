@@ -10,7 +10,9 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kSliceBytesMax = std::size_t{1} << 20;
+// A GPU synchronizes once per slice, so slices are as large as the payloads of the largest models.
+constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
+constexpr std::size_t kBytesInFlight = std::size_t{2} << 20;
 constexpr Duration kRequestAfter = std::chrono::milliseconds(10), kRequestAfterMax = std::chrono::seconds(1);
 
 template <class T>
@@ -46,8 +48,8 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   const std::size_t stripe_max = slice_max * ring_.size();
   stripes_ = (vector.size() + stripe_max - 1) / stripe_max;
   // Small slices need a deeper pipeline to keep the same number of bytes in flight.
-  const std::size_t depth =
-      std::clamp<std::size_t>(transport_.window(), 2, 2 * kSliceBytesMax / (slice_max * sizeof(double)));
+  const std::size_t depth = std::max<std::size_t>(
+      2, std::min<std::size_t>(transport_.window(), kBytesInFlight / (slice_max * sizeof(double))));
   pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, depth);
   stripes_ = (stripes_ + pipeline_depth_ - 1) / pipeline_depth_ * pipeline_depth_;
   messages_ = stripes_ * phases();

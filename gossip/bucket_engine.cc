@@ -424,6 +424,14 @@ Result<> BucketEngine::advance(OpenRound& round, Exchange& exchange) {
     GOSSAMER_TRY_ASSIGN(const bool received, receive(round, exchange));
     if (!received) break;
   }
+  return release_consumed();
+}
+
+Result<> BucketEngine::release_consumed() {
+  if (consumed_.empty()) return {};
+  GOSSAMER_TRY(stream_.finish());
+  for (const Inbox::Key& key : consumed_) inbox_.release(key);
+  consumed_.clear();
   return {};
 }
 
@@ -497,8 +505,9 @@ Result<bool> BucketEngine::receive(OpenRound& round, Exchange& exchange) {
 
   std::ranges::sort(arrivals, {}, &Arrival::from);
   const auto mixed = mix(exchange, arrivals);
-  GOSSAMER_TRY(stream_.finish());
-  for (const Arrival& arrival : arrivals) inbox_.release(Inbox::key_of(arrival));
+  for (const Arrival& arrival : arrivals) consumed_.push_back(Inbox::key_of(arrival));
+  // On a GPU, one synchronization serves both this phase and the encoding of the next.
+  if (!mixed || stream_.kind() == MemoryKind::host) GOSSAMER_TRY(release_consumed());
   if (mixed) return true;
   return fail(fmt::format("round {}, payloads from {}", info.round, format_senders(arrivals)), mixed.error());
 }

@@ -156,6 +156,7 @@ class BucketEngine {
   Result<> advance(OpenRound& round, Exchange& exchange);
   Result<> encode(Exchange& exchange, Pending& pending);
   Result<> send(Exchange& exchange);
+  Result<> release_consumed();
   Result<bool> receive(OpenRound& round, Exchange& exchange);
   Result<> mix(Exchange& exchange, std::span<const Arrival> arrivals);
   void collect_result(Exchange& exchange);
@@ -198,9 +199,10 @@ class BucketEngine {
   Round next_round_ = 0;
   std::size_t skips_ = 0;  // consecutive skipped exchanges
   std::map<Round, OpenRound> open_;
-  std::vector<std::size_t> slots_;  // free values of RoundInfo::slot
-  std::vector<Exchange> replies_;   // unsent replies to asynchronous requests
-  std::optional<Error> failed_;     // returned by every later advance()
+  std::vector<std::size_t> slots_;    // free values of RoundInfo::slot
+  std::vector<Exchange> replies_;     // unsent replies to asynchronous requests
+  std::optional<Error> failed_;       // returned by every later advance()
+  std::vector<Inbox::Key> consumed_;  // payloads that enqueued kernels may still be reading
   Inbox inbox_;
   std::set<Inbox::Key> missing_;    // late payloads of rounds that have already closed
   std::optional<Round> requested_;  // the latest round that a peer has requested

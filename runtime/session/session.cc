@@ -91,6 +91,7 @@ class PeerSession final : public Session {
 
   Result<> gradient(Vector gradient, double lr) override {
     GOSSAMER_TRY(check_step_call("gradient()", gradient));
+    if (overlaps_on_device() && exchanges_gradients()) GOSSAMER_TRY(exchange_.wait_until_ready());
     const StreamGuard stream(data_, gradient);
     has_gradient_ = true;
     state_.mark_modified();
@@ -107,7 +108,6 @@ class PeerSession final : public Session {
   Result<> exchange(Vector model, double lr) override {
     GOSSAMER_TRY(require(SessionStage::training, "exchange()"));
     GOSSAMER_TRY(check_vector(model, layout_.size()));
-    const StreamGuard stream(data_, model);
     if (needs_gradients() && !std::exchange(has_gradient_, false))
       return fail(Errc::invalid_argument,
                   fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
@@ -115,7 +115,12 @@ class PeerSession final : public Session {
     if (logs_transport_) log_transport();
     data_.set_model(model.span());
     exchanged_ = false;
-    GOSSAMER_TRY(data_.check_update(model.view(), 0, false));
+    std::optional<StreamGuard> stream;
+    if (!overlaps_on_device() || next_step_exchanges()) {
+      if (overlaps_on_device()) GOSSAMER_TRY(exchange_.wait_until_ready());
+      stream.emplace(data_, model);
+      GOSSAMER_TRY(data_.check_update(model.view(), 0, false));
+    }
     if (exchanges_gradients()) return {};
     GOSSAMER_TRY(layerwise_.require_none_pending());
     GOSSAMER_TRY(peers_.poll());
@@ -347,6 +352,13 @@ class PeerSession final : public Session {
       exchange_.reserve(layout_.size());
       return {};
     });
+  }
+
+  // Whether rounds run on the GPU during later steps. A StreamGuard would queue the rest of such a round
+  // behind the caller's kernels, so a step creates one only when it is ready to start the next round.
+  bool overlaps_on_device() const {
+    return data_.stream().kind() != MemoryKind::host &&
+           (options_.exchange.overlap == Overlap::delayed || is_free_running(options_.exchange));
   }
 
   Result<> require(SessionStage stage, std::string_view call) const {

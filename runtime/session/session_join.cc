@@ -1,5 +1,6 @@
 // Creates the fabric and the control plane of a real process, and runs the start-up checks.
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cstdlib>
@@ -18,6 +19,7 @@
 #include "runtime/session/watchdog.h"
 #include "runtime/session/world.h"
 #include "transports/factory/transports.h"
+#include "transports/gpu_affinity.h"
 
 namespace gossamer {
 namespace {
@@ -125,6 +127,24 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
   return fields;
 }
 
+// Unless the user has selected a network, prefers the RDMA adapters that are closest to the GPU.
+Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& fabric, Log& log) {
+  const bool is_selected =
+      !fabric.ucx.interface.empty() || std::getenv("UCX_NET_DEVICES") || std::getenv("FI_VERBS_IFACE");
+  if (is_selected || (fabric.kind != "ucx" && fabric.kind != "libfabric")) return make_fabric(fabric);
+  GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(gpu));
+  if (const auto ports = closest_rdma_ports(context.pci_bus_id()); !ports.empty()) {
+    FabricOptions near = fabric;
+    near.ucx.interface = fmt::format("{}", fmt::join(ports, ","));
+    // libfabric uses a single adapter, so GPUs that share several are spread over them.
+    const std::string& port = ports[static_cast<std::size_t>(gpu) % ports.size()];
+    near.ofi.interface = port.substr(0, port.find(':'));
+    log.debug("transport: GPU {} is closest to {}", gpu, near.ucx.interface);
+    if (auto made = make_fabric(near); made && (*made)->tcp_fallback_cause().empty()) return made;
+  }
+  return make_fabric(fabric);
+}
+
 // For device vectors, prefers sending directly from device memory and falls back to staging.
 Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transport, FabricOptions fabric,
                                                 Device device, bool verbose, Log& log) {
@@ -132,7 +152,7 @@ Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transpor
   const auto make = [&](DevicePath path) {
     device.path = path;
     fabric.tcp.device = fabric.ucx.device = fabric.ofi.device = fabric.loopback.device = device;
-    return make_fabric(fabric);
+    return make_fabric_near(device.memory->device(), fabric, log);
   };
   const auto report_path = [&](std::string_view what) {
     if (verbose)
@@ -210,6 +230,7 @@ Result<TcpOptions> tcp_options(const ControlOptions& control, const std::string&
 // Creates world.fabric and, if `auto` has a choice, world.preferred_fabric.
 Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const Device& device,
                      SessionWorld& world) {
+  const DeviceScope scope(device);  // probing a backend also initializes its CUDA support
   const auto make = [&](const std::string& backend, bool verbose) {
     FabricOptions selected = fabric;
     selected.kind = backend;

@@ -40,6 +40,8 @@ class MessageSink final : public ByteSink {
 
 Result<std::vector<std::string>> snapshot_state(ModelState& state, std::span<const float> model,
                                                 std::uint64_t base_step, Stream& stream) {
+  if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
+    device->wait_for_stream(state.model().stream);
   std::vector<std::string> messages(1);  // the header, the model, then the remaining state
   for (std::size_t offset = 0; offset < model.size();) {
     const OnHost<float> chunk(&stream, model.subspan(offset, model_chunk_size(model.size() - offset)));

@@ -69,10 +69,14 @@ Result<> VectorExchange::reduce_gradient(std::span<float> gradient, double lr) {
   return publish(delayed_gradient_.span(), lr);
 }
 
-Result<> VectorExchange::mix_model(double lr) {
+Result<> VectorExchange::wait_until_ready() {
   const Engine& engine = data_.engine();
-  GOSSAMER_TRY(wait_.for_engine(
-      [&] { return (free_running_ || !outstanding_ || engine.open_rounds() == 0) && engine.can_publish(); }));
+  return wait_.for_engine(
+      [&] { return (free_running_ || !outstanding_ || engine.open_rounds() == 0) && engine.can_publish(); });
+}
+
+Result<> VectorExchange::mix_model(double lr) {
+  GOSSAMER_TRY(wait_until_ready());
   if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(publish(data_.model(), lr));
   return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();

@@ -26,6 +26,8 @@ class VectorExchange {
   // zero in the first step.
   Result<> reduce_gradient(std::span<float> gradient, double lr);
   Result<> mix_model(double lr);
+  // Blocks until the next round can start.
+  Result<> wait_until_ready();
 
   // Runs one round to completion, whatever the overlap mode.
   Result<> blocking_round(std::span<float> vector, double lr);

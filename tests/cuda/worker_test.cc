@@ -198,7 +198,7 @@ TEST_P(StagedTraining, CopiesWholePayloadsThroughPinnedMemory) {
 
 INSTANTIATE_TEST_SUITE_P(
     , StagedTraining,
-    ::testing::Values(Job{"ucx", {{"transport.backend", "ucx"}}},
+    ::testing::Values(Job{"tcp", {{"transport.backend", "tcp"}}}, Job{"ucx", {{"transport.backend", "ucx"}}},
                       Job{"libfabric", {{"transport.backend", "libfabric"}, {"transport.provider", "tcp"}}}),
     name_of);
 

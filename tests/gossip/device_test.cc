@@ -13,7 +13,7 @@
 namespace gossamer {
 namespace {
 
-std::unique_ptr<Stream> make_fake_stream() {
+std::unique_ptr<DeviceStream> make_fake_stream() {
   return make_cuda_stream(0, {.driver = testing::fake_cuda::driver()}).value();
 }
 

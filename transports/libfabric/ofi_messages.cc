@@ -130,9 +130,10 @@ Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::b
   return send(outgoing);
 }
 
-// Sends a message, or queues it if libfabric does not accept it now. Always returns ok: if the connection is
+// Sends a message, or queues it if libfabric does not accept it now. If the connection is
 // broken, the link goes down.
 Errc Core::send(Outgoing* outgoing) {
+  if (outgoing == nullptr) return Errc::would_block;  // prepare() found no buffer
   Endpoint& endpoint = *outgoing->endpoint;
   if (endpoint.queue.empty()) {
     const std::shared_ptr<Endpoint> kept = outgoing->endpoint;

@@ -241,6 +241,10 @@ class PythonWorker {
   }
   const RunConfig& config() const { return script().config; }
   const Algorithm& algorithm() const { return *find_algorithm(config().algorithm); }
+  // Signal handlers call this while another call is in progress.
+  void announce_stop() const {
+    if (script_) script_->worker->announce_stop();
+  }
   PythonState& state() { return state_; }
 
   // Calls function(Worker&), which may block.
@@ -561,6 +565,7 @@ void bind_checkpoints(nb::class_<PythonWorker>& type) {
     const CheckpointStatus status = self.call([](Worker& worker) { return worker.wait_for_checkpoint(); });
     return std::pair(status.step, status.error);
   });
+  type.def("announce_stop", &PythonWorker::announce_stop);
   type.def("request_stop", [](Self self) { self.worker().request_stop(); });
 }
 

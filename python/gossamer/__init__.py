@@ -16,7 +16,7 @@ from . import _signals  # noqa: F401 (a peer's forkserver workers rely on this i
 from ._core import version
 from ._launch import launch
 from ._results import results
-from .errors import ConfigError, Error, PeerLostError
+from .errors import ConfigError, Error, PeerLostError, SourceLostError
 
 if TYPE_CHECKING:
     from ._node import node_group
@@ -32,6 +32,7 @@ __all__ = [
     "GossipDataParallel",
     "PeerLostError",
     "Session",
+    "SourceLostError",
     "join",
     "launch",
     "node_group",

@@ -19,7 +19,7 @@ from ._parameters import FlatParameters, trainable_parameters
 from ._peer import Peer
 from ._serialization import dumps, loads
 from ._tensors import CHUNK_SIZE, as_bytes, is_sharded, local
-from .errors import ConfigError, Error
+from .errors import ConfigError, Error, SourceLostError
 
 
 class Communicator:
@@ -61,14 +61,12 @@ class Communicator:
         self._slice = self._local_slice(flat.data)
         self._model = self._slice.to(self._runtime_device)  # the same tensor, unless staged on the host
         self._gradient: Tensor | None = None
-        self.steps = 0  # a copy of worker.steps that callbacks can read while the worker is busy
         worker.set_model(self._model)
 
     @contextlib.contextmanager
     def worker(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
         """Yields the worker, ordered after the current CUDA stream. See ``Peer.guard()``."""
         with self.peer.guard(recoverable=recoverable) as worker:
-            self.steps = worker.steps
             if self.cuda_device is not None:
                 worker.set_stream(_current_stream(self.cuda_device))
             yield worker
@@ -216,7 +214,12 @@ class Communicator:
     def _broadcast_over_peers(self, values: Tensor, source: int) -> Tensor:
         staged = values.cpu()
         with self.worker() as worker:
-            worker.broadcast(as_bytes(staged), source)
+            try:
+                worker.broadcast(as_bytes(staged), source)
+            except Error as error:
+                if error.code == _core.ErrorCode.NOT_FOUND:
+                    raise SourceLostError(*error.args) from None
+                raise
         return values.copy_(staged)
 
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from . import _core
 from ._topology import to_topology_config
-from .errors import ConfigError, Error, PeerLostError
+from .errors import ConfigError, Error, PeerLostError, SourceLostError
 
 if TYPE_CHECKING:
     from ._node import Node
@@ -134,14 +134,14 @@ class Peer:
         """Yields the worker and aborts the run if the block fails.
 
         Args:
-            recoverable: Whether the peer remains usable after a ``ConfigError``.
+            recoverable: Whether the peer remains usable after a ``ConfigError`` or ``SourceLostError``.
         """
         try:
             yield self.worker
         except BaseException as error:
             if self._node and isinstance(error, PeerLostError):
                 error.args = (self._node.translate_ranks(str(error)),)
-            if not (recoverable and isinstance(error, ConfigError)):
+            if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
                 self.abort(error)
             raise
 
@@ -175,7 +175,7 @@ class Peer:
         """Reports ``error`` to the other peers and leaves the run."""
         if Peer.current() is not self:
             return
-        if isinstance(error, Error) and not isinstance(error, ConfigError):
+        if isinstance(error, Error) and not isinstance(error, ConfigError | SourceLostError):
             code, message = error.code, str(error)
         else:
             code = _core.ErrorCode.INTERNAL if isinstance(error, Exception) else _core.ErrorCode.INTERRUPTED

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from ._communicator import Communicator
 from ._tensors import as_bytes, checksum, clean_name, is_dense, is_sharded, local, shard_like
-from .errors import ConfigError
+from .errors import ConfigError, SourceLostError
 
 
 class Replica:
@@ -170,7 +170,12 @@ class Replica:
             root = self._comm.ranks_by_node[source][0]
         for name in names:
             tensor = tensors[name]
-            value = self._fetch(tensor, root)
+            value = None
+            while value is None:
+                try:
+                    value = self._fetch(tensor, root)
+                except SourceLostError:
+                    root = min(self._comm.all_gather(None))
             if source is None and tensor.is_floating_point() and is_dense(tensor) and name not in excluded:
                 # Averaging differences preserves float64 precision and the infinities in masks.
                 wide = value.to(torch.promote_types(value.dtype, torch.float32))

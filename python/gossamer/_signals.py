@@ -5,6 +5,7 @@ import multiprocessing.util
 import os
 import signal
 import threading
+from collections.abc import Callable
 from types import FrameType
 
 from . import _core
@@ -19,8 +20,9 @@ class StopSignals:
     Schedulers signal every process of a job, but the workers are needed until the checkpoint is saved.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_request: Callable[[], None]) -> None:
         self.received = False
+        self._on_request = on_request
         self._policy = _core.StopPolicy()
         self._installed = False
         os.environ[_PEER_PID] = str(os.getpid())
@@ -49,7 +51,11 @@ class StopSignals:
         if self._policy.should_exit_now(number):
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
+        self.request()
+
+    def request(self) -> None:
         self.received = True
+        self._on_request()
 
 
 def _protect_worker(_: object) -> None:

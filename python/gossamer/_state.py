@@ -10,13 +10,14 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from . import _rng
 from ._communicator import Communicator
 from ._core import StateSource
 from ._hooks import OptimizerSet, parameters_of
 from ._replica import Replica, assign
+from ._schedulers import SchedulerSync
 from ._serialization import decode, encode
 from ._tensors import as_bytes, checksum, clean_name, is_sharded, local, shard_like
 from .errors import ConfigError
@@ -62,7 +63,7 @@ class TrainingState:
         self._restored_groups: weakref.WeakKeyDictionary[Optimizer, Any] = weakref.WeakKeyDictionary()
         # Unattached optimizers whose hyperparameters the script may have changed since they were restored.
         self._preloaded: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._lagging: set[str] = set()
+        self._schedulers = SchedulerSync()
         optimizers.on_attach = self._load_pending
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
@@ -74,20 +75,15 @@ class TrainingState:
             encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
         self._objects.update(objects)
         self._load_pending()
-        self._advance_schedulers(self._comm.peer.worker.steps)
+        self.advance_schedulers()
 
     def end_step(self) -> None:
         self._restored_groups.clear()
-        self._advance_schedulers(self._comm.peer.worker.steps - 1)  # the script steps them once more
+        self._schedulers.end_step(self._objects, self._comm.peer.worker.steps)
 
-    def _advance_schedulers(self, step: int) -> None:
-        """Brings per-step schedulers up to date after rejoining, as the run continued during the transfer."""
-        for name in self._lagging & self._objects.keys():
-            self._lagging.remove(name)
-            scheduler = self._objects[name]
-            if isinstance(scheduler, LRScheduler) and not isinstance(scheduler, ReduceLROnPlateau):
-                for _ in range(scheduler.last_epoch, step):
-                    scheduler.step()
+    def advance_schedulers(self) -> None:
+        """Brings restored per-step schedulers up to the step count. Call it between steps."""
+        self._schedulers.advance(self._objects, self._comm.peer.worker.steps)
 
     def collect(self, with_parameters: bool = True) -> dict[str, Any]:
         """Returns the state. Its tensors are not copies."""
@@ -107,9 +103,7 @@ class TrainingState:
             "optimizers": {**self._pending_optimizers, **optimizers},
             "stepped": [k for k, v in self._optimizers.by_name().items() if v in self._optimizers.stepped],
             "objects": {**self._pending_objects, **{k: v.state_dict() for k, v in self._objects.items()}},
-            "per_step": [
-                k for k, v in self._objects.items() if getattr(v, "last_epoch", None) == self._comm.steps > 0
-            ],
+            "per_step": sorted(self._schedulers.per_step),
             "rng": _rng.get_state(),
             "user": self.user_values,
         }
@@ -168,8 +162,8 @@ class TrainingState:
         self.user_values = state["user"]
         if source == StateSource.EXACT:
             _rng.set_state(state["rng"])
-        elif source == StateSource.PEER:
-            self._lagging = set(state["per_step"])
+        else:
+            self._schedulers.restored(list(state["objects"]), state["per_step"])
 
     def export_state(
         self, with_parameters: bool

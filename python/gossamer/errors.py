@@ -26,6 +26,12 @@ class PeerLostError(Error):
     code = ErrorCode.PEER_GONE
 
 
+class SourceLostError(Error):
+    """The source of a broadcast is not available in an elastic run. Training can continue."""
+
+    code = ErrorCode.NOT_FOUND
+
+
 _TYPES: dict[ErrorCode, type[Error]] = {
     ErrorCode.INVALID_ARGUMENT: ConfigError,
     ErrorCode.VERSION: ConfigError,

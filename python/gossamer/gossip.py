@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from . import _rng
 from ._communicator import Communicator
-from ._core import ErrorCode, StateSource
+from ._core import ErrorCode, StateSource, exit_code
 from ._diagnostics import reject_ddp_wrappers, reject_framework_loops
 from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
@@ -74,6 +74,7 @@ class Gossip:
 
     Methods described as collective must be called by all processes, in the same order and after the same
     number of steps. Environment variables such as ``GOSSAMER_ALGORITHM`` override the arguments.
+    In an elastic run, collectives cover the current members; see the fault tolerance guide.
 
     Args:
         model: A module whose trainable parameters are float32, bfloat16 or float16 and on one device.
@@ -159,6 +160,9 @@ class Gossip:
         self._steps_taken = 0  # by this process, unlike `step`
         self._pending_loss = math.nan
         self._logs_before_step = True
+        self._checkpoint_dir = ""  # the latest one that the script has named
+        self._keep: int | None = None
+        self._script_saves = self._script_handles_stop = False
         with comm.worker(recoverable=False) as worker:
             self.rank, self.world_size = comm.rank, comm.world_size
             self.node_rank, self.num_nodes = worker.rank, worker.peers
@@ -185,10 +189,12 @@ class Gossip:
                 before_update=self._before_update,
                 end_step=self._end_step,
             )
-            self._signals = StopSignals()
+            self._signals = StopSignals(worker.announce_stop)
             self._peer.cleanup.callback(lambda: self._signals.close(self._stopped))
             self._start()
             self.output_dir: str = node.all_gather(worker.output_dir)[0] if node else worker.output_dir
+            if worker.elastic and self.output_dir:
+                self._claim_checkpoint_dir(f"{self.output_dir}/checkpoints")
 
     def _start(self) -> None:
         flat, node = self._comm.flat, self._comm.node
@@ -199,7 +205,7 @@ class Gossip:
         with self._comm.updating_model() as worker:
             worker.start(self._state)
         self._replica.broadcast_initial_state()
-        self._anchor.mark(verify=not worker.elastic)
+        self._anchor.mark(verify=not worker.rejoined)
         if worker.rejoined:
             _rng.branch(worker.steps)  # do not replay the first batches
 
@@ -214,6 +220,11 @@ class Gossip:
     def step(self) -> int:
         """Number of completed training steps, including those before resuming or rejoining."""
         return self._peer.worker.steps if self.active else self.stats()["step"]
+
+    @property
+    def rejoined(self) -> bool:
+        """Whether this process joined an elastic run in progress, and so missed the earlier collectives."""
+        return self._peer.worker.rejoined
 
     def attach(self, *optimizers: Optimizer) -> None:
         """Attaches optimizers before their first step, so that ``resume()`` restores them immediately.
@@ -334,8 +345,15 @@ class Gossip:
             self._logs_before_step = not math.isnan(loss)
         elif self._steps_taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
-        self._comm.step(self._optimizers.lr(), loss)
+        try:
+            self._comm.step(self._optimizers.lr(), loss)
+        except Error as error:
+            if error.code == ErrorCode.INTERRUPTED:  # a stop request ended a wait, and the state was saved
+                raise SystemExit(error.exit_code) from error
+            raise
         self._state.end_step()
+        if self._peer.worker.elastic and self._steps_taken > 1:  # the loop has run once by now
+            self._checkpoint_automatically()
 
     # Collectives
 
@@ -353,6 +371,9 @@ class Gossip:
 
         Returns:
             A copy of the value. Tensors are on the CPU, unless ``value`` is itself a tensor on a device.
+
+        Raises:
+            SourceLostError: ``src`` is not a member of this elastic run, or failed during the call.
         """
         if not 0 <= src < self.world_size:
             raise ConfigError(f"src must be a rank from 0 to {self.world_size - 1}, got {src}")
@@ -458,6 +479,10 @@ class Gossip:
             )
         if every_steps is not None:
             _check_positive("every_steps", every_steps)
+        self._script_handles_stop = True
+        return self._checkpoint_due(every, every_steps)
+
+    def _checkpoint_due(self, every: float | None, every_steps: int | None) -> bool:
         with self._comm.worker() as worker:
             self._signals.install()
             if self._signals.received:
@@ -470,7 +495,7 @@ class Gossip:
 
     def request_stop(self) -> None:
         """Requests a final checkpoint, as SIGTERM does. Safe to call from signal handlers and threads."""
-        self._signals.received = True
+        self._signals.request()
 
     @property
     def should_stop(self) -> bool:
@@ -496,11 +521,15 @@ class Gossip:
             _check_positive("keep", keep)
         encode(values, "save()", {})
         self._state.user_values = values
+        self._script_saves, self._keep = True, keep
+        self._save(directory, keep)
+
+    def _save(self, directory: StrPath, keep: int | None) -> None:
         with self._replica.unaveraged():
             self._check_model()
             with self._comm.updating_model(recoverable=False) as worker:
                 try:
-                    worker.claim_checkpoint_dir(os.fspath(directory))
+                    self._claim_checkpoint_dir(directory)
                 except Error as error:
                     if error.code != ErrorCode.IO:  # the write reports I/O errors without ending the run
                         raise
@@ -544,10 +573,11 @@ class Gossip:
                     "load; use another directory and, if you trust them, load their weights with torch.load()"
                 )
             if not read_only:
-                worker.claim_checkpoint_dir(os.fspath(directory))
+                self._claim_checkpoint_dir(directory)
             source = worker.resume(os.fspath(directory))
-        self._anchor.mark(verify=source == StateSource.NONE and not worker.elastic)
+        self._anchor.mark(verify=source == StateSource.NONE)
         if source == StateSource.AVERAGED:
+            self._state.advance_schedulers()
             _rng.branch(worker.steps)  # do not replay the first batches
         return {} if source == StateSource.NONE else dict(self._state.user_values)
 
@@ -566,15 +596,35 @@ class Gossip:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Collective: restores this rank's ``state_dict()``. Call it before the first step.
 
+        A process that has ``rejoined`` keeps the newer state that it received.
+
         Raises:
             ConfigError: The model, number of peers or communication settings differ. Nothing is loaded.
         """
+        if self.rejoined:
+            return
         self._require_local_model("load_state_dict()")
         self._state.validate(state)
         with self._comm.worker() as worker:
-            worker.load_algorithm_state(state["algorithm"].cpu())
+            if not worker.elastic:  # rejects a different configuration before anything is loaded
+                worker.load_algorithm_state(state["algorithm"].cpu())
             self._state.restore(state, StateSource.EXACT, lambda tensor: tensor)
+            if worker.elastic:  # restarts the algorithm from the loaded weights
+                worker.load_algorithm_state(state["algorithm"].cpu())
         self._anchor.mark()
+
+    def _claim_checkpoint_dir(self, directory: StrPath) -> None:
+        self._checkpoint_dir = os.fspath(directory)
+        self._peer.worker.claim_checkpoint_dir(self._checkpoint_dir)
+
+    def _checkpoint_automatically(self) -> None:
+        """Stands in for ``should_checkpoint()`` and ``save()`` if an elastic script does not call them."""
+        if self._script_handles_stop or not self._checkpoint_dir:
+            return
+        if self._checkpoint_due(math.inf if self._script_saves else None, None):
+            self._save(self._checkpoint_dir, self._keep)
+        if self._stopped:
+            raise SystemExit(exit_code(ErrorCode.INTERRUPTED))
 
     def _leave_if_stopped(self) -> None:
         with self._comm.worker(recoverable=False) as worker:

@@ -84,7 +84,9 @@ Result<> CheckpointCommitter::report_files() {
     GOSSAMER_TRY_ASSIGN(const Report report, Report::unpack(bytes));
     merged.merge(report);
   }
-  return session_.send(job_->leader, kFilesTopic, merged.pack());
+  if (job_->leader != session_.rank()) return session_.send(job_->leader, kFilesTopic, merged.pack());
+  reports_[job_->leader] = std::move(merged);
+  return {};
 }
 
 Result<> CheckpointCommitter::handle_messages() {

@@ -56,6 +56,17 @@ Result<> CheckpointCoordinator::poll() {
   return {};
 }
 
+Result<CheckpointStatus> CheckpointCoordinator::wait() {
+  auto result = committer_.wait();
+  if (result || result.error().code != Errc::evicted) return result;
+  // An elastic peer commits without the others. Its next step handles the eviction.
+  while (committer_.busy()) {
+    committer_.join_threads();
+    GOSSAMER_TRY(committer_.poll());
+  }
+  return status();
+}
+
 void CheckpointCoordinator::drain(Duration timeout) {
   std::optional<Time> deadline;
   const auto result = committer_.wait([&] {
@@ -139,7 +150,7 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
 
 Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
                                      const WriteState& write) {
-  GOSSAMER_TRY(committer_.wait());
+  GOSSAMER_TRY(wait());
   CheckpointCommitter::Job job{.root = root, .keep = std::max(keep, 1u), .manifest = std::move(manifest)};
   std::uint64_t& step = job.manifest.step;
   if (!elastic_) {

@@ -30,7 +30,7 @@ class CheckpointCoordinator {
   // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
   Result<bool> should_checkpoint(std::uint64_t step, const CheckpointOptions& schedule);
   Result<> save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
-  Result<CheckpointStatus> wait() { return committer_.wait(); }
+  Result<CheckpointStatus> wait();
   // Like wait(), but waits at most `timeout` for the other peers, and only logs failures.
   void drain(Duration timeout);
   void request_stop();

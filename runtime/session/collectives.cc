@@ -114,8 +114,10 @@ class ChunkRelay {
 // waiting.
 Result<std::string> Collectives::all_reduce(std::string_view value, const Reducer& reduce,
                                             const std::function<void()>& serve) {
-  if (const Elastic* elastic = peers_.elastic())
+  if (const Elastic* elastic = peers_.elastic()) {
+    GOSSAMER_TRY(peers_.poll());
     GOSSAMER_TRY(wait_.for_control([&] { return !elastic->changing(); }));
+  }
   Writer contribution;
   contribution.text(calls_.name());
   contribution.text(value);

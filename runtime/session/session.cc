@@ -226,13 +226,18 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(layerwise_.require_none_pending());
     const StreamGuard stream(data_, own);
     const CallChecker::Scope call(calls_, fmt::format("average() of {} elements", own.size));
-    return collectives_.average(own.span(), mean.span());
+    const Result<> status = collectives_.average(own.span(), mean.span());
+    if (!is_isolated(status)) return status;
+    const auto guard = data_.lock();
+    if (own.data != mean.data) copy(data_.stream(), own.span(), mean.span());
+    return {};
   }
 
   Result<> barrier() override {
     GOSSAMER_TRY(check_collective("barrier()"));
     const CallChecker::Scope call(calls_, "barrier()");
-    return collectives_.barrier();
+    const Result<> status = collectives_.barrier();
+    return is_isolated(status) ? Result<>() : status;
   }
 
   Result<> broadcast(std::span<std::byte> bytes, PeerId root) override {
@@ -240,13 +245,20 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(check_rank(root));
     const CallChecker::Scope call(calls_,
                                   fmt::format("broadcast() of {} bytes from peer {}", bytes.size(), root));
-    return collectives_.broadcast({bytes.data(), bytes.size()}, root);
+    const Result<> status = collectives_.broadcast({bytes.data(), bytes.size()}, root);
+    if (!is_isolated(status)) return status;
+    if (root == rank()) return {};
+    return fail(Errc::not_found, fmt::format("{} failed: {}", calls_.name(), status.error().message));
   }
 
   Result<std::vector<std::string>> all_gather(std::string_view bytes) override {
     GOSSAMER_TRY(check_collective("all_gather()"));
     const CallChecker::Scope call(calls_, "all_gather()");
-    return collectives_.all_gather(bytes);
+    auto gathered = collectives_.all_gather(bytes);
+    if (!is_isolated(gathered)) return gathered;
+    std::vector<std::string> own(peers());
+    own[rank()] = bytes;
+    return own;
   }
 
   Result<> flush(Vector model, double lr) override {
@@ -255,8 +267,8 @@ class PeerSession final : public Session {
     data_.set_model(model.span());
     if (!is_free_running(options_.exchange)) return {};
     const CallChecker::Scope call(calls_, "flush()");
-    GOSSAMER_TRY(state_.flush(lr));
-    return {};
+    const Result<> status = state_.flush(lr);
+    return is_isolated(status) ? Result<>() : status;
   }
 
   Result<> save(Vector model, double lr, Writer& to) override {
@@ -375,6 +387,14 @@ class PeerSession final : public Session {
     if (!peers_.is_elastic()) return {};
     return fail(Errc::unsupported,
                 fmt::format("{} is not supported in an elastic run; use membership.mode: fixed", operation));
+  }
+
+  // An evicted peer completes collectives alone. Its next step reports the eviction, because the caller can
+  // replace its state and rejoin there.
+  template <class T>
+  bool is_isolated(const Result<T>& result) const {
+    return !result && result.error().code == Errc::evicted && position_.stage == SessionStage::training &&
+           !state_.is_initial();
   }
 
   Result<> check_rank(PeerId peer) const {

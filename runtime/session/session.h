@@ -261,7 +261,8 @@ class Session {
   // calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.
   //
   // In an elastic run, members must make each collective call after the same number of steps. It covers the
-  // members that survive it. Until a joining peer has completed a step, its calls cover only itself.
+  // members that survive it. Until a joining peer has completed a step, its calls cover only itself. So do
+  // those of an evicted peer.
   virtual Result<> barrier() = 0;
   // Copies the root's bytes into the equally sized buffers of all other peers, using constant extra memory.
   // Errors: not_found on all members if the root is absent or fails; the session remains usable.

@@ -57,6 +57,9 @@ Worker::~Worker() = default;
 Result<> Worker::join() {
   GOSSAMER_TRY_ASSIGN(topology_, make_topology(config_.topology));
   options_.reporter.on_wait = [this] { return checkpoints_ ? checkpoints_->poll() : Result<>(); };
+  options_.reporter.interrupted = [this, caller = options_.reporter.interrupted] {
+    return (caller && caller()) || blocks_stop();
+  };
   reporter_ = std::make_unique<Reporter>(config_, *topology_, full_layout_, options_.reporter, clock_, log_);
   GOSSAMER_TRY(connect());
   if (options_.session.device) {
@@ -155,6 +158,7 @@ Stream* Worker::device_stream() {
 }
 
 Result<> Worker::step(double lr, double loss) {
+  in_step_since_ = clock_.now();
   const Duration compute_time = clock_.now() - step_started_;
   Result<> status = exchange(lr);
   if (status) count_step(loss, compute_time);
@@ -162,7 +166,13 @@ Result<> Worker::step(double lr, double loss) {
   if (status) status = poll();
   if (!status && status.error().code == Errc::evicted) status = rejoin(status.error());
   step_started_ = clock_.now();
+  in_step_since_.reset();
   return status;
+}
+
+bool Worker::blocks_stop() const {
+  return stop_announced_ && elastic() && in_step_since_ &&
+         (!session_ || clock_.now() - *in_step_since_ > config_.timeouts.stall);
 }
 
 bool Worker::next_step_reads_model() const {
@@ -280,7 +290,11 @@ Result<> Worker::save_algorithm_state(Writer& to) {
 
 Result<> Worker::load_algorithm_state(Reader& from) {
   const auto step = from.get<std::uint64_t>();
-  GOSSAMER_TRY(elastic() || from.left() == 0 ? session_->reanchor(model(), step) : session_->load(from));
+  if (!elastic() && from.ok() && from.left() == 0)
+    return fail(
+        Errc::invalid_argument,
+        "the state was saved by an elastic run; use membership.mode: elastic, or load only the model");
+  GOSSAMER_TRY(elastic() ? session_->reanchor(model(), step) : session_->load(from));
   set_step(step);
   return start_clocks();
 }
@@ -428,7 +442,9 @@ void Worker::abort(const Error& error) {
     drain_checkpoint();
   if (reporter_) reporter_->failed(error);
   if (!session_) return;
-  if (error.code == Errc::peer_gone || error.code == Errc::evicted) save_emergency();
+  if (error.code == Errc::peer_gone || error.code == Errc::evicted ||
+      (error.code == Errc::interrupted && stop_announced_))
+    save_emergency();
   session_->abort(error);
 }
 

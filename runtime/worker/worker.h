@@ -150,6 +150,9 @@ class Worker final : private ModelState {
   void drain_checkpoint() { checkpoints_->drain(config_.timeouts.stop); }
   // Requests a final checkpoint. With fixed membership all peers then stop, otherwise only this one.
   void request_stop() { checkpoints_->request_stop(); }
+  // Announces a request_stop(), from any thread and during any call. In an elastic run, a step() that is
+  // rejoining, or blocked for timeouts.stall, then fails with Errc::interrupted, and abort() saves the state.
+  void announce_stop() { stop_announced_ = true; }
   // Whether the final checkpoint has been started. Later steps will not be saved.
   bool stopping() const { return checkpoints_->stopping(); }
   // Whether the final checkpoint is complete; if so, call leave(). Elastic runs need a few more steps first.
@@ -186,6 +189,7 @@ class Worker final : private ModelState {
   Result<> restore_algorithm(const ResumePoint& point);
   Result<> write_state(StateFileWriter& file);
   void save_emergency();
+  bool blocks_stop() const;
 
   const RunConfig& config_;
   WorkerOptions options_;
@@ -208,6 +212,8 @@ class Worker final : private ModelState {
   std::optional<double> last_lr_;
   Time step_started_;
   std::optional<Time> pause_deadline_;  // set while the run is below membership.min_peers
+  std::optional<Time> in_step_since_;   // set during step()
+  std::atomic<bool> stop_announced_ = false;
   bool finished_ = false;
 };
 

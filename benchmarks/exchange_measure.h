@@ -16,7 +16,7 @@ struct Exchange {
   std::size_t parameters = 25'000'000;  // float32
   std::size_t peers = 4;
   std::size_t rounds = 10;
-  std::string transport = "ucx";
+  std::string transport = "tcp";
   bool copy = false;        // disable zero-copy
   std::size_t spin_us = 0;  // how long a waiting peer polls before it sleeps
 };

@@ -383,6 +383,7 @@ std::vector<TransportConfig> all_transports(const Device& device) {
                            {"ucx-tcp", "tcp,self", "lo"},
                            {"libfabric-shm", "shm", ""},
                            {"libfabric-tcp", "tcp", "lo"},
+                           {"tcp-tls", "", ""},
                            // These need an RDMA device.
                            {"ucx-rc", "rc,self", ""},
                            {"libfabric-verbs", "verbs;ofi_rxm", ""}};
@@ -394,6 +395,9 @@ std::vector<TransportConfig> all_transports(const Device& device) {
     if (transport.fabric.kind == "ucx") {
       transport.fabric.ucx.tls = transport.ucx_tls = row.transport;
       transport.fabric.ucx.interface = transport.ucx_devices = row.network;
+    } else if (transport.fabric.kind == "tcp") {
+      // A fixed key suffices, because the fabrics listen only on loopback and carry no real data.
+      transport.fabric.tcp = {.key = "benchmark", .use_shared_memory = false, .device = device};
     } else if (transport.fabric.kind == "libfabric") {
       transport.fabric.ofi.provider = transport.bare_provider = row.transport;
       transport.fabric.ofi.interface = row.network;

@@ -147,16 +147,16 @@ Diagnosis diagnose() {
       find_shared_memory(),
       find_interfaces(),
       find_rdma(),
+      find_tcp(),
       find_ucx(),
       find_libfabric(),
       driver,
       describe_gpus(std::move(gpus), gpus_on_bus(), local_rank(process_environment()).value_or(0)),
       find_cuda_toolkit(),
       find_nccl()};
-  diagnosis.ready =
-      std::any_of(diagnosis.findings.begin(), diagnosis.findings.end(), [](const Finding& finding) {
-        return (finding.name == "UCX" || finding.name == "libfabric") && finding.state == State::found;
-      });
+  diagnosis.ready = std::any_of(
+      diagnosis.findings.begin(), diagnosis.findings.end(),
+      [](const Finding& finding) { return finding.name == "TCP" && finding.state == State::found; });
   return diagnosis;
 }
 

@@ -38,6 +38,7 @@ Diagnosis diagnose();
 
 Finding find_rdma();
 // Checks that load libraries (doctor_libraries.cc).
+Finding find_tcp();
 Finding find_ucx();
 Finding find_libfabric();
 Finding find_cuda_driver(std::vector<Gpu>* gpus);

@@ -131,7 +131,8 @@ int examine_hosts(const std::string& text, const std::vector<std::pair<std::stri
     responding.push_back((*hosts)[i]);
     std::vector<Destination>& destinations = request.addresses.emplace_back();
     for (const std::string address : reply["addresses"])
-      destinations.push_back({name, address, reply["port"]});
+      destinations.push_back(
+          {name, address, run->control_port != 0 ? run->control_port : reply["port"].get<std::uint16_t>()});
     for (const std::string problem : reply["problems"]) problems.push_back(name + ": " + problem);
     if (const std::string note = reply["note"]; !note.empty()) notes.push_back(name + ": " + note);
     const double time = reply["time"], skew = time < before ? time - before : std::max(0.0, time - after);

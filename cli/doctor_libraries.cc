@@ -14,6 +14,7 @@
 #include "base/file.h"
 #include "transports/device_memory.h"
 #include "transports/libfabric/ofi.h"
+#include "transports/tcp/tcp.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer {
@@ -30,10 +31,21 @@ F* function_of(std::initializer_list<const char*> libraries, const char* name) {
 
 }  // namespace
 
+Finding find_tcp() {
+  const auto fabric = make_tcp({.key = "any"});
+  if (!fabric)
+    return {
+        .name = "TCP", .state = State::problem, .detail = "unavailable", .remedy = fabric.error().message};
+  return {.name = "TCP", .detail = "built in, with TLS 1.3; the default without RDMA"};
+}
+
 Finding find_ucx() {
   const auto path = load_ucx();
   if (!path)
-    return {.name = "UCX", .state = State::problem, .detail = "unavailable", .remedy = path.error().message};
+    return {.name = "UCX",
+            .state = State::missing,
+            .detail = "needed only for RDMA and direct GPU transfers",
+            .remedy = path.error().message};
   const auto [transports, has_verbs] = ucx_resources();
   const bool supports_cuda = ucx_supports_cuda();
   Finding finding{

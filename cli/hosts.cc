@@ -263,7 +263,8 @@ std::vector<Result<std::string>> query_hosts(const std::vector<Host>& hosts, Lau
 
 std::string RendezvousPoint::address() const { return control::format_host_port(host, port); }
 
-Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network) {
+Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network,
+                                          std::uint16_t fixed_port) {
   if (hosts.empty()) {
     RendezvousPoint point{"127.0.0.1"};
     for (std::uint16_t* number : {&point.port, &point.master_port}) {
@@ -271,6 +272,7 @@ Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::s
       *number = port.number;
       point.reservations.push_back(std::move(port));
     }
+    if (fixed_port != 0) point.port = fixed_port;
     return point;
   }
   const auto replies = query_hosts(hosts, {.kind = LaunchRequest::Kind::probe, .network = network});
@@ -299,7 +301,8 @@ Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::s
       GOSSAMER_TRY_ASSIGN(host, advertised_address(""));
     }
   }
-  return RendezvousPoint{host, probes.front().rendezvous_port, probes.front().master_port};
+  return RendezvousPoint{host, fixed_port != 0 ? fixed_port : probes.front().rendezvous_port,
+                         probes.front().master_port};
 }
 
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,

@@ -49,7 +49,9 @@ struct RendezvousPoint {
 };
 // Probes `hosts` (default: this host) and chooses the rendezvous on the first one. Entries that turn out to
 // be the same machine are merged. The error lists every host that is unreachable or cannot run the job.
-Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network);
+// The port is `fixed_port`, or a free one if that is 0.
+Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const std::string& network,
+                                          std::uint16_t fixed_port);
 
 // Runs launch() on `hosts`, or locally if there are none. Peers receive `environment` (filtered by
 // child_environment()) and `options.environment`. `run_config` is the YAML config for the built-in trainer.

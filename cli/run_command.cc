@@ -150,10 +150,9 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     }
     if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
-                  "the loopback transport only works within one process; with --hosts, use --transport ucx "
-                  "(or libfabric)");
+                  "the loopback transport only works within one process; with --hosts, use --transport auto");
   }
-  auto rendezvous_point = choose_rendezvous(hosts, run.control_interface);
+  auto rendezvous_point = choose_rendezvous(hosts, run.control_interface, run.control_port);
   if (!rendezvous_point && same_hosts && !hosts.empty())
     rendezvous_point.error().message +=
         "\n          These hosts come from the saved run; to use others, pass e.g. --hosts n1:4,n2:4";

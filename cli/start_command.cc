@@ -78,7 +78,8 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
                       .environment = Environment()};
   const auto needed_by_launcher = [](std::string_view key) {
     return key.starts_with("membership.") || key == "topology.peers" || key == "topology.file" ||
-           key == "transport.backend" || key == "control.interface" || key == "timeouts.stop";
+           key == "transport.backend" || key == "control.interface" || key == "control.port" ||
+           key == "timeouts.stop";
   };
   for (const std::string& key : environment_keys())
     if (const auto found = environment.find(env_var_name(key));
@@ -99,7 +100,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
   if (run.transport.backend == "loopback")
     return fail(Errc::invalid_argument,
                 "the loopback transport only works within one process, but a command runs one process per "
-                "peer; use --transport ucx (or libfabric)");
+                "peer; use --transport auto");
   if (arguments.file.empty() && !overrides.peers && !environment.contains(env_var_name("topology.peers")) &&
       !environment.contains(env_var_name("topology.file")))
     return fail(Errc::invalid_argument,
@@ -109,7 +110,7 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
                       find_program(arguments.command.front(), value_of(environment, "PATH")));
   if (!hosts.empty()) distribute_peers(hosts, peers);
   GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point,
-                      choose_rendezvous(hosts, run.control_interface));
+                      choose_rendezvous(hosts, run.control_interface, run.control_port));
 
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";

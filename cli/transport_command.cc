@@ -305,7 +305,8 @@ Command transport_command() {
       .arguments =
           {{.name = "--wires",
             .value = &flags->wires,
-            .help = "Transports to measure: loopback, ucx-shm, ucx-tcp, libfabric-shm, libfabric-tcp; with "
+            .help = "Transports to measure: loopback, ucx-shm, ucx-tcp, libfabric-shm, libfabric-tcp, "
+                    "tcp-tls; with "
                     "an RDMA device also ucx-rc, libfabric-verbs",
             .type = "WIRES",
             .list = true},

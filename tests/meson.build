@@ -30,6 +30,7 @@ pytest_suites = {
 if build_binding
   subdir('python')
   pytest_suites += {'frameworks': {'args': ['frameworks']}}
+  pytest_suites += {'network-faults': {'args': ['network/faults_test.py'], 'suite': ['full', 'network']}}
   foreach name : ['cluster', 'docs', 'packaging']
     pytest_suites += {name: {'args': [name], 'suite': ['full', name]}}
   endforeach

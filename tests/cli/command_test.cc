@@ -117,7 +117,7 @@ TEST_F(Command, RejectsInvalidUserCommand) {
   expect("run --peers 2 sh train.sh", 2, "unknown argument train.sh; put the command to launch after --");
   expect("run -- sh", 2, "the number of peers is not set; use --peers, or specify a config file");
   expect("run none.yaml -- sh", 3, "cannot read none.yaml");
-  expect("run small.yaml -- sh", 2, "use --transport ucx");
+  expect("run small.yaml -- sh", 2, "use --transport auto");
   expect("run --peers 2 -- pyton", 3, "program pyton not found in PATH; check the spelling");
   expect("run --peers 2 -- small.yaml", 3, "use ./small.yaml for the file in the current directory");
   expect("run --peers 2 -- ./small.yaml", 4, "permission denied");
@@ -170,8 +170,8 @@ TEST_F(Command, DoctorPrintsTextAndJson) {
     names.insert(finding["name"].get<std::string>());
     EXPECT_TRUE(finding["state"] == "found" || finding["remedy"] != "") << finding["name"];
   }
-  for (const char* name :
-       {"UCX", "libfabric", "CUDA driver", "GPUs", "CUDA toolkit", "NCCL", "cores", "memlock", "network"})
+  for (const char* name : {"TCP", "UCX", "libfabric", "CUDA driver", "GPUs", "CUDA toolkit", "NCCL", "cores",
+                           "memlock", "network"})
     EXPECT_TRUE(names.contains(name)) << name;
 }
 

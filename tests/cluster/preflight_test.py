@@ -62,7 +62,7 @@ def test_transport_is_logged_once():
     codes, outputs = peers("named", "--set", "transport.interface=eth1")
     assert codes == [0] * 6, outputs
     output = [line for text in outputs for line in text.splitlines() if "transport:" in line]
-    assert len(output) == 1 and "shared memory and UCX" in output[0] and "tcp/eth1" in output[0], output
+    assert len(output) == 1 and "shared memory and TLS 1.3" in output[0] and "tcp/eth1" in output[0], output
 
 
 def transport_lines(text):
@@ -94,7 +94,7 @@ def test_reports_full_shared_memory():
     host = cluster().hosts[2]
     host.run("mount", "-o", "remount,size=100k", "/dev/shm")
     try:
-        codes, outputs = peers("full")
+        codes, outputs = peers("full", "--transport", "ucx")
     finally:
         host.run("mount", "-o", "remount,size=1g", "/dev/shm")
     assert set(codes) <= {7, 11}, (codes, outputs)

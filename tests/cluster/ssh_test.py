@@ -85,7 +85,7 @@ def test_ipv6_only_network():
     for i, host in enumerate(cluster().hosts, 1):
         host.run("sh", "-ec", f"ip addr flush dev eth1; ip addr add fd00::{i}/64 dev eth1 nodad")
     try:
-        for transport in "ucx", "libfabric":
+        for transport in "tcp", "ucx", "libfabric":
             wait_for(
                 run(
                     f"six-{transport}",

@@ -10,6 +10,7 @@
 #include <random>
 
 #include "tests/e2e/command.h"
+#include "transports/tcp/shared_port.h"
 #include "transports/tcp/stream.h"
 
 namespace gossamer::e2e {
@@ -53,7 +54,9 @@ class Attacker {
     if (::bind(fd, reinterpret_cast<const sockaddr*>(&from), sizeof from) != 0 ||
         ::connect(fd, reinterpret_cast<const sockaddr*>(&to), sizeof to) != 0)
       return false;
-    const std::string bytes = hostile();
+    // Half of the connections claim to carry payloads.
+    const std::string bytes =
+        std::string(random_() % 2, static_cast<char>(SharedPort::kPreamble)) + hostile();
     (void)!::send(fd, bytes.data(), bytes.size(), MSG_NOSIGNAL);
     // Trickle a byte into a random open connection, as in a slowloris attack.
     const std::size_t slow = random_() % open_.size();

@@ -1,5 +1,5 @@
 #!/usr/bin/python3
-"""Tests UCX and libfabric over a 1 Gbit/s network between network namespaces.
+"""Tests the backends over a 1 Gbit/s network between network namespaces.
 
 Usage: fabrics.py GOSSAMER FABRIC_PROCESS
 
@@ -22,6 +22,7 @@ MEGABITS = 1000
 TIMEOUT_S = 30 * int(os.environ.get("TEST_TIMEOUT_SCALE", "1"))
 # The arguments for fabric_process, and the equivalent config.
 BACKENDS = {
+    "auto": (None, "{backend: auto}"),  # falls back to tcp, because the RDMA devices are fake
     "ucx": (("tcp,self", "eth0"), '{backend: ucx, ucx_tls: "tcp,self", interface: 10.77.0.0/24}'),
     "libfabric": (("tcp", "10.77.0.0/24"), "{backend: libfabric, provider: tcp, interface: 10.77.0.0/24}"),
 }
@@ -139,7 +140,7 @@ def check_training(network: Network, gossamer: str, backend: str, directory: Pat
             assert status == EXIT_PEER_LOST and re.search(r"(peer|rank) 2\b.*silent for", output), output
 
         assert [len(rdma_warnings(rank)) for rank in range(4)] == [1, 0, 0, 1], "one warning per RDMA host"
-        assert backend in rdma_warnings(0)[0].lower()
+        assert backend.replace("auto", "ucx") in rdma_warnings(0)[0].lower()
         print(f"{backend}: {rdma_warnings(0)[0]}", flush=True)
     finally:
         for peer in peers:
@@ -156,7 +157,8 @@ def main() -> int:
     for backend in BACKENDS:
         network = Network(4, MEGABITS, prefix="gsf")
         try:
-            check_puts(network, sys.argv[2], backend)
+            if BACKENDS[backend][0]:
+                check_puts(network, sys.argv[2], backend)
             with tempfile.TemporaryDirectory(prefix="gossamer-fabrics-") as directory:
                 check_training(network, sys.argv[1], backend, Path(directory))
         finally:

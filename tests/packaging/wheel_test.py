@@ -27,6 +27,8 @@ def train():
             optimizer.zero_grad()
             model(torch.randn(8, 4)).square().mean().backward()
             optimizer.step()
+    libraries = open("/proc/self/maps").read()
+    assert "libucp" not in libraries and "libfabric" not in libraries, "the default must work without them"
     ssl.create_default_context()  # Python's OpenSSL must coexist with the bundled one.
     return model.weight.tolist()
 

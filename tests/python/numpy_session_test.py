@@ -31,7 +31,7 @@ def test_converges_to_mean_of_optima(tmp_path):
 
 
 @pytest.mark.parametrize("topology", ["ring", "star", "one-peer-exponential", "random-matching"])
-@pytest.mark.parametrize("backend", ["ucx", "libfabric"])
+@pytest.mark.parametrize("backend", ["tcp", "ucx", "libfabric"])
 def test_chunking_does_not_change_results(topology, backend):
     def run(buffer_mib):
         model = numpy.zeros(400_000, "float32")

@@ -17,6 +17,7 @@ test('jitter-long', jitter_test, protocol: 'gtest', timeout: 900, suite: 'long',
 test('session-memory', executable('session_memory_test', 'session/memory_test.cc', dependencies: [runtime_dep, gtest_dep, gmock_dep]), protocol: 'gtest')
 test('large-model', executable('large_model_test', 'worker/large_model_test.cc', dependencies: [runtime_dep, gtest_dep]),
   protocol: 'gtest', timeout: 1200, suite: 'long', is_parallel: false)
+test('handshake', executable('handshake_test', 'session/handshake_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
 test('launch_info', executable('launch_info_test', 'config/launch_info_test.cc', dependencies: [config_dep, gtest_dep]), protocol: 'gtest')
 test('config', executable('config_test', 'config/aliases_test.cc', 'config/base_test.cc', 'config/run_config_test.cc', 'config/round_trip_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
 worker_test = executable('worker_test', 'worker/worker_test.cc', dependencies: [runtime_dep, gtest_dep, gmock_dep])

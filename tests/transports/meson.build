@@ -9,6 +9,7 @@ test('shared-memory', executable('shared_memory_test', 'common/shared_memory_tes
 test('ring', executable('ring_test', 'common/ring_test.cc', 'common/shm_transport_test.cc', dependencies: [transports_dep, gtest_dep]),
   protocol: 'gtest', timeout: 120)
 test('wire', executable('wire_test', 'common/wire_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
+test('tcp', executable('tcp_test', 'tcp/tcp_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
 fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc', 'fabric_map_test.cc', 'faulty_test.cc',
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('fabrics', fabric_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
@@ -41,7 +42,8 @@ if libfabric_dep.found()
   test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', dependencies: [libfabric_dep, transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
 endif
 channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_pool_test.cc', 'channel_hostile_test.cc',
-  'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
+  'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', 'channel_reconnect_test.cc',
+  link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
 test('channel', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-*/ChannelBackends.*:OnDevice/*')
 test('channel-backends', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,

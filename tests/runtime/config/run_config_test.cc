@@ -327,7 +327,7 @@ INSTANTIATE_TEST_SUITE_P(
             "libfabric"},
         Bad{QUADRATIC "transport: {backend: loopback, ucx_tls: tcp}",
             "run.yaml:2:41: transport.ucx_tls: does not apply to backend: loopback; remove it, or set "
-            "backend: ucx"},
+            "backend: ucx or auto"},
         Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",
             "run.yaml:1:28: trainer.data.labels: required key is missing"},

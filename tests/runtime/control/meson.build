@@ -4,6 +4,7 @@ control_tests = {
   'control': ['control_test.cc'],
   'control-key': ['key_test.cc'],
   'control-messages': ['messages_test.cc'],
+  'control-network': ['network_test.cc'],
   'control-admission': ['admission_test.cc'],
   'control-forged-frames': ['forged_frames_test.cc'],
   'control-incarnations': ['incarnations_test.cc'],

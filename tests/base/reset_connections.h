@@ -1,0 +1,25 @@
+// Injects TCP resets without privileges.
+#pragma once
+
+#include <netinet/in.h>
+#include <netinet/tcp.h>
+#include <sys/socket.h>
+
+namespace gossamer {
+
+// Resets the established TCP connections of this process, discarding their buffers, and returns their number.
+inline int reset_connections() {
+  constexpr int kDescriptorsMax = 256;
+  int count = 0;
+  for (int fd = 3; fd < kDescriptorsMax; ++fd) {
+    tcp_info info{};
+    socklen_t size = sizeof info;
+    if (::getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 || info.tcpi_state != TCP_ESTABLISHED)
+      continue;
+    const sockaddr disconnect{.sa_family = AF_UNSPEC};
+    count += ::connect(fd, &disconnect, sizeof disconnect) == 0;
+  }
+  return count;
+}
+
+}  // namespace gossamer

@@ -177,7 +177,6 @@ Result<> Simulation::begin(Peer& peer) {
   const TrainerOptions& training = run_.trainer;
   TrainingSetup setup{.samples = data_.train ? data_.train->samples : 0,
                       .out = setup_.out,
-                      .transport = "simulated",
                       .throttle = std::make_unique<SimThrottle>(*this, peer)};
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));

@@ -327,7 +327,7 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
     std::error_code ignored;
     std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
   }
-  const std::string& transport = setup_.transport.empty() ? run_.transport.backend : setup_.transport;
+  const std::string transport(session_->backend());
   aggregator_ =
       std::make_unique<MetricsAggregator>(run_, topology_, layout_.size(), log_, setup_.out, transport);
   if (resumed)

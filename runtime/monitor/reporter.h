@@ -43,7 +43,6 @@ struct ReporterSetup {
   // that the training loop makes in between.
   bool defer_records = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;  // optional; runs once `out` is locked
-  std::string transport;       // name for the summary; defaults to the configured backend
   bool show_progress = false;  // the aggregator prints a status line and a final table
   std::function<bool()> interrupted;
   std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks

@@ -76,6 +76,7 @@ class NodeSession final : public Session {
   PeerId rank() const override { return inter_node_->rank(); }
   std::size_t peers() const override { return inter_node_->peers(); }
   const std::string& host(PeerId peer) const override { return inter_node_->host(peer); }
+  std::string_view backend() const override { return inter_node_->backend(); }
   std::optional<PeerId> aggregator() const override { return inter_node_->aggregator(); }
   bool member(PeerId peer) const override { return inter_node_->member(peer); }
   std::optional<PeerId> server() const override { return inter_node_->server(); }

@@ -59,6 +59,7 @@ class PeerSession final : public Session {
   PeerId rank() const override { return peers_.rank(); }
   std::size_t peers() const override { return peers_.size(); }
   const std::string& host(PeerId peer) const override { return peers_.roster().peers[peer].host; }
+  std::string_view backend() const override { return world_.fabric->name(); }
   std::optional<PeerId> aggregator() const override { return peers_.aggregator(); }
   bool member(PeerId peer) const override { return peers_.is_member(peer); }
   std::optional<PeerId> server() const override { return data_.engine().traits().server; }

@@ -193,6 +193,7 @@ class Session {
   virtual PeerId rank() const = 0;
   virtual std::size_t peers() const = 0;
   virtual const std::string& host(PeerId peer) const = 0;  // host name
+  virtual std::string_view backend() const = 0;            // the transport backend in use
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before start().
   virtual std::optional<PeerId> aggregator() const = 0;

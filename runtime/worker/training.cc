@@ -105,7 +105,6 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                                     .batch_size = task.batch_size(),
                                     .out = setup_.out,
                                     .prepare_out = setup_.prepare_out,
-                                    .transport = setup_.transport,
                                     .show_progress = setup_.show_progress,
                                     .interrupted = [this] { return interrupted(); },
                                     .observe = setup_.observe},

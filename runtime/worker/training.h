@@ -52,7 +52,6 @@ struct TrainingSetup {
   std::string out;
   std::function<Result<>(const DirectoryLock&)> prepare_out;
   std::function<Result<std::string>()> choose_out;  // see WorkerOptions::choose_output_dir
-  std::string transport = "";
   bool show_progress = false;
   std::function<bool()> interrupted;
   MakeObservers observe = {};

@@ -27,6 +27,9 @@ pytest_suites = {
   'dashboard-e2e': {'args': ['runtime/dashboard']},
   'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
 }
+if ucx_dep.found() and not sanitized
+  pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full'}}
+endif
 if build_binding
   subdir('python')
   pytest_suites += {'frameworks': {'args': ['frameworks']}}

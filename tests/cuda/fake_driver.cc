@@ -485,6 +485,7 @@ Status cuIpcCloseMemHandle(void* memory) { return cuMemHostUnregister(memory); }
 Status cuGetProcAddress_v2() { return kNotSupported; }
 Status cuMemAddressFree() { return kNotSupported; }
 Status cuMemAddressReserve() { return kNotSupported; }
+Status cuMemAllocManaged() { return kNotSupported; }
 Status cuMemCreate() { return kNotSupported; }
 Status cuMemExportToShareableHandle() { return kNotSupported; }
 Status cuMemGetAllocationGranularity() { return kNotSupported; }

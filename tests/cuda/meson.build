@@ -14,7 +14,7 @@ fake_kernels_dep = declare_dependency(dependencies: cuda_dep,
 fake_cuda_dep = declare_dependency(dependencies: fake_kernels_dep, link_with: static_library('fake_cuda', 'fake_cuda.cc',
   cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(libcuda.full_path()), dependencies: transports_dep))
 
-# ucx_test.py runs the Direct* cases again with UCX builds that support CUDA.
+# releases_test.py runs the Direct* cases with UCX builds that support CUDA.
 cuda_test = executable('cuda_test', 'driver_api_test.cc', 'stream_test.cc', 'worker_test.cc',
   dependencies: [fake_cuda_dep, cuda_headers, runtime_dep, gtest_dep])
 cuda_test_env = through_fabrics

@@ -180,6 +180,17 @@ INSTANTIATE_TEST_SUITE_P(
         Job{"ad_psgd", {{"algorithm", "ad-psgd"}}, true, false, 2}),
     name_of);
 
+TEST(DirectTransports, NegatedListKeepsCudaIpc) {
+  for (const Outcome& peer : check_job({.settings = {{"transport.ucx_tls", "^ud"}}, .peers = 2}, "auto"))
+    EXPECT_GT(peer.steady(&Counters::ipc_copies), 0u);
+}
+
+TEST(DirectTransports, WorksWithoutIpc) {
+  for (const Outcome& peer :
+       check_job({.settings = {{"transport.ucx_tls", "tcp,cuda_copy"}}, .peers = 2}, "direct"))
+    EXPECT_EQ(peer.at_exit.ipc_copies, 0u);
+}
+
 class StagedTraining : public ::testing::TestWithParam<Job> {};
 
 TEST_P(StagedTraining, CopiesWholePayloadsThroughPinnedMemory) {

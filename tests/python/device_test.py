@@ -1,4 +1,4 @@
-"""The GPU code path, with CPU tensors and an extension module that emulates the CUDA device."""
+"""The GPU code path, with CPU tensors and the fake CUDA driver."""
 
 import pytest
 import torch
@@ -8,10 +8,14 @@ import gossamer
 from gossamer import _communicator, launch
 
 
+def use_fake_device():
+    _communicator._select_device = lambda device: 0
+    _communicator._current_stream = lambda device: 0
+
+
 def train_peer(on_device, **settings):
     if on_device:
-        _communicator._select_device = lambda device: 0
-        _communicator._current_stream = lambda device: 0
+        use_fake_device()
     model = mlp(seed=rank(), norm=True)
     optimizer = sgd(model)
     with join(model, optimizer, **settings) as gossip:
@@ -48,3 +52,18 @@ def test_node_groups_on_device(algorithm):
         return train_peer(on_device, algorithm=algorithm, node_group=gossamer.node_group(2))
 
     assert_identical(launch(run, 4, True), launch(run, 4, False))
+
+
+def test_algorithm_state_uses_torch_allocator():
+    def model_sizes_allocated(on_device):
+        if on_device:
+            use_fake_device()
+        model = torch.nn.Linear(256, 256, bias=False)
+        optimizer = sgd(model)
+        with torch.autograd.profiler.profile(profile_memory=True) as profile:
+            gossip = join(model, optimizer, algorithm="choco-sgd")
+        gossip.finish()
+        return sum(event.self_cpu_memory_usage for event in profile.function_events) / model.weight.nbytes
+
+    # CHOCO-SGD keeps a replica and an fp64 sum.
+    assert launch(model_sizes_allocated, 2, True)[0] - launch(model_sizes_allocated, 2, False)[0] >= 3

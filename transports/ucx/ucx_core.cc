@@ -126,6 +126,7 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   if (is_default && options.device.is_direct())
     (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "16k");
   if (core->fragment_puts_) (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
+  core->v2_protocols_ = setting(effective, "PROTO_ENABLE") != "n";
   core->devices_ = setting(effective, "NET_DEVICES");
   core->shared_memory_ = allows_shared_memory(core->tls_);
   core->loopback_only_ = are_loopback(core->devices_);

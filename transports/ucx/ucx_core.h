@@ -284,6 +284,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   long blocked_sleep_ns_ = 0;
   bool shared_memory_ = false;
   bool fragment_puts_ = false;  // fragments large puts instead of using rendezvous
+  bool v2_protocols_ = false;   // TCP sends never complete immediately
   bool loopback_only_ = false;  // its addresses are valid on this host only
   std::string tls_, devices_;
 

@@ -94,7 +94,7 @@ void Core::send_hello(Endpoint& endpoint) {
   // Pad the hello to the length of the longest message without a body: if UCX can send this one immediately,
   // it can send all of them.
   address.resize(std::max(address.size(), kNotificationSizeMax));
-  if (endpoint.wires_up) {
+  if (endpoint.wires_up || (v2_protocols_ && !endpoint.direct)) {
     Outgoing* hello = prepare(header, {});
     hello->staged.reset(new std::byte[address.size()]);
     std::memcpy(hello->staged.get(), address.data(), address.size());

@@ -55,6 +55,28 @@ struct Pair {
   }
 };
 
+TEST(Ucx, InterpretsNegatedLists) {
+  EXPECT_TRUE(ucx::allows_shared_memory("^sysv"));
+  EXPECT_FALSE(ucx::allows_shared_memory("^sm"));
+  EXPECT_FALSE(ucx::allows_shared_memory("^posix,sysv"));
+  EXPECT_TRUE(ucx::needs_shared_memory("^tcp,ib"));
+  EXPECT_FALSE(ucx::needs_shared_memory("^ib"));
+  EXPECT_FALSE(ucx::are_loopback("^lo"));
+}
+
+TEST(Ucx, AddsCudaTransports) {
+  EXPECT_EQ(ucx::with_cuda("rc,sm"), "rc,sm,cuda_copy,cuda_ipc");
+  for (const char* decided : {"all", "^ud", "^cuda_ipc", "rc,cuda_copy"})
+    EXPECT_EQ(ucx::with_cuda(decided), decided);
+}
+
+TEST(Ucx, ErrorsQuoteUcxLog) {
+  const auto fabric = make_ucx({.tls = "unknown"});
+  ASSERT_FALSE(fabric);
+  EXPECT_NE(fabric.error().message.find("UCX: transport 'unknown' is not available"), std::string::npos)
+      << fabric.error().message;
+}
+
 TEST(Ucx, MapsLocalPeerMemory) {
   Pair pair;
   pair.exchange(pair.sink->remote());

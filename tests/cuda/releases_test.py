@@ -1,0 +1,46 @@
+"""Tests against releases of UCX and of the CUDA 12 assembler, which are downloaded from PyPI."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+
+PACKAGES = Path(__file__).resolve().parents[2] / "build" / "packages"
+
+
+def install(name: str, version: str) -> Path:
+    """Installs a package into its own directory, unless it is already there."""
+    directory = PACKAGES / f"{name}-{version}"
+    if not directory.exists():
+        PACKAGES.mkdir(exist_ok=True)
+        partial = Path(tempfile.mkdtemp(dir=PACKAGES))
+        pip = [sys.executable, "-m", "pip", "install", "--no-deps", "--target", partial]
+        subprocess.run([*pip, f"{name}=={version}"], check=True)
+        partial.rename(directory)
+    return directory
+
+
+@pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
+@pytest.mark.parametrize(
+    ("variables", "cases"),
+    [({}, "Direct*"), ({"UCX_PROTO_ENABLE": "y"}, "DirectTransports.*:DirectTraining.*/delayed")],
+    ids=["default", "v2-protocols"],
+)
+def test_ucx_cuda_modules(build_dir, version, variables, cases):
+    programs = build_dir / "tests" / "cuda"
+    libraries = f"{programs}:{install('libucx-cu12', version)}/libucx/lib"
+    environment = {**os.environ, **variables, "LD_LIBRARY_PATH": libraries}
+    command = [programs / "cuda_test", f"--gtest_filter={cases}"]
+    result = subprocess.run(command, env=environment, text=True, capture_output=True)
+    assert result.returncode == 0 and " OK ] Direct" in result.stdout, result.stdout + result.stderr
+
+
+def test_cuda_12_compiles_kernels(build_dir, tmp_path):
+    ptx = build_dir / "kernels" / "cuda" / "kernels.ptx"
+    if not ptx.exists():
+        pytest.skip("this build has no CUDA support")
+    ptxas = install("nvidia-cuda-nvcc-cu12", "12.0.140") / "nvidia/cuda_nvcc/bin/ptxas"
+    subprocess.run([ptxas, "-arch=sm_80", ptx, "-o", tmp_path / "kernels.cubin"], check=True)

@@ -15,12 +15,14 @@ void Layout::add(std::string name, std::vector<std::size_t> shape) {
 Layout Layout::slice(std::size_t offset, std::size_t count) const {
   if (count == size_) return *this;
   Layout slice;
-  slice.excluded_ = size_ - count;
+  slice.excluded_ = full_size() - count;
   for (std::size_t i = 0; i < tensors_.size() && slice.size_ < count; ++i) {
     const Tensor& tensor = tensors_[i];
     if (tensor.offset + tensor.count <= offset) continue;
     const std::size_t skipped = offset + slice.size_ - tensor.offset;
-    if (slice.tensors_.empty()) slice.origin_ = {offset, i, skipped};
+    if (slice.tensors_.empty())
+      slice.origin_ = {origin_.offset + offset, origin_.tensor + i,
+                       skipped + (i == 0 ? origin_.tensor_offset : 0)};
     const std::size_t covered = std::min(tensor.count - skipped, count - slice.size_);
     slice.add(tensor.name, covered == tensor.count ? tensor.shape : std::vector{covered});
   }

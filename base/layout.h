@@ -40,7 +40,7 @@ class Layout {
   };
 
   // Returns the layout of `count` elements from `offset`. Partially covered tensors become one-dimensional.
-  // REQUIRES: the range is within this layout, which is not itself a slice.
+  // REQUIRES: the range is within this layout.
   Layout slice(std::size_t offset, std::size_t count) const;
   const Origin& origin() const { return origin_; }
   std::size_t full_size() const { return size_ + excluded_; }  // size() before slicing

@@ -11,6 +11,14 @@ namespace gossamer {
 #include "gossip/mixers/list.inc"
 #undef GOSSAMER_ALGORITHM
 
+bool is_lossy(CodecId codec) {
+  return codec != CodecId::none && codec != CodecId::fp16 && codec != CodecId::bf16;
+}
+
+bool is_complete(const Topology& topology) {
+  return topology.period() == 1 && topology.properties().degree == topology.peer_count() - 1;
+}
+
 std::span<const Algorithm> algorithms() {
   static const Algorithm kAll[] = {
 #define GOSSAMER_ALGORITHM(name) name##_algorithm(),

@@ -13,6 +13,7 @@
 #include "base/layout.h"
 #include "base/result.h"
 #include "gossip/mixer.h"
+#include "gossip/outer_optimizer.h"
 #include "gossip/scratch.h"
 #include "kernels/compressor.h"
 #include "topologies/topology.h"
@@ -45,6 +46,9 @@ struct MixerSetup {
   std::size_t rank = 1;              // power-gossip: columns of each basis
   std::size_t power_iterations = 1;  // power-gossip: iterations per round
   std::uint64_t seed = 1;
+  Scope scope = Scope::tensor;  // of the compressor
+  OuterOptions outer = {};      // diloco
+  bool trainer_waits = false;   // diloco: see with_outer_optimizer()
   // Share one pool among all mixers that use the same stream.
   std::shared_ptr<ScratchPool> pool = std::make_shared<ScratchPool>();
 
@@ -95,6 +99,11 @@ struct Algorithm {
   std::size_t payload_vectors = 1;
   Result<std::unique_ptr<Mixer>> (*make)(const MixerSetup&) = nullptr;
 };
+
+// Whether the codec loses more than rounding to 16 bits does.
+bool is_lossy(CodecId codec);
+// Whether every peer is known to be a neighbour of all others in every round.
+bool is_complete(const Topology& topology);
 
 std::span<const Algorithm> algorithms();
 

@@ -52,10 +52,24 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
   GOSSAMER_CHECK(bucket < 1u << kBucketBits && chunks_.size() < 1u << (32 - kBucketBits),
                  "too many buckets or chunks");
   GOSSAMER_CHECK(chunks_.size() == 1 || setup.backup_workers == 0, "backup workers require a single chunk");
+  if (setup.fragments > 1) assign_fragments(size);
   reserve();
   for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
   if (traits_.asynchronous) requesters_ = neighbours();
+}
+
+// Only one fragment is in flight at a time, so the k-th chunks of all fragments share their snapshot memory.
+void BucketEngine::assign_fragments(std::size_t size) {
+  std::vector<ChunkStore*> stores;
+  std::vector<std::size_t> counts(setup_.fragments);
+  for (Chunk& chunk : chunks_) {
+    chunk.fragment = chunk.offset * setup_.fragments / size;
+    if (const std::size_t k = counts[chunk.fragment]++; k < stores.size())
+      chunk.store.share_memory(*stores[k]);
+    else
+      stores.push_back(&chunk.store);
+  }
 }
 
 // Allocates the snapshots and the temporary of collect_result(), so that rounds allocate no vectors.
@@ -189,7 +203,7 @@ void BucketEngine::publish(std::span<float> vector, double learning_rate) {
 
   while (view_ends()) next_view();
   OpenRound& round = open_[next_round_];
-  round.edges = graph(views_.front()).at(next_round_, setup_.self);
+  round.edges = graph(views_.front()).at(next_round_ / setup_.fragments, setup_.self);
   for (std::size_t later = 1; later < views_.size(); ++later)
     for (const PeerId peer : changed(views_[later - 1].view, views_[later].view))
       drop_edges(peer, round.edges);
@@ -219,12 +233,16 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const 
   Exchange& exchange = round.exchanges[index];
   exchange.info = round.info;
   exchange.info.chunk = index;
+  if (chunk.fragment != round.info.round % setup_.fragments) {
+    exchange.state = Exchange::State::done;
+    return;
+  }
   std::span<const float> snapshot = vector.subspan(chunk.offset, chunk.size);
   if (traits_.asynchronous) {
     snapshot = chunk.snapshot.span();
   } else if (!in_place_) {
     exchange.snapshot = chunk.store.snapshot(snapshot);
-    snapshot = exchange.snapshot.span();
+    snapshot = exchange.snapshot.span().first(chunk.size);
   }
 
   Plan plan = mixer_.begin(stream_, exchange.info, snapshot);
@@ -558,7 +576,7 @@ void BucketEngine::add_senders(std::set<PeerId>& senders) const {
     for (const Exchange& exchange : round.exchanges)
       for (const Await& await : exchange.awaits) senders.insert(await.from);
   for (const Inbox::Key& key : missing_) senders.insert(key.from);
-  const Neighbourhood next = graph(views_.back()).at(next_round_, setup_.self);
+  const Neighbourhood next = graph(views_.back()).at(next_round_ / setup_.fragments, setup_.self);
   for (const Edge& edge : next.in) senders.insert(edge.peer);
 }
 

@@ -101,6 +101,7 @@ class BucketEngine {
     ChunkStore store;
     Buffer<float> snapshot = {};  // async only: persists between rounds
     double squared_norm = 0;      // of the last correction
+    std::size_t fragment = 0;
   };
   struct Pending {  // a payload not yet sent to all of its receivers
     Outgoing what;
@@ -138,6 +139,7 @@ class BucketEngine {
     std::unique_ptr<Topology> reduced;  // set if some ranks are not members
   };
 
+  void assign_fragments(std::size_t size);
   void reserve();
 
   // Membership.

@@ -15,31 +15,36 @@ void affine_apply(Stream& stream, double a, std::span<const float> add, std::spa
   weighted_sum(stream, terms, vector);
 }
 
+void ChunkStore::share_memory(ChunkStore& other) {
+  pool_ = other.pool_;
+  pool_->buffer_size = std::max(pool_->buffer_size, size_);
+}
+
 void ChunkStore::reserve(std::size_t copies) {
-  while (free_.size() < copies) free_.emplace_back(&stream_, size_);
+  while (pool_->free.size() < copies) pool_->free.emplace_back(&stream_, pool_->buffer_size);
 }
 
 Buffer<float> ChunkStore::allocate() {
-  if (free_.empty()) return Buffer<float>(&stream_, size_);
-  Buffer<float> buffer = std::move(free_.back());
-  free_.pop_back();
+  if (pool_->free.empty()) return Buffer<float>(&stream_, pool_->buffer_size);
+  Buffer<float> buffer = std::move(pool_->free.back());
+  pool_->free.pop_back();
   return buffer;
 }
 
 Buffer<float> ChunkStore::snapshot(std::span<const float> values) {
   Buffer<float> buffer = allocate();
-  copy(stream_, values, buffer.span());
+  copy(stream_, values, buffer.span().first(size_));
   return buffer;
 }
 
 void ChunkStore::recycle(Buffer<float> buffer) {
-  if (buffer.size() > 0) free_.push_back(std::move(buffer));
+  if (buffer.size() > 0) pool_->free.push_back(std::move(buffer));
 }
 
 void ChunkStore::accumulate(double a, std::span<const float> add) {
   if (pending()) {
     a_ *= a;
-    affine_apply(stream_, a, add, correction_.span());
+    affine_apply(stream_, a, add, correction_.span().first(size_));
   } else {
     a_ = a;
     correction_ = snapshot(add);
@@ -48,7 +53,7 @@ void ChunkStore::accumulate(double a, std::span<const float> add) {
 
 void ChunkStore::apply(std::span<float> values) {
   if (!pending()) return;
-  affine_apply(stream_, a_, correction_.span(), values);
+  affine_apply(stream_, a_, correction_.span().first(size_), values);
   recycle(std::move(correction_));
 }
 
@@ -56,7 +61,7 @@ void ChunkStore::save(Writer& to) const {
   to.put<std::uint8_t>(pending());
   if (!pending()) return;
   to.put(a_);
-  write_array(&stream_, correction_.span(), to);
+  write_array(&stream_, correction_.span().first(size_), to);
 }
 
 void ChunkStore::load(Reader& from) {
@@ -64,7 +69,7 @@ void ChunkStore::load(Reader& from) {
   if (from.get<std::uint8_t>() == 0) return;
   a_ = from.get<double>();
   correction_ = allocate();
-  read_array(&stream_, from, correction_.span());
+  read_array(&stream_, from, correction_.span().first(size_));
 }
 
 }  // namespace gossamer

@@ -4,6 +4,7 @@
 #pragma once
 
 #include <cstddef>
+#include <memory>
 #include <span>
 #include <vector>
 
@@ -21,10 +22,12 @@ class ChunkStore {
   ChunkStore(Stream& stream, std::size_t size) : stream_(stream), size_(size) {}
   ChunkStore(ChunkStore&&) = default;
 
+  // Uses the memory of `other` instead of separate memory. Call before reserve().
+  void share_memory(ChunkStore& other);
   // Allocates memory for this many concurrent snapshots and corrections.
   void reserve(std::size_t copies);
 
-  // Returns a copy of `values`. Pass it to recycle() when it is no longer needed.
+  // Returns a buffer that starts with a copy of `values`. Pass it to recycle() when it is no longer needed.
   Buffer<float> snapshot(std::span<const float> values);
   void recycle(Buffer<float> buffer);
 
@@ -38,13 +41,18 @@ class ChunkStore {
   void load(Reader& from);
 
  private:
+  struct Pool {
+    std::size_t buffer_size = 0;
+    std::vector<Buffer<float>> free = {};
+  };
+
   Buffer<float> allocate();
 
   Stream& stream_;
   std::size_t size_;
   double a_ = 1;
   Buffer<float> correction_;
-  std::vector<Buffer<float>> free_;
+  std::shared_ptr<Pool> pool_ = std::make_shared<Pool>(Pool{size_});
 };
 
 }  // namespace gossamer

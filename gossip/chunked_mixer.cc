@@ -8,7 +8,8 @@ namespace {
 
 class ChunkedMixer final : public Mixer {
  public:
-  explicit ChunkedMixer(std::vector<Bucket> chunks) : chunks_(std::move(chunks)) {}
+  ChunkedMixer(std::vector<Bucket> chunks, std::size_t fragments)
+      : chunks_(std::move(chunks)), fragments_(fragments) {}
 
   Result<> make_mixers(const MakeChunkMixer& make) {
     for (const Bucket& chunk : chunks_) {
@@ -32,21 +33,21 @@ class ChunkedMixer final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    return mixers_[info.chunk]->begin(stream, info, snapshot);
+    return mixers_[info.chunk]->begin(stream, renumbered(info), snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    return mixers_[info.chunk]->encode(stream, info, what, out);
+    return mixers_[info.chunk]->encode(stream, renumbered(info), what, out);
   }
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return mixers_[info.chunk]->arrived(stream, info, arrivals);
+    return mixers_[info.chunk]->arrived(stream, renumbered(info), arrivals);
   }
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    return mixers_[info.chunk]->result(stream, info, add);
+    return mixers_[info.chunk]->result(stream, renumbered(info), add);
   }
   Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                      std::span<float> vector) override {
-    return mixers_[info.chunk]->mix(stream, info, arrivals, vector);
+    return mixers_[info.chunk]->mix(stream, renumbered(info), arrivals, vector);
   }
 
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
@@ -61,20 +62,27 @@ class ChunkedMixer final : public Mixer {
   }
 
  private:
+  RoundInfo renumbered(RoundInfo info) const {
+    info.round /= fragments_;
+    return info;
+  }
+
   template <class Float>
   std::span<Float> range(std::size_t chunk, std::span<Float> vector) const {
     return vector.subspan(chunks_[chunk].offset, chunks_[chunk].layout.size());
   }
 
   const std::vector<Bucket> chunks_;
+  const std::size_t fragments_;
   std::vector<std::unique_ptr<Mixer>> mixers_;
   std::size_t capacity_ = 0;
 };
 
 }  // namespace
 
-Result<std::unique_ptr<Mixer>> make_chunked_mixer(std::vector<Bucket> chunks, const MakeChunkMixer& make) {
-  auto mixer = std::make_unique<ChunkedMixer>(std::move(chunks));
+Result<std::unique_ptr<Mixer>> make_chunked_mixer(std::vector<Bucket> chunks, const MakeChunkMixer& make,
+                                                  std::size_t fragments) {
+  auto mixer = std::make_unique<ChunkedMixer>(std::move(chunks), fragments);
   GOSSAMER_TRY(mixer->make_mixers(make));
   return mixer;
 }

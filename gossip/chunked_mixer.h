@@ -15,8 +15,10 @@ namespace gossamer {
 // Creates the mixer of one chunk. The chunk, including its layout, outlives that mixer.
 using MakeChunkMixer = std::function<Result<std::unique_ptr<Mixer>>(const Bucket& chunk)>;
 
-// Returns a mixer that dispatches on RoundInfo::chunk. Fails if `make` does.
+// Returns a mixer that dispatches on RoundInfo::chunk. With EngineSetup::fragments > 1, each chunk's
+// mixer sees its own rounds numbered consecutively. Fails if `make` does.
 // REQUIRES: `chunks` is not empty and covers the vector in order.
-Result<std::unique_ptr<Mixer>> make_chunked_mixer(std::vector<Bucket> chunks, const MakeChunkMixer& make);
+Result<std::unique_ptr<Mixer>> make_chunked_mixer(std::vector<Bucket> chunks, const MakeChunkMixer& make,
+                                                  std::size_t fragments = 1);
 
 }  // namespace gossamer

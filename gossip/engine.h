@@ -63,6 +63,9 @@ struct EngineSetup {
   // asynchronous, step() then mixes the vector in place, without a snapshot.
   bool trainer_waits = false;
   std::size_t max_active_chunks = std::numeric_limits<std::size_t>::max();  // over all buckets and rounds
+  // Round r exchanges only the chunks that start in part r % fragments of their bucket, on the graph of round
+  // r / fragments. Values above 1 require synchronous rounds that do not overlap each other.
+  std::size_t fragments = 1;
   // Submit only enough payloads to keep the network busy, and send the lowest waiting bucket next.
   bool prioritize_first_buckets = false;
   Duration round_timeout = std::chrono::seconds(60);

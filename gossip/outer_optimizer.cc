@@ -16,8 +16,8 @@ class OuterOptimizer final : public Mixer {
         options_(options),
         setup_(setup),
         trainer_waits_(trainer_waits),
-        slow_(setup.stream, setup.layout->size()),
-        momentum_(setup.stream, options.momentum == 0 ? 0 : setup.layout->size()) {
+        slow_(outer_state(setup, options, true)),
+        momentum_(outer_state(setup, options, options.momentum != 0)) {
     std::size_t& staged = setup.pool->staging().size;
     if (share() != 1) staged = std::max(staged, setup.layout->size());
   }
@@ -61,7 +61,8 @@ class OuterOptimizer final : public Mixer {
     if (!mixed) return mixed;
     if (mixed->a != 0) blend(stream, mixed->a, sent, 1, add, 1, add);
     const std::span<float> slow = slow_.span(), momentum = momentum_.span();
-    const float beta = static_cast<float>(options_.momentum), pull = static_cast<float>(options_.pull);
+    const float beta = static_cast<float>(options_.momentum_in(info.round)),
+                pull = static_cast<float>(options_.pull);
     const bool initialized = std::exchange(started_, true);
     const bool use_momentum = initialized && !momentum.empty();
     if (use_momentum) add_difference(stream, beta, pull, slow, add, momentum);
@@ -71,12 +72,7 @@ class OuterOptimizer final : public Mixer {
       blend(stream, 1 - options_.pull, slow, options_.pull, add, 1, slow);
       if (use_momentum) axpy(stream, -beta, momentum, slow);
     }
-    const double moved = squared_distance(stream, slow, trained_);
-    if (trainer_waits_)
-      copy(stream, slow, add);
-    else
-      add_difference(stream, 0, 1, slow, trained_, add);
-    return Affine{.a = trainer_waits_ ? 0. : 1., .squared_norm = moved};
+    return move_to(stream, slow, trained_, trainer_waits_, add);
   }
 
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {

@@ -14,6 +14,7 @@
 // Nesterov momentum it is GASLoC: phi = q + momentum (q - previous q), where q = W sent.
 #pragma once
 
+#include <cstdint>
 #include <memory>
 
 namespace gossamer {
@@ -25,7 +26,14 @@ struct OuterOptions {
   double lr = 1;
   double momentum = 0;
   bool nesterov = false;
-  double pull = 1;  // step size towards the mixed model
+  double pull = 1;           // step size towards the mixed model
+  std::uint32_t warmup = 0;  // rounds over which the momentum rises linearly to `momentum`
+  bool offload = false;      // keep the state of a GPU model in pinned host memory
+
+  // The momentum in a round, numbered from 0.
+  double momentum_in(std::uint64_t round) const {
+    return round + 1 >= warmup ? momentum : momentum * static_cast<double>(round + 1) / warmup;
+  }
 
   // False if the outer optimizer would have no effect.
   bool active() const { return lr != 1 || momentum != 0 || pull != 1; }

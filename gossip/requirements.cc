@@ -22,9 +22,8 @@ Failure reject(fmt::format_string<Args...> text, Args&&... args) {
 
 Result<> check_codec(const Algorithm& algorithm, const Compressor& compressor) {
   const CodecId codec = compressor.codec();
-  const bool rounds_only = codec == CodecId::none || codec == CodecId::fp16 || codec == CodecId::bf16;
   const bool listed = std::ranges::find(algorithm.codecs, codec) != algorithm.codecs.end();
-  if (!algorithm.lossy_codecs && !rounds_only && !listed) {
+  if (!algorithm.lossy_codecs && is_lossy(codec) && !listed) {
     std::string others;
     for (const CodecId other : algorithm.codecs) others += fmt::format("{}, ", codec_name(other));
     return reject(

@@ -9,11 +9,14 @@
 //
 // With fp16 or bf16, gradients are divided by n first and partial sums are rounded at each hop, as in DDP's
 // compression hooks. Non-finite values propagate to all peers, which gradient scalers rely on.
+//
+// Coarser codecs would accumulate too much error around a ring, so they use direct_all_reduce.h.
 #include <fmt/format.h>
 
 #include <limits>
 
 #include "gossip/algorithms.h"
+#include "gossip/direct_all_reduce.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -150,7 +153,40 @@ class RingAllReduce final : public Mixer {
   Phase phase_ = 0;
 };
 
+class QuantizedAllReduce final : public Mixer {
+ public:
+  explicit QuantizedAllReduce(const MixerSetup& setup) : setup_(setup) {}
+
+  std::string_view name() const override { return "all-reduce"; }
+  MixerTraits traits() const override { return {.exchanges = Exchanges::gradient, .uses_graph = false}; }
+  std::size_t payload_capacity() const override { return reduce_.payload_capacity(true); }
+
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    return reduce_.begin(info, {.values = snapshot, .allow_non_finite = true});
+  }
+  Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
+                         std::span<std::byte> out) override {
+    return reduce_.encode(stream, info, what, out);
+  }
+  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    return reduce_.arrived(stream, info, arrivals);
+  }
+  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
+    copy(stream, reduce_.mean(stream), add);
+    reduce_.release();
+    return Affine{.a = 0};
+  }
+
+ private:
+  const MixerSetup setup_;
+  DirectAllReduce reduce_{setup_};
+};
+
 Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
+  if (setup.compressor && is_lossy(setup.compressor->codec())) {
+    GOSSAMER_TRY(DirectAllReduce::check(setup));
+    return std::make_unique<QuantizedAllReduce>(setup);
+  }
   if (setup.peers > 16384)
     return fail(Errc::invalid_argument,
                 "ring all-reduce supports at most 16384 peers; use a gossip algorithm");
@@ -160,12 +196,15 @@ Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
 }  // namespace
 
 Algorithm all_reduce_algorithm() {
+  // There is no error feedback, so codecs must be accurate or unbiased.
+  static constexpr CodecId kCodecs[] = {CodecId::qsgd, CodecId::fp8, CodecId::int8};
   return {.name = "all-reduce",
           .summary =
               "Ring all-reduce of the gradients, as in DDP; equivalent to large-batch training with any "
               "optimizer.",
           .source = "Patarasuk and Yuan 2009 (ring all-reduce)",
           .exchanges = Exchanges::gradient,
+          .codecs = kCodecs,
           .make = make_all_reduce};
 }
 

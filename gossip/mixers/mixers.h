@@ -104,6 +104,13 @@ void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
   read_array(setup.stream, reader, vector.span());
 }
 
+// Allocates a state vector of an outer optimizer. It is empty unless `needed`.
+Buffer<float> outer_state(const MixerSetup& setup, const OuterOptions& options, bool needed);
+
+// Implements result() for a round that moves the model from `snapshot` to `target`. With `overwrite` the
+// model becomes exactly `target`; otherwise the steps taken since the snapshot are kept.
+Affine move_to(Stream& stream, std::span<const float> target, std::span<const float> snapshot, bool overwrite,
+               std::span<float> add);
 // Implements result() for a precomputed correction: copies it to `add` and computes its norm in one pass.
 Affine additive_correction(Stream& stream, std::span<const float> move, std::span<float> add);
 // additive_correction() for async mixers. Releases `correction`; returns nullopt if it was not acquired.

@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "gossip/algorithms.h"
+#include "gossip/direct_all_reduce.h"
 #include "runtime/config/composition.h"
 #include "topologies/topology_spec.h"
 
@@ -39,8 +40,12 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
       topology_(topology),
       model_bytes_(model.size() * sizeof(float)),
       budget_(buffer_budget(options, model_bytes_)),
-      uses_ring_(options.algorithm == "all-reduce" || options.synchronization.average_every > 0),
-      only_ring_(options.algorithm == "all-reduce" || options.synchronization.average_every == 1) {
+      direct_((options.algorithm == "all-reduce" && is_lossy(options.compression.codec)) ||
+              (options.algorithm == "diloco" && is_complete(topology))),
+      uses_ring_((options.algorithm == "all-reduce" && !direct_) ||
+                 options.synchronization.average_every > 0),
+      only_ring_((options.algorithm == "all-reduce" && !direct_) ||
+                 options.synchronization.average_every == 1) {
   if (const Algorithm* const algorithm = find_algorithm(options.algorithm)) {
     asynchronous_ = algorithm->asynchronous;
     senders_vary_ =
@@ -64,7 +69,7 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
 std::size_t BufferPlan::count_senders(PeerId rank) const {
   const std::size_t others = topology_.peer_count() - 1;
   if (only_ring_) return 1;
-  if (options_.algorithm == "all-gather") return others;
+  if (direct_ || options_.algorithm == "all-gather") return others;
   if (options_.algorithm == "all-reduce-halving-doubling")
     return static_cast<std::size_t>(std::bit_width(others));
   if (asynchronous_) return potential_neighbours(topology_, rank).size();
@@ -83,11 +88,13 @@ std::size_t BufferPlan::mailboxes_needed() const {
 
 std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
   const std::size_t peers = topology_.peer_count(), size = bucket.size();
-  const std::size_t slots = std::max({kMinSlots, 2 * mailboxes_needed(), uses_ring_ ? 4 * peers : 0});
+  const std::size_t slots =
+      std::max({kMinSlots, direct_ ? 0 : 2 * mailboxes_needed(), uses_ring_ ? 4 * peers : 0});
   const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
                                       model_bytes_ / kMaxChunks, sizeof(float)});
   const std::size_t target = bytes / sizeof(float);
-  if (!streams_ || size <= target * (only_ring_ ? peers : 1)) return {{0, bucket}};
+  const std::size_t fragments = options_.synchronization.fragments;
+  if (!streams_ || (fragments == 1 && size <= target * (only_ring_ ? peers : 1))) return {{0, bucket}};
 
   // A chunk that spanned two slices of a ring all-reduce would make the windows of their owners wait for each
   // other, so slices are split separately.
@@ -96,7 +103,8 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
   for (std::size_t slice = 1, begin = 0; slice <= slices; ++slice) {
     const std::size_t slice_end = size * slice / slices;
     while (begin < slice_end) {
-      std::size_t end = std::min(begin + target, slice_end);
+      const std::size_t fragment_end = ((begin * fragments / size + 1) * size + fragments - 1) / fragments;
+      std::size_t end = std::min({begin + target, slice_end, fragment_end});
       // The ring encodes each slice separately, so it does not follow the codec's blocks.
       if (!only_ring_) end = next_split_point(options_.compression, bucket, end);
       if (end > slice_end) return {{0, bucket}};
@@ -115,7 +123,12 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
   const std::size_t per_round = max_concurrent_exchanges(options_, chunk_count_);
   std::size_t window = std::min((2 + max_lag(options_)) * per_round, kMaxWindow);
   BufferLimits limits{.mailboxes = kUnlimited, .active_chunks = kUnlimited};
-  if (streams_) {
+  if (streams_ && direct_) {
+    // A chunk takes two payloads from every sender. Mailboxes and send buffers each get a third of the
+    // budget.
+    window = std::clamp<std::size_t>(slots / (3 * senders_), 2, std::min(2 * window, kMinSlots));
+    limits.active_chunks = window / 2;
+  } else if (streams_) {
     // One sender gets at most a quarter of the budget, because its send buffers mirror the window.
     window = std::clamp<std::size_t>(slots / std::max<std::size_t>(mailboxes_needed(), 4), 2, window);
     if (window < 2 * per_round) limits.active_chunks = window;
@@ -127,7 +140,7 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
   if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
   limits.window = static_cast<std::uint32_t>(window);
   // The last payloads of a round may still be in flight when the next one starts.
-  limits.send_buffers = window + window / 4;
+  limits.send_buffers = direct_ ? window * senders_ : window + window / 4;
   return limits;
 }
 
@@ -148,6 +161,11 @@ std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compresso
   std::size_t payload = 0;
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket) {
+      if (direct_) {
+        const MixerSetup setup = mixer_setup(options_, 0, topology_, codec, chunk.layout);
+        payload = std::max(payload, DirectAllReduce(setup).payload_capacity(!setup.elastic));
+        continue;
+      }
       const std::size_t slice =
           std::min(chunk.layout.size(), chunk.layout.full_size() / topology_.peer_count());
       if (uses_ring_) payload = std::max(payload, slice * sizeof(float));
@@ -178,7 +196,8 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
   const bool decodes_own = !algorithm->lossy_codecs && (*codec)->codec() != CodecId::none;
   const bool is_split = chunk_count_ > chunks_.size();
-  sizes.insert(sizes.end(), is_split || options_.mixing.replica_dtype == "bf16" ? 2 : decodes_own, largest);
+  sizes.insert(sizes.end(), is_split || direct_ || options_.mixing.replica_dtype == "bf16" ? 2 : decodes_own,
+               largest);
   return sizes;
 }
 
@@ -193,8 +212,11 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
         mixer_setup(options_, rank.value_or(busiest_), topology_, *codec, chunks_[0][0].layout));
   const bool late =
       options_.overlap == Overlap::delayed || options_.mixing.order == MixingOrder::combine_then_adapt;
-  if (options_.outer.active() || (late && options_.synchronization.average_every > 0))
-    state += options_.outer.momentum != 0 ? 2 : 1;
+  std::size_t outer = 0;
+  if (options_.algorithm == "diloco" || options_.outer.active() ||
+      (late && options_.synchronization.average_every > 0))
+    outer = options_.outer.momentum != 0 ? 2 : 1;
+  if (!options_.outer.offload) state += static_cast<double>(outer);
 
   std::size_t snapshots = 0;
   if (asynchronous_)
@@ -212,8 +234,9 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   const std::vector<std::size_t> sizes = temporaries();
   const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), sizes.front());
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
-                        .snapshots = snapshots * model_bytes_,
-                        .buffers = payloads * payload + elements * sizeof(float)};
+                        .snapshots = snapshots * model_bytes_ / options_.synchronization.fragments,
+                        .buffers = payloads * payload + elements * sizeof(float),
+                        .host_state = options_.outer.offload ? outer * model_bytes_ : 0};
 }
 
 }  // namespace gossamer

@@ -76,6 +76,7 @@ class BufferPlan {
   const Topology& topology_;
   std::size_t model_bytes_;
   std::size_t budget_;  // bytes
+  bool direct_;         // all rounds are a DirectAllReduce
   bool uses_ring_;      // some rounds are a ring all-reduce
   bool only_ring_;      // all rounds are a ring all-reduce
   bool asynchronous_ = false;

@@ -122,6 +122,25 @@ Result<> check_wrappers(const ExchangeOptions& run, const MixerTraits& traits) {
   return {};
 }
 
+Result<> check_diloco(const ExchangeOptions& run) {
+  const auto reject = [](std::string reason) { return fail(Errc::invalid_argument, std::move(reason)); };
+  const SynchronizationOptions& synchronization = run.synchronization;
+  const bool diloco = run.algorithm == "diloco";
+  if (diloco && run.outer.pull != 1)
+    return reject("diloco does not support outer.pull; use algorithm: d-psgd");
+  if (synchronization.fragments == 1) return {};
+  if (!diloco)
+    return reject(
+        fmt::format("{} does not support synchronization.fragments; use algorithm: diloco", run.algorithm));
+  if (synchronization.fragments == 0 || synchronization.local_steps % synchronization.fragments != 0)
+    return reject(
+        fmt::format("synchronization.local_steps ({}) must be a multiple of synchronization.fragments ({})",
+                    synchronization.local_steps, synchronization.fragments));
+  if (run.overlap == Overlap::layerwise)
+    return reject("cannot use synchronization.fragments with overlap: layerwise; use overlap: delayed");
+  return {};
+}
+
 Result<> check_optimizer(const RunConfig& run) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   const OptimizerOptions& optimizer = run.trainer.optimizer;
@@ -145,6 +164,8 @@ Result<> check_adaptation(const RunConfig& run) {
   };
   if (algorithm && algorithm->exchanges == Exchanges::gradient)
     return reject("this algorithm exchanges gradients at every step; use algorithm: d-psgd");
+  if (run.synchronization.fragments > 1)
+    return reject("fragments need a constant number of local steps; use synchronization.fragments: 1");
   if (run.synchronization.local_steps == 1)
     return reject("there are no local steps to adapt; use synchronization.local_steps > 1");
   if (run.membership.mode == MembershipMode::elastic)
@@ -264,6 +285,7 @@ Result<> check_exchange(const ExchangeOptions& run) {
                                                     run.membership.min_peers, run.topology.peers));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run.topology));
   GOSSAMER_TRY_ASSIGN(const auto compressor, make_compressor(run.compression));
+  GOSSAMER_TRY(check_diloco(run));
   GOSSAMER_TRY(check_codec(run, *compressor));
   // Constructing a mixer, here for a one-element model, validates its peer's edges. Large graphs are only
   // checked for the first peers, to keep this under about a second.

@@ -78,7 +78,7 @@ double step_size(const ExchangeOptions& options, const Compressor& compressor, c
   double choco = apply(rules.choco_sgd);
   // Outer momentum accumulates compression errors, which for the sign codec do not shrink near consensus.
   if (options.compression.codec == CodecId::sign) choco *= 1 - options.outer.momentum;
-  if (algorithm == "choco-sgd") return choco;
+  if (algorithm == "choco-sgd" || algorithm == "diloco") return choco;
   if (algorithm == "beer" || algorithm == "motef") return apply(rules.beer);
   if (algorithm == "ada-gossip") return kAdaDistance * choco;
   // DCD-PSGD has no step size, but it also diverges if the compression error exceeds the signal.
@@ -109,34 +109,40 @@ MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topolo
           .bound = mixing.bound,
           .rank = mixing.rank,
           .power_iterations = mixing.power_iterations,
-          .seed = bucket == 0 ? seed : mix_seed(seed, bucket)};
+          .seed = bucket == 0 ? seed : mix_seed(seed, bucket),
+          .scope = options.compression.scope,
+          .outer = options.outer,
+          .trainer_waits =
+              options.overlap != Overlap::delayed && mixing.order == MixingOrder::adapt_then_combine};
 }
 
 Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options, bool device) {
-  const auto make = [device](const CompressionOptions& codec) {
-    return device ? make_device_compressor(codec) : make_compressor(codec);
+  const auto make = [device](const CompressionOptions& stage) {
+    return device ? make_device_compressor(stage) : make_compressor(stage);
   };
-  if (options.ratio_warmup == 0) return make(options.compression);
+  CompressionOptions codec = options.compression;
+  // Without error feedback, the contractive variant would shrink the gradients.
+  if (options.algorithm == "all-reduce" && codec.codec == CodecId::qsgd) codec.unbiased = true;
+  if (options.ratio_warmup == 0) return make(codec);
   return RatioWarmup::make(options.compression, options.ratio_warmup, make,
                            device ? MemoryKind::cuda : MemoryKind::host);
 }
 
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup) {
-  const bool model_is_stable =
-      options.overlap != Overlap::delayed && options.mixing.order == MixingOrder::adapt_then_combine;
   GOSSAMER_TRY_ASSIGN(auto mixer, make_mixer(options.algorithm, setup));
+  if (options.algorithm == "diloco") return mixer;  // includes its outer optimizer
   if (const auto* const codec = dynamic_cast<const RatioWarmup*>(setup.compressor))
     mixer = with_ratio_warmup(std::move(mixer), *codec);
   const std::uint32_t every = options.synchronization.average_every;
   if (every == 0)
     return options.outer.active()
-               ? with_outer_optimizer(std::move(mixer), options.outer, setup, model_is_stable)
+               ? with_outer_optimizer(std::move(mixer), options.outer, setup, setup.trainer_waits)
                : std::move(mixer);
   MixerSetup uncompressed = setup;
   uncompressed.compressor = nullptr;
   GOSSAMER_TRY_ASSIGN(auto average, find_algorithm("all-reduce")->make(uncompressed));
-  if (options.outer.active() || !model_is_stable)
-    average = with_outer_optimizer(std::move(average), options.outer, setup, model_is_stable);
+  if (options.outer.active() || !setup.trainer_waits)
+    average = with_outer_optimizer(std::move(average), options.outer, setup, setup.trainer_waits);
   return with_periodic_average(std::move(mixer), std::move(average), every);
 }
 

@@ -144,6 +144,9 @@ void add_exchange(RunConfig& run, Options& options) {
               "it. Each round adds one model-sized receive buffer per neighbour");
   options.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
               "optimizer steps per gossip round; larger values reduce traffic and increase drift");
+  options.add("synchronization.fragments", count(synchronization.fragments, kUpToMillion),
+              "diloco: split the model into this many parts and exchange one every `local_steps` / "
+              "`fragments` steps, as in Streaming DiLoCo");
   options.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
               "number of consecutive steps with an exchange after `local_steps` - 1 steps without one (I2 "
               "and I1 in PD-SGD and LD-SGD)");
@@ -235,6 +238,10 @@ void add_exchange(RunConfig& run, Options& options) {
               "momentum of the outer optimizer. DiLoCo uses 0.9, NoLoCo and SlowMo 0.5");
   options.add("outer.nesterov", flag(run.outer.nesterov),
               "use Nesterov momentum, as in DiLoCo and GASLoC; requires `outer.momentum`");
+  options.add("outer.warmup", count(run.outer.warmup, {.min = 0, .max = 1'000'000}),
+              "exchanges of the whole model over which the momentum rises linearly to `outer.momentum`");
+  options.add("outer.offload", flag(run.outer.offload),
+              "keep the outer optimizer's state in pinned host memory if the model is on a GPU");
   options.add("outer.pull", number(run.outer.pull, kPositiveFraction),
               "step size towards the neighbours' average; NoLoCo sets it to `outer.lr`");
 }

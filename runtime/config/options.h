@@ -35,6 +35,8 @@ struct SynchronizationOptions {
   std::uint32_t mixing_steps = 1;
   std::uint64_t local_sgd_start_step = 0;
   std::uint32_t average_every = 0;  // every Nth exchange is an exact global average; 0 disables it
+  // diloco: parts of the model that are exchanged in turn, one every `local_steps` / `fragments` steps.
+  std::uint32_t fragments = 1;
 
   // Steps and exchanges are numbered from 1.
   bool exchanges_after(std::uint64_t step) const { return exchanges_in(step) > exchanges_in(step - 1); }

@@ -20,6 +20,13 @@ constexpr Preset kPresets[] = {
     {"parameter-server-async", "star", "the server also trains; a slow worker does not delay the others"},
     {"d-psgd", "ring", "the paper's topology; works for any number of peers and sends two models per round"},
     {"choco-sgd", "ring", "with 4 bits, consensus is almost as fast as without compression", kFourBits},
+    {.algorithm = "diloco",
+     .family = "complete",
+     .rationale = "the recipe for slow links: 12 local steps, and outer Nesterov momentum that rises to 0.8 "
+                  "over 32 rounds",
+     .compression = {.codec = CodecId::int4},
+     .local_steps = 12,
+     .outer = {.momentum = 0.8, .nesterov = true, .warmup = 32}},
     {"deep-squeeze", "ring", "compresses models instead of differences, so it needs more bits than choco-sgd",
      kEightBits},
     {"power-gossip", "ring", "its built-in rank-1 compression minimizes traffic and needs no tuning"},
@@ -73,6 +80,8 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   if (preset == nullptr) return;
   options.topology.weights = preset->weights;
   options.compression = preset->compression;
+  options.synchronization.local_steps = preset->local_steps;
+  options.outer = preset->outer;
 }
 
 }  // namespace gossamer

@@ -5,6 +5,7 @@
 #include <span>
 #include <string_view>
 
+#include "gossip/outer_optimizer.h"
 #include "kernels/compressor.h"
 #include "topologies/topology_spec.h"
 
@@ -19,6 +20,8 @@ struct Preset {
   std::string_view rationale;  // one-sentence rationale, shown in the reference
   CompressionOptions compression = {};
   WeightRule weights = WeightRule::standard;
+  std::uint32_t local_steps = 1;
+  OuterOptions outer = {};
 };
 
 // Lists the algorithms that have a better default than the simplest supported graph.

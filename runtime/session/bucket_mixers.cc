@@ -49,7 +49,8 @@ Result<> BucketMixers::reset() {
       if (mixer) chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), mixer->get()});
       return mixer;
     };
-    GOSSAMER_TRY_ASSIGN(auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make));
+    GOSSAMER_TRY_ASSIGN(auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make,
+                                                       options_.synchronization.fragments));
     mixers_.push_back(std::move(mixer));
   }
   if (!auto_tuned()) {

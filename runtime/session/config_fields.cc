@@ -49,7 +49,7 @@ std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const 
   static_cast<ExchangeOptions&>(config) = options;
   std::vector<ConfigField> fields = settings_of(config);
   std::erase_if(fields, [&](const ConfigField& field) {
-    return field.name == "topology.peers" ||
+    return field.name == "topology.peers" || field.name == "outer.offload" ||
            std::ranges::count(kSections, field.name.substr(0, field.name.find('.'))) == 0;
   });
   std::string shapes;

@@ -93,6 +93,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .max_lag = max_lag(exchange),
                   .trainer_waits = mixers_->buffers().in_place(),
                   .max_active_chunks = limits.active_chunks,
+                  .fragments = exchange.synchronization.fragments,
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic,

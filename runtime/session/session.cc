@@ -189,6 +189,9 @@ class PeerSession final : public Session {
     if (exchanges_gradients())
       return fail(Errc::invalid_argument,
                   "this algorithm exchanges gradients in every step and has no local steps");
+    if (steps % schedule_.fragments != 0)
+      return fail(Errc::invalid_argument,
+                  "the number of local steps must be a multiple of synchronization.fragments");
     if (steps != schedule_.local_steps)
       schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
     schedule_.local_steps = steps;

@@ -124,7 +124,8 @@ class EngineGroup {
                              .backup_workers = options.backup_workers,
                              .rank = options.rank,
                              .power_iterations = options.power_iterations,
-                             .seed = options.seed};
+                             .seed = options.seed,
+                             .outer = options.outer};
       std::vector<Bucket> chunks;
       const std::size_t stride = options.chunk > 0 ? options.chunk : layout_.size();
       for (std::size_t at = 0; at < layout_.size(); at += stride)
@@ -134,7 +135,7 @@ class EngineGroup {
         chunk_setup.layout = &chunk.layout;
         auto mixer = make_mixer(options.algorithm, chunk_setup);
         EXPECT_TRUE(mixer) << mixer.error().message;
-        if (options.outer.active())
+        if (options.outer.active() && options.algorithm != "diloco")
           *mixer = with_outer_optimizer(std::move(*mixer), options.outer, chunk_setup, true);
         return mixer;
       };

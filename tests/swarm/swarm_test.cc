@@ -148,6 +148,11 @@ RunConfig draw_run(Draw& draw, std::uint64_t seed) {
   run.trainer.optimizer.learning_rate = 0.02 + draw.real(0.05);
   if (!algorithm.own_momentum && draw.chance(0.2)) run.trainer.optimizer.momentum = 0.5;
   run.transport.checksum = draw.chance(0.3);
+  if (algorithm.name == "diloco") {
+    if (draw.chance(0.7)) run.topology = family_spec("complete", run.topology.peers);
+    if (draw.chance(0.5)) run.compression.codec = CodecId::int8;
+    if (draw.chance(0.5)) run.synchronization.fragments = run.synchronization.local_steps;
+  }
   return run;
 }
 

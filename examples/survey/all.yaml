@@ -1,11 +1,12 @@
-# Compares every method in the survey, each with a tuned learning rate. See docs/survey.md.
+# Compares every method in the survey, with the same optimizer search space. See docs/survey.md.
 base: task.yaml          # --base fashion.yaml: Fashion-MNIST
-budget: {steps: 600}
-points: 10
+budget: {steps: 240}
+points: 4
 seeds: 3
 grid:
   peers: [16]
   method:
+    No communication: no-communication.yaml
     # synchronization
     All-reduce: all-reduce.yaml
     Backup workers: backup-workers.yaml
@@ -73,14 +74,13 @@ grid:
     skewed: {trainer.partition: {scheme: dirichlet, alpha: 0.1}}
 network:
   1 Gbit/s: {card_bandwidth: 1 Gbit/s, as_if: {parameters: 25.6 M, compute: 100 ms}}
-  100 Mbit/s: {card_bandwidth: 100 Mbit/s, as_if: {parameters: 25.6 M, compute: 100 ms}}
-tune: {learning_rate: [0.03, 0.1, 0.3, 1, 3], steps: 100}
+tune: {learning_rate: [0.03, 0.1, 0.3, 1, 3], trainer.optimizer.momentum: [0, 0.9], halving: 3}
 compare: {to: All-reduce}
 figures:
-  - {kind: dots, x: accuracy, row: method, line: data, only: {network: 1 Gbit/s}}
-  - {kind: dots, x: time, row: method, line: network, only: {data: IID}}
+  - {kind: dots, x: accuracy, row: method, line: data}
+  - {kind: dots, x: time, row: method, only: {data: IID}}
 tables:
-  - {rows: method, value: accuracy, only: {network: 1 Gbit/s}}
-  - {rows: method, value: accuracy, only: {network: 1 Gbit/s}, at: {bytes: 30 GB}}
-  - {rows: method, value: own_accuracy, only: {network: 1 Gbit/s}}
+  - {rows: method, value: accuracy}
+  - {rows: method, value: bytes, only: {data: IID}}
+  - {rows: method, value: own_accuracy}
   - {rows: method, value: time, only: {data: IID}}

@@ -51,6 +51,11 @@ class CheckpointCommitter {
   // Waits for local disk activity only.
   void join_threads();
 
+  // `callback` receives the outcome of each checkpoint, on the thread that polls.
+  void on_complete(std::function<void(const CheckpointStatus&)> callback) {
+    on_complete_ = std::move(callback);
+  }
+
   bool busy() const { return job_.has_value() || cleaning_.valid(); }
   const CheckpointStatus& status() const { return status_; }
   std::uint64_t last_committed() const { return last_committed_; }
@@ -80,6 +85,7 @@ class CheckpointCommitter {
   std::future<Report> committing_;    // leader only: writes the manifest
   std::future<void> cleaning_;        // removes old and uncommitted files
   CheckpointStatus status_;
+  std::function<void(const CheckpointStatus&)> on_complete_;
   std::uint64_t last_committed_ = 0;
 };
 

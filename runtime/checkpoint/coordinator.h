@@ -38,6 +38,9 @@ class CheckpointCoordinator {
   bool stopping() const { return stopping_; }
   bool should_stop() const { return stopping_ && !committer_.busy(); }
   const CheckpointStatus& status() const { return committer_.status(); }
+  void on_complete(std::function<void(const CheckpointStatus&)> callback) {
+    committer_.on_complete(std::move(callback));
+  }
 
   // Saves this peer's state without communication, after an elastic run has lost its quorum.
   void save_emergency(const std::string& root, Manifest manifest, const WriteState& write);

@@ -82,6 +82,8 @@ Result<> Worker::connect() {
                                                   : Session::join(std::move(options), options_.layout));
   checkpoints_ =
       std::make_unique<CheckpointCoordinator>(config_, *session, options_.local_group, clock_, log_);
+  checkpoints_->on_complete(
+      [this](const CheckpointStatus& status) { reporter_->checkpoint_completed(status.step, status.error); });
   session_ = std::move(session);
   return {};
 }
@@ -347,6 +349,7 @@ Result<> Worker::restore_algorithm(const ResumePoint& point) {
   GOSSAMER_TRY(point.exact ? load_algorithm_state(algorithm) : session_->reanchor(model(), steps_));
   const std::uint64_t total = options_.reporter.length.steps;
   if (is_root()) log_.info("resuming from step {}{}", steps_, total > 0 ? fmt::format(" of {}", total) : "");
+  reporter_->resumed(steps_);
   return {};
 }
 

@@ -14,3 +14,7 @@ pytest_suites += {
     'env': {'SITE_UNDER_TEST': 'site-device', 'LD_LIBRARY_PATH': fake_cuda_dir},
   },
 }
+
+# Requires root, for network namespaces.
+test('chaos-pytorch', python, args: files('../chaos/train_with_faults.py'), suite: 'chaos', timeout: 3600, is_parallel: false,
+  env: {'BUILD_UNDER_TEST': meson.project_build_root()})

@@ -1,0 +1,181 @@
+"""Trains a transformer at two NATed sites while injecting faults, and compares it with an undisturbed run.
+
+The job starts with 4 peers and grows to 8. Requires root; exits with code 77 if namespaces are unavailable.
+"""
+
+import argparse
+import collections
+import contextlib
+import gc
+import itertools
+import math
+import os
+import random
+import secrets
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/test"))
+sys.path[1:1] = map(str, [BUILD_DIR / "tests/python/site", ROOT / "tests/network", ROOT / "benchmarks"])
+
+import peer  # noqa: E402
+import sites  # noqa: E402
+import torch  # noqa: E402
+import workloads  # noqa: E402
+from cluster import Cluster  # noqa: E402
+
+import gossamer  # noqa: E402
+
+MIN_PEERS, MAX_PEERS = 4, 8
+ELASTIC = {
+    "membership": {"mode": "elastic", "min_peers": MIN_PEERS, "last_call": "3 s"},
+    "timeouts": {"heartbeat": "5 s", "hang": "10 s", "rejoin": "40 s"},
+}
+FAULT_WEIGHTS = {
+    "kill": 35,
+    "reset": 25,
+    "preempt": 12,
+    "hang": 8,
+    "suspend": 6,
+    "corrupt-weight": 6,
+    "partition": 3,
+    "preempt-all": 2,
+    "lose-disk": 2,
+    "kill-majority": 1,
+}
+PROGRESS_TIMEOUT_S = 150
+KILL_WINDOW_STEPS = 20  # covers the failure, the restart and the rejoin
+LOSS_TOLERANCE = 0.03
+THROUGHPUT_MIN = 0.9
+# Success, a lost peer or quorum, a hang or timeout, a stop request, and the injected signals.
+EXPECTED_EXIT_CODES = {0, 5, 6, 130, -signal.SIGKILL, -signal.SIGTERM}
+
+Fault = collections.namedtuple("Fault", "kind rank step")
+
+
+def plan_faults(count: int, steps: int, rng: random.Random) -> list[tuple[int, str]]:
+    """Returns the step and kind of each fault. Every kind occurs once before any is repeated."""
+    kinds = [*FAULT_WEIGHTS, *rng.choices(list(FAULT_WEIGHTS), FAULT_WEIGHTS.values(), k=count)][:count]
+    rng.shuffle(kinds)
+    return [
+        (int((index + 1 + rng.random() / 2) * steps / (count + 2)), kind) for index, kind in enumerate(kinds)
+    ]
+
+
+def supervise(cluster: Cluster, plan: list[tuple[int, str]], rng: random.Random) -> list[Fault]:
+    """Runs the job to its end and returns the injected faults."""
+    waiting, faults = list(range(MAX_PEERS)), []
+    step, progressed = 0, time.monotonic()
+    while cluster.processes or not cluster.finished:
+        while waiting and (waiting[0] < MIN_PEERS or cluster.step > waiting[0]):
+            cluster.start(waiting.pop(0))
+        time.sleep(0.1)
+        cluster.poll()
+        if cluster.step > step:
+            step, progressed = cluster.step, time.monotonic()
+        if time.monotonic() - progressed > PROGRESS_TIMEOUT_S:
+            sys.exit(f"FAIL the job is stuck at step {step}")
+        if len(faults) < len(plan) and step >= plan[len(faults)][0] and (ranks := cluster.training()):
+            faults.append(fault := Fault(plan[len(faults)][1], rng.choice(ranks), step))
+            print(
+                f"{time.strftime('%X')} step {step}, {len(ranks)} peers: {fault.kind} {fault.rank}",
+                flush=True,
+            )
+            cluster.inject(fault.kind, fault.rank)
+    return faults
+
+
+def throughput_after_kills(steps: list[dict], faults: list[Fault]) -> list[float]:
+    """Returns the survivors' step rate after each kill, relative to the run's median step rate."""
+    durations = {}
+    for _, records in itertools.groupby(sorted(steps, key=lambda r: r["pid"]), lambda r: r["pid"]):
+        for first, second in itertools.pairwise(records):
+            if second["step"] == first["step"] + 1:
+                durations[first["rank"], first["step"]] = second["time"] - first["time"]
+    usual = statistics.median(durations.values())
+    ratios = []
+    for fault, following in itertools.pairwise([*faults, Fault("", 0, math.inf)]):
+        if fault.kind == "kill":
+            window = range(fault.step - 1, min(fault.step + KILL_WINDOW_STEPS, following.step - 2))
+            times = [t for (rank, step), t in durations.items() if rank != fault.rank and step in window]
+            ratios.append(usual / statistics.mean(times))
+    return ratios
+
+
+def check_run(cluster: Cluster, faults: list[Fault], total_steps: int) -> dict[str, bool]:
+    """Returns a description of each property, and whether it holds."""
+    steps, averages, results = (
+        [r for r in cluster.records if key in r] for key in ("step", "averages", "loss")
+    )
+    optimizer = workloads.make_optimizer(torch.nn.Linear(1, 1), peer.LEARNING_RATE)
+    schedule = workloads.make_scheduler(optimizer, total_steps).lr_lambdas[0]
+    wrong_lrs = sum(r["lr"] != peer.LEARNING_RATE * schedule(r["step"]) for r in steps)
+    replayed = len({(r["batch"], r["rank"], r["step"]) for r in steps}) - len({r["batch"] for r in steps})
+    repeated = len(steps) - len({(r["rank"], r["step"]) for r in steps})
+    unequal = sum(len(set(r["averages"])) > 1 for r in averages)
+    models = {r["model"] for r in results}
+    codes = collections.Counter(code for _, code in cluster.exits)
+    ratios = throughput_after_kills(steps, faults) or [1.0]
+    throughput = statistics.mean(ratios)
+    return {
+        f"{len(results)} peers ended with {len(models)} model(s)": (len(results), len(models))
+        == (MAX_PEERS, 1),
+        f"exit codes: {dict(codes)}": codes.keys() <= EXPECTED_EXIT_CODES,
+        f"{wrong_lrs} of {len(steps)} learning rates are off the schedule": wrong_lrs == 0,
+        f"{replayed} batches were replayed": replayed == 0,
+        f"{repeated} local steps were lost and repeated": repeated <= MAX_PEERS * len(faults),
+        f"{unequal} of {len(averages)} averaged models differ between members": unequal == 0,
+        f"survivors of kills kept {throughput:.1%} of their throughput (worst {min(ratios):.1%})": throughput
+        >= THROUGHPUT_MIN,
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=30, help="training time, excluding outages")
+    parser.add_argument("--faults", type=int, default=100)
+    parser.add_argument("--step-time", type=float, default=0.5, help="seconds per step")
+    parser.add_argument("--algorithm", help="default: that of gossamer.join()")
+    parser.add_argument("--seed", type=int, default=0, help="selects the faults")
+    args = parser.parse_args()
+    if reason := sites.missing():
+        print(f"skipped: {reason}")
+        return 77
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # unwinds, which removes the peers and namespaces
+    directory = Path(tempfile.mkdtemp(prefix="gossamer-chaos-"))
+    print(f"logs are in {directory}", flush=True)
+    os.environ["GOSSAMER_KEY"] = secrets.token_hex(32)
+    torch.set_num_threads(1)
+    corpus, rng = workloads.Corpus(), random.Random(args.seed)
+    workloads.make_optimizer(torch.nn.Linear(1, 1), 1).step()  # triggers slow imports before forking
+    gc.freeze()
+
+    steps, settings = round(60 * args.minutes / args.step_time), {"algorithm": args.algorithm}
+    recipe = peer.Recipe(steps, args.step_time, directory, settings | ELASTIC)
+    started = time.monotonic()
+    with (
+        sites.Sites(MAX_PEERS) as network,
+        contextlib.closing(Cluster(network, directory, lambda: peer.train(recipe, corpus))) as cluster,
+    ):
+        faults = supervise(cluster, plan_faults(args.faults, steps, rng), rng)
+    minutes, kinds = (time.monotonic() - started) / 60, dict(collections.Counter(f.kind for f in faults))
+    checks = {f"{len(faults)} faults in {minutes:.1f} min: {kinds}": len(faults) == args.faults}
+    checks |= check_run(cluster, faults, steps)
+
+    batches = sum("step" in record for record in cluster.records)
+    reference = peer.Recipe(round(batches / MAX_PEERS), 0, directory / "undisturbed", settings)
+    expected = gossamer.launch(peer.train, MAX_PEERS, reference, corpus)[0]
+    loss = next(record["loss"] for record in cluster.records if "loss" in record)
+    checks[f"validation loss {loss:.4f}, undisturbed {expected:.4f}"] = abs(loss - expected) <= LOSS_TOLERANCE
+    for description, passed in checks.items():
+        print("ok  " if passed else "FAIL", description)
+    return 0 if all(checks.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

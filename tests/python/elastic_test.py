@@ -1,0 +1,262 @@
+"""Elastic PyTorch jobs: collectives, joining peers, and checkpoints after signals and failures."""
+
+import itertools
+import multiprocessing
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+from training import adamw, assert_close, assert_identical, flat, join, mlp, raises, rank, train
+
+import gossamer
+from gossamer import launch
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
+
+FORK = multiprocessing.get_context("fork")
+RECIPES = {"default": {}, "diloco": {"algorithm": "diloco", "synchronization": {"local_steps": 8}}}
+DECAY = 0.999
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+class Job:
+    """One peer of an elastic job with buffers, optimizer state and a per-step schedule."""
+
+    def __init__(self, **settings):
+        self.model = mlp(norm=True)
+        self.optimizer = adamw(self.model, 0.01)
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, DECAY)
+        self.gossip = join(self.model, self.optimizer, membership={"mode": "elastic"}, **settings)
+        self.gossip.register_state(scheduler=self.scheduler)
+
+    def train(self, steps=1):
+        for _ in range(steps):
+            assert self.optimizer.param_groups[0]["lr"] == pytest.approx(0.01 * DECAY**self.gossip.step)
+            train(self.model, self.optimizer, 1, self.gossip.step)
+            self.scheduler.step()
+
+
+def exit_code_of(function):
+    """Runs a peer in a child process, so that it may die or exit."""
+
+    def run():
+        try:
+            function()
+        except gossamer.PeerLostError as error:
+            sys.exit(error.exit_code)
+
+    process = FORK.Process(target=run)
+    process.start()
+    process.join()
+    return process.exitcode
+
+
+def resumed_steps(directory, peers, **settings):
+    """Restarts the job, and returns the step that each peer resumes from."""
+
+    def run():
+        job = Job(**settings)
+        job.gossip.resume(directory.format(rank()))
+        step = job.gossip.step
+        assert job.optimizer.state and job.model[1].num_batches_tracked >= step
+        job.train(9)
+        job.gossip.finish()
+        return step
+
+    return launch(run, peers)
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_collectives_follow_failure_and_rejoin(recipe):
+    def run():
+        job = Job(**RECIPES[recipe])
+        gossip, model, sizes = job.gossip, job.model, []
+        if gossip.rejoined:
+            assert gossip.step >= 10 and job.optimizer.state and model[1].num_batches_tracked >= 10
+            assert gossip.all_gather(rank()) == [1]
+            drawn = torch.rand(4)
+            mlp(norm=True)
+            assert not drawn.equal(torch.rand(4))
+        while gossip.step < 20 or sizes[-10:] != [3] * 10:
+            job.train()
+            if (gossip.step, rank()) == (10, 1):
+                signal.raise_signal(signal.SIGKILL)
+            weights = gossip.all_gather(torch.cat([flat(model), model[1].running_mean]))
+            sizes.append(len(weights))
+            assert gossip.all_reduce(1, "sum") == len(weights)
+            with gossip.averaged_model():
+                assert_close(torch.cat([flat(model), model[1].running_mean]), torch.stack(weights).mean(0))
+            if len(weights) == 2:
+                with raises("peer 1 has left", kind=gossamer.SourceLostError):
+                    gossip.broadcast("value", src=1)
+        gossip.finish()
+        return [size for size, _ in itertools.groupby(sizes)], flat(model)
+
+    def supervise():
+        assert rank() != 1 or exit_code_of(run) == -signal.SIGKILL
+        return run()
+
+    sizes, models = zip(*launch(supervise, 3), strict=True)
+    assert sizes == ([3, 2, 3], [3], [3, 2, 3])
+    assert_identical(models[1], models[0])
+
+
+def test_averaging_survives_loss_of_buffer_source():
+    def run():
+        job = Job()
+        job.train(3)
+        means = job.gossip.all_gather(job.model[1].running_mean)
+        if rank() == 0:
+            job.gossip._comm.broadcast_tensor = lambda *_: signal.raise_signal(signal.SIGKILL)
+        with job.gossip.averaged_model():
+            assert_close(job.model[1].running_mean, (means[1] + means[2]) / 2)
+        job.gossip.finish()
+
+    assert launch(exit_code_of, 3, run) == [-signal.SIGKILL, 0, 0]
+
+
+@pytest.mark.parametrize("survivors", [[0], [2, 3]])
+def test_quorum_loss_saves_progress(survivors):
+    trained = FORK.Barrier(4)
+
+    def run():
+        job = Job(out="out")
+        job.train(12)
+        job.gossip.barrier()
+        trained.wait()
+        if rank() not in survivors:
+            signal.raise_signal(signal.SIGKILL)
+        job.train(10**6)
+
+    assert launch(exit_code_of, 4, run) == [5 if peer in survivors else -signal.SIGKILL for peer in range(4)]
+    assert resumed_steps("out/checkpoints", 4) == [12] * 4
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_sigterm_saves_progress_on_every_disk(recipe):
+    def run():
+        job = Job(**RECIPES[recipe])
+        job.gossip.resume(f"disk-{rank()}")
+        job.train(12)
+        job.gossip.barrier()
+        signal.raise_signal(signal.SIGTERM)
+        job.train(10**6)
+
+    assert launch(exit_code_of, 3, run) == [130] * 3
+    for lost in 0, 1:
+        shutil.rmtree(f"disk-{lost}")
+    newest = max(int(path.parent.name) for path in Path("disk-2").glob("*/manifest*"))
+    assert newest >= 12
+    assert resumed_steps("disk-{}", 3, **RECIPES[recipe]) == [newest] * 3
+
+    for path in Path("disk-2").glob("*/*.safetensors"):
+        path.write_bytes(b"damaged")
+    with raises("none is usable"):
+        resumed_steps("disk-{}", 3)
+
+
+def test_last_peer_continues_after_rank_0_is_preempted():
+    def run():
+        job = Job(out="out")
+        job.train(5)
+        if rank() == 0:
+            signal.raise_signal(signal.SIGTERM)
+        while len(job.gossip.all_gather(None)) == 2:
+            job.train()
+        job.train(5)
+        job.gossip.finish()
+
+    assert launch(exit_code_of, 2, run) == [130, 0]
+    assert Path("out/model.safetensors").exists()
+
+
+def test_sigterm_saves_while_neighbour_hangs():
+    stopped = FORK.Event()
+
+    def run():
+        job = Job(out="out", overlap="none", timeouts={"stall": "100 ms"})
+        job.train(5)
+        job.gossip.barrier()
+        if rank() == 0:
+            return stopped.wait()
+        signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(SystemExit, match="130"):
+            job.train()
+        stopped.set()
+
+    launch(run, 2)
+    assert resumed_steps("out/checkpoints", 2) == [5, 5]
+
+
+def test_checkpoint_setting_saves_without_calls():
+    def run():
+        job = Job(out="out", checkpoint={"every": "10 steps"})
+        job.train(35)
+        job.gossip.finish()
+
+    launch(run, 2)
+    assert sorted(os.listdir("out/checkpoints")) == ["20", "30"]
+    assert resumed_steps("out/checkpoints", 3) == [30] * 3
+
+
+def test_stale_disk_does_not_hide_newer_checkpoint():
+    def run(saving_rank):
+        job = Job()
+        job.gossip.resume(f"disk-{rank()}")
+        job.train(30)
+        if rank() == saving_rank:
+            job.gossip.save(f"disk-{rank()}")
+        job.gossip.finish()
+
+    for saving_rank in 0, 0, 1:
+        launch(run, 2, saving_rank)
+    assert resumed_steps("disk-{}", 2) == [90, 90]
+
+
+@pytest.mark.parametrize("recipe", RECIPES)
+def test_state_dict_round_trip(recipe):
+    def run(saved):
+        job = Job(**RECIPES[recipe])
+        if saved:
+            state, weights = saved[rank()]
+            job.gossip.load_state_dict(state)
+            assert job.gossip.step == 11
+            assert_identical(flat(job.model), weights)
+        job.train(11)
+        with job.gossip:
+            return job.gossip.state_dict(), flat(job.model)
+
+    launch(run, 2, launch(run, 2, None))
+
+
+RESTARTED = """
+import os, torch, gossamer
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+with gossamer.join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+    gossip.resume("checkpoints")
+    os.write(1, f"{gossip.step} ".encode())
+    while os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        if (gossip.rank, gossip.step) == (1, 50):
+            os.kill(os.getpid(), 9)
+        model(torch.randn(8)).square().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+"""
+
+
+def test_torchrun_restart_resumes():
+    Path("train.py").write_text(RESTARTED)
+    options = ["--standalone", "--nproc-per-node=2", "--max-restarts=1"]
+    output = subprocess.check_output([sys.executable, "-m", "torch.distributed.run", *options, "train.py"])
+    steps = [int(word) for word in output.split()]
+    assert steps[:2] == [0, 0] and steps[2] == steps[3] >= 49

@@ -3,12 +3,14 @@
 import contextlib
 import shutil
 import warnings
+import zlib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
 
+from .. import _rng
 from .._replica import LocalHook
 from ..errors import ConfigError
 from ..gossip import Gossip
@@ -23,8 +25,12 @@ class FrameworkGossip(Gossip):
     Args:
         model: The model, already on its device.
         settings: Arguments of ``Gossip``. ``out`` defaults to None, because the framework writes the results.
+            Elastic runs also need ``checkpoint_dir``.
         world_size: Number of processes over which the framework shards the data.
         sharding_remedy: What to do if that is not the number of processes in the run.
+
+    Attributes:
+        elastic: Whether each member is a separate framework job, whose checkpoints Gossamer manages.
     """
 
     def __init__(
@@ -33,18 +39,46 @@ class FrameworkGossip(Gossip):
         if "gradient_accumulation_steps" in settings:
             raise ConfigError("set gradient accumulation in the framework, not in Gossamer's settings")
         arguments: dict[str, Any] = {"out": None, **settings}
+        checkpoint_dir = arguments.pop("checkpoint_dir", None)
         super().__init__(model, **arguments)
         with self._comm.worker(recoverable=False) as worker:
-            if worker.elastic:
-                raise ConfigError(
-                    "the framework's process group does not support elastic membership; remove the "
-                    "'membership' setting and restart from a checkpoint after a failure"
-                )
-            if world_size != self.world_size:
+            self.elastic = worker.elastic
+            if self.elastic:
+                self._start_elastic(world_size, checkpoint_dir)
+            elif checkpoint_dir:
+                raise ConfigError("checkpoint_dir is for elastic runs; use the framework's checkpoints")
+            elif world_size != self.world_size:
                 raise ConfigError(
                     f"the run has {self.world_size} processes, but the framework shards the data over "
                     f"{world_size}; {sharding_remedy}"
                 )
+
+    def _start_elastic(self, world_size: int, checkpoint_dir: str | None) -> None:
+        if world_size != self.world_size // self.num_nodes:
+            raise ConfigError(
+                "the framework's process group cannot survive a failure, so it must not span several elastic "
+                "members; start each with its own `torchrun --standalone`, or remove the 'membership' setting "
+                "and restart from a checkpoint after a failure"
+            )
+        if not checkpoint_dir:
+            raise ConfigError("an elastic run saves its own checkpoints; add the setting checkpoint_dir")
+        self.resume(checkpoint_dir)
+        _rng.branch(self.data_seed())
+
+    def data_seed(self) -> int:
+        """Returns a seed offset that gives each elastic member a new data order whenever it starts."""
+        return zlib.crc32(f"{self.node_rank} {self.step}".encode())
+
+    def require_for_elastic(self, settings: Mapping[str, object]) -> None:
+        """Raises ConfigError unless each of the named framework settings is in effect."""
+        if missing := [name for name, in_effect in settings.items() if not in_effect]:
+            raise ConfigError(
+                "the members of an elastic run share only their step count and Gossamer's checkpoints; use "
+                + " and ".join(missing)
+            )
+
+    def register_schedulers(self, schedulers: Sequence[Any]) -> None:
+        self.register_state(**{f"scheduler_{index}": item for index, item in enumerate(schedulers)})
 
     def _check_training_loop(self) -> None:
         """Accepts the framework's loop, which a plain ``join()`` rejects."""
@@ -56,6 +90,8 @@ class FrameworkGossip(Gossip):
 
     def save_peer_state(self, directory: Path) -> None:
         """Collective: replaces ``directory`` with every peer's model, optimizer and algorithm state."""
+        if self.elastic:
+            return
         if self.local_rank == 0:  # state from an earlier run would override the framework's new checkpoint
             shutil.rmtree(directory, ignore_errors=True)
         if self.has_peer_state:
@@ -65,6 +101,7 @@ class FrameworkGossip(Gossip):
 
     def load_peer_state(self, directory: Path) -> None:
         """Collective: restores ``save_peer_state()``, after the framework has loaded its own checkpoint."""
+        self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
         if self.has_peer_state and self.step == 0 and not self.resume(directory, read_only=True):
             self.warn(f"no per-peer state in {directory}; all peers resume from the checkpoint's model")
 

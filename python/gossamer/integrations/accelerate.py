@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from accelerate import Accelerator
-from accelerate.data_loader import DataLoaderDispatcher
+from accelerate.data_loader import DataLoaderDispatcher, SeedableRandomSampler
 from accelerate.utils import DDPCommunicationHookType
 from torch import Tensor, nn
 
@@ -52,6 +52,8 @@ class GossipAccelerator(Accelerator):
         self._join()
         for loader in self._dataloaders:
             check_data_loader(self.gossip, loader)
+        if self.gossip and self.gossip.active and self.gossip.elastic:
+            self._prepare_elastic(self.gossip)
         return prepared
 
     def prepare_model(
@@ -88,9 +90,21 @@ class GossipAccelerator(Accelerator):
                 "`with accelerator.averaged_model():` or after accelerator.end_training()",
             )
 
+    def _prepare_elastic(self, gossip: FrameworkGossip) -> None:
+        # Accelerate would step a scheduler once per process, which a joining node could not catch up with.
+        repeats = self.num_processes > 1 and self.step_scheduler_with_optimizer and not self.split_batches
+        gossip.require_for_elastic(
+            {"step_scheduler_with_optimizer=False": not (repeats and self._schedulers)}
+        )
+        self._register_state(gossip)
+        for loader in self._dataloaders:
+            reseed_data_loader(gossip, loader)
+
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
-        gossip.register_scaler(self.scaler, self._schedulers)
+        if gossip.elastic:
+            gossip.register_schedulers([wrapper.scheduler for wrapper in self._schedulers])
+        gossip.register_scaler(self.scaler, () if gossip.elastic else self._schedulers)
 
     def averaged_model(self) -> contextlib.AbstractContextManager[Any]:
         """Collective: temporarily replaces the prepared models with their averages over all peers."""
@@ -193,6 +207,16 @@ def settings_for(accelerator: Accelerator, settings: Mapping[str, Any] | None) -
             raise ConfigError("comm_hook requires DDP; use Gossamer's 'compression' setting instead")
         result.setdefault("broadcast_buffers", ddp.broadcast_buffers is not False)
     return result
+
+
+def reseed_data_loader(gossip: FrameworkGossip, loader: Any) -> None:
+    """Gives an elastic member its own data order. Samplers that use the global generator already have one."""
+    batches = getattr(loader, "batch_sampler", None)
+    sampler: Any = getattr(getattr(batches, "batch_sampler", batches), "sampler", None)
+    if isinstance(sampler, SeedableRandomSampler):
+        sampler.initial_seed = (sampler.initial_seed + gossip.data_seed()) % 2**63
+    elif generator := getattr(sampler, "generator", None):
+        generator.manual_seed((generator.initial_seed() + gossip.data_seed()) % 2**63)
 
 
 def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:

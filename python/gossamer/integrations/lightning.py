@@ -82,6 +82,33 @@ class GossipStrategy(DDPStrategy):
         super().setup_optimizers(trainer)
         if gossip := self._running:
             gossip.attach(*(optimizer for optimizer in self.optimizers if optimizer.param_groups))
+            if gossip.elastic:
+                self._prepare_elastic(gossip, trainer)
+
+    def _prepare_elastic(self, gossip: FrameworkGossip, trainer: Trainer) -> None:
+        by_step = trainer.check_val_every_n_epoch is None and not trainer._val_check_time_interval
+        gossip.require_for_elastic(
+            {
+                "max_steps without max_epochs": trainer.max_steps > 0 and trainer.max_epochs in (None, -1),
+                "enable_checkpointing=False": not trainer.checkpoint_callbacks,
+                "automatic optimization": trainer.lightning_module.automatic_optimization,
+                "check_val_every_n_epoch=None with a val_check_interval of whole steps": not trainer.enable_validation
+                or (by_step and (trainer.val_check_interval or 0) % trainer.accumulate_grad_batches == 0),
+                "schedulers with interval='step'": all(
+                    c.interval == "step" for c in self.lr_scheduler_configs
+                ),
+            }
+        )
+        gossip.register_schedulers([config.scheduler for config in self.lr_scheduler_configs])
+        _set_global_step(trainer, gossip.step)
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        """Arguments of the sampler. Elastic members each shuffle the whole data set differently."""
+        arguments = super().distributed_sampler_kwargs
+        if (gossip := self._running) and gossip.elastic:
+            arguments["seed"] = int(os.environ.get("PL_GLOBAL_SEED", 0)) + gossip.data_seed()
+        return arguments
 
     def block_backward_sync(self) -> Any:
         """Suspends gradient reduction during gradient accumulation."""
@@ -189,6 +216,8 @@ class _RunCallback(Callback):
     ) -> None:
         if not (gossip := self._strategy._running):
             return
+        if gossip.elastic and not trainer.fit_loop._should_accumulate():
+            _set_global_step(trainer, gossip.step)
         if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
             gossip.log_loss(outputs["loss"] * trainer.accumulate_grad_batches)
         step, interval = trainer.global_step, trainer.log_every_n_steps
@@ -207,14 +236,26 @@ class _RunCallback(Callback):
             self._strategy.gossip.abort(exception)
 
 
+def _set_global_step(trainer: Any, step: int) -> None:
+    """Aligns the counters that end training and trigger validation with an elastic run's step count."""
+    loop = trainer.fit_loop.epoch_loop
+    progress = loop.automatic_optimization.optim_progress.optimizer.step.total
+    loop._batches_that_stepped += step - progress.completed
+    progress.ready = progress.completed = step
+    loop.batch_progress.total.ready = step * trainer.accumulate_grad_batches
+
+
 def _handle_sigterm_locally(trainer: Any) -> None:
     """Removes the broadcast of a SIGTERM flag before every batch, for which Lightning has no option.
 
-    A process that receives the signal still stops after its batch, and then aborts the run.
+    A process that receives the signal still stops after its batch, and then aborts the run. An elastic
+    member saves a checkpoint and leaves instead.
     """
     signals, launcher = trainer._signal_connector, trainer.strategy.launcher
 
     def notify(number: int, _: object) -> None:
+        if trainer.strategy.gossip.elastic:
+            return trainer.strategy.gossip.request_stop()
         if launcher and not signals.received_sigterm:
             launcher.kill(number)
         signals.received_sigterm = True

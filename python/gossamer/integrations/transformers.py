@@ -11,7 +11,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
-from .accelerate import check_data_loader, settings_for
+from .accelerate import check_data_loader, reseed_data_loader, settings_for
 
 __all__ = ["GossipTrainer"]
 
@@ -137,6 +137,25 @@ class _RunCallback(TrainerCallback):
         if args.include_num_input_tokens_seen != "no":
             gossip.warn_about_barrier("include_num_input_tokens_seen", "disable it")
         check_data_loader(gossip, objects["train_dataloader"])
+        if gossip.elastic:
+            gossip.require_for_elastic(
+                {
+                    "max_steps": args.max_steps > 0,
+                    "save_strategy='no'": args.save_strategy == "no",
+                    "eval_strategy='steps'": args.eval_strategy != "epoch",
+                }
+            )
+            gossip.register_schedulers([objects["lr_scheduler"]])
+            reseed_data_loader(gossip, objects["train_dataloader"])
+            self.on_step_end(args, state, control)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        trainer = self._trainer
+        if trainer.gossip and trainer.gossip.elastic:  # the step count jumps when a peer resumes or rejoins
+            skipped = trainer.gossip.step - state.global_step
+            state.global_step += skipped
+            trainer._initial_global_step += skipped
+            trainer._globalstep_last_logged += skipped
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer.gossip:

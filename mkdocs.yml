@@ -15,6 +15,7 @@ nav:
       - clusters.md
       - gpu.md
       - checkpoints.md
+      - fault-tolerance.md
       - monitoring.md
       - sweep.md
       - simulator.md

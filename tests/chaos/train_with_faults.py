@@ -149,7 +149,10 @@ def main() -> int:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # unwinds, which removes the peers and namespaces
     directory = Path(tempfile.mkdtemp(prefix="gossamer-chaos-"))
     print(f"logs are in {directory}", flush=True)
-    os.environ["GOSSAMER_KEY"] = secrets.token_hex(32)
+    key = directory / "key"
+    key.touch(0o600)
+    key.write_text(secrets.token_hex(32))
+    os.environ["GOSSAMER_KEY_FILE"] = str(key)
     torch.set_num_threads(1)
     corpus, rng = workloads.Corpus(), random.Random(args.seed)
     workloads.make_optimizer(torch.nn.Linear(1, 1), 1).step()  # triggers slow imports before forking

@@ -227,6 +227,19 @@ void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
   completed_.push_back(mean_of(rows));
   completed_.back().step = steps / latest_.size();
   completed_.back().consensus_distance = row.consensus_distance;
+  check_drift(completed_.back(), latest_);
+}
+
+void MetricsAggregator::check_drift(const Status& status, const std::map<PeerId, messages::Record>& records) {
+  // The mean squared norm of the models is the squared norm of their average plus the squared distance.
+  double mean_square = 0;
+  for (const auto& [peer, record] : records)
+    for (const double value : record.sketch)
+      mean_square += value * value / static_cast<double>(records.size());
+  const double distance = status.consensus_distance, norm = std::sqrt(mean_square - distance * distance);
+  if (const auto warning =
+          drift_.observe({status.step, distance, norm, records.begin()->second.record.learning_rate}))
+    log_.warn("{}", *warning);
 }
 
 // Computes the consensus distance and writes the rows of a step that all peers have reported.
@@ -243,6 +256,7 @@ void MetricsAggregator::complete_step(std::uint64_t step) {
     write(row);
   }
   completed_.push_back(mean_of(rows));
+  check_drift(completed_.back(), records);
   steps_.erase(step);
 }
 

@@ -1,0 +1,42 @@
+// Detects local models that drift apart, from the consensus distances in the metrics.
+#pragma once
+
+#include <cstdint>
+#include <deque>
+#include <optional>
+#include <string>
+
+#include "runtime/config/options.h"
+
+namespace gossamer {
+
+class DriftDetector {
+ public:
+  struct Sample {
+    std::uint64_t step = 0;
+    double distance = 0;    // consensus distance
+    double model_norm = 0;  // 2-norm of the averaged model
+    double learning_rate = 0;
+  };
+
+  // `options` must outlive the detector.
+  explicit DriftDetector(const ExchangeOptions& options) : options_(options) {}
+
+  // Takes samples in step order. Returns a warning with a remedy if the distance is large and still growing,
+  // or grows much faster than the learning rate explains. Warns again whenever the distance has doubled.
+  std::optional<std::string> observe(const Sample& sample);
+
+ private:
+  bool is_drifting(const Sample& sample) const;
+
+  const ExchangeOptions& options_;
+  std::optional<std::uint64_t> first_step_;
+  std::deque<Sample> recent_;  // the second half of the observed steps
+  // Maxima over the first half.
+  double earlier_distance_ = 0, earlier_lr_ = 0;
+  double peak_lr_ = 0;
+  int evidence_ = 0;  // rises with each sample that indicates drift, and falls otherwise
+  double reported_distance_ = 0;
+};
+
+}  // namespace gossamer

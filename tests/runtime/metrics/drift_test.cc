@@ -1,0 +1,45 @@
+#include "runtime/metrics/drift.h"
+
+#include <gtest/gtest.h>
+
+#include <cmath>
+#include <vector>
+
+namespace gossamer {
+namespace {
+
+using Curve = double (*)(double step);
+
+// Returns the warnings of a 1,000-step run whose model has norm 1.
+std::vector<std::string> drift_warnings(
+    Curve distance, const ExchangeOptions& options = {}, Curve lr = [](double) { return 1.; }) {
+  DriftDetector detector(options);
+  std::vector<std::string> warnings;
+  for (std::uint32_t step = 10; step <= 1000; step += 10)
+    if (const auto warning = detector.observe({step, distance(step), 1, lr(step)}))
+      warnings.push_back(*warning);
+  return warnings;
+}
+
+TEST(Drift, WarnsAtEachDoublingOfLargeDistance) {
+  const auto warnings = drift_warnings([](double step) { return step / 2000; },
+                                       {.algorithm = "choco-sgd", .mixing = {.step_size = 0.4}});
+  ASSERT_EQ(warnings.size(), 2u);
+  EXPECT_NE(warnings[0].find("by step 430"), std::string::npos) << warnings[0];
+  EXPECT_NE(warnings[0].find("mixing.step_size"), std::string::npos);
+}
+
+TEST(Drift, WarnsAboutExponentialGrowthOfSmallDistance) {
+  EXPECT_FALSE(drift_warnings([](double step) { return 0.03 * std::exp(step / 100 - 10); }).empty());
+}
+
+TEST(Drift, IgnoresHealthyRuns) {
+  EXPECT_TRUE(drift_warnings([](double) { return 0.05; }).empty());
+  EXPECT_TRUE(drift_warnings([](double step) { return 100 / step; }).empty());
+  EXPECT_TRUE(drift_warnings([](double step) { return step == 500 ? 0.5 : 0.05; }).empty());
+  const Curve warmup = [](double step) { return step < 500 ? 0.001 : 0.1; };
+  EXPECT_TRUE(drift_warnings(warmup, {}, warmup).empty());
+}
+
+}  // namespace
+}  // namespace gossamer

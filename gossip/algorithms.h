@@ -45,6 +45,7 @@ struct MixerSetup {
   double bound = 16;
   std::size_t rank = 1;              // power-gossip: columns of each basis
   std::size_t power_iterations = 1;  // power-gossip: iterations per round
+  std::uint32_t hops = 1;            // d-psgd: averaging steps per round
   std::uint64_t seed = 1;
   Scope scope = Scope::tensor;  // of the compressor
   OuterOptions outer = {};      // diloco

@@ -15,12 +15,6 @@
 namespace gossamer {
 namespace {
 
-void drop_edges(PeerId peer, Neighbourhood& edges) {
-  const auto ends_there = [&](const Edge& edge) { return edge.peer == peer; };
-  std::erase_if(edges.in, ends_there);
-  std::erase_if(edges.out, ends_there);
-}
-
 // Returns a list such as "peer 1, peer 3".
 std::string format_senders(std::span<const Arrival> arrivals) {
   std::string text;
@@ -106,6 +100,11 @@ BucketEngine::ViewGraph BucketEngine::with_graph(const View& view) const {
   return {view, repair_topology(topology_, std::move(absent))};
 }
 
+// The edges of one hop of the next round.
+Neighbourhood BucketEngine::next_edges(const ViewGraph& view, std::uint32_t hop) const {
+  return graph(view).at(next_round_ / setup_.fragments * traits_.hops + hop, setup_.self);
+}
+
 std::vector<PeerId> BucketEngine::neighbours() const {
   std::vector<PeerId> peers = potential_neighbours(graph(views_.back()), setup_.self);
   std::erase_if(peers, [&](PeerId peer) { return !view().has(peer); });
@@ -161,10 +160,19 @@ void BucketEngine::forget(PeerId peer) {
       cut |= drop_receiver(exchange, peer);
       enqueue(round, exchange);
     }
-    drop_edges(peer, round.edges);
+    drop_edges(peer, round);
     stats_.cut_short += cut;
   }
   for (Exchange& reply : replies_) drop_receiver(reply, peer);
+}
+
+void BucketEngine::drop_edges(PeerId peer, OpenRound& round) {
+  const auto drop = [peer](Neighbourhood& hop) {
+    for (auto* edges : {&hop.in, &hop.out})
+      std::erase_if(*edges, [peer](const Edge& edge) { return edge.peer == peer; });
+  };
+  drop(round.edges);
+  std::ranges::for_each(round.later_hops, drop);
 }
 
 // Returns whether a payload was still addressed to `peer`.
@@ -203,17 +211,19 @@ void BucketEngine::publish(std::span<float> vector, double learning_rate) {
 
   while (view_ends()) next_view();
   OpenRound& round = open_[next_round_];
-  round.edges = graph(views_.front()).at(next_round_ / setup_.fragments, setup_.self);
+  round.edges = next_edges(views_.front(), 0);
+  for (std::uint32_t hop = 1; hop < traits_.hops; ++hop)
+    round.later_hops.push_back(next_edges(views_.front(), hop));
   for (std::size_t later = 1; later < views_.size(); ++later)
-    for (const PeerId peer : changed(views_[later - 1].view, views_[later].view))
-      drop_edges(peer, round.edges);
+    for (const PeerId peer : changed(views_[later - 1].view, views_[later].view)) drop_edges(peer, round);
   round.info = {.round = next_round_++,
                 .self = setup_.self,
                 .peers = setup_.peers,
                 .edges = &round.edges,
                 .learning_rate = learning_rate,
                 .slot = slots_.back(),
-                .view = views_.front().view.number};
+                .view = views_.front().view.number,
+                .later_hops = round.later_hops};
   slots_.pop_back();
   round.opened = clock_.now();
   round.request_due = round.opened + round.timeout;
@@ -246,20 +256,15 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const 
   }
 
   Plan plan = mixer_.begin(stream_, exchange.info, snapshot);
-  for (const Await& await : plan.await) {
-    const auto reaches_sender = [&](const Outgoing& what) {
-      return std::ranges::find(what.to, await.from) != what.to.end();
-    };
-    if (std::ranges::none_of(plan.send, reaches_sender)) round.unaware.insert(await.from);
-  }
   // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every round.
   for (Outgoing& what : plan.send) {
     if (setup_.backup_workers == 0 || what.to.empty()) continue;
     const auto shift = static_cast<std::ptrdiff_t>(mix_seed(setup_.self, round.info.round) % what.to.size());
     std::rotate(what.to.begin(), what.to.begin() + shift, what.to.end());
   }
-  if (!plan.send.empty()) exchange.state = Exchange::State::deferred;
+  if (!plan.send.empty() || plan.continues) exchange.state = Exchange::State::deferred;
   set_plan(exchange, std::move(plan));
+  find_unaware_senders(round, exchange);
   enqueue(round, exchange);
   if (traits_.asynchronous) collect_result(exchange);
 }
@@ -267,7 +272,17 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const 
 void BucketEngine::set_plan(Exchange& exchange, Plan plan) {
   for (Outgoing& what : plan.send) exchange.sends.push_back({std::move(what), std::nullopt, {}});
   exchange.awaits = std::move(plan.await);
+  exchange.continues = plan.continues;
   exchange.grace_deadline.reset();
+}
+
+void BucketEngine::find_unaware_senders(OpenRound& round, const Exchange& exchange) {
+  for (const Await& await : exchange.awaits) {
+    const auto reaches_sender = [&](const Pending& pending) {
+      return std::ranges::find(pending.what.to, await.from) != pending.what.to.end();
+    };
+    if (std::ranges::none_of(exchange.sends, reaches_sender)) round.unaware.insert(await.from);
+  }
 }
 
 void BucketEngine::enqueue(OpenRound& round, Exchange& exchange) {
@@ -434,13 +449,14 @@ Result<> BucketEngine::advance(OpenRound& round, Exchange& exchange) {
     GOSSAMER_TRY(send(exchange));
     // Finish sending first, because mixing may overwrite the source data of unsent payloads.
     if (!exchange.sends.empty()) break;
-    if (exchange.awaits.empty()) {
+    if (exchange.awaits.empty() && !exchange.continues) {
       if (!traits_.asynchronous) collect_result(exchange);
       exchange.state = Exchange::State::done;
       break;
     }
     GOSSAMER_TRY_ASSIGN(const bool received, receive(round, exchange));
     if (!received) break;
+    if (traits_.hops > 1) find_unaware_senders(round, exchange);
   }
   return release_consumed();
 }
@@ -576,7 +592,10 @@ void BucketEngine::add_senders(std::set<PeerId>& senders) const {
     for (const Exchange& exchange : round.exchanges)
       for (const Await& await : exchange.awaits) senders.insert(await.from);
   for (const Inbox::Key& key : missing_) senders.insert(key.from);
-  const Neighbourhood next = graph(views_.back()).at(next_round_ / setup_.fragments, setup_.self);
+  for (const auto& [number, round] : open_)
+    for (const Neighbourhood& hop : round.later_hops)
+      for (const Edge& edge : hop.in) senders.insert(edge.peer);
+  const Neighbourhood next = next_edges(views_.back(), 0);
   for (const Edge& edge : next.in) senders.insert(edge.peer);
 }
 

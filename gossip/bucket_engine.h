@@ -118,12 +118,14 @@ class BucketEngine {
     RoundInfo info;
     std::vector<Pending> sends;
     std::vector<Await> awaits;
+    bool continues = false;              // see Plan
     Buffer<float> snapshot;              // empty in async and in-place rounds
     std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
   };
   struct OpenRound {
     RoundInfo info;
     Neighbourhood edges;
+    std::vector<Neighbourhood> later_hops;
     std::vector<Exchange> exchanges;  // by chunk
     std::deque<Exchange*> queue;      // exchanges that may be able to progress, in FIFO order
     std::size_t active = 0;           // number of active exchanges
@@ -145,14 +147,17 @@ class BucketEngine {
   // Membership.
   const Topology& graph(const ViewGraph& view) const { return view.reduced ? *view.reduced : topology_; }
   ViewGraph with_graph(const View& view) const;
+  Neighbourhood next_edges(const ViewGraph& view, std::uint32_t hop) const;
   bool view_ends() const;
   void next_view();
   void forget(PeerId peer);
+  static void drop_edges(PeerId peer, OpenRound& round);
   bool drop_receiver(Exchange& exchange, PeerId peer);
 
   // Rounds.
   void begin(OpenRound& round, std::uint32_t index, std::span<const float> vector);
   static void set_plan(Exchange& exchange, Plan plan);
+  static void find_unaware_senders(OpenRound& round, const Exchange& exchange);
   static void enqueue(OpenRound& round, Exchange& exchange);
   Result<> advance(OpenRound& round, std::size_t window);
   Result<> advance(OpenRound& round, Exchange& exchange);

@@ -49,11 +49,12 @@ struct RoundInfo {
   Round round = 0;
   PeerId self = 0;
   std::size_t peers = 0;
-  const Neighbourhood* edges = nullptr;  // this round's edges and weights
-  double learning_rate = 0;              // used in the preceding local step
-  std::size_t slot = 0;                  // unique among open rounds; less than max_open_rounds
-  std::uint32_t view = 0;                // number of the view that the round belongs to
-  std::uint32_t chunk = 0;               // index into Mixer::chunks()
+  const Neighbourhood* edges = nullptr;            // this round's edges and weights
+  double learning_rate = 0;                        // used in the preceding local step
+  std::size_t slot = 0;                            // unique among open rounds; less than max_open_rounds
+  std::uint32_t view = 0;                          // number of the view that the round belongs to
+  std::uint32_t chunk = 0;                         // index into Mixer::chunks()
+  std::span<const Neighbourhood> later_hops = {};  // the edges of the hops after the first
 };
 
 // A payload that is encoded once and sent to every peer in `to`.
@@ -73,6 +74,7 @@ struct Await {
 struct Plan {
   std::vector<Outgoing> send;
   std::vector<Await> await;
+  bool continues = false;  // call arrived() even if there are no senders, or all of them leave
 };
 
 // Describes the output of encode().
@@ -112,6 +114,7 @@ struct MixerTraits {
   bool corrects_gradient = false;     // implements gradient()
   bool uses_graph = true;             // false if the algorithm has its own schedule (all-reduce)
   std::optional<PeerId> server = {};  // the parameter server, whose model is the result of the run
+  std::uint32_t hops = 1;             // number of consecutive graphs of the schedule that one round uses
 };
 
 // Rounds up the offset of an encoded vector within a payload. Device codecs need aligned loads.

@@ -28,6 +28,7 @@
 #include "runtime/launcher/exit_code.h"
 #include "runtime/node/node_group.h"
 #include "runtime/worker/script.h"
+#include "trainer/lr_scale.h"
 
 namespace gossamer {
 namespace {
@@ -343,6 +344,7 @@ void bind_options(nb::module_& module) {
       .def_rw("consistency", &Options::consistency)
       .def_rw("output_dir", &Options::output_dir, nb::for_setter(nb::arg().none()))
       .def_rw("force", &Options::force)
+      .def_rw("allow_default_overlap", &Options::allow_default_overlap)
       .def_rw("device", &Options::device, nb::for_setter(nb::arg().none()))
       .def("use_torch_allocator",
            [](Options& options, const std::string& library, int device) {
@@ -378,6 +380,33 @@ void bind_options(nb::module_& module) {
       });
 }
 
+void bind_lr_scale(nb::module_& module) {
+  using Samples = nb::ndarray<const float, nb::shape<2, -1>, nb::c_contig, nb::device::cpu>;
+  nb::class_<LrScaleEstimator>(module, "LrScaleEstimator")
+      .def(nb::init<>())
+      .def_ro_static("SAMPLE_SIZE", &LrScaleEstimator::kSampleSize)
+      .def_prop_ro("windows", &LrScaleEstimator::windows)
+      .def("scale", &LrScaleEstimator::scale)
+      .def("observe",
+           [](LrScaleEstimator& self, const Samples& samples) {
+             const std::size_t size = samples.shape(1);
+             self.observe({samples.data(), size}, {samples.data() + size, size});
+           })
+      .def("save",
+           [](const LrScaleEstimator& self) {
+             Writer writer;
+             self.save(writer);
+             return nb::bytes(writer.view().data(), writer.view().size());
+           })
+      .def("load", [](LrScaleEstimator& self, const nb::bytes& state) {
+        Reader reader(std::string_view(state.c_str(), state.size()));
+        self = LrScaleEstimator::load(reader);
+        if (!reader.ok())
+          raise_error({Errc::corrupt,
+                       "the saved learning-rate multiplier is corrupt; resume from another checkpoint"});
+      });
+}
+
 void bind_properties(nb::class_<PythonWorker>& type) {
   type.def_prop_ro("rank", [](Self self) { return self.session().rank(); })
       .def_prop_ro("peers", [](Self self) { return self.session().peers(); })
@@ -401,7 +430,8 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("steps", [](Self self) { return self.worker().steps(); })
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
-      .def_prop_ro("lr_scale", [](Self self) { return self.worker().lr_scale(); })
+      .def_prop_ro("max_lr_scale", [](Self self) { return self.worker().max_lr_scale(); })
+      .def_prop_ro("optimizer_average_due", [](Self self) { return self.worker().optimizer_average_due(); })
       .def_prop_ro("should_stop", [](Self self) { return self.worker().should_stop(); })
       .def_prop_ro("buckets", [](Self self) {
         std::vector<std::pair<std::size_t, std::size_t>> ranges;
@@ -579,6 +609,7 @@ NB_MODULE(_core, module) {
   bind_enums(module);
   bind_functions(module);
   bind_options(module);
+  bind_lr_scale(module);
   nanobind::class_<PythonWorker> worker(module, "Worker");
   bind_properties(worker);
   bind_training(worker);

@@ -465,6 +465,9 @@ class WatchedOptimizer final : public Optimizer {
       : inner_(std::move(inner)), self_(self), chunks_(std::move(chunks)) {}
 
   void begin(double learning_rate) override { inner_->begin(learning_rate); }
+  void set_max_lr_scale(double limit) override { inner_->set_max_lr_scale(limit); }
+  std::optional<double> lr_scale() const override { return inner_->lr_scale(); }
+  std::vector<std::span<float>> moments() override { return inner_->moments(); }
 
   void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
              std::span<float> model) override {

@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -25,6 +26,13 @@ class Optimizer {
   // parameter must be updated exactly once per step, in any order.
   virtual void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
                      std::span<float> model) = 0;
+
+  // Sets the upper limit of the automatic learning-rate multiplier (lr_scale.h), which is initially 1.
+  virtual void set_max_lr_scale(double) {}
+  // The multiplier for the next step. No value if the optimizer does not use one.
+  virtual std::optional<double> lr_scale() const { return std::nullopt; }
+  // The momentum buffers, which the caller may average across peers between steps.
+  virtual std::vector<std::span<float>> moments() = 0;
 
   // Serialize and restore the optimizer state (momentum buffers and step count).
   virtual void save(Writer& writer) const = 0;

@@ -8,6 +8,8 @@
 // With a rounding codec (fp16, bf16) the difference is taken between the rounded models of both ends,
 // Q(x_j) - Q(x_i), which preserves the mean where Q(x_j) - x_i would not.
 //
+// With `mixing.hops`, a round repeats the update on consecutive graphs of the schedule, one phase per hop.
+//
 // With `synchronization: stale`, a correction may be s rounds late. For an eigenvalue l of W - I, which lies
 // in [-2, 0], the recurrence x_{t+1} = x_t + l x_{t-s} is stable only if -l < 2 sin(pi / (2 (2s + 1)))
 // (Levin and May 1976). Corrections are therefore damped by sin(pi / (2 (2s + 1))), which is 0.5, 0.309 and
@@ -83,7 +85,65 @@ class Dpsgd final : public Mixer {
   std::vector<NeighbourSum> rounds_;  // by RoundInfo::slot
 };
 
-Result<std::unique_ptr<Mixer>> make_dpsgd(const MixerSetup& setup) { return std::make_unique<Dpsgd>(setup); }
+class MultiHopDpsgd final : public Mixer {
+ public:
+  explicit MultiHopDpsgd(const MixerSetup& setup) : setup_(setup) {}
+
+  std::string_view name() const override { return "d-psgd"; }
+  MixerTraits traits() const override { return {.hops = setup_.hops}; }
+  std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
+
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = snapshot;
+    hop_ = 0;
+    return begin_hop(info, snapshot);
+  }
+
+  Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
+                         std::span<std::byte> out) override {
+    return neighbours_.encode(stream, out);
+  }
+
+  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    if (!arrivals.empty()) GOSSAMER_TRY(neighbours_.add(stream, current_hop(info), arrivals));
+    const std::span<const float> model = hop_ == 0 ? snapshot_ : std::span<const float>(mixed_.span());
+    const WeightedVector terms[] = {{1, model}, {1, neighbours_.sum(stream)}};
+    weighted_sum(stream, terms, mixed_.span());
+    neighbours_.release();
+    return ++hop_ < setup_.hops ? begin_hop(info, mixed_.span()) : Plan{};
+  }
+
+  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
+    add_difference(stream, 0, 1, mixed_.span(), snapshot_, add);
+    mixed_.release();
+    return Affine{};
+  }
+
+ private:
+  RoundInfo current_hop(RoundInfo info) const {
+    if (hop_ > 0) info.edges = &info.later_hops[hop_ - 1];
+    return info;
+  }
+
+  Plan begin_hop(const RoundInfo& info, std::span<const float> model) {
+    Plan plan = neighbours_.begin(current_hop(info), model);
+    for (Outgoing& outgoing : plan.send) outgoing.phase = hop_;
+    for (Await& await : plan.await) await.phase = hop_;
+    plan.continues = true;
+    return plan;
+  }
+
+  MixerSetup setup_;
+  NeighbourSum neighbours_{setup_};
+  Scratch mixed_ = setup_.scratch();  // the model after the completed hops
+  std::span<const float> snapshot_;
+  Phase hop_ = 0;
+};
+
+Result<std::unique_ptr<Mixer>> make_dpsgd(const MixerSetup& setup) {
+  if (setup.hops > 1) return std::make_unique<MultiHopDpsgd>(setup);
+  return std::make_unique<Dpsgd>(setup);
+}
 
 }  // namespace
 

@@ -52,6 +52,14 @@ def launch_info() -> tuple[int, int, str]:
 class StopPolicy:
     def should_exit_now(self, signal: int, /) -> bool: ...
 
+class LrScaleEstimator:
+    SAMPLE_SIZE: int
+    windows: int
+    def observe(self, before_and_after: _Floats, /) -> None: ...  # shape [2, samples], in host memory
+    def scale(self, limit: float, /) -> float: ...
+    def save(self) -> bytes: ...
+    def load(self, state: bytes, /) -> None: ...
+
 class Options:
     name: str
     config_file: str
@@ -59,6 +67,7 @@ class Options:
     consistency: list[tuple[str, str]]
     output_dir: str | None
     force: bool
+    allow_default_overlap: bool
     device: int | None
     def use_torch_allocator(self, library: str, device: int, /) -> None:
         """Takes device memory from PyTorch. ``library`` is libtorch_cpu.so, and device -1 is the CPU."""
@@ -105,7 +114,8 @@ class Worker:
     steps: int
     exchanged: bool
     next_step_reads_model: bool
-    lr_scale: float
+    max_lr_scale: float
+    optimizer_average_due: bool
     should_stop: bool
     buckets: list[tuple[int, int]]  # element ranges; empty without layerwise overlap
 

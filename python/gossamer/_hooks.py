@@ -62,21 +62,21 @@ class OptimizerSet:
         if optimizer not in self.attached:
             self.validate(optimizer)
             self.attached.append(optimizer)
-            if self._key(optimizer) not in self.expected:  # the script now uses other optimizers
+            if self.key(optimizer) not in self.expected:  # the script now uses other optimizers
                 self.expected.clear()
             self.on_attach()
 
     def discover(self, optimizer: Optimizer) -> None:
         """Attaches an optimizer at its first step. It replaces one with the same class and parameters."""
         self.validate(optimizer)
-        self.attached = [other for other in self.attached if self._key(other) != self._key(optimizer)]
+        self.attached = [other for other in self.attached if self.key(other) != self.key(optimizer)]
         self.idle = {*self.idle.intersection(self.attached), optimizer}
         self.attach(optimizer)
 
     def find_unattached(self) -> list[tuple[str, Optimizer]]:
         """Returns the names and instances of the process's other optimizers."""
         return [
-            (self._key(value), value)
+            (self.key(value), value)
             for value in gc.get_objects()
             if issubclass(type(value), Optimizer)
             and "param_groups" in vars(value)
@@ -113,7 +113,7 @@ class OptimizerSet:
         """Returns the optimizers under names that are stable across restarts."""
         named: dict[str, Optimizer] = {}
         for optimizer in self.attached:
-            name = self._key(optimizer)
+            name = self.key(optimizer)
             while name in named:
                 name += "+"
             named[name] = optimizer
@@ -135,7 +135,8 @@ class OptimizerSet:
             if id(parameter) in self._index
         ]
 
-    def _key(self, optimizer: Optimizer) -> str:
+    def key(self, optimizer: Optimizer) -> str:
+        """Identifies an optimizer by its class and parameters."""
         return f"{type(optimizer).__name__}-{zlib.crc32(str(self.indices(optimizer)).encode()):08x}"
 
 
@@ -352,7 +353,7 @@ class StepHooks:
             if self._reducer.exchanges_in_step:
                 self._exchange_gradients(optimizer)
         self._backward_passes = 0
-        self._lr_scale.apply(optimizer)
+        self._lr_scale.apply(optimizer, self._optimizers.key(optimizer))
 
     def _exchange_gradients(self, optimizer: Optimizer) -> None:
         algorithm = self._comm.peer.worker.algorithm
@@ -373,7 +374,7 @@ class StepHooks:
     def _post_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer not in self._optimizers.attached or _is_nested_step():
             return
-        self._lr_scale.restore()
+        self._lr_scale.finish_update()
         counted = self._already_counted(optimizer)
         self._optimizers.idle.discard(optimizer)
         self._forget_overflow(optimizer)

@@ -52,9 +52,11 @@ class TrainingState:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
     """
 
-    def __init__(self, comm: Communicator, replica: Replica, optimizers: OptimizerSet) -> None:
+    def __init__(
+        self, comm: Communicator, replica: Replica, optimizers: OptimizerSet, lr_scale: Stateful
+    ) -> None:
         self._comm, self._flat = comm, comm.flat
-        self._replica, self._optimizers = replica, optimizers
+        self._replica, self._optimizers, self._lr_scale = replica, optimizers, lr_scale
         self.user_values: dict[str, Any] = {}
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
@@ -104,6 +106,7 @@ class TrainingState:
             "stepped": [k for k, v in self._optimizers.by_name().items() if v in self._optimizers.stepped],
             "objects": {**self._pending_objects, **{k: v.state_dict() for k, v in self._objects.items()}},
             "per_step": sorted(self._schedulers.per_step),
+            "lr_scale": self._lr_scale.state_dict(),
             "rng": _rng.get_state(),
             "user": self.user_values,
         }
@@ -160,6 +163,7 @@ class TrainingState:
         if missing:
             warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=2)
         self.user_values = state["user"]
+        self._lr_scale.load_state_dict(state.get("lr_scale", {}))
         if source == StateSource.EXACT:
             _rng.set_state(state["rng"])
         else:

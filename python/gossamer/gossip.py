@@ -22,6 +22,7 @@ from ._diagnostics import reject_ddp_wrappers, reject_framework_loops
 from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
 from ._lr_scale import LrScale
+from ._moments import average_moments
 from ._node import Node
 from ._parameters import reshard
 from ._peer import StrPath, make_options
@@ -79,7 +80,8 @@ class Gossip:
     Args:
         model: A module whose trainable parameters are float32, bfloat16 or float16 and on one device.
         optimizer: One or more optimizers. Others are attached automatically at their first step.
-        algorithm: An algorithm listed by ``gossamer algorithms``.
+        algorithm: An algorithm listed by ``gossamer algorithms``. The default, ``"auto"``, is D-PSGD with a
+            topology, codec and overlap that suit the number of peers.
         topology: A graph family (``"ring"``), a file, a networkx graph, a mixing matrix, or a config
             section such as ``{"family": "torus", "shape": [2, 4]}``.
         compression: A codec (``"sign"``), a config section such as ``{"codec": "qsgd", "bits": 4}``, None
@@ -89,8 +91,8 @@ class Gossip:
         force: Whether to overwrite existing results in ``out``.
         evaluate: Returns the model's loss or ``(loss, accuracy)``. For the report, ``finish()`` calls it on
             every process, with the local model and then with the averaged model.
-        lr_scale: Learning-rate multiplier for Adam-style optimizers. ``"auto"`` is the square root of the
-            number of peers if the algorithm mixes models, and otherwise 1.
+        lr_scale: Learning-rate multiplier for Adam variants, Adafactor, Lion, Muon and RMSprop. If the
+            algorithm mixes models, ``"auto"`` measures it, between 1 and the square root of the peer count.
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
             alternative to ``no_sync()``.
         broadcast_buffers: Whether all-reduce copies rank 0's buffers to all peers in every step, like DDP.
@@ -146,6 +148,10 @@ class Gossip:
             config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
         )
         reshard(model)
+        # Delayed overlap keeps a float32 snapshot, which is large relative to a 16-bit or sharded model.
+        options.allow_default_overlap = all(
+            p.dtype == torch.float32 and not is_sharded(p) for p in model.parameters() if p.requires_grad
+        )
         if not node_group and any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
         node = Node(node_group, model) if node_group else None
@@ -176,8 +182,8 @@ class Gossip:
             self._optimizers = OptimizerSet(comm)
             self._replica = Replica(comm)
             self._anchor = Anchor(comm)
-            self._state = TrainingState(comm, self._replica, self._optimizers)
-            self._lr_scale = LrScale(lr_scale, self._peer)
+            self._lr_scale = LrScale(lr_scale, comm)
+            self._state = TrainingState(comm, self._replica, self._optimizers, self._lr_scale)
             self.attach(*optimizers)
             self._hooks = StepHooks(
                 comm,
@@ -351,6 +357,9 @@ class Gossip:
             if error.code == ErrorCode.INTERRUPTED:  # a stop request ended a wait, and the state was saved
                 raise SystemExit(error.exit_code) from error
             raise
+        self._lr_scale.end_step()
+        if self._peer.worker.optimizer_average_due:
+            average_moments(self._comm, self._optimizers)
         self._state.end_step()
         if self._peer.worker.elastic and self._steps_taken > 1:  # the loop has run once by now
             self._checkpoint_automatically()

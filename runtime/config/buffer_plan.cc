@@ -83,7 +83,8 @@ std::size_t BufferPlan::count_senders(PeerId rank) const {
 // revoked.
 std::size_t BufferPlan::mailboxes_needed() const {
   if (!senders_vary_) return senders_;
-  return std::min(senders_ * (max_open_rounds(options_) + 3), topology_.peer_count() - 1);
+  return std::min(senders_ * options_.mixing.hops * (max_open_rounds(options_) + 3),
+                  topology_.peer_count() - 1);
 }
 
 std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
@@ -194,6 +195,8 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   // Each chunk in flight holds one temporary, and the chunk being mixed up to two more.
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
+  // Between hops, a chunk also holds its partly mixed values.
+  if (options_.mixing.hops > 1) sizes.insert(sizes.end(), active, largest);
   const bool decodes_own = !algorithm->lossy_codecs && (*codec)->codec() != CodecId::none;
   const bool is_split = chunk_count_ > chunks_.size();
   sizes.insert(sizes.end(), is_split || direct_ || options_.mixing.replica_dtype == "bf16" ? 2 : decodes_own,

@@ -141,6 +141,24 @@ Result<> check_diloco(const ExchangeOptions& run) {
   return {};
 }
 
+Result<> check_mixing(const ExchangeOptions& run, const MixerTraits& traits) {
+  if (run.mixing.hops > 1 && !supports_hops(run))
+    return fail(Errc::invalid_argument,
+                "mixing.hops requires synchronous d-psgd without backup workers or bucket_mib: auto; set "
+                "mixing.hops: 1");
+  if (run.mixing.optimizer_state_every == 0) return {};
+  if (traits.exchanges == Exchanges::gradient)
+    return fail(Errc::invalid_argument,
+                fmt::format("cannot use mixing.optimizer_state_every with {}: the algorithm averages "
+                            "gradients, so all optimizer states are already identical; remove it",
+                            run.algorithm));
+  if (run.synchronization.mode != Synchronization::sync)
+    return fail(Errc::invalid_argument,
+                "mixing.optimizer_state_every makes all peers wait for each other; remove it, or use "
+                "synchronization: {mode: sync}");
+  return {};
+}
+
 Result<> check_optimizer(const RunConfig& run) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   const OptimizerOptions& optimizer = run.trainer.optimizer;
@@ -299,6 +317,7 @@ Result<> check_exchange(const ExchangeOptions& run) {
     if (self > 0) continue;
     GOSSAMER_TRY(check_synchronization(run, mixer->traits()));
     GOSSAMER_TRY(check_wrappers(run, mixer->traits()));
+    GOSSAMER_TRY(check_mixing(run, mixer->traits()));
     if (mixer->traits().uses_graph) GOSSAMER_TRY(check_connected(*topology));
   }
   return {};

@@ -53,6 +53,11 @@ std::size_t max_lag(const ExchangeOptions& options) {
              : std::max<std::size_t>(options.synchronization.max_lag, max_open_rounds(options) - 1);
 }
 
+bool supports_hops(const ExchangeOptions& options) {
+  return options.algorithm == "d-psgd" && options.synchronization.mode == Synchronization::sync &&
+         options.synchronization.backup_workers == 0 && options.bucket_mib != 0;
+}
+
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
   constexpr std::size_t kMaxBuckets = 32;      // a channel has at most 64 slots, and a bucket may need two
   constexpr std::size_t kMaxAutoBuckets = 64;  // before automatic merging
@@ -109,6 +114,7 @@ MixerSetup mixer_setup(const ExchangeOptions& options, PeerId self, const Topolo
           .bound = mixing.bound,
           .rank = mixing.rank,
           .power_iterations = mixing.power_iterations,
+          .hops = mixing.hops,
           .seed = bucket == 0 ? seed : mix_seed(seed, bucket),
           .scope = options.compression.scope,
           .outer = options.outer,
@@ -146,22 +152,10 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
   return with_periodic_average(std::move(mixer), std::move(average), every);
 }
 
-double lr_scale(const ExchangeOptions& options, std::size_t peers) {
+double max_lr_scale(const ExchangeOptions& options, std::size_t peers) {
   const Algorithm* algorithm = find_algorithm(options.algorithm);
   const bool own_batch = algorithm != nullptr && algorithm->exchanges == Exchanges::model;
-  return own_batch ? std::sqrt(static_cast<double>(peers)) : 1;
-}
-
-bool supports_segments(const ExchangeOptions& options) {
-  const Algorithm* const algorithm = find_algorithm(options.algorithm);
-  if (!algorithm || algorithm->state_vectors > 0 || algorithm->graph_state_vectors) return false;
-  if (options.overlap == Overlap::layerwise && options.bucket_mib == 0)
-    return false;  // fuses adjacent memory
-  const bool late =
-      options.overlap == Overlap::delayed || options.mixing.order == MixingOrder::combine_then_adapt;
-  const bool replaces =
-      algorithm->exchanges == Exchanges::gradient || options.synchronization.average_every > 0;
-  return !options.outer.active() && !(late && replaces);
+  return own_batch && !options.outer.active() ? std::sqrt(static_cast<double>(peers)) : 1;
 }
 
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,

@@ -18,6 +18,9 @@ std::size_t max_open_rounds(const ExchangeOptions& options);
 // The number of rounds by which a skipped neighbour may lag; 0 without backup workers.
 std::size_t max_lag(const ExchangeOptions& options);
 
+// Whether `mixing.hops` may exceed 1.
+bool supports_hops(const ExchangeOptions& options);
+
 // Splits the model into the buckets that are exchanged: several with `overlap: layerwise`, otherwise one.
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout);
 
@@ -40,9 +43,9 @@ Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options
 // make_mixer().
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup);
 
-// Resolves `lr_scale: auto` for Adam-style optimizers. A peer's second moment includes the noise of its small
-// local batch, so the average of n peers' updates is up to sqrt(n) times too small.
-double lr_scale(const ExchangeOptions& options, std::size_t peers);
+// The upper limit of `lr_scale: auto` (trainer/lr_scale.h). It is 1 if the optimizer sees averaged gradients,
+// or if an outer optimizer determines the size of the averaged update.
+double max_lr_scale(const ExchangeOptions& options, std::size_t peers);
 
 // The gradient multiplier under `mixing.weigh_by_samples` for a peer with `own_samples` of `all_samples`.
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,

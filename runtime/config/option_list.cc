@@ -42,7 +42,10 @@ void add_run(RunConfig& run, Options& options) {
               {}, "none");
   options.add("name", text(run.name, "text without /"), "prefix of the output directory name", {},
               "the config file's name");
-  options.add("algorithm", algorithm(run.algorithm), "training algorithm; also selects its preset");
+  options.add("algorithm", algorithm(run.algorithm),
+              "training algorithm; also selects its preset. `auto` selects the "
+              "[default](algorithms.md#the-default) for the number of peers",
+              {}, "auto");
   options.add("seed",
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
@@ -205,6 +208,13 @@ void add_exchange(RunConfig& run, Options& options) {
               "too large diverges, often only after hundreds of rounds");
   options.add("mixing.order", choice(mixing.order),
               "whether the optimizer step (adapt) comes before or after mixing (combine)");
+  options.add("mixing.hops", count(mixing.hops, {.min = 1, .max = 8}),
+              "d-psgd: averaging steps per round, each on the next graph of the schedule; traffic and "
+              "latency are proportional to it");
+  options.add("mixing.optimizer_state_every",
+              count(mixing.optimizer_state_every, {.min = 0, .max = 1'000'000}),
+              "average the optimizer's moments over all peers every N steps; 0 keeps them local "
+              "([details](algorithms.md#optimizer-state))");
   options.add("mixing.weigh_by_samples", flag(mixing.weigh_by_samples),
               "weight each peer's gradient by its share of the samples");
   options.add(
@@ -370,11 +380,10 @@ void add_trainer(TrainerOptions& trainer, Options& options) {
               kAdamw);
   options.add("trainer.optimizer.epsilon", number(optimizer.epsilon, kPositive),
               "added to the denominator for numerical stability", kAdamw);
-  options.add(
-      "trainer.optimizer.lr_scale", number_or_auto(optimizer.lr_scale, kPositive),
-      "learning-rate multiplier that compensates for the small per-peer batch "
-      "([details](algorithms.md#adam)); `auto` is sqrt(peers) if models are exchanged and 1 if gradients are",
-      kAdamw);
+  options.add("trainer.optimizer.lr_scale", number_or_auto(optimizer.lr_scale, kPositive),
+              "learning-rate multiplier that compensates for the small per-peer batch "
+              "([details](algorithms.md#adaptive-optimizers)); `auto` measures it, between 1 and sqrt(peers)",
+              kAdamw);
 
   options.add("trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "cosine"}),
               "learning-rate schedule", kLoop);

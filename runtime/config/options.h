@@ -49,15 +49,17 @@ enum class MixingOrder : std::uint8_t { adapt_then_combine, combine_then_adapt }
 struct MixingOptions {
   double step_size = 0;  // consensus step size; 0 derives it from the codec (composition.h)
   MixingOrder order = MixingOrder::adapt_then_combine;
-  bool weigh_by_samples = false;       // weight gradients by each peer's share of the samples
-  std::string replicas = "auto";       // CHOCO-SGD: auto | per-edge | aggregate
-  std::string replica_dtype = "fp32";  // CHOCO-SGD: fp32 | bf16
-  bool verify_replicas = false;        // CHOCO-SGD: fail if a replica diverges from its source
-  double momentum = 0.9;               // qg-dsgdm, decentlam, motef
-  double clip = 1;                     // clipped-gossip: clipping radius
-  double bound = 1;                    // moniqua: maximum element-wise difference between neighbours
-  std::size_t rank = 1;                // power-gossip: rank of the approximation
-  std::size_t power_iterations = 1;    // power-gossip: exchanges per round
+  bool weigh_by_samples = false;            // weight gradients by each peer's share of the samples
+  std::string replicas = "auto";            // CHOCO-SGD: auto | per-edge | aggregate
+  std::string replica_dtype = "fp32";       // CHOCO-SGD: fp32 | bf16
+  bool verify_replicas = false;             // CHOCO-SGD: fail if a replica diverges from its source
+  double momentum = 0.9;                    // qg-dsgdm, decentlam, motef
+  double clip = 1;                          // clipped-gossip: clipping radius
+  double bound = 1;                         // moniqua: maximum element-wise difference between neighbours
+  std::size_t rank = 1;                     // power-gossip: rank of the approximation
+  std::size_t power_iterations = 1;         // power-gossip: exchanges per round
+  std::uint32_t hops = 1;                   // d-psgd: averaging steps per round
+  std::uint32_t optimizer_state_every = 0;  // steps between averages of the optimizer state; 0 disables them
 };
 
 enum class Overlap : std::uint8_t {

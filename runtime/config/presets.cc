@@ -1,6 +1,9 @@
 #include "runtime/config/presets.h"
 
+#include <fmt/format.h>
+
 #include "gossip/algorithms.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/options.h"
 
 namespace gossamer {
@@ -58,6 +61,11 @@ constexpr Preset kPresets[] = {
      "the partner changes every step, so updates reach all peers within log2(peers) steps"},
 };
 
+constexpr std::string_view kDefaultFamily = "one-peer-exponential";
+constexpr CodecId kDefaultCodec = CodecId::bf16;
+// With more peers, a single delayed hop per step loses model quality (docs/measurements.md).
+constexpr std::size_t kMaxOverlappedPeers = 4;
+
 std::string_view simplest_family(Shape shape) {
   return shape == Shape::tree ? "binary-tree" : shape == Shape::star ? "star" : "ring";
 }
@@ -82,6 +90,32 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   options.compression = preset->compression;
   options.synchronization.local_steps = preset->local_steps;
   options.outer = preset->outer;
+}
+
+void apply_default_preset(ExchangeOptions& options) {
+  options.topology = family_spec(std::string(kDefaultFamily), kPeers);
+  options.compression.codec = kDefaultCodec;
+}
+
+std::uint32_t default_hops(const ExchangeOptions& options) {
+  return options.topology.peers > kMaxOverlappedPeers && supports_hops(options) ? 2 : 1;
+}
+
+bool overlaps_by_default(const ExchangeOptions& options) {
+  const SynchronizationOptions& schedule = options.synchronization;
+  return options.topology.peers > 1 && options.topology.peers <= kMaxOverlappedPeers &&
+         schedule.mode == Synchronization::sync && schedule.local_steps == 1 && schedule.average_every == 0 &&
+         !options.outer.active();
+}
+
+std::optional<std::string> describe_default(const ExchangeOptions& options) {
+  const auto& schedule = options.topology.schedule;
+  if (options.algorithm != ExchangeOptions{}.algorithm || options.compression.codec != kDefaultCodec ||
+      schedule.size() != 1 || schedule.front().family != kDefaultFamily || options.topology.peers == 1)
+    return std::nullopt;
+  return fmt::format("using {} on {} peers (topology: {}, compression: {}, mixing.hops: {}, overlap: {})",
+                     options.algorithm, options.topology.peers, kDefaultFamily, name(kDefaultCodec),
+                     options.mixing.hops, name(options.overlap));
 }
 
 }  // namespace gossamer

@@ -2,7 +2,10 @@
 // them.
 #pragma once
 
+#include <cstdint>
+#include <optional>
 #include <span>
+#include <string>
 #include <string_view>
 
 #include "gossip/outer_optimizer.h"
@@ -31,5 +34,15 @@ const Preset* find_preset(std::string_view algorithm);
 // An algorithm without a preset gets the simplest graph that it supports. REQUIRES: `options` is
 // default-initialized.
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
+
+// `algorithm: auto` is D-PSGD with this preset's graph and codec. REQUIRES: as for apply_preset().
+void apply_default_preset(ExchangeOptions& options);
+
+// The settings of `algorithm: auto` that depend on the number of peers and the other options.
+std::uint32_t default_hops(const ExchangeOptions& options);
+bool overlaps_by_default(const ExchangeOptions& options);
+
+// Describes the settings in one line if they use the default's algorithm, graph and codec.
+std::optional<std::string> describe_default(const ExchangeOptions& options);
 
 }  // namespace gossamer

@@ -157,8 +157,19 @@ std::size_t reserve_ranks(YamlDocument& document) {
   return launched;
 }
 
+// Whether the config leaves the method to `algorithm: auto`. A config that describes a graph, or needs
+// several neighbours per round, gets plain D-PSGD instead.
+bool selects_default(const YamlMap& top) {
+  if (top.text("algorithm", "auto") != "auto" || top.map("synchronization").has("backup_workers"))
+    return false;
+  return std::ranges::all_of(top.map("topology").keys(), [](const std::string& key) {
+    return key == "peers" || key == "name" || key == "seed";
+  });
+}
+
 // Errors are recorded in `document`.
-RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
+RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop,
+               bool allow_default_overlap = true) {
   RunConfig run;
   const std::vector<Option> options = options_of(run);
   const auto option = [&](std::string_view key) -> const Option& {
@@ -174,13 +185,17 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option("algorithm").value.set(value, paths);
+  const bool is_default = selects_default(top);
   if (const Algorithm* algorithm = find_algorithm(run.algorithm)) {
-    apply_preset(*algorithm, run);
+    is_default ? apply_default_preset(run) : apply_preset(*algorithm, run);
     complete_topology(document, run);
   }
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
   read_options(top, paths, options);
+  if (is_default && !top.map("mixing").has("hops")) run.mixing.hops = default_hops(run);
+  if (is_default && !top.has("overlap") && allow_default_overlap && overlaps_by_default(run))
+    run.overlap = Overlap::delayed;
   run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option("compression.bits"));
@@ -299,7 +314,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
                         overrides.on_deprecation ? overrides.on_deprecation : print_deprecation);
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
   paths.layers_directory = overrides.layers_directory;
-  RunConfig run = read(document, paths, overrides.external_loop);
+  RunConfig run = read(document, paths, overrides.external_loop, overrides.allow_default_overlap);
   GOSSAMER_TRY(document.finish());
   if (run.name.empty()) run.name = std::filesystem::path(origin).stem().string();
   if (run.name.empty()) run.name = "run";

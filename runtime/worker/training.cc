@@ -152,9 +152,7 @@ Result<> TrainingPeer::build_trainer() {
   AlignedBuffer<float> initial(task.layout().size());
   task.initialise(run_.seeds.model, initial.span());
   from_host<float>(&stream_, initial.span(), initial_model_.span());
-  OptimizerOptions optimizer = training.optimizer;
-  if (optimizer.lr_scale == 0) optimizer.lr_scale = lr_scale(run_, peers);
-  GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(optimizer, task.layout().size(), &stream_));
+  GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(training.optimizer, task.layout().size(), &stream_));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
   trainer_ =
       std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule, length_.epochs,
@@ -234,6 +232,7 @@ Result<> TrainingPeer::train() {
     const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();
     bucket_wait_ = {};
+    if (optimizer_->lr_scale()) optimizer_->set_max_lr_scale(worker_->max_lr_scale());
     catching_up_ = run_.trainer.catch_up && is_lagging();
     if (catching_up_ || !worker_->session().bucketed()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
@@ -255,6 +254,8 @@ Result<> TrainingPeer::train() {
     GOSSAMER_TRY(update_and_exchange());
     GOSSAMER_TRY(adapt_local_steps());
     worker_->count_step(last_loss_, computed);
+    if (const auto scale = optimizer_->lr_scale()) worker_->log("lr_scale", *scale);
+    if (worker_->optimizer_average_due()) GOSSAMER_TRY(average_optimizer_state());
     // Records describe the model after the exchange. Steps after the final checkpoint are not recorded,
     // because the resumed run repeats them.
 
@@ -295,6 +296,13 @@ bool TrainingPeer::is_done() {
 bool TrainingPeer::is_lagging() {
   const Round before = std::exchange(behind_, worker_->session().stats().behind);
   return catching_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
+}
+
+Result<> TrainingPeer::average_optimizer_state() {
+  GOSSAMER_TRY(wait_pending_buckets());
+  for (const std::span<float> moment : optimizer_->moments())
+    GOSSAMER_TRY(worker_->session().average(vector(moment), vector(moment)));
+  return {};
 }
 
 // AdaComm (Wang and Joshi, MLSys 2019): communicates more often as the training loss decreases.

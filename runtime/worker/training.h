@@ -110,6 +110,7 @@ class TrainingPeer final : private TrainingState {
   bool is_lagging();
   Result<> update_and_exchange();
   Result<> adapt_local_steps();
+  Result<> average_optimizer_state();
 
   bool evaluation_due() const;
   void log_evaluation();

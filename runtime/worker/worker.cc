@@ -9,6 +9,7 @@
 #include "kernels/cuda/cuda.h"
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/worker/sketch_queue.h"
@@ -62,6 +63,7 @@ Result<> Worker::join() {
   };
   reporter_ = std::make_unique<Reporter>(config_, *topology_, full_layout_, options_.reporter, clock_, log_);
   GOSSAMER_TRY(connect());
+  if (const auto choice = describe_default(config_); choice && is_root()) log_.info("{}", *choice);
   if (options_.session.device) {
     GOSSAMER_TRY_ASSIGN(device_stream_,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));
@@ -151,7 +153,12 @@ std::size_t Worker::member_count() const {
   return count;
 }
 
-double Worker::lr_scale() const { return gossamer::lr_scale(config_, member_count()); }
+double Worker::max_lr_scale() const { return gossamer::max_lr_scale(config_, member_count()); }
+
+bool Worker::optimizer_average_due() const {
+  const std::uint32_t every = config_.mixing.optimizer_state_every;
+  return every > 0 && steps_ % every == 0;
+}
 
 // Returns the stream for reading device tensors, ordered after the caller's work.
 Stream* Worker::device_stream() {

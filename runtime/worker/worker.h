@@ -101,8 +101,10 @@ class Worker final : private ModelState {
   const std::string& output_dir() const { return reporter_->directory(); }
   std::uint64_t steps() const { return steps_; }
   std::size_t member_count() const;
-  // The automatic learning-rate multiplier for Adam-style optimizers, for the current members.
-  double lr_scale() const;
+  // The upper limit of the automatic learning-rate multiplier, for the current members.
+  double max_lr_scale() const;
+  // Whether the caller must now average its optimizer state, after step() or count_step().
+  bool optimizer_average_due() const;
 
   // Ends a step after the optimizer has run: exchange(), count_step(), record() if due, and poll(). An
   // evicted peer rejoins. `loss` may be NaN if it is unknown.

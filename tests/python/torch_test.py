@@ -106,7 +106,7 @@ def test_adam_lr_scale():
     expected = torch.tensor(
         [[0.086732069, 0.213489617, 0.297210517]] * 2 + [[0.088097187, 0.217299292, 0.292631921]] * 2
     )
-    assert_close(torch.stack(launch(run, 4)), expected)
+    assert_close(torch.stack(launch(run, 4, lr_scale=2)), expected)
     assert (torch.stack(launch(run, 4, lr_scale=1)) - expected).abs().max() > 1e-3
 
 

@@ -301,6 +301,11 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       run.trainer.catch_up = backup.chance(0.5);
       if (check_run(run)) setup.run = std::move(run);
     }
+    if (Draw hops(mix_seed(seed, 30)); hops.chance(0.6)) {
+      RunConfig run = setup.run;
+      run.mixing.hops = static_cast<std::uint32_t>(hops.between(2, 3));
+      if (check_run(run)) setup.run = std::move(run);
+    }
     return setup;
   }
   return std::nullopt;

@@ -1,5 +1,5 @@
 trainer_test = executable('trainer_test',
-  'allocation_test.cc', 'data_test.cc', 'device_test.cc', 'optimizer_test.cc', 'partition_test.cc', 'primitives_test.cc', 'tasks_test.cc',
+  'allocation_test.cc', 'data_test.cc', 'device_test.cc', 'lr_scale_test.cc', 'optimizer_test.cc', 'partition_test.cc', 'primitives_test.cc', 'tasks_test.cc',
   'training_test.cc',
   cpp_args: '-DGOSSAMER_EXAMPLES="@0@"'.format(meson.project_source_root() / 'examples'),
   link_with: emulated_device, dependencies: [trainer_dep, zlib_dep, dependency('libhwy'), gtest_dep])

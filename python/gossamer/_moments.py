@@ -1,0 +1,51 @@
+"""Averages optimizer state across peers, for ``mixing.optimizer_state_every``."""
+
+import torch
+from torch import Tensor
+
+from ._communicator import Communicator
+from ._hooks import OptimizerSet, parameters_of
+from ._tensors import is_dense, local
+from .errors import ConfigError
+
+# Moving averages of the gradient or its square. Counters and quantized state must not be averaged.
+_MOMENTS = (
+    "exp_avg",
+    "max_exp_avg_sq",
+    "momentum_buffer",
+    "square_avg",
+    "grad_avg",
+    "row_var",
+    "col_var",
+    "variance",
+)
+
+
+@torch.no_grad()
+def average_moments(comm: Communicator, optimizers: OptimizerSet) -> None:
+    """Collective: replaces each moment with its mean over all peers.
+
+    Raises:
+        ConfigError: An optimizer has state, but none that is known to be a moment.
+    """
+    moments: dict[str, Tensor] = {}
+    for name, optimizer in optimizers.by_name().items():
+        tensors = {
+            (index, key): value
+            for index, parameter in enumerate(parameters_of(optimizer))
+            for key, value in optimizer.state.get(parameter, {}).items()
+            if isinstance(value, Tensor)
+        }
+        found = {
+            f"{name}.{index}.{key}": value
+            for (index, key), value in tensors.items()
+            if str(key).startswith(_MOMENTS) and value.is_floating_point() and is_dense(value)
+        }
+        if tensors and not found:
+            raise ConfigError(
+                f"the state of {type(optimizer).__name__} cannot be averaged; remove mixing.optimizer_state_every"
+            )
+        moments.update(found)
+    # A parameter has no state on a peer where it has not received a gradient yet.
+    for name in sorted(set(moments).intersection(*comm.all_gather(list(moments)).values())):
+        local(moments[name]).copy_(comm.average(moments[name]))

@@ -5,10 +5,10 @@
 
 namespace gossamer {
 
-void Layout::add(std::string name, std::vector<std::size_t> shape) {
+void Layout::add(std::string name, std::vector<std::size_t> shape, bool bf16) {
   std::size_t count = 1;
   for (std::size_t extent : shape) count *= extent;
-  tensors_.push_back({std::move(name), std::move(shape), size_, count});
+  tensors_.push_back({std::move(name), std::move(shape), size_, count, bf16});
   size_ += count;
 }
 
@@ -24,7 +24,7 @@ Layout Layout::slice(std::size_t offset, std::size_t count) const {
       slice.origin_ = {origin_.offset + offset, origin_.tensor + i,
                        skipped + (i == 0 ? origin_.tensor_offset : 0)};
     const std::size_t covered = std::min(tensor.count - skipped, count - slice.size_);
-    slice.add(tensor.name, covered == tensor.count ? tensor.shape : std::vector{covered});
+    slice.add(tensor.name, covered == tensor.count ? tensor.shape : std::vector{covered}, tensor.bf16);
   }
   return slice;
 }
@@ -48,7 +48,8 @@ std::vector<Bucket> split_layout(const Layout& layout, std::size_t min_elements,
                     [](const Tensor& tensor) { return tensor.count == 0; }))
       begin = 0;
     Bucket bucket{tensors[begin].offset, {}};
-    for (std::size_t i = begin; i < end; ++i) bucket.layout.add(tensors[i].name, tensors[i].shape);
+    for (std::size_t i = begin; i < end; ++i)
+      bucket.layout.add(tensors[i].name, tensors[i].shape, tensors[i].bf16);
     buckets.push_back(std::move(bucket));
     end = begin;
   }

@@ -16,6 +16,7 @@ struct Tensor {
   std::vector<std::size_t> shape;  // row-major
   std::size_t offset = 0;          // in elements, from the start of the flat vector
   std::size_t count = 0;           // number of elements (the product of `shape`)
+  bool bf16 = false;  // always passed as a bf16 segment (vector_view.h), so copies can use bf16 too
 };
 
 // Contiguous tensors in order of increasing offset. Const methods are thread-safe.
@@ -24,7 +25,7 @@ class Layout {
   Layout() = default;
 
   // Appends a tensor.
-  void add(std::string name, std::vector<std::size_t> shape);
+  void add(std::string name, std::vector<std::size_t> shape, bool bf16 = false);
 
   // Returns a layout with one unnamed tensor of `count` elements.
   static Layout flat(std::size_t count);

@@ -22,6 +22,9 @@ struct VectorSegment {
   std::size_t offset = 0;  // index of the first element in the vector
   std::size_t count = 0;
   FloatType type = FloatType::fp32;
+
+  std::size_t element_size() const { return type == FloatType::fp32 ? 4 : 2; }
+  std::span<std::byte> bytes() const { return {static_cast<std::byte*>(data), count * element_size()}; }
 };
 
 // Refers to either one fp32 array or a list of segments, in host or device memory. Owns neither.
@@ -45,6 +48,12 @@ class VectorView {
     return {data_ + offset_, size_};
   }
 
+  // Whether both are views of the same array or list.
+  bool operator==(const VectorView& other) const {
+    if (is_flat() && other.is_flat()) return flat().data() == other.flat().data() && size_ == other.size_;
+    return segments_.data() == other.segments_.data() && offset_ == other.offset_ && size_ == other.size_;
+  }
+
   VectorView subspan(std::size_t offset, std::size_t count) const {
     VectorView range = *this;
     range.offset_ += offset;
@@ -62,7 +71,7 @@ class VectorView {
     for (std::size_t done = 0; done < size_; ++next) {
       const std::size_t skipped = offset_ + done - next->offset;
       const std::size_t count = std::min(next->count - skipped, size_ - done);
-      const std::size_t bytes = skipped * (next->type == FloatType::fp32 ? 4 : 2);
+      const std::size_t bytes = skipped * next->element_size();
       void* const data = next->data ? static_cast<std::byte*>(next->data) + bytes : nullptr;
       if (count > 0) visit(VectorSegment{data, done, count, next->type});
       done += count;

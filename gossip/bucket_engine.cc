@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "base/check.h"
+#include "kernels/convert.h"
 #include "kernels/vector.h"
 #include "topologies/repair.h"
 #include "topologies/topology_spec.h"
@@ -40,9 +41,12 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
       scratch_(std::move(scratch)),
       inbox_(transport, stream) {
   GOSSAMER_CHECK(setup.max_open_rounds >= 1, "max_open_rounds must be at least 1");
-  for (const Bucket& chunk : mixer.chunks())
-    chunks_.push_back({chunk.offset, chunk.layout.size(), {stream, chunk.layout.size()}});
-  if (chunks_.empty()) chunks_.push_back({0, size, {stream, size}});
+  for (const auto& [offset, layout] : mixer.chunks()) {
+    // An asynchronous peer adds up many corrections, which needs fp32.
+    const Layout stored = traits_.asynchronous ? Layout::flat(layout.size()) : layout;
+    chunks_.push_back({offset, layout.size(), {stream, stored, scratch_}});
+  }
+  if (chunks_.empty()) chunks_.push_back({0, size, {stream, Layout::flat(size), scratch_}});
   GOSSAMER_CHECK(bucket < 1u << kBucketBits && chunks_.size() < 1u << (32 - kBucketBits),
                  "too many buckets or chunks");
   GOSSAMER_CHECK(chunks_.size() == 1 || setup.backup_workers == 0, "backup workers require a single chunk");
@@ -193,13 +197,13 @@ bool BucketEngine::can_publish() const {
   return open_.empty() || next_round_ - open_.begin()->first < setup_.max_open_rounds;
 }
 
-void BucketEngine::publish(std::span<float> vector, double learning_rate) {
+void BucketEngine::publish(VectorView vector, double learning_rate) {
   GOSSAMER_CHECK(can_publish(), "publish() while too many rounds are open");
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
   const bool first = !std::exchange(published_, true);
   if (traits_.asynchronous) {
     for (Chunk& chunk : chunks_)
-      copy(stream_, vector.subspan(chunk.offset, chunk.size), chunk.snapshot.span());
+      read_view(stream_, vector.subspan(chunk.offset, chunk.size), chunk.snapshot.span());
     owed_ = !open_.empty();
     if (owed_) {
       ++stats_.skipped;
@@ -238,7 +242,7 @@ void BucketEngine::publish(std::span<float> vector, double learning_rate) {
   }
 }
 
-void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const float> vector) {
+void BucketEngine::begin(OpenRound& round, std::uint32_t index, VectorView vector) {
   Chunk& chunk = chunks_[index];
   Exchange& exchange = round.exchanges[index];
   exchange.info = round.info;
@@ -247,13 +251,13 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const 
     exchange.state = Exchange::State::done;
     return;
   }
-  std::span<const float> snapshot = vector.subspan(chunk.offset, chunk.size);
-  if (traits_.asynchronous) {
-    snapshot = chunk.snapshot.span();
-  } else if (!in_place_) {
-    exchange.snapshot = chunk.store.snapshot(snapshot);
-    snapshot = exchange.snapshot.span().first(chunk.size);
-  }
+  const VectorView values = vector.subspan(chunk.offset, chunk.size);
+  if (!in_place_ && !traits_.asynchronous) exchange.snapshot = chunk.store.snapshot(values);
+  Scratch placeholder(scratch_, &stream_, chunk.size);  // only the plan is needed until stage()
+  const std::span<const float> snapshot = traits_.asynchronous   ? chunk.snapshot.span()
+                                          : needs_staging(chunk) ? placeholder.span()
+                                          : in_place_            ? values.flat()
+                                                                 : exchange.snapshot.span().first(chunk.size);
 
   Plan plan = mixer_.begin(stream_, exchange.info, snapshot);
   // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every round.
@@ -267,6 +271,42 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, std::span<const 
   find_unaware_senders(round, exchange);
   enqueue(round, exchange);
   if (traits_.asynchronous) collect_result(exchange);
+}
+
+// Converts a chunk when the mixer first needs its values, so that only the chunks in flight exist in fp32.
+void BucketEngine::stage(Exchange& exchange) {
+  Chunk& chunk = chunks_[exchange.info.chunk];
+  if (!needs_staging(chunk) || exchange.staged.size() > 0) return;
+  exchange.staged = scratch_->take(&stream_, chunk.size);
+  const std::span<float> values = exchange.staged.span().first(chunk.size);
+  if (in_place_)
+    read_view(stream_, vector_.subspan(chunk.offset, chunk.size), values);
+  else
+    chunk.store.unpack(exchange.snapshot, values);
+  mixer_.begin(stream_, exchange.info, values);
+}
+
+// Returns the values to mix in place. Call write_back() after changing them.
+std::span<float> BucketEngine::in_place_values(Exchange& exchange) {
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  return needs_staging(chunk) ? exchange.staged.span().first(chunk.size)
+                              : vector_.subspan(chunk.offset, chunk.size).flat();
+}
+
+void BucketEngine::write_back(Exchange& exchange, bool same_on_all_peers) {
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  if (!needs_staging(chunk)) return;
+  write_view(stream_, in_place_values(exchange), vector_.subspan(chunk.offset, chunk.size),
+             rounding(chunk, same_on_all_peers));
+  scratch_->put(std::move(exchange.staged));
+}
+
+// Gradients are rounded to nearest. For weights that would discard every correction below half their spacing.
+// Peers use independent random bits, whose errors average out, unless they must get the same result.
+std::optional<std::uint64_t> BucketEngine::rounding(const Chunk& chunk, bool same_on_all_peers) const {
+  if (traits_.exchanges == Exchanges::gradient) return std::nullopt;
+  const std::uint64_t peer = same_on_all_peers ? setup_.peers : setup_.self;
+  return mix_seed(mix_seed(next_round_ + stats_.skipped, peer), bucket_) + chunk.offset;
 }
 
 void BucketEngine::set_plan(Exchange& exchange, Plan plan) {
@@ -290,11 +330,12 @@ void BucketEngine::enqueue(OpenRound& round, Exchange& exchange) {
   if (!std::exchange(exchange.queued, true)) round.queue.push_back(&exchange);
 }
 
-void BucketEngine::apply(std::span<float> vector) {
+void BucketEngine::apply(VectorView vector) {
   if (!std::exchange(correction_ready_, false)) return;
   largest_correction_ = std::max(largest_correction_, std::sqrt(squared_correction_norm()));
-  GOSSAMER_CHECK(!in_place_ || vector.data() == vector_.data(), "apply() requires the published vector");
-  for (Chunk& chunk : chunks_) chunk.store.apply(vector.subspan(chunk.offset, chunk.size));
+  GOSSAMER_CHECK(!in_place_ || vector == vector_, "apply() requires the published vector");
+  for (Chunk& chunk : chunks_)
+    chunk.store.apply(vector.subspan(chunk.offset, chunk.size), rounding(chunk, false));
 }
 
 void BucketEngine::cancel() {
@@ -471,6 +512,7 @@ Result<> BucketEngine::release_consumed() {
 
 // Encodes the payload into its buffer and fills in its header.
 Result<> BucketEngine::encode(Exchange& exchange, Pending& pending) {
+  stage(exchange);
   const RoundInfo& info = exchange.info;
   GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                       mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
@@ -547,10 +589,12 @@ Result<bool> BucketEngine::receive(OpenRound& round, Exchange& exchange) {
 }
 
 Result<> BucketEngine::mix(Exchange& exchange, std::span<const Arrival> arrivals) {
+  stage(exchange);
   if (in_place_ && traits_.mixes_in_one_pass) {
     Chunk& chunk = chunks_[exchange.info.chunk];
-    GOSSAMER_TRY_ASSIGN(chunk.squared_norm, mixer_.mix(stream_, exchange.info, arrivals,
-                                                       vector_.subspan(chunk.offset, chunk.size)));
+    GOSSAMER_TRY_ASSIGN(chunk.squared_norm,
+                        mixer_.mix(stream_, exchange.info, arrivals, in_place_values(exchange)));
+    write_back(exchange, false);
     set_plan(exchange, {});
     exchange.state = Exchange::State::done;
     return {};
@@ -564,13 +608,17 @@ Result<> BucketEngine::mix(Exchange& exchange, std::span<const Arrival> arrivals
 // Applies the mixer's result to the trainer's vector, or stores it for apply().
 void BucketEngine::collect_result(Exchange& exchange) {
   Chunk& chunk = chunks_[exchange.info.chunk];
+  stage(exchange);
   Scratch add(scratch_, &stream_, chunk.size);
   const auto affine = mixer_.result(stream_, exchange.info, add.span());
   chunk.store.recycle(std::move(exchange.snapshot));
   if (!affine) return;
   chunk.squared_norm = affine->squared_norm ? *affine->squared_norm : squared_norm(stream_, add.span());
-  if (in_place_)
-    return affine_apply(stream_, affine->a, add.span(), vector_.subspan(chunk.offset, chunk.size));
+  if (in_place_) {
+    affine_apply(stream_, affine->a, add.span(), in_place_values(exchange));
+    return write_back(exchange, affine->a == 0);
+  }
+  scratch_->put(std::move(exchange.staged));
   if (traits_.asynchronous) affine_apply(stream_, affine->a, add.span(), chunk.snapshot.span());
   chunk.store.accumulate(affine->a, add.span());
   correction_ready_ = true;

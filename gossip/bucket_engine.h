@@ -55,13 +55,13 @@ class BucketEngine {
     return traits_.asynchronous && !published_ && (setup_.elastic || requested_ || inbox_.latest_round());
   }
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
-  void publish(std::span<float> vector, double learning_rate);
+  void publish(VectorView vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
   bool correction_ready() const { return correction_ready_; }
   // Serializes the pending correction, if any.
   void save_correction(Writer& to) const;
   void load_correction(Reader& from);
-  void apply(std::span<float> vector);
+  void apply(VectorView vector);
   void cancel();
   std::vector<PeerId> waiting_for() const;
   const EngineStats& stats() const { return stats_; }
@@ -120,6 +120,7 @@ class BucketEngine {
     std::vector<Await> awaits;
     bool continues = false;              // see Plan
     Buffer<float> snapshot;              // empty in async and in-place rounds
+    Buffer<float> staged;                // the snapshot in fp32, while a converted chunk is in flight
     std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
   };
   struct OpenRound {
@@ -155,7 +156,7 @@ class BucketEngine {
   bool drop_receiver(Exchange& exchange, PeerId peer);
 
   // Rounds.
-  void begin(OpenRound& round, std::uint32_t index, std::span<const float> vector);
+  void begin(OpenRound& round, std::uint32_t index, VectorView vector);
   static void set_plan(Exchange& exchange, Plan plan);
   static void find_unaware_senders(OpenRound& round, const Exchange& exchange);
   static void enqueue(OpenRound& round, Exchange& exchange);
@@ -170,6 +171,15 @@ class BucketEngine {
   Result<> serve_request(const Arrival& arrival);
   static bool needs_request(const OpenRound& round);
   void request(OpenRound& round);
+
+  // Chunks that are not stored as an fp32 array.
+  bool needs_staging(const Chunk& chunk) const {
+    return in_place_ ? !vector_.is_flat() : chunk.store.packed();
+  }
+  void stage(Exchange& exchange);
+  std::span<float> in_place_values(Exchange& exchange);
+  void write_back(Exchange& exchange, bool same_on_all_peers);
+  std::optional<std::uint64_t> rounding(const Chunk& chunk, bool same_on_all_peers) const;
 
   // Backup workers.
   bool skip_missing(OpenRound& round, Exchange& exchange, const std::vector<Await>& missing);
@@ -197,7 +207,7 @@ class BucketEngine {
   std::shared_ptr<ScratchPool> scratch_;
 
   std::vector<Chunk> chunks_;
-  std::span<float> vector_;      // in place: the trainer's vector, while a round is open
+  VectorView vector_;            // in place: the trainer's vector, while a round is open
   std::deque<ViewGraph> views_;  // the front applies to the next round
   bool published_ = false;       // publish() has been called
   bool owed_ = false;            // the last publish() was skipped

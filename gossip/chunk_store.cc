@@ -4,9 +4,24 @@
 #include <utility>
 
 #include "gossip/vector_io.h"
+#include "kernels/convert.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
+namespace {
+
+std::size_t floats_needed(const VectorSegment& segment) {
+  return segment.type == FloatType::bf16 ? (segment.count + 1) / 2 : segment.count;
+}
+
+// Returns the vector itself if it is an fp32 array, and otherwise a copy in `staging`.
+std::span<float> as_floats(Stream& stream, VectorView vector, Scratch& staging) {
+  if (vector.is_flat()) return vector.flat();
+  read_view(stream, vector, staging.span());
+  return staging.span();
+}
+
+}  // namespace
 
 void affine_apply(Stream& stream, double a, std::span<const float> add, std::span<float> vector) {
   if (a == 0) return copy(stream, add, vector);
@@ -15,9 +30,28 @@ void affine_apply(Stream& stream, double a, std::span<const float> add, std::spa
   weighted_sum(stream, terms, vector);
 }
 
+ChunkStore::ChunkStore(Stream& stream, const Layout& layout, std::shared_ptr<ScratchPool> scratch)
+    : stream_(stream), scratch_(std::move(scratch)), size_(layout.size()) {
+  for (const Tensor& tensor : layout.tensors()) {
+    segments_.push_back(
+        {nullptr, tensor.offset, tensor.count, tensor.bf16 ? FloatType::bf16 : FloatType::fp32});
+    stored_size_ += floats_needed(segments_.back());
+  }
+  if (std::ranges::none_of(layout.tensors(), &Tensor::bf16)) segments_ = {};
+  pool_->buffer_size = stored_size_;
+}
+
+// The result is valid until the next call.
+VectorView ChunkStore::view(Buffer<float>& buffer) {
+  if (!packed()) return buffer.span().first(size_);
+  float* next = buffer.span().data();
+  for (VectorSegment& segment : segments_) segment.data = std::exchange(next, next + floats_needed(segment));
+  return VectorView(segments_);
+}
+
 void ChunkStore::share_memory(ChunkStore& other) {
   pool_ = other.pool_;
-  pool_->buffer_size = std::max(pool_->buffer_size, size_);
+  pool_->buffer_size = std::max(pool_->buffer_size, stored_size_);
 }
 
 void ChunkStore::reserve(std::size_t copies) {
@@ -31,29 +65,43 @@ Buffer<float> ChunkStore::allocate() {
   return buffer;
 }
 
-Buffer<float> ChunkStore::snapshot(std::span<const float> values) {
+Buffer<float> ChunkStore::snapshot(VectorView values) {
   Buffer<float> buffer = allocate();
-  copy(stream_, values, buffer.span().first(size_));
+  Scratch staging(scratch_, &stream_, size_);
+  if (packed())
+    write_view(stream_, as_floats(stream_, values, staging), view(buffer));
+  else
+    read_view(stream_, values, view(buffer).flat());
   return buffer;
+}
+
+void ChunkStore::unpack(Buffer<float>& buffer, std::span<float> values) {
+  read_view(stream_, view(buffer), values);
 }
 
 void ChunkStore::recycle(Buffer<float> buffer) {
   if (buffer.size() > 0) pool_->free.push_back(std::move(buffer));
 }
 
-void ChunkStore::accumulate(double a, std::span<const float> add) {
+void ChunkStore::accumulate(double a, std::span<float> add) {
   if (pending()) {
     a_ *= a;
-    affine_apply(stream_, a, add, correction_.span().first(size_));
+    Scratch staging(scratch_, &stream_, size_);
+    const std::span<float> sum = as_floats(stream_, view(correction_), staging);
+    affine_apply(stream_, a, add, sum);
+    if (packed()) write_view(stream_, sum, view(correction_));
   } else {
     a_ = a;
     correction_ = snapshot(add);
   }
 }
 
-void ChunkStore::apply(std::span<float> values) {
+void ChunkStore::apply(VectorView values, std::optional<std::uint64_t> rounding) {
   if (!pending()) return;
-  affine_apply(stream_, a_, correction_.span().first(size_), values);
+  Scratch staged_values(scratch_, &stream_, size_), staged_correction(scratch_, &stream_, size_);
+  const std::span<float> result = as_floats(stream_, values, staged_values);
+  affine_apply(stream_, a_, as_floats(stream_, view(correction_), staged_correction), result);
+  if (!values.is_flat()) write_view(stream_, result, values, rounding);
   recycle(std::move(correction_));
 }
 
@@ -61,7 +109,7 @@ void ChunkStore::save(Writer& to) const {
   to.put<std::uint8_t>(pending());
   if (!pending()) return;
   to.put(a_);
-  write_array(&stream_, correction_.span().first(size_), to);
+  write_array(&stream_, correction_.span().first(stored_size_), to);
 }
 
 void ChunkStore::load(Reader& from) {
@@ -69,7 +117,7 @@ void ChunkStore::load(Reader& from) {
   if (from.get<std::uint8_t>() == 0) return;
   a_ = from.get<double>();
   correction_ = allocate();
-  read_array(&stream_, from, correction_.span().first(size_));
+  read_array(&stream_, from, correction_.span().first(stored_size_));
 }
 
 }  // namespace gossamer

@@ -1,14 +1,20 @@
 // Snapshots and the pending correction of one chunk, for exchanges that overlap with training.
 //
 // A round's correction reuses the memory of its snapshot, so each open round costs one copy of the chunk.
+// Copies of bf16 tensors are stored as bf16. That is exact for a snapshot, and keeps 8 significant bits of a
+// correction, however small it is.
 #pragma once
 
 #include <cstddef>
 #include <memory>
+#include <optional>
 #include <span>
 #include <vector>
 
+#include "base/layout.h"
 #include "base/serial.h"
+#include "base/vector_view.h"
+#include "gossip/scratch.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {
@@ -18,8 +24,8 @@ void affine_apply(Stream& stream, double a, std::span<const float> add, std::spa
 
 class ChunkStore {
  public:
-  // `size` is in elements. The stream must outlive the store.
-  ChunkStore(Stream& stream, std::size_t size) : stream_(stream), size_(size) {}
+  // The stream must outlive the store.
+  ChunkStore(Stream& stream, const Layout& layout, std::shared_ptr<ScratchPool> scratch);
   ChunkStore(ChunkStore&&) = default;
 
   // Uses the memory of `other` instead of separate memory. Call before reserve().
@@ -27,15 +33,18 @@ class ChunkStore {
   // Allocates memory for this many concurrent snapshots and corrections.
   void reserve(std::size_t copies);
 
-  // Returns a buffer that starts with a copy of `values`. Pass it to recycle() when it is no longer needed.
-  Buffer<float> snapshot(std::span<const float> values);
+  // Whether buffers hold bf16 elements and need unpack(). Otherwise they start with the fp32 values.
+  bool packed() const { return !segments_.empty(); }
+  // Returns a copy of `values`. Pass it to recycle() when it is no longer needed.
+  Buffer<float> snapshot(VectorView values);
+  void unpack(Buffer<float>& buffer, std::span<float> values);
   void recycle(Buffer<float> buffer);
 
   // Composes x -> a * x + add with the pending correction.
-  void accumulate(double a, std::span<const float> add);
+  void accumulate(double a, std::span<float> add);
   bool pending() const { return correction_.size() > 0; }
-  // Applies and clears the pending correction, if any.
-  void apply(std::span<float> values);
+  // Applies and clears the pending correction, if any. See write_view() for `rounding`.
+  void apply(VectorView values, std::optional<std::uint64_t> rounding);
 
   void save(Writer& to) const;
   void load(Reader& from);
@@ -47,12 +56,16 @@ class ChunkStore {
   };
 
   Buffer<float> allocate();
+  VectorView view(Buffer<float>& buffer);
 
   Stream& stream_;
+  std::shared_ptr<ScratchPool> scratch_;
   std::size_t size_;
+  std::size_t stored_size_ = 0;          // of a copy, in floats
+  std::vector<VectorSegment> segments_;  // of the last view(); empty unless packed
   double a_ = 1;
   Buffer<float> correction_;
-  std::shared_ptr<Pool> pool_ = std::make_shared<Pool>(Pool{size_});
+  std::shared_ptr<Pool> pool_ = std::make_shared<Pool>();
 };
 
 }  // namespace gossamer

@@ -102,12 +102,12 @@ bool Engine::needs_publish() const { return engines_.front()->needs_publish(); }
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
-void Engine::publish(std::span<float> vector, double learning_rate) {
+void Engine::publish(VectorView vector, double learning_rate) {
   for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
     publish(bucket, vector.subspan(buckets_[bucket].offset, buckets_[bucket].count), learning_rate);
 }
 
-void Engine::publish(std::size_t bucket, std::span<float> range, double learning_rate) {
+void Engine::publish(std::size_t bucket, VectorView range, double learning_rate) {
   GOSSAMER_CHECK(!held_, "publish() while the engine is held");
   const Round round = next_round();
   engines_[bucket]->publish(range, learning_rate);
@@ -130,7 +130,7 @@ bool Engine::correction_ready() const {
                      [](const auto& engine) { return engine->correction_ready(); });
 }
 
-void Engine::apply(std::span<float> vector) {
+void Engine::apply(VectorView vector) {
   for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
     engines_[bucket]->apply(vector.subspan(buckets_[bucket].offset, buckets_[bucket].count));
 }
@@ -140,7 +140,7 @@ void Engine::cancel() {
   for (auto& engine : engines_) engine->cancel();
 }
 
-void Engine::apply(std::size_t bucket, std::span<float> range) { engines_[bucket]->apply(range); }
+void Engine::apply(std::size_t bucket, VectorView range) { engines_[bucket]->apply(range); }
 
 void Engine::save_corrections(Writer& to) const {
   for (const auto& engine : engines_) engine->save_correction(to);

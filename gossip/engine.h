@@ -18,6 +18,10 @@
 // fixed order, oldest round first, and at most EngineSetup::max_active_chunks are in flight, so transport
 // buffers and temporaries do not grow with the vector. A chunk is mixed either completely or not at all.
 //
+// Segments. A vector that is not one fp32 array is converted chunk by chunk. This requires mixers whose
+// begin() only records the snapshot and can be repeated, or asynchronous ones. 16-bit weights are rounded
+// stochastically.
+//
 // Views. install() applies a membership change. Earlier rounds finish without the members that left, and the
 // view's first round starts after they have closed.
 //
@@ -38,6 +42,7 @@
 
 #include "base/clock.h"
 #include "base/result.h"
+#include "base/vector_view.h"
 #include "gossip/mixer.h"
 #include "gossip/view.h"
 #include "topologies/topology.h"
@@ -148,9 +153,9 @@ class Engine {
 
   // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
   // the snapshot. REQUIRES: can_publish() and no pending correction.
-  void publish(std::span<float> vector, double learning_rate);
+  void publish(VectorView vector, double learning_rate);
   // Publishes one bucket. Each round publishes every bucket once, in any order.
-  void publish(std::size_t bucket, std::span<float> range, double learning_rate);
+  void publish(std::size_t bucket, VectorView range, double learning_rate);
 
   // Number of rounds that are open for at least one bucket.
   std::size_t open_rounds() const;
@@ -160,13 +165,13 @@ class Engine {
   bool correction_ready() const;
   // Applies all pending corrections: vector = a * vector + add. If the engine mixes in place, this only
   // acknowledges the round, and `vector` must be the published one.
-  void apply(std::span<float> vector);
+  void apply(VectorView vector);
 
   // Stops accessing a vector that is being mixed in place, after the trainer has stopped waiting for the
   // round. If there is such a round, step() fails from then on. Also aborts an average().
   void cancel();
   // Applies the corrections of one bucket whose rounds have closed.
-  void apply(std::size_t bucket, std::span<float> range);
+  void apply(std::size_t bucket, VectorView range);
   // Saves and restores pending corrections.
   void save_corrections(Writer& to) const;
   void load_corrections(Reader& from);

@@ -25,6 +25,7 @@
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/checkpoint/stop_policy.h"
+#include "runtime/config/composition.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/node/node_group.h"
 #include "runtime/worker/script.h"
@@ -38,6 +39,7 @@ using namespace nb::literals;
 
 // Declare array arguments noconvert(). Otherwise nanobind copies a mismatched array and the update is lost.
 using FloatArray = nb::ndarray<float, nb::c_contig>;
+using Arrays = std::vector<nb::ndarray<nb::c_contig>>;  // the segments of a vector
 using ByteArray = nb::ndarray<const std::uint8_t, nb::c_contig>;
 using HostBytes = nb::ndarray<std::uint8_t, nb::c_contig, nb::device::cpu>;
 using TensorShape = std::vector<std::size_t>;
@@ -103,15 +105,47 @@ std::optional<double> if_known(double value) {
   return std::isfinite(value) ? std::optional(value) : std::nullopt;
 }
 
-// Implements TrainingState with an array and, optionally, a Python object (StateProvider in _core.pyi).
+FloatType float_type(nb::dlpack::dtype dtype) {
+  using nb::dlpack::dtype_code;
+  if (dtype == nb::dtype<float>()) return FloatType::fp32;
+  if (dtype.bits == 16 && dtype_code{dtype.code} == dtype_code::Bfloat) return FloatType::bf16;
+  if (dtype.bits == 16 && dtype_code{dtype.code} == dtype_code::Float) return FloatType::fp16;
+  throw nb::type_error("expected an array of float32, bfloat16 or float16");
+}
+
+// Implements TrainingState with arrays and, optionally, a Python object (StateProvider in _core.pyi).
 class PythonState final : public TrainingState {
  public:
   void set_provider(nb::object provider) { provider_ = std::move(provider); }
   void set_device(bool on_device) { memory_ = on_device ? MemoryKind::cuda : MemoryKind::host; }
   void set_stream(std::uintptr_t stream) { stream_ = reinterpret_cast<void*>(stream); }
-  void set_model(const FloatArray& model) {
-    check_device(model.device_type());
-    model_ = model;
+  void set_model(Arrays arrays) {
+    // The session keeps a view of the list, so it is updated in place.
+    const std::vector<VectorSegment> updated = segments(arrays);
+    if (model_.empty()) model_.resize(updated.size());
+    if (model_.size() != updated.size()) throw nb::value_error("the number of segments cannot change");
+    std::ranges::copy(updated, model_.begin());
+    model_arrays_ = std::move(arrays);
+  }
+
+  std::vector<VectorSegment> segments(const Arrays& arrays) const {
+    std::vector<VectorSegment> result;
+    std::size_t offset = 0;
+    for (const auto& array : arrays) {
+      check_device(array.device_type());
+      result.push_back({array.data(), offset, array.size(), float_type(array.dtype())});
+      offset += array.size();
+    }
+    return result;
+  }
+
+  Vector vector(const std::vector<VectorSegment>& segments) const {
+    if (segments.size() == 1 && segments[0].type == FloatType::fp32)
+      return {static_cast<float*>(segments[0].data), segments[0].count, memory_, stream_};
+    Vector result(nullptr, 0, memory_, stream_);
+    result.segments = segments;
+    result.size = result.view().size();
+    return result;
   }
 
   Vector vector(const FloatArray& array) const {
@@ -169,7 +203,8 @@ class PythonState final : public TrainingState {
   }
 
   nb::object provider_ = nb::none();
-  FloatArray model_;
+  std::vector<VectorSegment> model_;
+  Arrays model_arrays_;  // own the memory of model_
   MemoryKind memory_ = MemoryKind::host;
   void* stream_ = nullptr;
   std::string metadata_;
@@ -350,8 +385,13 @@ void bind_options(nb::module_& module) {
            [](Options& options, const std::string& library, int device) {
              options.allocator = call_runtime([&] { return make_torch_allocator(library, device); });
            })
-      .def("add_tensor", [](Options& options, const std::string& name,
-                            const TensorShape& shape) { options.layout.add(name, shape); })
+      .def(
+          "add_tensor",
+          [](Options& options, const std::string& name, const TensorShape& shape, bool bf16) {
+            options.layout.add(name, shape, bf16);
+          },
+          "name"_a, "shape"_a, "bf16"_a = false)
+      .def("supports_segments", [](Options& options) { return supports_segments(options.configure()); })
       .def("set_stack_dump",
            [](Options& options, int signal, int fd) {
              options.stack_trace = [=] { return python_stack_trace(signal, fd); };
@@ -446,7 +486,7 @@ void bind_training(nb::class_<PythonWorker>& type) {
   type.def(nb::init<Options&, nb::object>(), "options"_a, "local_all_gather"_a.none());
   type.def(
       "set_model",
-      [](Self self, const FloatArray& model) {
+      [](Self self, const Arrays& model) {
         self.script();  // a call in progress may be using the previous array
         self.state().set_model(model);
       },
@@ -461,8 +501,9 @@ void bind_training(nb::class_<PythonWorker>& type) {
       "provider"_a.none());
   type.def(
       "gradient",
-      [](Self self, const FloatArray& array, double lr, std::optional<std::size_t> bucket) {
-        const Vector gradient = self.state().vector(array);
+      [](Self self, const Arrays& arrays, double lr, std::optional<std::size_t> bucket) {
+        const std::vector<VectorSegment> segments = self.state().segments(arrays);
+        const Vector gradient = self.state().vector(segments);
         self.call([&](Worker& worker) {
           return bucket ? worker.session().gradient(*bucket, gradient, lr)
                         : worker.session().gradient(gradient, lr);
@@ -479,6 +520,8 @@ void bind_training(nb::class_<PythonWorker>& type) {
     return seconds(self.worker().extend_hang_timeout(from_seconds(extension_s)));
   });
   type.def("flush", blocking(&Worker::flush));
+  type.def("check_model", blocking(&Worker::check_model));
+  type.def("accept_model", blocking(&Worker::accept_model));
   type.def("reanchor", blocking(&Worker::reanchor));
   type.def("finish",
            [](Self self, double lr) { self.call([&](Worker& worker) { return worker.finish(lr); }); });

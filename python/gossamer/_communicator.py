@@ -4,7 +4,7 @@ import contextlib
 import math
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ from ._node import Node, has_process_group, share_address
 from ._parameters import FlatParameters, trainable_parameters
 from ._peer import Peer
 from ._serialization import dumps, loads
-from ._tensors import CHUNK_SIZE, as_bytes, is_sharded, local
+from ._tensors import CHUNK_SIZE, as_bytes, float_chunks, is_sharded, local
 from .errors import ConfigError, Error, SourceLostError
 
 
@@ -39,7 +39,9 @@ class Communicator:
             exact = options.reduces_exactly()
             self.header = GradientHeader(model, num_parameters, broadcast_buffers) if exact else None
             header_size = self.header.size if self.header else 0
-            self.flat = flat = FlatParameters(model, header_size, node.padded_size if node else int)
+            self.flat = flat = FlatParameters(
+                model, header_size, node.padded_size if node else int, options.supports_segments()
+            )
             self.cuda_device = options.device = _select_device(flat.device)
             if self.cuda_device is not None:
                 # The loader finds the copy that torch has already loaded.
@@ -48,8 +50,9 @@ class Communicator:
                 )
             options.consistency = flat.consistency_fields()
             layout = node.split_layout(options, flat.layout()) if node else flat.layout()
+            bf16 = flat.bfloat16_segments()
             for name, shape in layout:
-                options.add_tensor(name, shape)
+                options.add_tensor(name, shape, name in bf16)
             self.peer = Peer(options, node)
         worker = self.peer.worker
         self.mixes_models = not worker.exchanges_gradients
@@ -58,10 +61,15 @@ class Communicator:
         self.world_size = sum(map(len, self.ranks_by_node))
         self.is_node_leader = not node or node.local_rank == 0
         self._runtime_device = torch.device("cpu") if self.cuda_device is None else flat.device
-        self._slice = self._local_slice(flat.data)
-        self._model = self._slice.to(self._runtime_device)  # the same tensor, unless staged on the host
-        self._gradient: Tensor | None = None
-        worker.set_model(self._model)
+        self._stages_on_host = self._runtime_device != flat.device
+        self._host_gradient: Tensor | None = None
+        self._bind_model()
+
+    def _bind_model(self) -> None:
+        self._segments = self.flat.segments
+        self._slice = self._local_slice(self._segments)
+        self._model = [segment.to(self._runtime_device) for segment in self._slice]
+        self.peer.worker.set_model(self._model)
 
     @contextlib.contextmanager
     def worker(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
@@ -86,21 +94,24 @@ class Communicator:
     def push_model(self) -> None:
         """Makes the current parameters visible to the worker."""
         self.flat.read(keep_rounding_error=self.mixes_models)
-        if self._model is not self._slice:
-            self._model.copy_(self._slice)
+        if self._segments is not self.flat.segments:
+            self._bind_model()
+        if self._stages_on_host:
+            _copy_segments(self._slice, self._model)
 
     def pull_model(self) -> None:
         """Applies the worker's changes to the parameters."""
-        if self._model is not self._slice:
-            self._slice.copy_(self._model)
+        if self._stages_on_host:
+            _copy_segments(self._model, self._slice)
         if self.node:
-            self.node.gather_slices(self.flat.data)
+            self.node.gather_slices(self.flat.segments)
         self.flat.write()
 
     def step(self, lr: float, loss: float) -> None:
         """Ends a training step, mixing the model if an exchange is due."""
         with self.worker() as worker:
-            if reads_model := worker.next_step_reads_model:
+            reads_model = worker.next_step_reads_model
+            if reads_model or (self.flat.segmented and not self._stages_on_host):
                 self.push_model()
             worker.step(lr, loss)
             if worker.exchanged or (reads_model and worker.elastic):  # rejoining also replaces the model
@@ -108,39 +119,52 @@ class Communicator:
             elif reads_model and self.mixes_models:
                 self.flat.write()
 
-    def send_bucket(self, gradient: Tensor, bucket: int, start: int, end: int) -> None:
-        """Starts reducing a range of the flat gradient. ``exchange_gradient()`` completes the reduction."""
-        with self.worker() as worker:
-            worker.gradient(self._stage_gradient(gradient, start, end), math.nan, bucket)
+    def check_model(self) -> None:
+        """Raises an error if the weights are bad. In an elastic run, fetches a neighbour's state instead."""
+        with self.updating_model() as worker:
+            worker.check_model()
 
-    def exchange_gradient(self, gradient: Tensor, lr: float, buckets_sent: bool) -> None:
-        """Lets the algorithm average or correct the flat gradient in place."""
+    def accept_model(self) -> None:
+        """Declares that the weights were loaded, so that they are not mistaken for a bad update."""
+        with self.worker() as worker:
+            self.push_model()
+            worker.accept_model()
+
+    def send_bucket(self, segments: list[Tensor], bucket: int, offset: int) -> None:
+        """Starts reducing a range of the gradient. ``exchange_gradient()`` completes the reduction."""
+        with self.worker() as worker:
+            worker.gradient(self._stage_gradient(segments, offset), math.nan, bucket)
+
+    def exchange_gradient(self, gradient: list[Tensor], lr: float, buckets_sent: bool) -> None:
+        """Lets the algorithm average or correct the gradient's segments in place."""
         with self.worker() as worker:
             part = self._local_slice(gradient)
-            staged = self._gradient if buckets_sent else None
-            if staged is None:
-                staged = self._stage_gradient(part, 0, part.numel())
-            worker.gradient(staged, lr)
-            if self._gradient is not None:
-                part.copy_(staged)
+            if not buckets_sent:
+                self._stage_gradient(part, 0)
+            worker.gradient(part if self._host_gradient is None else [self._host_gradient], lr)
+            if self._host_gradient is not None:
+                _copy_segments(self._host_gradient.split([len(segment) for segment in part]), part)
             if self.node:
                 self.node.gather_slices(gradient)
 
-    def _stage_gradient(self, gradient: Tensor, start: int, end: int) -> Tensor:
-        if self._model is self._slice:
-            return gradient[start:end]
-        if self._gradient is None:
-            self._gradient = torch.empty_like(self._model)
-        return self._gradient[start:end].copy_(gradient[start:end])
+    def _stage_gradient(self, segments: list[Tensor], offset: int) -> list[Tensor]:
+        if not self._stages_on_host:
+            return segments
+        if self._host_gradient is None:
+            self._host_gradient = torch.empty(sum(map(len, self._model)), dtype=torch.float32, device="cpu")
+        sizes = [len(segment) for segment in segments]
+        staged = self._host_gradient[offset : offset + sum(sizes)]
+        _copy_segments(segments, staged.split(sizes))
+        return [staged]
 
-    def combine_models(self, vector: Tensor, source: int | None) -> float:
-        """Overwrites a flat model with the mean over all peers, or with the model of peer ``source``.
+    def combine_models(self, source: int | None) -> float:
+        """Overwrites the parameters with their mean over all peers, or with those of peer ``source``.
 
         Returns:
             The Euclidean distance between the old and new model.
         """
         norms = []
-        for chunk in self._local_slice(vector).split(CHUNK_SIZE):
+        for chunk in float_chunks(self._slice):
             if source is None:
                 result = self._average_over_peers(chunk)
             else:
@@ -149,8 +173,9 @@ class Communicator:
             chunk.copy_(result)
         distance = math.hypot(*torch.stack(norms).tolist())
         if self.node:
-            self.node.gather_slices(vector)
+            self.node.gather_slices(self.flat.segments)
             distance = math.hypot(*self.node.all_gather(distance))
+        self.flat.write()
         return distance
 
     def average(self, tensor: Tensor) -> Tensor:
@@ -201,7 +226,7 @@ class Communicator:
             if self.node:
                 self.node.all_gather(None)
 
-    def _local_slice(self, vector: Tensor) -> Tensor:
+    def _local_slice(self, vector: list[Tensor]) -> list[Tensor]:
         return self.node.slice(vector) if self.node else vector
 
     def _average_over_peers(self, values: Tensor) -> Tensor:
@@ -221,6 +246,11 @@ class Communicator:
                     raise SourceLostError(*error.args) from None
                 raise
         return values.copy_(staged)
+
+
+def _copy_segments(sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
+    for source, target in zip(sources, targets, strict=True):
+        target.copy_(source)
 
 
 def _select_device(device: torch.device) -> int | None:

@@ -376,11 +376,14 @@ class StepHooks:
             return
         self._lr_scale.finish_update()
         counted = self._already_counted(optimizer)
+        overflowed = bool(self._overflowed)
         self._optimizers.idle.discard(optimizer)
         self._forget_overflow(optimizer)
         self._forget_overflow(None)
         if not counted:
             self._count_step(optimizer)
+        elif overflowed:  # the step was expected to be skipped, so nothing has checked its result
+            self._comm.check_model()
 
     def _count_step(self, optimizer: Optimizer | None) -> None:
         if optimizer is not None:

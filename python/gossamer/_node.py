@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from . import _core
-from ._tensors import is_sharded
+from ._tensors import float_chunks, is_sharded, slice_segments
 from .errors import ConfigError, PeerLostError
 
 Layout = list[tuple[str, tuple[int, ...]]]
@@ -166,18 +166,26 @@ class Node:
         """Returns how many elements to allocate for a vector that is passed to ``gather_slices()``."""
         return size if self.sharded else self.size * _core.slice_size(size, self.size)
 
-    def slice(self, vector: Tensor) -> Tensor:
-        """Returns the part of a flat vector that this process exchanges."""
+    def slice(self, vector: list[Tensor], local_rank: int | None = None) -> list[Tensor]:
+        """Returns the segments of a vector that a process exchanges, by default this one."""
         if self.sharded:
             return vector
-        return vector.split(_core.slice_size(vector.numel(), self.size))[self.local_rank]
+        size = _core.slice_size(sum(map(len, vector)), self.size)
+        start = size * (self.local_rank if local_rank is None else local_rank)
+        return slice_segments(vector, start, start + size)
 
-    def gather_slices(self, vector: Tensor) -> None:
+    def gather_slices(self, vector: list[Tensor]) -> None:
         """Fills in the slices of the node's other processes."""
-        if not self.sharded:
-            padded = vector.as_strided((self.padded_size(vector.numel()),), (1,))
-            with self._explain_failures():
-                dist.all_gather_into_tensor(padded, padded.chunk(self.size)[self.local_rank], self._group)
+        if self.sharded:
+            return
+        if len(vector) > 1:
+            for owner in range(self.size):
+                for chunk in float_chunks(self.slice(vector, owner)):
+                    self.broadcast(chunk, owner)
+            return
+        padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
+        with self._explain_failures():
+            dist.all_gather_into_tensor(padded, padded.chunk(self.size)[self.local_rank], self._group)
 
     def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
         with self._explain_failures():

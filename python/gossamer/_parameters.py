@@ -1,4 +1,4 @@
-"""Maps a model's trainable parameters to the flat float32 vector that the runtime exchanges."""
+"""Maps a model's trainable parameters to the vector that the runtime exchanges."""
 
 import collections
 import itertools
@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from ._tensors import CHUNK_SIZE, clean_name, is_sharded, local, storage_users
+from ._tensors import CHUNK_SIZE, alias, clean_name, flatten, has_strides_of, is_sharded, local, storage_users
 from .errors import ConfigError
 
 
@@ -44,18 +44,27 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 class FlatParameters:
     """The trainable parameters as one vector.
 
-    Float32 parameters are moved into the vector, so exchanging them needs no copy. 16-bit parameters, FSDP2
-    shards and parameters that share memory with other tensors stay where they are, and are copied by
-    ``read()`` and ``write()``. For 16-bit parameters the vector keeps the rounding error, so that small
-    mixing corrections accumulate instead of vanishing.
+    The parameters of a float32 model are moved into one array, so exchanging them needs no copy. 16-bit
+    parameters and FSDP2 shards stay where they are, and the runtime converts them chunk by chunk.
+
+    Algorithms with state need the array in any case. ``read()`` and ``write()`` then copy the parameters that
+    cannot move into it. For 16-bit parameters it keeps the rounding error, like master weights.
 
     Args:
         model: The model, which is not modified until ``bind()``.
         header_size: Elements to reserve before the first parameter; see ``GradientHeader``.
         padded_size: Maps the vector's size to the number of elements to allocate.
+        allow_segments: Whether the algorithm can work without the array.
+
+    Attributes:
+        segmented: Whether the vector consists of the parameters' own memory.
+        views: The part of the vector that belongs to each parameter, with that parameter's shape.
+        segments: The one-dimensional tensors that form the vector. The list is replaced if one of them moves.
     """
 
-    def __init__(self, model: nn.Module, header_size: int, padded_size: Callable[[int], int]) -> None:
+    def __init__(
+        self, model: nn.Module, header_size: int, padded_size: Callable[[int], int], allow_segments: bool
+    ) -> None:
         trainable = trainable_parameters(model)
         self.model = model
         self.names, self.parameters = list(trainable), list(trainable.values())
@@ -67,13 +76,23 @@ class FlatParameters:
         self._formats = [torch.empty_like(local(p), device="meta") for p in self.parameters]
         self.offsets = list(itertools.accumulate((f.numel() for f in self._formats), initial=header_size))
         self._capacity = padded_size(self.offsets[-1])
-        self.data = self.new_vector()
-        self.views = self.split(self.data)
-        self.low_precision = [i for i, f in enumerate(self._formats) if f.dtype != torch.float32]
-        self._copied = set(
-            range(len(self.names)) if self.sharded else [*self.low_precision, *self._find_aliased()]
-        )
+        low_precision = [i for i, f in enumerate(self._formats) if f.dtype != torch.float32]
+        immovable = range(len(self.names)) if self.sharded else low_precision
+        self.segmented = allow_segments and bool(immovable) and self._are_disjoint_arrays()
+        self._addresses: list[int] = []
+        if self.segmented:
+            self._copied: set[int] = set()
+            self.views = [local(parameter) for parameter in self.parameters]
+            self.segments = [self.new_header(), *map(flatten, self.views)]
+        else:
+            self._copied = {*immovable, *(() if self.sharded else self._find_aliased())}
+            self.segments = [self.new_vector()]
+            self.views = self.split(self.segments[0])
         self._slots = list(self._find_slots())
+
+    def new_header(self) -> Tensor:
+        """Allocates the first segment of a segmented vector."""
+        return torch.zeros(self.offsets[0], dtype=torch.float32, device=self.device)
 
     def new_vector(self) -> Tensor:
         """Allocates a vector with this layout. Only the header is initialized."""
@@ -84,7 +103,7 @@ class FlatParameters:
     def split(self, vector: Tensor) -> list[Tensor]:
         """Returns one tensor per parameter that aliases ``vector``.
 
-        Passing through DLPack gives each tensor its own storage object. With ordinary views, safetensors and
+        Each tensor has its own storage object. With ordinary views, safetensors and
         Accelerate would treat all parameters as tied, and saving one would write the whole vector.
         """
         return [self._view(vector, index) for index in range(len(self.parameters))]
@@ -94,11 +113,20 @@ class FlatParameters:
         tensors = [(name, tuple(view.shape)) for name, view in zip(self.names, self.views, strict=True)]
         return [item for item in [("gradient header", (self.offsets[0],)), *tensors] if 0 not in item[1]]
 
+    def bfloat16_segments(self) -> set[str]:
+        """Returns the names of the parameters whose values and gradients reach the runtime as bfloat16."""
+        return {
+            name
+            for name, p in zip(self.names, self.parameters, strict=True)
+            if self.segmented and p.dtype == getattr(p, "grad_dtype", p.dtype) == torch.bfloat16
+        }
+
     def consistency_fields(self) -> list[tuple[str, str]]:
         """Returns the properties, besides the layout, that must be equal on all peers."""
         return [
             ("parameter dtypes", str([meta.dtype for meta in self._formats])),
             ("memory formats", str([meta.stride() for meta in self._formats if not meta.is_contiguous()])),
+            ("parameters exchanged in place", str(self.segmented)),
             ("frozen parameters", str([(name, p.shape, p.dtype) for name, p in self.frozen.items()])),
         ]
 
@@ -122,11 +150,12 @@ class FlatParameters:
                 )
         if self.sharded:
             return
-        base = self.data.data_ptr()
+        array = self.segments[0]
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
-            if view.data_ptr() != base + view.element_size() * self.offsets[index] and view.numel():
+            address = array.data_ptr() + array.element_size() * self.offsets[index]
+            if not self.segmented and view.data_ptr() != address and view.numel():
                 # share_memory() has moved the storage out of the vector.
-                view = self.views[index] = self._view(self.data, index).copy_(view)
+                view = self.views[index] = self._view(array, index).copy_(view)
                 self._copied.add(index)
             if parameter.data_ptr() == view.data_ptr():
                 continue
@@ -141,6 +170,8 @@ class FlatParameters:
 
     def read(self, keep_rounding_error: bool) -> None:
         """Updates the vector from the parameters that do not alias it."""
+        if self.segmented:
+            self._follow_parameters()
         for index in self._copied:
             view, value = self.views[index], local(self.parameters[index])
             if value.dtype == torch.float32 or not keep_rounding_error:
@@ -163,8 +194,21 @@ class FlatParameters:
 
     def _view(self, vector: Tensor, index: int) -> Tensor:
         meta, part = self._formats[index], vector[self.offsets[index] : self.offsets[index + 1]]
-        # Taking `data` drops the base tensor, which would count as a second user of the storage.
-        return torch.from_dlpack(part).as_strided(meta.shape, meta.stride()).data
+        return alias(part.as_strided(meta.shape, meta.stride()))
+
+    def _are_disjoint_arrays(self) -> bool:
+        tensors = [local(parameter) for parameter in self.parameters]
+        ranges = sorted((t.data_ptr(), t.data_ptr() + t.nbytes) for t in tensors if t.numel())
+        disjoint = all(first[1] <= second[0] for first, second in itertools.pairwise(ranges))
+        return disjoint and all(map(has_strides_of, tensors, self._formats))
+
+    def _follow_parameters(self) -> None:
+        """Updates the segments after ``share_memory()`` or FSDP2 has reallocated a parameter."""
+        if self.sharded:
+            self.views = [local(parameter) for parameter in self.parameters]
+        if (addresses := [view.data_ptr() for view in self.views]) != self._addresses:
+            self._addresses = addresses
+            self.segments = [self.segments[0], *map(flatten, self.views)]
 
     def _find_aliased(self) -> Iterator[int]:
         """Yields the parameters whose aliases would stop following them if they moved into the vector."""

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from ._communicator import Communicator
-from ._tensors import local, shard_like, storage_users
+from ._tensors import flatten, float_chunks, has_strides_of, local, shard_like, storage_users
 from .errors import ConfigError
 
 # Stands in for zeros in a sparse gradient, so that their rows survive the reduction in dense form. SparseAdam
@@ -20,7 +20,8 @@ class Reducer:
     """Collects gradients in a flat vector and passes it to the node group and the algorithm.
 
     Float32 gradients alias the vector, which is reused unless the script still holds an earlier gradient.
-    Algorithms that only mix models never allocate it.
+    Algorithms that only mix models never allocate it. If the model is segmented, the vector consists
+    of a header and the gradients themselves.
 
     Attributes:
         exchanges_in_backward: The algorithm runs at the end of each synchronized backward pass.
@@ -41,12 +42,29 @@ class Reducer:
         self.exchanges_in_step = worker.needs_gradients and not self.exchanges_in_backward
         self._node = comm.node if comm.node and not comm.node.reduces_gradients else None
         self._is_root = worker.rank == 0 if self._flat.sharded else comm.rank == 0
-        self._vector = self._flat.new_vector() if worker.needs_gradients or self._node else torch.empty(0)
-        self._views = self._flat.split(self._vector) if self._vector.numel() else []
+        self._vector = torch.empty(0)  # only the header if the model is segmented
+        self._views: list[Tensor] = []
+        if worker.needs_gradients or self._node:
+            self._allocate()
         starts = [start for start, _ in self._buckets]
         self._bucket_of = [bisect.bisect_right(starts, offset) - 1 for offset in self._flat.offsets[:-1]]
         self._collecting = False
         self._reset()
+
+    def _allocate(self) -> None:
+        if self._flat.segmented:
+            self._vector = self._flat.new_header()
+            self._views = [self._vector[:0]] * len(self._flat.parameters)
+        else:
+            self._vector = self._flat.new_vector()
+            self._views = self._flat.split(self._vector)
+
+    def _segments(self, start: int, end: int) -> list[Tensor]:
+        """Returns a range of the vector that consists of whole tensors."""
+        if not self._flat.segmented:
+            return [self._vector[start:end]]
+        tensors = zip([0, *self._flat.offsets[:-1]], [self._vector, *self._views], strict=True)
+        return [flatten(tensor) for offset, tensor in tensors if start <= offset < end]
 
     def _reset(self) -> None:
         self._next_bucket = len(self._buckets) - 1
@@ -64,7 +82,7 @@ class Reducer:
                 "use activation checkpointing with use_reentrant=False, or overlap='none'"
             )
         sending = sync and bool(self._buckets)
-        if sending or self._flat.parameters[index].dtype == torch.float32:
+        if sending or (self._flat.parameters[index].dtype == torch.float32 and not self._flat.segmented):
             self._collect(index)
         if sending:
             self._waiting[self._bucket_of[index]].discard(index)
@@ -83,7 +101,9 @@ class Reducer:
             return
         usage = self._collect_all()
         if self._node:
-            self._node.average(self._vector)
+            segments = self._segments(0, self._flat.offsets[-1])
+            for chunk in float_chunks(segments) if self._flat.segmented else segments:
+                self._node.average(chunk)
             self._node.average(usage)
         if self.exchanges_in_backward:
             usage = self._exchange(usage, math.nan)
@@ -107,7 +127,7 @@ class Reducer:
 
     def exchange_zeros(self) -> None:
         """Stands in for a skipped step, leaving the overflowed gradients for GradScaler to find."""
-        self._comm.exchange_gradient(self._flat.new_vector().zero_(), 0.0, buckets_sent=False)
+        self._comm.exchange_gradient([self._flat.new_vector().zero_()], 0.0, buckets_sent=False)
 
     def release(self) -> None:
         self._vector, self._views = torch.empty(0), []
@@ -116,7 +136,8 @@ class Reducer:
         return self._bucket_of[index] > self._next_bucket
 
     def _send_bucket(self) -> None:
-        self._comm.send_bucket(self._vector, self._next_bucket, *self._buckets[self._next_bucket])
+        start, end = self._buckets[self._next_bucket]
+        self._comm.send_bucket(self._segments(start, end), self._next_bucket, start)
         self._next_bucket -= 1
 
     def _holds_discarded_gradient(self) -> bool:
@@ -129,10 +150,19 @@ class Reducer:
                 return True
         return False
 
+    def _segment_for(self, index: int) -> Tensor:
+        """Returns a parameter's gradient if it can be reduced in place, and otherwise a temporary tensor."""
+        gradient, weights = self._flat.parameters[index].grad, self._flat.views[index]
+        if gradient is not None and not gradient.is_sparse and has_strides_of(local(gradient), weights):
+            return local(gradient)
+        # float16 cannot represent _EXPLICIT_ZERO.
+        return torch.empty_like(weights, dtype=torch.float32 if weights.dtype == torch.float16 else None)
+
     def _collect(self, index: int) -> None:
-        if not self._collecting and self._holds_discarded_gradient():
-            self._vector = self._flat.new_vector()
-            self._views = self._flat.split(self._vector)
+        if self._flat.segmented:
+            self._views[index] = self._segment_for(index)
+        elif not self._collecting and self._holds_discarded_gradient():
+            self._allocate()
         self._collecting = True
         parameter, view = self._flat.parameters[index], self._views[index]
         gradient = parameter.grad
@@ -142,7 +172,7 @@ class Reducer:
             rows = gradient.detach().to(torch.float32, copy=True).coalesce()
             if self._header:
                 rows.values().masked_fill_(rows.values() == 0, _EXPLICIT_ZERO)
-            view.zero_().add_(rows)
+            view.zero_().add_(rows.to(view.dtype))
         elif local(gradient).data_ptr() != view.data_ptr():
             view.copy_(local(gradient))
             if gradient.dtype == view.dtype and not gradient.requires_grad:
@@ -166,7 +196,9 @@ class Reducer:
                 self._comm.node.average(self._vector[: self._header.size])
         while self._next_bucket >= 0:
             self._send_bucket()
-        self._comm.exchange_gradient(self._vector, lr, buckets_sent=bool(self._buckets))
+        self._comm.exchange_gradient(
+            self._segments(0, self._flat.offsets[-1]), lr, buckets_sent=bool(self._buckets)
+        )
         self._reset()
         if self._header:
             return self._header.read(self._vector, self._is_root)
@@ -188,3 +220,5 @@ class Reducer:
                 local(gradient).copy_(view)
             elif sparse and not dense:
                 parameter.grad = view.to_sparse(1).to(parameter.dtype)
+        if self._flat.segmented:
+            self._allocate()  # drops the references, so that zero_grad() frees the gradients

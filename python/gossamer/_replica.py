@@ -11,8 +11,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from ._backup import Backup, detach_views
 from ._communicator import Communicator
-from ._tensors import as_bytes, checksum, clean_name, is_dense, is_sharded, local, shard_like
+from ._tensors import (
+    alias,
+    as_bytes,
+    checksum,
+    clean_name,
+    has_strides_of,
+    is_dense,
+    is_sharded,
+    local,
+    shard_like,
+)
 from .errors import ConfigError, SourceLostError
 
 
@@ -30,6 +41,7 @@ class Replica:
         self.frozen_checksums: dict[str, int] = {}
         # While the averaged model is active: each replaced tensor and its local value.
         self._swapped: list[tuple[Tensor, Tensor]] | None = None
+        self._backup: Backup | None = None  # the local values of the trainable parameters
 
     @property
     def is_averaged(self) -> bool:
@@ -85,25 +97,51 @@ class Replica:
                     for b in self.buffers().values()
                     if id(b) not in combined and not b.is_inference()
                 ]
-                vector = self._flat.new_vector().copy_(self._flat.data)
-                self._comm.combine_models(vector, source)
-                views = self._flat.split(vector)
-                swapped += [(p, v.to(p.dtype)) for p, v in zip(self._flat.parameters, views, strict=True)]
-        originals = [(value.dtype, value.shape, _version(value)) for _, value in swapped]
-        self._swapped = self._swap(swapped)
-        try:
-            yield
-        finally:
-            swapped, self._swapped = self._swap(self._swapped), None
-        modified = [
-            (tensor, value)
-            for (tensor, value), (dtype, shape, version) in zip(swapped, originals, strict=True)
-            if (value.dtype, value.shape) == (dtype, shape) and _version(value) != version
-        ]
+        with self._averaged_parameters(source) as trained:
+            originals = [_fingerprint(value) for _, value in swapped]
+            self._swapped = self._swap(swapped)
+            try:
+                yield
+            finally:
+                swapped, self._swapped = self._swap(self._swapped), None
+        modified = [item for item, old in zip(swapped, originals, strict=True) if _was_modified(item[1], old)]
         # If only buffers changed, they are statistics of the averaged model and do not fit the local one.
-        if any(isinstance(tensor, nn.Parameter) for tensor, _ in modified):
+        if trained or any(isinstance(tensor, nn.Parameter) for tensor, _ in modified):
             for tensor, value in modified:
                 assign(tensor, value)
+
+    @contextlib.contextmanager
+    def _averaged_parameters(self, source: int | None) -> Iterator[set[int]]:
+        """Averages the trainable parameters in place, and later restores those that the block did not modify.
+
+        Yields:
+            A set that receives the indices of the modified parameters when the block ends.
+        """
+        flat, modified = self._flat, set[int]()
+        if not self._comm.mixes_models or self._comm.peer.worker.peers == 1:
+            yield modified
+            return
+        with torch.inference_mode(False):
+            self._backup = backup = Backup(flat.views)
+            # Separate storage objects reveal which tensors the script obtains inside the block.
+            pairs = () if flat.sharded else zip(flat.parameters, flat.views, strict=True)
+            swapped = self._swap([(p, alias(p.data)) for p, view in pairs if has_strides_of(p, view)])
+        try:
+            self._comm.combine_models(source)
+            originals = [_fingerprint(local(parameter)) for parameter in flat.parameters]
+            yield modified
+            modified.update(i for i, p in enumerate(flat.parameters) if _was_modified(local(p), originals[i]))
+        finally:
+            with torch.inference_mode(False), contextlib.closing(backup):
+                self._backup = None
+                values = {id(parameter): value for parameter, value in self._swap(swapped)}
+                detach_views(values.values())
+                for index, parameter in enumerate(flat.parameters):
+                    if index in modified:
+                        flat.views[index].copy_(local(values.get(id(parameter), parameter)))
+                    else:
+                        backup.restore(index)
+                flat.write()
 
     @contextlib.contextmanager
     def unaveraged(self) -> Iterator[None]:
@@ -112,10 +150,19 @@ class Replica:
             yield
             return
         averaged = self._swap(self._swapped)
+        self._swap_backup()
         try:
             yield
         finally:
+            self._swap_backup()
             self._swapped = self._swap(averaged)
+
+    def _swap_backup(self) -> None:
+        if self._backup:
+            self._flat.validate()
+            self._flat.read(keep_rounding_error=True)
+            self._backup.swap()
+            self._flat.write()
 
     def finalize(self) -> float:
         """Collective: overwrites the model with the run's result and returns the distance it moved."""
@@ -127,9 +174,7 @@ class Replica:
             source = max(steps, key=lambda item: item[0])[1]
         for tensor, value in self._combine_untrained(source):
             assign(tensor, value)
-        distance = self._comm.combine_models(self._flat.data, source)
-        self._flat.write()
-        return distance
+        return self._comm.combine_models(source)
 
     def average_module(self, module: torch.nn.Module) -> None:
         """Collective: averages the parameters and buffers of another module in place."""
@@ -177,12 +222,20 @@ class Replica:
                 except SourceLostError:
                     root = min(self._comm.all_gather(None))
             if source is None and tensor.is_floating_point() and is_dense(tensor) and name not in excluded:
-                # Averaging differences preserves float64 precision and the infinities in masks.
-                wide = value.to(torch.promote_types(value.dtype, torch.float32))
-                difference = torch.where(local(tensor) == value, 0, local(tensor) - wide)
-                mean = wide + self._comm.average(shard_like(tensor, difference))
-                value = torch.where(mean.isfinite(), mean, wide).to(value.dtype)
+                value = self._finite_mean(tensor, value)
             yield tensor, value
+
+    def _finite_mean(self, tensor: Tensor, common: Tensor) -> Tensor:
+        """Returns the mean of the processes' finite values, or ``common`` where there is none, as in a mask."""
+        # Averaging differences to a common value preserves float64 precision.
+        base = common.to(torch.promote_types(common.dtype, torch.float32)).nan_to_num(0, 0, 0)
+        difference = local(tensor) - base
+        mean = self._comm.average(shard_like(tensor, difference))
+        if not mean.isfinite().all():
+            finite = difference.isfinite()
+            mean = self._comm.average(shard_like(tensor, difference.where(finite, 0)))
+            mean /= self._comm.average(shard_like(tensor, finite.float()))
+        return torch.where(mean.isfinite(), base + mean, common).to(common.dtype)
 
     def _compare(self, tensors: dict[str, Tensor], strict: bool) -> tuple[list[str], int]:
         """Returns the names of the tensors whose values differ between processes, and the lowest live rank.
@@ -233,9 +286,14 @@ def _singular_vectors(names: Set[str]) -> set[str]:
     return {name for name in names if {name[:-2] + "_u", name[:-2] + "_v"} <= names}
 
 
-def _version(tensor: Tensor) -> int | None:
-    """Returns a value that changes with a dense tensor's contents."""
-    return checksum(tensor) if is_dense(tensor) else None
+def _fingerprint(tensor: Tensor) -> tuple[object, ...]:
+    return tensor.dtype, tensor.shape, checksum(tensor) if is_dense(tensor) else None
+
+
+def _was_modified(tensor: Tensor, original: tuple[object, ...]) -> bool:
+    """Returns whether the values differ from a ``_fingerprint()``. A conversion does not count."""
+    current = _fingerprint(tensor)
+    return current[:2] == original[:2] and current != original
 
 
 def _digest(tensor: Tensor) -> str:
@@ -266,7 +324,7 @@ class Anchor:
         )
         for module in self._visits:
             trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
-            if comm.mixes_models and trainable and not isinstance(module, torch.jit.ScriptModule):
+            if trainable and not isinstance(module, torch.jit.ScriptModule):
                 count = LocalHook(functools.partial(self._loads.update, [module]))
                 comm.peer.cleanup.enter_context(module.register_load_state_dict_post_hook(count))
                 comm.peer.cleanup.enter_context(
@@ -274,7 +332,7 @@ class Anchor:
                 )
 
     def _loading(self) -> None:
-        if not self._loads and self._before_loads is None:
+        if self._comm.mixes_models and not self._loads and self._before_loads is None:
             self._before_loads = self._current_checksum()
 
     def mark(self, *, verify: bool = False) -> None:
@@ -293,7 +351,9 @@ class Anchor:
     def check(self) -> None:
         """Re-anchors if the weights were replaced. Collective, but only after weights were loaded."""
         self.forget_undone_loads()
-        if self._verify or self._loads:
+        if self._loads and not self._comm.mixes_models:
+            self._comm.accept_model()
+        elif self._verify or self._loads:
             changed = self._checksum != self._current_checksum()
             if any(self._comm.all_gather(changed).values()):
                 self.reset()

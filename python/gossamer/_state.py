@@ -91,7 +91,7 @@ class TrainingState:
         """Returns the state. Its tensors are not copies."""
         omitted = self._replica.omitted_parameters()
         model = {**self._flat.frozen, **self._persistent_buffers()}
-        if with_parameters:  # the float32 views include the rounding error of 16-bit parameters
+        if with_parameters:  # float32 views include the rounding error of 16-bit parameters
             model.update(zip(self._flat.names, self._flat.views, strict=True))
         optimizers = {
             name: {**optimizer.state_dict(), "idle": optimizer in self._optimizers.idle}
@@ -144,6 +144,10 @@ class TrainingState:
         if source != StateSource.PEER:
             self._flat.write()
             self._comm.push_model()
+        else:
+            for parameter in self._flat.parameters:  # the gradients of a discarded model may be NaN
+                if parameter.grad is not None:
+                    parameter.grad.detach().zero_()
         for name, module in self._stateful_modules().items():
             module.set_extra_state(state["modules"][name])
         self._pending_optimizers, self._pending_objects = dict(state["optimizers"]), dict(state["objects"])

@@ -1,5 +1,6 @@
 """Helpers that treat plain tensors and FSDP2's sharded DTensors alike."""
 
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -37,8 +38,56 @@ def is_dense(tensor: Tensor) -> bool:
 
 def as_bytes(tensor: Tensor) -> Tensor:
     """Returns a dense tensor's bytes in row-major order. Copies only if the tensor is not contiguous."""
-    tensor = local(tensor).resolve_conj().contiguous()
-    return tensor.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+    return flatten(local(tensor).resolve_conj().contiguous()).view(torch.uint8)
+
+
+def flatten(tensor: Tensor) -> Tensor:
+    """Returns a one-dimensional view, in memory order, of a tensor that has no gaps or overlaps."""
+    return tensor.as_strided((tensor.numel(),), (1,))
+
+
+def has_strides_of(tensor: Tensor, other: Tensor) -> bool:
+    """Returns whether two tensors of the same shape store their elements in the same order."""
+    return (
+        tensor.stride() == other.stride()
+        or not tensor.numel()
+        or all(
+            size == 1 or a == b
+            for size, a, b in zip(tensor.shape, tensor.stride(), other.stride(), strict=True)
+        )
+    )
+
+
+def alias(tensor: Tensor) -> Tensor:
+    """Returns a tensor with the same memory, but its own storage object. See ``flatten()`` for the layout."""
+    # Taking `data` drops the base tensor, which would count as a second user of the storage.
+    return torch.from_dlpack(flatten(tensor)).as_strided(tensor.shape, tensor.stride()).data
+
+
+def slice_segments(segments: Sequence[Tensor], start: int, end: int) -> list[Tensor]:
+    """Returns views of a range of the vector that consists of the one-dimensional ``segments``."""
+    result = []
+    for segment in segments:
+        size = segment.numel()
+        if max(start, 0) < min(end, size):
+            result.append(segment[max(start, 0) : end])
+        start, end = start - size, end - size
+    return result
+
+
+def float_chunks(segments: Sequence[Tensor]) -> Iterator[Tensor]:
+    """Yields a vector in float32 chunks, and stores any changes that the caller makes to them."""
+    total = sum(segment.numel() for segment in segments)
+    size = min(max(total // 32, CHUNK_SIZE // 16), CHUNK_SIZE)
+    for start in range(0, total, size):
+        parts = slice_segments(segments, start, start + size)
+        if len(parts) == 1 and parts[0].dtype == torch.float32:
+            yield parts[0]
+            continue
+        chunk = torch.cat(parts).float()
+        yield chunk
+        for part, values in zip(parts, chunk.split([len(part) for part in parts]), strict=True):
+            part.copy_(values)
 
 
 def checksum(tensor: Tensor) -> int:

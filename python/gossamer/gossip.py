@@ -31,7 +31,7 @@ from ._replica import Anchor, Replica
 from ._serialization import encode
 from ._signals import StopSignals
 from ._state import Stateful, TrainingState
-from ._tensors import is_sharded
+from ._tensors import float_chunks, is_sharded
 from .errors import ConfigError, Error
 
 # all_reduce() uses the data transport for float32 tensors with at least this many elements.
@@ -206,7 +206,8 @@ class Gossip:
         flat, node = self._comm.flat, self._comm.node
         flat.bind()
         if node and not node.sharded:
-            node.broadcast(flat.data)
+            for chunk in float_chunks(flat.segments):
+                node.broadcast(chunk)
             flat.write()
         with self._comm.updating_model() as worker:
             worker.start(self._state)
@@ -295,6 +296,9 @@ class Gossip:
         ``state_dict()`` taken inside the block keeps the averaged values afterwards. Weights that the block
         loads or modifies are kept. Nested blocks and blocks after ``finish()`` do nothing.
 
+        The average overwrites the parameters in place. Meanwhile, the local model of a GPU is kept in host memory,
+        and that of a CPU in a temporary file.
+
         Yields:
             The joined model.
         """
@@ -303,6 +307,7 @@ class Gossip:
             return
         self._check_model()
         with self._comm.updating_model() as worker:
+            worker.check_model()
             if worker.asynchronous:  # an exchange that only one side has applied would bias the mean
                 worker.flush(self._optimizers.lr())
         with self._replica.averaged():
@@ -620,6 +625,7 @@ class Gossip:
             self._state.restore(state, StateSource.EXACT, lambda tensor: tensor)
             if worker.elastic:  # restarts the algorithm from the loaded weights
                 worker.load_algorithm_state(state["algorithm"].cpu())
+        self._comm.accept_model()
         self._anchor.mark()
 
     def _claim_checkpoint_dir(self, directory: StrPath) -> None:

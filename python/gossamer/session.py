@@ -61,7 +61,7 @@ class Session:
         options.add_tensor("model", model.shape)
         self._peer = Peer(options)
         with self._peer.guard(recoverable=False) as worker:
-            worker.set_model(model)
+            worker.set_model([model])
             worker.start(None)
         self.rank, self.world_size, self.local_rank = worker.rank, worker.peers, worker.local_rank
         self.output_dir, self.config = worker.output_dir, worker.config
@@ -74,7 +74,7 @@ class Session:
             lr: The learning rate of this step.
         """
         with self._peer.guard() as worker:
-            worker.gradient(_check_array(gradient, self._shape), lr)
+            worker.gradient([_check_array(gradient, self._shape)], lr)
 
     def exchange(self, model: Array, lr: float, loss: SupportsFloat | None = None) -> None:
         """Ends a step by mixing the model with its neighbours' models in place.
@@ -85,7 +85,7 @@ class Session:
             loss: The training loss, for the report.
         """
         with self._peer.guard() as worker:
-            worker.set_model(_check_array(model, self._shape))
+            worker.set_model([_check_array(model, self._shape)])
             worker.step(lr, math.nan if loss is None else float(loss))
 
     def log(self, **scalars: SupportsFloat) -> None:
@@ -118,7 +118,7 @@ class Session:
         """
         _check_array(model, self._shape)
         with self._peer.guard(recoverable=False) as worker:
-            worker.set_model(model)
+            worker.set_model([model])
             worker.finish(lr)
             if self.output_dir and worker.saves_local_models:
                 try:

@@ -227,6 +227,12 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   else if (late || options_.overlap == Overlap::layerwise || max_open_rounds(options_) > 1)
     snapshots = max_open_rounds(options_);
 
+  std::size_t snapshot_bytes = 0;
+  for (const std::vector<Bucket>& bucket : chunks_)
+    for (const Bucket& chunk : bucket)
+      for (const Tensor& tensor : chunk.layout.tensors())
+        snapshot_bytes += tensor.count * (tensor.bf16 && !asynchronous_ ? 2 : sizeof(float));
+
   const std::size_t payload = payload_size(*algorithm, *codec);
   const BufferLimits limit = limits(payload);
   const std::size_t payloads =
@@ -237,7 +243,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   const std::vector<std::size_t> sizes = temporaries();
   const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), sizes.front());
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
-                        .snapshots = snapshots * model_bytes_ / options_.synchronization.fragments,
+                        .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
                         .buffers = payloads * payload + elements * sizeof(float),
                         .host_state = options_.outer.offload ? outer * model_bytes_ : 0};
 }

@@ -158,6 +158,18 @@ double max_lr_scale(const ExchangeOptions& options, std::size_t peers) {
   return own_batch && !options.outer.active() ? std::sqrt(static_cast<double>(peers)) : 1;
 }
 
+bool supports_segments(const ExchangeOptions& options) {
+  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  if (!algorithm || algorithm->state_vectors > 0 || algorithm->graph_state_vectors) return false;
+  if (options.overlap == Overlap::layerwise && options.bucket_mib == 0)
+    return false;  // fuses adjacent memory
+  const bool late =
+      options.overlap == Overlap::delayed || options.mixing.order == MixingOrder::combine_then_adapt;
+  const bool replaces =
+      algorithm->exchanges == Exchanges::gradient || options.synchronization.average_every > 0;
+  return !options.outer.active() && !(late && replaces);
+}
+
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,
                       std::size_t peers) {
   if (!options.mixing.weigh_by_samples || all_samples == 0) return 1;

@@ -186,8 +186,6 @@ void Reporter::send_row() {
 
 void Reporter::add_sketch(std::vector<double> sketch) {
   messages::Record& message = awaiting_sketch_.empty() ? row_.value() : awaiting_sketch_.front();
-  if (!std::ranges::all_of(sketch, [](float value) { return std::isfinite(value); }))
-    diverged_after_ = message.record.step;
   message.sketch = std::move(sketch);
   if (awaiting_sketch_.empty()) return;
   send_record(message);
@@ -404,11 +402,6 @@ void Reporter::show_progress() {
 // Called between steps and while the session waits.
 Result<> Reporter::waiting() {
   if (session_ == nullptr) return {};  // before begin()
-  if (diverged_after_)
-    return fail(Errc::diverged,
-                fmt::format("the model has NaN or infinite values after step {}; use a smaller learning "
-                            "rate, or check for a batch with a non-finite loss",
-                            *diverged_after_));
   if (setup_.on_wait) GOSSAMER_TRY(setup_.on_wait());
   if (const std::optional<PeerId> aggregator = session_->aggregator();
       aggregator && aggregator != known_aggregator_) {

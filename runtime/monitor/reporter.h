@@ -181,7 +181,6 @@ class Reporter final : public SessionObserver {
   std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count per name
   std::optional<messages::Record> row_;                              // the record that has not been sent yet
   std::deque<messages::Record> awaiting_sketch_;  // earlier records whose sketch the GPU is computing
-  std::optional<std::uint64_t> diverged_after_;   // step at which the model was found to be non-finite
 
   std::optional<StatusReports> status_reports_;
 

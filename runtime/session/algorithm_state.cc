@@ -16,18 +16,18 @@ Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm stat
 
 }  // namespace
 
-MemoryView AlgorithmState::model_bytes() const {
-  return {reinterpret_cast<std::byte*>(data_.model().data()), data_.model().size_bytes(),
-          data_.stream().kind()};
+std::vector<std::span<std::byte>> AlgorithmState::model_bytes() const {
+  std::vector<std::span<std::byte>> buffers;
+  data_.model().for_each_segment([&](const VectorSegment& segment) { buffers.push_back(segment.bytes()); });
+  return buffers;
 }
 
 Result<> AlgorithmState::broadcast_initial_model(PeerTracker& peers, WaitLoop& wait) {
   // Peers often have the model already, from a common seed or file.
   GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model_bytes()));
-  const std::span<std::byte> buffers[] = {model_bytes().bytes()};
-  if (!equal) GOSSAMER_TRY(broadcast_model(buffers, data_, peers, wait, collectives_));
+  if (!equal) GOSSAMER_TRY(broadcast_model(model_bytes(), data_, peers, wait, collectives_));
   const auto guard = data_.lock();
-  data_.engine().start(data_.model());
+  if (data_.model().is_flat()) data_.engine().start(data_.model().flat());  // otherwise there is no state
   return {};
 }
 
@@ -133,7 +133,7 @@ Result<> AlgorithmState::reanchor() {
       GOSSAMER_TRY(data_.mixers().reset());
       engine.set_buckets(data_.mixers().groups(), engine.next_round(), engine.stats());
     }
-    if (equal) engine.start(data_.model());
+    if (equal && data_.model().is_flat()) engine.start(data_.model().flat());
     GOSSAMER_TRY(data_.stream().finish());
   }
   if (!equal) GOSSAMER_TRY(start_from_mean());
@@ -151,7 +151,7 @@ Result<> AlgorithmState::start_from_mean() {
     const std::size_t begin = chunks.front().offset,
                       count = chunks.back().offset + chunks.back().count - begin;
     Buffer<float> mean(&data_.stream(), count);
-    GOSSAMER_TRY(collectives_.average(data_.model().subspan(begin, count), mean.span()));
+    GOSSAMER_TRY(collectives_.average(data_.model().flat().subspan(begin, count), mean.span()));
     const auto guard = data_.lock();
     for (const EngineBucket& chunk : chunks)
       chunk.mixer->start(mean.span().subspan(chunk.offset - begin, chunk.count));

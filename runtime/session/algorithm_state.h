@@ -34,7 +34,7 @@ class AlgorithmState {
   Result<> reanchor();
 
  private:
-  MemoryView model_bytes() const;
+  std::vector<std::span<std::byte>> model_bytes() const;
   Result<> start_from_mean();
   std::vector<ConfigField> fingerprint(PeerId rank) const;
   Result<> check_fingerprint(PeerId rank, Reader& from) const;

@@ -4,25 +4,29 @@
 
 namespace gossamer {
 
-Result<> BucketExchange::publish(std::size_t bucket, std::span<float> range, double lr) {
+Result<> BucketExchange::publish(std::size_t bucket, VectorView range, double lr) {
   const BucketMixers& mixers = data_.mixers();
   const std::size_t index = mixers.group_of(bucket);
-  const EngineBucket& group = mixers.groups()[index];
-  float* const begin = range.data() - (mixers.buckets()[bucket].offset - group.offset);
-  PartialGroup& partial = partial_[index];
-  if (partial.published == 0) partial.begin = begin;
-  if (partial.begin != begin)
-    return fail(Errc::invalid_argument,
-                "bucket_mib: auto requires all buckets to be ranges of one contiguous vector");
+  if (mixers.group_size(index) > 1) {
+    const EngineBucket& group = mixers.groups()[index];
+    float* const begin = range.flat().data() - (mixers.buckets()[bucket].offset - group.offset);
+    PartialGroup& partial = partial_[index];
+    if (partial.published == 0) partial.begin = begin;
+    if (partial.begin != begin)
+      return fail(Errc::invalid_argument,
+                  "bucket_mib: auto requires all buckets to be ranges of one contiguous vector");
+    in_step_ = true;
+    if (++partial.published < mixers.group_size(index)) return {};
+    partial.published = 0;
+    range = std::span(begin, group.count);
+  }
   in_step_ = true;
-  if (++partial.published < mixers.group_size(index)) return {};
-  partial.published = 0;
   auto guard = data_.lock();
-  data_.engine().publish(index, {begin, group.count}, lr);
+  data_.engine().publish(index, range, lr);
   return wait_.progress(std::move(guard));
 }
 
-Result<> BucketExchange::complete_step(std::span<float> vector) {
+Result<> BucketExchange::complete_step(VectorView vector) {
   GOSSAMER_TRY(wait_.for_rounds());
   in_step_ = false;
   const auto guard = data_.lock();
@@ -35,7 +39,7 @@ void BucketExchange::defer_step() {
   pending_ = data_.mixers().buckets().size();
 }
 
-Result<> BucketExchange::wait_bucket(std::size_t bucket, std::span<float> range) {
+Result<> BucketExchange::wait_bucket(std::size_t bucket, VectorView range) {
   if (pending_ == 0)
     return fail(Errc::invalid_argument, "wait_bucket() was called, but no bucket is pending");
   if (bucket != next_pending())

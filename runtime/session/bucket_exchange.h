@@ -15,13 +15,13 @@ class BucketExchange {
   // Whether a bucket of the current step has been published.
   bool in_step() const { return in_step_; }
   // Fused buckets are sent when the last one of their group is published.
-  Result<> publish(std::size_t bucket, std::span<float> range, double lr);
+  Result<> publish(std::size_t bucket, VectorView range, double lr);
 
   // Ends the step by waiting for all buckets and applying the result to `vector`.
-  Result<> complete_step(std::span<float> vector);
+  Result<> complete_step(VectorView vector);
   // Ends the step without waiting. Each bucket is then pending until wait_bucket().
   void defer_step();
-  Result<> wait_bucket(std::size_t bucket, std::span<float> range);
+  Result<> wait_bucket(std::size_t bucket, VectorView range);
   Result<> require_none_pending() const;
 
  private:

@@ -170,8 +170,9 @@ std::string Collectives::hash(MemoryView buffer) {
   return fmt::format("{:016x}", hash);
 }
 
-Result<bool> Collectives::all_equal(MemoryView buffer) {
-  const std::string local = hash(buffer);
+Result<bool> Collectives::all_equal(std::span<const std::span<std::byte>> buffers) {
+  std::string local;
+  for (const auto& buffer : buffers) local += hash({buffer.data(), buffer.size(), data_.stream().kind()});
   const auto find_other = [&](const Contributions& hashes) {
     for (const auto& [peer, other] : hashes)
       if (other != local) return other;

@@ -27,8 +27,8 @@ class Collectives {
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
   Result<> average(std::span<const float> input, std::span<float> mean);
 
-  // Whether the buffers of all peers have the same hash.
-  Result<bool> all_equal(MemoryView buffer);
+  // Whether the buffers of all peers have the same hash. They are in the memory of the session's stream.
+  Result<bool> all_equal(std::span<const std::span<std::byte>> buffers);
   // A barrier that survives the failure of any member. Returns the largest `value`.
   Result<std::uint64_t> all_max(std::uint64_t value);
 

@@ -134,6 +134,11 @@ Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait
   return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
 }
 
+Result<> DataPlane::check_model() {
+  update_guard_->measure(model_);
+  return complete_update_check();
+}
+
 Result<> DataPlane::complete_update_check() {
   return update_guard_->check(exchanges_gradients() ? 0 : engine_->largest_correction());
 }

@@ -44,13 +44,15 @@ class DataPlane {
   bool exchanges_gradients() const { return engine_->traits().exchanges == Exchanges::gradient; }
 
   // The caller's model vector, as passed to the most recent Session call.
-  std::span<float> model() const { return model_; }
-  void set_model(std::span<float> model) { model_ = model; }
+  VectorView model() const { return model_; }
+  void set_model(VectorView model) { model_ = model; }
 
   // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
   // checked asynchronously, and the engine returns the error instead of sending.
   Result<> check_update(VectorView range, std::size_t offset, bool wait);
   Result<> accept_model(VectorView model, bool trained);
+  // Checks model() and waits for the result. Requires the lock.
+  Result<> check_model();
 
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
@@ -62,7 +64,7 @@ class DataPlane {
 
   const SessionOptions& options_;
   const SessionWorld& world_;
-  std::span<float> model_;
+  VectorView model_;
   std::unique_ptr<UpdateGuard> update_guard_;
   std::unique_ptr<Topology> topology_;
   std::unique_ptr<Compressor> compressor_;

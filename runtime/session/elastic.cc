@@ -91,9 +91,10 @@ Result<> Elastic::receive_state(std::string_view bytes) {
   return {};
 }
 
-Result<> Elastic::serve_state(std::span<const float> model) {
+Result<> Elastic::serve_state(VectorView model, const std::function<Result<>()>& check_model) {
   for (const PeerId peer : std::exchange(requesters_, {})) {
     GOSSAMER_TRY_ASSIGN(auto chunks, snapshot_state(state_, model, base_step_, stream_));
+    GOSSAMER_TRY(check_model());  // a GPU may not have checked the last step yet
     for (std::string& chunk : chunks) messages_.push_back({peer, kState, std::move(chunk)});
   }
   return {};

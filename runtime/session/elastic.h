@@ -46,7 +46,7 @@ class Elastic {
   bool close() { return membership_.close(); }
 
   // Sends the training state to the peers that have requested it. Call only between steps.
-  Result<> serve_state(std::span<const float> model);
+  Result<> serve_state(VectorView model, const std::function<Result<>()>& check_model);
   // Sets the step count at round 0, which is not zero after resuming from the averaged model.
   void set_base_step(std::uint64_t step) { base_step_ = step; }
 

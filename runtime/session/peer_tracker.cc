@@ -270,7 +270,7 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
     for (const auto& [peer, bytes] : messenger_.take(topic))
       GOSSAMER_TRY(elastic_->receive(peer, topic, bytes));
   if (between_steps || position_.stage == SessionStage::finishing)
-    GOSSAMER_TRY(elastic_->serve_state(data_.model()));
+    GOSSAMER_TRY(elastic_->serve_state(data_.model(), [this] { return data_.check_model(); }));
   for (auto& message : elastic_->take_messages())
     messenger_.send(message.to, message.topic, std::move(message.bytes));
 

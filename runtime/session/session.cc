@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "kernels/vector.h"
+#include "runtime/config/composition.h"
 #include "runtime/session/algorithm_state.h"
 #include "runtime/session/bucket_exchange.h"
 #include "runtime/session/bucket_tuner.h"
@@ -97,13 +98,13 @@ class PeerSession final : public Session {
     has_gradient_ = true;
     state_.mark_modified();
     if (exchanges_gradients()) ++position_.step;
-    if (layerwise_.in_step()) return exchanges_gradients() ? end_bucketed_step(gradient.span()) : Result<>();
+    if (layerwise_.in_step()) return exchanges_gradients() ? end_bucketed_step(gradient.view()) : Result<>();
     if (!peers_.is_elastic()) GOSSAMER_TRY(peers_.poll());  // otherwise exchange() reports an eviction
-    {
+    if (gradient.segments.empty()) {                        // stateless algorithms do not correct gradients
       const auto guard = data_.lock();
       data_.engine().gradient(gradient.span(), lr);
     }
-    return exchanges_gradients() ? exchange_.reduce_gradient(gradient.span(), lr) : Result<>();
+    return exchanges_gradients() ? exchange_.reduce_gradient(gradient.view(), lr) : Result<>();
   }
 
   Result<> exchange(Vector model, double lr) override {
@@ -114,7 +115,7 @@ class PeerSession final : public Session {
                   fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
                               options_.exchange.algorithm));
     if (logs_transport_) log_transport();
-    data_.set_model(model.span());
+    data_.set_model(model.view());
     exchanged_ = false;
     std::optional<StreamGuard> stream;
     if (!overlaps_on_device() || next_step_exchanges()) {
@@ -128,7 +129,7 @@ class PeerSession final : public Session {
     state_.mark_modified();
     exchanged_ = schedule_.exchanges_after(++position_.step);
     if (layerwise_.in_step()) {
-      GOSSAMER_TRY(end_bucketed_step(model.span()));
+      GOSSAMER_TRY(end_bucketed_step(model.view()));
     } else if (exchanged_) {
       GOSSAMER_TRY(exchange_.mix_model(lr));
       if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
@@ -148,25 +149,25 @@ class PeerSession final : public Session {
       GOSSAMER_TRY(peers_.poll());
       GOSSAMER_TRY(wait_.for_engine([this] { return data_.engine().can_publish(); }));
     }
-    {
+    if (gradient.segments.empty()) {
       const auto guard = data_.lock();
       data_.mixers().mixer(bucket).gradient(
           data_.stream(), {.round = data_.engine().next_round(), .learning_rate = lr}, gradient.span());
     }
-    return exchanges_gradients() ? layerwise_.publish(bucket, gradient.span(), lr) : Result<>();
+    return exchanges_gradients() ? layerwise_.publish(bucket, gradient.view(), lr) : Result<>();
   }
 
   Result<> publish(std::size_t bucket, Vector range, double lr) override {
     GOSSAMER_TRY(check_bucket_call("publish()", bucketed() && !exchanges_gradients(), bucket, range));
     const StreamGuard stream(data_, range);
     GOSSAMER_TRY(data_.check_update(range.view(), buckets()[bucket].offset, false));
-    return layerwise_.publish(bucket, range.span(), lr);
+    return layerwise_.publish(bucket, range.view(), lr);
   }
 
   Result<> wait_bucket(std::size_t bucket, Vector range) override {
     GOSSAMER_TRY(check_bucket_call("wait_bucket()", true, bucket, range));
     const StreamGuard stream(data_, range);
-    return layerwise_.wait_bucket(bucket, range.span());
+    return layerwise_.wait_bucket(bucket, range.view());
   }
 
   Result<> check_model(Vector model) override {
@@ -206,7 +207,7 @@ class PeerSession final : public Session {
   Result<> finish(Vector model, double lr) override {
     GOSSAMER_TRY(check_step_call("finish()", model));
     const StreamGuard stream(data_, model);
-    data_.set_model(model.span());
+    data_.set_model(model.view());
     GOSSAMER_TRY(data_.check_update(model.view(), 0, true));
     position_.stage = SessionStage::finishing;
     GOSSAMER_TRY(peers_.poll());
@@ -225,6 +226,9 @@ class PeerSession final : public Session {
 
   Result<> average(Vector own, Vector mean) override {
     if (position_.stage != SessionStage::finished) GOSSAMER_TRY(require(SessionStage::training, "average()"));
+    if (!own.segments.empty() || !mean.segments.empty())
+      return fail(Errc::invalid_argument,
+                  "average() needs fp32 arrays; convert and average segments in chunks");
     GOSSAMER_TRY(check_vector(own, own.size));
     GOSSAMER_TRY(check_vector(mean, own.size));
     GOSSAMER_TRY(layerwise_.require_none_pending());
@@ -268,7 +272,7 @@ class PeerSession final : public Session {
   Result<> flush(Vector model, double lr) override {
     GOSSAMER_TRY(check_step_call("flush()", model));
     const StreamGuard stream(data_, model);
-    data_.set_model(model.span());
+    data_.set_model(model.view());
     if (!is_free_running(options_.exchange)) return {};
     const CallChecker::Scope call(calls_, "flush()");
     const Result<> status = state_.flush(lr);
@@ -280,7 +284,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(require_fixed("saving the algorithm state"));
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "save()");
-    data_.set_model(model.span());
+    data_.set_model(model.view());
     GOSSAMER_TRY(state_.flush(lr));
     GOSSAMER_TRY(
         state_.save(rank(), {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step}, to));
@@ -311,7 +315,7 @@ class PeerSession final : public Session {
                   "the weights cannot be replaced during a layerwise exchange; finish the step first");
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "reanchor()");
-    data_.set_model(model.span());
+    data_.set_model(model.view());
     GOSSAMER_TRY(data_.accept_model(model.view(), step.value_or(position_.step) > 0));
     GOSSAMER_TRY(state_.reanchor());
     position_.step = step.value_or(position_.step);
@@ -413,9 +417,16 @@ class PeerSession final : public Session {
           vector.kind == MemoryKind::host
               ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
               : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
-    if (vector.size != size || (vector.data == nullptr && size > 0))
-      return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size,
-                                                      vector.data ? vector.size : 0));
+    if (!vector.segments.empty() && !supports_segments(options_.exchange))
+      return fail(
+          Errc::unsupported,
+          fmt::format(
+              "{} keeps state about the vector with these settings; pass one fp32 array instead of segments",
+              options_.exchange.algorithm));
+    if (const std::size_t given = vector.data || !vector.segments.empty() ? vector.view().size() : 0;
+        given != size)
+      return fail(Errc::invalid_argument,
+                  fmt::format("expected a vector of {} elements, got {}", size, given));
     return {};
   }
 
@@ -444,7 +455,7 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(check_vector(model, layout_.size()));
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "start()");
-    data_.set_model(model.span());
+    data_.set_model(model.view());
     if (peers_.is_elastic()) peers_.start_elastic(*state);
     GOSSAMER_TRY(joining() ? wait_for_admission() : state_.broadcast_initial_model(peers_, wait_));
     world_.probe_listener = {};  // all peers have finished their connectivity checks
@@ -479,7 +490,7 @@ class PeerSession final : public Session {
     return fail(Errc::finished, "the run finished before this peer could join it");
   }
 
-  Result<> end_bucketed_step(std::span<float> vector) {
+  Result<> end_bucketed_step(VectorView vector) {
     if (options_.exchange.priority_scheduling) {
       layerwise_.defer_step();
       return {};
@@ -496,6 +507,7 @@ class PeerSession final : public Session {
     Barrier& barrier = peers_.barrier();
     barrier.reach(asynchronous ? 0 : data_.stats().next_round);
     GOSSAMER_TRY(peers_.poll());
+    const VectorSegment no_gradient[] = {{.count = layout_.size()}};
     for (Buffer<float> zeros;;) {
       bool needed = false;
       GOSSAMER_TRY(wait_.for_control([&] {
@@ -505,11 +517,13 @@ class PeerSession final : public Session {
         return needed || (barrier.released() && !behind && !engine.held());
       }));
       if (!needed) break;
-      if (exchanges_gradients()) {
+      VectorView vector = exchanges_gradients() ? VectorView(no_gradient) : data_.model();
+      if (exchanges_gradients() && (!supports_segments(options_.exchange) || world_.wrap_mixer)) {
         if (zeros.size() == 0) zeros = Buffer<float>(&data_.stream(), layout_.size());
         clear(data_.stream(), zeros.span());
+        vector = zeros.span();
       }
-      GOSSAMER_TRY(exchange_.blocking_round(exchanges_gradients() ? zeros.span() : data_.model(), lr));
+      GOSSAMER_TRY(exchange_.blocking_round(vector, lr));
       if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
     }
     if (!exchanges_gradients()) exchange_.apply(data_.model());

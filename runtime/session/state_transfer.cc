@@ -11,8 +11,14 @@ namespace {
 
 constexpr std::size_t kStateChunkSize = std::size_t{4} << 20;  // bytes
 
-std::size_t model_chunk_size(std::size_t remaining) {
-  return std::min(kStateChunkSize / sizeof(float), remaining);
+// Returns the part of the model that one message carries, starting at element `offset`.
+VectorSegment model_chunk(VectorView model, std::size_t offset) {
+  VectorSegment first;
+  const std::size_t count = std::min(kStateChunkSize / sizeof(float), model.size() - offset);
+  model.subspan(offset, count).for_each_segment([&](const VectorSegment& segment) {
+    if (segment.offset == 0) first = segment;
+  });
+  return first;
 }
 
 // Appends its input to `messages` in chunks.
@@ -38,15 +44,15 @@ class MessageSink final : public ByteSink {
 
 }  // namespace
 
-Result<std::vector<std::string>> snapshot_state(ModelState& state, std::span<const float> model,
-                                                std::uint64_t base_step, Stream& stream) {
+Result<std::vector<std::string>> snapshot_state(ModelState& state, VectorView model, std::uint64_t base_step,
+                                                Stream& stream) {
   if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
     device->wait_for_stream(state.model().stream);
   std::vector<std::string> messages(1);  // the header, the model, then the remaining state
   for (std::size_t offset = 0; offset < model.size();) {
-    const OnHost<float> chunk(&stream, model.subspan(offset, model_chunk_size(model.size() - offset)));
-    messages.push_back(string_of(std::as_bytes(chunk.span())));
-    offset += chunk.span().size();
+    const VectorSegment chunk = model_chunk(model, offset);
+    messages.push_back(string_of(OnHost<std::byte>(&stream, chunk.bytes()).span()));
+    offset += chunk.count;
   }
   MessageSink sink(messages);
   Writer saved(sink), header;
@@ -71,11 +77,11 @@ Result<bool> StateReceiver::receive(std::string_view message) {
     saved_.emplace(header.get<std::uint64_t>());
     if (!header.ok()) return malformed();
   } else if (model_received_ < model.size) {
-    const std::size_t count = model_chunk_size(model.size - model_received_);
-    if (bytes.size() != count * sizeof(float)) return malformed();
-    from_host(&stream_, bytes, std::as_writable_bytes(model.span().subspan(model_received_, count)));
+    const VectorSegment chunk = model_chunk(model.view(), model_received_);
+    if (bytes.size() != chunk.bytes().size()) return malformed();
+    from_host(&stream_, bytes, chunk.bytes());
     GOSSAMER_TRY(stream_.finish());
-    model_received_ += count;
+    model_received_ += chunk.count;
   } else {
     if (bytes.size() > saved_->size() - saved_received_) return malformed();
     std::ranges::copy(bytes, saved_->data() + saved_received_);

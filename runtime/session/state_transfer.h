@@ -14,8 +14,8 @@
 namespace gossamer {
 
 // Returns non-empty messages. `base_step` is the step count at round 0, and `stream` reads the model.
-Result<std::vector<std::string>> snapshot_state(ModelState& state, std::span<const float> model,
-                                                std::uint64_t base_step, Stream& stream);
+Result<std::vector<std::string>> snapshot_state(ModelState& state, VectorView model, std::uint64_t base_step,
+                                                Stream& stream);
 
 class StateReceiver {
  public:

@@ -1,6 +1,7 @@
 #include "runtime/session/vector_exchange.h"
 
 #include "gossip/vector_io.h"
+#include "kernels/convert.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -20,13 +21,13 @@ void VectorExchange::reserve(std::size_t size) {
   swap_block_ = Buffer<float>(&data_.stream(), std::min(size, kSwapBlockSize));
 }
 
-void VectorExchange::apply(std::span<float> vector) {
+void VectorExchange::apply(VectorView vector) {
   const auto guard = data_.lock();
   data_.engine().apply(vector);
 }
 
 // Starts a round without waiting for it. A model first receives the corrections that are ready.
-Result<> VectorExchange::publish(std::span<float> vector, double lr) {
+Result<> VectorExchange::publish(VectorView vector, double lr) {
   // One lock covers both calls, so that no correction can arrive between them.
   auto guard = data_.lock();
   if (!data_.exchanges_gradients()) data_.engine().apply(vector);
@@ -35,7 +36,7 @@ Result<> VectorExchange::publish(std::span<float> vector, double lr) {
   return wait_.progress(std::move(guard));
 }
 
-Result<> VectorExchange::blocking_round(std::span<float> vector, double lr) {
+Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
   auto status = publish(vector, lr);
   if (status) status = wait_.for_rounds();
   if (!status) {
@@ -49,7 +50,7 @@ Result<> VectorExchange::blocking_round(std::span<float> vector, double lr) {
   return {};
 }
 
-Result<> VectorExchange::reduce_gradient(std::span<float> gradient, double lr) {
+Result<> VectorExchange::reduce_gradient(VectorView gradient, double lr) {
   const Engine& engine = data_.engine();
   GOSSAMER_TRY(wait_.for_engine([&] { return engine.open_rounds() == 0 && engine.can_publish(); }));
   if (!delayed_) return blocking_round(gradient, lr);
@@ -62,8 +63,8 @@ Result<> VectorExchange::reduce_gradient(std::span<float> gradient, double lr) {
     const std::size_t count = std::min(swap_block_.size(), gradient.size() - at);
     const auto block = swap_block_.span().first(count), delayed = delayed_gradient_.span().subspan(at, count);
     copy(stream, delayed, block);
-    copy(stream, gradient.subspan(at, count), delayed);
-    copy(stream, block, gradient.subspan(at, count));
+    read_view(stream, gradient.subspan(at, count), delayed);
+    write_view(stream, block, gradient.subspan(at, count));
   }
   guard.unlock();
   return publish(delayed_gradient_.span(), lr);

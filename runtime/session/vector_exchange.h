@@ -24,17 +24,17 @@ class VectorExchange {
 
   // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
   // zero in the first step.
-  Result<> reduce_gradient(std::span<float> gradient, double lr);
+  Result<> reduce_gradient(VectorView gradient, double lr);
   Result<> mix_model(double lr);
   // Blocks until the next round can start.
   Result<> wait_until_ready();
 
   // Runs one round to completion, whatever the overlap mode.
-  Result<> blocking_round(std::span<float> vector, double lr);
+  Result<> blocking_round(VectorView vector, double lr);
   // Completes the rounds in flight and applies them to the model. A delayed gradient is dropped.
   Result<> drain(double lr);
   // Applies the corrections that are ready.
-  void apply(std::span<float> vector);
+  void apply(VectorView vector);
 
   // Waits for the rounds in flight, but keeps delayed results pending, so that saving does not affect
   // training.
@@ -46,7 +46,7 @@ class VectorExchange {
 
  private:
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
-  Result<> publish(std::span<float> vector, double lr);
+  Result<> publish(VectorView vector, double lr);
 
   DataPlane& data_;
   WaitLoop& wait_;

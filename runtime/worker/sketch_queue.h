@@ -25,8 +25,11 @@ class SketchQueue {
   Result<Sketches> take(bool wait);
 
  private:
+  Result<> add(VectorView model, std::uint64_t seed, std::span<double> sum);
+
   DeviceStream* const device_;
   Buffer<double> output_;
+  Buffer<float> block_;  // a part of a segmented model in fp32
   Sketches pending_;
 };
 

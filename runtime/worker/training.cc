@@ -117,7 +117,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   while (status) {
     status = train();
     if (status) status = write_results();
-    if (status || status.error().code != Errc::evicted) break;
+    if (status || !worker_->can_rejoin(status.error())) break;
     status = worker_->rejoin(status.error());
   }
   if (status) return worker_->leave();

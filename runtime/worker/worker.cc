@@ -128,13 +128,38 @@ void Worker::disconnect(const Error& cause) {
   session_.reset();
 }
 
+bool Worker::can_rejoin(const Error& error) const {
+  return error.code == Errc::evicted ||
+         (error.code == Errc::diverged && elastic() && session_ && member_count() > 1);
+}
+
+Result<> Worker::check_model() {
+  const Result<> status = session_->check_model(model());
+  return !status && can_rejoin(status.error()) ? rejoin(status.error()) : status;
+}
+
+// Fails if recovering does not help, as with faulty hardware or a learning rate that is too high.
+Result<> Worker::report_bad_update(const Error& cause) {
+  constexpr std::uint32_t kMaxRecoveries = 3, kHealthySteps = 100;
+  if (std::exchange(steps_since_recovery_, 0) >= kHealthySteps) recoveries_ = 0;
+  if (++recoveries_ > kMaxRecoveries)
+    return fail(fmt::format("giving up after {} recoveries", kMaxRecoveries), cause);
+  reporter_->event({Event::Kind::bad_update, session_->rank(),
+                    fmt::format("rejected the update of step {}: {}", steps_ + 1, cause.message)});
+  return {};
+}
+
 Result<> Worker::rejoin(Error cause) {
-  save_emergency();
-  log_.warn("{}; rejoining the run", cause.message);
+  const bool bad_update = cause.code == Errc::diverged;
+  if (bad_update)
+    GOSSAMER_TRY(report_bad_update(cause));
+  else
+    save_emergency();
+  log_.warn("{}; rejoining the run", bad_update ? "discarding the local model" : cause.message);
   options_.session.rank = session_->rank();
   options_.session.rejoin_addresses = session_->member_addresses();
   finished_ = false;
-  disconnect(cause);
+  disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = clock_.now() + config_.timeouts.rejoin;
   for (;;) {
     Result<> status = connect();
@@ -143,7 +168,8 @@ Result<> Worker::rejoin(Error cause) {
     if (session_) disconnect(status.error());
     // The contacted peer may have been on this side of a partition, and have lost its quorum since.
     if (status.error().code != Errc::evicted || clock_.now() > deadline)
-      return fail(cause.message + "; cannot rejoin", status.error());
+      return fail(cause.message + "; cannot rejoin",
+                  Error{bad_update ? cause.code : status.error().code, status.error().message});
   }
 }
 
@@ -173,7 +199,7 @@ Result<> Worker::step(double lr, double loss) {
   if (status) count_step(loss, compute_time);
   if (status && reporter_->due(steps_) && !stopping()) status = record(lr);
   if (status) status = poll();
-  if (!status && status.error().code == Errc::evicted) status = rejoin(status.error());
+  if (!status && can_rejoin(status.error())) status = rejoin(status.error());
   step_started_ = clock_.now();
   in_step_since_.reset();
   return status;
@@ -197,6 +223,7 @@ Result<> Worker::exchange(double lr) {
 
 void Worker::count_step(double loss, Duration compute_time) {
   ++steps_;
+  ++steps_since_recovery_;
   reporter_->count_step(loss, compute_time);
 }
 
@@ -354,6 +381,7 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
 Result<> Worker::restore_algorithm(const ResumePoint& point) {
   Reader algorithm(point.file.algorithm());
   GOSSAMER_TRY(point.exact ? load_algorithm_state(algorithm) : session_->reanchor(model(), steps_));
+  GOSSAMER_TRY(accept_model());
   const std::uint64_t total = options_.reporter.length.steps;
   if (is_root()) log_.info("resuming from step {}{}", steps_, total > 0 ? fmt::format(" of {}", total) : "");
   reporter_->resumed(steps_);
@@ -402,6 +430,7 @@ Result<> Worker::write_state(StateFileWriter& file) {
 }
 
 Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
+  GOSSAMER_TRY(check_model());
   GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(checkpoints_->save(directory, keep, describe_run(),
                                   [this](StateFileWriter& file) { return write_state(file); }));
@@ -440,7 +469,7 @@ Result<> Worker::leave() {
 // A peer that has not been admitted yet may hold a partially received state.
 void Worker::save_emergency() {
   if (elastic() && !checkpoint_dir_.empty() && state_ && state_->can_save() &&
-      session_->member(session_->rank()))
+      session_->member(session_->rank()) && session_->check_model(model()))
     checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
                                  [this](StateFileWriter& file) { return write_state(file); });
 }

@@ -118,7 +118,15 @@ class Worker final : private ModelState {
   Result<> record(double lr);
   Result<> poll();  // blocks while the run has fewer than membership.min_peers members
 
-  // Call after Errc::evicted, which includes the loss of the quorum. Saves an emergency checkpoint, waits for
+  // See Session::check_model() and Session::accept_model(). In an elastic run, a rejected model is replaced
+  // with a neighbour's.
+  Result<> check_model();
+  Result<> accept_model() { return session_->accept_model(model()); }
+
+  // Whether rejoin() can repair the error: an eviction, which includes the loss of the quorum, or a bad
+  // update.
+  bool can_rejoin(const Error& error) const;
+  // Saves an emergency checkpoint unless the model is bad, waits for
   // up to timeouts.rejoin until a member is reachable, and loads that member's state. Errors: peer_gone if no
   // member is left; timed_out; finished.
   Result<> rejoin(Error cause);
@@ -184,6 +192,7 @@ class Worker final : private ModelState {
   Result<> wait_for_min_peers();
   void disconnect(const Error& cause);
   Result<> start_clocks();
+  Result<> report_bad_update(const Error& cause);
   Stream* device_stream();
   Result<> report_sketches(bool wait);
   Manifest describe_run() const;
@@ -217,6 +226,8 @@ class Worker final : private ModelState {
   std::optional<Time> in_step_since_;   // set during step()
   std::atomic<bool> stop_announced_ = false;
   bool finished_ = false;
+  std::uint32_t recoveries_ = 0;  // from bad updates in close succession
+  std::uint32_t steps_since_recovery_ = 0;
 };
 
 }  // namespace gossamer

@@ -9,6 +9,7 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/run_config.h"
 #include "tests/runtime/session/sessions.h"
 
@@ -118,6 +119,71 @@ std::string test_name(const testing::TestParamInfo<std::string>& info) {
   std::string name = info.param;
   std::replace(name.begin(), name.end(), '-', '_');
   return name;
+}
+
+TEST(Containment, BadWeightReachesNoOtherPeer) {
+  for (const Algorithm& algorithm : algorithms()) {
+    const auto results =
+        run_peers(exchange_for(std::string(algorithm.name)), kFloats, [&](Session& session) -> Result<> {
+          std::vector<float> model(kFloats);
+          GOSSAMER_TRY(session.start(model));
+          Result<> status = train(session, model, 0, 5);
+          if (session.rank() == 2) {
+            std::vector<float> gradient(kFloats);
+            if (status) status = session.gradient(std::span(gradient), kLr);
+            model[7] = 1e6f;
+            return status ? session.exchange(std::span(model), kLr) : status;
+          }
+          if (status) status = train(session, model, 5, 10);
+          if (status) status = end(session, model);
+          EXPECT_LT(std::abs(model[7]), 2) << algorithm.name;
+          return status;
+        });
+    for (const Result<>& result : results) {
+      ASSERT_FALSE(result) << algorithm.name;
+      EXPECT_NE(result.error().message.find("to 1e+06"), std::string::npos)
+          << algorithm.name << ": " << result.error().message;
+    }
+  }
+}
+
+// Returns the peers' final models. With `segmented`, the session sees three segments that straddle its
+// chunks.
+std::vector<std::vector<float>> train_in_segments(const ExchangeOptions& exchange, bool segmented) {
+  std::vector<std::vector<float>> models(exchange.topology.peers);
+  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+    std::vector<float>& values = models[session.rank()];
+    values.assign(kFloats, static_cast<float>(session.rank()));
+    const VectorSegment segments[] = {{&values[0], 0, 5}, {&values[5], 5, 0}, {&values[5], 5, kFloats - 5}};
+    Vector vector{std::span(values)};
+    if (segmented) vector.segments = segments;
+    testing_support::ModelAt state(vector);
+    GOSSAMER_TRY(session.start(state));
+    for (std::size_t step = 0; step < 5; ++step) {
+      for (std::size_t i = 0; i < kFloats; ++i)
+        values[i] += std::sin(static_cast<float>(7 * session.rank() + step + i));
+      GOSSAMER_TRY(session.gradient(vector, kLr));
+      GOSSAMER_TRY(session.exchange(vector, kLr));
+    }
+    GOSSAMER_TRY(session.finish(vector, kLr));
+    return session.leave();
+  });
+  return models;
+}
+
+TEST(Segments, MatchOneArrayBitwise) {
+  std::size_t tested = 0;
+  for (const std::string more :
+       {"", ", overlap: delayed", ", compression: bf16", ", synchronization: {average_every: 2}"})
+    for (const Algorithm& algorithm : algorithms()) {
+      const std::string name(algorithm.name);
+      if (algorithm.asynchronous || !supports_segments(exchange_for(name))) continue;
+      const ExchangeOptions exchange = exchange_for(name, more + ", buffer_mib: 0.001");
+      if (!check_exchange(exchange) || !supports_segments(exchange)) continue;
+      EXPECT_EQ(train_in_segments(exchange, true), train_in_segments(exchange, false)) << name << more;
+      ++tested;
+    }
+  EXPECT_GE(tested, 8u);
 }
 
 INSTANTIATE_TEST_SUITE_P(, SavedState, testing::ValuesIn(algorithms_with("")), test_name);

@@ -1,0 +1,103 @@
+"""Keeps the values of tensors while they are temporarily overwritten, without doubling their memory."""
+
+import contextlib
+import gc
+import os
+import tempfile
+import warnings
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from typing import IO
+
+import torch
+from torch import Tensor
+
+from ._tensors import CHUNK_SIZE, flatten, storage_users
+
+# Smaller backups stay in memory.
+MIN_FILE_BYTES = 4 << 20
+
+
+class Backup:
+    """A copy of tensors outside the memory that trains them: on the host for a GPU, in a file for the CPU.
+
+    The file has no name, so it disappears even if the process is killed.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._file: IO[bytes] | None = None
+        # For each tensor: its chunks, each with its saved bytes or their position in the file.
+        self._chunks: list[list[tuple[Tensor, Tensor | int]]] = []
+        if sum(tensor.nbytes for tensor in tensors if tensor.is_cpu) >= MIN_FILE_BYTES:
+            try:
+                self._file = tempfile.TemporaryFile()  # noqa: SIM115
+                self._chunks = [list(self._save(tensor)) for tensor in tensors]
+                self._file.flush()
+                return
+            except OSError as error:
+                self.close()
+                warnings.warn(
+                    f"keeping a second model in memory, because a temporary file failed: {error}; set TMPDIR "
+                    "to a directory with more space",
+                    stacklevel=2,
+                )
+        self._chunks = [list(self._save(tensor)) for tensor in tensors]
+
+    def restore(self, index: int) -> None:
+        """Overwrites a tensor with its saved values."""
+        for chunk, saved in self._chunks[index]:
+            self._load(chunk, saved)
+
+    def swap(self) -> None:
+        """Exchanges the current and the saved values of all tensors."""
+        for chunks in self._chunks:
+            for chunk, saved in chunks:
+                current = chunk.to("cpu", copy=True)
+                self._load(chunk, saved)
+                if isinstance(saved, Tensor):
+                    saved.copy_(current)
+                elif self._file:
+                    self._file.seek(saved)
+                    self._file.write(current.numpy().data)
+                    self._file.flush()
+
+    def close(self) -> None:
+        if self._file:
+            with contextlib.suppress(OSError):  # closing retries a failed write
+                self._file.close()
+        self._file, self._chunks = None, []
+
+    def _save(self, tensor: Tensor) -> Iterator[tuple[Tensor, Tensor | int]]:
+        for chunk in flatten(tensor).view(torch.uint8).split(CHUNK_SIZE) if tensor.numel() else ():
+            if self._file:
+                position = self._file.tell()
+                self._file.write(chunk.numpy().data)
+                yield chunk, position
+            else:
+                yield chunk, chunk.to("cpu", copy=True)
+
+    def _load(self, chunk: Tensor, saved: Tensor | int) -> None:
+        if isinstance(saved, Tensor):
+            chunk.copy_(saved)
+        elif not self._file or os.preadv(self._file.fileno(), [chunk.numpy().data], saved) != len(chunk):
+            raise OSError("cannot read the local model from its temporary file; resume from a checkpoint")
+
+
+def detach_views(tensors: Iterable[Tensor]) -> None:
+    """Moves all other tensors that share a storage with one of ``tensors`` to a copy of that storage."""
+    shared = {tensor.untyped_storage()._cdata: tensor for tensor in tensors if storage_users(tensor) > 1}
+    copies: dict[int, torch.UntypedStorage] = {}
+    # A storage has no list of its users. The search runs only if the script has kept one.
+    for view in gc.get_objects() if shared else ():
+        if type(view) not in (Tensor, torch.nn.Parameter) or not torch._C._has_storage(view):
+            continue
+        storage = view.untyped_storage()
+        if shared.get(storage._cdata, view) is view:
+            continue
+        if storage._cdata not in copies:
+            copies[storage._cdata] = storage.clone()
+        weakref.finalize(view, id, storage)  # NumPy arrays of the view still point to the old memory
+        with torch.inference_mode(view.is_inference()):
+            view.data = view.new_empty(0).set_(
+                copies[storage._cdata], view.storage_offset(), view.shape, view.stride()
+            )

@@ -1,0 +1,190 @@
+#!/usr/bin/env python3
+"""Compares the peak memory of PyTorch training with Gossamer and with DistributedDataParallel.
+
+Every process joins, trains with AdamW, evaluates, saves a checkpoint and finishes. The table shows the worst
+process's resident-set high-water mark in each phase, in multiples of the fp32 model size. It includes the model,
+gradients and optimizer, but not the interpreter and libraries. Exits with status 1 if a case exceeds the limit.
+"""
+
+import argparse
+import contextlib
+import ctypes
+import re
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+import gossamer
+
+M_MMAP_THRESHOLD = -3
+PR_SET_THP_DISABLE = 41
+PHASES = "Join", "Train", "Evaluate", "Save", "Finish"
+LIMIT = 1.15  # relative to the peak of PyTorch alone
+LAYERS = 32
+TEXT = "Each peer trains on its own data, and then averages its model with those of a few neighbours."
+
+
+# The arguments of join(), or None for PyTorch alone.
+Settings = dict[str, Any] | None
+CASES: dict[str, Settings] = {
+    "pytorch": None,
+    "default": {},
+    "d-psgd": {"algorithm": "d-psgd"},
+    "d-psgd-delayed": {"algorithm": "d-psgd", "overlap": "delayed"},
+    "all-reduce": {"algorithm": "all-reduce"},
+}
+
+
+def take_peak() -> int:
+    """Returns the peak resident set in bytes since the previous call."""
+    kib = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())[0]
+    Path("/proc/self/clear_refs").write_text("5")
+    return int(kib) << 10
+
+
+class LinearStack(nn.Sequential):
+    """Equal layers with negligible activations. The forward pass returns the loss."""
+
+    def __init__(self, mib: float, dtype: torch.dtype, mesh: Any) -> None:
+        super().__init__()
+        width = round((mib * 2**18 / LAYERS) ** 0.5)
+        self.batch = torch.randn(1, width, dtype=dtype)
+        for _ in range(LAYERS):
+            layer = nn.Linear(width, width, dtype=dtype)
+            if mesh:
+                fully_shard(layer, mesh=mesh)
+            self.append(layer)
+        if mesh:
+            fully_shard(self, mesh=mesh)
+
+    def forward(self, input: int) -> Tensor:
+        return (super().forward(self.batch) - input).square().mean()
+
+
+class LanguageModel(nn.Module):
+    """A pretrained model. The forward pass returns the loss of eight tokens from the given position."""
+
+    def __init__(self, name: str, dtype: torch.dtype) -> None:
+        from transformers import AutoModelForCausalLM, AutoTokenizer
+
+        super().__init__()
+        self.model = AutoModelForCausalLM.from_pretrained(name, dtype=dtype)
+        self.tokens = AutoTokenizer.from_pretrained(name)(TEXT, return_tensors="pt").input_ids
+
+    def forward(self, position: int) -> Tensor:
+        tokens = self.tokens.roll(-position)[:, :8]
+        return self.model(tokens, labels=tokens).loss
+
+
+def run_job(
+    settings: Settings, args: argparse.Namespace, mesh: Any, directory: str
+) -> tuple[list[float], list[float]]:
+    """Returns the peak of each phase in model sizes, and the loss before and after training."""
+    take_peak()
+    start, dtype, rank = take_peak(), getattr(torch, args.dtype), dist.get_rank()
+    if mesh and settings is not None:
+        mesh = mesh["shard"]
+    model: nn.Module = LanguageModel(args.model, dtype) if args.model else LinearStack(args.mib, dtype, mesh)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=2e-5, fused=True)
+    gossip = None
+    if settings is not None:
+        gossip = gossamer.join(
+            model,
+            optimizer,
+            out=f"{directory}/out",
+            node_group=mesh.get_group() if mesh else None,
+            transport={"backend": "ucx", "ucx_tls": "tcp,self"},  # so that the peers share no pages
+            timeouts={"join": "10 min", "stall": "10 min"},
+            **settings,
+        )
+    elif not mesh:
+        model = nn.parallel.DistributedDataParallel(model)
+    peaks = [take_peak()]
+
+    with torch.no_grad():
+        losses = [model(0).item()]
+    for _ in range(args.steps):
+        optimizer.zero_grad()
+        model(rank).backward()
+        optimizer.step()
+    peaks.append(take_peak())
+
+    with gossip.averaged_model() if gossip else contextlib.nullcontext(), torch.no_grad():
+        losses.append(model(0).item())
+    peaks.append(take_peak())
+
+    if gossip:
+        gossip.save(f"{directory}/checkpoints")
+        gossip.wait_for_checkpoint()
+    elif mesh or rank == 0:
+        torch.save([model.state_dict(), optimizer.state_dict()], f"{directory}-{rank}.pt")
+    peaks.append(take_peak())
+
+    if gossip:
+        gossip.finish()
+    dist.barrier()
+    peaks.append(take_peak())
+    size = 4 * sum(parameter.numel() for parameter in model.parameters())
+    return [(peak - start) / size for peak in peaks], losses
+
+
+def run_process(
+    settings: Settings, args: argparse.Namespace, directory: str
+) -> tuple[list[float], list[float]]:
+    """Runs the job with a tiny model to load all code, and then returns the results of the real job."""
+    # Make the allocator behave as it does for a large model: no cached blocks, no rounding to huge pages.
+    libc = ctypes.CDLL(None)
+    libc.mallopt(M_MMAP_THRESHOLD, 1 << 16)
+    libc.prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0)
+    torch.set_num_threads(1)
+    gossamer.node_group()  # initializes torch.distributed
+    mesh = None
+    if args.shards > 1:
+        mesh = init_device_mesh("cpu", (args.peers, args.shards), mesh_dim_names=("replicate", "shard"))
+    tiny = argparse.Namespace(**{**vars(args), "model": None, "mib": 0.5, "steps": 1})
+    run_job(settings, tiny, mesh, f"{directory}/warm-up")
+    return run_job(settings, args, mesh, f"{directory}/run")
+
+
+def main() -> int:
+    """Prints a Markdown table and returns the exit status."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cases", nargs="+", choices=list(CASES)[1:], default=list(CASES)[1:])
+    parser.add_argument("--peers", type=int, default=4)
+    parser.add_argument("--mib", type=int, default=128, help="size of the synthetic model in fp32")
+    parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32")
+    parser.add_argument("--steps", type=int, default=3)
+    group = parser.add_mutually_exclusive_group()
+    group.add_argument(
+        "--shards", type=int, default=1, help="FSDP2 processes per peer; the baseline is then HSDP"
+    )
+    group.add_argument("--model", help="a Hugging Face language model, such as openai-community/gpt2")
+    args = parser.parse_args()
+    if args.model:
+        LanguageModel(args.model, torch.float32)  # download and import once, before forking
+
+    print(
+        f"| Case | {' | '.join(PHASES)} | Peak / PyTorch | Loss |\n{'|---' * (len(PHASES) + 3)}|", flush=True
+    )
+    baseline, exceeded = 0.0, False
+    for name in "pytorch", *args.cases:
+        with tempfile.TemporaryDirectory() as directory:
+            results = gossamer.launch(run_process, args.peers * args.shards, CASES[name], args, directory)
+        peaks = [max(phase) for phase in zip(*(peaks for peaks, _ in results), strict=True)]
+        baseline = baseline or max(peaks)
+        cells = " | ".join(f"{value:.2f}" for value in [*peaks, max(peaks) / baseline])
+        before, after = results[0][1]
+        print(f"| {name} | {cells} | {before:.3g} to {after:.3g} |", flush=True)
+        exceeded |= max(peaks) > LIMIT * baseline
+    return int(exceeded)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,206 @@
+"""A peer with bad weights must not affect other peers, checkpoints or the final model."""
+
+import math
+import multiprocessing
+
+import pytest
+import torch
+from torch import nn
+from training import adamw, assert_identical, flat, join, loss_of, mlp, raises, rank, scalar_model, sgd, train
+
+from gossamer import launch
+
+ELASTIC = {"mode": "elastic"}
+both_kinds = pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
+
+
+def faulty_step(model, optimizer, fault):
+    """Takes one step, during which rank 2 has the given fault."""
+    fault, weight = fault if rank() == 2 else None, model[0].weight
+    if fault == "weight":
+        weight.data[0, 0] = math.nan
+    optimizer.zero_grad()
+    (loss_of(model, 0) * (math.nan if fault == "batch" else 1)).backward()
+    if fault == "gradient":
+        weight.grad[0, 0] = math.nan
+    elif fault == "huge":
+        weight.data[0, 0] = 1e6
+    elif fault == "bit":
+        weight.data.view(torch.int32)[0, 0] ^= 1 << 30
+    optimizer.step()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("fault", "algorithm", "dtype"),
+    [
+        ("gradient", "d-psgd", torch.float32),
+        ("batch", "ad-psgd", torch.float32),
+        ("weight", "d-psgd", torch.float32),
+        ("bit", "choco-sgd", torch.float32),
+        ("gradient", "choco-sgd", torch.bfloat16),
+        ("huge", "clipped-gossip", torch.float32),
+        ("huge", None, torch.bfloat16),
+    ],
+    ids=str,
+)
+def test_elastic_peer_recovers(tmp_path, fault, algorithm, dtype):
+    recovered = multiprocessing.Event()
+
+    def run():
+        model = mlp().to(dtype)
+        optimizer = adamw(model)
+        with join(model, optimizer, algorithm, membership=ELASTIC, out=tmp_path) as gossip:
+            train(model, optimizer, 60)
+            faulty_step(model, optimizer, fault)
+            if rank() == 2:
+                assert max(train(model, optimizer, 5)) < 1  # an untrained model has log(3)
+                recovered.set()
+            while not recovered.wait(0.01):
+                train(model, optimizer, 1, gossip.step)
+                assert flat(model).abs().max() < 20
+        assert all(value.isfinite().all() for state in optimizer.state.values() for value in state.values())
+        return flat(model)
+
+    models = launch(run, 3)
+    assert_identical(models, models[:1] * 3)
+    assert models[0].abs().max() < 20
+    assert (tmp_path / "incidents.jsonl").read_text().count("bad_update") == 1
+
+
+@pytest.mark.full
+def test_persistent_fault_ends_peer():
+    failed = multiprocessing.Event()
+
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        with join(model, optimizer, "d-psgd", membership=ELASTIC):
+            if rank() == 2:
+                with raises("diverged", "3 recoveries"):
+                    for _ in range(4):
+                        faulty_step(model, optimizer, "gradient")
+                failed.set()
+            while not failed.wait(0.01):
+                train(model, optimizer, 1)
+        return flat(model).isfinite().all().item()
+
+    assert launch(run, 3) == [True, True, False]
+
+
+@pytest.mark.full
+def test_final_average_excludes_bad_peer():
+    def run():
+        model = mlp()
+        gossip = join(model, None, "d-psgd", membership=ELASTIC)
+        train(model, sgd(model), 5)
+        if rank() == 2:
+            model[0].weight.data[0, 0] = 1e6
+            with raises("diverged"):
+                gossip.finish()
+        gossip.finish()
+        return flat(model).abs().max().item() < 2
+
+    assert launch(run, 3) == [True, True, False]
+
+
+@pytest.mark.full
+@both_kinds
+@pytest.mark.parametrize("fault", ["huge", "batch", "before save"])
+def test_fixed_job_keeps_good_checkpoint(tmp_path, algorithm, fault):
+    def fail():
+        model = mlp()
+        optimizer = adamw(model)
+        gossip = join(model, optimizer, algorithm)
+        train(model, optimizer, 5)
+        gossip.save(tmp_path, keep=1)
+        gossip.wait_for_checkpoint()
+        good = flat(model)
+        with raises("'0.weight'", "learning rate"):
+            faulty_step(model, optimizer, fault)
+            if fault == "before save" and rank() == 2:
+                model[0].weight.data[0, 0] = 1e6
+            gossip.save(tmp_path, keep=1)
+            gossip.finish()
+        return good
+
+    def resume():
+        model = mlp()
+        with join(model, adamw(model), algorithm) as gossip:
+            gossip.resume(tmp_path)
+            return flat(model)
+
+    assert_identical(launch(fail, 3), launch(resume, 3))
+
+
+@both_kinds
+def test_accepts_loaded_weights(tmp_path, algorithm):
+    def run():
+        for resuming in False, True:
+            model = mlp()
+            optimizer = adamw(model)
+            with join(model, optimizer, algorithm) as gossip:
+                gossip.resume(tmp_path)
+                train(model, optimizer, 5)
+                if not resuming:
+                    model.load_state_dict({name: 1e14 * value for name, value in model.state_dict().items()})
+                    gossip.save(tmp_path)
+                train(model, optimizer, 1)
+        return gossip.step
+
+    assert launch(run, 2) == [11, 11]
+
+
+def test_accepts_large_solution_with_warmup():
+    """Only rank 0 has data, so the others' weights grow through mixing."""
+
+    def run():
+        model = scalar_model()
+        optimizer = sgd(model, 0.5)
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1e-9)
+        with join(model, optimizer, "d-psgd", "path"):
+            for _ in range(100):
+                optimizer.zero_grad()
+                ((model.weight - 1e8).square() if rank() == 0 else model.weight).sum().backward()
+                optimizer.step()
+                scheduler.step()
+        return model.weight.item()
+
+    assert launch(run, 4)[0] == pytest.approx(1e8, rel=0.01)
+
+
+def test_accepts_trainable_mask():
+    def run():
+        model = nn.Sequential(mlp(), nn.Softmax(1))
+        model[0][2].bias.data[0] = -math.inf
+        with join(model, None, "all-reduce"):
+            train(model, sgd(model), 30)
+        return model[0][2].bias.isfinite().tolist()
+
+    assert launch(run, 2) == [[False, True, True]] * 2
+
+
+def test_size_limit_can_be_disabled():
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        join(model, optimizer, "d-psgd", max_weight_growth=0)
+        train(model, optimizer, 5)
+        model[0].bias.data[0] = -1e30
+        optimizer.step()
+        model[0].bias.data[0] = -math.inf
+        with raises("'0.bias' became NaN or infinite"):
+            optimizer.step()
+
+    launch(run, 1)
+
+
+def test_average_ignores_non_finite_buffers():
+    def run():
+        model = mlp()
+        model.register_buffer("level", torch.zeros(3))
+        with join(model, None, "d-psgd"):
+            model.level.copy_(torch.tensor([rank() or math.nan, rank(), -math.inf]))
+        return model.level.tolist()
+
+    assert launch(run, 3) == [pytest.approx([1.5, 1, -math.inf])] * 3

@@ -1,0 +1,285 @@
+"""Growth, partitions and hangs, with peers that are started and killed individually."""
+
+import contextlib
+import ctypes
+import json
+import multiprocessing
+import os
+import socket
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from torch.nn.parallel import DistributedDataParallel
+from training import adamw, assert_close, assert_identical, flat, join, mlp, rank, sgd, train
+
+import gossamer
+from gossamer._launch import reserve_port
+
+sys.path.append(str(Path(__file__).parents[1] / "network"))
+import sites
+
+pytestmark = pytest.mark.full
+
+TIMEOUT_S = 90 * float(os.environ.get("TEST_TIMEOUT_SCALE", 1))
+CLONE_NEWUTS, CLONE_NEWIPC = 0x04000000, 0x08000000
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline, "timed out"
+        time.sleep(0.02)
+
+
+def read(path):
+    return Path(path).read_text() if Path(path).exists() else ""
+
+
+def incidents(kind):
+    return [entry for entry in map(json.loads, read("out/incidents.jsonl").splitlines()) if entry["kind"] == kind]
+
+
+def train_until_done(node_group=None, timeouts=(), **membership):
+    """Trains until the file "done" exists, and records the step and the members after every step."""
+    model = mlp(seed=rank())
+    optimizer = adamw(model)
+    with gossamer.join(
+        model,
+        optimizer,
+        out="out",
+        node_group=node_group,
+        membership={"mode": "elastic", **membership},
+        timeouts={"heartbeat_interval": "200 ms", **dict(timeouts)},
+    ) as gossip:
+        done = [False]
+        while not any(done):
+            train(model, optimizer, 1, gossip.step)
+            time.sleep(0.05)
+            members, done = zip(*gossip.all_gather((gossip.rank, Path("done").exists())), strict=True)
+            with open(f"steps-{gossip.rank}", "a") as file:
+                file.write(json.dumps([gossip.step, members]) + "\n")
+        local = flat(model)
+    moment = next(iter(optimizer.state.values()))["exp_avg"]
+    torch.save({"model": flat(model), "local": local, "moment": moment}, f"result-{gossip.rank}")
+
+
+def history(peer):
+    return [json.loads(line) for line in read(f"steps-{peer}").split("\n")[:-1]]
+
+
+class Job:
+    """Runs ``function`` in forked processes."""
+
+    def __init__(self, cleanup):
+        self.function = train_until_done
+        self.processes = {}
+        self._cleanup = cleanup
+        self.rendezvous = f"127.0.0.1:{self.free_port()}"
+        adamw(mlp())  # triggers slow imports once instead of in every process
+
+    def free_port(self):
+        return self._cleanup.enter_context(reserve_port()).getsockname()[1]
+
+    def start(self, *ranks, peers, **variables):
+        for peer in ranks:
+            defaults = {"RANK": peer, "GOSSAMER_RANK": peer, "GOSSAMER_PEERS": peers, "GOSSAMER_RENDEZVOUS": self.rendezvous}
+            process = multiprocessing.get_context("fork").Process(target=self._run, args=[defaults | variables])
+            process.start()
+            self._cleanup.callback(process.kill)
+            self.processes[peer] = process
+
+    def _run(self, variables):
+        os.environ.update({name: str(value) for name, value in variables.items()})
+        try:
+            self.function()
+        except gossamer.PeerLostError as error:
+            print(error, file=sys.stderr)
+            sys.exit(error.exit_code)
+
+    def kill(self, *ranks):
+        for peer in ranks:
+            self.processes[peer].kill()
+        for peer in ranks:
+            self.processes.pop(peer).join()
+
+    def wait_for_members(self, *members):
+        """Waits until exactly these processes have taken another step together."""
+        seen = {peer: len(history(peer)) for peer in members}
+
+        def has_stepped(peer):
+            assert self.processes[peer].is_alive(), f"peer {peer} has exited"
+            return any(tuple(present) == members for _, present in history(peer)[seen[peer] :])
+
+        wait_until(lambda: all([has_stepped(peer) for peer in members]))
+
+    def exit_codes(self):
+        wait_until(lambda: not any(process.is_alive() for process in self.processes.values()))
+        return [process.exitcode for _, process in sorted(self.processes.items())]
+
+    def finish(self):
+        """Ends training, and checks that all processes have the same step and final model."""
+        Path("done").touch()
+        assert set(self.exit_codes()) == {0}
+        assert len({history(peer)[-1][0] for peer in self.processes}) == 1
+        results = [torch.load(f"result-{peer}") for peer in sorted(self.processes)]
+        for result in results:
+            assert_identical(result["model"], results[0]["model"])
+        return results
+
+
+@pytest.fixture
+def job():
+    with contextlib.ExitStack() as cleanup:
+        yield Job(cleanup)
+
+
+def test_grows_to_max_peers(job):
+    job.function = lambda: train_until_done(max_peers=5)
+    job.start(0, 1, peers=2)
+    job.wait_for_members(0, 1)
+    job.start(2, peers=3)
+    job.start(4, peers=5)
+    job.wait_for_members(0, 1, 2, 4)
+    results = job.finish()
+    assert_close(results[0]["model"], torch.stack([result["local"] for result in results]).mean(0))
+    assert history(4)[0][0] > 1
+
+
+def test_starts_with_min_peers_and_pauses_below(job):
+    job.function = lambda: train_until_done(min_peers=3, last_call="0 s")
+    job.start(0, 1, 3, peers=4)
+    job.wait_for_members(0, 1, 3)
+    job.kill(3)
+    wait_until(lambda: incidents("quorum_loss"))
+    assert list(Path("out/checkpoints").glob("*/*.safetensors"))
+    job.start(2, peers=4)
+    job.wait_for_members(0, 1, 2)
+    job.finish()
+    assert history(2)[0][0] == incidents("quorum_loss")[0]["step"] + 1
+
+
+def test_joins_while_rank_0_is_down(job):
+    job.rendezvous += f",127.0.0.1:{job.free_port()},127.0.0.1:{job.free_port()}"
+    job.start(0, 1, 2, peers=3)
+    job.wait_for_members(0, 1, 2)
+    job.kill(0)
+    job.wait_for_members(1, 2)
+    job.kill(2)
+    job.start(2, peers=3)
+    job.wait_for_members(1, 2)
+    job.start(0, peers=3)
+    job.wait_for_members(0, 1, 2)
+    job.finish()
+
+
+@pytest.mark.skipif(bool(sites.missing()), reason=str(sites.missing()))
+@pytest.mark.parametrize(
+    ("site_of", "majority"),
+    [([0, 1, 1], (1, 2)), pytest.param([0, 0, 0, 0, 1, 1, 1, 1], (0, 1, 2, 3), marks=pytest.mark.long)],
+)
+def test_partitioned_minority_rejoins(job, site_of, majority):
+    def train_on_host():
+        libc = ctypes.CDLL(None)
+        with open(f"/run/netns/{network.hosts[rank()]}") as namespace:
+            assert libc.setns(namespace.fileno(), 0) == 0 and libc.unshare(CLONE_NEWUTS | CLONE_NEWIPC) == 0
+        socket.sethostname(f"n{rank()}")
+        train_until_done(timeouts={"heartbeat": "4 s"})
+
+    job.function = train_on_host
+    ranks = range(len(site_of))
+    with sites.Sites(len(ranks), site_of) as network:
+        for peer in ranks:
+            job.start(peer, peers=len(ranks), **network.environment(peer))
+        job.wait_for_members(*ranks)
+        network.partition()
+        for _ in range(20):
+            job.wait_for_members(*majority)
+        steps_of_majority = [step for step, _ in history(majority[0])[-10:]]
+        network.heal()
+        job.wait_for_members(*ranks)
+        job.finish()
+    for peer in set(ranks) - set(majority):
+        assert not any(step in steps_of_majority for step, _ in history(peer)), "both sides kept training"
+    assert incidents("quorum_loss")
+
+
+def test_node_is_replaced_as_one_member(job):
+    def start_node(node):
+        store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": job.free_port(), "WORLD_SIZE": 2}
+        for local_rank in range(2):
+            job.start(2 * node + local_rank, peers=2, GOSSAMER_RANK=node, RANK=local_rank, **store)
+
+    job.function = lambda: train_until_done(node_group=True)
+    start_node(0)
+    start_node(1)
+    job.wait_for_members(0, 1, 2, 3)
+    job.kill(3)
+    job.wait_for_members(0, 1)
+    wait_until(lambda: not job.processes[2].is_alive())
+    start_node(1)
+    job.wait_for_members(0, 1, 2, 3)
+    results = job.finish()
+    for name in "local", "moment":
+        assert_identical(results[2][name], results[3][name])
+
+
+def test_elastic_nodes_match_fixed_nodes_and_resume():
+    def run(mode, steps):
+        node = gossamer.node_group(2)
+        model = DistributedDataParallel(mlp(seed=rank()), process_group=node)
+        optimizer = sgd(model, momentum=0.9)
+        with join(model, optimizer, "d-psgd", node_group=node, membership={"mode": mode}) as gossip:
+            gossip.resume(mode)
+            train(model, optimizer, steps)
+            if steps:
+                gossip.save(mode)
+            assert gossip.step == 5 and gossip.broadcast(gossip.rank, src=3) == 3
+            with gossip.averaged_model():
+                return flat(model)
+
+    expected = gossamer.launch(run, 4, "fixed", 5)
+    assert_close(gossamer.launch(run, 4, "elastic", 5), expected)
+    assert_close(gossamer.launch(run, 4, "elastic", 0), expected)
+
+
+def hang_holding_the_gil():
+    ctypes.PyDLL(None).sleep(3600)
+
+
+@pytest.mark.parametrize(
+    ("mode", "algorithm", "codes"),
+    [("fixed", "d-psgd", [6, 6, 6]), ("elastic", "d-psgd", [0, 0, 6]), ("elastic", "ad-psgd", [0, 0, 6])],
+)
+def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, algorithm, out="out", membership={"mode": mode}, timeouts={"hang": "3 s"}):
+            train(model, optimizer, 3)
+            if rank() == 2:
+                hang_holding_the_gil()
+            train(model, optimizer, 3)
+
+    job.function = run
+    job.start(0, 1, 2, peers=3)
+    assert job.exit_codes() == codes
+    [incident] = incidents("hang")
+    assert incident["peer"] == 2 and "in hang_holding_the_gil" in incident["text"]
+
+
+def test_long_evaluation_is_not_a_hang():
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", timeouts={"hang": "2 s"}) as gossip:
+            train(model, optimizer, 1)
+            time.sleep(3)  # no peer is waiting
+            with gossip.extend_timeout(60):
+                time.sleep(3 if rank() == 1 else 0)
+            train(model, optimizer, 1)
+            return gossip.step
+
+    assert gossamer.launch(run, 2) == [2, 2]

@@ -48,7 +48,7 @@ class Communicator:
                 options.use_torch_allocator(
                     "libtorch_cpu.so", flat.device.index if flat.device.type == "cuda" else -1
                 )
-            options.consistency = flat.consistency_fields()
+            options.consistency += flat.consistency_fields()
             layout = node.split_layout(options, flat.layout()) if node else flat.layout()
             bf16 = flat.bfloat16_segments()
             for name, shape in layout:
@@ -57,7 +57,7 @@ class Communicator:
         worker = self.peer.worker
         self.mixes_models = not worker.exchanges_gradients
         self.ranks_by_node = node.ranks_by_node if node else [[rank] for rank in range(worker.peers)]
-        self.rank = dist.get_rank() if node else worker.rank
+        self.rank = self.ranks_by_node[worker.rank][node.local_rank if node else 0]
         self.world_size = sum(map(len, self.ranks_by_node))
         self.is_node_leader = not node or node.local_rank == 0
         self._runtime_device = torch.device("cpu") if self.cuda_device is None else flat.device
@@ -174,7 +174,7 @@ class Communicator:
         distance = math.hypot(*torch.stack(norms).tolist())
         if self.node:
             self.node.gather_slices(self.flat.segments)
-            distance = math.hypot(*self.node.all_gather(distance))
+            distance = self.node.combine_norms(distance)
         self.flat.write()
         return distance
 

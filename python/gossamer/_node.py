@@ -147,6 +147,10 @@ class Node:
             rendezvous=share_address(port, self.ranks_by_node[0][self.local_rank]),
         )
 
+    def create_worker(self, options: _core.Options) -> _core.Worker:
+        """Collective: joins the run."""
+        return _core.Worker(options, self.all_gather)
+
     def split_layout(self, options: _core.Options, layout: Layout) -> Layout:
         """Collective: records the full size in ``options`` and returns the layout of this process's slice."""
         size = sum(math.prod(shape) for _, shape in layout)
@@ -186,6 +190,10 @@ class Node:
         padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
         with self._explain_failures():
             dist.all_gather_into_tensor(padded, padded.chunk(self.size)[self.local_rank], self._group)
+
+    def combine_norms(self, norm: float) -> float:
+        """Collective: returns the norm of a vector, given that of this process's slice."""
+        return math.hypot(*self.all_gather(norm))
 
     def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
         with self._explain_failures():

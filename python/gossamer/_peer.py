@@ -102,7 +102,9 @@ class Peer:
         self._final_stats: dict[str, Any] | None = None
         with contextlib.ExitStack() as cleanup:
             cleanup.enter_context(_stack_dumps(options))
-            self._worker: _core.Worker | None = _core.Worker(options, node.all_gather if node else None)
+            self._worker: _core.Worker | None = (
+                node.create_worker(options) if node else _core.Worker(options, None)
+            )
             self.cleanup = cleanup.pop_all()
         Peer._current = self
         atexit.register(close_at_exit)

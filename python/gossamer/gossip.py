@@ -19,6 +19,7 @@ from . import _rng
 from ._communicator import Communicator
 from ._core import ErrorCode, StateSource, exit_code
 from ._diagnostics import reject_ddp_wrappers, reject_framework_loops
+from ._elastic_node import ElasticNode
 from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
 from ._lr_scale import LrScale
@@ -106,7 +107,7 @@ class Gossip:
     Attributes:
         model: The joined model.
         rank: Index of this process.
-        world_size: Number of processes.
+        world_size: Number of processes. In an elastic run, the maximum number.
         local_rank: Index of this process on its host, or within ``node_group``.
         local_world_size: Number of processes on this host, or within ``node_group``.
         node_rank: Index of this peer in the topology. Equal to ``rank`` without ``node_group``.
@@ -154,7 +155,9 @@ class Gossip:
         )
         if not node_group and any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
-        node = Node(node_group, model) if node_group else None
+        node = None
+        if node_group:
+            node = ElasticNode(node_group, model) if options.is_elastic() else Node(node_group, model)
         module = model.module if isinstance(model, DistributedDataParallel) else model
         reject_ddp_wrappers(module, node)
 
@@ -267,6 +270,8 @@ class Gossip:
             with gossip.extend_timeout(3600):
                 if gossip.rank == 0:
                     evaluate(model)
+
+        With ``node_group``, all processes of the node must enter the block.
 
         Args:
             seconds: The additional time. May be ``math.inf``.

@@ -39,7 +39,9 @@ def read(path):
 
 
 def incidents(kind):
-    return [entry for entry in map(json.loads, read("out/incidents.jsonl").splitlines()) if entry["kind"] == kind]
+    return [
+        entry for entry in map(json.loads, read("out/incidents.jsonl").splitlines()) if entry["kind"] == kind
+    ]
 
 
 def train_until_done(node_group=None, timeouts=(), **membership):
@@ -85,8 +87,15 @@ class Job:
 
     def start(self, *ranks, peers, **variables):
         for peer in ranks:
-            defaults = {"RANK": peer, "GOSSAMER_RANK": peer, "GOSSAMER_PEERS": peers, "GOSSAMER_RENDEZVOUS": self.rendezvous}
-            process = multiprocessing.get_context("fork").Process(target=self._run, args=[defaults | variables])
+            defaults = {
+                "RANK": peer,
+                "GOSSAMER_RANK": peer,
+                "GOSSAMER_PEERS": peers,
+                "GOSSAMER_RENDEZVOUS": self.rendezvous,
+            }
+            process = multiprocessing.get_context("fork").Process(
+                target=self._run, args=[defaults | variables]
+            )
             process.start()
             self._cleanup.callback(process.kill)
             self.processes[peer] = process
@@ -257,7 +266,9 @@ def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes):
     def run():
         model = mlp()
         optimizer = sgd(model)
-        with join(model, optimizer, algorithm, out="out", membership={"mode": mode}, timeouts={"hang": "3 s"}):
+        with join(
+            model, optimizer, algorithm, out="out", membership={"mode": mode}, timeouts={"hang": "3 s"}
+        ):
             train(model, optimizer, 3)
             if rank() == 2:
                 hang_holding_the_gil()

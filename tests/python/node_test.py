@@ -298,11 +298,12 @@ def test_validation():
         for settings, *fragments in [
             ({"algorithm": "clipped-gossip"}, "norm of the whole model", "d-psgd"),
             ({"algorithm": "power-gossip"}, "whole matrices", "choco-sgd"),
-            ({"algorithm": "d-psgd", "membership": {"mode": "elastic"}}, "mode: fixed"),
             (LAYERWISE, "overlap: delayed"),
         ]:
             with raises("with nodes as peers", *fragments):
                 join(mlp(), node_group=node, **settings)
+        with raises("sharded model", "mode: fixed"):
+            join(shard(mlp(), node), node_group=node, membership={"mode": "elastic"})
         partly_sharded = mlp()
         fully_shard(partly_sharded[0], mesh=DeviceMesh.from_group(node, "cpu"))
         uneven = dist.new_group([0, 1, 2]), dist.new_group([3])

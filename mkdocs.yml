@@ -16,6 +16,7 @@ nav:
       - gpu.md
       - checkpoints.md
       - fault-tolerance.md
+      - containment.md
       - membership.md
       - monitoring.md
       - sweep.md

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from training import LAYERWISE, assert_identical, flat, join, mlp, rank, sgd, train
+from training import LAYERWISE, assert_identical, flat, join, mlp, raises, rank, sgd, train
 
 import gossamer
 from gossamer import _communicator, launch
@@ -13,10 +13,10 @@ def use_fake_device():
     _communicator._current_stream = lambda device: 0
 
 
-def train_peer(on_device, **settings):
+def train_peer(on_device, dtype=torch.float32, **settings):
     if on_device:
         use_fake_device()
-    model = mlp(seed=rank(), norm=True)
+    model = mlp(seed=rank(), norm=True).to(dtype)
     optimizer = sgd(model)
     with join(model, optimizer, **settings) as gossip:
         assert gossip._comm.cuda_device == (0 if on_device else None)
@@ -67,3 +67,36 @@ def test_algorithm_state_uses_torch_allocator():
 
     # CHOCO-SGD keeps a replica and an fp64 sum.
     assert launch(model_sizes_allocated, 2, True)[0] - launch(model_sizes_allocated, 2, False)[0] >= 3
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
+@pytest.mark.parametrize("overlap", ["none", "delayed"])
+def test_16_bit_model_matches_host(dtype, overlap):
+    def run(on_device):
+        return train_peer(on_device, dtype, algorithm="d-psgd", overlap=overlap)[:2]
+
+    assert_identical(launch(run, 2, True), launch(run, 2, False))
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "overlap", "dtype"),
+    [
+        ("d-psgd", "none", torch.float32),
+        ("d-psgd", "delayed", torch.bfloat16),
+        ("ad-psgd", "none", torch.float32),
+    ],
+    ids=str,
+)
+def test_bad_update_is_not_sent(algorithm, overlap, dtype):
+    def run():
+        use_fake_device()
+        model = mlp().to(dtype)
+        optimizer = sgd(model)
+        with raises("'0.bias' jumped"), join(model, optimizer, algorithm, overlap=overlap):
+            train(model, optimizer, 5)
+            model[0].bias.data[0] += 1e6 * rank()
+            for _ in range(20):
+                optimizer.step()
+        return flat(model).abs().max().item() < 10
+
+    assert launch(run, 2) == [True, False]

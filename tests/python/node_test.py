@@ -216,6 +216,24 @@ def steps_saved(directory):
     return [int(path.name) for path in directory.iterdir() if path.is_dir()]
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("wrap", [shard, replicate, lambda model, node: model], ids=["fsdp", "ddp", "plain"])
+def test_bfloat16_follows_float32(wrap):
+    def run(node):
+        for algorithm in "d-psgd", "all-reduce":
+            results = []
+            for dtype in torch.bfloat16, torch.float32:
+                model = wrap(mlp().to(dtype), node)
+                with join(model, None, algorithm, node_group=node) as gossip:
+                    train(model, sgd(model, 0.5), 3)
+                    replicas = gossip.all_gather(flat(model))
+                    assert_identical(replicas[::2], replicas[1::2])
+                results.append(flat(model).float())
+            assert_close(*results, atol=0.01)
+
+    on_nodes(run)
+
+
 def test_sharded_equals_replicated():
     cases = [
         ("d-psgd", {}),

@@ -240,13 +240,13 @@ def test_spectral_norm_survives_averaging(algorithm):
     launch(run, 2)
 
 
-def test_bfloat16_accumulates_small_corrections():
+def test_master_weights_accumulate_small_corrections():
     """Each correction is below half the bfloat16 spacing, so rounding alone would never reach consensus."""
 
     def run():
         model = scalar_model(1).bfloat16()
         optimizer = sgd(model)
-        with join(model, optimizer, "d-psgd", {"edges": [[0, 1, 0.02]], "weights": "explicit"}):
+        with join(model, optimizer, "choco-sgd", {"edges": [[0, 1, 0.02]], "weights": "explicit"}, None):
             model.weight.data += rank() / 8
             for _ in range(100):
                 optimizer.step()

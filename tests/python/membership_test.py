@@ -139,6 +139,11 @@ class Job:
         return results
 
 
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
 @pytest.fixture
 def job():
     with contextlib.ExitStack() as cleanup:

@@ -16,9 +16,9 @@ TransportSetup reconnecting(PeerId self) {
           .reconnect_timeout = std::chrono::minutes(1)};
 }
 
-using ChannelReconnect = ChannelBackendsFixture;
+using ChannelResets = ChannelBackendsFixture;
 
-TEST_P(ChannelReconnect, DeliversEachPayloadOnceAcrossResets) {
+TEST_P(ChannelResets, DeliversEachPayloadOnceAcrossResets) {
   constexpr std::uint64_t kPayloads = 60, kResetInterval = 13;
   Node a = make(reconnecting(0)), b = make(reconnecting(1));
   connect(a, b);
@@ -50,7 +50,7 @@ TEST_P(ChannelReconnect, DeliversEachPayloadOnceAcrossResets) {
 }
 
 // No later payload reveals that this one was lost.
-TEST_P(ChannelReconnect, RecoversLastPayload) {
+TEST_P(ChannelResets, RecoversLastPayload) {
   Node a = make(reconnecting(0)), b = make(reconnecting(1));
   connect(a, b);
   exchange(a, b, 1, 100);
@@ -69,7 +69,7 @@ std::vector<Backend> socket_backends() {
   });
   return backends;
 }
-INSTANTIATE_TEST_SUITE_P(Over, ChannelReconnect, ::testing::ValuesIn(socket_backends()),
+INSTANTIATE_TEST_SUITE_P(Over, ChannelResets, ::testing::ValuesIn(socket_backends()),
                          [](const auto& info) { return info.param.name; });
 
 // Peer 1 has exited, so every connection to it is refused.

@@ -1,0 +1,165 @@
+"""The default algorithm, the learning-rate multiplier and the averaging of optimizer state."""
+
+import json
+
+import pytest
+import torch
+from torch import nn
+from training import (
+    adamw,
+    assert_close,
+    assert_identical,
+    flat,
+    join,
+    mlp,
+    raises,
+    rank,
+    scalar_model,
+    sgd,
+    train,
+)
+
+from gossamer import launch
+
+
+class Lion(torch.optim.Optimizer):
+    """Stands in for the third-party implementations."""
+
+    def __init__(self, params, lr, weight_decay=0):
+        super().__init__(params, {"lr": lr, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self):
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                momentum = self.state[parameter].setdefault("exp_avg", torch.zeros_like(parameter))
+                update = momentum.lerp(parameter.grad, 0.1).sign() + group["weight_decay"] * parameter
+                parameter -= group["lr"] * update
+                momentum.lerp_(parameter.grad, 0.01)
+
+
+def optimizer_class(name):
+    if name != "Lion" and not hasattr(torch.optim, name):
+        pytest.skip(f"this PyTorch version has no {name}")
+    return Lion if name == "Lion" else getattr(torch.optim, name)
+
+
+def distance_moved(kind, signal, noise, lr, distributed):
+    """Returns how far the averaged model moves in the last 50 of 400 steps."""
+    torch.manual_seed(0)
+    model = nn.Linear(32, 32, bias=False)
+    optimizer = kind(model.parameters(), lr=lr, weight_decay=0)
+    gossip = join(model, optimizer) if distributed else None
+    direction = torch.randn(32, 32)
+    for step in range(400):
+        if step == 350:
+            start = flat(model)
+        gradients = signal * direction + noise * torch.randn(4, 32, 32)
+        model.weight.grad = gradients[rank()] if gossip else gradients.mean(0)
+        optimizer.step()
+    moved = flat(model) - start
+    if gossip:
+        moved = torch.stack(gossip.all_gather(moved)).mean(0)
+        gossip.finish()
+    return moved.norm().item()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "RMSprop", "Lion"])
+@pytest.mark.parametrize("signal, noise, lr", [(0, 1, 3e-3), (1, 0.01, 2e-5)], ids=["noisy", "fine-tuning"])
+def test_moves_as_far_as_ddp(name, signal, noise, lr):
+    """A fixed multiplier is off by a factor of 2 in one of the two cases."""
+    args = optimizer_class(name), signal, noise, lr
+    ratio = launch(distance_moved, 4, *args, True)[0] / distance_moved(*args, False)
+    print(f"{name}, noise {noise}: {ratio:.2f} times DDP's distance")
+    assert 0.85 < ratio < 1.1
+
+
+def assert_keeps_weight_decay(kind, **options):
+    model = scalar_model(1)
+    optimizer = kind(model.parameters(), lr=0.1, weight_decay=0.1, **options)
+    with join(model, optimizer, lr_scale=2):
+        model.weight.grad = torch.zeros(1, 1)
+        optimizer.step()
+    assert_close(model.weight.item(), 0.99)
+
+
+@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "Lion"])
+def test_keeps_weight_decay(name):
+    assert_keeps_weight_decay(optimizer_class(name))
+
+
+@pytest.mark.full
+def test_keeps_weight_decay_of_transformers_adafactor():
+    kind = pytest.importorskip("transformers.optimization").Adafactor
+    assert_keeps_weight_decay(kind, relative_step=False, scale_parameter=False)
+
+
+@pytest.mark.full
+def test_multiplier_is_reported_and_resumed(tmp_path):
+    def run(**settings):
+        model = mlp()
+        optimizer = adamw(model)
+        with join(model, optimizer, **settings) as gossip:
+            gossip.resume(tmp_path / "checkpoints")
+            if gossip.step == 0:
+                train(model, optimizer, 40)
+                gossip.save(tmp_path / "checkpoints")
+            train(model, optimizer, 60, start=40)
+            return flat(model), gossip.metrics()["lr_scale"]
+
+    uninterrupted = launch(run, 2, out=tmp_path / "out")
+    assert_identical(launch(run, 2), uninterrupted)
+    rows = [json.loads(line) for line in (tmp_path / "out" / "peer-0.jsonl").read_text().splitlines()]
+    scales = [row["scalars"]["lr_scale"] for row in rows if "scalars" in row]
+    assert 1 == scales[0] < scales[-1] <= 2**0.5
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("dtype, overlap", [(torch.float32, "delayed"), (torch.bfloat16, "none")])
+def test_logs_default(dtype, overlap, capfd):
+    launch(lambda: join(mlp().to(dtype)).finish(), 2)
+    assert capfd.readouterr().out.count(f"compression: bf16, mixing.hops: 1, overlap: {overlap}") == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_two_hops_with_uneven_inputs(dtype):
+    def run():
+        model = scalar_model().to(dtype)
+        optimizer = sgd(model, lr=1)
+        with join(model, optimizer):
+            for _ in range(4 if rank() == 2 else 1):
+                model.weight.grad = torch.full((1, 1), -6, dtype=dtype)
+                optimizer.step()
+        return model.weight.item()
+
+    assert_close(launch(run, 6), [9.0] * 6, 1e-5 if dtype == torch.float32 else 0.07)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_averages_optimizer_state(mode):
+    def run():
+        model = nn.ParameterList([torch.zeros(1), torch.zeros(1)])
+        optimizer = adamw(model, betas=(0.5, 0.5))
+        history = []
+        with join(model, optimizer, mixing={"optimizer_state_every": 2}, membership={"mode": mode}):
+            for _ in range(2):
+                for parameter in model[: rank() + 1]:  # only rank 1 has state for the second parameter
+                    parameter.grad = torch.tensor([2.0 + 2 * rank()])
+                optimizer.step()
+                history.append([optimizer.state[model[0]][key].item() for key in ("exp_avg", "exp_avg_sq")])
+        return history
+
+    assert launch(run, 2) == [[[1, 2], [2.25, 7.5]], [[2, 8], [2.25, 7.5]]]
+
+
+def test_rejects_averaging_unknown_state():
+    model = mlp()
+    optimizer = torch.optim.Rprop(model.parameters())
+    with (
+        raises("Rprop", "optimizer_state_every"),
+        join(model, optimizer, mixing={"optimizer_state_every": 1}),
+    ):
+        train(model, optimizer, 1)

@@ -18,6 +18,7 @@ inline int reset_connections() {
       continue;
     const sockaddr disconnect{.sa_family = AF_UNSPEC};
     count += ::connect(fd, &disconnect, sizeof disconnect) == 0;
+    ::shutdown(fd, SHUT_RD);  // makes the socket readable, as after a received reset
   }
   return count;
 }

@@ -141,7 +141,8 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
   if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
   limits.window = static_cast<std::uint32_t>(window);
   // The last payloads of a round may still be in flight when the next one starts.
-  limits.send_buffers = direct_ ? window * senders_ : window + window / 4;
+  limits.send_buffers = direct_ ? window * senders_
+                                : window + std::max<std::size_t>(window / 4, 2 * (options_.mixing.hops - 1));
   return limits;
 }
 

@@ -219,6 +219,7 @@ Status cuDeviceGetUuid(char* uuid, int device) {
   std::fill_n(uuid, 16, static_cast<char>('a' + device));
   return kSuccess;
 }
+Status cuDeviceGetUuid_v2(char* uuid, int device) { return cuDeviceGetUuid(uuid, device); }
 Status cuDeviceTotalMem_v2(std::size_t* size, int) { return store(size, kGpuMemory); }
 // All other attributes are 0, so RDMA writes need a flush.
 Status cuDeviceGetAttribute(int* value, int attribute, int device) {

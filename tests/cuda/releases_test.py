@@ -26,7 +26,7 @@ def install(name: str, version: str) -> Path:
 @pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
 @pytest.mark.parametrize(
     ("variables", "cases"),
-    [({}, "Direct*"), ({"UCX_PROTO_ENABLE": "y"}, "DirectTransports.*:DirectTraining.*/delayed")],
+    [({}, "Direct*"), ({"UCX_PROTO_ENABLE": "y"}, "DirectTransports.*:DirectTraining.*/defaults")],
     ids=["default", "v2-protocols"],
 )
 def test_ucx_cuda_modules(build_dir, version, variables, cases):

@@ -86,7 +86,7 @@ TEST_P(FabricDevice, FreesDeviceMemory) {
     exchange(sender, receiver, *link, *source, *sink, 1);
   }
   EXPECT_EQ(fake_cuda::bytes_in_use(), before);
-  EXPECT_EQ(fake_cuda::contexts(), 0);
+  EXPECT_EQ(fake_cuda::counters().context_depth, 0u);
 }
 
 TEST_P(FabricDevice, ReadErrorSendsNothing) {

@@ -32,13 +32,17 @@ void add_transports(uct_component_h component, const char* domain, std::set<std:
 }
 
 bool supports_cuda(ucp_context_h context) {
-  ucp_context_attr_t attributes{};
-  attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
-  return api().ucp_context_query(context, &attributes) == UCS_OK &&
-         (attributes.memory_types & UCS_BIT(UCS_MEMORY_TYPE_CUDA)) != 0;
+  return (memory_types(context) & UCS_BIT(UCS_MEMORY_TYPE_CUDA)) != 0;
 }
 
 }  // namespace
+
+std::uint64_t memory_types(ucp_context_h context) {
+  ucp_context_attr_t attributes{};
+  attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
+  const bool known = api().ucp_context_query(context, &attributes) == UCS_OK;
+  return (known ? attributes.memory_types : 0) | UCS_BIT(UCS_MEMORY_TYPE_HOST);
+}
 
 Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
   if (supports_cuda(context)) return {};

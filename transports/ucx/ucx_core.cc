@@ -126,7 +126,6 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   if (is_default && options.device.is_direct())
     (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "16k");
   if (core->fragment_puts_) (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
-  core->v2_protocols_ = setting(effective, "PROTO_ENABLE") != "n";
   core->devices_ = setting(effective, "NET_DEVICES");
   core->shared_memory_ = allows_shared_memory(core->tls_);
   core->loopback_only_ = are_loopback(core->devices_);
@@ -147,6 +146,8 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
                                        "' on devices '" + core->devices_ +
                                        "'; list the available transports with `ucx_info -d` (rc, ud and dc "
                                        "need an RDMA device and rdma-core)");
+  core->sends_inline_ =
+      setting(effective, "PROTO_ENABLE") == "n" && memory_types(context) == UCS_BIT(UCS_MEMORY_TYPE_HOST);
   if (options.device.is_direct()) GOSSAMER_TRY(check_cuda_support(context, core->tls_));
 
   ucp_worker_params_t worker_params{};

@@ -60,6 +60,8 @@ std::string capture_output(Print&& print) {
 class Core;
 struct Outgoing;
 
+// Returns the bit mask of the memory types that the context supports.
+std::uint64_t memory_types(ucp_context_h context);
 // Checks that the context supports CUDA memory. Errors: unsupported.
 Result<> check_cuda_support(ucp_context_h context, const std::string& tls);
 
@@ -101,6 +103,9 @@ struct Held {
 // `direct`: inline in the queue element, with forced immediate completion. This avoids mapping the receiver's
 // buffers in between and keeps the window below a microsecond. When the queue is full, messages are held
 // here, so UCX starts no wire-up and queues nothing for dead peers.
+//
+// UCX sends nothing inline with its v2 protocols, or if it must check pointers for GPU memory. The hello and
+// all other messages are then queued normally.
 struct Endpoint {
   Core* core = nullptr;
   ucp_ep_h handle = nullptr;
@@ -284,7 +289,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   long blocked_sleep_ns_ = 0;
   bool shared_memory_ = false;
   bool fragment_puts_ = false;  // fragments large puts instead of using rendezvous
-  bool v2_protocols_ = false;   // TCP sends never complete immediately
+  bool sends_inline_ = false;   // UCX can complete small messages immediately
   bool loopback_only_ = false;  // its addresses are valid on this host only
   std::string tls_, devices_;
 

@@ -73,11 +73,11 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address) {
       (is_local || !create_endpoint(address, endpoint.get(), false)))
     return nullptr;
   endpoints_.emplace(address.nonce, endpoint);
-  endpoint->direct = !endpoint->detects_failures && is_local;
-  const std::string lane_names = endpoint->direct ? std::string() : lanes(endpoint->handle);
+  endpoint->direct = is_local && sends_inline_;
+  const std::string lane_names = is_local ? std::string() : lanes(endpoint->handle);
   const bool over_tcp = has_any(lane_names, {" tcp/"});
   endpoint->wires_up = !over_tcp && endpoint->detects_failures && has_any(lane_names, {" rc_", " dc_"});
-  endpoint->needs_handshake = endpoint->direct || over_tcp || endpoint->wires_up;
+  endpoint->needs_handshake = is_local || over_tcp || endpoint->wires_up;
   if (endpoint->wires_up) add_rdma_endpoint();
   if (endpoint->needs_handshake) {
     ++unsent_hellos_;
@@ -94,7 +94,7 @@ void Core::send_hello(Endpoint& endpoint) {
   // Pad the hello to the length of the longest message without a body: if UCX can send this one immediately,
   // it can send all of them.
   address.resize(std::max(address.size(), kNotificationSizeMax));
-  if (endpoint.wires_up || (v2_protocols_ && !endpoint.direct)) {
+  if (endpoint.wires_up || !sends_inline_) {
     Outgoing* hello = prepare(header, {});
     hello->staged.reset(new std::byte[address.size()]);
     std::memcpy(hello->staged.get(), address.data(), address.size());

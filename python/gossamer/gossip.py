@@ -22,6 +22,7 @@ from ._diagnostics import reject_ddp_wrappers, reject_framework_loops
 from ._elastic_node import ElasticNode
 from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks, unwrap_optimizer
+from ._losses import LossLog, to_float
 from ._lr_scale import LrScale
 from ._moments import average_moments
 from ._node import Node
@@ -167,8 +168,7 @@ class Gossip:
         self._peer = comm.peer
         self._stopped = self._finished = False
         self._steps_taken = 0  # by this process, unlike `step`
-        self._pending_loss = math.nan
-        self._logs_before_step = True
+        self._losses = LossLog(self._peer)
         self._checkpoint_dir = ""  # the latest one that the script has named
         self._keep: int | None = None
         self._script_saves = self._script_handles_stop = False
@@ -355,11 +355,9 @@ class Gossip:
             reject_framework_loops()
 
     def _end_step(self) -> None:
-        loss, self._pending_loss = self._pending_loss, math.nan
+        loss = self._losses.end_step()
         self._steps_taken += 1
-        if self._steps_taken == 1:
-            self._logs_before_step = not math.isnan(loss)
-        elif self._steps_taken == 2:  # every regular optimizer has been attached by now
+        if self._steps_taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
         try:
             self._comm.step(self._optimizers.lr(), loss)
@@ -438,11 +436,11 @@ class Gossip:
             loss: The training loss. Log it consistently either before or after ``optimizer.step()``.
             **scalars: Any other values for the last step. The report plots ``test_loss`` and ``accuracy``.
         """
-        if loss is not None and self._logs_before_step:
-            self._pending_loss, loss = _to_float(loss), None
-        for name, value in {"loss": loss, **scalars}.items():
+        if loss is not None:
+            self._losses.add(loss)
+        for name, value in scalars.items():
             if value is not None:
-                self._peer.worker.log(name, _to_float(value))
+                self._peer.worker.log(name, to_float(value))
 
     def stats(self) -> dict[str, Any]:
         """Returns this process's counters without communicating.
@@ -552,6 +550,7 @@ class Gossip:
                 except Error as error:
                     if error.code != ErrorCode.IO:  # the write reports I/O errors without ending the run
                         raise
+                self._losses.flush()
                 worker.save_checkpoint(os.fspath(directory), keep)
         self._leave_if_stopped()
 
@@ -672,6 +671,7 @@ class Gossip:
             return
         with self._comm.worker(recoverable=False) as worker:
             self._require_local_model("finish()")
+            self._losses.flush()
             with self._comm.updating_model():
                 worker.finish(self._optimizers.lr())
             self._hooks.batch_check.poll()
@@ -703,7 +703,7 @@ class Gossip:
             result = self._evaluate()
         self._comm.flat.reshard()
         loss, accuracy = result if isinstance(result, tuple | list) else (result, math.nan)
-        return _to_float(loss), _to_float(accuracy)
+        return to_float(loss), to_float(accuracy)
 
     def __enter__(self) -> Gossip:
         return self
@@ -722,10 +722,6 @@ class Gossip:
 def _check_positive(name: str, value: int) -> None:
     if not isinstance(value, int) or value < 1:
         raise ConfigError(f"{name} must be a positive integer, got {value!r}")
-
-
-def _to_float(value: SupportsFloat) -> float:
-    return float(value.detach() if isinstance(value, Tensor) else value)
 
 
 def _to_device_of(reference: Any, value: Any) -> Any:

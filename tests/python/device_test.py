@@ -1,11 +1,13 @@
 """The GPU code path, with CPU tensors and the fake CUDA driver."""
 
+import json
+
 import pytest
 import torch
 from training import LAYERWISE, assert_identical, flat, join, mlp, raises, rank, sgd, train
 
 import gossamer
-from gossamer import _communicator, launch
+from gossamer import _communicator, _losses, launch
 
 
 def use_fake_device():
@@ -100,3 +102,25 @@ def test_bad_update_is_not_sent(algorithm, overlap, dtype):
         return flat(model).abs().max().item() < 10
 
     assert launch(run, 2) == [True, False]
+
+
+@pytest.mark.parametrize("before_step", [True, False])
+def test_gpu_loss_is_read_one_step_later(tmp_path, before_step):
+    def run():
+        use_fake_device()
+        read = []
+        _losses._start_download = lambda loss: lambda: read.append(loss) or loss
+        model = mlp(seed=0)
+        optimizer = sgd(model)
+        with join(model, optimizer, out=tmp_path) as gossip:
+            for step in range(1, 5):
+                if before_step:
+                    gossip.log(float(step))
+                train(model, optimizer, 1)
+                if not before_step:
+                    gossip.log(float(step))
+                assert len(read) == step - 1
+
+    launch(run, 2)
+    records = map(json.loads, (tmp_path / "peer-0.jsonl").read_text().splitlines())
+    assert [(record["step"], record["loss"]) for record in records] == [(1, 1), (2, 2), (3, 3), (4, 4)]

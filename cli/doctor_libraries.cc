@@ -57,8 +57,8 @@ Finding find_ucx() {
   };
   if (!supports_cuda && make_cuda_memory())
     finding.remedy =
-        "for direct GPU transfers, install a UCX built --with-cuda (package ucx-cuda in some distributions) "
-        "and, if UCX_TLS is set, add cuda_copy to it";
+        "for direct GPU transfers, install a UCX with CUDA support (`conda install -c conda-forge ucx`) and "
+        "add its directory to LD_LIBRARY_PATH";
   const bool reaches_others = std::any_of(transports.begin(), transports.end(),
                                           [](const std::string& name) { return !name.starts_with("self"); });
   if (!reaches_others) {

@@ -52,7 +52,8 @@ Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
                                        "': allow cuda_copy and cuda_ipc in transport.ucx_tls or UCX_TLS");
   return fail(Errc::unsupported,
               what +
-                  " on this host: install a UCX with CUDA support (`conda install -c conda-forge ucx`) and "
+                  " on this host: install a UCX built --with-cuda (ucx from conda-forge, or the package "
+                  "ucx-cuda) and "
                   "check the driver with nvidia-smi, or set transport.gpu_memory to staged");
 }
 

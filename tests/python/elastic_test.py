@@ -126,7 +126,7 @@ def test_averaging_survives_loss_of_buffer_source():
 
 @pytest.mark.parametrize("survivors", [[0], [2, 3]])
 def test_quorum_loss_saves_progress(survivors):
-    trained = FORK.Barrier(4)
+    trained, completed = FORK.Barrier(4), FORK.Array("i", 4)
 
     def run():
         job = Job(out="out")
@@ -135,10 +135,13 @@ def test_quorum_loss_saves_progress(survivors):
         trained.wait()
         if rank() not in survivors:
             signal.raise_signal(signal.SIGKILL)
-        job.train(10**6)
+        while True:
+            completed[rank()] = job.gossip.step
+            job.train()
 
     assert launch(exit_code_of, 4, run) == [5 if peer in survivors else -signal.SIGKILL for peer in range(4)]
-    assert resumed_steps("out/checkpoints", 4) == [12] * 4
+    (step,) = set(resumed_steps("out/checkpoints", 4))
+    assert step - max(completed) in (0, 1)  # the failure may be detected after the last exchange
 
 
 @pytest.mark.parametrize("recipe", RECIPES)

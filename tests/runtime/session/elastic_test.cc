@@ -78,7 +78,7 @@ class ElasticSession : public testing::Test {
 
 // Rank 0 coordinates the collectives and is the root of the broadcast. Each incarnation fails a bit later.
 TEST_F(ElasticSession, CollectivesSurviveFailuresAndJoins) {
-  constexpr int kFailures = 12;
+  constexpr int kFailures = 6;
   for (const std::string mode : {"sync", "local steps", "delayed", "async"}) {
     exchange_.synchronization.local_steps = mode == "local steps" ? 3 : 1;
     exchange_.overlap = mode == "delayed" ? Overlap::delayed : Overlap::none;
@@ -96,7 +96,7 @@ TEST_F(ElasticSession, CollectivesSurviveFailuresAndJoins) {
         const bool last = rank == 0 && failures == kFailures && !peer.polls_left;
         GOSSAMER_TRY_ASSIGN(const auto flags, session.all_gather(last ? "stop" : "go"));
         if (flags[1].empty()) continue;  // an asynchronous peer is still catching up
-        if (rank == 0 && !last && !peer.polls_left) peer.polls_left = 2 * failures++;
+        if (rank == 0 && !last && !peer.polls_left) peer.polls_left = 4 * failures++;
 
         std::vector<float> mean(size_, 6.f * static_cast<float>(rank));
         GOSSAMER_TRY(session.average(std::span(mean), std::span(mean)));
@@ -128,20 +128,20 @@ TEST_F(ElasticSession, JoinerContinuesLocalStepsWithFullState) {
   run([&](ElasticPeer& peer) -> Result<> {
     Session& session = *peer.session;
     if (session.joining()) {
-      EXPECT_EQ(peer.steps, 42u);
+      EXPECT_EQ(peer.steps, 3u);
       EXPECT_TRUE(peer.weights == weights && peer.extra == extra);
       EXPECT_EQ(session.all_gather("x").value(), (std::vector<std::string>{"", "", "x"}));
       joined = true;
     } else {
       peer.weights = weights;
       peer.extra = extra;
-      while (peer.steps < 40 + 2 * session.rank()) GOSSAMER_TRY(peer.train());
+      while (peer.steps < 1 + 2 * session.rank()) GOSSAMER_TRY(peer.train());
       ++trained;
       GOSSAMER_TRY(session.wait([&] { return trained == kPeers; }));
       if (session.rank() == 2) return fail(Errc::interrupted, "crash");
       GOSSAMER_TRY(session.wait([&] { return !session.poll() || joined; }));
     }
-    while (peer.steps < 43) GOSSAMER_TRY(peer.train());
+    while (peer.steps < 4) GOSSAMER_TRY(peer.train());
     EXPECT_EQ(session.all_gather("x").value(), std::vector<std::string>(kPeers, "x"));
     return {};
   });

@@ -15,7 +15,7 @@ namespace gossamer {
 namespace {
 
 // Tags the serialized state so that loading it into a different optimizer fails.
-enum class StateKind : std::uint32_t { sgd = 1, adamw = 2 };
+enum class StateKind : std::uint32_t { sgd = 1, adamw_without_multiplier = 2, adamw = 3 };
 
 // Base class that owns the per-parameter state buffers and the step count.
 class OptimizerBase : public Optimizer {
@@ -43,7 +43,7 @@ class OptimizerBase : public Optimizer {
     const Failure truncated =
         fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
     if (!reader.ok()) return truncated;
-    if (kind != kind_)
+    if ((kind == StateKind::adamw_without_multiplier ? StateKind::adamw : kind) != kind_)
       return fail(Errc::invalid_argument,
                   "the checkpoint was written by a different optimizer; restore the original "
                   "trainer.optimizer or start a new run");
@@ -57,7 +57,7 @@ class OptimizerBase : public Optimizer {
       return fail(Errc::invalid_argument,
                   "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "
                   "disabled since it was written, or the file is incomplete");
-    const auto estimator = kind_ == StateKind::adamw ? LrScaleEstimator::load(reader) : estimator_;
+    const auto estimator = kind == StateKind::adamw ? LrScaleEstimator::load(reader) : estimator_;
     if (!reader.ok()) return truncated;
     for (std::size_t i = 0; i < buffers.size(); ++i)
       from_host<float>(stream_, buffers[i].span(), buffers_[i].span());

@@ -39,6 +39,7 @@ CASES = {
     "complete": Case(0.5, "d-psgd", "complete"),
     "one-peer": Case(0.5, "d-psgd", "one-peer-exponential"),
     "one-peer-bf16": Case(0.5, "d-psgd", "one-peer-exponential", {"compression": "bf16"}),
+    "two-hops": Case(0.5, "d-psgd", "one-peer-exponential", {"compression": "bf16", "mixing": {"hops": 2}}),
     "random-matching": Case(0.5, "d-psgd", "random-matching"),
     "delayed": Case(1.5, "d-psgd", "one-peer-exponential", {"compression": "bf16", "overlap": "delayed"}),
     "ad-psgd": Case(2.5, "ad-psgd", "ring"),

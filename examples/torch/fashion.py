@@ -58,7 +58,7 @@ def main():
         model.train()
         return nn.functional.cross_entropy(logits, labels), (logits.argmax(1) == labels).float().mean()
 
-    gossip = gossamer.join(model, optimizer, algorithm="d-psgd", evaluate=evaluate)
+    gossip = gossamer.join(model, optimizer, evaluate=evaluate)
     sampler = DistributedSampler(training, gossip.world_size, gossip.rank)
     for epoch in range(options.epochs):
         sampler.set_epoch(epoch)

@@ -25,7 +25,7 @@ class Model(nn.Module):
 manual = torch.tensor(list("".join(pydoc_data.topics.topics.values()).encode()))
 model = Model()
 optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3)
-gossip = gossamer.join(model, optimizer, algorithm="choco-sgd")  # waits for all peers
+gossip = gossamer.join(model, optimizer)  # waits for all peers
 torch.manual_seed(gossip.rank)  # each peer samples different batches
 for step in range(201):
     text = torch.stack([manual[start : start + 33] for start in torch.randint(len(manual) - 33, (16,))])

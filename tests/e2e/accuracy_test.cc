@@ -61,5 +61,19 @@ TEST(Accuracy, IsCloseToAllReduce) {
   for (const Method& method : kGossip) EXPECT_GE(accuracy(method, 1, 50), baseline - 2.5) << method.label;
 }
 
+// The example's step size suits its own codec, but is too large for top-k.
+TEST(Accuracy, WarnsAboutDriftingModels) {
+  const Scratch scratch;
+  for (const std::string codec : {"qsgd", "top-k"}) {
+    const ProcessResult run =
+        gossamer(digits("choco-sgd", scratch / codec,
+                        {"transport={backend: loopback}", "trainer.epochs=50",
+                         "report.evaluate_every_epochs=0", "compression.codec=" + codec}),
+                 scratch);
+    EXPECT_EQ(run.code, 0) << run.err;
+    EXPECT_EQ(run.err.find("drifting apart") != std::string::npos, codec == "top-k") << run.err;
+  }
+}
+
 }  // namespace
 }  // namespace gossamer::e2e

@@ -150,10 +150,6 @@ class Gossip:
             config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
         )
         reshard(model)
-        # Delayed overlap keeps a float32 snapshot, which is large relative to a 16-bit or sharded model.
-        options.allow_default_overlap = all(
-            p.dtype == torch.float32 and not is_sharded(p) for p in model.parameters() if p.requires_grad
-        )
         if not node_group and any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
         node = None

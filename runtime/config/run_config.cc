@@ -168,8 +168,7 @@ bool selects_default(const YamlMap& top) {
 }
 
 // Errors are recorded in `document`.
-RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop,
-               bool allow_default_overlap = true) {
+RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   RunConfig run;
   const std::vector<Option> options = options_of(run);
   const auto option = [&](std::string_view key) -> const Option& {
@@ -194,8 +193,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop,
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
   read_options(top, paths, options);
   if (is_default && !top.map("mixing").has("hops")) run.mixing.hops = default_hops(run);
-  if (is_default && !top.has("overlap") && allow_default_overlap && overlaps_by_default(run))
-    run.overlap = Overlap::delayed;
+  if (is_default && !top.has("overlap") && overlaps_by_default(run)) run.overlap = Overlap::delayed;
   run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option("compression.bits"));
@@ -314,7 +312,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
                         overrides.on_deprecation ? overrides.on_deprecation : print_deprecation);
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
   paths.layers_directory = overrides.layers_directory;
-  RunConfig run = read(document, paths, overrides.external_loop, overrides.allow_default_overlap);
+  RunConfig run = read(document, paths, overrides.external_loop);
   GOSSAMER_TRY(document.finish());
   if (run.name.empty()) run.name = std::filesystem::path(origin).stem().string();
   if (run.name.empty()) run.name = "run";

@@ -90,8 +90,6 @@ struct Overrides {
   std::string layers_directory = {};       // base of relative paths in `layers`
   // Receives a warning for each deprecated key or value. By default, warnings go to stderr.
   std::function<void(const std::string&)> on_deprecation = {};
-  // Whether `algorithm: auto` may select delayed overlap, which needs a float32 copy of the model.
-  bool allow_default_overlap = true;
 };
 
 // Loads a config file, applies the preset, environment and `overrides`, and validates all values. Paths in

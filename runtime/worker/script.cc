@@ -62,8 +62,7 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
 
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::optional<std::size_t> peers) {
   const Environment environment = process_environment();
-  Overrides overrides{
-      .peers = peers, .external_loop = true, .allow_default_overlap = options.allow_default_overlap};
+  Overrides overrides{.peers = peers, .external_loop = true};
   std::string file(value_of(environment, "GOSSAMER_RUN"));
   if (file.empty()) {
     file = options.config_file;

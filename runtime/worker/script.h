@@ -33,7 +33,6 @@ struct ScriptOptions {
   std::function<std::string()> stack_trace = {};  // see WatchdogOptions
   // Default: log to standard error.
   std::function<std::unique_ptr<Log>(const std::string& name, LogLevel level)> make_log = {};
-  bool allow_default_overlap = true;  // see Overrides
 };
 
 // A Worker and the objects that it refers to.

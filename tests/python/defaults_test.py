@@ -116,10 +116,9 @@ def test_multiplier_is_reported_and_resumed(tmp_path):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("dtype, overlap", [(torch.float32, "delayed"), (torch.bfloat16, "none")])
-def test_logs_default(dtype, overlap, capfd):
-    launch(lambda: join(mlp().to(dtype)).finish(), 2)
-    assert capfd.readouterr().out.count(f"compression: bf16, mixing.hops: 1, overlap: {overlap}") == 1
+def test_logs_default(capfd):
+    launch(lambda: join(mlp()).finish(), 2)
+    assert capfd.readouterr().out.count("compression: bf16, mixing.hops: 1, overlap: delayed") == 1
 
 
 @pytest.mark.full

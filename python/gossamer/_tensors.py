@@ -78,7 +78,7 @@ def slice_segments(segments: Sequence[Tensor], start: int, end: int) -> list[Ten
 def float_chunks(segments: Sequence[Tensor]) -> Iterator[Tensor]:
     """Yields a vector in float32 chunks, and stores any changes that the caller makes to them."""
     total = sum(segment.numel() for segment in segments)
-    size = min(max(total // 32, CHUNK_SIZE // 16), CHUNK_SIZE)
+    size = min(max(total // 16, CHUNK_SIZE // 4), CHUNK_SIZE)
     for start in range(0, total, size):
         parts = slice_segments(segments, start, start + size)
         if len(parts) == 1 and parts[0].dtype == torch.float32:

@@ -1,9 +1,11 @@
 """A peer with bad weights must not affect other peers, checkpoints or the final model."""
 
+import contextlib
 import math
 import multiprocessing
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 from training import adamw, assert_identical, flat, join, loss_of, mlp, raises, rank, scalar_model, sgd, train
@@ -40,6 +42,7 @@ def faulty_step(model, optimizer, fault):
         ("bit", "choco-sgd", torch.float32),
         ("gradient", "choco-sgd", torch.bfloat16),
         ("huge", "clipped-gossip", torch.float32),
+        ("huge", "diloco", torch.float32),
         ("huge", None, torch.bfloat16),
     ],
     ids=str,
@@ -66,6 +69,43 @@ def test_elastic_peer_recovers(tmp_path, fault, algorithm, dtype):
     assert_identical(models, models[:1] * 3)
     assert models[0].abs().max() < 20
     assert (tmp_path / "incidents.jsonl").read_text().count("bad_update") == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("call", ["save", "averaged_model"])
+def test_recovers_between_steps(tmp_path, call):
+    """The bad peer is rank 0, and its only neighbour has no majority by itself."""
+    recovered = multiprocessing.Event()
+
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        with join(model, optimizer, "d-psgd", membership=ELASTIC) as gossip:
+            train(model, optimizer, 5)
+            model[0].weight.data[0, 0] += 1e6 * (rank() == 0)
+            with gossip.averaged_model() if call == "averaged_model" else contextlib.nullcontext():
+                gossip.save(tmp_path)
+                assert flat(model).abs().max() < 20
+            if rank() == 0:
+                recovered.set()
+            while not recovered.wait(0.01):
+                train(model, optimizer, 1)
+
+    launch(run, 2)
+    saved = [safetensors.torch.load_file(path)["0.weight"] for path in tmp_path.glob("*/*.safetensors")]
+    assert torch.stack(saved).abs().max() < 20
+
+
+@pytest.mark.full
+def test_elastic_job_ends_if_all_peers_diverge():
+    def run():
+        model = mlp()
+        join(model, None, "d-psgd", membership=ELASTIC)
+        train(model, sgd(model), 5)
+        with raises("training diverged", "jumped"):
+            train(model, sgd(model, 1e9), 1)
+
+    launch(run, 3)
 
 
 @pytest.mark.full
@@ -193,6 +233,18 @@ def test_size_limit_can_be_disabled():
             optimizer.step()
 
     launch(run, 1)
+
+
+def test_overflowed_moment_stays_local():
+    def run():
+        model = scalar_model()
+        optimizer = adamw(model)
+        with join(model, optimizer, "d-psgd", mixing={"optimizer_state_every": 1}):
+            (model.weight * 1e30 ** rank()).sum().backward()
+            optimizer.step()
+        return optimizer.state[model.weight]["exp_avg_sq"].isfinite().item()
+
+    assert launch(run, 2) == [True, False]
 
 
 def test_average_ignores_non_finite_buffers():

@@ -101,8 +101,10 @@ void Checkers::skipped_payloads(PeerId to, Round round, std::size_t arrived, std
 }
 
 void Checkers::delivered(PeerId to, const Arrival& arrival) {
-  const Key key{
-      {arrival.from, arrival.header.incarnation}, now(to), arrival.header.round, arrival.header.phase};
+  const Key key{{arrival.from, arrival.header.incarnation},
+                now(to),
+                arrival.header.round / setup_.fragments,
+                arrival.header.phase};
   const std::uint64_t hash = XXH3_64bits(arrival.bytes.data(), arrival.bytes.size());
   const auto sent = payloads_.find(key);
   if (sent == payloads_.end()) {
@@ -187,12 +189,13 @@ void Checkers::mass_begins(PeerId peer, std::span<const float> model) {
 void Checkers::entered(PeerId peer, const View& view) {
   active_views_[peer] = view;
   if (setup_.traits.asynchronous) return;
-  if (joining_[peer]) begun_[peer] = view.first_round;
+  const Round first = (view.first_round + setup_.fragments - 1 - setup_.fragment) / setup_.fragments;
+  if (joining_[peer]) begun_[peer] = first;
   joining_[peer] = false;
-  if (begun_[peer] != view.first_round)
+  if (begun_[peer] != first)
     violate("view", peer, begun_[peer],
             fmt::format("entered view {} in round {}, but the view starts in round {}", view.number,
-                        begun_[peer], view.first_round));
+                        begun_[peer], first));
 }
 
 void Checkers::died(PeerId peer) {

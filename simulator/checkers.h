@@ -60,6 +60,8 @@ struct CheckSetup {
   MixerTraits traits;
   bool keeps_mean = true;
   Duration progress_bound{};
+  // The chunk is exchanged in the rounds r with r % fragments == fragment. Its mixer counts only those.
+  std::size_t fragments = 1, fragment = 0;
 };
 
 class Checkers {

@@ -160,7 +160,8 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
   late_change_ |= peer.finished || others_finished(peer);
   peer.outcome.crashed = true;
   if (peer.outcome.finished_s == 0) peer.outcome.finished_s = seconds(queue_.now() - EventQueue::kStart);
-  for (auto& checkers : checkers_) checkers->died(id);
+  if (bus_->begun())  // otherwise its replacement can still become the first incarnation
+    for (auto& checkers : checkers_) checkers->died(id);
   stop(peer);
   network_->crash(id, noticed_after);
   if (!bus_->begun() || bus_->alive(id))

@@ -339,7 +339,9 @@ Result<> Simulation::make_checkers(const Layout& layout) {
                      .traits = mixer->traits(),
                      .keeps_mean = keeps_mean(*find_algorithm(run_.algorithm), run_.compression.codec) &&
                                    !run_.outer.active() && run_.synchronization.backup_workers == 0,
-                     .progress_bound = progress_bound()},
+                     .progress_bound = progress_bound(),
+                     .fragments = run_.synchronization.fragments,
+                     .fragment = chunk.offset * run_.synchronization.fragments / bucket.layout.size()},
           queue_));
       chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), checkers_.back().get()});
     }

@@ -6,6 +6,7 @@ import json
 import multiprocessing
 import os
 import socket
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -265,7 +266,7 @@ def hang_holding_the_gil():
 
 @pytest.mark.parametrize(
     ("mode", "algorithm", "codes"),
-    [("fixed", "d-psgd", [6, 6, 6]), ("elastic", "d-psgd", [0, 0, 6]), ("elastic", "ad-psgd", [0, 0, 6])],
+    [("fixed", "d-psgd", [6, 6]), ("elastic", "d-psgd", [0, 6, 0]), ("elastic", "ad-psgd", [0, 6, 0])],
 )
 def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes):
     def run():
@@ -275,15 +276,15 @@ def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes):
             model, optimizer, algorithm, out="out", membership={"mode": mode}, timeouts={"hang": "3 s"}
         ):
             train(model, optimizer, 3)
-            if rank() == 2:
+            if rank() == 1:
                 hang_holding_the_gil()
             train(model, optimizer, 3)
 
     job.function = run
-    job.start(0, 1, 2, peers=3)
+    job.start(*range(len(codes)), peers=len(codes))
     assert job.exit_codes() == codes
     [incident] = incidents("hang")
-    assert incident["peer"] == 2 and "in hang_holding_the_gil" in incident["text"]
+    assert incident["peer"] == 1 and "in hang_holding_the_gil" in incident["text"]
 
 
 def test_long_evaluation_is_not_a_hang():
@@ -299,3 +300,47 @@ def test_long_evaluation_is_not_a_hang():
             return gossip.step
 
     assert gossamer.launch(run, 2) == [2, 2]
+
+
+def run_cli(config, *arguments):
+    """Runs the built-in trainer and returns its exit code and log."""
+    Path("run.yaml").write_text(json.dumps({"algorithm": "d-psgd", **config}))
+    result = subprocess.run(
+        ["gossamer", "run", "run.yaml", "--out", "out", *arguments],
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+    )
+    return result.returncode, result.stderr
+
+
+def test_builtin_trainer_reports_native_stack():
+    trainer = {"task": "quadratic", "min_step_time": "1 s", "straggler": {"peer": 1, "factor": 1000}}
+    code, log = run_cli({"trainer": trainer, "timeouts": {"hang": "3 s"}}, "--peers", "2")
+    assert code == 6 and "nanosleep" in log, log
+
+
+def test_launcher_starts_fewer_than_max_peers():
+    config = {
+        "trainer": {"task": "quadratic", "steps": 5},
+        "membership": {"mode": "elastic", "max_peers": 4},
+        "timeouts": {"heartbeat_interval": "100 ms"},
+    }
+    code, log = run_cli(config, "--peers", "5")
+    assert code == 2 and "cannot start 5 peers with membership.max_peers: 4" in log, log
+    code, log = run_cli(config, "--peers", "2")
+    assert code == 0, log
+    assert sorted(path.stem for path in Path("out").glob("model-*")) == ["model-0", "model-1"]
+
+
+def test_startup_failure_of_node_process_is_reported(job):
+    def run():
+        out = "/proc/unwritable" if rank() == 3 else "out"
+        os.execlp("gossamer", "gossamer", "peer", "run.yaml", "--peers", "2", "--out", out)
+
+    Path("run.yaml").write_text(
+        "{algorithm: d-psgd, node: {local_world_size: 2}, trainer: {task: quadratic}}"
+    )
+    job.function = run
+    job.start(0, 1, 3, peers=4)
+    assert job.exit_codes()[0] == 11

@@ -173,9 +173,14 @@ class ResumeSearch {
     const std::size_t candidates = session_.exchanges_gradients() && !states_agree ? 1 : current;
     GOSSAMER_TRY_ASSIGN(point.file, obtain_file(std::span(replicas).first(candidates)));
     point.state = point.file.state();
+    const bool single_file = replicas.size() == 1;
+    // Every reader sends a model to all peers. Elastic runs restart often and over slow links, so they use
+    // one.
+    if (const auto reader = replicas.front().reader; run_.elastic && newest.elastic)
+      std::erase_if(replicas, [&](const SavedReplica& replica) { return replica.reader != reader; });
     for (StateTensor& tensor : point.state.tensors) {
       const auto* const format = std::ranges::find(kFloatFormats, tensor.dtype, &FloatFormat::dtype);
-      if (replicas.size() == 1 || !tensor.is_model || format == std::end(kFloatFormats)) continue;
+      if (single_file || !tensor.is_model || format == std::end(kFloatFormats)) continue;
       const std::span<std::byte> mean = point.averaged.emplace_back(tensor.bytes.size()).span();
       GOSSAMER_TRY(average(replicas, tensor, *format, mean));
       tensor.bytes = mean;

@@ -389,7 +389,16 @@ Result<> Worker::restore_algorithm(const ResumePoint& point) {
 }
 
 Result<StateSource> Worker::resume(const std::string& directory) {
-  if (session_->joining()) return StateSource::peer;
+  if (session_->joining()) {
+    const std::vector<Manifest> own = list_checkpoints(directory).manifests;
+    if (!own.empty() && own.front().step > steps_ + config_.synchronization.local_steps &&
+        config_.synchronization.mode == Synchronization::sync)
+      log_.warn(
+          "{} has a checkpoint at step {}, but the run started without this peer and is at step {}; to "
+          "use it, stop the job and resume from a copy of that checkpoint",
+          directory, own.front().step, steps_);
+    return StateSource::peer;
+  }
   if (state_ == nullptr || last_lr_ || steps_ > 0)
     return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
   GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory));

@@ -33,6 +33,14 @@ def digest(*tensors: torch.Tensor) -> str:
     return hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:16]
 
 
+def warm_up(corpus: workloads.Corpus) -> None:
+    """Triggers slow imports, so that forked peers need not repeat them."""
+    model = workloads.SmallTransformer(corpus.vocab_size)
+    optimizer = workloads.make_optimizer(model, LEARNING_RATE)
+    with gossamer.join(model, optimizer, out=None):
+        optimizer.step()
+
+
 def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
     """Trains one peer and returns the validation loss of the final model."""
     faults = set()

@@ -155,7 +155,7 @@ def main() -> int:
     os.environ["GOSSAMER_KEY_FILE"] = str(key)
     torch.set_num_threads(1)
     corpus, rng = workloads.Corpus(), random.Random(args.seed)
-    workloads.make_optimizer(torch.nn.Linear(1, 1), 1).step()  # triggers slow imports before forking
+    peer.warm_up(corpus)
     gc.freeze()
 
     steps, settings = round(60 * args.minutes / args.step_time), {"algorithm": args.algorithm}

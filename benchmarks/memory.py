@@ -53,6 +53,7 @@ CASES = {
         },
     ),
     "choco": Case(3.5, "choco-sgd", "ring"),
+    "choco-top-k": Case(3.5, "choco-sgd", "ring", {"compression": {"codec": "top-k", "ratio": 0.01}}),
     "choco-one-peer": Case(5, "choco-sgd", "one-peer-exponential", {"mixing": {"replica_dtype": "bf16"}}),
 }
 
@@ -75,7 +76,11 @@ def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
     take_peak()
     start = take_peak()
 
-    settings = {"topology": case.topology, "transport": {"ucx_tls": "tcp,self"}, **case.settings}
+    settings = {
+        "topology": case.topology,
+        "transport": {"backend": "ucx", "ucx_tls": "tcp,self"},
+        **case.settings,
+    }
     session = gossamer.Session(model, algorithm=case.algorithm, out=out, **settings)
     peaks = [take_peak()]
     for _ in range(steps):

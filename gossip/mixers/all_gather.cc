@@ -23,9 +23,10 @@ namespace {
 class AllGather final : public Mixer {
  public:
   explicit AllGather(const MixerSetup& setup)
-      : setup_(setup), velocity_(setup.stream, setup.momentum == 0 ? 0 : setup.layout->size()) {
-    for (auto* vector : {&residual_, &own_, &sum_})
-      *vector = Buffer<float>(setup.stream, setup.layout->size());
+      : setup_(setup),
+        velocity_(setup.stream, setup.momentum == 0 ? 0 : setup.layout->size()),
+        sum_(setup.scratch()) {
+    for (auto* vector : {&residual_, &own_}) *vector = Buffer<float>(setup.stream, setup.layout->size());
   }
 
   std::string_view name() const override { return "all-gather"; }
@@ -82,6 +83,7 @@ class AllGather final : public Mixer {
     const WeightedVector mean{1.f / static_cast<float>(setup_.peers),
                               setup_.peers == 1 ? own_.span() : sum_.span()};
     weighted_sum(stream, {&mean, 1}, add);
+    sum_.release();
     return Affine{.a = 0};
   }
 
@@ -124,7 +126,7 @@ class AllGather final : public Mixer {
   Buffer<float> velocity_;        // u
   Buffer<float> residual_;        // v, after encode()
   Buffer<float> own_;             // q of this peer, as the others decode it
-  Buffer<float> sum_;
+  Scratch sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_all_gather(const MixerSetup& setup) {
@@ -143,7 +145,7 @@ Algorithm all_gather_algorithm() {
           .exchanges = Exchanges::gradient,
           .lossy_codecs = true,
           .own_momentum = true,
-          .state_vectors = 4,
+          .state_vectors = 3,
           .make = make_all_gather};
 }
 

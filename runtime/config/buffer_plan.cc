@@ -28,6 +28,17 @@ bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
   return !algorithm.needs_full_vector && !algorithm.needs_full_tensors;
 }
 
+// The number of temporaries that a chunk holds while it waits for its neighbours: its own rounded values, and
+// the partly mixed values between hops. Algorithms for lossy codecs keep such values in their state.
+std::size_t temporaries_per_chunk(const ExchangeOptions& options) {
+  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  if (!algorithm || algorithm->asynchronous || algorithm->exchanges == Exchanges::gradient ||
+      options.algorithm == "diloco" || options.synchronization.average_every > 0)
+    return 1;
+  const bool rounds_own = !algorithm->lossy_codecs && options.compression.codec != CodecId::none;
+  return std::size_t{rounds_own} + (options.mixing.hops > 1);
+}
+
 }  // namespace
 
 std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes) {
@@ -138,6 +149,12 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
       limits.active_chunks =
           std::min(limits.active_chunks, std::max<std::size_t>(slots / (2 * topology_.peer_count()), 2));
   }
+  // Temporaries are fp32, so compressed payloads would admit more chunks than fit into the budget.
+  if (const std::size_t held = temporaries_per_chunk(options_);
+      held > 0 && model_bytes_ > budget_ && chunk_count_ > chunks_.size())
+    limits.active_chunks =
+        std::min(limits.active_chunks,
+                 std::max<std::size_t>(kMinSlots / 2 / (uses_ring_ ? topology_.peer_count() : held), 2));
   if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
   limits.window = static_cast<std::uint32_t>(window);
   // The last payloads of a round may still be in flight when the next one starts.
@@ -193,16 +210,18 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   const std::size_t largest = sizes.front();
   if (mixes_in_one_pass(**codec)) return {std::min(largest, ScratchPool::kBlockSize)};
 
-  // Each chunk in flight holds one temporary, and the chunk being mixed up to two more.
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
-  // Between hops, a chunk also holds its partly mixed values.
-  if (options_.mixing.hops > 1) sizes.insert(sizes.end(), active, largest);
-  const bool decodes_own = !algorithm->lossy_codecs && (*codec)->codec() != CodecId::none;
+  // The chunk being mixed needs up to three more. Those of a whole bucket are too large to round up.
   const bool is_split = chunk_count_ > chunks_.size();
-  sizes.insert(sizes.end(), is_split || direct_ || options_.mixing.replica_dtype == "bf16" ? 2 : decodes_own,
-               largest);
-  return sizes;
+  const bool sums_in_flight = algorithm->exchanges == Exchanges::gradient || only_ring_;
+  std::vector<std::size_t> all(is_split || options_.mixing.replica_dtype == "bf16" ? 3
+                               : direct_                                           ? 2
+                                                                                   : !sums_in_flight,
+                               largest);
+  for (std::size_t i = 0; i < temporaries_per_chunk(options_); ++i)
+    all.insert(all.end(), sizes.begin(), sizes.end());
+  return all;
 }
 
 Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {

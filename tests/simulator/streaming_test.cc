@@ -97,6 +97,20 @@ TEST(Streaming, BuffersOfLargeModelsStayBelow512Mib) {
     }
 }
 
+TEST(Streaming, Bf16StaysWithinMemoryTargets) {
+  for (const std::uint32_t hops : {1, 2})
+    for (const std::size_t peers : {2, 5, 8, 64})
+      for (const std::size_t size : {16 << 20, 1'200'000'000}) {
+        RunConfig run = small_run("d-psgd", "one-peer-exponential", peers);
+        run.compression.codec = CodecId::bf16;
+        run.mixing.hops = hops;
+        const auto topology = make_topology(run.topology).value();
+        EXPECT_LE(BufferPlan(run, *topology, Layout::flat(size)).estimate().value().total(),
+                  std::min<std::size_t>(size * sizeof(float) / 2, 512 << 20))
+            << peers << " peers, " << hops << " hops";
+      }
+}
+
 TEST(LongStreaming, CompetingRoundsAreAsFastAsSgp) {
   const auto seconds_of = [](const char* algorithm, const char* family, std::uint32_t stale) {
     sim::SimulationSetup setup{.run = small_run(algorithm, family, 16, 60), .check = false};

@@ -39,6 +39,14 @@ std::size_t temporaries_per_chunk(const ExchangeOptions& options) {
   return std::size_t{rounds_own} + (options.mixing.hops > 1);
 }
 
+// The engine holds an fp32 copy of each bf16 chunk in flight.
+bool has_bf16(const std::vector<std::vector<Bucket>>& chunks) {
+  for (const std::vector<Bucket>& bucket : chunks)
+    for (const Bucket& chunk : bucket)
+      if (std::ranges::any_of(chunk.layout.tensors(), &Tensor::bf16)) return true;
+  return false;
+}
+
 }  // namespace
 
 std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes) {
@@ -150,16 +158,19 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
           std::min(limits.active_chunks, std::max<std::size_t>(slots / (2 * topology_.peer_count()), 2));
   }
   // Temporaries are fp32, so compressed payloads would admit more chunks than fit into the budget.
-  if (const std::size_t held = temporaries_per_chunk(options_);
-      held > 0 && model_bytes_ > budget_ && chunk_count_ > chunks_.size())
-    limits.active_chunks =
-        std::min(limits.active_chunks,
-                 std::max<std::size_t>(kMinSlots / 2 / (uses_ring_ ? topology_.peer_count() : held), 2));
+  const bool is_split = chunk_count_ > chunks_.size();
+  if (const std::size_t held = temporaries_per_chunk(options_) + has_bf16(chunks_);
+      held > 0 && model_bytes_ > budget_ && is_split) {
+    // A chunk's send buffers count as one more temporary.
+    const std::size_t fit =
+        uses_ring_ ? kMinSlots / (2 * topology_.peer_count() * held) : kMinSlots * 3 / 4 / (held + 1);
+    limits.active_chunks = std::min(limits.active_chunks, std::max<std::size_t>(fit, 2));
+    if (!uses_ring_ && !direct_) window = std::min(window, fit);
+  }
   if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
   limits.window = static_cast<std::uint32_t>(window);
-  // The last payloads of a round may still be in flight when the next one starts.
-  limits.send_buffers = direct_ ? window * senders_
-                                : window + std::max<std::size_t>(window / 4, 2 * (options_.mixing.hops - 1));
+  // The window of one receiver may still be in flight when that of the next one fills.
+  limits.send_buffers = window * (direct_ ? senders_ : is_split || options_.mixing.hops > 1 ? 2 : 1);
   return limits;
 }
 
@@ -208,12 +219,12 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
     for (const Bucket& chunk : bucket) sizes.push_back(chunk.layout.size());
   std::ranges::sort(sizes, std::greater());
   const std::size_t largest = sizes.front();
-  if (mixes_in_one_pass(**codec)) return {std::min(largest, ScratchPool::kBlockSize)};
+  const bool is_split = chunk_count_ > chunks_.size();
+  if (mixes_in_one_pass(**codec)) return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
 
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
   // The chunk being mixed needs up to three more. Those of a whole bucket are too large to round up.
-  const bool is_split = chunk_count_ > chunks_.size();
   const bool sums_in_flight = algorithm->exchanges == Exchanges::gradient || only_ring_;
   std::vector<std::size_t> all(is_split || options_.mixing.replica_dtype == "bf16" ? 3
                                : direct_                                           ? 2
@@ -261,7 +272,10 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
           : mailboxes(limit, rank.value_or(busiest_)) * limit.window + limit.send_buffers;
   // The engine has one more temporary, for the correction of the largest chunk.
   const std::vector<std::size_t> sizes = temporaries();
-  const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), sizes.front());
+  const std::size_t in_flight =
+      std::min(limit.active_chunks, chunk_count_) * (uses_ring_ ? 2 * topology_.peer_count() : 1);
+  const std::size_t converted = has_bf16(chunks_) ? std::min(in_flight, chunk_count_) : 0;
+  const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), (1 + converted) * sizes.front());
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
                         .buffers = payloads * payload + elements * sizeof(float),

@@ -14,7 +14,8 @@ test('engine-driver', executable('engine_driver_test', 'session/engine_driver_te
 jitter_test = executable('jitter_test', 'session/jitter_test.cc', dependencies: [runtime_dep, gtest_dep])
 test('jitter', jitter_test, protocol: 'gtest', timeout: 120, args: '--gtest_filter=-LongJitter.*')
 test('jitter-long', jitter_test, protocol: 'gtest', timeout: 900, suite: 'long', args: '--gtest_filter=LongJitter.*')
-test('session-memory', executable('session_memory_test', 'session/memory_test.cc', dependencies: [runtime_dep, gtest_dep, gmock_dep]), protocol: 'gtest')
+test('session-memory', executable('session_memory_test', 'session/memory_test.cc', dependencies: [runtime_dep, gtest_dep, gmock_dep]),
+  protocol: 'gtest', timeout: 120, suite: 'full')
 test('large-model', executable('large_model_test', 'worker/large_model_test.cc', dependencies: [runtime_dep, gtest_dep]),
   protocol: 'gtest', timeout: 1200, suite: 'long', is_parallel: false)
 test('handshake', executable('handshake_test', 'session/handshake_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')

@@ -51,8 +51,9 @@ class PeriodicModel final : public TrainingState {
 double run(const std::function<Result<>(Worker&, PeriodicModel&, float rank)>& body) {
   const RunConfig config =
       parse_run_config(
-          "{algorithm: d-psgd, topology: {family: ring}, compression: {codec: none}, overlap: none}", "test",
-          {.peers = 2, .transport = "tcp", .external_loop = true})
+          "{algorithm: d-psgd, topology: {family: ring}, compression: {codec: none}, overlap: none, "
+          "transport: {backend: ucx, ucx_tls: 'tcp,self'}}",
+          "test", {.peers = 2, .external_loop = true})
           .value();
   const ReservedPort port = reserve_port().value();
   const auto run_peer = [&](PeerId rank) {

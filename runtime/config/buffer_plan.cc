@@ -219,6 +219,8 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
     for (const Bucket& chunk : bucket) sizes.push_back(chunk.layout.size());
   std::ranges::sort(sizes, std::greater());
   const std::size_t largest = sizes.front();
+  // These algorithms keep their temporaries in their state.
+  if (algorithm->needs_full_vector || algorithm->needs_full_tensors) return {};
   const bool is_split = chunk_count_ > chunks_.size();
   if (mixes_in_one_pass(**codec)) return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
 
@@ -275,7 +277,8 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   const std::size_t in_flight =
       std::min(limit.active_chunks, chunk_count_) * (uses_ring_ ? 2 * topology_.peer_count() : 1);
   const std::size_t converted = has_bf16(chunks_) ? std::min(in_flight, chunk_count_) : 0;
-  const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), (1 + converted) * sizes.front());
+  const std::size_t largest = sizes.empty() ? model_bytes_ / sizeof(float) : sizes.front();
+  const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), (1 + converted) * largest);
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
                         .buffers = payloads * payload + elements * sizeof(float),

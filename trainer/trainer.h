@@ -41,8 +41,6 @@ class Trainer {
   void defer_update();
 
   std::span<float> model() { return model_; }
-  // Switches to a different model buffer. REQUIRES: no step is in progress.
-  void set_model(std::span<float> model) { model_ = model; }
   std::uint64_t steps() const { return step_; }  // number of completed steps
   double learning_rate() const;                  // for the current or next step
   // Updates the schedule length, for runs whose length is not known in advance.

@@ -177,8 +177,6 @@ Result<> TrainingPeer::begin() {
   return worker_->claim_checkpoint_dir(checkpoint_dir_);
 }
 
-void TrainingPeer::model_updated(Vector model) { trainer_->set_model(model.span()); }
-
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   trainer_->save(saved_);
   saved_.put(first_loss_);

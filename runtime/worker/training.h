@@ -84,7 +84,6 @@ class TrainingPeer final : private TrainingState {
   Evaluation evaluate(std::span<const float> model) { return setup_.task->evaluate(stream_, model, 0); }
   // TrainingState
   Vector model() override { return vector(trainer_->model()); }
-  void model_updated(Vector model) override;
   void step_restored(std::uint64_t step) override { trainer_->set_step(step); }
   Result<StateDict> save(bool with_parameters) override;
   void release() override { saved_ = {}; }

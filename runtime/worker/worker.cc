@@ -101,7 +101,6 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   GOSSAMER_TRY(
       reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
   GOSSAMER_TRY(session_->start(*this));
-  if (session_->joining() || !point) state.model_updated(state.model());
   if (point) {
     // Session::start() has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
@@ -216,9 +215,7 @@ bool Worker::next_step_reads_model() const {
 
 Result<> Worker::exchange(double lr) {
   last_lr_ = lr;
-  GOSSAMER_TRY(session_->exchange(model(), lr));
-  if (session_->exchanged()) state_->model_updated(model());
-  return {};
+  return session_->exchange(model(), lr);
 }
 
 void Worker::count_step(double loss, Duration compute_time) {
@@ -309,9 +306,7 @@ Result<> Worker::load(Reader& from) {
 
 Result<> Worker::flush(double lr) {
   if (config_.synchronization.mode == Synchronization::sync) return {};
-  GOSSAMER_TRY(session_->flush(model(), lr));
-  state_->model_updated(model());
-  return {};
+  return session_->flush(model(), lr);
 }
 
 Result<> Worker::reanchor() { return session_->reanchor(model()); }
@@ -319,9 +314,7 @@ Result<> Worker::reanchor() { return session_->reanchor(model()); }
 Result<> Worker::save_algorithm_state(Writer& to) {
   to.put(steps_);
   if (elastic()) return {};  // the algorithm state is only valid for the current members
-  GOSSAMER_TRY(session_->save(model(), last_lr_.value_or(0), to));
-  if (config_.synchronization.mode != Synchronization::sync) state_->model_updated(model());
-  return {};
+  return session_->save(model(), last_lr_.value_or(0), to);
 }
 
 Result<> Worker::load_algorithm_state(Reader& from) {
@@ -452,7 +445,6 @@ Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(reporter_->finish(model(), lr));
   finished_ = true;
-  if (!session_->exchanges_gradients()) state_->model_updated(model());
   if (evaluate) evaluate();
   // A deferred record uses the last step's learning rate, because a scheduler may already have changed `lr`.
   GOSSAMER_TRY(record(options_.reporter.defer_records ? last_lr_.value_or(lr) : lr));

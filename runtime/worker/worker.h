@@ -51,8 +51,6 @@ class TrainingState {
 
   // The flat vector that this process exchanges. Called often, so it must be cheap.
   virtual Vector model() = 0;
-  // Called after the runtime may have modified the vector.
-  virtual void model_updated(Vector) {}
   // Called with the new step count after the worker has resumed or rejoined.
   virtual void step_restored(std::uint64_t) {}
 

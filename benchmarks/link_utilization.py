@@ -26,9 +26,9 @@ def run_peer(args: argparse.Namespace) -> int:
     """Exchanges the model with one neighbour per round. Rank 0 reports the result."""
     model = np.full(args.megabytes * 250_000, args.rank, np.float32)
     start = time.perf_counter()
-    session = gossamer.Session(
-        model, "d-psgd", "one-peer-exponential", out=None, transport={"backend": args.transport}
-    )
+    # A run records metrics in each of its first steps, and rarely afterwards.
+    settings = {"transport": {"backend": args.transport}, "report": {"interval_steps": 100}}
+    session = gossamer.Session(model, "d-psgd", "one-peer-exponential", out=None, **settings)
     joining = time.perf_counter() - start
     times = []
     for _ in range(args.rounds):

@@ -52,6 +52,7 @@ CASES = {
             "outer": {"lr": 0.7, "momentum": 0.9, "nesterov": True},
         },
     ),
+    "diloco-preset": Case(2.5, "diloco", "complete", {"synchronization": {"local_steps": 4}}),
     "choco": Case(3.5, "choco-sgd", "ring"),
     "choco-top-k": Case(3.5, "choco-sgd", "ring", {"compression": {"codec": "top-k", "ratio": 0.01}}),
     "choco-one-peer": Case(5, "choco-sgd", "one-peer-exponential", {"mixing": {"replica_dtype": "bf16"}}),
@@ -81,6 +82,7 @@ def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
         "transport": {"backend": "ucx", "ucx_tls": "tcp,self"},
         **case.settings,
     }
+    settings["report"] = {"interval_steps": steps}
     session = gossamer.Session(model, algorithm=case.algorithm, out=out, **settings)
     peaks = [take_peak()]
     for _ in range(steps):

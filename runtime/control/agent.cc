@@ -47,7 +47,6 @@ void ControlAgent::schedule_tick() {
     listener_.tick();
     warnings_.flush();
     rendezvous_.tick();
-    messenger_.tick();
     rejoin_.tick();
     detector_.tick();
     if (options_.elastic && rendezvous_.configured_endpoint())

@@ -56,8 +56,8 @@ Link::Link(asio::ip::tcp::socket socket, Handler& handler, std::size_t body_limi
       body_limit_(body_limit) {
   error_code ignored;
   stream_.socket().set_option(asio::ip::tcp::no_delay(true), ignored);
-  // Keepalives stop NAT gateways from forgetting connections that carry no heartbeats.
-  constexpr int kKeepaliveSeconds = 30;
+  // Not every connection carries heartbeats. Keepalives expose half-open ones and preserve NAT mappings.
+  constexpr int kKeepaliveSeconds = 3;
   stream_.socket().set_option(asio::socket_base::keep_alive(true), ignored);
   ::setsockopt(stream_.socket().native_handle(), IPPROTO_TCP, TCP_KEEPIDLE, &kKeepaliveSeconds, sizeof(int));
   error_code disconnected;

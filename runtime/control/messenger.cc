@@ -91,14 +91,6 @@ Result<> Messenger::resume(PeerId rank, std::uint64_t received) {
   return {};
 }
 
-void Messenger::tick() {
-  wire::Frame ping;
-  ping.mutable_ping();
-  for (PeerId rank = 0; rank < senders_.size(); ++rank)
-    if (Link* link = connections_.outbound(rank); link && has_undelivered(rank) && !link->writing())
-      link->send(ping);
-}
-
 Result<> Messenger::on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload) {
   if (!members_.alive(rank)) return {};
   Receiver& receiver = receivers_[rank];

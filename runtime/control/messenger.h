@@ -41,8 +41,6 @@ class Messenger {
   std::uint64_t received_from(PeerId rank) const { return receivers_[rank].received; }
   // Requeues the chunks that were lost with a connection. Errors: corrupt.
   Result<> resume(PeerId rank, std::uint64_t received);
-  // Pings peers that owe an acknowledgement, which exposes half-open connections. Call periodically.
-  void tick();
 
   // If the rank has departed, drops the messages that can no longer be completed.
   void drop_undeliverable(PeerId rank);

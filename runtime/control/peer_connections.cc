@@ -23,6 +23,7 @@ PeerConnections::PeerConnections(boost::asio::io_context& io, const ControlOptio
                                  MemberTable& members, LinkPool& links, Log& log, Observer& observer)
     : io_(io),
       elastic_(options.elastic),
+      encrypted_(!options.key.secret.empty()),
       members_(members),
       links_(links),
       log_(log),
@@ -261,9 +262,10 @@ void PeerConnections::on_closed(Link& link, Link::CloseReason reason) {
   } else {
     peer.outbound.reset();
     // A flooded Listener may drop a connection during the TLS handshake, so that is not a refusal.
+    // Neither is a reset after it: a process that has the key would send a Rejection.
     if (peer.state == State::connecting && !link.finishing())
       return retry(rank, reason == Link::CloseReason::reset ? "connection reset" : "connection closed",
-                   link.open() || reason == Link::CloseReason::key_mismatch);
+                   (link.open() && !encrypted_) || reason == Link::CloseReason::key_mismatch);
     peer.state = State::closed;
     peer.resuming = true;
   }

@@ -105,6 +105,7 @@ class PeerConnections final : private Link::Handler {
 
   boost::asio::io_context& io_;
   const bool elastic_;
+  const bool encrypted_;
   MemberTable& members_;
   LinkPool& links_;
   Log& log_;

@@ -332,6 +332,8 @@ void Core::sweep_failures() {
   // worker. An endpoint in its wire-up is never closed, see Endpoint.
   std::erase_if(failed_, [&](const std::shared_ptr<Endpoint>& endpoint) {
     if (!endpoint->detects_failures || endpoint->handle == nullptr || endpoint->is_wiring()) return false;
+    // Closing a TCP endpoint whose socket is still connected can abort UCX 1.13 (tcp_cm.c, ON_MATCH_CTX).
+    if (endpoint->over_tcp() && !endpoint->broken) return false;
     force_close(std::exchange(endpoint->handle, nullptr));
     return true;
   });

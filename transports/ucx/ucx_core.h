@@ -75,6 +75,10 @@ struct RegionState : RegionMemory {
   bool retired = false;  // its Region was destroyed
 };
 
+// The bits of Header::sequence from this one up hold Endpoint::generation. The lower bits number a fragmented
+// put (24 bits) and count its fragments (16 bits).
+inline constexpr unsigned kGenerationShift = 40;
+
 // A message that waits until its connection is open, or until a local peer's queue has room.
 struct Held {
   Outgoing* outgoing = nullptr;
@@ -110,7 +114,9 @@ struct Endpoint {
   Core* core = nullptr;
   ucp_ep_h handle = nullptr;
   std::uint64_t nonce = 0;
-  bool detects_failures = false;  // UCX reports failures of the peer
+  std::uint64_t generation = 0;         // number of earlier endpoints to the same fabric
+  std::uint64_t remote_generation = 0;  // from the peer's hello
+  bool detects_failures = false;        // UCX reports failures of the peer
   bool failed = false;
   bool needs_handshake = false;  // see above
   bool wires_up = false;         // RDMA: the hello triggers UCX's connection setup
@@ -133,6 +139,7 @@ struct Endpoint {
   // True if UCX promptly fails all sends to a dead peer. Over RDMA it waits for the NIC to report the
   // failure.
   bool fails_pending_sends() const { return detects_failures && !wires_up; }
+  bool over_tcp() const { return needs_handshake && fails_pending_sends(); }
   bool is_wiring() const { return wires_up && !broken && (!hello_received || *hello_in_flight); }
 };
 
@@ -296,6 +303,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   std::vector<std::shared_ptr<Endpoint>> failed_;  // waiting to be closed
   struct ReceivedHello {
     std::uint64_t from = 0;
+    std::uint64_t generation = 0;
     std::string address;
   };
   std::vector<ReceivedHello> received_hellos_;  // received hellos; handled after UCX's callbacks
@@ -307,6 +315,10 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   };
   std::vector<Rejection> rejections_;  // to be sent after UCX's callbacks
   std::unordered_map<std::uint64_t, ReceivedFragments> received_fragments_;  // by nonce
+  struct Generations {
+    std::uint64_t next_local = 0, newest_remote = 0;
+  };
+  std::unordered_map<std::uint64_t, Generations> generations_;  // by nonce
   std::vector<Closing> closing_;
   std::vector<void*> requests_;  // UCX requests to close or flush endpoints
 

@@ -64,6 +64,7 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address) {
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->core = this;
   endpoint->nonce = address.nonce;
+  endpoint->generation = generations_[address.nonce].next_local++;
   // UCX's shared memory does not support endpoints with error handling. If it were requested, UCX would
   // silently use a slower transport between two processes of one host.
   const bool is_local = machine_ != 0 && address.machine == machine_;
@@ -90,7 +91,11 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address) {
 
 void Core::send_hello(Endpoint& endpoint) {
   std::string address = this->address();
-  const Header header{.kind = Kind::hello, .to = endpoint.nonce, .from = nonce_, .size = address.size()};
+  const Header header{.kind = Kind::hello,
+                      .to = endpoint.nonce,
+                      .from = nonce_,
+                      .size = address.size(),
+                      .sequence = endpoint.generation << kGenerationShift};
   // Pad the hello to the length of the longest message without a body: if UCX can send this one immediately,
   // it can send all of them.
   address.resize(std::max(address.size(), kNotificationSizeMax));
@@ -129,13 +134,19 @@ void Core::advance_connections() {
     }
     auto found = endpoints_.find(address->nonce);
     // The peer has connected again, so its old connection is broken, although UCX has not reported it yet.
-    if (found != endpoints_.end() && found->second->hello_received && found->second->detects_failures) {
+    if (found != endpoints_.end() && found->second->hello_received && found->second->detects_failures &&
+        hello.generation > found->second->remote_generation) {
       fail_endpoint(address->nonce);
       found = endpoints_.end();
     }
     const std::shared_ptr<Endpoint> endpoint =
         found != endpoints_.end() ? found->second : open_endpoint(*address);
     if (!endpoint || !endpoint->needs_handshake || std::exchange(endpoint->hello_received, true)) continue;
+    endpoint->remote_generation = hello.generation;
+    // Our hello may have gone to the peer's previous endpoint, so repeat it.
+    if (hello.generation > 0 && endpoint->over_tcp() && !endpoint->failed &&
+        std::exchange(endpoint->hello_sent, false))
+      ++unsent_hellos_;
     if (endpoint->is_open()) send_held(*endpoint);
   }
   for (const Rejection& rejection : std::exchange(rejections_, {}))

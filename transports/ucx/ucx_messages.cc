@@ -47,6 +47,7 @@ void Core::recycle(Outgoing* outgoing) {
 
 Errc Core::send(Outgoing* outgoing, Endpoint& endpoint, const void* data, std::size_t size) {
   endpoint.used = true;
+  outgoing->message.header.sequence |= endpoint.generation << kGenerationShift;
   const bool direct = endpoint.direct && size == 0;
   if (endpoint.is_open() && endpoint.held.empty()) {
     const Errc status = send_now(outgoing, endpoint.handle, data, size, direct);
@@ -156,7 +157,7 @@ const std::byte* Core::device_source(Outgoing* outgoing, const std::byte* data, 
 Errc Core::send_fragments(Outgoing* parent, const std::byte* data, std::size_t fragment) {
   const std::shared_ptr<LinkState> link = parent->link;
   Header& last = parent->message.header;
-  const std::uint64_t number = ++link->endpoint->fragmented_puts << 16;
+  const std::uint64_t number = (++link->endpoint->fragmented_puts & 0xffffff) << 16;
   parent->in_flight = 1;
   std::size_t at = 0;
   for (; last.size - at > fragment; at += fragment) {
@@ -259,6 +260,11 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   }
   try {
     if (header.to != core.nonce_) return core.reject(header, *param);
+    // A delayed put from a connection that the sender has replaced could overwrite memory that was reused.
+    const std::uint64_t generation = header.sequence >> kGenerationShift;
+    std::uint64_t& newest = core.generations_[header.from].newest_remote;
+    if (generation < newest) return UCS_OK;
+    newest = generation;
     switch (header.kind) {
       case Kind::put:
       case Kind::fragment: return core.receive_put(header, notification, data, size, *param);
@@ -266,7 +272,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
       case Kind::hello:
         if (size > 0 && header.size <= size && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0)
           core.received_hellos_.push_back(
-              {header.from, std::string(static_cast<const char*>(data), header.size)});
+              {header.from, generation, std::string(static_cast<const char*>(data), header.size)});
         return UCS_OK;
       case Kind::bye:
         // The peer may have sent both hello and bye since the last poll.
@@ -363,7 +369,7 @@ void Core::receive_fragment(const Header& header) {
 // Checks that all fragments of a put arrived before its final message. This only fails if UCX violates its
 // per-endpoint ordering guarantee.
 bool Core::has_all_fragments(const Header& header) const {
-  if (header.kind == Kind::fragment || header.sequence == 0) return true;
+  if (header.kind == Kind::fragment || (header.sequence & 0xffff) == 0) return true;
   const auto count = received_fragments_.find(header.from);
   return count != received_fragments_.end() &&
          (count->second.put | count->second.fragments) == header.sequence;

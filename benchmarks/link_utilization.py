@@ -2,11 +2,14 @@
 """Measures the share of a link's bandwidth that the initial broadcast and a D-PSGD exchange reach.
 
 Runs each peer in a rate-limited network namespace, which requires root. The share counts only model bytes, so TCP/IP
-headers limit it to about 95 %. Exits with status 1 if the exchange stays below 90 %.
+headers limit it to about 95 %. Exits with status 1 if the exchange stays below 90 %. If iperf3 is installed,
+its unencrypted, one-way throughput on the same link is reported for comparison.
 """
 
 import argparse
+import json
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -41,7 +44,24 @@ def run_peer(args: argparse.Namespace) -> int:
     seconds = statistics.median(times)
     share = 8 * args.megabytes / args.megabits / seconds
     print(f"join and broadcast: {joining:.2f} s\nexchange: {seconds:.3f} s, {share:.1%} of the link")
+    if args.iperf3:
+        rate = share * args.megabits
+        print(
+            f"each direction: {rate:.0f} Mbit/s, {rate / args.iperf3:.1%} of iperf3 ({args.iperf3:.0f} Mbit/s)"
+        )
     return int(share < 0.9)
+
+
+def run_iperf3(network: Network) -> float:
+    """Returns the throughput of one TCP connection in Mbit/s."""
+    server, client = (["ip", "netns", "exec", name, "iperf3"] for name in network.names[:2])
+    with subprocess.Popen([*server, "--server", "--forceflush"], stdout=subprocess.PIPE) as process:
+        try:
+            process.stdout.readline()  # printed once it listens
+            output = subprocess.check_output([*client, "--client", "10.77.0.1", "--time", "3", "--json"])
+        finally:
+            process.kill()
+    return json.loads(output)["end"]["sum_received"]["bits_per_second"] / 1e6
 
 
 def main() -> int:
@@ -53,6 +73,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=7)
     parser.add_argument("--transport", default="auto")
     parser.add_argument("--rank", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--iperf3", type=float, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.rank is not None:
         return run_peer(args)
@@ -62,10 +83,11 @@ def main() -> int:
     network = Network(args.peers, args.megabits, prefix=f"gsu{os.getpid()}")
     environment = {**os.environ, "GOSSAMER_PEERS": str(args.peers), "GOSSAMER_RENDEZVOUS": "10.77.0.1:29400"}
     try:
+        baseline = run_iperf3(network) if shutil.which("iperf3") else 0
         peers = []
         for rank, namespace in enumerate(network.names):
             isolated = ["ip", "netns", "exec", namespace, "unshare", "--ipc"]  # rules out shared memory
-            command = [*isolated, sys.executable, *sys.argv, f"--rank={rank}"]
+            command = [*isolated, sys.executable, *sys.argv, f"--rank={rank}", f"--iperf3={baseline}"]
             peers.append(subprocess.Popen(command, env={**environment, "GOSSAMER_RANK": str(rank)}))
         return int(any([peer.wait() for peer in peers]))
     finally:

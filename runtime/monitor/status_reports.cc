@@ -68,6 +68,9 @@ Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std
   }
   if (now >= next_) {
     next_ = now + every_;
+    // A new aggregator still has its predecessor's report, which would hide a deadlock.
+    for (PeerId peer = 0; aggregator == session_.rank() && peer < session_.peers(); ++peer)
+      if (!session_.member(peer)) stalls_.remove(peer);
     StatusReport status_report = take(step, since_start);
     const bool recording = aggregator == session_.rank();
     const bool for_aggregator =

@@ -249,12 +249,13 @@ std::uint32_t largest(const float* x, const float* y, std::size_t count) {
   std::size_t i = 0;
   const auto at = [=](std::size_t k)
                       HWY_ATTR { return y == nullptr ? load(x + k) : hn::Sub(load(x + k), load(y + k)); };
-  for (; i + 4 * kLanes <= count; i += 4 * kLanes) {
-    prefetch<4 * kLanes>(x + i);
-    if (y != nullptr) prefetch<4 * kLanes>(y + i);
+  // A single sequential stream does not saturate the memory bandwidth of a core.
+  const std::size_t quarter = count / (4 * kLine) * kLine;
+  for (; i < quarter; i += kLine)
     for (std::size_t j = 0; j < 4; ++j)
-      max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(at(i + j * kLanes))));
-  }
+      for (std::size_t lane = 0; lane < kLine; lane += kLanes)
+        max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(at(j * quarter + i + lane))));
+  i = 4 * quarter;
   const VI all = hn::Max(hn::Max(max_bits[0], max_bits[1]), hn::Max(max_bits[2], max_bits[3]));
   auto found = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), all)));
   for (; i < count; ++i) found = std::max(found, magnitude_bits(y == nullptr ? x[i] : x[i] - y[i]));

@@ -357,7 +357,9 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.may_leave() && messenger_.flushed(); }));
     position_.stage = SessionStage::left;
     if (world_.watchdog) world_.watchdog->stop();
-    return world_.control->leave(std::chrono::seconds(5));
+    // All members have finished, so a late confirmation does not fail the run. The control plane logs it.
+    const Result<> left = world_.control->leave(std::chrono::seconds(5));
+    return left || left.error().code == Errc::timed_out ? Result<>() : left;
   }
 
   void abort(const Error& error) override {

@@ -29,11 +29,23 @@ with gossamer.Session(model, "d-psgd", "ring", **json.loads(sys.argv[1])) as ses
         print("model", hashlib.sha256(model).hexdigest(), flush=True)
     session.finish(model)
 """
+# Opens argv[1] connections to the addresses in argv[2:], and prints a line after every 1000.
 GARBAGE_SCRIPT = r"""
-import contextlib, os, socket, sys
-for prefix in 20 * [b"", b"GET / HTTP/1.1\r\n\r\n", b"GSC1", b"GSF2", b"\xd7", b"\xd7GSF2", b"\xd7\x16\x03\x01"]:
-    with socket.create_connection(tuple(sys.argv[1].split(":"))) as connection, contextlib.suppress(OSError):
-        connection.sendall(prefix + os.urandom(4096))
+import collections, contextlib, random, socket, ssl, struct, sys
+hello = ssl.MemoryBIO()
+with contextlib.suppress(ssl.SSLWantReadError):
+    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, server_hostname="n0").do_handshake()
+prefixes = [b"", b"GET / HTTP/1.1\r\n\r\n", b"GSC1", b"GSF2", b"\x16\x03\x01", hello.read()]
+kept_open = collections.deque(maxlen=900)
+for number in range(1, int(sys.argv[1]) + 1):
+    connection = socket.create_connection(tuple(random.choice(sys.argv[2:]).split(":")))
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    kept_open.append(connection)
+    preamble = random.choice([b"", b"\xd7"])  # of a control or data connection
+    with contextlib.suppress(OSError):
+        connection.sendall(preamble + random.choice(prefixes) + random.randbytes(random.choice([0, 4096])))
+    if number % 1000 == 0:
+        print(flush=True)
 """
 # Matches one packet of a payload. Control messages are smaller.
 ONE_DATA_PACKET = "meta l4proto tcp meta length > 8000 limit rate 1/day burst 1 packets"
@@ -108,17 +120,31 @@ def test_firewall_with_one_open_port(expected, tmp_path):
     assert job.hashes == expected
 
 
+def garbage_command(sites: Sites, connections: int) -> list[str]:
+    addresses = [sites.address(rank) for rank in range(PEERS)]
+    return [*sites.prefix(1), sys.executable, "-c", GARBAGE_SCRIPT, str(connections), *addresses]
+
+
 def test_garbage_on_forwarded_ports(expected, tmp_path):
     with Sites(PEERS) as sites, start_job(sites, tmp_path) as job:
-        for rank in range(PEERS):
-            run(
-                sites.gateways[1 - sites.site_of[rank]],
-                sys.executable,
-                "-c",
-                GARBAGE_SCRIPT,
-                sites.address(rank),
-            )
+        subprocess.run(garbage_command(sites, 400), check=True)
     assert job.hashes == expected
+    assert "restored" not in incidents(tmp_path)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.usefixtures("expected")
+def test_100000_unauthenticated_connections(tmp_path, tmp_path_factory):
+    with Sites(PEERS, nat=False) as sites:
+        with start_job(sites, tmp_path_factory.mktemp("undisturbed")) as undisturbed:
+            for _ in range(100):
+                undisturbed.train()
+        with start_job(sites, tmp_path) as job:
+            with subprocess.Popen(garbage_command(sites, 100_000), stdout=subprocess.PIPE) as attacker:
+                for _ in attacker.stdout:
+                    job.train()
+    assert job.hashes == undisturbed.hashes
     assert "restored" not in incidents(tmp_path)
 
 

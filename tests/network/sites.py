@@ -88,6 +88,7 @@ class Sites:
                 continue
             private = f"{subnet}.{rank + 2}"
             ip(gateway, f"link add port{rank} up master lan type veth peer name eth0 netns {host}")
+            ip(gateway, f"link set port{rank} type bridge_slave hairpin on")
             ip(
                 host,
                 "link set lo up",

@@ -174,7 +174,7 @@ Command exchange_command() {
                                "Number of interleaved trials; medians are reported", "N", 1, 1000),
                         {.name = "--transport",
                          .value = &exchange.transport,
-                         .help = "ucx or libfabric",
+                         .help = "tcp, ucx or libfabric",
                          .type = "KIND",
                          .choices = {"tcp", "ucx", "libfabric"}},
                         {"--copy", &exchange.copy, "Disable zero-copy transfers of large payloads"},

@@ -40,7 +40,7 @@ double cub_sort_seconds(std::size_t elements) {
   }
   for (void* memory : {static_cast<void*>(in), static_cast<void*>(out), scratch}) cudaFree(memory);
   if (!good) return -1;
-  std::sort(times.begin(), matmul.end());
+  std::sort(times.begin(), times.end());
   return 1e-3 * static_cast<double>(times[2]);
 }
 

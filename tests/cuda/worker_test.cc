@@ -14,6 +14,7 @@
 #include "kernels/vector.h"
 #include "runtime/worker/script.h"
 #include "tests/cuda/fake_cuda.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer::testing {
 namespace {
@@ -100,6 +101,9 @@ Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outco
   Trainer trainer(worker, options.device);
   GOSSAMER_TRY(worker.start(trainer));
   GOSSAMER_TRY(trainer.train(kWarmupSteps));
+  // Asynchronous steps do not wait for exchanges, so the warm-up may not have included one yet.
+  if (script->config.synchronization.mode == Synchronization::async)
+    while (worker.session().stats().bytes_received < 3 * kModelBytes) GOSSAMER_TRY(trainer.train(1));
   outcome.before = counters();
   GOSSAMER_TRY(body ? body(trainer) : trainer.train(kSteps));
   outcome.after = counters();
@@ -206,6 +210,8 @@ class StagedTraining : public ::testing::TestWithParam<Job> {};
 
 TEST_P(StagedTraining, CopiesWholePayloadsThroughPinnedMemory) {
   Job job = GetParam();
+  if ((job.name == "ucx" && ucx_version().empty()) || (job.name == "libfabric" && ofi_version().empty()))
+    GTEST_SKIP() << job.name << " is not installed";
   job.settings.insert(job.settings.end(), {{"algorithm", "d-psgd"}, {"overlap", "delayed"}});
   job.overlapped = true;
   for (const Outcome& peer : check_job(job, "staged")) {

@@ -93,9 +93,11 @@ void Listener::tick() {
   const Instant now = steady_now();
   for (const Accepted& accepted : recent_) {
     const LinkPtr link = accepted.link.lock();
-    if (is_pending(link) && !link->finishing() && now - accepted.time >= kFirstFrameTimeout)
-      links_.reject(*link, wire::Rejection::MALFORMED,
-                    fmt::format("no message received within {} s", kFirstFrameTimeout.count()));
+    if (!is_pending(link) || link->finishing() || now - accepted.time < kFirstFrameTimeout) continue;
+    warnings_.add(fmt::format("closed the connection from {}: no message received within {} s",
+                              link->remote_name(), kFirstFrameTimeout.count()));
+    // The client may be an overloaded peer, which retries after a close but treats a Rejection as fatal.
+    links_.abort(link);
   }
 }
 

@@ -171,6 +171,7 @@ class Communicator:
                 result = self._broadcast_over_peers(chunk.clone(), source)
             norms.append(torch.linalg.vector_norm(chunk.sub_(result)))
             chunk.copy_(result)
+            del result  # before the next one is allocated
         distance = math.hypot(*torch.stack(norms).tolist())
         if self.node:
             self.node.gather_slices(self.flat.segments)

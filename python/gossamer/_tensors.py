@@ -78,15 +78,22 @@ def slice_segments(segments: Sequence[Tensor], start: int, end: int) -> list[Ten
 def float_chunks(segments: Sequence[Tensor]) -> Iterator[Tensor]:
     """Yields a vector in float32 chunks, and stores any changes that the caller makes to them."""
     total = sum(segment.numel() for segment in segments)
-    size = min(max(total // 16, CHUNK_SIZE // 4), CHUNK_SIZE)
+    size = min(max(total // 32, CHUNK_SIZE // 4), CHUNK_SIZE)
+    buffer = None
     for start in range(0, total, size):
         parts = slice_segments(segments, start, start + size)
         if len(parts) == 1 and parts[0].dtype == torch.float32:
             yield parts[0]
             continue
-        chunk = torch.cat(parts).float()
+        sizes = [len(part) for part in parts]
+        if buffer is None:
+            buffer = parts[0].new_empty(sum(sizes), dtype=torch.float32)
+        chunk = buffer[: sum(sizes)]
+        pairs = list(zip(parts, chunk.split(sizes), strict=True))
+        for part, values in pairs:
+            values.copy_(part)
         yield chunk
-        for part, values in zip(parts, chunk.split([len(part) for part in parts]), strict=True):
+        for part, values in pairs:
             part.copy_(values)
 
 

@@ -82,6 +82,7 @@ def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
         "transport": {"backend": "ucx", "ucx_tls": "tcp,self"},
         **case.settings,
     }
+    settings["timeouts"] = {"heartbeat": "120 s"}  # there may be many more peers than cores
     settings["report"] = {"interval_steps": steps}
     session = gossamer.Session(model, algorithm=case.algorithm, out=out, **settings)
     peaks = [take_peak()]

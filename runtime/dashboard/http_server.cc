@@ -311,6 +311,8 @@ void HttpServer::Impl::run() {
 
 void HttpServer::Impl::close() {
   error_code ignored;
+  // Forked DataLoader workers would keep the port open, which the next aggregator needs.
+  ::shutdown(acceptor_.native_handle(), SHUT_RDWR);
   acceptor_.close(ignored);
   refresh();
   closing_ = true;

@@ -270,11 +270,11 @@ class PythonWorker {
           {Errc::invalid_argument, "another call is in progress; use a peer from one thread at a time"});
     return *script_;
   }
-  Worker& worker() const { return *script().worker; }
-  Session& session() const {
-    if (!worker().joined()) raise_error({Errc::finished, "this peer has left the run"});
-    return worker().session();
+  Worker& worker() const {
+    if (!script().worker->joined()) raise_error({Errc::finished, "this peer has left the run"});
+    return *script_->worker;
   }
+  Session& session() const { return worker().session(); }
   const RunConfig& config() const { return script().config; }
   const Algorithm& algorithm() const { return *find_algorithm(config().algorithm); }
   // Signal handlers call this while another call is in progress.
@@ -286,7 +286,14 @@ class PythonWorker {
   // Calls function(Worker&), which may block.
   template <class Function>
   auto call(const Function& function) {
-    Worker& target = worker();
+    worker();
+    return call_unchecked(function);
+  }
+
+  // Like call(), but the worker may have no session, because rejoining failed or was interrupted.
+  template <class Function>
+  auto call_unchecked(const Function& function) {
+    Worker& target = *script().worker;
     busy_ = true;
     const auto clear = [](bool* flag) { *flag = false; };
     const std::unique_ptr<bool, decltype(clear)> guard(&busy_, clear);
@@ -533,7 +540,7 @@ void bind_training(nb::class_<PythonWorker>& type) {
   type.def("leave", blocking(&Worker::leave));
   type.def("abort", [](Self self, Errc code, const nb::bytes& message) {
     const Error error{code, to_string(message)};
-    self.call([&](Worker& worker) -> Result<> {
+    self.call_unchecked([&](Worker& worker) -> Result<> {
       worker.abort(error);
       return {};
     });

@@ -3,6 +3,7 @@
 import contextlib
 import math
 import multiprocessing
+import sys
 
 import pytest
 import safetensors.torch
@@ -94,6 +95,26 @@ def test_recovers_between_steps(tmp_path, call):
     launch(run, 2)
     saved = [safetensors.torch.load_file(path)["0.weight"] for path in tmp_path.glob("*/*.safetensors")]
     assert torch.stack(saved).abs().max() < 20
+
+
+@pytest.mark.full
+def test_exit_during_recovery():
+    exited = multiprocessing.Event()
+
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        optimizer.register_load_state_dict_pre_hook(lambda *_: sys.exit(7))  # as a signal handler might
+        with join(model, optimizer, "d-psgd", membership=ELASTIC) as gossip:
+            if rank() == 2:
+                with pytest.raises(SystemExit, match="7"):
+                    faulty_step(model, optimizer, "gradient")
+                exited.set()
+            while not exited.wait(0.01):
+                train(model, optimizer, 1)
+            return gossip.active
+
+    assert launch(run, 3) == [True, True, False]
 
 
 @pytest.mark.full

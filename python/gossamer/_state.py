@@ -106,6 +106,7 @@ class TrainingState:
             "stepped": [k for k, v in self._optimizers.by_name().items() if v in self._optimizers.stepped],
             "objects": {**self._pending_objects, **{k: v.state_dict() for k, v in self._objects.items()}},
             "per_step": sorted(self._schedulers.per_step),
+            "scheduler_offsets": self._schedulers.offsets,
             "lr_scale": self._lr_scale.state_dict(),
             "rng": _rng.get_state(),
             "user": self.user_values,
@@ -170,8 +171,8 @@ class TrainingState:
         self._lr_scale.load_state_dict(state.get("lr_scale", {}))
         if source == StateSource.EXACT:
             _rng.set_state(state["rng"])
-        else:
-            self._schedulers.restored(list(state["objects"]), state["per_step"])
+        lagging = () if source == StateSource.EXACT else state["objects"]
+        self._schedulers.restored(lagging, state["per_step"], state.get("scheduler_offsets", {}))
 
     def export_state(
         self, with_parameters: bool
@@ -219,6 +220,17 @@ class TrainingState:
             warnings.warn(
                 f"the saved state of {', '.join(unused)} has not been restored; use the same optimizers and "
                 "register_state() calls as the run that saved it",
+                stacklevel=2,
+            )
+
+    def warn_about_unregistered_scheduler(self) -> None:
+        """Warns if an elastic peer would restart its learning-rate schedule when it rejoins."""
+        groups = [group for optimizer in self._optimizers.attached for group in optimizer.param_groups]
+        registered = any(hasattr(v, "optimizer") or hasattr(v, "scheduler") for v in self._objects.values())
+        if any("initial_lr" in group for group in groups) and not registered:
+            warnings.warn(
+                "the learning-rate scheduler is not registered, so peers that rejoin or resume will use a "
+                "wrong learning rate; call register_state(scheduler=scheduler)",
                 stacklevel=2,
             )
 

@@ -355,6 +355,8 @@ class Gossip:
         self._steps_taken += 1
         if self._steps_taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
+            if self._peer.worker.elastic:
+                self._state.warn_about_unregistered_scheduler()
         try:
             self._comm.step(self._optimizers.lr(), loss)
         except Error as error:
@@ -590,7 +592,7 @@ class Gossip:
                 self._claim_checkpoint_dir(directory)
             source = worker.resume(os.fspath(directory))
         self._anchor.mark(verify=source == StateSource.NONE)
-        if source == StateSource.AVERAGED:
+        if source in (StateSource.AVERAGED, StateSource.PEER):
             self._state.advance_schedulers()
             _rng.branch(worker.steps)  # do not replay the first batches
         return {} if source == StateSource.NONE else dict(self._state.user_values)

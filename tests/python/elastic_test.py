@@ -86,6 +86,9 @@ def test_collectives_follow_failure_and_rejoin(recipe):
             drawn = torch.rand(4)
             mlp(norm=True)
             assert not drawn.equal(torch.rand(4))
+            seed = torch.manual_seed(gossip.rank).initial_seed()
+            gossip.resume("checkpoints")
+            assert torch.initial_seed() != seed
         while gossip.step < 20 or sizes[-10:] != [3] * 10:
             job.train()
             if (gossip.step, rank()) == (10, 1):
@@ -108,6 +111,38 @@ def test_collectives_follow_failure_and_rejoin(recipe):
     sizes, models = zip(*launch(supervise, 3), strict=True)
     assert sizes == ([3, 2, 3], [3], [3, 2, 3])
     assert_identical(models[1], models[0])
+
+
+@pytest.mark.parametrize("stop", [3, 12])
+def test_resumes_consecutive_schedulers(stop):
+    def run(steps):
+        model = mlp()
+        optimizer = adamw(model, 0.01)
+        warmup, decay = (torch.optim.lr_scheduler.ExponentialLR(optimizer, factor) for factor in (2, 0.9))
+        with join(
+            model, optimizer, membership={"mode": "elastic"}, checkpoint={"every": "3 steps"}
+        ) as gossip:
+            gossip.register_state(warmup=warmup, decay=decay)
+            gossip.resume("checkpoints")
+            first = gossip.step
+            while gossip.step < steps:
+                train(model, optimizer, 1)
+                (warmup if gossip.step <= 6 else decay).step()
+        return first, optimizer.param_groups[0]["lr"]
+
+    launch(run, 1, stop)
+    assert launch(run, 1, 16) == [(stop, pytest.approx(0.01 * 2**6 * 0.9**10))]
+
+
+def test_warns_about_unregistered_scheduler():
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        torch.optim.lr_scheduler.LinearLR(optimizer)
+        with join(model, optimizer, membership={"mode": "elastic"}), pytest.warns(match="not registered"):
+            train(model, optimizer, 2)
+
+    launch(run, 1)
 
 
 def test_averaging_survives_loss_of_buffer_source():

@@ -165,7 +165,8 @@ class Gossip:
         self._stopped = self._finished = False
         self._steps_taken = 0  # by this process, unlike `step`
         self._losses = LossLog(self._peer)
-        self._checkpoint_dir = ""  # the latest one that the script has named
+        self._checkpoint_dir = ""  # for automatic checkpoints
+        self._resume_dir = ""  # where a restarted elastic job will look
         self._keep: int | None = None
         self._script_saves = self._script_handles_stop = False
         with comm.worker(recoverable=False) as worker:
@@ -535,9 +536,13 @@ class Gossip:
         if keep is not None:
             _check_positive("keep", keep)
         encode(values, "save()", {})
-        self._state.user_values = values
-        self._script_saves, self._keep = True, keep
+        previous, self._state.user_values = self._state.user_values, values
         self._save(directory, keep)
+        if not self._resume_dir or Path(directory).resolve() == Path(self._resume_dir).resolve():
+            self._script_saves, self._keep = True, keep
+        elif self.active:  # a side copy, such as the best model, which automatic checkpoints must not replace
+            self._state.user_values = previous
+            self._claim_checkpoint_dir(self._resume_dir)
 
     def _save(self, directory: StrPath, keep: int | None) -> None:
         with self._replica.unaveraged():
@@ -590,6 +595,7 @@ class Gossip:
                 )
             if not read_only:
                 self._claim_checkpoint_dir(directory)
+                self._resume_dir = self._checkpoint_dir if worker.elastic else ""
             source = worker.resume(os.fspath(directory))
         self._anchor.mark(verify=source == StateSource.NONE)
         if source in (StateSource.AVERAGED, StateSource.PEER):

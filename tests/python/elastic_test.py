@@ -246,6 +246,21 @@ def test_checkpoint_setting_saves_without_calls():
     assert resumed_steps("out/checkpoints", 3) == [30] * 3
 
 
+def test_side_copy_does_not_redirect_checkpoints():
+    def run():
+        job = Job()
+        job.gossip.resume("checkpoints")
+        job.train(3)
+        job.gossip.save("best", keep=1)
+        job.train(30)
+        signal.raise_signal(signal.SIGTERM)
+        job.train(10**6)
+
+    assert launch(exit_code_of, 1, run) == [130]
+    assert resumed_steps("best", 1) == [3]
+    assert resumed_steps("checkpoints", 1) == [34]
+
+
 def test_stale_disk_does_not_hide_newer_checkpoint():
     def run(saving_rank):
         job = Job()

@@ -1,0 +1,1 @@
+"""Compares Gossamer with DDP and its alternatives; see docs/benchmark.md."""

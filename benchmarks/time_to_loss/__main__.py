@@ -1,0 +1,149 @@
+"""Measures the time to a target loss, traffic and peak memory of Gossamer, DDP and their alternatives.
+
+Requires root, iproute2, torch and matplotlib. torchft and decent-dp are included if they are installed.
+Finished jobs are cached in the output directory, so an interrupted benchmark can be resumed.
+"""
+
+import argparse
+import dataclasses
+import importlib
+import json
+import math
+import re
+import statistics
+import sys
+import zlib
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from benchmarks.workloads import STEPS, Corpus, read_text
+from tests.network.namespaces import missing
+
+from .methods import METHODS
+from .report import Result, draw, format_tables
+from .runner import SCENARIOS, Job, run_job
+
+MAX_TRIALS = 6
+
+
+def tune(final_loss: Callable[[float], float], lr: float) -> dict[float, float]:
+    """Doubles or halves ``lr`` until both neighbours of the best value are worse, and returns all losses.
+
+    Raises:
+        RuntimeError: MAX_TRIALS values do not bracket an optimum.
+    """
+    trials: dict[float, float] = {}
+    while len(trials) < MAX_TRIALS:
+        loss = final_loss(lr)
+        trials[lr] = loss if math.isfinite(loss) else math.inf
+        best = min(sorted(trials), key=trials.__getitem__)
+        untried = [value for value in (2 * best, best / 2) if value not in trials]
+        if not untried:
+            return trials
+        lr = untried[0]
+    raise RuntimeError(f"the best learning rate is at the edge of {sorted(trials)}; change --lr")
+
+
+class Benchmark:
+    """Runs the jobs that are not yet in the output directory."""
+
+    def __init__(self, args: argparse.Namespace) -> None:
+        self.args, self.corpus = args, Corpus()
+        self.cache = args.output / f"jobs-{zlib.crc32(read_text().encode()):08x}"
+        self.cache.mkdir(parents=True, exist_ok=True)
+
+    def run(self, method: str, **fields: Any) -> dict[str, Any]:
+        job = dataclasses.replace(Job(method, self.args.peers, self.args.width, self.args.steps), **fields)
+        path = self.cache / (re.sub("[ /]", "-", "_".join(map(str, dataclasses.astuple(job)))) + ".json")
+        if not path.exists():
+            print(job, file=sys.stderr, flush=True)
+            path.with_suffix(".part").write_text(json.dumps(run_job(job, self.corpus)))
+            path.with_suffix(".part").rename(path)
+        return json.loads(path.read_text())
+
+    def train(self, name: str) -> tuple[dict[float, float], list[dict[str, Any]]]:
+        """Returns the tuning trials, and the runs of all seeds at the best learning rate."""
+        scenario = "straggler" if METHODS[name].asynchronous else "unthrottled"
+        trials = tune(lambda lr: self.run(name, lr=lr, scenario=scenario)["curve"][-1][1], self.args.lr)
+        lr = min(trials, key=trials.__getitem__)
+        return trials, [
+            self.run(name, lr=lr, seed=seed + 1, scenario=scenario) for seed in range(self.args.seeds)
+        ]
+
+    def step_time(self, name: str, scenario: str) -> float:
+        """Times whole periods, after enough of them to connect to all neighbours."""
+        period = METHODS[name].period
+        untimed = 4 * period
+        timed = (
+            6 * period
+            if SCENARIOS[scenario].round_trip_ms
+            else period * math.ceil(self.args.timed_steps / period)
+        )
+        return self.run(name, scenario=scenario, steps=untimed + timed, untimed_steps=untimed)["seconds"]
+
+    def peak_mib(self, name: str) -> float:
+        """Uses a wider model, because the libraries dwarf a small one."""
+        return self.run(
+            name, width=self.args.memory_width, steps=3 * METHODS[name].period + 1, untimed_steps=1
+        )["mib"]
+
+    def measure(self, name: str) -> Result:
+        trials, runs = self.train(name)
+        if METHODS[name].asynchronous:  # the loss depends on timing, so it is not valid for other scenarios
+            seconds = {"straggler": statistics.mean(run["seconds"] for run in runs)}
+        else:
+            seconds = {scenario: self.step_time(name, scenario) for scenario in self.args.scenarios}
+        return Result(
+            trials=trials,
+            losses=[run["curve"][-1][1] for run in runs],
+            curve=np.mean([run["curve"] for run in runs], axis=0).tolist(),
+            bytes=statistics.mean(run["bytes"] for run in runs),
+            mib=self.peak_mib(name),
+            seconds=seconds,
+        )
+
+
+def parse_args(argv: list[str] | None = None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser("python -m benchmarks.time_to_loss", description=__doc__)
+    parser.add_argument("output", type=Path, help="directory for the tables, the figure and the cache")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS), help="besides ddp")
+    parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
+    parser.add_argument("--peers", type=int, default=8)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--lr", type=float, default=0.01, help="first learning rate of the search")
+    parser.add_argument("--steps", type=int, default=STEPS, help="length of a training run")
+    parser.add_argument("--timed-steps", type=int, default=96, help="length of a timing run")
+    parser.add_argument("--width", type=int, default=32, help="embedding size of the model")
+    parser.add_argument("--memory-width", type=int, default=512, help="embedding size for the memory run")
+    args = parser.parse_args(argv)
+    if min(args.peers - 1, args.seeds, args.lr, args.steps, args.timed_steps) <= 0:
+        parser.error("--peers must be at least 2, and all other numbers positive")
+    return args
+
+
+def main() -> int:
+    args = parse_args()
+    if reason := missing():
+        print(f"skipped: {reason}")
+        return 77
+    torch.set_num_threads(1)  # thread pools do not survive fork()
+    benchmark, results = Benchmark(args), {}
+    for name in dict.fromkeys(["ddp", *args.methods]):
+        try:
+            importlib.import_module(METHODS[name].package)
+        except ImportError as error:
+            print(f"skipping {name}: {error}", file=sys.stderr)
+            continue
+        results[name] = benchmark.measure(name)
+    tables = format_tables(results)
+    print(tables)
+    (args.output / "results.md").write_text(tables)
+    draw(results, args.output / "time-to-loss.svg")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -13,6 +13,7 @@ nav:
       - migrating-from-ddp.md
       - frameworks.md
       - clusters.md
+      - slow-links.md
       - gpu.md
       - checkpoints.md
       - fault-tolerance.md
@@ -39,6 +40,7 @@ nav:
       - tasks-and-data.md
       - report.md
       - Wire protocol: gossip/PROTOCOL.md
+      - benchmark.md
       - survey.md
       - measurements.md
   - Development:

@@ -43,16 +43,17 @@ CASES = {
     "random-matching": Case(0.5, "d-psgd", "random-matching"),
     "delayed": Case(1.5, "d-psgd", "one-peer-exponential", {"compression": "bf16", "overlap": "delayed"}),
     "ad-psgd": Case(2.5, "ad-psgd", "ring"),
-    "diloco": Case(
+    "all-reduce-int8": Case(0.5, "all-reduce", "complete", {"compression": "int8"}),
+    "diloco": Case(2.5, "diloco", "complete", {"synchronization": {"local_steps": 2}}),
+    "diloco-streaming": Case(
         2.5,
-        "d-psgd",
-        "ring",
-        {
-            "synchronization": {"local_steps": 2, "average_every": 1},
-            "outer": {"lr": 0.7, "momentum": 0.9, "nesterov": True},
-        },
+        "diloco",
+        "complete",
+        {"synchronization": {"local_steps": 6, "fragments": 6}, "overlap": "delayed"},
     ),
-    "diloco-preset": Case(2.5, "diloco", "complete", {"synchronization": {"local_steps": 4}}),
+    "diloco-gossip": Case(
+        2.5, "diloco", "ring", {"synchronization": {"local_steps": 2}, "compression": "bf16"}
+    ),
     "choco": Case(3.5, "choco-sgd", "ring"),
     "choco-top-k": Case(3.5, "choco-sgd", "ring", {"compression": {"codec": "top-k", "ratio": 0.01}}),
     "choco-one-peer": Case(5, "choco-sgd", "one-peer-exponential", {"mixing": {"replica_dtype": "bf16"}}),

@@ -123,7 +123,8 @@ def _decent_dp(rank: Rank) -> Iterator[Step]:
     current_lr = 0.0
 
     def make_bucket_optimizer(parameters: list[tuple[str, Tensor]]) -> torch.optim.Optimizer:
-        optimizer = optim_fn_accum_adamw(parameters, current_lr, beta2=0.99, weight_decay=0)
+        # AccumAdamW updates its moments every 4 steps, so these betas give the time constants of the others.
+        optimizer = optim_fn_accum_adamw(parameters, current_lr, 0.9**4, 0.99**4, weight_decay=0)
         groups.extend(optimizer.param_groups)
         return optimizer
 

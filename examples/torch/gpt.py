@@ -8,7 +8,6 @@ The default text is the Python reference manual. --method selects a PyTorch base
 """
 
 import argparse
-import json
 import math
 import os
 import pydoc_data.topics
@@ -94,7 +93,6 @@ def main():
     parser.add_argument("--method", default="gossip", choices=["gossip", "ddp", "post-local-sgd", "none"])
     parser.add_argument("--period", type=int, default=4, help="post-local-sgd: averaging period in steps")
     parser.add_argument("--every", type=int, default=200, help="steps between evaluations")
-    parser.add_argument("--curve", help="JSON Lines file for the validation losses")
     options = parser.parse_args()
 
     training, validation, vocab = read(options.text)
@@ -125,7 +123,7 @@ def main():
         rank, model, optimizer, averaged_model = setup_baseline(module, optimizer, options)
 
     generator = torch.Generator().manual_seed(1000 * options.seed + rank)
-    seconds, cpu, curve = 0.0, 0.0, open(options.curve, "w") if options.curve and rank == 0 else None
+    seconds = 0.0
     for step in range(options.steps + 1):
         if step % options.every == 0 or step == options.steps:
             with averaged_model():
@@ -134,22 +132,9 @@ def main():
                 )
             if rank == 0:
                 print(f"step {step:4}: {seconds:6.1f} s, validation loss {loss:.4f}", flush=True)
-                if curve:
-                    print(
-                        json.dumps(
-                            {
-                                "step": step,
-                                "seconds": round(seconds, 3),
-                                "cpu_seconds": round(cpu, 3),
-                                "loss": round(loss, 5),
-                            }
-                        ),
-                        file=curve,
-                        flush=True,
-                    )
         if step == options.steps:
             break
-        start, cpu_start = time.monotonic(), time.process_time()
+        start = time.monotonic()
         loss = model(
             *windows(
                 training, torch.randint(len(training) - CONTEXT - 1, (options.batch,), generator=generator)
@@ -160,7 +145,6 @@ def main():
         optimizer.step()
         schedule.step()
         seconds += time.monotonic() - start
-        cpu += time.process_time() - cpu_start
     if options.method == "gossip":
         gossip.finish()
 

@@ -1,4 +1,6 @@
 // Connection resets, configured ports and advertised addresses.
+#include <algorithm>
+
 #include "tests/base/reset_connections.h"
 #include "tests/runtime/control/fixture.h"
 

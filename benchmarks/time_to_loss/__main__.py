@@ -73,7 +73,7 @@ class Benchmark:
             self.run(name, lr=lr, seed=seed + 1, scenario=scenario) for seed in range(self.args.seeds)
         ]
 
-    def step_time(self, name: str, scenario: str) -> float:
+    def steady_state(self, name: str, scenario: str) -> dict[str, Any]:
         """Times whole periods, after enough of them to connect to all neighbours."""
         period = METHODS[name].period
         untimed = 4 * period
@@ -82,7 +82,7 @@ class Benchmark:
             if SCENARIOS[scenario].round_trip_ms
             else period * math.ceil(self.args.timed_steps / period)
         )
-        return self.run(name, scenario=scenario, steps=untimed + timed, untimed_steps=untimed)["seconds"]
+        return self.run(name, scenario=scenario, steps=untimed + timed, untimed_steps=untimed)
 
     def peak_mib(self, name: str) -> float:
         """Uses a wider model, because the libraries dwarf a small one."""
@@ -93,16 +93,16 @@ class Benchmark:
     def measure(self, name: str) -> Result:
         trials, runs = self.train(name)
         if METHODS[name].asynchronous:  # the loss depends on timing, so it is not valid for other scenarios
-            seconds = {"straggler": statistics.mean(run["seconds"] for run in runs)}
+            timed = {"straggler": runs}
         else:
-            seconds = {scenario: self.step_time(name, scenario) for scenario in self.args.scenarios}
+            timed = {scenario: [self.steady_state(name, scenario)] for scenario in self.args.scenarios}
         return Result(
             trials=trials,
             losses=[run["curve"][-1][1] for run in runs],
             curve=np.mean([run["curve"] for run in runs], axis=0).tolist(),
-            bytes=statistics.mean(run["bytes"] for run in runs),
+            bytes=statistics.mean(run["bytes"] for run in next(iter(timed.values()))),
             mib=self.peak_mib(name),
-            seconds=seconds,
+            seconds={key: statistics.mean(run["seconds"] for run in timed[key]) for key in timed},
         )
 
 

@@ -22,7 +22,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from .methods import METHODS, Rank
 
 CURVE_POINTS = 10
-CLONE_NEWUTS = 0x04000000
+CLONE_NEWUTS, CLONE_NEWIPC = 0x04000000, 0x08000000
 FORK = multiprocessing.get_context("fork")
 
 
@@ -87,8 +87,9 @@ class _Run:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)
         enter(self.network.names[index])
-        if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWUTS) != 0:
-            raise OSError(ctypes.get_errno(), "cannot create a UTS namespace")
+        # Within one IPC namespace, Gossamer would bypass the network through shared memory.
+        if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWUTS | CLONE_NEWIPC) != 0:
+            raise OSError(ctypes.get_errno(), "cannot create UTS and IPC namespaces")
         socket.sethostname(self.network.addresses[index])
         os.environ["GLOO_SOCKET_IFNAME"] = "eth0"
         # Gloo's I/O thread spins if it preempts the owner of a lock, which penalizes it when ranks share cores.

@@ -47,6 +47,8 @@ def test_benchmark_runs_and_resumes(tmp_path):
     arguments += ["--scenarios", "50 ms"]
     _, tables = benchmark(tmp_path, arguments)
     assert float(tables["Quality"]["Gossamer DiLoCo"][2]) > 5
+    # Lower bounds, which load cannot break: an exchange every 12 steps must cross the emulated network.
+    assert float(tables["Milliseconds"]["Gossamer DiLoCo"][0]) > 40 / 12
     assert "Gossamer DiLoCo" in (tmp_path / "time-to-loss.svg").read_text()
     log, cached = benchmark(tmp_path, arguments)
     assert cached == tables and "Job(" not in log

@@ -78,8 +78,9 @@ void PeerTracker::flush_agreement() {
 std::vector<std::string> PeerTracker::member_addresses() const {
   std::vector<std::string> addresses;
   for (const Roster::Entry& peer : roster_.peers) {
-    if (peer.rank == rank() || peer.address.empty() || !(is_member(peer.rank) || is_alive(peer.rank)))
-      continue;
+    // A peer that has not been admitted yet knows only who was alive when it connected.
+    const bool member = is_member(rank()) ? is_member(peer.rank) : initial_[peer.rank] != 0;
+    if (peer.rank == rank() || peer.address.empty() || !(member || is_alive(peer.rank))) continue;
     const bool ipv6 = peer.address.find(':') != std::string::npos;
     addresses.push_back(
         fmt::format("{}:{}", ipv6 ? "[" + peer.address + "]" : peer.address, peer.control_port));

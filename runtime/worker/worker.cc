@@ -100,7 +100,10 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   const bool continues_metrics = point && point->same_config;
   GOSSAMER_TRY(
       reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
-  GOSSAMER_TRY(session_->start(*this));
+  if (const Result<> started = session_->start(*this); !started) {
+    const bool rejoining = options_.session.rejoin_addresses.has_value();  // rejoin() retries by itself
+    return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
+  }
   if (point) {
     // Session::start() has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));

@@ -347,9 +347,11 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
   // A partition alone always leaves one side with the quorum.
   if (setup.faults.crashes.empty() && setup.faults.pauses.empty() && setup.faults.late_starts.empty())
     return false;
-  if (outcome.error->code == Errc::peer_gone &&
-      (outcome.error->message.find("members are left") != std::string::npos ||
-       outcome.error->message.find("membership.min_peers") != std::string::npos))
+  // A parameter server without a quorum tries to rejoin, so its workers fail first.
+  const bool server_lost = outcome.error->message.find("parameter server") != std::string::npos;
+  const Error cause = server_lost ? outcome.peers[0].error.value_or(Error{}) : *outcome.error;
+  if (cause.code == Errc::peer_gone && (cause.message.find("members are left") != std::string::npos ||
+                                        cause.message.find("membership.min_peers") != std::string::npos))
     return true;
   return outcome.error->message.find("did not admit this peer") != std::string::npos &&
          std::all_of(outcome.peers.begin(), outcome.peers.end(),

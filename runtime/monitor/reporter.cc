@@ -484,7 +484,13 @@ void Reporter::failed(const Error& reason) {
   for (const auto& observer : observers_) observer->failed(reason.message);
   const Incident stop{Incident::Kind::stop, rank_, fmt::format("peer {} stopped: {}", rank_, reason.message),
                       steps_, run_seconds()};
-  if (aggregator_) return aggregator_->add_incident(stop);
+  if (aggregator_) {
+    // Leaving after a stop request and then aborting is one incident.
+    const std::vector<Incident>& earlier = aggregator_->incidents();
+    if (earlier.empty() || earlier.back().text != stop.text || earlier.back().step != stop.step)
+      aggregator_->add_incident(stop);
+    return;
+  }
   // With fixed membership, a lost aggregator has no successor to record why the run ended.
   if (rank_ == 1 && (reason.code == Errc::peer_gone || reason.code == Errc::timed_out) && !setup_.out.empty())
     (void)append_incident(setup_.out, stop).has_value();

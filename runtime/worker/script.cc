@@ -4,12 +4,15 @@
 #include <fmt/ranges.h>
 
 #include <atomic>
+#include <filesystem>
 
 #include "base/environment.h"
 #include "base/file.h"
 #include "base/reserved_port.h"
 #include "runtime/config/check_run.h"
 #include "runtime/dashboard/watch.h"
+#include "runtime/metrics/incidents.h"
+#include "runtime/metrics/jsonl.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/session/config_fields.h"
 
@@ -47,13 +50,49 @@ std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const 
   return fields;
 }
 
+namespace fs = std::filesystem;
+
+fs::path attempt_directory(const fs::path& directory, int number) {
+  return directory / fmt::format("attempt-{}", number);
+}
+
+bool has_unfinished_run(const fs::path& directory) {
+  std::error_code ignored;
+  return fs::exists(directory / kRunConfig, ignored) && !fs::exists(directory / kSummaryFile, ignored) &&
+         (fs::exists(directory / record_file_name(0), ignored) ||
+          fs::exists(attempt_directory(directory, 1), ignored));
+}
+
+// Moves the metrics and incidents to a new subdirectory, so that a preempted job can restart in `directory`.
+Result<> archive_attempt(const fs::path& directory, Log& log) {
+  std::error_code error;
+  std::vector<std::string> names;
+  for (PeerId peer = 0; fs::exists(directory / record_file_name(peer), error); ++peer)
+    names.push_back(record_file_name(peer));
+  if (names.empty()) return {};  // the last attempt failed at start-up
+  for (const char* name : {kIncidentFile, kDrawingFile})
+    if (fs::exists(directory / name, error)) names.emplace_back(name);
+
+  int number = 1;
+  while (fs::exists(attempt_directory(directory, number), error)) ++number;
+  const fs::path archive = attempt_directory(directory, number);
+  GOSSAMER_TRY(make_output_directory(archive.string()));
+  fs::copy_file(directory / kRunConfig, archive / kRunConfig, error);
+  for (const std::string& name : names)
+    if (!error) fs::rename(directory / name, archive / name, error);
+  if (error) return system_failure("cannot move the previous metrics to", archive.string(), error.value());
+  log.info("moved the metrics of the previous, unfinished run to {}", archive.string());
+  return {};
+}
+
 // Scripts manage their own checkpoints, so those are left alone even inside the output directory.
 Result<std::string> create_script_output(const ScriptWorker& script, std::string directory, bool force) {
   if (directory.empty()) {
     GOSSAMER_TRY_ASSIGN(directory, make_new_directory(script.config.name, script.launch.job));
   }
   GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(directory));
-  GOSSAMER_TRY(clear_results(lock, force));
+  GOSSAMER_TRY(!force && has_unfinished_run(directory) ? archive_attempt(directory, *script.log)
+                                                       : clear_results(lock, force));
   GOSSAMER_TRY(write_file_atomically(directory + "/" + kRunConfig, std::string_view(to_yaml(script.config))));
   return directory;
 }

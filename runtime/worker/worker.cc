@@ -465,8 +465,10 @@ Result<> Worker::leave() {
   if (stopping() && last.error.empty() && session_->aggregator() == session_->rank() &&
       options_.local_group.is_leader())
     log_.info("stopped after saving a checkpoint at step {}", last.step);
+  const Error reason{Errc::interrupted, "asked to stop"};
+  if (stopping()) reporter_->failed(reason);
   if (!elastic()) return session_->leave();
-  session_->abort({Errc::interrupted, "asked to stop"});
+  session_->abort(reason);
   return {};
 }
 

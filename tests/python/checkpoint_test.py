@@ -2,6 +2,7 @@
 
 import collections
 import copy
+import json
 import math
 import multiprocessing
 import os
@@ -358,6 +359,37 @@ def test_signal_saves_and_stops(tmp_path, number):
         return gossip.step
 
     assert launch(run, 2) == steps_in(tmp_path / "checkpoints") * 2
+
+
+def test_preempted_job_restarts_in_its_output_directory(tmp_path):
+    def run(preempted):
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = join(model, optimizer, out=tmp_path)
+        gossip.resume(tmp_path / "checkpoints")
+        train(model, optimizer, 3)
+        while preempted and not gossip.should_stop:
+            gossip.request_stop()
+            train(model, optimizer, 1)
+            if gossip.should_checkpoint(math.inf):
+                gossip.save(tmp_path / "checkpoints")
+        gossip.finish()
+        return gossip.step
+
+    def column(file, key):
+        return [json.loads(line)[key] for line in (tmp_path / file).read_text().splitlines()]
+
+    first, second, _ = (launch(run, 2, preempted)[0] for preempted in (True, True, False))
+    for directory, start, incidents in (
+        ("attempt-1", 0, ["checkpoint", "stop"]),
+        ("attempt-2", first, ["resume", "checkpoint", "stop"]),
+        (".", second, ["resume"]),
+    ):
+        assert column(f"{directory}/peer-1.jsonl", "step")[0] > start
+        kinds = column(f"{directory}/incidents.jsonl", "kind")
+        assert [kind for kind in kinds if kind in ("resume", "checkpoint", "stop")] == incidents
+    with raises("not empty"):
+        join(mlp(), out=tmp_path)
 
 
 def test_rejoining_peer_receives_all_state():

@@ -146,3 +146,12 @@ def test_requires_max_steps(train, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(gossamer.Error, match=r"ConfigError: .*use max_steps"):
         gossamer.launch(run_member, 2, train, {}, max_steps=-1)
+
+
+@pytest.mark.parametrize("train", [with_trainer, with_lightning])
+def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "3 steps"})
+    for _ in range(2):
+        gossamer.launch(run_member, 2, train, {}, max_steps=3)
+        assert Path("log.jsonl").read_text().count('"lr"') == 2 * 3

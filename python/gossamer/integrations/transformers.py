@@ -92,7 +92,14 @@ class GossipTrainer(Trainer):
                 logs.update(self.gossip.logger_metrics())
         super().log(logs, *args, **kwargs)
 
-    # Trainer has no public hooks for the following three methods.
+    # Trainer has no public hooks for the following four methods.
+
+    def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+        # Trainer checks max_steps only after a step, but an elastic run may resume at its last step.
+        if self.gossip and self.gossip.elastic and self.state.global_step >= self.state.max_steps:
+            self.control.should_training_stop = True
+        else:
+            super()._run_epoch(*args, **kwargs)
 
     def _wrap_model(self, model: nn.Module, training: bool = True, dataloader: Any = None) -> nn.Module:
         model = super()._wrap_model(model, training, dataloader)

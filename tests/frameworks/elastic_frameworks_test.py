@@ -4,6 +4,7 @@ import json
 import multiprocessing
 import os
 import signal
+import warnings
 from pathlib import Path
 
 import lightning
@@ -71,7 +72,7 @@ def with_trainer(model, **options):
     model.owner.train()
 
 
-def with_lightning(model, **options):
+def with_lightning(model, shuffle=True, **options):
     model.owner = GossipStrategy(**SETTINGS)
     options = {"max_steps": STEPS, "enable_checkpointing": False, **options}
     lightning.Trainer(
@@ -83,7 +84,7 @@ def with_lightning(model, **options):
         logger=False,
         enable_progress_bar=False,
         **options,
-    ).fit(model, DataLoader(SAMPLES, BATCH_SIZE, shuffle=True), DataLoader(SAMPLES[:1]))
+    ).fit(model, DataLoader(SAMPLES, BATCH_SIZE, shuffle=shuffle), DataLoader(SAMPLES[:1]))
 
 
 def with_accelerate(model):
@@ -155,3 +156,22 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
     for _ in range(2):
         gossamer.launch(run_member, 2, train, {}, max_steps=3)
         assert Path("log.jsonl").read_text().count('"lr"') == 2 * 3
+
+
+@pytest.mark.parametrize(
+    ("train", "sequential"),
+    [
+        (with_trainer, {"train_sampling_strategy": "sequential"}),
+        (with_lightning, {"shuffle": False, "use_distributed_sampler": False}),
+    ],
+)
+def test_warns_about_fixed_data_order(train, sequential, tmp_path, monkeypatch):
+    def warns(options):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            run_member(train, {}, max_steps=1, **options)
+        return any("fixed order" in str(warning.message) for warning in caught)
+
+    monkeypatch.chdir(tmp_path)
+    assert gossamer.launch(warns, 2, sequential) == [True, False]
+    assert gossamer.launch(warns, 2, {}) == [False, False]

@@ -133,6 +133,17 @@ class FrameworkGossip(Gossip):
         if self.mixes_models:
             self.warn(f"{feature} makes all peers wait for each other in every step; {remedy}")
 
+    def warn_about_fixed_data_order(self) -> None:
+        """Reports a data loader that ``data_seed()`` does not affect.
+
+        The check for identical gradients would miss this in a model with dropout.
+        """
+        self.warn(
+            "the training data is streamed or has a fixed order, and the framework does not shard it between "
+            "elastic members, so they may all train on the same batches; use a map-style data set with random "
+            "sampling, or shuffle with a seed that differs for each member and restart"
+        )
+
     def warn_if_local(self, message: str) -> None:
         """Warns if the model currently has this peer's own weights instead of the average."""
         if self.active and self.mixes_models and self._steps_taken and not self._replica.is_averaged:

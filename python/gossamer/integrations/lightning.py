@@ -14,6 +14,7 @@ from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
+from torch.utils.data import DistributedSampler, IterableDataset, SequentialSampler
 
 from .._peer import StrPath
 from ..errors import ConfigError
@@ -207,6 +208,12 @@ class _RunCallback(Callback):
         self._strategy = strategy
         self._logged_step = 0
 
+    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
+        if (gossip := self._strategy._running) and gossip.elastic:
+            seed = self._strategy.distributed_sampler_kwargs["seed"]
+            if any(_has_fixed_order(loader, seed) for loader in trainer.fit_loop._combined_loader.flattened):
+                gossip.warn_about_fixed_data_order()
+
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
         self._strategy._average_callback_models()
         self._strategy._validation.enter_context(averaged(self._strategy.gossip))
@@ -234,6 +241,16 @@ class _RunCallback(Callback):
         # Leaving first releases the neighbours, and keeps an emergency checkpoint from waiting for them.
         if self._strategy.gossip:
             self._strategy.gossip.abort(exception)
+
+
+def _has_fixed_order(loader: Any, seed: int) -> bool:
+    """Returns whether a data loader ignores an elastic member's seed."""
+    sampler = getattr(getattr(loader, "batch_sampler", loader), "sampler", None)
+    if isinstance(sampler, DistributedSampler):
+        return not sampler.shuffle or sampler.seed != seed
+    return isinstance(sampler, SequentialSampler) or isinstance(
+        getattr(loader, "dataset", None), IterableDataset
+    )
 
 
 def _set_global_step(trainer: Any, step: int) -> None:

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
@@ -154,6 +155,9 @@ class _RunCallback(TrainerCallback):
             )
             gossip.register_schedulers([objects["lr_scheduler"]])
             reseed_data_loader(gossip, objects["train_dataloader"])
+            shuffled = args.train_sampling_strategy in ("random", "group_by_length")
+            if not shuffled or isinstance(trainer.train_dataset, IterableDataset):
+                gossip.warn_about_fixed_data_order()
             self.on_step_end(args, state, control)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:

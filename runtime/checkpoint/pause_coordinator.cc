@@ -46,6 +46,8 @@ Result<> PauseCoordinator::poll() {
     reasons_ |= std::exchange(requested_, 0);
   else if (requested_ != 0)
     GOSSAMER_TRY(send(0, kPauseRequest, 0, std::exchange(requested_, 0)));
+  // Peer 0 may be ahead and announce the next pause, which must not replace the pending one.
+  if (session_.rank() != 0 && pause_ && !ended_) return {};
   for (const auto& [peer, bytes] : session_.receive(kPauseTopic)) {
     Reader reader(bytes);
     const auto type = reader.get<std::uint8_t>();
@@ -89,11 +91,11 @@ Result<> PauseCoordinator::coordinate() {
 Result<std::optional<PauseCoordinator::Pause>> PauseCoordinator::reached(std::uint64_t step) {
   step_ = step;
   GOSSAMER_TRY(poll());
-  if (replied_step_ && step > *replied_step_) {
+  if (!pause_ && replied_step_ && step > *replied_step_) {
     Result<> status;
     GOSSAMER_TRY(session_.wait([&] {
       if (status) status = poll();
-      return !status || !replied_step_;
+      return !status || pause_ || !replied_step_;
     }));
     GOSSAMER_TRY(std::move(status));
   }

@@ -11,6 +11,7 @@ import resource
 import shutil
 import signal
 import subprocess
+import time
 from pathlib import Path
 
 import numpy
@@ -361,6 +362,29 @@ def test_signal_saves_and_stops(tmp_path, number):
     assert launch(run, 2) == steps_in(tmp_path / "checkpoints") * 2
 
 
+def test_second_stop_request_keeps_the_agreed_step(tmp_path):
+    """A straggler requests a stop while rank 0 is already waiting for it in save()."""
+    requested = multiprocessing.Event()
+
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = join(model, optimizer, synchronization={"local_steps": 1000})
+        while not gossip.should_stop:
+            train(model, optimizer, 1)
+            if rank() == 1 and gossip.step > 2:
+                assert requested.wait(60)
+                time.sleep(0.005)
+            if gossip.step == (30, 15)[rank()]:
+                gossip.request_stop()
+                requested.set()
+            if gossip.should_checkpoint(math.inf):
+                gossip.save(tmp_path)
+        return gossip.step
+
+    assert launch(run, 2) == steps_in(tmp_path) * 2
+
+
 def test_preempted_job_restarts_in_its_output_directory(tmp_path):
     def run(preempted):
         model = mlp()
@@ -369,7 +393,8 @@ def test_preempted_job_restarts_in_its_output_directory(tmp_path):
         gossip.resume(tmp_path / "checkpoints")
         train(model, optimizer, 3)
         while preempted and not gossip.should_stop:
-            gossip.request_stop()
+            if rank() == 0:
+                gossip.request_stop()
             train(model, optimizer, 1)
             if gossip.should_checkpoint(math.inf):
                 gossip.save(tmp_path / "checkpoints")

@@ -58,6 +58,7 @@ grid:
     MoTEF: motef.yaml
     # gradient compression
     QSGD: qsgd.yaml
+    4-bit all-reduce: quantized-all-reduce.yaml
     TernGrad: terngrad.yaml
     Natural compression: natural-compression.yaml
     EF-signSGD: ef-signsgd.yaml
@@ -72,15 +73,12 @@ grid:
   data:
     IID: {}
     skewed: {trainer.partition: {scheme: dirichlet, alpha: 0.1}}
-network:
-  1 Gbit/s: {card_bandwidth: 1 Gbit/s, as_if: {parameters: 25.6 M, compute: 100 ms}}
 tune: {learning_rate: [0.03, 0.1, 0.3, 1, 3], trainer.optimizer.momentum: [0, 0.9], halving: 3}
 compare: {to: All-reduce}
 figures:
   - {kind: dots, x: accuracy, row: method, line: data}
-  - {kind: dots, x: time, row: method, only: {data: IID}}
+  - {kind: dots, x: bytes, row: method, only: {data: IID}}
 tables:
   - {rows: method, value: accuracy}
   - {rows: method, value: bytes, only: {data: IID}}
   - {rows: method, value: own_accuracy}
-  - {rows: method, value: time, only: {data: IID}}

@@ -100,7 +100,7 @@ class Benchmark:
             trials=trials,
             losses=[run["curve"][-1][1] for run in runs],
             curve=np.mean([run["curve"] for run in runs], axis=0).tolist(),
-            bytes=statistics.mean(run["bytes"] for run in next(iter(timed.values()))),
+            bytes=runs[0]["bytes"],
             mib=self.peak_mib(name),
             seconds={key: statistics.mean(run["seconds"] for run in timed[key]) for key in timed},
         )

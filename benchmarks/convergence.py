@@ -66,7 +66,7 @@ def gpt() -> Task:
         loss=lambda model, tokens: model(tokens[:, :-1], tokens[:, 1:]),
         training=(corpus.training,),
         validation=(corpus.validation,),
-        steps=600,
+        steps=400,
         batch_size=1,
         lrs=(0.002,),
         make_optimizer=lambda model, lr: workloads.make_optimizer(model, lr, weight_decay=0.1),

@@ -63,7 +63,7 @@ constexpr Preset kPresets[] = {
 
 constexpr std::string_view kDefaultFamily = "one-peer-exponential";
 constexpr CodecId kDefaultCodec = CodecId::bf16;
-// With more peers, a single delayed hop per step loses model quality (docs/measurements.md).
+// The loss of model quality from a single delayed hop per step grows with the number of peers.
 constexpr std::size_t kMaxOverlappedPeers = 4;
 
 std::string_view simplest_family(Shape shape) {

@@ -33,7 +33,7 @@ TEST(Preflight, DetectsClosedPorts) {
   listeners[5] = {};
   EXPECT_THAT(unreachable(all, "", 200ms),
               testing::ElementsAre(
-                  testing::StartsWith("cannot reach peer 3 at 127.0.0.1: Connection refused; allow all"),
+                  testing::StartsWith("cannot reach peer 3 at 127.0.0.1: Connection refused; open the"),
                   "cannot reach peer 5 at 127.0.0.1: Connection refused"));
   EXPECT_THAT(unreachable({{"a name", "n3", 1}}, ""),
               testing::ElementsAre(testing::StartsWith("cannot reach a name at n3: Invalid argument")));

@@ -87,7 +87,8 @@ class GossipStrategy(DDPStrategy):
                 self._prepare_elastic(gossip, trainer)
 
     def _prepare_elastic(self, gossip: FrameworkGossip, trainer: Trainer) -> None:
-        by_step = trainer.check_val_every_n_epoch is None and not trainer._val_check_time_interval
+        by_time = getattr(trainer, "_val_check_time_interval", None)
+        by_step = trainer.check_val_every_n_epoch is None and not by_time
         gossip.require_for_elastic(
             {
                 "max_steps without max_epochs": trainer.max_steps > 0 and trainer.max_epochs in (None, -1),

@@ -177,14 +177,16 @@ TEST(QuantizedAllReduce, ApproximatesMeanAndPropagatesOverflow) {
 }
 
 TEST(QuantizedAllReduce, TrafficIsBoundedForAnyPeerCount) {
-  constexpr std::size_t kSize = 1 << 15;
+  constexpr std::size_t kSize = 1 << 14;
   for (const std::size_t peers : {4, 16}) {
     RunConfig run = small_run("all-reduce", "complete", peers, 1);
     run.trainer.task.dimension = kSize;
     run.compression = {.codec = CodecId::qsgd, .levels = 7};
-    const auto outcome = checked_run(run);
-    // Two hops at 4 bits per element, plus scales and headers.
-    for (const auto& peer : outcome.peers) EXPECT_LT(peer.bytes_sent, kSize * 11 / 10) << peers;
+    const std::uint64_t before = checked_run(run).peers.at(1).bytes_sent;
+    run.trainer.task.dimension += kSize;
+    // The difference excludes headers and connection setup. Each hop takes 4 + 1/8 bits per element.
+    const auto bits = 8 * static_cast<double>(checked_run(run).peers.at(1).bytes_sent - before) / kSize;
+    EXPECT_NEAR(bits, 2 * 4.125 * (1 - 1 / static_cast<double>(peers)), 0.3) << peers;
   }
 }
 

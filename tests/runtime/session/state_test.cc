@@ -174,7 +174,7 @@ std::vector<std::vector<float>> train_in_segments(const ExchangeOptions& exchang
 TEST(Segments, MatchOneArrayBitwise) {
   std::size_t tested = 0;
   for (const std::string more :
-       {"", ", overlap: delayed", ", compression: bf16", ", synchronization: {average_every: 2}"})
+       {"", ", overlap: delayed", ", compression: {codec: bf16}", ", synchronization: {average_every: 2}"})
     for (const Algorithm& algorithm : algorithms()) {
       const std::string name(algorithm.name);
       if (algorithm.asynchronous || !supports_segments(exchange_for(name))) continue;

@@ -97,7 +97,7 @@ TEST(Hops, SurviveCrashInAnyHop) {
     sim::SimulationSetup setup{.run = default_run(6, "membership: {mode: elastic}")};
     setup.run.trainer.steps = 30;
     setup.network.compute = setup.network.latency = {.base = milliseconds(1)};
-    setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(10)}};
+    setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(20)}};
     const auto outcome = must_simulate(setup);
     EXPECT_TRUE(outcome.good()) << describe(outcome);
     EXPECT_EQ(outcome.view, 2u);

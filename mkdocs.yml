@@ -24,6 +24,7 @@ nav:
       - simulator.md
       - session.md
   - Concepts:
+      - when-to-use.md
       - algorithms.md
       - topologies.md
       - compression.md

@@ -39,10 +39,10 @@ NETWORKS = {
 }
 METHODS: dict[str, dict[str, Any]] = {
     "Default": {},
-    "One hop, overlapped": {"mixing": {"hops": 1}, "overlap": "delayed"},
     "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
 }
-STEPS = 24  # two DiLoCo rounds
+TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
+STEPS = 12  # one DiLoCo round
 
 
 def ddp_step_time(model: Model, network: Network, nodes: int, element_bytes: int) -> float:
@@ -61,7 +61,8 @@ def simulated_step_time(
 ) -> float:
     """Returns the mean step time in seconds of a simulated run."""
     config = method | {
-        "trainer": {"task": "quadratic", "dimension": 1024, "steps": STEPS, "batch_size": 1},
+        "base": str(TASK),
+        "trainer": {"hidden": [16], "steps": STEPS, "batch_size": 1},
         "report": {"interval_steps": STEPS},
         "timeouts": {"stall": "10 min"},
     }
@@ -91,7 +92,7 @@ def simulated_step_time(
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gossamer", default="gossamer", help="path of the gossamer command")
-    parser.add_argument("--nodes", type=int, nargs="+", default=[8, 64, 1024])
+    parser.add_argument("--nodes", type=int, nargs="+", default=[8, 1024])
     args = parser.parse_args()
     columns = ["Model", "Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS]
     print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")

@@ -86,7 +86,7 @@ class GossipStrategy(DDPStrategy):
             if gossip.elastic:
                 self._prepare_elastic(gossip, trainer)
 
-    def _prepare_elastic(self, gossip: FrameworkGossip, trainer: Trainer) -> None:
+    def _prepare_elastic(self, gossip: FrameworkGossip, trainer: Any) -> None:
         by_time = getattr(trainer, "_val_check_time_interval", None)
         by_step = trainer.check_val_every_n_epoch is None and not by_time
         gossip.require_for_elastic(

@@ -163,13 +163,15 @@ Result<> Worker::rejoin(Error cause) {
   finished_ = false;
   disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = clock_.now() + config_.timeouts.rejoin;
-  for (;;) {
+  // Once all members are gone, rejoining peers can keep accepting each other's connections.
+  constexpr int kMaxAttempts = 20;
+  for (int attempt = 1;; ++attempt) {
     Result<> status = connect();
     if (status) status = start(*state_);
     if (status) return {};
     if (session_) disconnect(status.error());
     // The contacted peer may have been on this side of a partition, and have lost its quorum since.
-    if (status.error().code != Errc::evicted || clock_.now() > deadline)
+    if (status.error().code != Errc::evicted || attempt == kMaxAttempts || clock_.now() > deadline)
       return fail(cause.message + "; cannot rejoin",
                   Error{bad_update ? cause.code : status.error().code, status.error().message});
   }

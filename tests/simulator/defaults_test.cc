@@ -95,7 +95,7 @@ TEST(Hops, SurviveCrashInAnyHop) {
   using std::chrono::milliseconds;
   for (int crash_ms = 30; crash_ms < 36; ++crash_ms) {
     sim::SimulationSetup setup{.run = default_run(6, "membership: {mode: elastic}")};
-    setup.run.trainer.steps = 30;
+    setup.run.trainer.steps = 60;  // the peer rejoins after about 45
     setup.network.compute = setup.network.latency = {.base = milliseconds(1)};
     setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(20)}};
     const auto outcome = must_simulate(setup);

@@ -125,12 +125,13 @@ TEST(BenchKernels, ExplainsSkippedTorch) {
             std::string::npos);
 }
 
-// Hides any GPU that the machine has.
+// Hides any GPU that the machine has, and the fake driver, which Meson puts on the library path.
 TEST(BenchTransport, ExplainsMissingGpu) {
   Scratch scratch;
   Args args = kQuick;
   args.insert(args.end(), {"--wires", "loopback", "--memory", "cuda"});
-  const ProcessResult run = gossamer(args, scratch, {{"CUDA_VISIBLE_DEVICES", "-1"}});
+  const ProcessResult run =
+      gossamer(args, scratch, {{"CUDA_VISIBLE_DEVICES", "-1"}, {"LD_LIBRARY_PATH", ""}});
   EXPECT_EQ(run.code, 7) << run.out;
   EXPECT_NE(run.err.find("--memory cuda: "), std::string::npos) << run.err;
   EXPECT_TRUE(run.err.find("install the NVIDIA driver") != std::string::npos ||

@@ -92,11 +92,12 @@ TEST_F(Joining, PeersWithoutSharedMemoryNeedTcp) {
     for (auto& process : peers) results.push_back(process->wait());
     return results;
   };
-  const std::vector<ProcessResult> rejected = run({});
+  const std::vector<ProcessResult> rejected = run({"transport.backend=ucx"});
   if (rejected.empty()) GTEST_SKIP() << "needs permission to create namespaces (root)";
   EXPECT_NE((rejected[0].err + rejected[1].err).find("set transport.ucx_tls to tcp,self"), std::string::npos)
       << rejected[0].err << rejected[1].err;
-  for (const ProcessResult& result : run({"transport.ucx_tls=tcp,self"}))
+  for (const ProcessResult& result : run({})) EXPECT_EQ(result.code, 0) << result.err;
+  for (const ProcessResult& result : run({"transport.backend=ucx", "transport.ucx_tls=tcp,self"}))
     EXPECT_EQ(result.code, 0) << result.err;
 }
 

@@ -365,6 +365,7 @@ TEST(ElasticSimulation, GrowsFromMinimum) {
 TEST(ElasticSimulation, PausesBelowMinimum) {
   SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 4), 1);
   setup.run.membership.min_peers = 4;
+  setup.progress_bound = seconds(7);  // includes the intended pause
   setup.faults.crashes = {{.peer = 2, .at = milliseconds(103), .restart_after = seconds(5)}};
   const auto resumed = must_simulate(setup);
   EXPECT_TRUE(resumed.good()) << describe(resumed);

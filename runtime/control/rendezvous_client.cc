@@ -307,6 +307,10 @@ bool RendezvousClient::is_port_conflict(Errc code) const {
 }
 
 void RendezvousClient::report_failure(Error error) {
+  // A rejoining peer is compatible with its own run, so another program has taken over a dead member's port.
+  if (request_.rejoin() && !accepted_ &&
+      (error.code == Errc::version || error.code == Errc::unsupported || error.code == Errc::corrupt))
+    return retry(error.message, true);
   if (is_port_conflict(error.code)) {
     log_.debug("control: {}", error.message);
     error = {Errc::address_in_use,

@@ -94,17 +94,23 @@ Result<> serialize_state(const StateDict& state, Stream* device, Writer& to) {
 StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, PeerId peer,
                                  std::size_t local_rank)
     : entry_{.peer = peer, .local_rank = static_cast<std::uint32_t>(local_rank)} {
-  std::error_code error;
-  std::filesystem::create_directories(checkpoint_path(root, step), error);
-  if (error) status_ = system_failure("cannot create directory", checkpoint_path(root, step), error.value());
-  for (int version = 1; status_ && !file_; ++version) {
+  int retries = 10;
+  for (int version = 1; status_ && !file_;) {
+    std::error_code error;
+    std::filesystem::create_directories(checkpoint_path(root, step), error);
     entry_.name = fmt::format("peer-{}{}{}.safetensors", peer,
                               local_rank > 0 ? fmt::format(".local-{}", local_rank) : "",
                               version > 1 ? fmt::format(".v{}", version) : "");
     path_ = checkpoint_path(root, step, entry_.name);
     const int descriptor = ::open(path_.c_str(), O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0666);
-    if (descriptor < 0 && errno != EEXIST) status_ = system_failure("cannot write", path_, errno);
-    file_ = FileDescriptor(descriptor);
+    if (descriptor >= 0) {
+      file_ = FileDescriptor(descriptor);
+    } else if (errno == EEXIST) {
+      ++version;
+    } else if (errno != ENOENT || retries-- == 0) {  // a faster peer may have pruned the empty directory
+      status_ = error ? system_failure("cannot create directory", checkpoint_path(root, step), error.value())
+                      : system_failure("cannot write", path_, errno);
+    }
   }
 }
 

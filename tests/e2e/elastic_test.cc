@@ -261,7 +261,7 @@ TEST_F(Elastic, RejoinSurvivesLossOfModelSource) {
 
 // One peer leaves gracefully while the others agree on a view without the killed one.
 TEST_F(Elastic, HandlesConcurrentAbortAndKill) {
-  start();
+  start({"trainer.min_step_time=60 ms"});  // the stopping peer first saves a checkpoint
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(4);
   signal(6, SIGTERM);

@@ -104,11 +104,11 @@ class Hostile : public testing::TestWithParam<int> {};
 TEST_P(Hostile, ConnectionsDoNotAffectTraining) {
   const Scratch scratch;
   const std::string key(64, 'a');
-  // Training outlasts the attack at 500 connections per second, a rate that even a loaded machine exceeds.
+  // Training outlasts the attack at 500 connections per second, with 15 s to spare for a loaded machine.
   const std::string file = scratch.file("run.yaml",
                                         "topology: {family: ring, peers: 4}\n"
                                         "trainer: {task: quadratic, dimension: 1000, steps: " +
-                                            std::to_string(GetParam() / 5) + "}\n");
+                                            std::to_string(GetParam() / 5 + 1500) + "}\n");
   const auto models = [&](const std::string& out) {
     std::string bytes = contents(scratch / out + "/model.safetensors");
     for (int peer = 0; peer < 4; ++peer)

@@ -401,6 +401,14 @@ TEST(Rejoin, FormerMemberDoesNotStartNewRun) {
             "no other member is still training");
 }
 
+TEST(Rejoin, IgnoresOtherRunAtFormerAddress) {
+  Peers other(3);
+  ControlOptions options = elastic_options(2, 1, other[0].address());
+  options.rejoin_addresses = {other[0].address()};
+  EXPECT_EQ(error_of(Control::start(options, other.log).value()->join("")),
+            "no other member is still training");
+}
+
 TEST(Rejoin, WaitsForUnreachableMember) {
   Peers run(2, elastic);
   ControlOptions options = elastic_options(2, 1, run[0].address());

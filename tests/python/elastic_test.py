@@ -1,7 +1,7 @@
 """Elastic PyTorch jobs: collectives, joining peers, and checkpoints after signals and failures."""
 
 import itertools
-import multiprocessing
+import multiprocessing.connection
 import os
 import shutil
 import signal
@@ -162,14 +162,20 @@ def test_averaging_survives_loss_of_buffer_source():
 @pytest.mark.parametrize("survivors", [[0], [2, 3]])
 def test_quorum_loss_saves_progress(survivors):
     trained, completed = FORK.Barrier(4), FORK.Array("i", 4)
+    pids = FORK.Array("i", 4)
 
     def run():
+        pids[rank()] = os.getpid()
         job = Job(out="out")
         job.train(12)
         job.gossip.barrier()
+        victims = [os.pidfd_open(pids[peer]) for peer in range(4) if peer not in survivors]
         trained.wait()
         if rank() not in survivors:
             signal.raise_signal(signal.SIGKILL)
+        # One failure at a time would leave a majority of each successive view.
+        for victim in victims:
+            multiprocessing.connection.wait([victim])
         while True:
             completed[rank()] = job.gossip.step
             job.train()

@@ -75,7 +75,10 @@ void Transport::reconnect(Peer& peer, TransportEvents* events) {
 // A fabric may notice a broken link only when it is used, so a peer that waits for an acknowledgement sends
 // pings. The ping tests the outgoing link, and its reply the incoming one.
 Time Transport::ping_deadline(const Peer& peer) const {
-  if (peer.reconnection) return peer.pinged + retry_interval(peer.pings) / 4;
+  // A full send queue drops pings and replies. If most are lost, doubling the interval after each one would
+  // keep a working link unused for seconds.
+  constexpr unsigned kPingsPerDoubling = 8;
+  if (peer.reconnection) return peer.pinged + retry_interval(peer.pings / kPingsPerDoubling) / 4;
   if (peer.resettable && peer.remote_consumed < peer.sent) return peer.pinged + retry_interval(peer.pings);
   return Time{std::numeric_limits<std::int64_t>::max()};
 }

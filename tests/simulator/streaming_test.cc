@@ -34,7 +34,7 @@ TEST(Streaming, SynchronousAlgorithmsAreBitwiseIdentical) {
     if (algorithm.asynchronous || algorithm.needs_full_vector || algorithm.needs_full_tensors) continue;
     SCOPED_TRACE(algorithm.name);
     RunConfig run = run_of(algorithm, {}).value();
-    run.trainer = small_run("", "ring", 8, 3).trainer;
+    run.trainer = small_run("", "ring", 8, 3 * run.synchronization.local_steps).trainer;
     run.trainer.task.dimension = 43;
     run.compression = {.codec = algorithm.fp32_only ? CodecId::none : CodecId::bf16};
     run.ratio_warmup = 0;

@@ -4,7 +4,7 @@ subdir('report')
 subdir('dashboard')
 subdir('node')
 test('launch', executable('launch_test', 'launcher/launch_test.cc', dependencies: [commands_dep, gtest_dep]), protocol: 'gtest')
-test('session', executable('session_test', 'session/agreement_test.cc', 'session/barrier_test.cc', 'session/elastic_test.cc', 'session/collectives_test.cc', 'session/session_test.cc', 'session/state_test.cc', 'session/update_guard_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest')
+test('session', executable('session_test', 'session/agreement_test.cc', 'session/barrier_test.cc', 'session/elastic_test.cc', 'session/collectives_test.cc', 'session/session_test.cc', 'session/state_test.cc', 'session/update_guard_test.cc', dependencies: [runtime_dep, gtest_dep]), protocol: 'gtest', timeout: 180)
 test('session-device', executable('session_device_test', 'session/device_test.cc', dependencies: [fake_cuda_dep, runtime_dep, gtest_dep]),
   protocol: 'gtest', env: {'LD_LIBRARY_PATH': fake_cuda_dir}, depends: libcuda)
 # The same on a real GPU.

@@ -48,6 +48,14 @@ class Backup:
         for chunk, saved in self._chunks[index]:
             self._load(chunk, saved)
 
+    def read(self, index: int) -> Tensor:
+        """Returns the saved bytes of a tensor, on the CPU."""
+        sizes = [len(chunk) for chunk, _ in self._chunks[index]]
+        data = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu")
+        for chunk, (_, saved) in zip(data.split(sizes), self._chunks[index], strict=True):
+            self._load(chunk, saved)
+        return data
+
     def swap(self) -> None:
         """Exchanges the current and the saved values of all tensors."""
         for chunks in self._chunks:

@@ -28,6 +28,7 @@ from ._moments import average_moments
 from ._node import Node
 from ._parameters import reshard
 from ._peer import StrPath, make_options
+from ._progress import ProgressGuard
 from ._reducer import Reducer
 from ._replica import Anchor, Replica
 from ._serialization import encode
@@ -184,6 +185,7 @@ class Gossip:
             self._anchor = Anchor(comm)
             self._lr_scale = LrScale(lr_scale, comm)
             self._state = TrainingState(comm, self._replica, self._optimizers, self._lr_scale)
+            self._progress = ProgressGuard(comm, self._state, self._optimizers)
             self.attach(*optimizers)
             self._hooks = StepHooks(
                 comm,
@@ -214,6 +216,7 @@ class Gossip:
         self._replica.broadcast_initial_state()
         self._anchor.mark(verify=not worker.rejoined)
         if worker.rejoined:
+            self._progress.protect()
             _rng.branch(worker.steps)  # do not replay the first batches
 
     # Training
@@ -246,6 +249,7 @@ class Gossip:
             self._optimizers.attach(unwrap_optimizer(optimizer))
         if optimizers:
             self._lr_scale.check(self._optimizers.attached)
+            self._progress.watch_optimizers()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -284,10 +288,12 @@ class Gossip:
         """Collective: resets the algorithm's state after the script has overwritten the weights.
 
         This happens automatically after ``load_state_dict()`` and for changes before the first step.
+        After rejoining or resuming an elastic run, changes before the first step are undone instead.
         """
         self._anchor.clear()
         self._require_local_model("reanchor()")
-        self._anchor.reset()
+        if not self._progress.active:
+            self._anchor.reset()
 
     @contextlib.contextmanager
     def averaged_model(self) -> Iterator[nn.Module]:
@@ -334,7 +340,12 @@ class Gossip:
 
     def _check_model(self) -> None:
         self._comm.flat.validate()
-        if not self._replica.is_averaged:
+        if self._replica.is_averaged:
+            return
+        if self._progress.active:
+            self._progress.undo_changes()
+            self._anchor.clear()
+        else:
             self._anchor.check()
 
     def _require_local_model(self, operation: str) -> None:
@@ -346,6 +357,7 @@ class Gossip:
         if self._steps_taken == 0:
             self._check_training_loop()
         self._require_local_model("optimizer.step()")
+        self._progress.release()
 
     def _check_training_loop(self) -> None:
         if self.world_size > 1:
@@ -601,6 +613,8 @@ class Gossip:
         if source in (StateSource.AVERAGED, StateSource.PEER):
             self._state.advance_schedulers()
             _rng.branch(worker.steps)  # do not replay the first batches
+        if source == StateSource.AVERAGED and worker.elastic:
+            self._progress.protect()
         return {} if source == StateSource.NONE else dict(self._state.user_values)
 
     def state_dict(self) -> dict[str, Any]:
@@ -627,6 +641,7 @@ class Gossip:
             return
         self._require_local_model("load_state_dict()")
         self._state.validate(state)
+        self._progress.release()
         with self._comm.worker() as worker:
             if not worker.elastic:  # rejects a different configuration before anything is loaded
                 worker.load_algorithm_state(state["algorithm"].cpu())

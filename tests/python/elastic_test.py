@@ -1,5 +1,6 @@
 """Elastic PyTorch jobs: collectives, joining peers, and checkpoints after signals and failures."""
 
+import copy
 import itertools
 import multiprocessing.connection
 import os
@@ -7,11 +8,12 @@ import shutil
 import signal
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
 import torch
-from training import adamw, assert_close, assert_identical, flat, join, mlp, raises, rank, train
+from training import adamw, assert_close, assert_identical, flat, join, loss_of, mlp, raises, rank, train
 
 import gossamer
 from gossamer import launch
@@ -111,6 +113,77 @@ def test_collectives_follow_failure_and_rejoin(recipe):
     sizes, models = zip(*launch(supervise, 3), strict=True)
     assert sizes == ([3, 2, 3], [3], [3, 2, 3])
     assert_identical(models[1], models[0])
+
+
+def reinitialize(job):
+    torch.nn.init.zeros_(job.model[0].weight)
+
+
+def load_initial_state(job):
+    model = mlp(seed=2, norm=True)
+    optimizer = adamw(model, 0.01)
+    job.model.load_state_dict(model.state_dict())
+    job.optimizer.load_state_dict(optimizer.state_dict())
+    job.scheduler.load_state_dict(torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY).state_dict())
+
+
+def reset_optimizer(job):
+    job.optimizer.state.clear()
+
+
+def reinitialize_and_reanchor(job):
+    reinitialize(job)
+    job.gossip.reanchor()
+
+
+@pytest.mark.parametrize(
+    "setup", [reinitialize, load_initial_state, reset_optimizer, reinitialize_and_reanchor]
+)
+@pytest.mark.parametrize("restart", ["peer", "job"])
+def test_setup_code_does_not_overwrite_progress(restart, setup, monkeypatch):
+    monkeypatch.setattr("gossamer._backup.MIN_FILE_BYTES", 0 if restart == "job" else 1 << 20)
+
+    def run():
+        # There is no exchange, so the first step must equal that of plain PyTorch.
+        job = Job(algorithm="d-psgd", synchronization={"local_steps": 10**6})
+        gossip = job.gossip
+        gossip.resume("checkpoints")
+        restarted = gossip.step > 0
+        model = mlp(norm=True)
+        model.load_state_dict(job.model.state_dict())
+        optimizer = adamw(model)
+        optimizer.load_state_dict(copy.deepcopy(job.optimizer.state_dict()))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            setup(job)
+            train(job.model, job.optimizer, 1)
+            job.scheduler.step()
+        if restarted:
+            if setup is reinitialize_and_reanchor:  # restores the state before the forward pass
+                loss_of(model, 0).backward()
+            for parameter in model.parameters():
+                parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            optimizer.step()
+            assert_identical(job.model.state_dict(), model.state_dict())
+            assert_identical(job.optimizer.state_dict()["state"], optimizer.state_dict()["state"])
+        assert any("changes were undone" in str(warning.message) for warning in caught) == restarted
+        while restart == "peer" and not any(gossip.all_gather(restarted)):
+            if (rank(), gossip.step) == (1, 4):
+                signal.raise_signal(signal.SIGKILL)
+            job.train()
+        job.train(3)
+        gossip.save("checkpoints")
+        gossip.finish()
+        return restarted
+
+    def supervise():
+        assert rank() == 0 or exit_code_of(run) == -signal.SIGKILL
+        return run()
+
+    if restart == "peer":
+        assert launch(supervise, 2) == [False, True]
+    else:
+        assert [launch(run, 2) for _ in range(2)] == [[False, False], [True, True]]
 
 
 @pytest.mark.parametrize("stop", [3, 12])

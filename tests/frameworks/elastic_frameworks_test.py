@@ -1,16 +1,17 @@
 """Elastic runs in which each member is a separate Trainer, Accelerate or Lightning job."""
 
+import itertools
 import json
 import multiprocessing
 import os
 import signal
-import warnings
 from pathlib import Path
 
 import lightning
 import pytest
 import torch
-from torch.utils.data import DataLoader
+from accelerate.data_loader import BatchSamplerShard
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 from transformers import TrainingArguments
 
 import gossamer
@@ -46,6 +47,7 @@ class Model(lightning.LightningModule):
                 # A stopping peer trains until its checkpoint is on disk, which can outlast this short run.
                 self.owner.gossip.wait_for_checkpoint()
             record = {"step": step, "lr": self.optimizer.param_groups[0]["lr"], "batch": str(labels)}
+            record["member"] = self.owner.gossip.node_rank
         with open("log.jsonl", "a") as log:
             log.write(json.dumps(record) + "\n")
         return {"loss": (self.linear(labels) - labels).square().mean()}
@@ -59,7 +61,7 @@ class Model(lightning.LightningModule):
         return [self.optimizer], [{"scheduler": self.scheduler, "interval": "step"}]
 
 
-def with_trainer(model, **options):
+def with_trainer(model, data=SAMPLES, **options):
     options = {"max_steps": STEPS, "save_strategy": "no", **options}
     arguments = TrainingArguments(
         "out", use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, **options
@@ -67,7 +69,7 @@ def with_trainer(model, **options):
     model.owner = GossipTrainer(
         model,
         arguments,
-        train_dataset=SAMPLES,
+        train_dataset=data,
         eval_dataset=SAMPLES[:1],
         optimizers=(model.optimizer, model.scheduler),
         gossip=SETTINGS,
@@ -75,7 +77,7 @@ def with_trainer(model, **options):
     model.owner.train()
 
 
-def with_lightning(model, shuffle=True, **options):
+def with_lightning(model, shuffle=True, data=SAMPLES, loader=None, **options):
     model.owner = GossipStrategy(**SETTINGS)
     options = {"max_steps": STEPS, "enable_checkpointing": False, **options}
     lightning.Trainer(
@@ -87,16 +89,17 @@ def with_lightning(model, shuffle=True, **options):
         logger=False,
         enable_progress_bar=False,
         **options,
-    ).fit(model, DataLoader(SAMPLES, BATCH_SIZE, shuffle=shuffle), DataLoader(SAMPLES[:1]))
+    ).fit(model, loader or DataLoader(data, BATCH_SIZE, shuffle=shuffle), DataLoader(SAMPLES[:1]))
 
 
-def with_accelerate(model):
+def with_accelerate(model, shuffle=True, data=SAMPLES, max_steps=STEPS):
     model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
     model, optimizer, scheduler, loader = accelerator.prepare(
-        model, model.optimizer, model.scheduler, DataLoader(SAMPLES, BATCH_SIZE, shuffle=True)
+        model, model.optimizer, model.scheduler, DataLoader(data, BATCH_SIZE, shuffle=shuffle)
     )
-    while accelerator.gossip.step < STEPS:
-        accelerator.backward(model.train()(**next(iter(loader)))["loss"])
+    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    while accelerator.gossip.step < max_steps:
+        accelerator.backward(model.train()(**next(batches))["loss"])
         optimizer.step()
         scheduler.step()
         optimizer.zero_grad()
@@ -161,20 +164,115 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
         assert Path("log.jsonl").read_text().count('"lr"') == 2 * 3
 
 
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(SAMPLES)
+
+
+class SizedStream(Stream):
+    def __len__(self):
+        return len(SAMPLES)
+
+
+def batches_by_member():
+    """Returns the training batches in the log, and deletes it."""
+    records = [json.loads(line) for line in Path("log.jsonl").read_text().splitlines()]
+    Path("log.jsonl").unlink()
+    return [[r["batch"] for r in records if "lr" in r and r["member"] == member] for member in range(2)]
+
+
+SEQUENTIAL = {"shuffle": False, "use_distributed_sampler": False}
+
+
 @pytest.mark.parametrize(
-    ("train", "sequential"),
+    ("train", "options"),
     [
         (with_trainer, {"train_sampling_strategy": "sequential"}),
-        (with_lightning, {"shuffle": False, "use_distributed_sampler": False}),
+        (with_trainer, {"data": Stream()}),
+        (with_trainer, {"data": SizedStream(), "gradient_accumulation_steps": 7}),
+        (with_accelerate, {"shuffle": False}),
+        (with_accelerate, {"shuffle": False, "data": Stream()}),
+        (with_lightning, SEQUENTIAL),
+        (with_lightning, {**SEQUENTIAL, "accumulate_grad_batches": 7, "limit_val_batches": 0}),
+        (with_lightning, {"shuffle": False, "data": Stream()}),
+        (with_lightning, {"loader": dict(enumerate(DataLoader(SAMPLES, BATCH_SIZE))).values()}),
     ],
 )
-def test_warns_about_fixed_data_order(train, sequential, tmp_path, monkeypatch):
-    def warns(options):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            run_member(train, {}, max_steps=1, **options)
-        return any("fixed order" in str(warning.message) for warning in caught)
+def test_shards_ordered_data_and_continues_after_restart(train, options, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "5 steps"})
+    per_step = options.get("gradient_accumulation_steps") or options.get("accumulate_grad_batches", 1)
+    # What Accelerate gives two DDP processes, for several epochs in a row.
+    epochs = BatchSampler(list(range(len(SAMPLES))) * 40, BATCH_SIZE, drop_last=False)
+    shards = [
+        [str(torch.stack([SAMPLES[i]["labels"] for i in batch])) for batch in BatchSamplerShard(epochs, 2, r)]
+        for r in range(2)
+    ]
+    for first, last in (0, 5), (5, 14):
+        gossamer.launch(run_member, 2, train, {}, max_steps=last, **options)
+        assert batches_by_member() == [shard[first * per_step : last * per_step] for shard in shards]
+
+
+def test_rejoining_member_does_not_replay_ordered_data(tmp_path, monkeypatch):
+    def supervise():
+        if os.environ["RANK"] == "1":
+            process = multiprocessing.get_context("fork").Process(
+                target=run_member, args=[with_accelerate, {3: signal.SIGKILL}], kwargs=options
+            )
+            process.start()
+            process.join()
+        run_member(with_accelerate, {}, **options)
 
     monkeypatch.chdir(tmp_path)
-    assert gossamer.launch(warns, 2, sequential) == [True, False]
-    assert gossamer.launch(warns, 2, {}) == [False, False]
+    options = {"shuffle": False, "max_steps": 9, "data": [{"labels": x} for x in torch.rand(200, 1)]}
+    gossamer.launch(supervise, 2)
+    first, second = batches_by_member()
+    assert len(second) > 3 and len({*first, *second}) == len(first) + len(second)
+
+
+@pytest.mark.parametrize("kind", ["generator", "distributed", "workers", "unsharded"])
+def test_custom_samplers(kind, tmp_path, monkeypatch):
+    def loader_of(member):
+        if kind == "generator":
+            return DataLoader(SAMPLES, 4, shuffle=True, generator=torch.Generator().manual_seed(1))
+        if kind == "distributed":
+            return DataLoader(SAMPLES, 4, sampler=DistributedSampler(SAMPLES, 2, member))
+        return DataLoader(SAMPLES, 4, num_workers=kind == "workers", persistent_workers=kind == "workers")
+
+    def run():
+        loader = loader_of(int(os.environ["RANK"]))
+        run_member(with_lightning, {}, max_steps=14, loader=loader, use_distributed_sampler=False)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "shard_data", kind != "unsharded")
+    gossamer.launch(run, 2)
+    batches = batches_by_member()
+    if kind == "generator":
+        assert not set(batches[0]) & set(batches[1])
+        return
+    for member in range(2):
+        loader, expected = loader_of(member), []
+        for epoch in range(2):
+            getattr(loader.sampler, "set_epoch", int)(epoch)
+            expected += [str(batch["labels"]) for batch in loader]
+        assert batches[member] == (expected[member::2] if kind == "workers" else expected[:14])
+
+
+def test_accelerate_evaluates_on_all_data(tmp_path, monkeypatch):
+    def train(model):
+        model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
+        loader = accelerator.prepare_data_loader(DataLoader(range(4)))
+        accelerator.prepare(model, model.optimizer)
+        assert [int(x) for x in loader] == [accelerator.gossip.rank, accelerator.gossip.rank + 2] * 2
+        for context in accelerator.averaged_model, torch.no_grad:
+            with context():
+                assert [int(x) for x in loader] == [0, 1, 2, 3]
+        model.eval()
+        assert [int(x) for x in loader] == [0, 1, 2, 3]
+        with pytest.raises(gossamer.ConfigError, match=r"call model\.train"):
+            for _ in loader:
+                accelerator.backward(model(**SAMPLES[0])["loss"])
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    gossamer.launch(run_member, 2, train, {})

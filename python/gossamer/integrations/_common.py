@@ -4,16 +4,18 @@ import contextlib
 import shutil
 import warnings
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
+from torch.utils.data import DistributedSampler
 
 from .. import _rng
 from .._replica import LocalHook
 from ..errors import ConfigError
 from ..gossip import Gossip
+from ._data import Shard, reseed, samplers_of
 
 # Names the per-peer state in a framework's checkpoint.
 PEER_STATE = "gossamer_peer_state"
@@ -25,7 +27,7 @@ class FrameworkGossip(Gossip):
     Args:
         model: The model, already on its device.
         settings: Arguments of ``Gossip``. ``out`` defaults to None, because the framework writes the results.
-            Elastic runs also need ``checkpoint_dir``.
+            Elastic runs also need ``checkpoint_dir``, and accept ``shard_data``.
         world_size: Number of processes over which the framework shards the data.
         sharding_remedy: What to do if that is not the number of processes in the run.
 
@@ -40,6 +42,7 @@ class FrameworkGossip(Gossip):
             raise ConfigError("set gradient accumulation in the framework, not in Gossamer's settings")
         arguments: dict[str, Any] = {"out": None, **settings}
         checkpoint_dir = arguments.pop("checkpoint_dir", None)
+        self._shard_data = arguments.pop("shard_data", True)
         super().__init__(model, **arguments)
         with self._comm.worker(recoverable=False) as worker:
             self.elastic = worker.elastic
@@ -69,6 +72,24 @@ class FrameworkGossip(Gossip):
         """Returns a seed offset that gives each elastic member a new data order whenever it starts."""
         return zlib.crc32(f"{self.node_rank} {self.step}".encode())
 
+    def divide_data(self, loader: Any, batches_per_step: Callable[[], int]) -> Callable[[], Shard] | None:
+        """Gives this elastic member its own part of a data loader. Call it once per loader.
+
+        Args:
+            loader: Any iterable of batches. If it samples at random, it is reseeded.
+            batches_per_step: Returns how many of its batches one optimizer step consumes.
+
+        Returns:
+            For a loader that must be sharded, a function that returns the batches from the current step on.
+        """
+        sampler = (samplers_of(loader) or [None])[-1]
+        if reseed(sampler, self.data_seed()) or not self._shard_data:
+            return None
+        index, count = self.node_rank, self.num_nodes
+        if isinstance(sampler, DistributedSampler) and sampler.num_replicas > self.world_size // count:
+            index, count = 0, 1  # the script has sharded it, so only the position is missing
+        return lambda: Shard(self.step * batches_per_step() * count + index, count)
+
     def require_for_elastic(self, settings: Mapping[str, object]) -> None:
         """Raises ConfigError unless each of the named framework settings is in effect."""
         if missing := [name for name, in_effect in settings.items() if not in_effect]:
@@ -82,6 +103,11 @@ class FrameworkGossip(Gossip):
 
     def _check_training_loop(self) -> None:
         """Accepts the framework's loop, which a plain ``join()`` rejects."""
+
+    @property
+    def is_averaged(self) -> bool:
+        """Whether the script is inside ``averaged_model()``."""
+        return self._replica.is_averaged
 
     @property
     def has_peer_state(self) -> bool:
@@ -133,20 +159,9 @@ class FrameworkGossip(Gossip):
         if self.mixes_models:
             self.warn(f"{feature} makes all peers wait for each other in every step; {remedy}")
 
-    def warn_about_fixed_data_order(self) -> None:
-        """Reports a data loader that ``data_seed()`` does not affect.
-
-        The check for identical gradients would miss this in a model with dropout.
-        """
-        self.warn(
-            "the training data is streamed or has a fixed order, and the framework does not shard it between "
-            "elastic members, so they may all train on the same batches; use a map-style data set with random "
-            "sampling, or shuffle with a seed that differs for each member and restart"
-        )
-
     def warn_if_local(self, message: str) -> None:
         """Warns if the model currently has this peer's own weights instead of the average."""
-        if self.active and self.mixes_models and self._steps_taken and not self._replica.is_averaged:
+        if self.active and self.mixes_models and self._steps_taken and not self.is_averaged:
             self.warn(message)
 
     def warn_on_local_export(self, module: nn.Module, message: str) -> None:

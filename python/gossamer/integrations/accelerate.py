@@ -2,17 +2,21 @@
 
 import contextlib
 import shutil
-from collections.abc import Iterator, Mapping
+import weakref
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
 from accelerate import Accelerator
-from accelerate.data_loader import DataLoaderDispatcher, SeedableRandomSampler
+from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import DDPCommunicationHookType
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 from ..errors import ConfigError, PeerLostError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+from ._data import shard_in_place
 
 __all__ = ["GossipAccelerator"]
 
@@ -39,6 +43,8 @@ class GossipAccelerator(Accelerator):
         self._trained_models: list[nn.Module] = []
         self._joined_models = 0
         self._preparing = False
+        self._divided_loaders: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._evaluation_loops = 0  # in progress outside averaged_model()
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self, gossip)
 
@@ -52,8 +58,14 @@ class GossipAccelerator(Accelerator):
         self._join()
         for loader in self._dataloaders:
             check_data_loader(self.gossip, loader)
-        if self.gossip and self.gossip.active and self.gossip.elastic:
-            self._prepare_elastic(self.gossip)
+        self._prepare_elastic()
+        return prepared
+
+    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+        """Prepares a data loader. In an elastic run, each member trains on its own part of it."""
+        prepared = super().prepare_data_loader(*args, **kwargs)
+        if not self._preparing:
+            self._prepare_elastic()
         return prepared
 
     def prepare_model(
@@ -66,6 +78,7 @@ class GossipAccelerator(Accelerator):
             self._trained_models.append(prepared)
         if not self._preparing:
             self._join()
+            self._prepare_elastic()
         return prepared
 
     def _join(self) -> None:
@@ -90,7 +103,10 @@ class GossipAccelerator(Accelerator):
                 "`with accelerator.averaged_model():` or after accelerator.end_training()",
             )
 
-    def _prepare_elastic(self, gossip: FrameworkGossip) -> None:
+    def _prepare_elastic(self) -> None:
+        gossip = self.gossip
+        if not (gossip and gossip.active and gossip.elastic):
+            return
         # Accelerate would step a scheduler once per process, which a joining node could not catch up with.
         repeats = self.num_processes > 1 and self.step_scheduler_with_optimizer and not self.split_batches
         gossip.require_for_elastic(
@@ -98,7 +114,26 @@ class GossipAccelerator(Accelerator):
         )
         self._register_state(gossip)
         for loader in self._dataloaders:
-            reseed_data_loader(gossip, loader)
+            if loader not in self._divided_loaders:
+                self._divided_loaders.add(loader)
+                divide_data(gossip, self, loader, lambda: self.gradient_accumulation_steps, self._unsharded)
+
+    def _unsharded(self, loader: Iterable[Any]) -> Iterator[Any] | None:
+        """Returns all batches if the script is evaluating. ``prepare()`` does not know a loader's purpose."""
+        gossip = self.gossip
+        if not (gossip and gossip.active) or gossip.is_averaged:
+            return iter(loader)
+        modules = (module for model in self._trained_models for module in model.modules())
+        if torch.is_grad_enabled() and any(module.training for module in modules):
+            return None
+        return self._evaluation_loop(loader)
+
+    def _evaluation_loop(self, loader: Iterable[Any]) -> Iterator[Any]:
+        self._evaluation_loops += 1
+        try:
+            yield from loader
+        finally:
+            self._evaluation_loops -= 1
 
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
@@ -115,7 +150,17 @@ class GossipAccelerator(Accelerator):
         return no_sync(self.gossip)
 
     def backward(self, loss: Tensor, **kwargs: Any) -> None:
-        """Runs the backward pass and records the loss."""
+        """Runs the backward pass and records the loss.
+
+        Raises:
+            ConfigError: An elastic member is training on data that was not sharded.
+        """
+        if self._evaluation_loops:
+            raise ConfigError(
+                "a loop over a data loader started in evaluation mode or under no_grad(), so it yields the "
+                "same batches on all elastic members; call model.train() before the training loop, and "
+                "evaluate inside `with accelerator.averaged_model():`"
+            )
         if self.gossip and self.gossip.active:
             self.gossip.attach(*self._optimizers)
             self.gossip.log_loss(loss)
@@ -209,14 +254,26 @@ def settings_for(accelerator: Accelerator, settings: Mapping[str, Any] | None) -
     return result
 
 
-def reseed_data_loader(gossip: FrameworkGossip, loader: Any) -> None:
-    """Gives an elastic member its own data order. Samplers that use the global generator already have one."""
-    batches = getattr(loader, "batch_sampler", None)
-    sampler: Any = getattr(getattr(batches, "batch_sampler", batches), "sampler", None)
-    if isinstance(sampler, SeedableRandomSampler):
-        sampler.initial_seed = (sampler.initial_seed + gossip.data_seed()) % 2**63
-    elif generator := getattr(sampler, "generator", None):
-        generator.manual_seed((generator.initial_seed() + gossip.data_seed()) % 2**63)
+def divide_data(
+    gossip: FrameworkGossip,
+    accelerator: Accelerator,
+    loader: Any,
+    accumulation_steps: Callable[[], int],
+    bypass: Callable[[Iterable[Any]], Iterator[Any] | None] = lambda _: None,
+) -> None:
+    """Gives an elastic member its own part of a data loader. See ``shard_in_place()`` for ``bypass``."""
+    base = getattr(loader, "base_dataloader", loader)
+    # A dispatcher fetches the batches of all processes from one loader.
+    dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
+    fetches = accelerator.num_processes if dispatches else 1
+    if not (shard := gossip.divide_data(base, lambda: fetches * accumulation_steps())):
+        return
+    if not isinstance(base, DataLoader):
+        raise ConfigError(
+            f"cannot shard a {type(base).__name__} between elastic members; use a DataLoader, or give each "
+            "member its own data and add the setting shard_data=False"
+        )
+    shard_in_place(base, shard, bypass)
 
 
 def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:

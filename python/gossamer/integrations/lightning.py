@@ -1,6 +1,7 @@
 """Decentralized training with PyTorch Lightning."""
 
 import contextlib
+import copy
 import inspect
 import os
 import shutil
@@ -14,11 +15,12 @@ from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
-from torch.utils.data import DistributedSampler, IterableDataset, SequentialSampler
+from torch.utils.data import DataLoader, DistributedSampler
 
 from .._peer import StrPath
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+from ._data import ShardedBatches, samplers_of, shard_in_place
 
 __all__ = ["GossipStrategy"]
 
@@ -111,6 +113,26 @@ class GossipStrategy(DDPStrategy):
         if (gossip := self._running) and gossip.elastic:
             arguments["seed"] = int(os.environ.get("PL_GLOBAL_SEED", 0)) + gossip.data_seed()
         return arguments
+
+    def process_dataloader(self, dataloader: Any) -> Any:
+        """Gives an elastic member its own part of the training data."""
+        gossip = self._running
+        trainer: Any = gossip and gossip.model.trainer
+        if not (gossip and gossip.elastic and trainer.training):
+            return dataloader
+        seed = self.distributed_sampler_kwargs["seed"]
+        if any(
+            isinstance(s, DistributedSampler) and s.shuffle and s.seed == seed
+            for s in samplers_of(dataloader)
+        ):
+            return dataloader
+        if not (shard := gossip.divide_data(dataloader, lambda: trainer.accumulate_grad_batches)):
+            return dataloader
+        if not isinstance(dataloader, DataLoader):
+            return ShardedBatches(dataloader, shard, [dataloader])
+        dataloader = copy.copy(dataloader)  # the script may also validate with it
+        shard_in_place(dataloader, shard)
+        return dataloader
 
     def block_backward_sync(self) -> Any:
         """Suspends gradient reduction during gradient accumulation."""
@@ -209,12 +231,6 @@ class _RunCallback(Callback):
         self._strategy = strategy
         self._logged_step = 0
 
-    def on_train_start(self, trainer: Any, pl_module: Any) -> None:
-        if (gossip := self._strategy._running) and gossip.elastic:
-            seed = self._strategy.distributed_sampler_kwargs["seed"]
-            if any(_has_fixed_order(loader, seed) for loader in trainer.fit_loop._combined_loader.flattened):
-                gossip.warn_about_fixed_data_order()
-
     def on_validation_start(self, trainer: Trainer, pl_module: Any) -> None:
         self._strategy._average_callback_models()
         self._strategy._validation.enter_context(averaged(self._strategy.gossip))
@@ -242,16 +258,6 @@ class _RunCallback(Callback):
         # Leaving first releases the neighbours, and keeps an emergency checkpoint from waiting for them.
         if self._strategy.gossip:
             self._strategy.gossip.abort(exception)
-
-
-def _has_fixed_order(loader: Any, seed: int) -> bool:
-    """Returns whether a data loader ignores an elastic member's seed."""
-    sampler = getattr(getattr(loader, "batch_sampler", loader), "sampler", None)
-    if isinstance(sampler, DistributedSampler):
-        return not sampler.shuffle or sampler.seed != seed
-    return isinstance(sampler, SequentialSampler) or isinstance(
-        getattr(loader, "dataset", None), IterableDataset
-    )
 
 
 def _set_global_step(trainer: Any, step: int) -> None:

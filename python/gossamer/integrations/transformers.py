@@ -6,13 +6,12 @@ from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
-from torch.utils.data import IterableDataset
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
 
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
-from .accelerate import check_data_loader, reseed_data_loader, settings_for
+from .accelerate import check_data_loader, divide_data, settings_for
 
 __all__ = ["GossipTrainer"]
 
@@ -154,10 +153,8 @@ class _RunCallback(TrainerCallback):
                 }
             )
             gossip.register_schedulers([objects["lr_scheduler"]])
-            reseed_data_loader(gossip, objects["train_dataloader"])
-            shuffled = args.train_sampling_strategy in ("random", "group_by_length")
-            if not shuffled or isinstance(trainer.train_dataset, IterableDataset):
-                gossip.warn_about_fixed_data_order()
+            loader = objects["train_dataloader"]
+            divide_data(gossip, trainer.accelerator, loader, lambda: args.gradient_accumulation_steps)
             self.on_step_end(args, state, control)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:

@@ -1,0 +1,136 @@
+"""Gives each member of an elastic run its own training data.
+
+Every member is a separate framework job, so the framework shards the data only within a member.
+"""
+
+import copy
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+
+@dataclass(frozen=True)
+class Shard:
+    """Selects every ``stride``-th batch from ``start`` on, counting through all epochs."""
+
+    start: int
+    stride: int
+
+
+class ShardedBatches:
+    """A member's part of a sequence of batches that is the same on all members.
+
+    An iteration yields as many batches as one epoch of the source, and so spans several of its epochs. The
+    length therefore stays the one from which the framework has computed the number of epochs.
+
+    Args:
+        source: A batch sampler, or the batches themselves. Its attributes remain accessible.
+        shard: Called at the start of each iteration.
+        seeded: The objects whose ``set_epoch()``, if they have one, determines the order of ``source``.
+        exact_length: Whether ``len(source)`` is reliable. That of a stream may be an estimate.
+    """
+
+    def __init__(
+        self, source: Any, shard: Callable[[], Shard], seeded: Iterable[Any], exact_length: bool = False
+    ) -> None:
+        self._source, self._shard, self._seeded = source, shard, list(seeded)
+        self._epoch_length = len(source) if exact_length else 0  # 0 if unknown
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._source, name)
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def __iter__(self) -> Iterator[Any]:
+        shard = self._shard()
+        epoch, wanted, served = 0, shard.start, 0
+        length = _length_of(self._source)
+        while True:
+            if self._epoch_length:
+                skipped, wanted = divmod(wanted, self._epoch_length)
+                epoch += skipped
+            for value in self._seeded:
+                if hasattr(value, "set_epoch"):
+                    value.set_epoch(epoch)
+            count = 0
+            for count, batch in enumerate(self._source, 1):
+                if count - 1 == wanted:
+                    yield batch
+                    wanted, served = wanted + shard.stride, served + 1
+                    if served == length:
+                        return
+            self._epoch_length, length = count, length or count
+            if count == 0 or served >= length:
+                return
+            epoch, wanted = epoch + 1, wanted - count
+
+
+def samplers_of(loader: Any) -> list[Any]:
+    """Returns a data loader's nested samplers, from the outermost to the one that determines the order."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return []
+    samplers: list[Any] = [loader]
+    while True:
+        nested = (getattr(samplers[-1], name, None) for name in ("batch_sampler", "sampler"))
+        if (inner := next((value for value in nested if value is not None), None)) is None:
+            return samplers[1:]
+        samplers.append(inner)
+
+
+def reseed(sampler: Any, offset: int) -> bool:
+    """Adds ``offset`` to the seed of a random sampler. Returns False for any other sampler."""
+    generator = getattr(sampler, "generator", False)
+    if generator is not None and not isinstance(generator, torch.Generator):
+        return False
+    if hasattr(sampler, "initial_seed"):  # Accelerate's sampler reseeds its generator in every epoch
+        sampler.initial_seed = (sampler.initial_seed + offset) % 2**63
+        return True
+    if generator is None:  # the script may still give the global generator the same seed on all members
+        generator = sampler.generator = torch.Generator(torch.get_default_device())
+        generator.manual_seed(torch.initial_seed())
+    generator.manual_seed((generator.initial_seed() + offset) % 2**63)
+    return True
+
+
+def shard_in_place(
+    loader: DataLoader[Any],
+    shard: Callable[[], Shard],
+    bypass: Callable[[Iterable[Any]], Iterator[Any] | None] = lambda _: None,
+) -> None:
+    """Makes a data loader yield only one member's batches, without changing its attributes or base class.
+
+    Args:
+        loader: The data loader. Its sampler and data set are not modified.
+        shard: Called at the start of each iteration.
+        bypass: Receives the unsharded loader at the start of each iteration, and may return an iterator to
+            use instead.
+    """
+    vars(loader)["_iterator"] = None  # persistent workers must not be shared with the copy
+    whole = copy.copy(loader)
+    stream = None
+    if samplers := samplers_of(loader):  # skips indices, so the batches of other members are not loaded
+        name = "sampler" if loader.batch_sampler is None else "batch_sampler"
+        vars(loader)[name] = ShardedBatches(samplers[0], shard, samplers, _length_of(samplers[0]) > 0)
+    else:
+        stream = ShardedBatches(whole, shard, [loader.dataset])
+
+    class Sharded(type(loader)):  # type: ignore[misc]
+        def __iter__(self) -> Iterator[Any]:
+            if (batches := bypass(whole)) is not None:
+                return batches
+            return super().__iter__() if stream is None else iter(stream)
+
+    loader.__class__ = Sharded
+
+
+def _length_of(source: Any) -> int:
+    try:
+        return len(source)
+    except (TypeError, NotImplementedError):
+        return 0

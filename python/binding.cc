@@ -529,8 +529,9 @@ void bind_training(nb::class_<PythonWorker>& type) {
   type.def("check_model", blocking(&Worker::check_model));
   type.def("accept_model", blocking(&Worker::accept_model));
   type.def("reanchor", blocking(&Worker::reanchor));
-  type.def("finish",
-           [](Self self, double lr) { self.call([&](Worker& worker) { return worker.finish(lr); }); });
+  type.def("finish", [](Self self, double lr) {
+    self.call([&](Worker& worker) { return finish_script(worker, lr); });
+  });
   type.def("drain_checkpoint", [](Self self) {
     self.call([](Worker& worker) -> Result<> {
       worker.drain_checkpoint();

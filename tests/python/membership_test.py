@@ -5,13 +5,16 @@ import ctypes
 import json
 import multiprocessing
 import os
+import signal
 import socket
 import subprocess
 import sys
 import time
+import warnings
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import torch
 from torch.nn.parallel import DistributedDataParallel
 from training import adamw, assert_close, assert_identical, flat, join, mlp, rank, sgd, train
@@ -219,6 +222,75 @@ def test_partitioned_minority_rejoins(job, site_of, majority):
     for peer in set(ranks) - set(majority):
         assert not any(step in steps_of_majority for step, _ in history(peer)), "both sides kept training"
     assert incidents("quorum_loss")
+
+
+def is_stopped(process):
+    return read(f"/proc/{process.pid}/stat").rpartition(") ")[2].startswith("T")
+
+
+@pytest.mark.parametrize("moment", ["others training", "others finished", "averaging"])
+def test_eviction_during_finish(job, moment):
+    """Peer 0, which would write the results, is suspended until the others have evicted it."""
+
+    def suspend():
+        if rank() == 0 and not Path("suspended").exists():
+            Path("suspended").touch()
+            signal.raise_signal(signal.SIGSTOP)
+        return 0.0
+
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = gossamer.join(
+            model,
+            optimizer,
+            "d-psgd",
+            out="out",
+            evaluate=suspend if moment == "averaging" else None,
+            membership={"mode": "elastic"},
+            timeouts={"heartbeat": "4 s", "heartbeat_interval": "200 ms"},
+        )
+        train(model, optimizer, 3)
+        gossip.barrier()
+        if moment != "averaging":
+            suspend()
+        if moment == "others training" and rank() != 0:
+            gossip.barrier()  # ends with the eviction
+            Path("evicted").touch()
+            while not incidents("join"):
+                train(model, optimizer, 1)
+        before = flat(model)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            gossip.finish()
+        warned = any("keeps its own model" in str(warning.message) for warning in caught)
+        assert gossip.step >= 3 and not gossip.active
+        torch.save({"before": before, "model": flat(model), "warned": warned}, f"result-{rank()}")
+
+    def exported(stem):
+        model = mlp()
+        safetensors.torch.load_model(model, f"out/{stem}.safetensors")
+        return flat(model)
+
+    job.function = run
+    job.start(0, 1, 2, peers=3)
+    wait_until(lambda: is_stopped(job.processes[0]))
+    if moment == "others training":
+        wait_until(Path("evicted").exists)
+    else:
+        wait_until(lambda: not job.processes[1].is_alive() and not job.processes[2].is_alive())
+    os.kill(job.processes[0].pid, signal.SIGCONT)
+    assert job.exit_codes() == [0, 0, 0]
+
+    evicted, *others = [torch.load(f"result-{peer}") for peer in range(3)]
+    assert evicted["warned"] == (moment != "others training") and not others[0]["warned"]
+    assert_identical(exported("model"), others[0]["model"])
+    if evicted["warned"]:
+        assert_identical(evicted["model"], evicted["before"])
+        assert_identical(exported("model-0"), evicted["before"])
+        assert list(Path("out/checkpoints").glob("3/peer-0*.safetensors"))
+    else:
+        assert_identical(evicted["model"], others[0]["model"])
 
 
 def test_node_is_replaced_as_one_member(job):

@@ -3,12 +3,13 @@
 #include <utility>
 
 #include "gossip/mixers/mixers.h"
+#include "gossip/outer_momentum.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
 
-class OuterOptimizer final : public Mixer {
+class OuterOptimizer final : public Mixer, public OuterMomentum {
  public:
   OuterOptimizer(std::unique_ptr<Mixer> inner, const OuterOptions& options, const MixerSetup& setup,
                  bool trainer_waits)
@@ -61,7 +62,7 @@ class OuterOptimizer final : public Mixer {
     if (!mixed) return mixed;
     if (mixed->a != 0) blend(stream, mixed->a, sent, 1, add, 1, add);
     const std::span<float> slow = slow_.span(), momentum = momentum_.span();
-    const float beta = static_cast<float>(options_.momentum_in(info.round)),
+    const float beta = static_cast<float>(options_.momentum_in(earlier_rounds_ + info.round)),
                 pull = static_cast<float>(options_.pull);
     const bool initialized = std::exchange(started_, true);
     const bool use_momentum = initialized && !momentum.empty();
@@ -82,6 +83,7 @@ class OuterOptimizer final : public Mixer {
     return inner_->replica(peer, which);
   }
 
+  std::span<float> momentum() override { return started_ ? momentum_.span() : std::span<float>(); }
   void save(Writer& writer) const override {
     writer.put<std::uint8_t>(started_);
     save_vector(setup_, writer, slow_);

@@ -13,13 +13,14 @@
 #include "gossip/algorithms.h"
 #include "gossip/direct_all_reduce.h"
 #include "gossip/mixers/mixers.h"
+#include "gossip/outer_momentum.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
 
 // The outer optimizer. Subclasses add the communication.
-class Diloco : public Mixer {
+class Diloco : public Mixer, public OuterMomentum {
  public:
   explicit Diloco(const MixerSetup& setup)
       : setup_(setup),
@@ -32,6 +33,7 @@ class Diloco : public Mixer {
     copy(setup_, common, slow_.span());
     started_ = true;
   }
+  std::span<float> momentum() override { return started_ ? momentum_.span() : std::span<float>(); }
   void save(Writer& writer) const override {
     writer.put<std::uint8_t>(started_);
     save_vector(setup_, writer, slow_);
@@ -54,7 +56,8 @@ class Diloco : public Mixer {
 
   void outer_step(Stream& stream, Round round, std::span<const float> displacement) {
     const OuterOptions& outer = setup_.outer;
-    const auto lr = static_cast<float>(outer.lr), beta = static_cast<float>(outer.momentum_in(round));
+    const auto lr = static_cast<float>(outer.lr),
+               beta = static_cast<float>(outer.momentum_in(earlier_rounds_ + round));
     const std::span<float> slow = slow_.span(), momentum = momentum_.span();
     if (momentum.empty()) return axpy(stream, lr, displacement, slow);
     const WeightedVector velocity[] = {{beta, momentum}, {lr, displacement}};

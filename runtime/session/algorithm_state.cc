@@ -4,8 +4,10 @@
 
 #include <map>
 
+#include "kernels/vector.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/model_broadcast.h"
+#include "runtime/session/momentum_checkpoint.h"
 
 namespace gossamer {
 namespace {
@@ -48,7 +50,12 @@ std::vector<ConfigField> AlgorithmState::fingerprint(PeerId rank) const {
 }
 
 Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
-  if (from.text() != kStateFormat && from.ok())
+  const std::string format = from.text();
+  if (format == kMomentumFormat)
+    return fail(
+        Errc::invalid_argument,
+        "the state was saved by an elastic run; use membership.mode: elastic, or load only the model");
+  if (format != kStateFormat && from.ok())
     return fail(Errc::invalid_argument,
                 "the algorithm state was saved by an incompatible Gossamer version; load only the model");
   std::map<std::string, std::pair<std::string, std::string>> fields;  // saved and current value
@@ -132,6 +139,9 @@ Result<> AlgorithmState::reanchor() {
       exchange_.discard_pending();
       GOSSAMER_TRY(data_.mixers().reset());
       engine.set_buckets(data_.mixers().groups(), engine.next_round(), engine.stats());
+    } else {  // an elastic run may have loaded its momentum
+      for (const auto& [offset, optimizer] : data_.mixers().outer_optimizers())
+        clear(data_.stream(), optimizer->momentum());
     }
     if (equal && data_.model().is_flat()) engine.start(data_.model().flat());
     GOSSAMER_TRY(data_.stream().finish());

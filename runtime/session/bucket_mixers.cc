@@ -34,6 +34,7 @@ Result<> BucketMixers::reset() {
   fused_.clear();
   mixers_.clear();
   chunks_.clear();
+  outer_optimizers_.clear();
   const auto scratch = std::make_shared<ScratchPool>();
   if (buffers_.preallocates(world_.stream->kind()))
     for (const std::size_t size : buffers_.temporaries())
@@ -45,6 +46,8 @@ Result<> BucketMixers::reset() {
     const auto make = [&](const Bucket& chunk) {
       setup.layout = &chunk.layout;
       auto mixer = compose_mixer(options_, setup);
+      if (auto* const outer = mixer ? dynamic_cast<OuterMomentum*>(mixer->get()) : nullptr)
+        outer_optimizers_[bucket.offset + chunk.offset] = outer;
       if (mixer && world_.wrap_mixer) *mixer = world_.wrap_mixer(std::move(*mixer), chunk, chunks_.size());
       if (mixer) chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), mixer->get()});
       return mixer;

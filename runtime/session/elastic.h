@@ -49,6 +49,7 @@ class Elastic {
   Result<> serve_state(VectorView model, const std::function<Result<>()>& check_model);
   // Sets the step count at round 0, which is not zero after resuming from the averaged model.
   void set_base_step(std::uint64_t step) { base_step_ = step; }
+  std::uint64_t base_step() const { return base_step_; }
 
   struct Message {
     PeerId to = 0;

@@ -11,6 +11,7 @@
 #include "runtime/session/bucket_tuner.h"
 #include "runtime/session/handshake.h"
 #include "runtime/session/memory_check.h"
+#include "runtime/session/momentum_checkpoint.h"
 #include "runtime/session/transport_log.h"
 #include "runtime/session/watchdog.h"
 
@@ -280,8 +281,8 @@ class PeerSession final : public Session {
   }
 
   Result<> save(Vector model, double lr, Writer& to) override {
+    if (peers_.is_elastic()) return save_momentum(options_.exchange, layout_, data_, to);
     GOSSAMER_TRY(check_step_call("save()", model));
-    GOSSAMER_TRY(require_fixed("saving the algorithm state"));
     const StreamGuard stream(data_, model);
     const CallChecker::Scope call(calls_, "save()");
     data_.set_model(model.view());
@@ -294,11 +295,11 @@ class PeerSession final : public Session {
 
   Result<> load(Reader& from) override {
     GOSSAMER_TRY(require(SessionStage::training, "load()"));
-    GOSSAMER_TRY(require_fixed("loading the algorithm state"));
-    if (!state_.is_initial())
+    if (!state_.is_initial() || joining())
       return fail(Errc::invalid_argument,
                   "the algorithm state can be loaded only once, before the first step");
     const CallChecker::Scope call(calls_, "load()");
+    if (peers_.is_elastic()) return load_momentum(options_.exchange, layout_, data_, collectives_, from);
     GOSSAMER_TRY_ASSIGN(const auto saved, state_.load(rank(), from));
     position_.step = saved.step;
     schedule_.local_steps = saved.local_steps;
@@ -319,7 +320,9 @@ class PeerSession final : public Session {
     GOSSAMER_TRY(data_.accept_model(model.view(), step.value_or(position_.step) > 0));
     GOSSAMER_TRY(state_.reanchor());
     position_.step = step.value_or(position_.step);
-    if (peers_.elastic()) peers_.elastic()->set_base_step(position_.step);
+    if (!peers_.elastic()) return {};
+    peers_.elastic()->set_base_step(position_.step);
+    continue_momentum_warmup(options_.exchange, data_, position_.step);
     return {};
   }
 
@@ -479,6 +482,7 @@ class PeerSession final : public Session {
                   fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
                               "making progress, or increase timeouts.join",
                               seconds(timeout)));
+    continue_momentum_warmup(options_.exchange, data_, elastic.base_step());
     peers_.notify(
         {Event::Kind::joined, rank(),
          fmt::format("member of view {} from round {} on", elastic.view().number, data_.stats().next_round)});

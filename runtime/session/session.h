@@ -281,10 +281,10 @@ class Session {
 
   // Collective. Calls flush() and serializes the algorithm state (round, replicas, residuals, trackers) with
   // a configuration fingerprint. The caller saves the model and the optimizer. In sync mode, a resumed run is
-  // bitwise identical to an uninterrupted one. Requires fixed membership.
+  // bitwise identical to an uninterrupted one. An elastic peer saves only its outer momentum, on its own.
   virtual Result<> save(Vector model, double lr, Writer& to) = 0;
-  // Collective, between start() and the first step. Restores this peer's state from save(). State from a
-  // different rank or configuration is rejected with invalid_argument and has no effect; use reanchor().
+  // Collective, between start() and the first step. Restores save()'s output, or rejects that of another rank
+  // or configuration with invalid_argument. Elastic runs call it after reanchor(), and average the momenta.
   virtual Result<> load(Reader& from) = 0;
 
   // Sends an application message. In an elastic run, messages to failed peers are dropped.

@@ -318,17 +318,13 @@ Result<> Worker::reanchor() { return session_->reanchor(model()); }
 
 Result<> Worker::save_algorithm_state(Writer& to) {
   to.put(steps_);
-  if (elastic()) return {};  // the algorithm state is only valid for the current members
   return session_->save(model(), last_lr_.value_or(0), to);
 }
 
 Result<> Worker::load_algorithm_state(Reader& from) {
   const auto step = from.get<std::uint64_t>();
-  if (!elastic() && from.ok() && from.left() == 0)
-    return fail(
-        Errc::invalid_argument,
-        "the state was saved by an elastic run; use membership.mode: elastic, or load only the model");
-  GOSSAMER_TRY(elastic() ? session_->reanchor(model(), step) : session_->load(from));
+  if (elastic()) GOSSAMER_TRY(session_->reanchor(model(), step));
+  GOSSAMER_TRY(session_->load(from));
   set_step(step);
   return start_clocks();
 }
@@ -379,6 +375,10 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
 Result<> Worker::restore_algorithm(const ResumePoint& point) {
   Reader algorithm(point.file.algorithm());
   GOSSAMER_TRY(point.exact ? load_algorithm_state(algorithm) : session_->reanchor(model(), steps_));
+  if (elastic() && point.manifest.settings == describe_run().settings) {
+    algorithm.get<std::uint64_t>();  // the step at which this file was saved
+    GOSSAMER_TRY(session_->load(algorithm));
+  }
   GOSSAMER_TRY(accept_model());
   const std::uint64_t total = options_.reporter.length.steps;
   if (is_root()) log_.info("resuming from step {}{}", steps_, total > 0 ? fmt::format(" of {}", total) : "");
@@ -431,7 +431,7 @@ Result<> Worker::write_state(StateFileWriter& file) {
   GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(true));
   const Result<> status = file.write(state, counters.view(), device_stream());
   state_->release();
-  if (!status || elastic()) return status;
+  GOSSAMER_TRY(status);
   Writer algorithm(file);
   return save_algorithm_state(algorithm);
 }

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from training import adamw, assert_close, assert_identical, flat, join, loss_of, mlp, raises, rank, train
+from training import adamw, assert_close, assert_identical, flat, join, loss_of, mlp, raises, rank, sgd, train
 
 import gossamer
 from gossamer import launch
@@ -368,6 +368,72 @@ def test_state_dict_round_trip(recipe):
             return job.gossip.state_dict(), flat(job.model)
 
     launch(run, 2, launch(run, 2, None))
+
+
+OUTER = {"lr": 0.7, "momentum": 0.9, "nesterov": True, "warmup": 4}
+OUTER_RECIPES = {
+    "all-reduce": {"algorithm": "diloco"},
+    "gossip": {"algorithm": "diloco", "topology": "ring"},
+    "wrapper": {"algorithm": "d-psgd", "topology": "complete"},
+}
+
+
+@pytest.mark.parametrize(
+    ("recipe", "restart"),
+    [
+        *((recipe, "same") for recipe in OUTER_RECIPES),
+        ("all-reduce", "lost disk"),
+        ("all-reduce", "more peers"),
+        ("all-reduce", "state_dict"),
+    ],
+)
+def test_resume_keeps_outer_momentum(recipe, restart):
+    """Constant gradients make the mean model follow SGD with Nesterov momentum on any graph."""
+
+    def run(steps, states):
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = join(
+            model,
+            optimizer,
+            **OUTER_RECIPES[recipe],
+            compression=None,
+            overlap="none",
+            outer=OUTER,
+            synchronization={"local_steps": 2},
+            buffer_mib=1e-4,
+            membership={"mode": "elastic"},
+        )
+        directory = f"disk-{rank()}" if restart == "lost disk" else "checkpoints"
+        if states:
+            gossip.load_state_dict(states[rank()])
+        else:
+            gossip.resume(directory)
+        weight = 1 + rank() - (gossip.world_size - 1) / 2  # 1 on average
+        while gossip.step < steps:
+            optimizer.zero_grad()
+            (weight * torch.nn.utils.parameters_to_vector(model.parameters()) @ gradient).backward()
+            optimizer.step()
+        gossip.save(directory)
+        state = gossip.state_dict()
+        gossip.finish()
+        return state, flat(model)
+
+    expected = flat(mlp())
+    gradient = torch.linspace(-1, 1, len(expected))
+    outer = torch.optim.SGD([expected], OUTER["lr"], OUTER["momentum"], nesterov=True)
+    for exchange in range(1, 7):
+        outer.param_groups[0]["momentum"] = OUTER["momentum"] * min(1, exchange / OUTER["warmup"])
+        expected.grad = 2 * 0.1 * gradient
+        outer.step()
+
+    peers = 4 if recipe == "gossip" else 2
+    states, _ = zip(*launch(run, peers, 4, None), strict=True)
+    if restart == "lost disk":
+        shutil.rmtree("disk-0")
+    peers += restart == "more peers"
+    for _, weights in launch(run, peers, 12, states if restart == "state_dict" else None):
+        assert_close(weights, expected, atol=1e-5)
 
 
 RESTARTED = """

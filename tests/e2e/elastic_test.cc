@@ -420,15 +420,23 @@ TEST_F(ElasticCheckpoints, DoNotWaitForFinishedPeers) {
   expect_end();
 }
 
+// Only models that are a few steps apart are averaged, so the steps are slow compared with the signals.
 TEST_F(ElasticCheckpoints, IncludeAllPeersAfterStaggeredStop) {
-  start({"membership.restarts=0"});
-  ASSERT_TRUE(wait_for_step(15)) << run_->err();
+  start({"membership.restarts=0", "trainer.min_step_time=500 ms"});
+  ASSERT_TRUE(wait_for_step(5)) << run_->err();
+  std::vector<pid_t> processes;
+  for (std::size_t rank = 0; rank < kPeers; ++rank) processes.push_back(peer_process(out(), rank));
   for (std::size_t rank = kPeers; rank-- > 0;) {
-    if (const pid_t peer = peer_process(out(), rank); peer > 0) ::kill(peer, SIGTERM);
-    std::this_thread::sleep_for(std::chrono::milliseconds(100));
+    ASSERT_GT(processes[rank], 0) << run_->err();
+    ::kill(processes[rank], SIGTERM);
+    if (rank != kPeers - 2) continue;
+    // The remaining peers continue without the first two.
+    ASSERT_TRUE(eventually(kTimeout, [&] { return count(run_->err(), "exited with code 130") >= 2; }))
+        << run_->err();
   }
   const std::string end = run_->wait().err;
-  const ProcessResult resumed = gossamer({"run", out(), "--resume"}, scratch_);
+  const ProcessResult resumed =
+      gossamer(with({"run", out(), "--resume"}, {"trainer.min_step_time=0 s"}), scratch_);
   EXPECT_EQ(resumed.code, 0) << resumed.err;
   EXPECT_NE(resumed.err.find("starting from the average of 8 saved models"), std::string::npos)
       << end << resumed.err;

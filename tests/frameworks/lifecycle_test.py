@@ -4,6 +4,7 @@ import math
 import multiprocessing
 import os
 import signal
+import warnings
 from dataclasses import replace
 from statistics import mean
 
@@ -226,6 +227,20 @@ def test_accelerate_warns_about_local_model():
         accelerator.end_training()
 
     launch(peer, 1)
+
+
+@full
+def test_accelerate_exports_without_warning(tmp_path):
+    def peer():
+        accelerator = GossipAccelerator(cpu=True, gossip={**LOCAL_ONLY, "out": tmp_path})
+        model = accelerator.prepare(torch.nn.Linear(2, 1))
+        accelerator.backward(model(torch.randn(2)))
+        OPTIMIZERS["sgd"](model.parameters()).step()
+        warnings.filterwarnings("error", ".*one peer's local model")
+        accelerator.end_training()
+
+    launch(peer, 1)
+    assert (tmp_path / "model.safetensors").exists()
 
 
 @full

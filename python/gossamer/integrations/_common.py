@@ -44,6 +44,7 @@ class FrameworkGossip(Gossip):
         checkpoint_dir = arguments.pop("checkpoint_dir", None)
         self._shard_data = arguments.pop("shard_data", True)
         super().__init__(model, **arguments)
+        self._export_warnings = self._peer.cleanup.enter_context(contextlib.ExitStack())
         with self._comm.worker(recoverable=False) as worker:
             self.elastic = worker.elastic
             if self.elastic:
@@ -167,7 +168,12 @@ class FrameworkGossip(Gossip):
     def warn_on_local_export(self, module: nn.Module, message: str) -> None:
         """Calls ``warn_if_local()`` whenever the script takes the module's ``state_dict()``."""
         hook = LocalHook(lambda: self.warn_if_local(message))
-        self._peer.cleanup.enter_context(module.register_state_dict_pre_hook(hook))
+        self._export_warnings.enter_context(module.register_state_dict_pre_hook(hook))
+
+    def finish(self) -> None:
+        """Like ``Gossip.finish()``, whose own calls of ``state_dict()`` need no warning."""
+        self._export_warnings.close()
+        super().finish()
 
 
 def averaged(gossip: Gossip | None) -> contextlib.AbstractContextManager[Any]:

@@ -68,7 +68,7 @@ def gpt() -> Task:
         validation=(corpus.validation,),
         steps=400,
         batch_size=1,
-        lrs=(0.002,),
+        lrs=(0.001, 0.002, 0.004),
         make_optimizer=lambda model, lr: workloads.make_optimizer(model, lr, weight_decay=0.1),
     )
 
@@ -109,7 +109,7 @@ def lora() -> Task:
         validation=(sequences[split::16],),
         steps=80,
         batch_size=1,
-        lrs=(0.001,),
+        lrs=(0.001, 0.003, 0.009),
         warmup=8,
     )
 

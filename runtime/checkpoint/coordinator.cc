@@ -10,6 +10,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kRequestTopic = "checkpoint-request";  // carries the sender's step
+constexpr std::string_view kStoppingSuffix = " stopping";         // follows the step if the sender will exit
 
 constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
 
@@ -48,12 +49,49 @@ void CheckpointCoordinator::request_stop() {
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
   if (!elastic_) return pauses_.poll();
+  receive_requests();
+  return {};
+}
+
+void CheckpointCoordinator::receive_requests() {
   for (const auto& [peer, text] : session_.receive(kRequestTopic)) {
     const std::uint64_t step = std::strtoull(text.c_str(), nullptr, 10);
     // Peers that stop together all send a request, and one checkpoint serves them all.
     if (status().step < step || asynchronous_) requested_at_ = step;
+    if (text.ends_with(kStoppingSuffix)) stopping_peers_.insert(peer);
   }
-  return {};
+}
+
+void CheckpointCoordinator::record_members(const std::string& root, std::uint64_t attempt) {
+  if (root == member_list_root_ && session_.view() == member_list_.view) return;
+  // A peer that has exited may come back.
+  receive_requests();
+  std::erase_if(stopping_peers_, [this](PeerId peer) { return !session_.member(peer); });
+  member_list_root_ = root;
+  member_list_ = {attempt, session_.view(), members()};
+  write_members();
+}
+
+void CheckpointCoordinator::record_exit(bool run_finished) {
+  if (member_list_root_.empty()) return;
+  receive_requests();
+  member_list_ = {member_list_.attempt, session_.view(), members()};
+  std::erase_if(member_list_.ranks, [&](PeerId peer) {
+    return run_finished || peer == session_.rank() || stopping_peers_.contains(peer);
+  });
+  write_members();
+  writing_members_.wait();
+}
+
+// Syncing even a small file can take seconds while a checkpoint is flushed to the same disk.
+void CheckpointCoordinator::write_members() {
+  auto write = [previous = std::move(writing_members_), root = member_list_root_, rank = session_.rank(),
+                list = member_list_, &log = log_]() mutable {
+    if (previous.valid()) previous.get();
+    if (const auto written = write_member_list(root, rank, list); !written)
+      log.warn("a restart may not know the current members: {}", written.error().message);
+  };
+  writing_members_ = std::async(std::launch::async, std::move(write));
 }
 
 Result<CheckpointStatus> CheckpointCoordinator::wait() {
@@ -125,8 +163,9 @@ Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step, const Che
   if (stopping_) return false;
   if (stop_requested_ || take_scheduled(step, schedule)) {
     requested_at_ = step;
+    const std::string request = fmt::format("{}{}", step, stop_requested_ ? kStoppingSuffix : "");
     for (const PeerId peer : members())
-      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRequestTopic, std::to_string(step)));
+      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRequestTopic, request));
   }
   return requested_at_ || (schedule.every_steps > 0 && step % schedule.every_steps == 0);
 }

@@ -7,8 +7,11 @@
 #pragma once
 
 #include <functional>
+#include <future>
+#include <set>
 
 #include "runtime/checkpoint/committer.h"
+#include "runtime/checkpoint/member_list.h"
 #include "runtime/checkpoint/pause_coordinator.h"
 #include "runtime/config/run_config.h"
 
@@ -45,6 +48,11 @@ class CheckpointCoordinator {
   // Saves this peer's state without communication, after an elastic run has lost its quorum.
   void save_emergency(const std::string& root, Manifest manifest, const WriteState& write);
 
+  // Elastic runs: updates this peer's member list in `root` in the background, if the view has changed.
+  void record_members(const std::string& root, std::uint64_t attempt);
+  // Removes this peer and the other exiting members from that list, and waits until it is on disk.
+  void record_exit(bool run_finished);
+
   // Call poll() while the session waits, and poll_group() after every step.
   Result<> poll();
   Result<> poll_group();
@@ -55,6 +63,8 @@ class CheckpointCoordinator {
   Result<bool> decide_elastic(std::uint64_t step, const CheckpointOptions& schedule);
   Result<std::uint64_t> agree_on_step(std::uint64_t step);
   std::vector<PeerId> members() const;
+  void receive_requests();
+  void write_members();
 
   Session& session_;
   const LocalGroup& group_;
@@ -70,6 +80,10 @@ class CheckpointCoordinator {
   bool stop_agreed_ = false;                   // the next checkpoint is the final one
   bool stopping_ = false;                      // the final checkpoint has been started
   std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for a checkpoint
+  std::set<PeerId> stopping_peers_;            // elastic: members that will exit after their checkpoint
+  std::string member_list_root_;               // empty until record_members() is called
+  MemberList member_list_;
+  std::future<void> writing_members_;
 };
 
 }  // namespace gossamer

@@ -100,6 +100,7 @@ std::string to_json(const Manifest& manifest) {
                            {"settings", manifest.settings},
                            {"data", manifest.data},
                            {"files", files}};
+  if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
   return object.dump(1) + "\n";
 }
@@ -110,6 +111,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   ObjectReader reader(object);
   reader("step", manifest.step);
   reader("sequence", manifest.sequence);
+  reader("attempt", manifest.attempt);
   reader("epoch", manifest.epoch);
   reader("algorithm", manifest.algorithm);
   reader("peers", manifest.peers);

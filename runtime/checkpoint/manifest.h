@@ -3,8 +3,8 @@
 //   ROOT/500/peer-3.safetensors          the state of peer 3 after 500 steps (state_file.h)
 //   ROOT/500/peer-3.local-1.safetensors  the same for local rank 1 of a multi-process peer
 //   ROOT/500/manifest.json               lists all files with checksums; writing it commits the checkpoint
-//   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved
-//   independently
+//   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved alone
+//   ROOT/members/3.json                  the members of an elastic run, as peer 3 last saw them
 //
 // Files that no manifest lists are ignored. Without a shared file system, each host has its own peers' files
 // and a copy of the manifest, so any one host can restart the job.
@@ -34,6 +34,8 @@ struct Manifest {
   // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older
   // checkpoint or with more peers. All checkpoints of one elastic run share a number.
   std::uint64_t sequence = 0;
+  // Identifies one start of an elastic job, and increases with each restart. 0 if the run did not resume.
+  std::uint64_t attempt = 0;
   double epoch = 0;
   std::string algorithm;
   std::uint32_t peers = 0;

@@ -487,6 +487,10 @@ void add_process(RunConfig& run, Options& options) {
       kElastic);
   options.add("membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
               "how long to wait for the remaining peers once `min_peers` have joined", kElastic);
+  options.add("membership.force_restart", flag(membership.force_restart),
+              "resume even if enough former members are missing that they could still be training "
+              "([details](membership.md#restarts-with-missing-members))",
+              kElastic);
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", kElastic);
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),

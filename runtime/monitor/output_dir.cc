@@ -20,6 +20,7 @@
 
 #include "base/file.h"
 #include "runtime/checkpoint/manifest.h"
+#include "runtime/checkpoint/member_list.h"
 #include "runtime/control/addresses.h"
 #include "runtime/metrics/jsonl.h"
 #include "runtime/metrics/summary.h"
@@ -254,6 +255,7 @@ Result<> prepare_output(const DirectoryLock& lock, bool force) {
                                                     "it with --resume, or remove the checkpoints",
                                                     lock.directory()));
   GOSSAMER_TRY(clear_results(lock, force));
+  remove_member_lists(root);
   prune_checkpoints(root, 0, std::numeric_limits<std::uint64_t>::max());
   fs::remove(root, ignored);
   return {};

@@ -1,6 +1,7 @@
 #include "runtime/worker/worker.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <cmath>
 
@@ -95,7 +96,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   // Load first, so that an incompatible checkpoint leaves the output directory unchanged.
   std::optional<ResumePoint> point;
   if (!resume_from.empty() && !session_->joining()) {
-    GOSSAMER_TRY_ASSIGN(point, load_checkpoint(resume_from));
+    GOSSAMER_TRY_ASSIGN(point, load_checkpoint(resume_from, true));
   }
   const bool continues_metrics = point && point->same_config;
   GOSSAMER_TRY(
@@ -284,6 +285,9 @@ Result<> Worker::wait_for_min_peers() {
 Result<> Worker::poll() {
   GOSSAMER_TRY(report_sketches(false));
   GOSSAMER_TRY(session_->poll());
+  // Until the first step, resume() may still need the lists of the previous attempt.
+  if (elastic() && last_lr_ && !checkpoint_dir_.empty())
+    checkpoints_->record_members(checkpoint_dir_, attempt_);
   if (below_min_peers()) GOSSAMER_TRY(wait_for_min_peers());
   if (pause_deadline_ && member_count() >= config_.membership.min_peers) pause_deadline_.reset();
   GOSSAMER_TRY(reporter_->waiting());
@@ -297,6 +301,7 @@ void Worker::set_step(std::uint64_t step) {
 
 Result<> Worker::save(Writer& to) {
   to.put(checkpoint_sequence_);
+  to.put(attempt_);
   GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(false));
   const Result<> status = serialize_state(state, device_stream(), to);
   state_->release();
@@ -305,6 +310,7 @@ Result<> Worker::save(Writer& to) {
 
 Result<> Worker::load(Reader& from) {
   checkpoint_sequence_ = from.get<std::uint64_t>();
+  attempt_ = from.get<std::uint64_t>();
   GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(from.bytes(from.left())));
   return state_->load(file.state(), StateSource::peer);
 }
@@ -335,6 +341,7 @@ Manifest Worker::describe_run() const {
   settings.push_back({"batch size", std::to_string(config_.trainer.batch_size)});
   return {.step = steps_,
           .sequence = checkpoint_sequence_,
+          .attempt = attempt_,
           .epoch = reporter_->epoch(steps_),
           .algorithm = config_.algorithm,
           .peers = static_cast<std::uint32_t>(session_->peers()),
@@ -345,7 +352,26 @@ Manifest Worker::describe_run() const {
           .data = options_.data_fingerprint};
 }
 
-Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& directory) {
+// A majority of the former members would not be enough: a run can shrink to any size, one member at a time,
+// and its former members cannot know that. It does stop training below membership.min_peers.
+Result<> Worker::check_former_members(const std::string& directory) {
+  GOSSAMER_TRY_ASSIGN(const Restart restart, find_former_members(*session_, directory, log_));
+  attempt_ = restart.attempt;
+  if (restart.missing.empty()) return {};
+  const std::string problem =
+      fmt::format("the job is restarting without its former member{} {}",
+                  restart.missing.size() == 1 ? "" : "s", fmt::join(restart.missing, ", "));
+  if (restart.missing.size() >= config_.membership.min_peers && !config_.membership.force_restart)
+    return fail(Errc::peer_gone,
+                problem +
+                    ", which may still be training behind a network partition; restore the network or "
+                    "start more of them, or set membership.force_restart if they are gone for good");
+  if (is_root()) log_.warn("{}, whose checkpoints may be newer", problem);
+  return {};
+}
+
+Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& directory, bool continues) {
+  if (elastic() && continues) GOSSAMER_TRY(check_former_members(directory));
   GOSSAMER_TRY_ASSIGN(auto point,
                       find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
   if (elastic()) checkpoint_sequence_ = point ? point->newest_sequence + 1 : 1;
@@ -399,7 +425,7 @@ Result<StateSource> Worker::resume(const std::string& directory) {
   }
   if (state_ == nullptr || last_lr_ || steps_ > 0)
     return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
-  GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory));
+  GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory, directory == checkpoint_dir_));
   if (!point) return StateSource::none;
   GOSSAMER_TRY(restore_algorithm(*point));
   GOSSAMER_TRY(start_clocks());
@@ -462,7 +488,11 @@ Result<> Worker::write_results(const FinalResults& results) {
 }
 
 Result<> Worker::leave() {
-  if (finished_) return session_->leave();
+  if (finished_) {
+    GOSSAMER_TRY(session_->leave());
+    checkpoints_->record_exit(true);
+    return {};
+  }
   GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_->wait());
   if (stopping() && last.error.empty() && session_->aggregator() == session_->rank() &&
       options_.local_group.is_leader())
@@ -471,6 +501,7 @@ Result<> Worker::leave() {
   if (stopping()) reporter_->failed(reason);
   if (!elastic()) return session_->leave();
   session_->abort(reason);
+  checkpoints_->record_exit(false);
   return {};
 }
 
@@ -493,6 +524,7 @@ void Worker::abort(const Error& error) {
       (error.code == Errc::interrupted && stop_announced_))
     save_emergency();
   session_->abort(error);
+  checkpoints_->record_exit(false);
 }
 
 }  // namespace gossamer

@@ -144,6 +144,7 @@ class Worker final : private ModelState {
 
   // Collective, before the first step. Loads the newest usable checkpoint in `directory`, which is not
   // modified. Fails if checkpoints exist but none is usable. A rejoining peer returns `peer` immediately.
+  // An elastic run that has claimed `directory` fails with peer_gone if its previous attempt may be running.
   Result<StateSource> resume(const std::string& directory);
   // Locks `directory` against other runs, and uses it for the checkpoint that abort() writes.
   Result<> claim_checkpoint_dir(const std::string& directory);
@@ -194,7 +195,9 @@ class Worker final : private ModelState {
   Stream* device_stream();
   Result<> report_sketches(bool wait);
   Manifest describe_run() const;
-  Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory);
+  Result<> check_former_members(const std::string& directory);
+  // `continues` is false if the run only takes its initial state from `directory`, and saves elsewhere.
+  Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory, bool continues);
   Result<> restore_algorithm(const ResumePoint& point);
   Result<> write_state(StateFileWriter& file);
   void save_emergency();
@@ -216,6 +219,7 @@ class Worker final : private ModelState {
   std::string checkpoint_dir_;
   // Elastic: the Manifest::sequence of all peers, whose disks may have different histories. 0 if unknown.
   std::uint64_t checkpoint_sequence_ = 0;
+  std::uint64_t attempt_ = 0;  // see Manifest::attempt
   TrainingState* state_ = nullptr;
   std::uint64_t steps_ = 0;
   std::optional<double> last_lr_;

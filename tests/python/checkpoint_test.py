@@ -56,7 +56,7 @@ def resume_and_train(directory, until, dtype=torch.float32, **settings):
 
 
 def steps_in(directory):
-    return sorted(int(path.name) for path in directory.iterdir() if path.is_dir())
+    return sorted(int(path.name) for path in directory.iterdir() if path.name.isdigit())
 
 
 @pytest.mark.parametrize(

@@ -321,7 +321,7 @@ def test_checkpoint_setting_saves_without_calls():
         job.gossip.finish()
 
     launch(run, 2)
-    assert sorted(os.listdir("out/checkpoints")) == ["20", "30"]
+    assert sorted(os.listdir("out/checkpoints")) == ["20", "30", "members"]
     assert resumed_steps("out/checkpoints", 3) == [30] * 3
 
 

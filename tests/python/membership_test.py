@@ -48,7 +48,7 @@ def incidents(kind):
     ]
 
 
-def train_until_done(node_group=None, timeouts=(), **membership):
+def train_until_done(node_group=None, timeouts=(), disk=None, **membership):
     """Trains until the file "done" exists, and records the step and the members after every step."""
     model = mlp(seed=rank())
     optimizer = adamw(model)
@@ -60,6 +60,8 @@ def train_until_done(node_group=None, timeouts=(), **membership):
         membership={"mode": "elastic", **membership},
         timeouts={"heartbeat_interval": "200 ms", **dict(timeouts)},
     ) as gossip:
+        if disk:
+            gossip.resume(disk)
         done = [False]
         while not any(done):
             train(model, optimizer, 1, gossip.step)
@@ -191,6 +193,71 @@ def test_joins_while_rank_0_is_down(job):
     job.start(0, peers=3)
     job.wait_for_members(0, 1, 2)
     job.finish()
+
+
+def recorded_members(peer):
+    return json.loads(read(f"disk-{peer}/members/{peer}.json") or "{}").get("ranks")
+
+
+def test_restart_refuses_to_train_next_to_former_members(job):
+    def start(*ranks, **membership):
+        job.function = lambda: train_until_done(disk=f"disk-{rank()}", min_peers=2, max_peers=4, **membership)
+        job.start(*ranks, peers=2 if ranks[0] == 0 else 4)
+
+    start(0, 1)
+    job.wait_for_members(0, 1)
+    start(2, 3)
+    job.wait_for_members(0, 1, 2, 3)
+    wait_until(lambda: recorded_members(0) == [0, 1, 2, 3])
+    for peer in 0, 1:
+        job.kill(peer)
+        survivors = list(range(peer + 1, 4))
+        wait_until(lambda ranks=survivors: all(recorded_members(member) == ranks for member in ranks))
+    job.wait_for_members(2, 3)
+
+    # The survivors do not know this address, so they cannot reach the restarted peers.
+    job.rendezvous, job.processes = f"127.0.0.1:{job.free_port()}", {}
+    os.mkdir("other-site")
+    for peer in 0, 1:
+        os.rename(f"disk-{peer}", f"other-site/disk-{peer}")
+    os.chdir("other-site")
+    for _ in range(2):  # a refused restart must not erase the record
+        start(0, 1)
+        assert job.exit_codes() == [5, 5] and not history(0)
+    start(0, 1, force_restart=True)
+    job.wait_for_members(0, 1)
+
+    wait_until(lambda: recorded_members(0) == [0, 1])
+    job.kill(0, 1)
+    start(0, 1)
+    job.wait_for_members(0, 1)
+    job.finish()
+
+
+def test_restart_does_not_need_members_that_stopped_together():
+    def run(stop):
+        model = mlp()
+        optimizer = sgd(model)
+        with join(
+            model,
+            optimizer,
+            membership={"mode": "elastic", "max_peers": 3},
+            timeouts={"heartbeat_interval": "200 ms"},
+        ) as gossip:
+            gossip.resume(f"disk-{rank()}")
+            train(model, optimizer, 1)
+            if stop:
+                gossip.barrier()
+                gossip.request_stop()
+                assert gossip.should_checkpoint()
+                gossip.barrier()
+                gossip.save(f"disk-{rank()}")
+                while not gossip.should_checkpoint() and not gossip.should_stop:
+                    train(model, optimizer, 1)
+            return gossip.step
+
+    gossamer.launch(run, 3, True)
+    assert gossamer.launch(run, 1, False) == [2]
 
 
 @pytest.mark.skipif(bool(sites.missing()), reason=str(sites.missing()))

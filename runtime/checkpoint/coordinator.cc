@@ -219,7 +219,8 @@ void CheckpointCoordinator::save_emergency(const std::string& root, Manifest man
   if (manifest.step <= first_step_) return;
   if (manifest.sequence == 0) manifest.sequence = next_sequence(root, true);
   for (const Manifest& saved : list_checkpoints(root).manifests)
-    if (saved.sequence == manifest.sequence && saved.step == manifest.step && saved.find(session_.rank(), 0))
+    if (saved.sequence == manifest.sequence && saved.attempt == manifest.attempt &&
+        saved.step == manifest.step && saved.find(session_.rank(), 0))
       return;
   manifest.independent_since = oldest_similar_step(manifest.step);
   const auto save = [&]() -> Result<> {

@@ -6,6 +6,7 @@
 #include <charconv>
 #include <filesystem>
 #include <set>
+#include <tuple>
 
 #include "base/file.h"
 #include "runtime/metrics/json.h"
@@ -160,7 +161,7 @@ CheckpointListing list_checkpoints(const std::string& root) {
 
 void sort_newest_first(std::vector<Manifest>& manifests) {
   std::ranges::stable_sort(manifests, std::greater(), [](const Manifest& manifest) {
-    return std::pair(manifest.sequence, manifest.step);
+    return std::tuple(manifest.sequence, manifest.step, manifest.attempt);
   });
 }
 
@@ -168,7 +169,7 @@ std::span<const Manifest> newest_group(std::span<const Manifest> newest_first) {
   const Manifest& first = newest_first.front();
   const auto end = std::find_if_not(newest_first.begin() + 1, newest_first.end(), [&](const Manifest& other) {
     return first.independent_since && other.independent_since && other.sequence == first.sequence &&
-           other.step > *first.independent_since;
+           other.attempt == first.attempt && other.step > *first.independent_since;
   });
   return {newest_first.begin(), end};
 }
@@ -192,17 +193,22 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer) {
   const CheckpointListing listing = list_checkpoints(root);
+  // An elastic run may have restarted without this host, or from before a damaged checkpoint.
+  const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
   std::set<std::uint64_t> kept, committed;
   for (const Manifest& manifest : listing.manifests) committed.insert(manifest.step);
-  for (std::span<const Manifest> rest(listing.manifests); !rest.empty() && keep > 0; --keep) {
+  for (std::span<const Manifest> rest(listing.manifests); !rest.empty() && keep > 0;) {
     const auto group = newest_group(rest);
     for (const Manifest& manifest : group) kept.insert(manifest.step);
+    if (!is_ahead(group.back().step)) --keep;
     rest = rest.subspan(group.size());
   }
   const std::string own_prefix = independent_peer ? fmt::format("peer-{}.", *independent_peer) : "";
   for (const std::string& directory : list_names(root)) {
     const auto old = parse_step(directory);
-    if (!old || *old == step || kept.contains(*old) || (*old > step && !committed.contains(*old))) continue;
+    if (!old || *old == step || kept.contains(*old) || is_ahead(*old) ||
+        (*old > step && !committed.contains(*old)))
+      continue;
     // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
     remove_files_if(root, *old, is_manifest);
     remove_files_if(root, *old, [&](const std::string& name) {

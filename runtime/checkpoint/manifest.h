@@ -32,7 +32,8 @@ struct CheckpointFile {
 struct Manifest {
   std::uint64_t step = 0;  // names the subdirectory; asynchronous peers may be at earlier steps
   // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older
-  // checkpoint or with more peers. All checkpoints of one elastic run share a number.
+  // checkpoint or with more peers. All checkpoints of one elastic run share a number, and so do its restarts.
+  // A restart that missed the newest checkpoint therefore supersedes it only by reaching its step.
   std::uint64_t sequence = 0;
   // Identifies one start of an elastic job, and increases with each restart. 0 if the run did not resume.
   std::uint64_t attempt = 0;
@@ -76,7 +77,7 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest);
 // Removes all but the newest `keep` checkpoints. Uncommitted ones from `step` on are kept, because they may
 // still be in progress. This function and the next never remove unrelated files, and they ignore errors
 // because leftover files are harmless. With `independent_peer`, all uncommitted files of other peers are
-// kept.
+// kept, and so are all checkpoints after `step`, which do not count towards `keep`.
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer = {});
 // Removes the files of `peer` at `step` that no manifest lists.

@@ -79,6 +79,7 @@ class ResumeSearch {
       GOSSAMER_TRY_ASSIGN(auto point, read_averaged(group));
       if (!point) continue;
       point->newest_sequence = manifests.front().sequence;
+      warn_if_ahead(manifests, point->manifest);
       return point;
     }
     return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
@@ -98,6 +99,18 @@ class ResumeSearch {
     if (error.empty() || std::ranges::count(errors_, error) > 0) return;
     errors_.push_back(error);
     if (logs()) log_.warn("{}", error);
+  }
+
+  // Step counts of different sequences may not be comparable, so only the user can tell which is better.
+  void warn_if_ahead(const std::vector<Manifest>& manifests, const Manifest& chosen) const {
+    const auto ahead = std::ranges::find_if(manifests, [&](const Manifest& other) {
+      return other.elastic && other.sequence < chosen.sequence && other.step > chosen.step;
+    });
+    if (ahead != manifests.end() && logs())
+      log_.warn(
+          "{} also has a checkpoint at step {} from an earlier run; to resume from it, remove the other "
+          "checkpoints on all hosts",
+          root_, ahead->step);
   }
 
   // Records the errors of all processes. Returns whether there were none.

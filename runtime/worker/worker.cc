@@ -105,6 +105,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
     const bool rejoining = options_.session.rejoin_addresses.has_value();  // rejoin() retries by itself
     return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
   }
+  if (!resume_from.empty() && session_->joining()) warn_about_unused_checkpoint(resume_from);
   if (point) {
     // Session::start() has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
@@ -393,6 +394,10 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
           state_->load(point->state, point->exact ? StateSource::exact : StateSource::averaged);
       !loaded)
     return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
+  // The steps continue those of the previous attempt, so they order the checkpoints of both.
+  if (elastic() && continues && point->manifest.elastic && step == point->manifest.step &&
+      point->manifest.sequence == point->newest_sequence)
+    checkpoint_sequence_ = point->manifest.sequence;
   point->file.release_pages();
   set_step(step);
   return point;
@@ -412,15 +417,20 @@ Result<> Worker::restore_algorithm(const ResumePoint& point) {
   return {};
 }
 
+// A joining peer cannot replace the state of a run in progress.
+void Worker::warn_about_unused_checkpoint(const std::string& directory) const {
+  for (const Manifest& saved : list_checkpoints(directory).manifests) {
+    if (saved.attempt == attempt_ || saved.step <= steps_) continue;
+    return log_.warn(
+        "{} has a checkpoint at step {}, but the run started without it and is at step {}; the "
+        "checkpoint is kept until the run passes it, so restart the job with this peer to use it",
+        directory, saved.step, steps_);
+  }
+}
+
 Result<StateSource> Worker::resume(const std::string& directory) {
   if (session_->joining()) {
-    const std::vector<Manifest> own = list_checkpoints(directory).manifests;
-    if (!own.empty() && own.front().step > steps_ + config_.synchronization.local_steps &&
-        config_.synchronization.mode == Synchronization::sync)
-      log_.warn(
-          "{} has a checkpoint at step {}, but the run started without this peer and is at step {}; to "
-          "use it, stop the job and resume from a copy of that checkpoint",
-          directory, own.front().step, steps_);
+    if (directory == checkpoint_dir_) warn_about_unused_checkpoint(directory);
     return StateSource::peer;
   }
   if (state_ == nullptr || last_lr_ || steps_ > 0)

@@ -196,6 +196,7 @@ class Worker final : private ModelState {
   Result<> report_sketches(bool wait);
   Manifest describe_run() const;
   Result<> check_former_members(const std::string& directory);
+  void warn_about_unused_checkpoint(const std::string& directory) const;
   // `continues` is false if the run only takes its initial state from `directory`, and saves elsewhere.
   Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory, bool continues);
   Result<> restore_algorithm(const ResumePoint& point);

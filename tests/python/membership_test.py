@@ -234,6 +234,44 @@ def test_restart_refuses_to_train_next_to_former_members(job):
     job.finish()
 
 
+def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
+    def run(script):
+        model = mlp()
+        optimizer = sgd(model)
+        membership = {"mode": "elastic", "max_peers": 2}
+        with join(
+            model, optimizer, membership=membership, timeouts={"heartbeat_interval": "200 ms"}
+        ) as gossip:
+            gossip.resume(f"disk-{rank()}")
+            return script(gossip, lambda steps: train(model, optimizer, steps))
+
+    def save_at_different_steps(gossip, advance):
+        for peer, steps in enumerate([5, 195]):
+            advance(steps)
+            if peer == rank():
+                gossip.save(f"disk-{rank()}")
+
+    def save_after_rank_1_has_joined(gossip, advance):
+        advance(1)
+        Path("started").touch()
+        while len(gossip.all_gather(None)) < 2:
+            time.sleep(0.01 * 1.1**gossip.step)  # exceeds every timeout long before step 200
+            advance(1)
+        for _ in range(2):
+            advance(1)
+            gossip.save(f"disk-{rank()}", keep=1)
+        assert gossip.step < 200
+
+    gossamer.launch(run, 2, save_at_different_steps)
+    job.function = lambda: run(save_after_rank_1_has_joined)
+    job.start(0, peers=1)
+    wait_until(Path("started").exists)
+    job.start(1, peers=2)
+    assert job.exit_codes() == [0, 0]
+    assert "has a checkpoint at step 200" in capfd.readouterr().err
+    assert gossamer.launch(run, 2, lambda gossip, _: gossip.step) == [200, 200]
+
+
 def test_restart_does_not_need_members_that_stopped_together():
     def run(stop):
         model = mlp()

@@ -151,6 +151,22 @@ TEST_F(CheckpointFiles, GroupIndependentCheckpointsByIncident) {
   EXPECT_THAT(steps(), ElementsAre(30));
 }
 
+TEST_F(CheckpointFiles, KeepCheckpointsThatAreAheadOfElasticRun) {
+  for (const std::uint64_t step : {100, 200, 11, 12, 13}) write(step, 0, step - 1);
+  prune_checkpoints(root_, 2, 13, 0);
+  EXPECT_THAT(steps(), ElementsAre(200, 100, 13, 12));
+  write(201, 0, 200);
+  prune_checkpoints(root_, 2, 201, 0);
+  EXPECT_THAT(steps(), ElementsAre(201, 200));
+}
+
+TEST(Manifests, DoNotGroupAcrossAttempts) {
+  std::vector<Manifest> manifests = {{.step = 20, .attempt = 1, .independent_since = 10},
+                                     {.step = 20, .attempt = 2, .independent_since = 10}};
+  sort_newest_first(manifests);
+  EXPECT_THAT(newest_group(manifests), ElementsAre(testing::Field(&Manifest::attempt, 2u)));
+}
+
 TEST_F(CheckpointFiles, FullDiskKeepsCommittedCheckpoint) {
   const Manifest committed = write(1);
   for (const std::uint64_t step : {1, 2}) {

@@ -27,7 +27,9 @@ EngineDriver::EngineDriver(const DriverSetup& setup)
       await_stream_(setup.await_stream) {
   if (!setup.background) return;
   wake_engine_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
-  GOSSAMER_CHECK(wake_engine_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
+  wake_caller_fd_ = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
+  GOSSAMER_CHECK(wake_engine_fd_ >= 0 && wake_caller_fd_ >= 0,
+                 "cannot create an eventfd; raise the open file limit");
   thread_ = std::thread([this] { run(); });
 }
 
@@ -37,6 +39,7 @@ EngineDriver::~EngineDriver() {
   eventfd_write(wake_engine_fd_, 1);
   thread_.join();
   close(wake_engine_fd_);
+  close(wake_caller_fd_);
 }
 
 Result<> EngineDriver::progress(std::unique_lock<std::mutex>&) {
@@ -48,7 +51,7 @@ Result<> EngineDriver::progress(std::unique_lock<std::mutex>&) {
 
 Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
   if (thread_.joinable()) {
-    if (!error_) changed_.wait_for(guard, kSleepMax);
+    if (!error_) wait_for_background(guard);
     if (error_) return Failure(*error_);
     return {};
   }
@@ -62,6 +65,19 @@ Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
   }
   if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
   return engine_.step();
+}
+
+// A condition variable would miss control events, and a round may not complete until the caller has handled
+// them, as during a membership change.
+void EngineDriver::wait_for_background(std::unique_lock<std::mutex>& guard) {
+  caller_waits_ = true;
+  guard.unlock();
+  std::array<pollfd, 2> descriptors{{{wake_caller_fd_, POLLIN, 0}, {wake_fd_, POLLIN, 0}}};
+  ::poll(descriptors.data(), descriptors.size(), static_cast<int>(kSleepMax.count()));
+  guard.lock();
+  caller_waits_ = false;
+  eventfd_t count;
+  eventfd_read(wake_caller_fd_, &count);
 }
 
 Result<> EngineDriver::spin(const Progress& progress, Time last) {
@@ -125,7 +141,7 @@ void EngineDriver::run() {
       const Progress progress(engine_);
       const auto result = engine_.step();
       if (!result) error_ = result.error();
-      if (!result || progress) changed_.notify_all();
+      if (caller_waits_ && (!result || progress)) eventfd_write(wake_caller_fd_, 1);
       if (error_) return;
       deadline = engine_.next_deadline();
       // Arm under the lock, because the training thread also uses the fabric.

@@ -9,7 +9,6 @@
 #pragma once
 
 #include <atomic>
-#include <condition_variable>
 #include <optional>
 #include <thread>
 
@@ -33,6 +32,7 @@ class EngineDriver final : public Driver {
  private:
   Result<> spin(const Progress& progress, Time last);
   void sleep(Time deadline, int wake_fd);
+  void wait_for_background(std::unique_lock<std::mutex>& guard);
   void run();
 
   Engine& engine_;
@@ -42,9 +42,10 @@ class EngineDriver final : public Driver {
   Duration spin_;
   DeviceStream* await_stream_;
   std::mutex mutex_;
-  std::condition_variable changed_;
+  bool caller_waits_ = false;  // for wake_caller_fd_
   std::optional<Error> error_;
   int wake_engine_fd_ = -1;
+  int wake_caller_fd_ = -1;
   std::atomic<bool> stop_{false};
   std::thread thread_;
 };

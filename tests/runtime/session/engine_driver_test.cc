@@ -2,6 +2,8 @@
 #include "runtime/session/engine_driver.h"
 
 #include <gtest/gtest.h>
+#include <sys/eventfd.h>
+#include <unistd.h>
 
 #include <atomic>
 #include <chrono>
@@ -70,6 +72,22 @@ TEST(EngineDriver, LockExcludesBackgroundThread) {
     std::this_thread::sleep_for(std::chrono::microseconds(200));
     ASSERT_FALSE(fabric->visited()) << "a little later in turn " << turn;
   }
+}
+
+TEST(EngineDriver, ControlEventEndsWaitForBackgroundThread) {
+  const auto topology = make_topology(family_spec("complete", 2)).value();
+  Network network(*topology, {.dimension = 4});
+  const SteadyClock clock;
+  const int pending_event = ::eventfd(1, 0);
+  EngineDriver driver({.engine = network.engine(0),
+                       .fabric = network.fabric(0),
+                       .clock = clock,
+                       .wake_fd = pending_event,
+                       .background = true});
+  // Sleeping until each wait expires would exceed the test timeout.
+  auto guard = driver.lock();
+  for (int i = 0; i < 10'000; ++i) ASSERT_TRUE(driver.wait(guard));
+  ::close(pending_event);
 }
 
 TEST(EngineDriver, SpinningIsBounded) {

@@ -38,6 +38,14 @@ def test_ucx_cuda_modules(build_dir, version, variables, cases):
     assert result.returncode == 0 and " OK ] Direct" in result.stdout, result.stdout + result.stderr
 
 
+@pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
+def test_ucx_survives_reset_during_handshake(build_dir, version):
+    environment = {**os.environ, "LD_LIBRARY_PATH": f"{install('libucx-cu12', version)}/libucx/lib"}
+    command = [build_dir / "tests/transports/channel_test", "--gtest_filter=*DuringHandshake/ucx_tcp"]
+    result = subprocess.run(command, env=environment, text=True, capture_output=True)
+    assert result.returncode == 0 and " OK ] " in result.stdout, result.stdout + result.stderr
+
+
 def test_cuda_12_compiles_kernels(build_dir, tmp_path):
     ptx = build_dir / "kernels" / "cuda" / "kernels.ptx"
     if not ptx.exists():

@@ -2,6 +2,7 @@
 #include "tests/base/reset_connections.h"
 #include "tests/transports/channel_backends_fixture.h"
 #include "transports/tcp/tcp.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::testing {
 namespace {
@@ -60,6 +61,25 @@ TEST_P(ChannelResets, RecoversLastPayload) {
   ASSERT_TRUE(until({&a, &b}, [&] { return a.transport->drained(); }));
   ASSERT_EQ(b.events.arrivals.size(), 1u);
   EXPECT_EQ(first_difference(b.events.arrivals[0].bytes, 2), 100u);
+}
+
+TEST_P(ChannelResets, SurvivesResetDuringHandshake) {
+  if (GetParam().name.starts_with("ucx") && ucx_version().starts_with("1.13."))
+    GTEST_SKIP() << "UCX 1.13 can abort; tests/cuda/releases_test.py runs this test with later versions";
+  for (int polls = 0; polls < 8; ++polls) {
+    SCOPED_TRACE(polls);
+    Node a = make(reconnecting(0)), b = make(reconnecting(1));
+    ChannelWorld::introduce_both(a, b);
+    must(a.transport->open(b.id, true));
+    must(b.transport->open(a.id, true));
+    int polled = 0;
+    ASSERT_TRUE(wait_until({}, [&] {
+      (polled % 2 == 0 ? b : a).poll();
+      return ++polled > polls && reset_connections() > 0;
+    }));
+    ASSERT_NO_FATAL_FAILURE(exchange(a, b, 1, 100));
+    ASSERT_NO_FATAL_FAILURE(exchange(b, a, 1, 100));
+  }
 }
 
 std::vector<Backend> socket_backends() {

@@ -116,6 +116,7 @@ struct Endpoint {
   std::uint64_t nonce = 0;
   std::uint64_t generation = 0;         // number of earlier endpoints to the same fabric
   std::uint64_t remote_generation = 0;  // from the peer's hello
+  std::uint64_t answers = 0;            // 1 + the generation of the hello that opened it; 0 if connect() did
   bool detects_failures = false;        // UCX reports failures of the peer
   bool failed = false;
   bool needs_handshake = false;  // see above
@@ -271,7 +272,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   static std::string lanes(ucp_ep_h endpoint);
   std::string transport_summary() const;
-  std::shared_ptr<Endpoint> open_endpoint(const Address& address);
+  std::shared_ptr<Endpoint> open_endpoint(const Address& address, std::uint64_t answers = 0);
   bool create_endpoint(const Address& address, Endpoint* endpoint, bool detects_failures);
   void send_hello(Endpoint& endpoint);
   void advance_connections();
@@ -304,6 +305,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   struct ReceivedHello {
     std::uint64_t from = 0;
     std::uint64_t generation = 0;
+    std::uint64_t answers = 0;  // see Endpoint::answers
     std::string address;
   };
   std::vector<ReceivedHello> received_hellos_;  // received hellos; handled after UCX's callbacks

@@ -60,11 +60,12 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
   return new_link(id, known != endpoints_.end() ? known->second : open_endpoint(address));
 }
 
-std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address) {
+std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address, std::uint64_t answers) {
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->core = this;
   endpoint->nonce = address.nonce;
   endpoint->generation = generations_[address.nonce].next_local++;
+  endpoint->answers = answers;
   // UCX's shared memory does not support endpoints with error handling. If it were requested, UCX would
   // silently use a slower transport between two processes of one host.
   const bool is_local = machine_ != 0 && address.machine == machine_;
@@ -94,6 +95,7 @@ void Core::send_hello(Endpoint& endpoint) {
   const Header header{.kind = Kind::hello,
                       .to = endpoint.nonce,
                       .from = nonce_,
+                      .region = endpoint.answers,
                       .size = address.size(),
                       .sequence = endpoint.generation << kGenerationShift};
   // Pad the hello to the length of the longest message without a body: if UCX can send this one immediately,
@@ -136,11 +138,16 @@ void Core::advance_connections() {
     // The peer has connected again, so its old connection is broken, although UCX has not reported it yet.
     if (found != endpoints_.end() && found->second->hello_received && found->second->detects_failures &&
         hello.generation > found->second->remote_generation) {
+      // Unless it only reacted to this endpoint: the two sides would then replace theirs in turn forever.
+      if (hello.answers == found->second->generation + 1) {
+        found->second->remote_generation = hello.generation;
+        continue;
+      }
       fail_endpoint(address->nonce);
       found = endpoints_.end();
     }
     const std::shared_ptr<Endpoint> endpoint =
-        found != endpoints_.end() ? found->second : open_endpoint(*address);
+        found != endpoints_.end() ? found->second : open_endpoint(*address, hello.generation + 1);
     if (!endpoint || !endpoint->needs_handshake || std::exchange(endpoint->hello_received, true)) continue;
     endpoint->remote_generation = hello.generation;
     // Our hello may have gone to the peer's previous endpoint, so repeat it.

@@ -271,8 +271,8 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
       case Kind::notification: core.deliver(notification, 0); return UCS_OK;
       case Kind::hello:
         if (size > 0 && header.size <= size && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0)
-          core.received_hellos_.push_back(
-              {header.from, generation, std::string(static_cast<const char*>(data), header.size)});
+          core.received_hellos_.push_back({header.from, generation, header.region,
+                                           std::string(static_cast<const char*>(data), header.size)});
         return UCS_OK;
       case Kind::bye:
         // The peer may have sent both hello and bye since the last poll.

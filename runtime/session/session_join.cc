@@ -250,6 +250,17 @@ Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const 
   return {};
 }
 
+// UCX 1.13 asserts that it accepts only one connection from a peer while its own is pending, but the peer's
+// UCX connects again after a reset. Disabling those retries triggers another assertion.
+std::string check_ucx_over_tcp(const Fabric& fabric) {
+  if (fabric.name() != "ucx" || !ucx_version().starts_with("1.13.") || fabric.tcp_fallback_cause().empty())
+    return {};
+  return fmt::format(
+      "UCX {} can abort the process if a TCP connection is reset while it is being opened; set "
+      "transport.backend to tcp, or install UCX 1.14 or newer",
+      ucx_version());
+}
+
 Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
   const ExchangeOptions& exchange = options.exchange;
   GOSSAMER_TRY(check_exchange(exchange));  // fail before other peers wait for this one
@@ -298,6 +309,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
       .stream = std::move(stream),
       .watchdog = std::move(watchdog)};
   GOSSAMER_TRY(add_fabrics(options, fabric, device, world));
+  if (!single_host && options.rank.value_or(0) == 0) warn(check_ucx_over_tcp(*world.fabric));
   const bool uses_tcp = world.fabric->name() == "tcp";
   world.checks_connectivity = !single_host && (over_ip || uses_tcp);
   if (uses_tcp || exchange.control_port == 0) world.host = host;

@@ -157,7 +157,7 @@ def test_corrupted_packet(expected, tmp_path):
 
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
 @pytest.mark.parametrize("backend", ["auto", "ucx", "libfabric"])
-def test_connection_resets(expected, tmp_path, backend, membership):
+def test_connection_resets(expected, tmp_path, capfd, backend, membership):
     settings = {"transport": {"backend": backend}, "membership": {"mode": membership}}
     with Sites(PEERS, nat=backend == "auto") as sites, start_job(sites, tmp_path, **settings) as job:
         sites.filter(f"{ONE_DATA_PACKET} reject with tcp reset")  # only the sender sees this reset
@@ -166,3 +166,5 @@ def test_connection_resets(expected, tmp_path, backend, membership):
     assert job.hashes == expected
     assert "restored the data connection" in incidents(tmp_path)
     assert "restored the control connection" in incidents(tmp_path)
+    log = capfd.readouterr().err
+    assert ("can abort the process" in log) == ("transport: UCX 1.13." in log), log

@@ -335,7 +335,7 @@ def bench():
         deadline=minutes(5),
     )
     report = json.loads(text[text.index("\n{") + 1 :])
-    measured = sorted((row["wire"], row["function"], row["size"], row["links"]) for row in report["rows"])
+    measured = sorted((row["wire"], row["what"], row["size"], row["links"]) for row in report["rows"])
     wanted = sorted(
         (wire, *row)
         for wire in ("ucx-rc", "libfabric-verbs")
@@ -347,7 +347,7 @@ def bench():
     for row in report["rows"]:
         others = ", ".join(f"{name} {other['median']:.3g}" for name, other in row.get("others", {}).items())
         print(
-            f"  {row['wire']} {row['function']} {row['size']} B, {row['links']} links: {row['median']:.3g} {row['unit']}; {others}"
+            f"  {row['wire']} {row['what']} {row['size']} B, {row['links']} links: {row['median']:.3g} {row['unit']}; {others}"
         )
 
 

@@ -1,6 +1,8 @@
 // The thread-safe front end of the control plane. It posts calls to the ControlAgent on the control thread.
 #include "runtime/control/control.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <atomic>
 #include <boost/asio/executor_work_guard.hpp>
@@ -144,8 +146,9 @@ class Control::Impl {
     });
     if (auto result = completion->wait(timeout + kGracePeriod, poll)) return std::move(*result);
     GOSSAMER_TRY(mailbox_.membership_status());
-    return fail(Errc::internal, "the control thread did not respond within " +
-                                    std::to_string(seconds(timeout + kGracePeriod)) + " s");
+    return fail(Errc::timed_out,
+                fmt::format("the control thread did not respond within {:g} s; check the load on this host",
+                            seconds(timeout + kGracePeriod)));
   }
 
   // Returns a poll function for call() that cancels a pending join() once `interrupted` returns true.

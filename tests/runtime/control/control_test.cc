@@ -1,8 +1,8 @@
 // Tests for joining, leaving, failure detection and their error messages.
 #include "runtime/control/control.h"
 
+#include <fcntl.h>
 #include <poll.h>
-
 #include <unistd.h>
 
 #include <set>
@@ -293,6 +293,25 @@ TEST(Start, RejectsInvalidOptions) {
     ASSERT_FALSE(control) << i;
     EXPECT_EQ(control.error().code, Errc::invalid_argument) << control.error().message;
   }
+}
+
+// A finished run tolerates only a timeout here. A full pipe on stderr stalls the thread in its next log call.
+TEST(Leave, TimesOutIfControlThreadIsStalled) {
+  Peers run(1);
+  int ends[2];
+  ASSERT_EQ(::pipe2(ends, O_NONBLOCK), 0);
+  std::string bytes(4096, ' ');
+  while (::write(ends[1], bytes.data(), bytes.size()) > 0) continue;
+  ::fcntl(ends[1], F_SETFL, 0);
+  const int original = ::dup(STDERR_FILENO);
+  ::dup2(ends[1], STDERR_FILENO);
+  const Result<> left = run[0].leave(0s);
+  ::dup2(original, STDERR_FILENO);
+  while (::read(ends[0], bytes.data(), bytes.size()) > 0) continue;
+  run.controls.clear();
+  for (const int descriptor : {ends[0], ends[1], original}) ::close(descriptor);
+  ASSERT_FALSE(left);
+  EXPECT_EQ(left.error().code, Errc::timed_out) << left.error().message;
 }
 
 TEST(Leave, IsReportedAsDeparture) {

@@ -152,9 +152,11 @@ def train(task: Task, method: str, lr: float, seed: int, settings: dict[str, Any
     return result
 
 
-def launch(processes: int, *args: Any) -> dict[str, float]:
+def launch(processes: int, task: Task, method: str, lr: float, seed: int, settings: Any) -> dict[str, float]:
     with contextlib.redirect_stdout(sys.stderr):
-        return gossamer.launch(train, processes, *args)[0]
+        result = gossamer.launch(train, processes, task, method, lr, seed, settings)[0]
+        print(f"{method}, {processes} processes, lr {lr}, seed {seed}: loss {result['loss']:.4f}", flush=True)
+    return result
 
 
 def compare_loss(task: Task, peers: int, seeds: int, settings: dict[str, Any]) -> dict[str, Any]:

@@ -55,7 +55,6 @@ class Communicator:
                 options.add_tensor(name, shape, name in bf16)
             self.peer = Peer(options, node)
         worker = self.peer.worker
-        self.algorithm = worker.algorithm
         self.mixes_models = not worker.exchanges_gradients
         self.ranks_by_node = node.ranks_by_node if node else [[rank] for rank in range(worker.peers)]
         self.rank = self.ranks_by_node[worker.rank][node.local_rank if node else 0]

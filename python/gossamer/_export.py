@@ -76,7 +76,7 @@ def _write_file(comm: Communicator, tensors: dict[str, Any], path: str) -> None:
             contents[name] = full.clone() if storage in storages else full  # safetensors rejects overlaps
             storages.add(storage)
     if comm.is_node_leader:
-        metadata = {"algorithm": comm.algorithm, "format": "pt"}
+        metadata = {"algorithm": comm.peer.worker.algorithm, "format": "pt"}
         os.makedirs(os.path.dirname(path), exist_ok=True)
         safetensors.torch.save_file(contents, f"{path}.tmp", metadata)
         os.replace(f"{path}.tmp", path)

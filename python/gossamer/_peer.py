@@ -12,8 +12,7 @@ import signal
 import sys
 import tempfile
 import time
-import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar
 
@@ -149,30 +148,6 @@ class Peer:
             raise
 
     @contextlib.contextmanager
-    def finishing(self, keep_model: Callable[[], None]) -> Iterator[_core.Worker]:
-        """Like ``guard()``, for the end of training, where an eviction is no longer a failure.
-
-        Args:
-            keep_model: Saves this peer's model after an eviction. The peer has left the run by then.
-        """
-        stats = self.stats()
-        try:
-            with self.guard(recoverable=False) as worker:
-                yield worker
-        except PeerLostError as error:
-            if error.code != _core.ErrorCode.EVICTED:
-                raise
-            self._final_stats = stats
-            _remove_except_hook()
-            keep_model()
-            warnings.warn(
-                f"this peer lost contact with the run during finish() ({error}); it keeps its own model of "
-                f"step {stats['step']}, which may differ from the final average. Use the result of the other "
-                "peers, or restart the job from its checkpoint if they have failed",
-                stacklevel=4,  # the caller of finish()
-            )
-
-    @contextlib.contextmanager
     def extend_timeout(self, seconds: float) -> Iterator[None]:
         if not seconds >= 0:
             raise ConfigError(f"seconds must not be negative, got {seconds}")
@@ -195,7 +170,8 @@ class Peer:
         self.worker.leave()
         self._closed_message = message or self._closed_message
         self._close()
-        _remove_except_hook()
+        if isinstance(sys.excepthook, _ExceptHook):
+            sys.excepthook = sys.excepthook.previous
 
     def abort(self, error: BaseException) -> None:
         """Reports ``error`` to the other peers and leaves the run."""
@@ -230,11 +206,6 @@ def close_at_exit(error: BaseException | None = None) -> None:
         logger.warning("the script exited without finish(), so the models were not averaged or saved")
         error = SystemExit("the script exited without finish()")
     peer.abort(error)
-
-
-def _remove_except_hook() -> None:
-    if isinstance(sys.excepthook, _ExceptHook):
-        sys.excepthook = sys.excepthook.previous
 
 
 class _ExceptHook:

@@ -205,8 +205,12 @@ class Gossip:
                 self._claim_checkpoint_dir(f"{self.output_dir}/checkpoints")
 
     def _start(self) -> None:
-        self._comm.flat.bind()
-        self._copy_node_leader()
+        flat, node = self._comm.flat, self._comm.node
+        flat.bind()
+        if node and not node.sharded:
+            for chunk in float_chunks(flat.segments):
+                node.broadcast(chunk)
+            flat.write()
         with self._comm.updating_model() as worker:
             worker.start(self._state)
         self._replica.broadcast_initial_state()
@@ -214,13 +218,6 @@ class Gossip:
         if worker.rejoined:
             self._progress.protect()
             _rng.branch(worker.steps)  # do not replay the first batches
-
-    def _copy_node_leader(self) -> None:
-        flat, node = self._comm.flat, self._comm.node
-        if node and not node.sharded:
-            for chunk in float_chunks(flat.segments):
-                node.broadcast(chunk)
-            flat.write()
 
     # Training
 
@@ -686,15 +683,12 @@ class Gossip:
         All processes must call it, but they may have taken different numbers of steps. It writes the report
         and ``model.safetensors`` to the output directory. Further calls do nothing.
 
-        A peer that is evicted from an elastic run rejoins it. If that is no longer possible, the peer warns,
-        keeps its own model and writes it to ``model-RANK.safetensors``.
-
         Raises:
-            PeerLostError: Another peer of a run with fixed membership failed.
+            PeerLostError: Another peer failed, or this peer was evicted from an elastic run and cannot rejoin.
         """
         if not self.active:
             return
-        with self._peer.finishing(self._keep_own_model) as worker:
+        with self._comm.worker(recoverable=False) as worker:
             self._require_local_model("finish()")
             self._losses.flush()
             with self._comm.updating_model():
@@ -712,10 +706,6 @@ class Gossip:
                     self._peer.announce_report()
             self._peer.leave()
         self._finished = True
-
-    def _keep_own_model(self) -> None:
-        self._copy_node_leader()  # an interrupted exchange has changed only the leader's model
-        self._export(f"model-{self.node_rank}")
 
     def abort(self, error: BaseException) -> None:
         """Leaves the run without averaging and reports ``error`` to the other peers."""

@@ -65,7 +65,6 @@ class Session:
             worker.start(None)
         self.rank, self.world_size, self.local_rank = worker.rank, worker.peers, worker.local_rank
         self.output_dir, self.config = worker.output_dir, worker.config
-        self._algorithm = worker.algorithm
 
     def gradient(self, gradient: Array, lr: float) -> None:
         """Averages or corrects a gradient in place. Gradient-based algorithms need this before each update.
@@ -113,18 +112,19 @@ class Session:
     def finish(self, model: Array, lr: float = 0.0) -> None:
         """Waits for all peers, writes the results and leaves the run.
 
-        An eviction from an elastic run is handled as in ``Gossip.finish()``.
-
         Args:
             model: The local model. It is overwritten with the averaged model, or the parameter server's.
             lr: The learning rate for the rounds that slower peers still need.
         """
         _check_array(model, self._shape)
-        with self._peer.finishing(lambda: self._save_local(model)) as worker:
+        with self._peer.guard(recoverable=False) as worker:
             worker.set_model([model])
             worker.finish(lr)
-            if worker.saves_local_models:
-                self._save_local(model)
+            if self.output_dir and worker.saves_local_models:
+                try:
+                    self._save(model, f"model-{self.rank}")
+                except (OSError, safetensors.SafetensorError) as error:  # the final model has priority
+                    warnings.warn(f"cannot save the local model: {error}", stacklevel=2)
             distance = self._replace_with_result(model.reshape(-1))
             if self.output_dir:
                 if worker.rank == worker.aggregator:
@@ -151,15 +151,8 @@ class Session:
             distance = math.hypot(distance, float(numpy.linalg.norm(local)))
         return distance
 
-    def _save_local(self, model: Array) -> None:
-        try:
-            if self.output_dir:
-                self._save(model, f"model-{self.rank}")
-        except (OSError, safetensors.SafetensorError) as error:  # the final model has priority
-            warnings.warn(f"cannot save the local model: {error}", stacklevel=2)
-
     def _save(self, model: Array, stem: str) -> None:
-        metadata = {"algorithm": self._algorithm}
+        metadata = {"algorithm": self._peer.worker.algorithm}
         safetensors.numpy.save_file({"model": model}, f"{self.output_dir}/{stem}.safetensors", metadata)
 
     def __enter__(self) -> Session:

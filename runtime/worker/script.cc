@@ -183,12 +183,7 @@ Result<> finish_script(Worker& worker, double lr) {
   for (;;) {
     const Result<> finished = worker.finish(lr);
     if (finished || !worker.can_rejoin(finished.error())) return finished;
-    Result<> rejoined = worker.rejoin(finished.error());
-    if (rejoined) continue;
-    // Members that have finished and exited look the same as ones that have crashed.
-    Errc& code = rejoined.error().code;
-    if (code == Errc::finished || code == Errc::peer_gone || code == Errc::timed_out) code = Errc::evicted;
-    return rejoined;
+    GOSSAMER_TRY(worker.rejoin(finished.error()));
   }
 }
 

@@ -54,8 +54,8 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
 // that this process exchanges. Call Worker::start() next.
 Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout layout);
 
-// Calls Worker::finish(), and rejoins if the peer is evicted or its model is rejected. Errors: evicted if the
-// run can no longer be reached. The peer's training is complete then, and its model is usable.
+// Calls Worker::finish(), and rejoins if the peer is evicted or its model is rejected. Fails if no member is
+// left to rejoin, because members that have finished and exited look the same as ones that have crashed.
 Result<> finish_script(Worker& worker, double lr);
 
 }  // namespace gossamer

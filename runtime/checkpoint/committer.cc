@@ -55,8 +55,7 @@ void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file)
   flushing_ = in_background(
       [file = std::move(file), root = job.root, manifest = job.manifest, rank = session_.rank()] {
         Report report{.manifest = manifest};
-        if (manifest.sequence == 0)
-          report.manifest.sequence = next_sequence(root, manifest.independent_since.has_value());
+        if (manifest.sequence == 0) report.manifest.sequence = next_sequence(root, manifest);
         const auto entry = file->finish();
         if (entry) report.manifest.files = {*entry};
         Result<> status = entry ? Result<>() : Failure(entry.error());

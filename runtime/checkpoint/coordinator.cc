@@ -217,12 +217,12 @@ void CheckpointCoordinator::save_emergency(const std::string& root, Manifest man
                                            const WriteState& write) {
   committer_.join_threads();
   if (manifest.step <= first_step_) return;
-  if (manifest.sequence == 0) manifest.sequence = next_sequence(root, true);
+  manifest.independent_since = oldest_similar_step(manifest.step);
+  if (manifest.sequence == 0) manifest.sequence = next_sequence(root, manifest);
   for (const Manifest& saved : list_checkpoints(root).manifests)
     if (saved.sequence == manifest.sequence && saved.attempt == manifest.attempt &&
         saved.step == manifest.step && saved.find(session_.rank(), 0))
       return;
-  manifest.independent_since = oldest_similar_step(manifest.step);
   const auto save = [&]() -> Result<> {
     StateFileWriter file(root, manifest.step, session_.rank(), 0);
     GOSSAMER_TRY(write(file));

@@ -174,10 +174,12 @@ std::span<const Manifest> newest_group(std::span<const Manifest> newest_first) {
   return {newest_first.begin(), end};
 }
 
-std::uint64_t next_sequence(const std::string& root, bool independent) {
+std::uint64_t next_sequence(const std::string& root, const Manifest& next) {
   const std::vector<Manifest> manifests = list_checkpoints(root).manifests;
   if (manifests.empty()) return 1;
-  return manifests.front().sequence + (independent && manifests.front().independent_since ? 0 : 1);
+  const Manifest& newest = manifests.front();
+  const bool same_run = next.independent_since && newest.independent_since && next.attempt == newest.attempt;
+  return newest.sequence + (same_run ? 0 : 1);
 }
 
 Result<> write_manifest(const std::string& root, const Manifest& manifest) {
@@ -197,7 +199,15 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
   const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
   std::set<std::uint64_t> kept, committed;
   for (const Manifest& manifest : listing.manifests) committed.insert(manifest.step);
-  for (std::span<const Manifest> rest(listing.manifests); !rest.empty() && keep > 0;) {
+  // Once the run has passed such a checkpoint, a higher sequence number must not make a restart prefer it.
+  std::vector<Manifest> candidates = listing.manifests;
+  const auto own = std::ranges::find_if(listing.manifests, [&](const Manifest& manifest) {
+    return independent_peer && manifest.step == step && manifest.find(*independent_peer, 0);
+  });
+  if (own != listing.manifests.end())
+    std::erase_if(candidates,
+                  [&](const Manifest& other) { return other.sequence > own->sequence && other.step < step; });
+  for (std::span<const Manifest> rest(candidates); !rest.empty() && keep > 0;) {
     const auto group = newest_group(rest);
     for (const Manifest& manifest : group) kept.insert(manifest.step);
     if (!is_ahead(group.back().step)) --keep;

@@ -35,7 +35,7 @@ struct Manifest {
   // checkpoint or with more peers. All checkpoints of one elastic run share a number, and so do its restarts.
   // A restart that missed the newest checkpoint therefore supersedes it only by reaching its step.
   std::uint64_t sequence = 0;
-  // Identifies one start of an elastic job, and increases with each restart. 0 if the run did not resume.
+  // Identifies one start of an elastic job, and increases with each restart.
   std::uint64_t attempt = 0;
   double epoch = 0;
   std::string algorithm;
@@ -68,8 +68,8 @@ CheckpointListing list_checkpoints(const std::string& root);
 void sort_newest_first(std::vector<Manifest>& manifests);
 // Returns the first manifest and, if it is independent, those that can be averaged with it.
 std::span<const Manifest> newest_group(std::span<const Manifest> newest_first);
-// The sequence number for a new checkpoint. Independent checkpoints between two regular ones share a number.
-std::uint64_t next_sequence(const std::string& root, bool independent);
+// The sequence number for `next`. The independent checkpoints of one attempt share a number.
+std::uint64_t next_sequence(const std::string& root, const Manifest& next);
 
 // Commits a checkpoint whose files are on disk.
 Result<> write_manifest(const std::string& root, const Manifest& manifest);

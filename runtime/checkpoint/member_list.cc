@@ -80,23 +80,31 @@ void remove_member_lists(const std::string& root) {
   std::filesystem::remove(member_directory(root), ignored);
 }
 
-Result<Restart> find_former_members(Session& session, const std::string& root, Log& log) {
-  const std::optional<MemberList> local = read_member_lists(root, log);
-  // The time orders this attempt after those that only the disks of missing hosts know about.
+// The time orders this attempt after those that only the disks of missing hosts know about.
+Result<std::uint64_t> agree_on_attempt(Session& session) {
   const auto now = std::chrono::system_clock::now().time_since_epoch();
-  Writer message;
-  message.put<std::uint64_t>(static_cast<std::uint64_t>(now / std::chrono::milliseconds(1)));
-  if (local) message.text(member_list_json(*local));
+  GOSSAMER_TRY_ASSIGN(const auto times,
+                      session.all_gather(std::to_string(now / std::chrono::milliseconds(1))));
+  std::uint64_t latest = 0;
+  for (const std::string& time : times)
+    latest = std::max<std::uint64_t>(latest, std::strtoull(time.c_str(), nullptr, 10));
+  return latest;
+}
+
+Result<Restart> find_former_members(Session& session, const std::string& root, Log& log) {
+  Restart restart;
+  GOSSAMER_TRY_ASSIGN(restart.attempt, agree_on_attempt(session));
+  const std::optional<MemberList> local = read_member_lists(root, log);
+  Writer message;  // never empty, unlike the entries of absent peers
+  message.text(local ? member_list_json(*local) : "");
   GOSSAMER_TRY_ASSIGN(const auto messages, session.all_gather(message.string()));
 
-  Restart restart;
   std::optional<MemberList> known;
   for (const std::string& bytes : messages) {
     if (bytes.empty()) continue;
-    Reader reader(bytes);
-    restart.attempt = std::max(restart.attempt, reader.get<std::uint64_t>());
-    if (reader.left() == 0) continue;
-    GOSSAMER_TRY_ASSIGN(const MemberList list, parse_member_list(reader.text()));
+    const std::string json = Reader(bytes).text();
+    if (json.empty()) continue;
+    GOSSAMER_TRY_ASSIGN(const MemberList list, parse_member_list(json));
     merge_member_list(known, list);
   }
   if (!known) return restart;

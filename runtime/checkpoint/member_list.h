@@ -22,6 +22,9 @@ struct MemberList {
 Result<> write_member_list(const std::string& root, PeerId writer, const MemberList& list);
 void remove_member_lists(const std::string& root);
 
+// Collective. Returns the Manifest::attempt of a run that does not continue an earlier one.
+Result<std::uint64_t> agree_on_attempt(Session& session);
+
 struct Restart {
   std::uint64_t attempt = 0;    // the Manifest::attempt of the new run
   std::vector<PeerId> missing;  // the last known members of the previous run that are not in the new one

@@ -203,6 +203,8 @@ class ResumeSearch {
       log_.info(
           "the communication settings or batch size differ from the checkpoint; discarding the algorithm "
           "state");
+    else if (newest.elastic != run_.elastic)
+      log_.info("membership.mode differs from the checkpoint; discarding the algorithm state");
     log_.info("starting from {} (step {} of a {} run with {} peers)",
               replicas.size() == 1 ? "one saved model"
                                    : fmt::format("the average of {} saved models", replicas.size()),

@@ -105,6 +105,9 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
     const bool rejoining = options_.session.rejoin_addresses.has_value();  // rejoin() retries by itself
     return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
   }
+  if (elastic() && resume_from.empty() && !session_->joining()) {
+    GOSSAMER_TRY_ASSIGN(attempt_, agree_on_attempt(*session_));
+  }
   if (!resume_from.empty() && session_->joining()) warn_about_unused_checkpoint(resume_from);
   if (point) {
     // Session::start() has replaced this peer's model with that of rank 0.
@@ -162,6 +165,7 @@ Result<> Worker::rejoin(Error cause) {
   log_.warn("{}; rejoining the run", bad_update ? "discarding the local model" : cause.message);
   options_.session.rank = session_->rank();
   options_.session.rejoin_addresses = session_->member_addresses();
+  const std::uint32_t view = session_->view();
   finished_ = false;
   disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = clock_.now() + config_.timeouts.rejoin;
@@ -171,7 +175,11 @@ Result<> Worker::rejoin(Error cause) {
     Result<> status = connect();
     if (status) status = start(*state_);
     if (status) return {};
+    const bool no_member_left = !session_ && status.error().code == Errc::peer_gone;
     if (session_) disconnect(status.error());
+    // Tells a restart that it need not wait for the former members. Without the record, it only waits.
+    if (no_member_left && last_lr_ && !checkpoint_dir_.empty())
+      (void)write_member_list(checkpoint_dir_, *options_.session.rank, {attempt_, view, {}}).has_value();
     // The contacted peer may have been on this side of a partition, and have lost its quorum since.
     if (status.error().code != Errc::evicted || attempt == kMaxAttempts || clock_.now() > deadline)
       return fail(cause.message + "; cannot rejoin",
@@ -375,7 +383,7 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
   if (elastic() && continues) GOSSAMER_TRY(check_former_members(directory));
   GOSSAMER_TRY_ASSIGN(auto point,
                       find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
-  if (elastic()) checkpoint_sequence_ = point ? point->newest_sequence + 1 : 1;
+  if (elastic() && continues) checkpoint_sequence_ = point ? point->newest_sequence + 1 : 1;
   if (!point) {
     if (is_root()) log_.info("no checkpoint in {}; starting from step 0", directory);
     return point;
@@ -398,6 +406,7 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
   if (elastic() && continues && point->manifest.elastic && step == point->manifest.step &&
       point->manifest.sequence == point->newest_sequence)
     checkpoint_sequence_ = point->manifest.sequence;
+  if (!elastic() && continues) remove_member_lists(directory);  // this run replaces an earlier elastic one
   point->file.release_pages();
   set_step(step);
   return point;

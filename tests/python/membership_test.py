@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import time
-import warnings
 from pathlib import Path
 
 import pytest
@@ -234,6 +233,36 @@ def test_restart_refuses_to_train_next_to_former_members(job):
     job.finish()
 
 
+def test_restart_does_not_need_members_that_are_known_to_be_gone(job):
+    job.function = lambda: train_until_done(disk="disk-0", min_peers=2, max_peers=4)
+    job.start(0, 1, 2, 3, peers=4)
+    job.wait_for_members(0, 1, 2, 3)
+    wait_until(lambda: recorded_members(0) == [0, 1, 2, 3])
+    for peer in 1, 2, 3:  # makes the failures simultaneous
+        os.kill(job.processes[peer].pid, signal.SIGSTOP)
+    job.kill(1, 2, 3)
+    wait_until(lambda: not job.processes[0].is_alive())
+    job.processes = {}
+    job.start(0, 1, peers=2)
+    job.wait_for_members(0, 1)
+    job.finish()
+
+
+def test_new_run_supersedes_checkpoints_of_earlier_run():
+    def run(steps):
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+            if not steps:
+                return gossip.resume("checkpoints")["steps"], gossip.step
+            train(model, optimizer, steps)
+            gossip.save("checkpoints", steps=steps)
+
+    for steps in 6, 3:
+        gossamer.launch(run, 2, steps)
+    assert gossamer.launch(run, 2, 0) == [(3, 3)] * 2
+
+
 def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
     def run(script):
         model = mlp()
@@ -364,18 +393,8 @@ def test_eviction_during_finish(job, moment):
             Path("evicted").touch()
             while not incidents("join"):
                 train(model, optimizer, 1)
-        before = flat(model)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            gossip.finish()
-        warned = any("keeps its own model" in str(warning.message) for warning in caught)
-        assert gossip.step >= 3 and not gossip.active
-        torch.save({"before": before, "model": flat(model), "warned": warned}, f"result-{rank()}")
-
-    def exported(stem):
-        model = mlp()
-        safetensors.torch.load_model(model, f"out/{stem}.safetensors")
-        return flat(model)
+        gossip.finish()
+        torch.save(flat(model), f"result-{rank()}")
 
     job.function = run
     job.start(0, 1, 2, peers=3)
@@ -385,17 +404,34 @@ def test_eviction_during_finish(job, moment):
     else:
         wait_until(lambda: not job.processes[1].is_alive() and not job.processes[2].is_alive())
     os.kill(job.processes[0].pid, signal.SIGCONT)
-    assert job.exit_codes() == [0, 0, 0]
+    evicted, *others = job.exit_codes()
+    assert others == [0, 0]
 
-    evicted, *others = [torch.load(f"result-{peer}") for peer in range(3)]
-    assert evicted["warned"] == (moment != "others training") and not others[0]["warned"]
-    assert_identical(exported("model"), others[0]["model"])
-    if evicted["warned"]:
-        assert_identical(evicted["model"], evicted["before"])
-        assert_identical(exported("model-0"), evicted["before"])
-        assert list(Path("out/checkpoints").glob("3/peer-0*.safetensors"))
+    exported = mlp()
+    safetensors.torch.load_model(exported, "out/model.safetensors")
+    assert_identical(flat(exported), torch.load("result-1"))
+    if moment == "others training":
+        assert evicted == 0
+        assert_identical(torch.load("result-0"), flat(exported))
     else:
-        assert_identical(evicted["model"], others[0]["model"])
+        assert evicted in (5, 6) and list(Path("out/checkpoints").glob("3/peer-0*.safetensors"))
+
+
+def test_quorum_loss_during_finish_is_a_failure(job):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", membership={"mode": "elastic"}) as gossip:
+            train(model, optimizer, 3)
+            gossip.barrier()
+            if rank() == 0:
+                wait_until(Path("finishing").exists)
+                signal.raise_signal(signal.SIGKILL)
+            Path("finishing").touch()
+
+    job.function = run
+    job.start(0, 1, peers=2)
+    assert job.exit_codes() == [-signal.SIGKILL, 5]
 
 
 def test_node_is_replaced_as_one_member(job):

@@ -27,7 +27,7 @@ class CheckpointFiles : public testing::Test {
     file.append(bytes_of("algo"));
     file.append(bytes_of("rithm"));
     const Manifest manifest{.step = step,
-                            .sequence = next_sequence(root_, independent_since.has_value()),
+                            .sequence = next_sequence(root_, {.independent_since = independent_since}),
                             .epoch = 0.5,
                             .algorithm = "d-psgd",
                             .peers = 4,
@@ -158,6 +158,21 @@ TEST_F(CheckpointFiles, KeepCheckpointsThatAreAheadOfElasticRun) {
   write(201, 0, 200);
   prune_checkpoints(root_, 2, 201, 0);
   EXPECT_THAT(steps(), ElementsAre(201, 200));
+}
+
+TEST_F(CheckpointFiles, RemoveMissedCheckpointOnceElasticRunPassesIt) {
+  write(20);
+  write(30);
+  const auto save = [&](std::uint64_t step) {
+    Manifest manifest = write(step, 0, step - 1);
+    manifest.sequence = 1;  // the run started on other hosts, whose disks were empty
+    EXPECT_TRUE(write_manifest(root_, manifest));
+    prune_checkpoints(root_, 2, step, 0);
+  };
+  save(25);
+  EXPECT_EQ(steps().front(), 30u);
+  save(35);
+  EXPECT_THAT(steps(), ElementsAre(35, 25));
 }
 
 TEST(Manifests, DoNotGroupAcrossAttempts) {

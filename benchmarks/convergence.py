@@ -68,7 +68,7 @@ def gpt() -> Task:
         validation=(corpus.validation,),
         steps=400,
         batch_size=1,
-        lrs=(0.001, 0.002, 0.004),
+        lrs=(0.002, 0.004, 0.008),
         make_optimizer=lambda model, lr: workloads.make_optimizer(model, lr, weight_decay=0.1),
     )
 
@@ -125,7 +125,8 @@ def train(task: Task, method: str, lr: float, seed: int, settings: dict[str, Any
     scheduler = workloads.make_scheduler(optimizer, task.steps, task.warmup)
     rank, gossip = 0, None
     if method == "gossamer":
-        gossip = gossamer.join(model, optimizer, **{"out": None, **settings})
+        timeouts = {"heartbeat": "120 s"}  # there may be many more peers than cores
+        gossip = gossamer.join(model, optimizer, **{"out": None, "timeouts": timeouts, **settings})
         rank = gossip.rank
     elif method == "ddp":
         dist.init_process_group("gloo")

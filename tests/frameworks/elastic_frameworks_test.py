@@ -5,6 +5,7 @@ import json
 import multiprocessing
 import os
 import signal
+import warnings
 from pathlib import Path
 
 import lightning
@@ -16,6 +17,7 @@ from transformers import TrainingArguments
 
 import gossamer
 from gossamer._launch import reserve_port
+from gossamer.integrations._data import Shard, ShardedBatches
 from gossamer.integrations.accelerate import GossipAccelerator
 from gossamer.integrations.lightning import GossipStrategy
 from gossamer.integrations.transformers import GossipTrainer
@@ -255,7 +257,8 @@ def test_custom_samplers(kind, tmp_path, monkeypatch):
         for epoch in range(2):
             getattr(loader.sampler, "set_epoch", int)(epoch)
             expected += [str(batch["labels"]) for batch in loader]
-        assert batches[member] == (expected[member::2] if kind == "workers" else expected[:14])
+        rotated = expected[member:14:2] + expected[15 - member :: 2]
+        assert batches[member] == (rotated if kind == "workers" else expected[:14])
 
 
 def test_accelerate_evaluates_on_all_data(tmp_path, monkeypatch):
@@ -263,7 +266,7 @@ def test_accelerate_evaluates_on_all_data(tmp_path, monkeypatch):
         model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
         loader = accelerator.prepare_data_loader(DataLoader(range(4)))
         accelerator.prepare(model, model.optimizer)
-        assert [int(x) for x in loader] == [accelerator.gossip.rank, accelerator.gossip.rank + 2] * 2
+        assert [int(x) for x in loader] == [[0, 2, 1, 3], [1, 3, 0, 2]][accelerator.gossip.rank]
         for context in accelerator.averaged_model, torch.no_grad:
             with context():
                 assert [int(x) for x in loader] == [0, 1, 2, 3]
@@ -275,4 +278,40 @@ def test_accelerate_evaluates_on_all_data(tmp_path, monkeypatch):
         accelerator.end_training()
 
     monkeypatch.chdir(tmp_path)
+    gossamer.launch(run_member, 2, train, {})
+
+
+@pytest.mark.parametrize("exact_length", [False, True])
+def test_every_batch_reaches_every_member(exact_length):
+    def batches(start, members, length):
+        return list(ShardedBatches(range(length), lambda: Shard(start, members), [], exact_length))
+
+    for members, length in itertools.product(range(1, 7), range(1, 17)):
+        shards = [batches(member, members, length) for member in range(members)]
+        assert all(sorted(shard) == list(range(length)) for shard in shards)
+        for step, group in enumerate(zip(*shards, strict=True)):
+            assert sorted(group) == sorted((step * members + i) % length for i in range(members))
+            assert batches(step * members, members, length)[: length - step] == shards[0][step:]
+
+
+def prepare(model, *loaders):
+    model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
+    return accelerator, *accelerator.prepare(model, model.optimizer, *loaders)[2:]
+
+
+def take_step(model):
+    model.owner.backward(model.train()(**SAMPLES[0])["loss"])
+    model.optimizer.step()
+
+
+def test_warns_about_absent_members(tmp_path, monkeypatch):
+    def train(model):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            accelerator, _ = prepare(model, DataLoader(range(8)))
+        assert any("started with 2" in str(w.message) for w in caught) == (accelerator.gossip.rank == 0)
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "membership", {**SETTINGS["membership"], "max_peers": 4, "last_call": "1s"})
     gossamer.launch(run_member, 2, train, {})

@@ -68,6 +68,7 @@ class FrameworkGossip(Gossip):
             raise ConfigError("an elastic run saves its own checkpoints; add the setting checkpoint_dir")
         self.resume(checkpoint_dir)
         _rng.branch(self.data_seed())
+        self._initial_ranks = [] if self.rejoined else self.all_gather(self.rank)
 
     def data_seed(self) -> int:
         """Returns a seed offset that gives each elastic member a new data order whenever it starts."""
@@ -89,6 +90,13 @@ class FrameworkGossip(Gossip):
         index, count = self.node_rank, self.num_nodes
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > self.world_size // count:
             index, count = 0, 1  # the script has sharded it, so only the position is missing
+        elif len(self._initial_ranks) < self.world_size and self._initial_ranks[:1] == [self.rank]:
+            warnings.warn(
+                f"the data is sharded for {count} members, but the run started with "
+                f"{len(self._initial_ranks) * count // self.world_size}, so each pass skips the batches of "
+                "the absent ones; shuffle the data, or lower membership.max_peers",
+                stacklevel=2,
+            )
         return lambda: Shard(self.step * batches_per_step() * count + index, count)
 
     def require_for_elastic(self, settings: Mapping[str, object]) -> None:

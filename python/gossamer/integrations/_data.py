@@ -4,6 +4,7 @@ Every member is a separate framework job, so the framework shards the data only 
 """
 
 import copy
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
@@ -14,10 +15,21 @@ from torch.utils.data import DataLoader, IterableDataset
 
 @dataclass(frozen=True)
 class Shard:
-    """Selects every ``stride``-th batch from ``start`` on, counting through all epochs."""
+    """Selects one batch from each group of ``stride``, from ``start`` on and counting through all epochs."""
 
     start: int
     stride: int
+
+    def position(self, served: int, epoch_length: int) -> int:
+        """Returns the position of the batch that follows ``served`` others. An unknown length is 0."""
+        group, offset = divmod(self.start + served * self.stride, self.stride)
+        first = group * self.stride
+        if epoch_length:
+            # Rotate whenever the assignment would repeat, so that every batch reaches every member in turn.
+            # Otherwise, nobody would ever train on the batches of an absent member.
+            repeats = first // math.lcm(epoch_length, self.stride)
+            offset += repeats % math.gcd(epoch_length, self.stride)
+        return first + offset % self.stride
 
 
 class ShardedBatches:
@@ -38,6 +50,7 @@ class ShardedBatches:
     ) -> None:
         self._source, self._shard, self._seeded = source, shard, list(seeded)
         self._epoch_length = len(source) if exact_length else 0  # 0 if unknown
+        self._first_length = self._epoch_length  # the members agree on it even if later epochs differ
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -49,26 +62,29 @@ class ShardedBatches:
 
     def __iter__(self) -> Iterator[Any]:
         shard = self._shard()
-        epoch, wanted, served = 0, shard.start, 0
+        epoch = epoch_start = served = 0
         length = _length_of(self._source)
         while True:
+            wanted = shard.position(served, self._first_length)
             if self._epoch_length:
-                skipped, wanted = divmod(wanted, self._epoch_length)
-                epoch += skipped
+                skipped = (wanted - epoch_start) // self._epoch_length
+                epoch, epoch_start = epoch + skipped, epoch_start + skipped * self._epoch_length
             for value in self._seeded:
                 if hasattr(value, "set_epoch"):
                     value.set_epoch(epoch)
             count = 0
             for count, batch in enumerate(self._source, 1):
-                if count - 1 == wanted:
+                if epoch_start + count - 1 == wanted:
                     yield batch
-                    wanted, served = wanted + shard.stride, served + 1
+                    served += 1
                     if served == length:
                         return
+                    wanted = shard.position(served, self._first_length)
             self._epoch_length, length = count, length or count
+            self._first_length = self._first_length or count
             if count == 0 or served >= length:
                 return
-            epoch, wanted = epoch + 1, wanted - count
+            epoch, epoch_start = epoch + 1, epoch_start + count
 
 
 def samplers_of(loader: Any) -> list[Any]:

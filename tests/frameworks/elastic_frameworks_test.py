@@ -315,3 +315,17 @@ def test_warns_about_absent_members(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {**SETTINGS["membership"], "max_peers": 4, "last_call": "1s"})
     gossamer.launch(run_member, 2, train, {})
+
+
+def test_shuffled_loaders_are_independent_unless_seeded_alike(tmp_path, monkeypatch):
+    def train(model):
+        generators = [None, None, torch.Generator().manual_seed(1), torch.Generator().manual_seed(1)]
+        accelerator, *loaders = prepare(
+            model, *(DataLoader(range(32), 32, shuffle=True, generator=g) for g in generators)
+        )
+        orders = [next(iter(loader)).tolist() for loader in loaders]
+        assert orders[0] != orders[1] and orders[2] == orders[3]
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    gossamer.launch(run_member, 2, train, {})

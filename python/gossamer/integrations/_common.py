@@ -1,6 +1,7 @@
 """Behaviour that all framework integrations share."""
 
 import contextlib
+import itertools
 import shutil
 import warnings
 import zlib
@@ -43,6 +44,7 @@ class FrameworkGossip(Gossip):
         arguments: dict[str, Any] = {"out": None, **settings}
         checkpoint_dir = arguments.pop("checkpoint_dir", None)
         self._shard_data = arguments.pop("shard_data", True)
+        self._loader_indices = itertools.count()
         super().__init__(model, **arguments)
         self._export_warnings = self._peer.cleanup.enter_context(contextlib.ExitStack())
         with self._comm.worker(recoverable=False) as worker:
@@ -85,7 +87,7 @@ class FrameworkGossip(Gossip):
             For a loader that must be sharded, a function that returns the batches from the current step on.
         """
         sampler = (samplers_of(loader) or [None])[-1]
-        if reseed(sampler, self.data_seed()) or not self._shard_data:
+        if reseed(sampler, self.data_seed(), next(self._loader_indices)) or not self._shard_data:
             return None
         index, count = self.node_rank, self.num_nodes
         if isinstance(sampler, DistributedSampler) and sampler.num_replicas > self.world_size // count:

@@ -99,8 +99,12 @@ def samplers_of(loader: Any) -> list[Any]:
         samplers.append(inner)
 
 
-def reseed(sampler: Any, offset: int) -> bool:
-    """Adds ``offset`` to the seed of a random sampler. Returns False for any other sampler."""
+def reseed(sampler: Any, offset: int, loader_index: int) -> bool:
+    """Adds ``offset`` to the seed of a random sampler. Returns False for any other sampler.
+
+    ``loader_index`` keeps unseeded samplers independent. Those that the script has given equal seeds stay
+    aligned, because it may rely on that to pair their samples.
+    """
     generator = getattr(sampler, "generator", False)
     if generator is not None and not isinstance(generator, torch.Generator):
         return False
@@ -109,7 +113,7 @@ def reseed(sampler: Any, offset: int) -> bool:
         return True
     if generator is None:  # the script may still give the global generator the same seed on all members
         generator = sampler.generator = torch.Generator(torch.get_default_device())
-        generator.manual_seed(torch.initial_seed())
+        generator.manual_seed((torch.initial_seed() + loader_index) % 2**63)
     generator.manual_seed((generator.initial_seed() + offset) % 2**63)
     return True
 

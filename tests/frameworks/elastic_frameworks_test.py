@@ -329,3 +329,21 @@ def test_shuffled_loaders_are_independent_unless_seeded_alike(tmp_path, monkeypa
 
     monkeypatch.chdir(tmp_path)
     gossamer.launch(run_member, 2, train, {})
+
+
+@pytest.mark.parametrize("validate_first", [False, True])
+def test_accelerate_allows_open_validation_iterator(validate_first, tmp_path, monkeypatch):
+    def train(model):
+        accelerator, training, validation = prepare(model, DataLoader(range(4)), DataLoader(range(8)))
+        batches = iter(validation)
+        for index, _ in enumerate(training):
+            if not validate_first:
+                take_step(model)
+            with torch.no_grad():
+                assert next(batches) == index
+            if validate_first:
+                take_step(model)
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    gossamer.launch(run_member, 2, train, {})

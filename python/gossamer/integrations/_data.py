@@ -12,6 +12,9 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
+# Returns the batches of a loop, given functions that iterate over all batches and over the member's own.
+Selector = Callable[[Callable[[], Iterator[Any]], Callable[[], Iterator[Any]]], Iterator[Any]]
+
 
 @dataclass(frozen=True)
 class Shard:
@@ -119,17 +122,14 @@ def reseed(sampler: Any, offset: int, loader_index: int) -> bool:
 
 
 def shard_in_place(
-    loader: DataLoader[Any],
-    shard: Callable[[], Shard],
-    bypass: Callable[[Iterable[Any]], Iterator[Any] | None] = lambda _: None,
+    loader: DataLoader[Any], shard: Callable[[], Shard], select: Selector | None = None
 ) -> None:
     """Makes a data loader yield only one member's batches, without changing its attributes or base class.
 
     Args:
         loader: The data loader. Its sampler and data set are not modified.
         shard: Called at the start of each iteration.
-        bypass: Receives the unsharded loader at the start of each iteration, and may return an iterator to
-            use instead.
+        select: Called at the start of each iteration. By default, all iterations are sharded.
     """
     vars(loader)["_iterator"] = None  # persistent workers must not be shared with the copy
     whole = copy.copy(loader)
@@ -142,9 +142,8 @@ def shard_in_place(
 
     class Sharded(type(loader)):  # type: ignore[misc]
         def __iter__(self) -> Iterator[Any]:
-            if (batches := bypass(whole)) is not None:
-                return batches
-            return super().__iter__() if stream is None else iter(stream)
+            sharded = super().__iter__ if stream is None else stream.__iter__
+            return select(whole.__iter__, sharded) if select else sharded()
 
     loader.__class__ = Sharded
 

@@ -3,7 +3,7 @@
 import contextlib
 import shutil
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from ..errors import ConfigError, PeerLostError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
-from ._data import shard_in_place
+from ._data import Selector, shard_in_place
 
 __all__ = ["GossipAccelerator"]
 
@@ -44,7 +44,8 @@ class GossipAccelerator(Accelerator):
         self._joined_models = 0
         self._preparing = False
         self._divided_loaders: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._evaluation_loops = 0  # in progress outside averaged_model()
+        self._unsharded_batch = False  # the latest batch is from an evaluation loop that is still open
+        self._sharded_batch = False  # a training loop has yielded one since the last backward pass
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self, gossip)
 
@@ -116,24 +117,34 @@ class GossipAccelerator(Accelerator):
         for loader in self._dataloaders:
             if loader not in self._divided_loaders:
                 self._divided_loaders.add(loader)
-                divide_data(gossip, self, loader, lambda: self.gradient_accumulation_steps, self._unsharded)
+                divide_data(gossip, self, loader, lambda: self.gradient_accumulation_steps, self._select)
 
-    def _unsharded(self, loader: Iterable[Any]) -> Iterator[Any] | None:
+    def _select(
+        self, whole: Callable[[], Iterator[Any]], sharded: Callable[[], Iterator[Any]]
+    ) -> Iterator[Any]:
         """Returns all batches if the script is evaluating. ``prepare()`` does not know a loader's purpose."""
         gossip = self.gossip
         if not (gossip and gossip.active) or gossip.is_averaged:
-            return iter(loader)
+            return whole()
         modules = (module for model in self._trained_models for module in model.modules())
         if torch.is_grad_enabled() and any(module.training for module in modules):
-            return None
-        return self._evaluation_loop(loader)
+            return self._training_loop(sharded())
+        return self._evaluation_loop(whole())
 
-    def _evaluation_loop(self, loader: Iterable[Any]) -> Iterator[Any]:
-        self._evaluation_loops += 1
+    def _training_loop(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in batches:
+            self._sharded_batch, self._unsharded_batch = True, False
+            yield batch
+        # Accelerate reads one batch ahead, so the script receives the last one only now.
+        self._sharded_batch, self._unsharded_batch = True, False
+
+    def _evaluation_loop(self, batches: Iterator[Any]) -> Iterator[Any]:
         try:
-            yield from loader
+            for batch in batches:
+                self._unsharded_batch = True
+                yield batch
         finally:
-            self._evaluation_loops -= 1
+            self._unsharded_batch = False
 
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
@@ -155,12 +166,13 @@ class GossipAccelerator(Accelerator):
         Raises:
             ConfigError: An elastic member is training on data that was not sharded.
         """
-        if self._evaluation_loops:
+        if self._unsharded_batch and not self._sharded_batch:
             raise ConfigError(
                 "a loop over a data loader started in evaluation mode or under no_grad(), so it yields the "
                 "same batches on all elastic members; call model.train() before the training loop, and "
                 "evaluate inside `with accelerator.averaged_model():`"
             )
+        self._sharded_batch = False
         if self.gossip and self.gossip.active:
             self.gossip.attach(*self._optimizers)
             self.gossip.log_loss(loss)
@@ -259,9 +271,9 @@ def divide_data(
     accelerator: Accelerator,
     loader: Any,
     accumulation_steps: Callable[[], int],
-    bypass: Callable[[Iterable[Any]], Iterator[Any] | None] = lambda _: None,
+    select: Selector | None = None,
 ) -> None:
-    """Gives an elastic member its own part of a data loader. See ``shard_in_place()`` for ``bypass``."""
+    """Gives an elastic member its own part of a data loader. See ``shard_in_place()`` for ``select``."""
     base = getattr(loader, "base_dataloader", loader)
     # A dispatcher fetches the batches of all processes from one loader.
     dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
@@ -273,7 +285,7 @@ def divide_data(
             f"cannot shard a {type(base).__name__} between elastic members; use a DataLoader, or give each "
             "member its own data and add the setting shard_data=False"
         )
-    shard_in_place(base, shard, bypass)
+    shard_in_place(base, shard, select)
 
 
 def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:

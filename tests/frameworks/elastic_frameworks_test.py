@@ -347,3 +347,21 @@ def test_accelerate_allows_open_validation_iterator(validate_first, tmp_path, mo
 
     monkeypatch.chdir(tmp_path)
     gossamer.launch(run_member, 2, train, {})
+
+
+def test_accelerate_warns_about_sharded_validation(tmp_path, monkeypatch):
+    def train(model):
+        accelerator, loader = prepare(model, DataLoader(range(4)))
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            next(iter(loader))
+            for _ in loader:
+                take_step(model)
+        assert not any("did not train" in str(warning.message) for warning in caught)
+        for limit in None, 2:
+            with pytest.warns(match=r"did not train.*model\.eval"):
+                list(itertools.islice(loader, limit))
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    gossamer.launch(run_member, 2, train, {})

@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -46,6 +47,7 @@ class GossipAccelerator(Accelerator):
         self._divided_loaders: weakref.WeakSet[Any] = weakref.WeakSet()
         self._unsharded_batch = False  # the latest batch is from an evaluation loop that is still open
         self._sharded_batch = False  # a training loop has yielded one since the last backward pass
+        self._backward_passes = 0
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self, gossip)
 
@@ -128,15 +130,26 @@ class GossipAccelerator(Accelerator):
             return whole()
         modules = (module for model in self._trained_models for module in model.modules())
         if torch.is_grad_enabled() and any(module.training for module in modules):
-            return self._training_loop(sharded())
+            return self._training_loop(gossip, sharded())
         return self._evaluation_loop(whole())
 
-    def _training_loop(self, batches: Iterator[Any]) -> Iterator[Any]:
-        for batch in batches:
+    def _training_loop(self, gossip: FrameworkGossip, batches: Iterator[Any]) -> Iterator[Any]:
+        # Accelerate reads one batch ahead, so the script receives each batch at the following read.
+        start, received = (gossip.step, self._backward_passes), -1
+        with contextlib.suppress(GeneratorExit):  # the script has left the loop early
+            for batch in batches:
+                self._sharded_batch, self._unsharded_batch = True, False
+                received += 1
+                yield batch
             self._sharded_batch, self._unsharded_batch = True, False
-            yield batch
-        # Accelerate reads one batch ahead, so the script receives the last one only now.
-        self._sharded_batch, self._unsharded_batch = True, False
+            received += 1
+        if received > 1 and gossip.active and start == (gossip.step, self._backward_passes):
+            warnings.warn(
+                "a loop over a data loader did not train, but it started in training mode, so it received "
+                "this elastic member's training batches, which may omit or repeat samples; to evaluate on all "
+                "data, call model.eval() before the loop or run it inside `with accelerator.averaged_model():`",
+                stacklevel=2,
+            )
 
     def _evaluation_loop(self, batches: Iterator[Any]) -> Iterator[Any]:
         try:
@@ -173,6 +186,7 @@ class GossipAccelerator(Accelerator):
                 "evaluate inside `with accelerator.averaged_model():`"
             )
         self._sharded_batch = False
+        self._backward_passes += 1
         if self.gossip and self.gossip.active:
             self.gossip.attach(*self._optimizers)
             self.gossip.log_loss(loss)

@@ -12,26 +12,27 @@ from typing import IO
 import torch
 from torch import Tensor
 
-from ._tensors import CHUNK_SIZE, flatten, storage_users
+from ._tensors import CHUNK_SIZE, as_bytes, flatten, storage_users
 
 # Smaller backups stay in memory.
 MIN_FILE_BYTES = 4 << 20
 
 
-class Backup:
+class Snapshot:
     """A copy of tensors outside the memory that trains them: on the host for a GPU, in a file for the CPU.
 
-    The file has no name, so it disappears even if the process is killed.
+    It does not keep the tensors alive. The file has no name, so it disappears even if the process is killed.
     """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._file: IO[bytes] | None = None
-        # For each tensor: its chunks, each with its saved bytes or their position in the file.
-        self._chunks: list[list[tuple[Tensor, Tensor | int]]] = []
+        self._sizes = [tensor.nbytes for tensor in tensors]
+        # For each chunk of each tensor: its saved bytes or their position in the file.
+        self._saved: list[list[Tensor | int]] = []
         if sum(tensor.nbytes for tensor in tensors if tensor.is_cpu) >= MIN_FILE_BYTES:
             try:
                 self._file = tempfile.TemporaryFile()  # noqa: SIM115
-                self._chunks = [list(self._save(tensor)) for tensor in tensors]
+                self._saved = [list(self._save(tensor)) for tensor in tensors]
                 self._file.flush()
                 return
             except OSError as error:
@@ -41,25 +42,55 @@ class Backup:
                     "to a directory with more space",
                     stacklevel=2,
                 )
-        self._chunks = [list(self._save(tensor)) for tensor in tensors]
-
-    def restore(self, index: int) -> None:
-        """Overwrites a tensor with its saved values."""
-        for chunk, saved in self._chunks[index]:
-            self._load(chunk, saved)
+        self._saved = [list(self._save(tensor)) for tensor in tensors]
 
     def read(self, index: int) -> Tensor:
         """Returns the saved bytes of a tensor, on the CPU."""
-        sizes = [len(chunk) for chunk, _ in self._chunks[index]]
-        data = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu")
-        for chunk, (_, saved) in zip(data.split(sizes), self._chunks[index], strict=True):
-            self._load(chunk, saved)
+        data = torch.empty(self._sizes[index], dtype=torch.uint8, device="cpu")
+        self._read_into(data, index)
         return data
+
+    def close(self) -> None:
+        if self._file:
+            with contextlib.suppress(OSError):  # closing retries a failed write
+                self._file.close()
+        self._file, self._saved = None, []
+
+    def _save(self, tensor: Tensor) -> Iterator[Tensor | int]:
+        for chunk in _chunks(as_bytes(tensor)):
+            if self._file:
+                position = self._file.tell()
+                self._file.write(chunk.numpy().data)
+                yield position
+            else:
+                yield chunk.to("cpu", copy=True)
+
+    def _read_into(self, data: Tensor, index: int) -> None:
+        for chunk, saved in zip(_chunks(data), self._saved[index], strict=True):
+            self._load(chunk, saved)
+
+    def _load(self, chunk: Tensor, saved: Tensor | int) -> None:
+        if isinstance(saved, Tensor):
+            chunk.copy_(saved)
+        elif not self._file or os.preadv(self._file.fileno(), [chunk.numpy().data], saved) != len(chunk):
+            raise OSError("cannot read the local model from its temporary file; resume from a checkpoint")
+
+
+class Backup(Snapshot):
+    """A snapshot that can be written back to its tensors, which must have no gaps or overlaps."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._targets = [flatten(tensor).view(torch.uint8) for tensor in tensors]
+        super().__init__(self._targets)
+
+    def restore(self, index: int) -> None:
+        """Overwrites a tensor with its saved values."""
+        self._read_into(self._targets[index], index)
 
     def swap(self) -> None:
         """Exchanges the current and the saved values of all tensors."""
-        for chunks in self._chunks:
-            for chunk, saved in chunks:
+        for target, saved_chunks in zip(self._targets, self._saved, strict=True):
+            for chunk, saved in zip(_chunks(target), saved_chunks, strict=True):
                 current = chunk.to("cpu", copy=True)
                 self._load(chunk, saved)
                 if isinstance(saved, Tensor):
@@ -69,26 +100,9 @@ class Backup:
                     self._file.write(current.numpy().data)
                     self._file.flush()
 
-    def close(self) -> None:
-        if self._file:
-            with contextlib.suppress(OSError):  # closing retries a failed write
-                self._file.close()
-        self._file, self._chunks = None, []
 
-    def _save(self, tensor: Tensor) -> Iterator[tuple[Tensor, Tensor | int]]:
-        for chunk in flatten(tensor).view(torch.uint8).split(CHUNK_SIZE) if tensor.numel() else ():
-            if self._file:
-                position = self._file.tell()
-                self._file.write(chunk.numpy().data)
-                yield chunk, position
-            else:
-                yield chunk, chunk.to("cpu", copy=True)
-
-    def _load(self, chunk: Tensor, saved: Tensor | int) -> None:
-        if isinstance(saved, Tensor):
-            chunk.copy_(saved)
-        elif not self._file or os.preadv(self._file.fileno(), [chunk.numpy().data], saved) != len(chunk):
-            raise OSError("cannot read the local model from its temporary file; resume from a checkpoint")
+def _chunks(data: Tensor) -> Sequence[Tensor]:
+    return data.split(CHUNK_SIZE) if data.numel() else ()
 
 
 def detach_views(tensors: Iterable[Tensor]) -> None:

@@ -6,13 +6,13 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from ._backup import Backup
+from ._backup import Snapshot
 from ._communicator import Communicator
 from ._core import StateSource
 from ._hooks import OptimizerSet
 from ._serialization import decode, encode
 from ._state import TrainingState
-from ._tensors import as_bytes, checksum
+from ._tensors import checksum
 
 
 class ProgressGuard:
@@ -24,7 +24,7 @@ class ProgressGuard:
 
     def __init__(self, comm: Communicator, state: TrainingState, optimizers: OptimizerSet) -> None:
         self._comm, self._state, self._optimizers = comm, state, optimizers
-        self._backup: Backup | None = None
+        self._backup: Snapshot | None = None
         self._encoded: Any = None
         self._indices: dict[str, int] = {}  # of the tensors in the backup
         self._weights: list[int] = []
@@ -41,7 +41,7 @@ class ProgressGuard:
         tensors: dict[str, Tensor] = {}
         self._encoded = encode(self._state.collect(), "state", tensors)
         self._indices = {name: index for index, name in enumerate(tensors)}
-        self._backup = Backup([as_bytes(tensor) for tensor in tensors.values()])
+        self._backup = Snapshot(list(tensors.values()))
         self._weights = self._weight_checksums()
         self.watch_optimizers()
 

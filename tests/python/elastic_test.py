@@ -1,6 +1,7 @@
 """Elastic PyTorch jobs: collectives, joining peers, and checkpoints after signals and failures."""
 
 import copy
+import gc
 import itertools
 import multiprocessing.connection
 import os
@@ -184,6 +185,28 @@ def test_setup_code_does_not_overwrite_progress(restart, setup, monkeypatch):
         assert launch(supervise, 2) == [False, True]
     else:
         assert [launch(run, 2) for _ in range(2)] == [[False, False], [True, True]]
+
+
+def test_copy_of_progress_holds_no_memory(monkeypatch):
+    monkeypatch.setattr("gossamer._backup.MIN_FILE_BYTES", 0)
+
+    def storages(size):
+        tensors = (value for value in gc.get_objects() if type(value) is torch.Tensor)
+        return {t.untyped_storage().data_ptr() for t in tensors if t.untyped_storage().nbytes() == size}
+
+    def run():
+        model = torch.nn.Conv2d(7, 11, 3).to(memory_format=torch.channels_last)
+        optimizer = adamw(model)
+        with join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+            model(torch.ones(1, 7, 3, 3)).sum().backward()
+            optimizer.step()
+            before = storages(model.weight.nbytes)
+            gossip._progress.protect()
+            optimizer.state.clear()
+            assert storages(model.weight.nbytes) < before
+            gossip._progress.release()
+
+    launch(run, 1)
 
 
 @pytest.mark.parametrize("stop", [3, 12])

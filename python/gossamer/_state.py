@@ -50,6 +50,7 @@ class TrainingState:
 
     Attributes:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
+        preloaded: Optimizers whose hyperparameters were restored before they were attached.
     """
 
     def __init__(
@@ -63,8 +64,7 @@ class TrainingState:
         self._pending_optimizers: dict[str, Any] = {}
         # Optimizers that have received their saved hyperparameters in this step, and those values.
         self._restored_groups: weakref.WeakKeyDictionary[Optimizer, Any] = weakref.WeakKeyDictionary()
-        # Unattached optimizers whose hyperparameters the script may have changed since they were restored.
-        self._preloaded: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self.preloaded: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._schedulers = SchedulerSync()
         optimizers.on_attach = self._load_pending
 
@@ -239,12 +239,12 @@ class TrainingState:
 
         Restoring them at that step would overwrite a rate that the script has set for it.
         """
-        self._preloaded.clear()
+        self.preloaded.clear()
         if missing := self._pending_optimizers.keys() - self._optimizers.by_name().keys():
             for name, optimizer in self._optimizers.find_unattached():
                 if name in missing:
                     self._restore_groups(optimizer, self._pending_optimizers[name]["param_groups"])
-                    self._preloaded.add(optimizer)
+                    self.preloaded.add(optimizer)
 
     def _restore_groups(self, optimizer: Optimizer, groups: list[dict[str, Any]]) -> None:
         self._restored_groups[optimizer] = groups
@@ -258,7 +258,7 @@ class TrainingState:
         if self._optimizers.expected.pop(name, False):
             self._optimizers.stepped.add(optimizer)
         self._restored_groups[optimizer] = state["param_groups"]
-        if optimizer in self._preloaded:
+        if optimizer in self.preloaded:
             state["param_groups"] = optimizer.state_dict()["param_groups"]
         elif in_first_step and any(
             "initial_lr" not in saved and saved.get("lr") != group.get("lr")

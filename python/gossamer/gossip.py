@@ -185,7 +185,7 @@ class Gossip:
             self._anchor = Anchor(comm)
             self._lr_scale = LrScale(lr_scale, comm)
             self._state = TrainingState(comm, self._replica, self._optimizers, self._lr_scale)
-            self._progress = ProgressGuard(comm, self._state, self._optimizers)
+            self._progress = ProgressGuard(comm, self._replica, self._anchor, self._state, self._optimizers)
             self.attach(*optimizers)
             self._hooks = StepHooks(
                 comm,
@@ -288,11 +288,13 @@ class Gossip:
         """Collective: resets the algorithm's state after the script has overwritten the weights.
 
         This happens automatically after ``load_state_dict()`` and for changes before the first step.
-        After rejoining or resuming an elastic run, changes before the first step are undone instead.
+        A process that has ``rejoined`` an elastic run undoes changes before its first step instead.
         """
         self._anchor.clear()
+        if not self.rejoined:
+            self._progress.keep_changes()
         self._require_local_model("reanchor()")
-        if not self._progress.active:
+        if not self._progress.undoes_changes:
             self._anchor.reset()
 
     @contextlib.contextmanager
@@ -342,11 +344,8 @@ class Gossip:
         self._comm.flat.validate()
         if self._replica.is_averaged:
             return
-        if self._progress.active:
-            self._progress.undo_changes()
-            self._anchor.clear()
-        else:
-            self._anchor.check()
+        self._progress.check()
+        self._anchor.check()
 
     def _require_local_model(self, operation: str) -> None:
         if self._replica.is_averaged:
@@ -614,7 +613,9 @@ class Gossip:
             self._state.advance_schedulers()
             _rng.branch(worker.steps)  # do not replay the first batches
         if source == StateSource.AVERAGED and worker.elastic:
-            self._progress.protect()
+            self._progress.release()
+            if not read_only:  # otherwise, the checkpoint is a starting point and not this run's progress
+                self._progress.watch()
         return {} if source == StateSource.NONE else dict(self._state.user_values)
 
     def state_dict(self) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """Elastic runs in which each member is a separate Trainer, Accelerate or Lightning job."""
 
+import contextlib
 import itertools
 import json
 import multiprocessing
@@ -365,3 +366,29 @@ def test_accelerate_warns_about_sharded_validation(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     gossamer.launch(run_member, 2, train, {})
+
+
+@pytest.mark.parametrize("mode", ["eager", "compiled", "reanchor"])
+def test_setup_code_after_automatic_resume(mode, tmp_path, monkeypatch):
+    def train(model):
+        accelerator, *_ = prepare(model)
+        gossip, weight = accelerator.gossip, model.linear.weight
+        resumed, loaded = gossip.step > 0, weight.item()
+        forward = model.linear
+        if mode == "compiled":
+            forward = torch.compile(forward, backend="eager", fullgraph=True)
+        torch.nn.init.constant_(weight, 2)
+        model.optimizer.param_groups[0]["lr"] = 0.0 if resumed else 0.1
+        with pytest.warns(match="the script changed") if resumed else contextlib.nullcontext():
+            if mode == "reanchor":
+                gossip.reanchor()
+            accelerator.backward(forward(torch.ones(1)).sum())
+            model.optimizer.step()
+        assert not resumed or weight.item() == (2 if mode == "reanchor" else loaded)
+        gossip.save("checkpoints")
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
+    for _ in range(2):
+        gossamer.launch(run_member, 1, train, {})

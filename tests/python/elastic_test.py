@@ -132,17 +132,28 @@ def reset_optimizer(job):
     job.optimizer.state.clear()
 
 
+def reinitialize_after_dry_run(job):
+    loss_of(job.model, 0)
+    reinitialize(job)
+
+
 def reinitialize_and_reanchor(job):
     reinitialize(job)
     job.gossip.reanchor()
 
 
 @pytest.mark.parametrize(
-    "setup", [reinitialize, load_initial_state, reset_optimizer, reinitialize_and_reanchor]
+    "setup",
+    [
+        reinitialize,
+        load_initial_state,
+        reset_optimizer,
+        reinitialize_after_dry_run,
+        reinitialize_and_reanchor,
+    ],
 )
-@pytest.mark.parametrize("restart", ["peer", "job"])
-def test_setup_code_does_not_overwrite_progress(restart, setup, monkeypatch):
-    monkeypatch.setattr("gossamer._backup.MIN_FILE_BYTES", 0 if restart == "job" else 1 << 20)
+def test_setup_code_does_not_overwrite_progress(setup, monkeypatch):
+    monkeypatch.setattr("gossamer._backup.MIN_FILE_BYTES", 0 if setup is load_initial_state else 1 << 20)
 
     def run():
         # There is no exchange, so the first step must equal that of plain PyTorch.
@@ -160,20 +171,15 @@ def test_setup_code_does_not_overwrite_progress(restart, setup, monkeypatch):
             train(job.model, job.optimizer, 1)
             job.scheduler.step()
         if restarted:
-            if setup is reinitialize_and_reanchor:  # restores the state before the forward pass
-                loss_of(model, 0).backward()
-            for parameter in model.parameters():
-                parameter.grad = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-            optimizer.step()
+            train(model, optimizer, 1)
             assert_identical(job.model.state_dict(), model.state_dict())
             assert_identical(job.optimizer.state_dict()["state"], optimizer.state_dict()["state"])
         assert any("changes were undone" in str(warning.message) for warning in caught) == restarted
-        while restart == "peer" and not any(gossip.all_gather(restarted)):
+        while not any(gossip.all_gather(restarted)):
             if (rank(), gossip.step) == (1, 4):
                 signal.raise_signal(signal.SIGKILL)
             job.train()
         job.train(3)
-        gossip.save("checkpoints")
         gossip.finish()
         return restarted
 
@@ -181,10 +187,53 @@ def test_setup_code_does_not_overwrite_progress(restart, setup, monkeypatch):
         assert rank() == 0 or exit_code_of(run) == -signal.SIGKILL
         return run()
 
-    if restart == "peer":
-        assert launch(supervise, 2) == [False, True]
-    else:
-        assert [launch(run, 2) for _ in range(2)] == [[False, False], [True, True]]
+    assert launch(supervise, 2) == [False, True]
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+@pytest.mark.parametrize("how", ["in place", "load_state_dict", "reanchor"])
+def test_changes_after_resume_take_effect(how, read_only):
+    def save():
+        job = Job()
+        job.train(2)
+        job.gossip.save("checkpoints")
+        job.gossip.finish()
+
+    def run():
+        job = Job()
+        job.gossip.resume("checkpoints", read_only=read_only)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            reinitialize(job)
+            job.optimizer.param_groups[0]["lr"] = 0.0
+            if how == "load_state_dict":
+                job.model.load_state_dict(job.model.state_dict())
+            elif how == "reanchor":
+                job.gossip.reanchor()
+            train(job.model, job.optimizer, 2)
+        job.gossip.finish()
+        assert not job.model[0].weight.any()
+        return sum("continues with the changes" in str(warning.message) for warning in caught)
+
+    launch(save, 2)
+    assert launch(run, 2) == [0 if read_only else 1] * 2
+
+
+def test_forward_pass_may_change_resumed_weights():
+    def run():
+        model = torch.nn.Embedding(4, 8, max_norm=1.0)
+        optimizer = sgd(model)
+        with join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+            gossip.resume("checkpoints")
+            with warnings.catch_warnings():
+                warnings.filterwarnings("error", "the script changed")
+                sum(-model(torch.arange(4)).square().sum() for _ in range(2)).backward()
+                optimizer.step()
+            assert (model.weight.norm(dim=1) > 1).all()
+            gossip.save("checkpoints")
+            return gossip.step
+
+    assert [launch(run, 1) for _ in range(2)] == [[1], [2]]
 
 
 def test_copy_of_progress_holds_no_memory(monkeypatch):

@@ -69,6 +69,8 @@ class FrameworkGossip(Gossip):
         if not checkpoint_dir:
             raise ConfigError("an elastic run saves its own checkpoints; add the setting checkpoint_dir")
         self.resume(checkpoint_dir)
+        if self.step and not self.rejoined:  # the script did not ask to resume, so its setup assumes step 0
+            self._progress.protect()
         _rng.branch(self.data_seed())
         self._initial_ranks = [] if self.rejoined else self.all_gather(self.rank)
 

@@ -332,10 +332,12 @@ def test_shuffled_loaders_are_independent_unless_seeded_alike(tmp_path, monkeypa
     gossamer.launch(run_member, 2, train, {})
 
 
-@pytest.mark.parametrize("validate_first", [False, True])
-def test_accelerate_allows_open_validation_iterator(validate_first, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("validate_first", "shuffle"), [(False, False), (False, True), (True, True)])
+def test_accelerate_allows_open_validation_iterator(validate_first, shuffle, tmp_path, monkeypatch):
     def train(model):
-        accelerator, training, validation = prepare(model, DataLoader(range(4)), DataLoader(range(8)))
+        accelerator, training, validation = prepare(
+            model, DataLoader(range(4), shuffle=shuffle), DataLoader(range(8))
+        )
         batches = iter(validation)
         for index, _ in enumerate(training):
             if not validate_first:

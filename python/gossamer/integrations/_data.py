@@ -148,6 +148,16 @@ def shard_in_place(
     loader.__class__ = Sharded
 
 
+def wrap_in_place(loader: DataLoader[Any], wrap: Callable[[Iterator[Any]], Iterator[Any]]) -> None:
+    """Passes each iterator of a data loader through ``wrap``."""
+
+    class Wrapped(type(loader)):  # type: ignore[misc]
+        def __iter__(self) -> Iterator[Any]:
+            return wrap(super().__iter__())
+
+    loader.__class__ = Wrapped
+
+
 def _length_of(source: Any) -> int:
     try:
         return len(source)

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from ..errors import ConfigError, PeerLostError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
-from ._data import Selector, shard_in_place
+from ._data import Selector, shard_in_place, wrap_in_place
 
 __all__ = ["GossipAccelerator"]
 
@@ -46,7 +46,7 @@ class GossipAccelerator(Accelerator):
         self._preparing = False
         self._divided_loaders: weakref.WeakSet[Any] = weakref.WeakSet()
         self._unsharded_batch = False  # the latest batch is from an evaluation loop that is still open
-        self._sharded_batch = False  # a training loop has yielded one since the last backward pass
+        self._own_batch = False  # a sharded or shuffled loader has yielded one since the last backward pass
         self._backward_passes = 0
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self, gossip)
@@ -119,7 +119,12 @@ class GossipAccelerator(Accelerator):
         for loader in self._dataloaders:
             if loader not in self._divided_loaders:
                 self._divided_loaders.add(loader)
-                divide_data(gossip, self, loader, lambda: self.gradient_accumulation_steps, self._select)
+                sharded = divide_data(
+                    gossip, self, loader, lambda: self.gradient_accumulation_steps, self._select
+                )
+                base = getattr(loader, "base_dataloader", loader)
+                if not sharded and isinstance(base, DataLoader):
+                    wrap_in_place(base, self._own_batches)
 
     def _select(
         self, whole: Callable[[], Iterator[Any]], sharded: Callable[[], Iterator[Any]]
@@ -133,15 +138,20 @@ class GossipAccelerator(Accelerator):
             return self._training_loop(gossip, sharded())
         return self._evaluation_loop(whole())
 
+    def _own_batches(self, batches: Iterator[Any]) -> Iterator[Any]:
+        """Records the use of batches that differ between the members."""
+        for batch in batches:
+            self._own_batch, self._unsharded_batch = True, False
+            yield batch
+        self._own_batch, self._unsharded_batch = True, False  # Accelerate now yields the batch it read ahead
+
     def _training_loop(self, gossip: FrameworkGossip, batches: Iterator[Any]) -> Iterator[Any]:
         # Accelerate reads one batch ahead, so the script receives each batch at the following read.
         start, received = (gossip.step, self._backward_passes), -1
         with contextlib.suppress(GeneratorExit):  # the script has left the loop early
-            for batch in batches:
-                self._sharded_batch, self._unsharded_batch = True, False
+            for batch in self._own_batches(batches):
                 received += 1
                 yield batch
-            self._sharded_batch, self._unsharded_batch = True, False
             received += 1
         if received > 1 and gossip.active and start == (gossip.step, self._backward_passes):
             warnings.warn(
@@ -179,13 +189,13 @@ class GossipAccelerator(Accelerator):
         Raises:
             ConfigError: An elastic member is training on data that was not sharded.
         """
-        if self._unsharded_batch and not self._sharded_batch:
+        if self._unsharded_batch and not self._own_batch:
             raise ConfigError(
                 "a loop over a data loader started in evaluation mode or under no_grad(), so it yields the "
                 "same batches on all elastic members; call model.train() before the training loop, and "
                 "evaluate inside `with accelerator.averaged_model():`"
             )
-        self._sharded_batch = False
+        self._own_batch = False
         self._backward_passes += 1
         if self.gossip and self.gossip.active:
             self.gossip.attach(*self._optimizers)
@@ -286,20 +296,25 @@ def divide_data(
     loader: Any,
     accumulation_steps: Callable[[], int],
     select: Selector | None = None,
-) -> None:
-    """Gives an elastic member its own part of a data loader. See ``shard_in_place()`` for ``select``."""
+) -> bool:
+    """Gives an elastic member its own part of a data loader. See ``shard_in_place()`` for ``select``.
+
+    Returns:
+        Whether the loader had to be sharded, unlike one that samples at random.
+    """
     base = getattr(loader, "base_dataloader", loader)
     # A dispatcher fetches the batches of all processes from one loader.
     dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
     fetches = accelerator.num_processes if dispatches else 1
     if not (shard := gossip.divide_data(base, lambda: fetches * accumulation_steps())):
-        return
+        return False
     if not isinstance(base, DataLoader):
         raise ConfigError(
             f"cannot shard a {type(base).__name__} between elastic members; use a DataLoader, or give each "
             "member its own data and add the setting shard_data=False"
         )
     shard_in_place(base, shard, select)
+    return True
 
 
 def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:

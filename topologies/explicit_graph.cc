@@ -112,7 +112,8 @@ std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, 
       if (end >= peers)
         return EdgeError{
             i, fmt::format(
-                   "edge {} refers to peer {}, but valid ranks are 0 to {}; increase peers or fix the edge",
+                   "edge {} refers to peer {}, but valid ranks are 0 to {}; use as many peers as the graph "
+                   "has nodes, or fix the edge",
                    describe(e), end, peers - 1)};
     if (e.from == e.to && !e.weight)
       return EdgeError{

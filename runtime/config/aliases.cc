@@ -73,7 +73,8 @@ void print_deprecation(const std::string& warning) {
 
 std::string shorthand_key(std::string_view section, std::string_view value) {
   const std::string name = canonical_key(section);
-  if (name == "topology") return value.ends_with(".yaml") || value.ends_with(".yml") ? "file" : "family";
+  // Family names have no extension.
+  if (name == "topology") return value.find('.') != std::string_view::npos ? "file" : "family";
   if (name == "compression") return "codec";
   if (name == "transport") return "backend";
   if (name == "synchronization" || name == "membership") return "mode";

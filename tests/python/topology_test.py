@@ -8,6 +8,7 @@ import networkx as nx
 import numpy as np
 import pytest
 
+import gossamer
 from gossamer._topology import to_topology_config
 
 WRITERS = {
@@ -162,3 +163,20 @@ def test_rejects_invalid_matrices(tmp_path):
     for value in (3, np.ones(3), np.eye(2, dtype=complex)):
         with pytest.raises(TypeError, match="topology must be"):
             to_topology_config(value)
+
+
+@pytest.mark.parametrize("suffix", WRITERS)
+def test_trains_on_file_given_by_path(tmp_path, suffix):
+    graph = nx.path_graph(3)
+
+    def run(path):
+        model = np.zeros(1, np.float32)
+        with gossamer.Session(model, algorithm="d-psgd", topology=path, out=None) as session:
+            model += session.rank
+            session.exchange(model, 0.0)
+            mixed = model[0]
+            session.finish(model)
+        return mixed
+
+    mixed = gossamer.launch(run, 3, write(graph, tmp_path, suffix))
+    np.testing.assert_allclose(mixed, metropolis(graph) @ np.arange(3), rtol=1e-6)

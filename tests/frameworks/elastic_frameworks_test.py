@@ -167,6 +167,33 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
         assert Path("log.jsonl").read_text().count('"lr"') == 2 * 3
 
 
+@pytest.mark.parametrize("kind", ["plateau", "frequency"])
+def test_rejects_schedules_that_members_could_disagree_on(kind, tmp_path, monkeypatch):
+    def train(model):
+        if kind == "plateau":
+            model.scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(model.optimizer)
+            return with_trainer(model)
+        config = {"scheduler": model.scheduler, "interval": "step", "frequency": 5}
+        monkeypatch.setattr(Model, "configure_optimizers", lambda self: ([self.optimizer], [config]))
+        return with_lightning(model)
+
+    monkeypatch.chdir(tmp_path)
+    remedy = "depends only on the step" if kind == "plateau" else "frequency=1"
+    with pytest.raises(gossamer.Error, match=f"ConfigError: .*{remedy}"):
+        gossamer.launch(run_member, 2, train, {})
+
+
+def test_trainer_continues_epoch_after_resuming(tmp_path, monkeypatch):
+    def train(model, steps):
+        with_trainer(model, max_steps=steps, per_device_train_batch_size=BATCH_SIZE)
+        assert model.owner.state.epoch == pytest.approx(steps * BATCH_SIZE / len(SAMPLES))
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "3 steps"})
+    for steps in 3, 5:
+        gossamer.launch(run_member, 2, train, {}, steps=steps)
+
+
 class Stream(IterableDataset):
     def __iter__(self):
         return iter(SAMPLES)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DistributedSampler
 
 from .. import _rng
@@ -112,6 +113,12 @@ class FrameworkGossip(Gossip):
             )
 
     def register_schedulers(self, schedulers: Sequence[Any]) -> None:
+        """Registers the schedulers of an elastic run. Raises ConfigError for ones that follow a metric."""
+        # A joining member can miss an evaluation, and would keep a different learning rate from then on.
+        adaptive = any(
+            isinstance(item, ReduceLROnPlateau) or type(item).__name__ == "GreedyLR" for item in schedulers
+        )
+        self.require_for_elastic({"a learning-rate schedule that depends only on the step": not adaptive})
         self.register_state(**{f"scheduler_{index}": item for index, item in enumerate(schedulers)})
 
     def _check_training_loop(self) -> None:

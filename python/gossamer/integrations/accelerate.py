@@ -319,5 +319,5 @@ def divide_data(
 
 def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:
     """Warns if rank 0 broadcasts every batch, which is the default for iterable data sets."""
-    if gossip and isinstance(loader, DataLoaderDispatcher):
+    if gossip and isinstance(loader, DataLoaderDispatcher) and loader.state.num_processes > 1:
         gossip.warn_about_barrier("dispatching batches from rank 0", "set dispatch_batches=False")

@@ -98,8 +98,8 @@ class GossipStrategy(DDPStrategy):
                 "automatic optimization": trainer.lightning_module.automatic_optimization,
                 "check_val_every_n_epoch=None with a val_check_interval of whole steps": not trainer.enable_validation
                 or (by_step and (trainer.val_check_interval or 0) % trainer.accumulate_grad_batches == 0),
-                "schedulers with interval='step'": all(
-                    c.interval == "step" for c in self.lr_scheduler_configs
+                "schedulers with interval='step' and frequency=1": all(
+                    c.interval == "step" and c.frequency == 1 for c in self.lr_scheduler_configs
                 ),
             }
         )

@@ -1,5 +1,6 @@
 """Decentralized training with the Hugging Face ``Trainer``."""
 
+import math
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -7,7 +8,7 @@ from typing import Any
 
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint, has_length
 
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
@@ -155,7 +156,7 @@ class _RunCallback(TrainerCallback):
             gossip.register_schedulers([objects["lr_scheduler"]])
             loader = objects["train_dataloader"]
             divide_data(gossip, trainer.accelerator, loader, lambda: args.gradient_accumulation_steps)
-            self.on_step_end(args, state, control)
+            self.on_step_end(args, state, control, **objects)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer
@@ -164,7 +165,13 @@ class _RunCallback(TrainerCallback):
             state.global_step += skipped
             trainer._initial_global_step += skipped
             trainer._globalstep_last_logged += skipped
+            state.epoch = state.global_step / _steps_per_epoch(args, objects["train_dataloader"])
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer.gossip:
             self._trainer.gossip.finish()
+
+
+def _steps_per_epoch(args: Any, loader: Any) -> int:
+    """Follows the Trainer, which counts a stream without a length as a single epoch."""
+    return math.ceil(len(loader) / args.gradient_accumulation_steps) if has_length(loader) else args.max_steps

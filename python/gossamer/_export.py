@@ -13,8 +13,8 @@ from torch import Tensor
 from ._communicator import Communicator
 from ._tensors import clean_name, is_dense, is_sharded
 
-# Models sharded with FSDP2 are gathered and written one file at a time. A file holds as many bytes as one
-# process's shard, but at least this many.
+# Models sharded with FSDP2 are gathered and written one file at a time. A file holds half as many bytes as
+# one process's shard, but at least this many.
 MIN_SHARD_BYTES = 16 << 20
 
 
@@ -27,7 +27,7 @@ def export_model(comm: Communicator, omitted: set[str], stem: str) -> None:
         omitted = set.intersection(*comm.node.all_gather(omitted))
     tensors = _select_tensors(comm, omitted)
     total = sum(tensor.numel() * tensor.element_size() for tensor in tensors.values())
-    limit = max(MIN_SHARD_BYTES, total // comm.node.size) if comm.node and comm.node.sharded else total
+    limit = max(MIN_SHARD_BYTES, total // (2 * comm.node.size)) if comm.node and comm.node.sharded else total
     groups: list[list[str]] = [[]]
     used = 0
     for name, tensor in tensors.items():

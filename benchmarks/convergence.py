@@ -68,7 +68,7 @@ def gpt() -> Task:
         validation=(corpus.validation,),
         steps=400,
         batch_size=1,
-        lrs=(0.002, 0.004, 0.008),
+        lrs=(0.002, 0.004, 0.008, 0.016),
         make_optimizer=lambda model, lr: workloads.make_optimizer(model, lr, weight_decay=0.1),
     )
 

@@ -84,11 +84,12 @@ def draw(results: dict[str, Result], path: Path) -> None:
     """Plots the loss against time, with one panel per scenario other than the unthrottled one."""
     import matplotlib
     from matplotlib.figure import Figure
+    from matplotlib.ticker import LogLocator
 
     matplotlib.rcParams.update({"svg.hashsalt": "gossamer", "svg.fonttype": "none", "font.size": 9})
     scenarios = [name for name in results["ddp"].seconds if name != "unthrottled"] or ["unthrottled"]
     final = results["ddp"].curve[-1][1]
-    figure = Figure(figsize=(10, 3.6), layout="constrained")
+    figure = Figure(figsize=(10, 3.8), layout="constrained")
     panels = figure.subplots(1, len(scenarios), sharey=True, squeeze=False)[0]
     lines = {}
     for panel, scenario in zip(panels, scenarios):
@@ -99,8 +100,10 @@ def draw(results: dict[str, Result], path: Path) -> None:
                 lines[METHODS[name].label] = panel.plot(x, y, style, color=f"C{9 - index}", lw=width)[0]
         lines["target"] = panel.axhline(final + MARGINS[0], color="black", lw=0.8, ls=":")
         panel.set(title=scenario, xlabel="seconds", xscale="log", ylim=(final - 0.03, final + 0.4))
+        panel.xaxis.set_major_locator(LogLocator(subs=(1, 3)))
         panel.xaxis.set_major_formatter("{x:g}")
+        panel.xaxis.set_minor_formatter("")
         panel.spines[["top", "right"]].set_visible(False)
     panels[0].set_ylabel("validation loss")
-    figure.legend(list(lines.values()), list(lines), loc="outside lower center", ncols=6, frameon=False)
+    figure.legend(list(lines.values()), list(lines), loc="outside lower center", ncols=4, frameon=False)
     figure.savefig(path, metadata={"Date": None})

@@ -101,12 +101,12 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   const bool continues_metrics = point && point->same_config;
   GOSSAMER_TRY(
       reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
-  if (const Result<> started = session_->start(*this); !started) {
+  Result<> started = session_->start(*this);
+  if (started && elastic() && resume_from.empty() && !session_->joining())
+    started = agree_on_attempt(*session_).map([this](std::uint64_t attempt) { attempt_ = attempt; });
+  if (!started) {
     const bool rejoining = options_.session.rejoin_addresses.has_value();  // rejoin() retries by itself
     return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
-  }
-  if (elastic() && resume_from.empty() && !session_->joining()) {
-    GOSSAMER_TRY_ASSIGN(attempt_, agree_on_attempt(*session_));
   }
   if (!resume_from.empty() && session_->joining()) warn_about_unused_checkpoint(resume_from);
   if (point) {

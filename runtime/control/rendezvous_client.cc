@@ -181,8 +181,10 @@ void RendezvousClient::retry(const std::string& reason, bool no_member) {
               request_.rejoin() ? "rejoin" : "join");
   else
     log_.debug("control: {}; retrying", reason);
-  // Only rank 0 binds the rendezvous port in this case, so whatever holds it is not a peer.
-  if (target_.port_in_use && !options_.first_on_host && fallbacks_.empty() && !rejoining_)
+  // Only rank 0 binds the rendezvous port in this case, so whatever holds it is not a peer, unless it sent a
+  // redirect. The leader that it named may have just died.
+  if (target_.port_in_use && !options_.first_on_host && fallbacks_.empty() && !rejoining_ &&
+      redirected_by_.empty())
     return report_failure({Errc::address_in_use, reason});
   if (rejoining_ && !request_.rejoin() &&
       consecutive_failures_ > kMaxRejoinFailures + 2 * (fallbacks_.size() + configured_.size()))

@@ -116,7 +116,8 @@ TEST(Rejoin, WorksWithSingleSurvivor) {
   Peers run(3, elastic);
   run.kill(0);
   run.kill(1);
-  ASSERT_TRUE(run.restart(0, 2));
+  const auto roster = run.restart(0, 2);
+  ASSERT_TRUE(roster) << error_of(roster);
   EXPECT_TRUE(run.rosters[0].peers[2].alive);
   ASSERT_TRUE(run.restart(1, 0));
   EXPECT_EQ(run.rosters[1].peers[0].incarnation, 2u);

@@ -434,9 +434,9 @@ void bind_lr_scale(nb::module_& module) {
       .def_prop_ro("windows", &LrScaleEstimator::windows)
       .def("scale", &LrScaleEstimator::scale)
       .def("observe",
-           [](LrScaleEstimator& self, const Samples& samples) {
+           [](LrScaleEstimator& self, const Samples& samples, float decay_factor) {
              const std::size_t size = samples.shape(1);
-             self.observe({samples.data(), size}, {samples.data() + size, size});
+             self.observe({samples.data(), size}, {samples.data() + size, size}, decay_factor);
            })
       .def("save",
            [](const LrScaleEstimator& self) {

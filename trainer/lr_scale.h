@@ -4,9 +4,10 @@
 // updates, so the model moves up to sqrt(peers) times less than it would with averaged gradients.
 //
 // A peer can observe this without communicating. Over a window of steps, let u be the sum of its own updates
-// and d the displacement of its model, which includes mixing. The retained fraction r = <u, d> / <u, u>
-// estimates |mean update|^2 / |local update|^2. It is 1 if the peers agree or do not mix, and 1 / peers if
-// their updates are independent. The multiplier is 1 / sqrt(r), for a moving average of r that starts at 1.
+// without weight decay, and c the sum of the corrections from mixing. The retained fraction
+// r = <u, u + c> / <u, u> estimates |mean of u over the peers|^2 / |u|^2. It is 1 if the peers agree, and
+// 1 / peers if their updates are independent. The multiplier is 1 / sqrt(r), for a moving average of r that
+// starts at 1. A persistent signal adds up over the window, so r errs towards a smaller multiplier.
 //
 // Not thread-safe.
 #pragma once
@@ -24,9 +25,10 @@ class LrScaleEstimator {
  public:
   static constexpr std::size_t kSampleSize = 4096;  // recommended number of parameters to observe
 
-  // Records a fixed sample of the parameters, taken directly before and after an optimizer step. A different
-  // sample size discards the current window. REQUIRES: both spans have the same size.
-  void observe(std::span<const float> before, std::span<const float> after);
+  // Records a fixed sample of the parameters, taken directly before and after an optimizer step. The step's
+  // decoupled weight decay multiplied them by `decay_factor`. A different sample size discards the current
+  // window. REQUIRES: both spans have the same size.
+  void observe(std::span<const float> before, std::span<const float> after, float decay_factor = 1);
 
   // The multiplier for the next step, between 1 and `limit`.
   double scale(double limit) const;
@@ -38,13 +40,16 @@ class LrScaleEstimator {
   static LrScaleEstimator load(Reader& from);
 
  private:
-  void end_window(std::span<const float> parameters);
+  void record_mixing(std::span<const float> parameters);
+  void end_window();
 
   double retained_ = 1;
   std::uint64_t windows_ = 0;
-  std::uint32_t steps_ = 0;     // in the current window
-  std::vector<float> start_;    // the sample at the start of the window
-  std::vector<float> updates_;  // the sum of the local updates since then
+  std::uint32_t steps_ = 0;         // in the current window
+  std::vector<float> last_;         // the sample after the last step
+  std::vector<float> unmixed_;      // the sum of the updates since the model was last mixed
+  std::vector<float> updates_;      // u, which excludes `unmixed_`
+  std::vector<float> corrections_;  // c
 };
 
 }  // namespace gossamer

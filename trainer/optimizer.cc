@@ -185,7 +185,7 @@ class AdamW final : public OptimizerBase {
     updated_ += model.size();
     if (updated_ == count_)
       estimator_.observe(OnHost<float>(&stream, before_.values()).span(),
-                         OnHost<float>(&stream, after_.values()).span());
+                         OnHost<float>(&stream, after_.values()).span(), step_.decay_factor);
   }
 
   void set_max_lr_scale(double limit) override { max_lr_scale_ = limit; }

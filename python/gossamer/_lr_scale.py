@@ -4,10 +4,13 @@ The C++ ``LrScaleEstimator`` determines the multiplier. This module samples the 
 the result. See "Adaptive optimizers" in docs/algorithms.md.
 """
 
+import bisect
 import collections
 import copy
 import inspect
+import itertools
 import math
+import random
 import statistics
 from typing import Any, Literal
 
@@ -20,26 +23,30 @@ from ._core import LrScaleEstimator
 from ._tensors import local
 from .errors import ConfigError
 
-_MAX_SAMPLED_TENSORS = 16  # each costs two kernel launches per step
+_GROUP_TENSORS, _OPTIMIZER_TENSORS = (
+    16,
+    64,
+)  # limits on sampled tensors; each costs two kernel launches per step
 _ADAPTIVE_NAMES = ("adafactor", "lion", "muon", "rmsprop")  # Adam variants are recognized by their betas
 
 
 class _Measurement:
-    """Passes samples of one optimizer's parameters to an estimator."""
+    """Passes samples of one parameter group to an estimator."""
 
     def __init__(self) -> None:
         self._estimator = LrScaleEstimator()
         self._parameter_ids: list[int] = []
         self._indices: list[tuple[Tensor, Tensor]] = []
         self._before: Tensor | None = None
+        self._decay_factor = 1.0
         self._samples: Tensor | None = None
         self._copied: torch.cuda.Event | None = None
         self._node_scale: dict[tuple[int, float], float] = {}
 
-    def before_step(self, parameters: list[Tensor]) -> None:
+    def before_step(self, parameters: list[Tensor], draws: int, decay_factor: float) -> None:
         if (ids := list(map(id, parameters))) != self._parameter_ids:
-            self._parameter_ids, self._indices = ids, _choose_sample(parameters)
-        self._before = self._sample()
+            self._parameter_ids, self._indices = ids, _choose_sample(parameters, draws)
+        self._before, self._decay_factor = self._sample(), decay_factor
 
     def after_step(self) -> None:
         assert self._before is not None
@@ -53,7 +60,7 @@ class _Measurement:
         if self._samples is not None:
             if self._copied is not None:
                 self._copied.synchronize()
-            self._estimator.observe(self._samples)
+            self._estimator.observe(self._samples, self._decay_factor)
             self._samples = None
         return self._estimator
 
@@ -71,18 +78,21 @@ class _Measurement:
         return torch.cat(values) if values else torch.empty(0)
 
 
-def _choose_sample(parameters: list[Tensor]) -> list[tuple[Tensor, Tensor]]:
-    """Returns parameters and element indices. Tensors are represented in proportion to their size."""
+def _choose_sample(parameters: list[Tensor], draws: int) -> list[tuple[Tensor, Tensor]]:
+    """Returns up to ``draws`` parameters, chosen in proportion to their size, with element indices."""
     sizes = [local(parameter).numel() for parameter in parameters]
-    generator = torch.Generator().manual_seed(0)
-    sample, total, seen, assigned = [], max(sum(sizes), 1), 0, 0
-    for parameter, size in zip(parameters, sizes, strict=True):
-        seen += size
-        if shares := round(_MAX_SAMPLED_TENSORS * seen / total) - assigned:
-            assigned += shares
-            count = shares * LrScaleEstimator.SAMPLE_SIZE // _MAX_SAMPLED_TENSORS
-            indices = torch.randint(size, (count,), generator=generator, device="cpu").unique()
-            sample.append((parameter, indices.to(parameter.device)))
+    if not any(sizes):
+        return []
+    ends, offsets = list(itertools.accumulate(sizes)), random.Random(0)
+    # Evenly spaced positions would select the same tensor in every layer.
+    shares = collections.Counter(
+        bisect.bisect(ends, (draw + offsets.random()) / draws * ends[-1]) for draw in range(draws)
+    )
+    generator, sample = torch.Generator().manual_seed(0), []
+    for index, share in shares.items():
+        count = share * LrScaleEstimator.SAMPLE_SIZE // _GROUP_TENSORS
+        indices = torch.randint(sizes[index], (count,), generator=generator, device="cpu").unique()
+        sample.append((parameters[index], indices.to(parameters[index].device)))
     return sample
 
 
@@ -90,7 +100,7 @@ class LrScale:
     """Scales the learning rate only during ``optimizer.step()``, so schedulers see the original value.
 
     Attributes:
-        value: The largest multiplier of any optimizer in the last step that used one.
+        value: The largest multiplier of any parameter group in the last step that used one.
     """
 
     def __init__(self, setting: float | Literal["auto"], comm: Communicator) -> None:
@@ -99,7 +109,7 @@ class LrScale:
         self.value = 1.0
         self._setting, self._comm = setting, comm
         self._measurements: dict[str, _Measurement] = collections.defaultdict(_Measurement)
-        self._measuring: _Measurement | None = None
+        self._measuring: list[_Measurement] = []
         self._step_scales: list[float] = []
         self._originals: list[tuple[dict[str, Any], dict[str, Any]]] = []
         self._decoupled: dict[type, bool] = {}
@@ -119,35 +129,44 @@ class LrScale:
             optimizer: The optimizer that is about to step.
             name: Identifies the optimizer across restarts.
         """
-        self._measuring = None
-        scale = self._comm.peer.worker.max_lr_scale if self._setting == "auto" else self._setting
-        if scale == 1:
+        self._measuring.clear()
+        limit = self._comm.peer.worker.max_lr_scale if self._setting == "auto" else self._setting
+        if limit == 1:
             self.value = 1.0
-        if scale == 1 or not _is_adaptive(optimizer):
+        if limit == 1 or not _is_adaptive(optimizer):
             return
-        if self._setting == "auto":
-            self._measuring = self._measurements[name]
-            scale = self._measuring.scale(scale, self._comm)
-            self._measuring.before_step(
-                [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]
-            )
-        self._step_scales.append(scale)
-        for group in optimizer.param_groups:
-            scaled = {"lr": group["lr"] * scale}
-            # Gradients below Adam's and RMSprop's epsilon are not normalized, so their step must not grow.
-            if isinstance(group.get("eps"), float) and ("betas" in group or "centered" in group):
-                scaled["eps"] = group["eps"] * scale
-            if group.get("weight_decay") and self._decays_with_lr(optimizer, group):
-                scaled["weight_decay"] = group["weight_decay"] / scale
-            self._originals.append((group, {key: group[key] for key in scaled}))
-            group.update(scaled)
+        units = _scaling_units(optimizer)
+        draws = min(max(_OPTIMIZER_TENSORS // len(units), 1), _GROUP_TENSORS)
+        for index, groups in enumerate(units):
+            scale = limit
+            if self._setting == "auto":
+                measurement = self._measurements[f"{name}/{index}"]
+                scale = measurement.scale(limit, self._comm)
+                measurement.before_step(
+                    [p for group in groups for p in group["params"] if p.requires_grad],
+                    draws,
+                    1 - float(groups[0]["lr"]) * self._decoupled_decay(optimizer, groups[0]),
+                )
+                self._measuring.append(measurement)
+            self._step_scales.append(scale)
+            for group in groups:
+                self._scale_group(optimizer, group, scale)
+
+    def _scale_group(self, optimizer: Optimizer, group: dict[str, Any], scale: float) -> None:
+        scaled = {"lr": group["lr"] * scale}
+        # Gradients below Adam's and RMSprop's epsilon are not normalized, so their step must not grow.
+        if isinstance(group.get("eps"), float) and ("betas" in group or "centered" in group):
+            scaled["eps"] = group["eps"] * scale
+        if self._decoupled_decay(optimizer, group):
+            scaled["weight_decay"] = group["weight_decay"] / scale
+        self._originals.append((group, {key: group[key] for key in scaled}))
+        group.update(scaled)
 
     def finish_update(self) -> None:
         """Ends an optimizer's step. Must be called before the model is mixed."""
         self.restore()
-        if self._measuring:
-            self._measuring.after_step()
-            self._measuring = None
+        while self._measuring:
+            self._measuring.pop().after_step()
 
     def end_step(self) -> None:
         """Adds the multiplier to the metrics of the training step that just ended."""
@@ -169,13 +188,23 @@ class LrScale:
             group, original = self._originals.pop()
             group.update(original)
 
-    def _decays_with_lr(self, optimizer: Optimizer, group: dict[str, Any]) -> bool:
+    def _decoupled_decay(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
+        """Returns the group's weight decay if it is multiplied by the learning rate, or else 0."""
+        if not group.get("weight_decay"):
+            return 0
         kind = type(optimizer)
         if "decoupled_weight_decay" in group or kind.__module__.startswith("torch.optim."):
-            return group.get("decoupled_weight_decay", kind.__name__ in ("AdamW", "Adafactor", "Muon"))
-        if kind not in self._decoupled:
-            self._decoupled[kind] = _probe_decoupled_decay(kind, group)
-        return self._decoupled[kind]
+            decoupled = group.get("decoupled_weight_decay", kind.__name__ in ("AdamW", "Adafactor", "Muon"))
+        elif (decoupled := self._decoupled.get(kind)) is None:
+            decoupled = self._decoupled[kind] = _probe_decoupled_decay(kind, group)
+        return float(group["weight_decay"]) if decoupled else 0
+
+
+def _scaling_units(optimizer: Optimizer) -> list[list[dict[str, Any]]]:
+    """Partitions the parameter groups into sets that share a multiplier."""
+    groups = optimizer.param_groups
+    # Prodigy and D-Adaptation estimate one step size, "d", and reject groups with different learning rates.
+    return [groups] if "d" in groups[0] else [[group] for group in groups]
 
 
 def _is_adaptive(optimizer: Optimizer) -> bool:

@@ -20,6 +20,7 @@ from training import (
 )
 
 from gossamer import launch
+from gossamer._lr_scale import _choose_sample
 
 
 class Lion(torch.optim.Optimizer):
@@ -73,6 +74,39 @@ def test_moves_as_far_as_ddp(name, signal, noise, lr):
     ratio = launch(distance_moved, 4, *args, True)[0] / distance_moved(*args, False)
     print(f"{name}, noise {noise}: {ratio:.2f} times DDP's distance")
     assert 0.85 < ratio < 1.1
+
+
+def distances_by_group(distributed):
+    """Returns the final steps' size for a noisy group with large decaying weights, and for a clean one."""
+    torch.manual_seed(0)
+    model = nn.ParameterList([torch.zeros(2**16), 3 * torch.randn(1024), torch.zeros(16)])
+    frozen, noisy, clean = model
+    groups = [{"params": [frozen], "lr": 0}, {"params": [noisy], "weight_decay": 0.2}, {"params": [clean]}]
+    optimizer = torch.optim.AdamW(groups, lr=3e-3, weight_decay=0)
+    gossip = join(model, optimizer) if distributed else None
+    for step in range(200):
+        if step == 150:
+            start = torch.cat([noisy * (1 - 3e-3 * 0.2) ** 50, clean]).detach()
+        noise = torch.randn(4, 1024)
+        noisy.grad, clean.grad = noise[rank()] if gossip else noise.mean(0), torch.ones(16)
+        optimizer.step()
+    moved = torch.cat([noisy, clean]).detach() - start
+    if gossip:
+        moved = torch.stack(gossip.all_gather(moved)).mean(0)
+        gossip.finish()
+    return torch.stack([part.norm() for part in moved.split(1024)])
+
+
+@pytest.mark.full
+def test_each_group_moves_as_far_as_ddp():
+    ratios = launch(distances_by_group, 4, True)[0] / distances_by_group(False)
+    assert ratios.tolist() == pytest.approx([1, 1], abs=0.12)
+
+
+def test_sample_covers_repeated_layers():
+    parameters = [torch.empty(100) for _ in range(16 * 4)]
+    position = {id(parameter): index % 4 for index, parameter in enumerate(parameters)}
+    assert len({position[id(parameter)] for parameter, _ in _choose_sample(parameters, 16)}) >= 3
 
 
 def assert_keeps_weight_decay(kind, **options):

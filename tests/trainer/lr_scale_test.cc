@@ -8,37 +8,56 @@
 namespace gossamer {
 namespace {
 
-// Simulates one of 16 peers that average exactly. Updates have unit variance, of which `shared` is common.
-void observe_steps(LrScaleEstimator& estimator, int steps, float shared) {
-  std::mt19937 engine(1);
-  const auto sign = [&] { return engine() & 1 ? 1.f : -1.f; };
-  std::vector<float> model(1024), updated(model.size()), mixed(model.size());
-  for (int step = 0; step < steps; ++step) {
-    for (std::size_t i = 0; i < model.size(); ++i) {
-      const float signal = std::sqrt(shared) * sign(), noise = std::sqrt(1 - shared) * sign();
-      const float others = std::sqrt(15 * (1 - shared)) * sign();
-      updated[i] = model[i] + signal + noise;
-      mixed[i] = model[i] + signal + (noise + others) / 16;
+// One of 16 peers that average exactly. Updates have unit variance, of which `shared` is common.
+struct Simulation {
+  float shared = 0;
+  int local_steps = 1;
+  float decay_factor = 1;
+  std::mt19937 engine{1};
+  std::vector<float> model = std::vector(LrScaleEstimator::kSampleSize, 1000.f), mean = model;
+  int step = 0;
+
+  void run(LrScaleEstimator& estimator, int steps) {
+    const auto sign = [&] { return engine() & 1 ? 1.f : -1.f; };
+    std::vector<float> updated(model.size());
+    while (steps-- > 0) {
+      for (std::size_t i = 0; i < model.size(); ++i) {
+        const float signal = std::sqrt(shared) * sign(), noise = std::sqrt(1 - shared) * sign();
+        const float others = std::sqrt(15 * (1 - shared)) * sign();
+        updated[i] = decay_factor * model[i] + signal + noise;
+        mean[i] = decay_factor * mean[i] + signal + (noise + others) / 16;
+      }
+      estimator.observe(model, updated, decay_factor);
+      model = ++step % local_steps == 0 ? mean : updated;
     }
-    estimator.observe(model, updated);
-    model = mixed;
   }
-}
+};
 
 TEST(LrScale, RestoresNormOfMeanUpdate) {
-  for (const float shared : {0.f, 0.2f, 1.f}) {
+  for (Simulation peer :
+       {Simulation{}, Simulation{.shared = 0.2f}, Simulation{.shared = 1}, Simulation{.local_steps = 6},
+        Simulation{.local_steps = 40}, Simulation{.decay_factor = 0.999f}}) {
     LrScaleEstimator estimator;
-    observe_steps(estimator, 700, shared);
-    EXPECT_NEAR(estimator.scale(100) * std::sqrt(shared + (1 - shared) / 16), 1, 0.06) << shared;
+    peer.run(estimator, 500);
+    EXPECT_NEAR(estimator.scale(100) * std::sqrt(peer.shared + (1 - peer.shared) / 16), 1, 0.06)
+        << peer.shared << " " << peer.local_steps << " " << peer.decay_factor;
   }
 }
 
-TEST(LrScale, StartsAtOneAndRespectsLimit) {
+TEST(LrScale, RisesFromOneToLimit) {
   LrScaleEstimator estimator;
   EXPECT_EQ(estimator.scale(4), 1);
-  observe_steps(estimator, 100, 0);
-  EXPECT_LT(estimator.scale(4), 2);
+  Simulation{}.run(estimator, 150);
+  EXPECT_GT(estimator.scale(4), 3.5);
   EXPECT_EQ(estimator.scale(1.25), 1.25);
+}
+
+TEST(LrScale, ReplacedWeightsDoNotCauseJump) {
+  LrScaleEstimator estimator;
+  for (float weight = 0; weight < 16; ++weight)
+    estimator.observe(std::vector{weight}, std::vector{weight + 1});
+  estimator.observe(std::vector{-1000.f}, std::vector{-999.f});
+  EXPECT_DOUBLE_EQ(estimator.scale(100), std::sqrt(2.));
 }
 
 TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
@@ -51,17 +70,33 @@ TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
 
 TEST(LrScale, ResumesWithinWindow) {
   LrScaleEstimator original;
-  observe_steps(original, 25, 0);
+  Simulation peer{.local_steps = 3};
+  peer.run(original, 25);
   Writer writer;
   original.save(writer);
   Reader reader(writer.view()), truncated(writer.view().first(writer.view().size() - 1));
   LrScaleEstimator resumed = LrScaleEstimator::load(reader);
   ASSERT_TRUE(reader.ok());
-  observe_steps(original, 10, 0);
-  observe_steps(resumed, 10, 0);
+  Simulation(peer).run(original, 10);
+  peer.run(resumed, 10);
   EXPECT_EQ(resumed.scale(4), original.scale(4));
   LrScaleEstimator::load(truncated);
   EXPECT_FALSE(truncated.ok());
+}
+
+TEST(LrScale, LoadsUntaggedFormat) {
+  Writer writer;
+  writer.put(0.25);
+  writer.put<std::uint64_t>(7);
+  writer.put<std::uint32_t>(3);
+  writer.put<std::uint64_t>(2);
+  writer.array<float>(std::vector{1.f, 2.f});
+  writer.array<float>(std::vector{3.f, 4.f});
+  Reader reader(writer.view());
+  LrScaleEstimator estimator = LrScaleEstimator::load(reader);
+  EXPECT_TRUE(reader.ok() && reader.left() == 0);
+  estimator.observe(std::vector{0.f, 0.f}, std::vector{1.f, 1.f});
+  EXPECT_EQ(estimator.scale(4), 2);
 }
 
 }  // namespace

@@ -35,6 +35,8 @@ Result<SwitchEntry> parse_entry(const std::string& line, const std::string& loca
     std::string key = equals == field.npos ? "" : field.substr(0, equals);
     for (char& c : key) c = static_cast<char>(std::tolower(static_cast<unsigned char>(c)));
     const std::string value = field.substr(equals + 1);
+    // scontrol lists the unions of blocks that BlockSizes= implies. They are scheduling units, not switches.
+    if (key == "aggregatedblock") return SwitchEntry{};
     if (key == "switchname" || key == "blockname") {
       entry.name = value;
       entry.block = key == "blockname";

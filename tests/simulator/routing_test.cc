@@ -119,6 +119,17 @@ TEST_F(SlurmNetwork, AssignsRanksInNodeListOrder) {
   for (const std::size_t peers : {5, 6, 7}) EXPECT_EQ(validate(*network, {}, peers).has_value(), peers == 6);
 }
 
+TEST_F(SlurmNetwork, IgnoresAggregatedBlocks) {
+  const auto blocks = parse_slurm_topology(
+      "BlockName=a BlockIndex=0 Nodes=n[1-2] BlockSize=2\n"
+      "BlockName=b BlockIndex=1 Nodes=n[3-4] BlockSize=2\n"
+      "AggregatedBlock=a,b BlockIndex=2 Nodes=n[1-4] BlockSize=4\n",
+      "f", "", 1);
+  ASSERT_TRUE(blocks) << blocks.error().message;
+  ASSERT_EQ(blocks->size(), 2u);
+  EXPECT_EQ(blocks->back().peers, (std::vector<PeerId>{2, 3}));
+}
+
 TEST_F(SlurmNetwork, RejectsInvalidInput) {
   const auto expect_error = [](const auto& result, const char* expected) {
     ASSERT_FALSE(result) << expected;

@@ -391,7 +391,7 @@ TEST(Report, WarnsAboutZeroGap) {
   swapping.weights = WeightRule::given;
   swapping.schedule.push_back({.edges = {{0, 1, .5}, {1, 2, .5}, {2, 3, .5}, {3, 0, .5}}});
   const std::string warning = "never reach consensus";
-  EXPECT_NE(to_text(computed(swapping)).find(warning), std::string::npos);
+  EXPECT_NE(to_text(computed(swapping)).find(warning + "; use weights: lazy"), std::string::npos);
   EXPECT_EQ(to_text(computed(family_spec("ring", 4))).find(warning), std::string::npos);
 }
 

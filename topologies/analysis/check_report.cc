@@ -73,7 +73,8 @@ std::string to_text(const TopologyReport& r) {
            "{:.6g}{}", r.spectral_gap,
            r.window > 1 ? fmt::format(" over {} rounds, {:.6g} per round", r.window, r.per_round_gap) : ""));
   if (r.spectral_gap < 1e-12)
-    line("", "the peers never reach consensus; connect the graph, or use weights: lazy");
+    line("", fmt::format("the peers never reach consensus; {}",
+                         r.connected ? "use weights: lazy" : "connect the graph"));
   line("smallest eigenvalue", r.lambda_min ? fmt::format("{:.6g}", *r.lambda_min) : "-");
   line("exact average after",
        r.rounds_to_consensus ? fmt::format("{} rounds", *r.rounds_to_consensus) : "never");

@@ -7,10 +7,10 @@ Finished jobs are cached in the output directory, so an interrupted benchmark ca
 import argparse
 import dataclasses
 import importlib
+import itertools
 import json
 import math
 import re
-import statistics
 import sys
 import zlib
 from collections.abc import Callable
@@ -73,7 +73,7 @@ class Benchmark:
             self.run(name, lr=lr, seed=seed + 1, scenario=scenario) for seed in range(self.args.seeds)
         ]
 
-    def steady_state(self, name: str, scenario: str) -> dict[str, Any]:
+    def step_seconds(self, name: str, scenario: str, repeat: int) -> float:
         """Times whole periods, after enough of them to connect to all neighbours."""
         period = METHODS[name].period
         untimed = 4 * period
@@ -82,7 +82,10 @@ class Benchmark:
             if SCENARIOS[scenario].round_trip_ms
             else period * math.ceil(self.args.timed_steps / period)
         )
-        return self.run(name, scenario=scenario, steps=untimed + timed, untimed_steps=untimed)
+        result = self.run(
+            name, scenario=scenario, seed=repeat + 1, steps=untimed + timed, untimed_steps=untimed
+        )
+        return result["seconds"]
 
     def peak_mib(self, name: str) -> float:
         """Uses a wider model, because the libraries dwarf a small one."""
@@ -90,20 +93,25 @@ class Benchmark:
             name, width=self.args.memory_width, steps=3 * METHODS[name].period + 1, untimed_steps=1
         )["mib"]
 
-    def measure(self, name: str) -> Result:
-        trials, runs = self.train(name)
-        if METHODS[name].asynchronous:  # the loss depends on timing, so it is not valid for other scenarios
-            timed = {"straggler": runs}
-        else:
-            timed = {scenario: [self.steady_state(name, scenario)] for scenario in self.args.scenarios}
-        return Result(
-            trials=trials,
-            losses=[run["curve"][-1][1] for run in runs],
-            curve=np.mean([run["curve"] for run in runs], axis=0).tolist(),
-            bytes=runs[0]["bytes"],
-            mib=self.peak_mib(name),
-            seconds={key: statistics.mean(run["seconds"] for run in timed[key]) for key in timed},
-        )
+    def measure(self, names: list[str]) -> dict[str, Result]:
+        results = {}
+        for name in names:
+            trials, runs = self.train(name)
+            results[name] = Result(
+                trials=trials,
+                losses=[run["curve"][-1][1] for run in runs],
+                curve=np.mean([run["curve"] for run in runs], axis=0).tolist(),
+                bytes=runs[0]["bytes"],
+                mib=self.peak_mib(name),
+            )
+            if METHODS[name].asynchronous:  # the loss depends on timing, so other scenarios do not apply
+                results[name].timings["straggler"] = [run["seconds"] for run in runs]
+        # The methods take turns, so that a change in the machine's speed affects all of them.
+        for repeat, scenario, name in itertools.product(range(self.args.repeats), self.args.scenarios, names):
+            if not METHODS[name].asynchronous:
+                seconds = self.step_seconds(name, scenario, repeat)
+                results[name].timings.setdefault(scenario, []).append(seconds)
+        return results
 
 
 def parse_args(argv: list[str] | None = None) -> argparse.Namespace:
@@ -113,13 +121,14 @@ def parse_args(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
     parser.add_argument("--peers", type=int, default=8)
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--lr", type=float, default=0.01, help="first learning rate of the search")
+    parser.add_argument("--lr", type=float, default=0.005, help="first learning rate of the search")
     parser.add_argument("--steps", type=int, default=STEPS, help="length of a training run")
     parser.add_argument("--timed-steps", type=int, default=96, help="length of a timing run")
-    parser.add_argument("--width", type=int, default=32, help="embedding size of the model")
+    parser.add_argument("--repeats", type=int, default=3, help="number of timing runs")
+    parser.add_argument("--width", type=int, default=96, help="embedding size of the model")
     parser.add_argument("--memory-width", type=int, default=512, help="embedding size for the memory run")
     args = parser.parse_args(argv)
-    if min(args.peers - 1, args.seeds, args.lr, args.steps, args.timed_steps) <= 0:
+    if min(args.peers - 1, args.seeds, args.lr, args.steps, args.timed_steps, args.repeats) <= 0:
         parser.error("--peers must be at least 2, and all other numbers positive")
     return args
 
@@ -130,14 +139,15 @@ def main() -> int:
         print(f"skipped: {reason}")
         return 77
     torch.set_num_threads(1)  # thread pools do not survive fork()
-    benchmark, results = Benchmark(args), {}
+    names = []
     for name in dict.fromkeys(["ddp", *args.methods]):
         try:
             importlib.import_module(METHODS[name].package)
         except ImportError as error:
             print(f"skipping {name}: {error}", file=sys.stderr)
             continue
-        results[name] = benchmark.measure(name)
+        names.append(name)
+    results = Benchmark(args).measure(names)
     tables = format_tables(results)
     print(tables)
     (args.output / "results.md").write_text(tables)

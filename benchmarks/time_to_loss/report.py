@@ -1,8 +1,9 @@
 """Formats the results as Markdown tables and an SVG figure."""
 
 import itertools
+import statistics
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from .methods import METHODS
@@ -19,7 +20,12 @@ class Result:
     curve: list[tuple[float, float]]  # step and mean loss
     bytes: float  # per step and rank
     mib: float
-    seconds: dict[str, float]  # per step, by scenario
+    timings: dict[str, list[float]] = field(default_factory=dict)  # seconds per step, by scenario and run
+
+    @property
+    def seconds(self) -> dict[str, float]:
+        """The median time per step, by scenario."""
+        return {scenario: statistics.median(runs) for scenario, runs in self.timings.items()}
 
 
 def steps_to_target(curve: list[tuple[float, float]], target: float) -> float | None:
@@ -37,15 +43,22 @@ def _table(title: str, columns: list[str], rows: Iterable[list[str]]) -> str:
     return f"{title}\n\n" + "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
-def _times(title: str, results: dict[str, Result], steps: dict[str, float | None]) -> str:
-    scenarios, rows = list(results["ddp"].seconds), []
-    for name, result in results.items():
-        count = steps[name]
-        cells = {
-            key: f"{count * value:.1f}" if count else "not reached" for key, value in result.seconds.items()
-        }
-        rows.append([METHODS[name].label, *(cells.get(scenario, "-") for scenario in scenarios)])
+def _scenario_table(title: str, cells: dict[str, dict[str, str]]) -> str:
+    scenarios = list(cells["ddp"])
+    rows = [[METHODS[name].label, *(row.get(key, "-") for key in scenarios)] for name, row in cells.items()]
     return _table(title, scenarios, rows)
+
+
+def _times_to_target(result: Result, target: float) -> dict[str, str]:
+    steps = steps_to_target(result.curve, target)
+    return {key: f"{steps * value:.1f}" if steps else "not reached" for key, value in result.seconds.items()}
+
+
+def _step_times(result: Result) -> dict[str, str]:
+    return {
+        key: f"{1000 * result.seconds[key]:.1f} ({1000 * min(runs):.0f} to {1000 * max(runs):.0f})"
+        for key, runs in result.timings.items()
+    }
 
 
 def format_tables(results: dict[str, Result]) -> str:
@@ -53,11 +66,12 @@ def format_tables(results: dict[str, Result]) -> str:
     ddp, tables, costs, trials = results["ddp"], [], [], []
     for margin in MARGINS:
         target = ddp.curve[-1][1] + margin
-        steps = {name: steps_to_target(result.curve, target) for name, result in results.items()}
+        times = {name: _times_to_target(result, target) for name, result in results.items()}
         tables.append(
-            _times(f"Seconds to a loss of {target:.3f} (DDP's final loss + {margin}):", results, steps)
+            _scenario_table(f"Seconds to a loss of {target:.3f} (DDP's final loss + {margin}):", times)
         )
-    tables.append(_times("Milliseconds per step:", results, dict.fromkeys(results, 1000)))
+    times = {name: _step_times(result) for name, result in results.items()}
+    tables.append(_scenario_table("Milliseconds per step, median and range:", times))
     rates = sorted({lr for result in results.values() for lr in result.trials})
     for name, result in results.items():
         label = METHODS[name].label

@@ -44,11 +44,11 @@ def test_steps_to_target(target, steps):
 @pytest.mark.full
 def test_benchmark_runs_and_resumes(tmp_path):
     arguments = "--methods diloco --peers 2 --seeds 1 --steps 12 --width 8 --memory-width 8 --lr 0.5".split()
-    arguments += ["--scenarios", "50 ms"]
+    arguments += ["--scenarios", "50 ms", "--repeats", "1"]
     _, tables = benchmark(tmp_path, arguments)
     assert float(tables["Quality"]["Gossamer DiLoCo"][2]) > 5
     # Lower bounds, which load cannot break: an exchange every 12 steps must cross the emulated network.
-    assert float(tables["Milliseconds"]["Gossamer DiLoCo"][0]) > 40 / 12
+    assert float(tables["Milliseconds"]["Gossamer DiLoCo"][0].split()[0]) > 40 / 12
     assert "Gossamer DiLoCo" in (tmp_path / "time-to-loss.svg").read_text()
     log, cached = benchmark(tmp_path, arguments)
     assert cached == tables and "Job(" not in log

@@ -66,8 +66,8 @@ def gpt() -> Task:
         loss=lambda model, tokens: model(tokens[:, :-1], tokens[:, 1:]),
         training=(corpus.training,),
         validation=(corpus.validation,),
-        steps=400,
-        batch_size=1,
+        steps=600,
+        batch_size=3,  # 48 sequences on 16 peers, the global batch of the example on 4
         lrs=(0.002, 0.004, 0.008, 0.016),
         make_optimizer=lambda model, lr: workloads.make_optimizer(model, lr, weight_decay=0.1),
     )

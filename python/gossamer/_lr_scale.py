@@ -23,10 +23,9 @@ from ._core import LrScaleEstimator
 from ._tensors import local
 from .errors import ConfigError
 
-_GROUP_TENSORS, _OPTIMIZER_TENSORS = (
-    16,
-    64,
-)  # limits on sampled tensors; each costs two kernel launches per step
+# Each sampled tensor costs two kernel launches per step.
+_GROUP_TENSORS = 16  # the most to sample from one parameter group
+_OPTIMIZER_TENSORS = 64  # divided among the groups, which get at least one each
 _ADAPTIVE_NAMES = ("adafactor", "lion", "muon", "rmsprop")  # Adam variants are recognized by their betas
 
 

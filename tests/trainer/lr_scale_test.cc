@@ -47,7 +47,10 @@ TEST(LrScale, RestoresNormOfMeanUpdate) {
 TEST(LrScale, RisesFromOneToLimit) {
   LrScaleEstimator estimator;
   EXPECT_EQ(estimator.scale(4), 1);
-  Simulation{}.run(estimator, 150);
+  Simulation peer;
+  peer.run(estimator, 40);
+  EXPECT_LT(estimator.scale(4), 2);
+  peer.run(estimator, 110);
   EXPECT_GT(estimator.scale(4), 3.5);
   EXPECT_EQ(estimator.scale(1.25), 1.25);
 }

@@ -6,6 +6,7 @@
 
 #include "base/random.h"
 #include "tests/transports/fabric_fixture.h"
+#include "transports/common/wire.h"
 
 namespace gossamer::testing {
 namespace {
@@ -126,6 +127,20 @@ TEST_P(FabricConformance, DeliversUnalignedPutsUpTo64MiB) {
     ++number;
     one_put(sender, receiver, *source, *sink, *link, *target, number % 8, (number * 3) % 8, size, number);
   }
+}
+
+// The TCP backend batches TLS records, and must send the last batch without waiting for another message.
+TEST_P(FabricConformance, DeliversPutsThatEndNearRecordBoundaries) {
+  Side sender = make_side(), receiver = make_side();
+  constexpr std::size_t kLargest = 160 << 10, kPrefix = sizeof(wire::Header) + sizeof(std::uint64_t);
+  auto source = allocate(sender, kLargest + 16);
+  auto sink = allocate(receiver, kLargest + 16);
+  auto link = connect(sender, receiver);
+  auto target = open(*link, sink->remote());
+  std::uint64_t number = 0;
+  for (std::size_t boundary = 8 << 10; boundary <= kLargest; boundary += 8 << 10)
+    for (const std::size_t size : {boundary - kPrefix, boundary - kPrefix + 1, boundary})
+      one_put(sender, receiver, *source, *sink, *link, *target, 0, 0, size, ++number);
 }
 
 TEST_P(FabricConformance, SupportsCallerOwnedMemory) {

@@ -7,9 +7,12 @@
 #pragma once
 
 #include <boost/asio/ip/tcp.hpp>
+#include <boost/asio/post.hpp>
 #include <boost/asio/ssl/context.hpp>
 #include <boost/asio/ssl/error.hpp>
 #include <boost/asio/ssl/stream.hpp>
+#include <boost/asio/streambuf.hpp>
+#include <boost/asio/write.hpp>
 #include <optional>
 #include <string>
 #include <utility>
@@ -28,11 +31,56 @@ class Tls {
   boost::asio::ssl::context context_;
 };
 
-// Meets the requirements of Asio's AsyncReadStream and AsyncWriteStream.
+// The layer below TLS, which combines records into larger writes. A record holds at most 16 KiB, and each
+// write costs a pass through the network stack and wakes the receiver. TCP_CORK would avoid the copy, but is
+// slower under BBR's pacing.
+class RecordBatcher {
+ public:
+  using Socket = boost::asio::ip::tcp::socket;
+  using executor_type = Socket::executor_type;
+  using lowest_layer_type = Socket::lowest_layer_type;
+
+  explicit RecordBatcher(Socket& socket) : socket_(socket) {}
+
+  executor_type get_executor() { return socket_.get_executor(); }
+  lowest_layer_type& lowest_layer() { return socket_.lowest_layer(); }
+
+  // Records may be held back only while `more` is true.
+  void expect_more(bool more) { more_ = more; }
+
+  template <class Buffers, class Done>
+  void async_read_some(const Buffers& buffers, Done&& done) {
+    socket_.async_read_some(buffers, std::forward<Done>(done));
+  }
+
+  template <class Buffers, class Done>
+  void async_write_some(const Buffers& buffers, Done&& done) {
+    namespace asio = boost::asio;
+    if (!more_ && batch_.size() == 0) return socket_.async_write_some(buffers, std::forward<Done>(done));
+    const std::size_t size = asio::buffer_copy(batch_.prepare(asio::buffer_size(buffers)), buffers);
+    batch_.commit(size);
+    auto finish = [size, done = std::forward<Done>(done)](boost::system::error_code error = {},
+                                                          std::size_t = 0) mutable { done(error, size); };
+    if (more_ && batch_.size() < kBatchSize) return asio::post(get_executor(), std::move(finish));
+    asio::async_write(
+        socket_, batch_, [](auto error, std::size_t) { return error ? 0 : 2 * kBatchSize; },
+        std::move(finish));
+  }
+
+ private:
+  static constexpr std::size_t kBatchSize = 128 << 10;
+
+  Socket& socket_;
+  boost::asio::streambuf batch_;
+  bool more_ = false;
+};
+
+// Meets the requirements of Asio's AsyncReadStream and AsyncWriteStream. Write with
+// boost::asio::async_write(), because the data of a partial write may not be sent until the rest follows.
 class Stream {
  public:
   using Socket = boost::asio::ip::tcp::socket;
-  using Encrypted = boost::asio::ssl::stream<Socket&>;
+  using Encrypted = boost::asio::ssl::stream<RecordBatcher>;
   using executor_type = Socket::executor_type;
 
   explicit Stream(Socket socket) : socket_(std::move(socket)) {}
@@ -81,10 +129,9 @@ class Stream {
   }
   template <class Buffers, class Done>
   void async_write_some(const Buffers& buffers, Done&& done) {
-    if (encrypted_)
-      encrypted_->async_write_some(buffers, std::forward<Done>(done));
-    else
-      socket_.async_write_some(buffers, std::forward<Done>(done));
+    if (!encrypted_) return socket_.async_write_some(buffers, std::forward<Done>(done));
+    encrypted_->next_layer().expect_more(boost::asio::buffer_size(buffers) > SSL3_RT_MAX_PLAIN_LENGTH);
+    encrypted_->async_write_some(buffers, std::forward<Done>(done));
   }
 
  private:

@@ -106,15 +106,18 @@ class MultiHopDpsgd final : public Mixer {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     if (!arrivals.empty()) GOSSAMER_TRY(neighbours_.add(stream, current_hop(info), arrivals));
-    const std::span<const float> model = hop_ == 0 ? snapshot_ : std::span<const float>(mixed_.span());
+    if (++hop_ == setup_.hops) return Plan{};  // result() adds the last correction, which saves a pass
+    const std::span<const float> model = hop_ == 1 ? snapshot_ : std::span<const float>(mixed_.span());
     const WeightedVector terms[] = {{1, model}, {1, neighbours_.sum(stream)}};
     weighted_sum(stream, terms, mixed_.span());
     neighbours_.release();
-    return ++hop_ < setup_.hops ? begin_hop(info, mixed_.span()) : Plan{};
+    return begin_hop(info, mixed_.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    add_difference(stream, 0, 1, mixed_.span(), snapshot_, add);
+    const WeightedVector terms[] = {{1, mixed_.span()}, {-1, snapshot_}, {1, neighbours_.sum(stream)}};
+    weighted_sum(stream, terms, add);
+    neighbours_.release();
     mixed_.release();
     return Affine{};
   }

@@ -23,6 +23,7 @@ struct Incident {
     hang,
     quorum_loss,
     bad_update,
+    drift,
     checkpoint_failure,
     stop,
     // Recoveries
@@ -32,9 +33,10 @@ struct Incident {
     resume,
     checkpoint,
   };
-  static constexpr std::array<std::string_view, 13> kKindNames = {
-      "failure", "departure", "stall",     "hang",      "quorum_loss", "bad_update", "checkpoint_failure",
-      "stop",    "join",      "stall_end", "reconnect", "resume",      "checkpoint"};
+  static constexpr std::array<std::string_view, 14> kKindNames = {
+      "failure", "departure",          "stall", "hang", "quorum_loss", "bad_update",
+      "drift",   "checkpoint_failure", "stop",  "join", "stall_end",   "reconnect",
+      "resume",  "checkpoint"};
 
   Kind kind = Kind::failure;
   PeerId peer = 0;  // the affected peer; for incidents of the whole run, the reporting peer

@@ -54,10 +54,20 @@ Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::R
   return {};
 }
 
+// The mean squared norm of the models is the squared norm of their average plus the squared distance.
+double norm_of_mean(const std::map<PeerId, messages::Record>& records, double consensus_distance) {
+  double mean_square = 0;
+  for (const auto& [peer, record] : records)
+    for (const double value : record.sketch)
+      mean_square += value * value / static_cast<double>(records.size());
+  return std::sqrt(mean_square - consensus_distance * consensus_distance);
+}
+
 // Averages the rows of one step.
 Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   Status all{.step = rows.front()->step, .loss = 0, .accuracy = 0};
   all.consensus_distance = rows.front()->consensus_distance;
+  all.learning_rate = rows.front()->learning_rate;
   const double share = 1.0 / static_cast<double>(rows.size());
   for (const IntervalRecord* row : rows) {
     all.epoch += row->epoch * share;
@@ -227,19 +237,7 @@ void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
   completed_.push_back(mean_of(rows));
   completed_.back().step = steps / latest_.size();
   completed_.back().consensus_distance = row.consensus_distance;
-  check_drift(completed_.back(), latest_);
-}
-
-void MetricsAggregator::check_drift(const Status& status, const std::map<PeerId, messages::Record>& records) {
-  // The mean squared norm of the models is the squared norm of their average plus the squared distance.
-  double mean_square = 0;
-  for (const auto& [peer, record] : records)
-    for (const double value : record.sketch)
-      mean_square += value * value / static_cast<double>(records.size());
-  const double distance = status.consensus_distance, norm = std::sqrt(mean_square - distance * distance);
-  if (const auto warning =
-          drift_.observe({status.step, distance, norm, records.begin()->second.record.learning_rate}))
-    log_.warn("{}", *warning);
+  completed_.back().model_norm = norm_of_mean(latest_, row.consensus_distance);
 }
 
 // Computes the consensus distance and writes the rows of a step that all peers have reported.
@@ -256,7 +254,7 @@ void MetricsAggregator::complete_step(std::uint64_t step) {
     write(row);
   }
   completed_.push_back(mean_of(rows));
-  check_drift(completed_.back(), records);
+  completed_.back().model_norm = norm_of_mean(records, distance);
   steps_.erase(step);
 }
 

@@ -15,7 +15,6 @@
 #include "base/log.h"
 #include "base/result.h"
 #include "runtime/config/run_config.h"
-#include "runtime/metrics/drift.h"
 #include "runtime/metrics/incidents.h"
 #include "runtime/metrics/jsonl.h"
 #include "runtime/metrics/messages.h"
@@ -70,7 +69,6 @@ class MetricsAggregator {
   void complete_step(std::uint64_t step);
   void complete_ready_steps();
   void add_async_record(PeerId from, messages::Record record);
-  void check_drift(const Status& status, const std::map<PeerId, messages::Record>& records);
   void write(IntervalRecord& row);
 
   const RunConfig& run_;
@@ -104,7 +102,6 @@ class MetricsAggregator {
   std::map<PeerId, PeerSummary> summaries_;
   bool write_failed_ = false;
   Result<> replica_status_;
-  DriftDetector drift_{run_};
 };
 
 }  // namespace gossamer

@@ -10,7 +10,6 @@
 #include <utility>
 
 #include "base/text.h"
-#include "gossip/algorithms.h"
 #include "runtime/checkpoint/safetensors.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/report/table.h"
@@ -443,26 +442,13 @@ void Reporter::show() {
     if (!first_loss_) first_loss_ = status.loss;
     shown_ = status;
     for (const auto& observer : observers_) observer->interval(status);
-    // The consensus distance starts at 0, so it always grows during the first steps.
-    const std::uint64_t first = setup_.length.steps > 0 ? setup_.length.steps / 10 : 200;
-    if (status.step > first) warn_if_diverging(status.consensus_distance);
+    if (auto warning = drift_.observe(
+            {status.step, status.consensus_distance, status.model_norm, status.learning_rate})) {
+      log_.warn("{}", *warning);
+      add_incident({Incident::Kind::drift, rank_, std::move(*warning), status.step});
+    }
   }
   if (status_ && !intervals.empty()) status_->update(shown_, clock_.now());
-}
-
-// A steadily growing consensus distance signals divergence long before the averaged model does.
-void Reporter::warn_if_diverging(double distance) {
-  constexpr std::size_t kTimes = 10;
-  constexpr double kFactor = 4;
-  if (!growing_.empty() && !(distance > growing_.back())) growing_.clear();
-  growing_.push_back(distance);
-  if (growing_.size() != kTimes || distance < kFactor * growing_.front()) return;
-  const Algorithm* algorithm = find_algorithm(run_.algorithm);
-  const bool has_step_size = algorithm != nullptr && algorithm->step_size;
-  log_.warn(
-      "the consensus distance keeps growing (now {:.3g}); if the loss grows too, use a smaller {}learning "
-      "rate or a better connected topology",
-      distance, has_step_size ? "mixing.step_size, a smaller " : "");
 }
 
 PeerSummary Reporter::summary() const {

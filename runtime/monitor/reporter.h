@@ -16,6 +16,7 @@
 #include "base/layout.h"
 #include "base/log.h"
 #include "runtime/config/run_config.h"
+#include "runtime/metrics/drift.h"
 #include "runtime/metrics/messages.h"
 #include "runtime/monitor/aggregator.h"
 #include "runtime/monitor/output_dir.h"
@@ -142,7 +143,6 @@ class Reporter final : public SessionObserver {
   void send_row();
   void send_record(const messages::Record& record);
   void show();
-  void warn_if_diverging(double distance);
   Result<> write_run_results(const FinalResults& results);
   Result<> announce_written();
   Result<> save(const std::string& file, std::span<const float> model) const;
@@ -191,7 +191,7 @@ class Reporter final : public SessionObserver {
   std::unique_ptr<StatusLine> status_;
   Status shown_;
   std::optional<double> first_loss_;  // mean loss of all peers in the first interval
-  std::vector<double> growing_;       // the current streak of increasing consensus distances
+  DriftDetector drift_{run_};
   std::optional<PeerId> known_aggregator_ = 0;
   bool written_ = false;          // the results are on disk
   std::deque<std::string> rows_;  // recent records, resent if the aggregator changes

@@ -25,6 +25,8 @@ struct Status {
   double consensus_distance = kUnknown;
   double bytes_per_peer = 0;
   double elapsed_s = 0;
+  double model_norm = kUnknown;  // 2-norm of the averaged model
+  double learning_rate = kUnknown;
 };
 
 // Formats the status in at most `width` characters, dropping the least important fields first (consensus

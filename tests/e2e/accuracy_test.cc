@@ -2,6 +2,7 @@
 // model of 8 peers on the digits dataset.
 #include <gtest/gtest.h>
 
+#include "base/file.h"
 #include "tests/e2e/command.h"
 
 namespace gossamer::e2e {
@@ -72,6 +73,8 @@ TEST(Accuracy, WarnsAboutDriftingModels) {
                  scratch);
     EXPECT_EQ(run.code, 0) << run.err;
     EXPECT_EQ(run.err.find("drifting apart") != std::string::npos, codec == "top-k") << run.err;
+    const std::string report = read_file(scratch / codec + "/report.html").value();
+    EXPECT_EQ(report.find("drifting apart") != std::string::npos, codec == "top-k");
   }
 }
 

@@ -328,6 +328,11 @@ Result<NetworkOptions> load_network(const std::string& path) {
         fmt::format("{0}: a Slurm topology has no bandwidths; refer to it from a YAML network file, for "
                     "example slurm: {{file: {0}, uplink: 400 Gbit/s}}",
                     path));
+  if (path.ends_with(".gml") || path.ends_with(".graphml"))
+    return fail(Errc::invalid_argument,
+                fmt::format("{}: a graph file can be a topology, but not a network; list the latencies and "
+                            "bandwidths under `links` in a YAML network file",
+                            path));
   return parse_network(text, path, std::filesystem::path(path).parent_path());
 }
 

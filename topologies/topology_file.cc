@@ -268,6 +268,12 @@ Result<TopologySpec> load_topology(const std::string& path) {
     --depth;
     return spec;
   }
+  if (extension == ".conf")
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: a Slurm topology describes the network, not the gossip graph; refer to it from "
+                    "a network file, and pass that to `gossamer topology design --network`",
+                    path));
   using Import = Result<TopologySpec> (*)(std::string_view, const std::string&);
   const Import import = extension == ".json"      ? import_node_link
                         : extension == ".edges"   ? import_edge_list

@@ -8,6 +8,7 @@
 #include "simulator/slurm_topology.h"
 #include "tests/base/temp_dir.h"
 #include "tests/simulator/runs.h"
+#include "topologies/topology_file.h"
 
 namespace gossamer::sim {
 namespace {
@@ -139,6 +140,9 @@ TEST_F(SlurmNetwork, RejectsInvalidInput) {
   expect_error(load("uplink: 1 MB/s"), "no bandwidth for switch level 1");
   expect_error(load("uplink: 1 MB/s, nodes: n07"), "node n07 is not connected");
   expect_error(load_network(directory_ / "topology.conf"), "has no bandwidths");
+  expect_error(load_topology(directory_ / "topology.conf"), "topology design --network");
+  std::ofstream(directory_ / "map.gml") << "graph [ ]";
+  expect_error(load_network(directory_ / "map.gml"), "not a network");
   const std::pair<const char*, const char*> cases[] = {
       {"", "found no nodes"},
       {"\nSwitchName=a Node=n1", "f:2: unexpected `Node=n1`"},

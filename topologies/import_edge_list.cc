@@ -175,6 +175,8 @@ class EdgeListReader {
 }  // namespace
 
 Result<TopologySpec> import_edge_list(std::string_view text, const std::string& origin) {
+  constexpr std::string_view kByteOrderMark = "\xEF\xBB\xBF";  // written by spreadsheet programs
+  if (text.starts_with(kByteOrderMark)) text.remove_prefix(kByteOrderMark.size());
   return EdgeListReader(text, origin).read();
 }
 

@@ -244,6 +244,7 @@ TEST(EdgeList, ImportsDecentralizePyAndNetworkxForms) {
   EXPECT_EQ(weighted.weights, WeightRule::given);
   EXPECT_EQ(weighted.schedule[0].edges, (std::vector<EdgeSpec>{{0, 1, 0.25}, {1, 2, 0.5}}));
   EXPECT_EQ(expect_ok(import_edge_list("0 1\r\n1 2\r\n", "crlf.edges")).peers, 3u);
+  EXPECT_EQ(expect_ok(import_edge_list("\uFEFF0 1\n1 2\n", "bom.edges")).peers, 3u);
   EXPECT_EQ(expect_ok(import_edge_list("1\n", "one.edges")).peers, 1u);
 }
 

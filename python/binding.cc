@@ -427,7 +427,7 @@ void bind_options(nb::module_& module) {
 }
 
 void bind_lr_scale(nb::module_& module) {
-  using Samples = nb::ndarray<const float, nb::shape<2, -1>, nb::c_contig, nb::device::cpu>;
+  using Samples = nb::ndarray<const float, nb::shape<3, -1>, nb::c_contig, nb::device::cpu>;
   nb::class_<LrScaleEstimator>(module, "LrScaleEstimator")
       .def(nb::init<>())
       .def_ro_static("SAMPLE_SIZE", &LrScaleEstimator::kSampleSize)
@@ -436,7 +436,8 @@ void bind_lr_scale(nb::module_& module) {
       .def("observe",
            [](LrScaleEstimator& self, const Samples& samples, float decay_factor) {
              const std::size_t size = samples.shape(1);
-             self.observe({samples.data(), size}, {samples.data() + size, size}, decay_factor);
+             self.observe_update({samples.data(), size}, {samples.data() + size, size}, decay_factor);
+             self.observe_mixing({samples.data() + 2 * size, size});
            })
       .def("save",
            [](const LrScaleEstimator& self) {

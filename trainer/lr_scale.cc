@@ -15,16 +15,13 @@ constexpr double kFormat = 2;
 
 }  // namespace
 
-void LrScaleEstimator::observe(std::span<const float> before, std::span<const float> after,
-                               float decay_factor) {
+void LrScaleEstimator::observe_update(std::span<const float> before, std::span<const float> after,
+                                      float decay_factor) {
   // Long enough for most of a window's updates to reach all peers within it.
   constexpr std::uint32_t kWindowSteps = 16;
   GOSSAMER_CHECK(before.size() == after.size(), "sample sizes must match");
-  if (before.size() != last_.size()) {
+  if (before.size() != last_.size())
     for (std::vector<float>* sum : {&unmixed_, &updates_, &corrections_}) sum->assign(before.size(), 0);
-  } else if (!std::ranges::equal(before, last_)) {
-    record_mixing(before);
-  }
   if (steps_ >= kWindowSteps) end_window();
   ++steps_;
   for (std::size_t i = 0; i < before.size(); ++i) unmixed_[i] += after[i] - decay_factor * before[i];
@@ -32,9 +29,10 @@ void LrScaleEstimator::observe(std::span<const float> before, std::span<const fl
 }
 
 // Local steps count towards the window in which they are mixed. Earlier, they would look like agreement.
-void LrScaleEstimator::record_mixing(std::span<const float> parameters) {
-  for (std::size_t i = 0; i < parameters.size(); ++i) {
-    corrections_[i] += parameters[i] - last_[i];
+void LrScaleEstimator::observe_mixing(std::span<const float> mixed) {
+  if (mixed.size() != last_.size() || std::ranges::equal(mixed, last_)) return;
+  for (std::size_t i = 0; i < mixed.size(); ++i) {
+    corrections_[i] += mixed[i] - std::exchange(last_[i], mixed[i]);
     updates_[i] += std::exchange(unmixed_[i], 0.f);
   }
 }

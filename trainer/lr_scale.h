@@ -28,7 +28,10 @@ class LrScaleEstimator {
   // Records a fixed sample of the parameters, taken directly before and after an optimizer step. The step's
   // decoupled weight decay multiplied them by `decay_factor`. A different sample size discards the current
   // window. REQUIRES: both spans have the same size.
-  void observe(std::span<const float> before, std::span<const float> after, float decay_factor = 1);
+  void observe_update(std::span<const float> before, std::span<const float> after, float decay_factor = 1);
+  // Records the same sample after any mixing that followed the last update. Changes between this call and the
+  // next update, such as pruning, are ignored, and so is a sample of a different size.
+  void observe_mixing(std::span<const float> mixed);
 
   // The multiplier for the next step, between 1 and `limit`.
   double scale(double limit) const;
@@ -40,13 +43,12 @@ class LrScaleEstimator {
   static LrScaleEstimator load(Reader& from);
 
  private:
-  void record_mixing(std::span<const float> parameters);
   void end_window();
 
   double retained_ = 1;
   std::uint64_t windows_ = 0;
   std::uint32_t steps_ = 0;         // in the current window
-  std::vector<float> last_;         // the sample after the last step
+  std::vector<float> last_;         // the most recent sample
   std::vector<float> unmixed_;      // the sum of the updates since the model was last mixed
   std::vector<float> updates_;      // u, which excludes `unmixed_`
   std::vector<float> corrections_;  // c

@@ -183,9 +183,10 @@ class AdamW final : public OptimizerBase {
     if (!measures) return;
     after_.read(stream, offset, model);
     updated_ += model.size();
-    if (updated_ == count_)
-      estimator_.observe(OnHost<float>(&stream, before_.values()).span(),
-                         OnHost<float>(&stream, after_.values()).span(), step_.decay_factor);
+    if (updated_ < count_) return;
+    const OnHost<float> before(&stream, before_.values()), after(&stream, after_.values());
+    estimator_.observe_mixing(before.span());  // only mixing changes the model between steps
+    estimator_.observe_update(before.span(), after.span(), step_.decay_factor);
   }
 
   void set_max_lr_scale(double limit) override { max_lr_scale_ = limit; }

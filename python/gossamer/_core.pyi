@@ -55,8 +55,8 @@ class StopPolicy:
 class LrScaleEstimator:
     SAMPLE_SIZE: int
     windows: int
-    def observe(self, before_and_after: _Floats, decay_factor: float, /) -> None:
-        """``before_and_after`` has shape [2, samples] and is in host memory."""
+    def observe(self, samples: _Floats, decay_factor: float, /) -> None:
+        """``samples`` is in host memory. Its rows are from before the update, after it, and after mixing."""
     def scale(self, limit: float, /) -> float: ...
     def save(self) -> bytes: ...
     def load(self, state: bytes, /) -> None: ...

@@ -353,7 +353,7 @@ class StepHooks:
             if self._reducer.exchanges_in_step:
                 self._exchange_gradients(optimizer)
         self._backward_passes = 0
-        self._lr_scale.apply(optimizer, self._optimizers.key(optimizer))
+        self._lr_scale.apply(optimizer)
 
     def _exchange_gradients(self, optimizer: Optimizer) -> None:
         algorithm = self._comm.peer.worker.algorithm
@@ -374,7 +374,7 @@ class StepHooks:
     def _post_step(self, optimizer: Optimizer, *_: object) -> None:
         if optimizer not in self._optimizers.attached or _is_nested_step():
             return
-        self._lr_scale.finish_update()
+        self._lr_scale.finish_update(optimizer)
         counted = self._already_counted(optimizer)
         overflowed = bool(self._overflowed)
         self._optimizers.idle.discard(optimizer)

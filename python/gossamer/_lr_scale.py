@@ -6,20 +6,26 @@ the result. See "Adaptive optimizers" in docs/algorithms.md.
 
 import bisect
 import collections
+import contextlib
 import copy
 import inspect
 import itertools
 import math
 import random
 import statistics
+import warnings
+import weakref
+from collections.abc import Iterator
 from typing import Any, Literal
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
 
 from ._communicator import Communicator
 from ._core import LrScaleEstimator
+from ._parameters import FlatParameters
 from ._tensors import local
 from .errors import ConfigError
 
@@ -30,37 +36,68 @@ _ADAPTIVE_NAMES = ("adafactor", "lion", "muon", "rmsprop")  # Adam variants are 
 
 
 class _Measurement:
-    """Passes samples of one parameter group to an estimator."""
+    """Passes samples of one parameter group to an estimator.
 
-    def __init__(self) -> None:
-        self._estimator = LrScaleEstimator()
-        self._parameter_ids: list[int] = []
+    Each training step takes three: before the update, before mixing and after mixing. What the script does to
+    the weights between steps, such as pruning or clamping, is therefore not mistaken for mixing.
+    """
+
+    def __init__(self, flat: FlatParameters) -> None:
+        self._flat, self._estimator = flat, LrScaleEstimator()
+        self._selection: tuple[list[int], int] = ([], 0)
         self._indices: list[tuple[Tensor, Tensor]] = []
-        self._before: Tensor | None = None
+        self._before: Tensor | None = None  # None unless the group was updated in this step
         self._decay_factor = 1.0
-        self._samples: Tensor | None = None
+        self._update: list[Tensor] = []
+        self._completed: tuple[Tensor, float] | None = None
         self._copied: torch.cuda.Event | None = None
         self._node_scale: dict[tuple[int, float], float] = {}
 
-    def before_step(self, parameters: list[Tensor], draws: int, decay_factor: float) -> None:
-        if (ids := list(map(id, parameters))) != self._parameter_ids:
-            self._parameter_ids, self._indices = ids, _choose_sample(parameters, draws)
+    def select(self, positions: list[int], draws: int) -> None:
+        """Samples up to ``draws`` of the parameters at these positions in the flat vector."""
+        if (positions, draws) != self._selection:
+            self._selection = positions, draws
+            self._indices = _choose_sample([self._flat.parameters[i] for i in positions], draws)
+
+    def before_update(self, decay_factor: float) -> None:
         self._before, self._decay_factor = self._sample(), decay_factor
 
-    def after_step(self) -> None:
-        assert self._before is not None
-        samples = torch.stack([self._before, self._sample()]).float()
+    def before_mixing(self) -> None:
+        after = self._sample()
+        if self._before is None or self._before.shape != after.shape:
+            self._before, self._decay_factor = after, 1.0
+        self._update, self._before = [self._before.to(after.device), after], None
+
+    def after_mixing(self) -> None:
+        if not self._update:  # the state was replaced during the exchange
+            return
+        self.estimator()
+        samples, self._update = torch.stack([*self._update, self._sample()]).float(), []
         # The next step reads the copy, so that this one does not wait for the GPU.
-        self._samples = samples.to("cpu", non_blocking=samples.is_cuda)
+        self._completed = samples.to("cpu", non_blocking=samples.is_cuda), self._decay_factor
         self._copied = torch.cuda.current_stream(samples.device).record_event() if samples.is_cuda else None
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "estimator": self.estimator().save(),
+            "selection": self._selection,
+            "update": None if self._before is None else (self._before, self._decay_factor),
+        }
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self._estimator.load(state["estimator"])
+        positions, draws = state["selection"]
+        # Different parameters may be frozen now.
+        self.select([i for i in positions if i < len(self._flat.parameters)], draws)
+        self._before, self._decay_factor = state["update"] or (None, 1.0)
 
     def estimator(self) -> LrScaleEstimator:
         """Returns the estimator after it has observed all completed steps."""
-        if self._samples is not None:
+        if self._completed is not None:
             if self._copied is not None:
                 self._copied.synchronize()
-            self._estimator.observe(self._samples, self._decay_factor)
-            self._samples = None
+            self._estimator.observe(*self._completed)
+            self._completed = None
         return self._estimator
 
     def scale(self, limit: float, comm: Communicator) -> float:
@@ -95,6 +132,23 @@ def _choose_sample(parameters: list[Tensor], draws: int) -> list[tuple[Tensor, T
     return sample
 
 
+class _Override:
+    """Temporarily replaces a hyperparameter of a parameter group."""
+
+    def __init__(self, group: dict[str, Any], key: str, value: Any, scale: float) -> None:
+        self.key, self.scale = key, scale
+        self._group, self._original, self._value = group, group[key], value
+        group[key] = value
+        self._version = getattr(value, "_version", None)  # counts in-place changes of a tensor
+
+    def modified(self) -> bool:
+        current = self._group[self.key]
+        return current is not self._value or getattr(current, "_version", None) != self._version
+
+    def undo(self) -> None:
+        self._group[self.key] = self._original
+
+
 class LrScale:
     """Scales the learning rate only during ``optimizer.step()``, so schedulers see the original value.
 
@@ -107,10 +161,11 @@ class LrScale:
             raise ConfigError(f"lr_scale must be 'auto' or a positive number, got {setting!r}")
         self.value = 1.0
         self._setting, self._comm = setting, comm
-        self._measurements: dict[str, _Measurement] = collections.defaultdict(_Measurement)
-        self._measuring: list[_Measurement] = []
+        self._measurements: dict[str, _Measurement] = collections.defaultdict(lambda: _Measurement(comm.flat))
         self._step_scales: list[float] = []
-        self._originals: list[tuple[dict[str, Any], dict[str, Any]]] = []
+        self._overrides: list[_Override] = []
+        self._restore_hook: RemovableHandle | None = None
+        self._self_scheduled: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._decoupled: dict[type, bool] = {}
 
     def check(self, optimizers: list[Optimizer]) -> None:
@@ -121,35 +176,37 @@ class LrScale:
                 "learning rate; change the learning rate instead"
             )
 
-    def apply(self, optimizer: Optimizer, name: str) -> None:
-        """Scales the update, but not the weight decay, until ``finish_update()`` or ``restore()``.
-
-        Args:
-            optimizer: The optimizer that is about to step.
-            name: Identifies the optimizer across restarts.
-        """
-        self._measuring.clear()
+    def apply(self, optimizer: Optimizer) -> None:
+        """Scales the update, but not the weight decay, until ``finish_update()`` or ``restore()``."""
         limit = self._comm.peer.worker.max_lr_scale if self._setting == "auto" else self._setting
         if limit == 1:
             self.value = 1.0
-        if limit == 1 or not _is_adaptive(optimizer):
+        if limit == 1 or optimizer in self._self_scheduled or not _is_adaptive(optimizer):
             return
         units = _scaling_units(optimizer)
         draws = min(max(_OPTIMIZER_TENSORS // len(units), 1), _GROUP_TENSORS)
-        for index, groups in enumerate(units):
-            scale = limit
-            if self._setting == "auto":
-                measurement = self._measurements[f"{name}/{index}"]
-                scale = measurement.scale(limit, self._comm)
-                measurement.before_step(
-                    [p for group in groups for p in group["params"] if p.requires_grad],
-                    draws,
-                    1 - float(groups[0]["lr"]) * self._decoupled_decay(optimizer, groups[0]),
-                )
-                self._measuring.append(measurement)
+        for groups in units:
+            scale = self._measure(optimizer, groups, draws, limit) if self._setting == "auto" else limit
             self._step_scales.append(scale)
             for group in groups:
                 self._scale_group(optimizer, group, scale)
+        # The optimizer's own hooks run before the global ones, and may step a scheduler.
+        if hooks := optimizer._optimizer_step_post_hooks:
+            hook = torch.compiler.disable(lambda *_: self._undo_overrides(optimizer))
+            self._restore_hook = optimizer.register_step_post_hook(hook)
+            hooks.move_to_end(self._restore_hook.id, last=False)  # type: ignore[attr-defined]
+
+    def _measure(self, optimizer: Optimizer, groups: list[dict[str, Any]], draws: int, limit: float) -> float:
+        index = self._comm.flat.index
+        parameters = [p for group in groups for p in group["params"] if id(p) in index]
+        if not parameters:
+            return 1.0
+        # This name survives restarts and add_param_group().
+        measurement = self._measurements[f"{type(optimizer).__name__}/{index[id(parameters[0])]}"]
+        scale = measurement.scale(limit, self._comm)
+        measurement.select([index[id(p)] for p in parameters if p.requires_grad], draws)
+        measurement.before_update(1 - float(groups[0]["lr"]) * self._decoupled_decay(optimizer, groups[0]))
+        return scale
 
     def _scale_group(self, optimizer: Optimizer, group: dict[str, Any], scale: float) -> None:
         scaled = {"lr": group["lr"] * scale}
@@ -158,34 +215,66 @@ class LrScale:
             scaled["eps"] = group["eps"] * scale
         if self._decoupled_decay(optimizer, group):
             scaled["weight_decay"] = group["weight_decay"] / scale
-        self._originals.append((group, {key: group[key] for key in scaled}))
-        group.update(scaled)
+        self._overrides += [_Override(group, key, value, scale) for key, value in scaled.items()]
 
-    def finish_update(self) -> None:
-        """Ends an optimizer's step. Must be called before the model is mixed."""
+    def finish_update(self, optimizer: Optimizer) -> None:
+        """Ends an optimizer's step.
+
+        Raises:
+            ConfigError: The step changed a hyperparameter while it was scaled.
+        """
+        self._undo_overrides(optimizer)
         self.restore()
-        while self._measuring:
-            self._measuring.pop().after_step()
 
-    def end_step(self) -> None:
-        """Adds the multiplier to the metrics of the training step that just ended."""
+    def _undo_overrides(self, optimizer: Optimizer) -> None:
+        overrides, self._overrides = self._overrides, []
+        modified = [override for override in overrides if override.modified()]
+        for override in overrides:
+            if override not in modified or override.scale != 1:
+                override.undo()
+        if not modified:
+            return
+        cause = f"{type(optimizer).__name__}.step() or one of its pre-hooks sets '{modified[0].key}'"
+        remedy = "use a scheduler outside step(), or pass lr_scale=1"
+        # The new value may or may not be derived from the scaled one, so it cannot be converted back.
+        if any(override.scale != 1 for override in modified):
+            raise ConfigError(f"{cause}, which conflicts with the learning-rate multiplier; {remedy}")
+        self._self_scheduled.add(optimizer)
+        warnings.warn(
+            f"{cause}, so the learning-rate multiplier is disabled and training may be slower than with DDP; "
+            f"{remedy}",
+            stacklevel=1,
+        )
+
+    @contextlib.contextmanager
+    def mixing(self) -> Iterator[None]:
+        """Surrounds the exchange that ends a training step, and adds the multiplier to the metrics."""
+        for measurement in self._measurements.values():
+            measurement.before_mixing()
+        yield
+        for measurement in self._measurements.values():
+            measurement.after_mixing()
         if self._step_scales:
             self.value = max(self._step_scales)
             self._step_scales.clear()
             self._comm.peer.worker.log("lr_scale", self.value)
 
-    def state_dict(self) -> dict[str, bytes]:
-        return {name: measurement.estimator().save() for name, measurement in self._measurements.items()}
+    def state_dict(self) -> dict[str, Any]:
+        return {name: measurement.state_dict() for name, measurement in self._measurements.items()}
 
-    def load_state_dict(self, state: dict[str, bytes]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         self._measurements.clear()
         for name, saved in state.items():
-            self._measurements[name].estimator().load(saved)
+            if isinstance(saved, dict):  # in older checkpoints, the multiplier restarts at 1
+                self._measurements[name].load_state_dict(saved)
 
     def restore(self) -> None:
-        while self._originals:
-            group, original = self._originals.pop()
-            group.update(original)
+        """Undoes ``apply()``, also after a step that raised an exception."""
+        while self._overrides:
+            self._overrides.pop().undo()
+        if self._restore_hook:
+            self._restore_hook.remove()
+            self._restore_hook = None
 
     def _decoupled_decay(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
         """Returns the group's weight decay if it is multiplied by the learning rate, or else 0."""

@@ -370,12 +370,12 @@ class Gossip:
             if self._peer.worker.elastic:
                 self._state.warn_about_unregistered_scheduler()
         try:
-            self._comm.step(self._optimizers.lr(), loss)
+            with self._lr_scale.mixing():
+                self._comm.step(self._optimizers.lr(), loss)
         except Error as error:
             if error.code == ErrorCode.INTERRUPTED:  # a stop request ended a wait, and the state was saved
                 raise SystemExit(error.exit_code) from error
             raise
-        self._lr_scale.end_step()
         if self._peer.worker.optimizer_average_due:
             average_moments(self._comm, self._optimizers)
         self._state.end_step()

@@ -150,6 +150,136 @@ def test_multiplier_is_reported_and_resumed(tmp_path):
 
 
 @pytest.mark.full
+def test_resumes_after_adding_parameter_groups(tmp_path):
+    """More groups reduce the number of parameters that are sampled from each."""
+
+    def run(resumed):
+        model = nn.ParameterList([torch.zeros(2**14) for _ in range(6)])
+        groups = [{"params": [parameter]} for parameter in model]
+        optimizer = torch.optim.AdamW(groups if resumed else groups[:1])
+        with join(model, optimizer) as gossip:
+            gossip.resume(tmp_path)
+            for step in range(gossip.step, 70):
+                for group in groups[1:] if step == 10 else ():
+                    optimizer.add_param_group(group)
+                torch.manual_seed(2 * step + rank())
+                for parameter in model:
+                    parameter.grad = torch.randn_like(parameter)
+                optimizer.step()
+                if step == 20:
+                    gossip.save(tmp_path)
+            return flat(model)
+
+    uninterrupted = launch(run, 2, False)
+    assert_identical(launch(run, 2, True), uninterrupted)
+
+
+@pytest.mark.full
+def test_new_group_does_not_reset_the_multiplier():
+    def run():
+        torch.manual_seed(rank())
+        first, second = model = nn.ParameterList([torch.zeros(1024), torch.zeros(4)])
+        optimizer = torch.optim.AdamW([first])
+        with join(model, optimizer) as gossip:
+            for step in range(70):
+                if step == 68:
+                    optimizer.add_param_group({"params": [second]})
+                first.grad = torch.randn(1024)
+                optimizer.step()
+            return gossip.metrics()["lr_scale"]
+
+    assert launch(run, 2)[0] > 1.3
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("edit", ["prune", "clamp", "lookahead"])
+def test_weight_edits_are_not_mistaken_for_mixing(edit):
+    """The peers have the same gradients, so the multiplier must stay at 1."""
+
+    def run():
+        model = nn.ParameterList([torch.zeros(1024)])
+        weight, slow = model[0].data, torch.zeros(1024)
+        optimizer = torch.optim.AdamW(model.parameters())
+        with join(model, optimizer) as gossip:
+            for step in range(70):
+                model[0].grad = torch.ones(1024)
+                optimizer.step()
+                if edit == "prune":
+                    weight[100:] = 0
+                elif edit == "clamp":
+                    weight[100:].clamp_(-0.005, 0.005)
+                elif step % 5 == 4:
+                    model[0].data.copy_(slow.lerp_(model[0].data, 0.5))
+            return gossip.metrics()["lr_scale"]
+
+    assert launch(run, 2) == pytest.approx([1, 1], abs=0.01)
+
+
+@pytest.mark.parametrize("lr", [0.1, torch.tensor(0.1)], ids=["float", "tensor"])
+def test_scheduler_in_step_hook_sees_the_unscaled_rate(lr):
+    model = scalar_model()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1 * lr, weight_decay=0)
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    optimizer.register_step_post_hook(lambda *_: scheduler.step())
+    with join(model, optimizer, lr_scale=2):
+        for _ in range(3):
+            model.weight.grad = -torch.ones(1, 1)
+            optimizer.step()
+    assert_close([model.weight.item(), float(optimizer.param_groups[0]["lr"])], [0.35, 0.0125])
+    assert len(optimizer._optimizer_step_post_hooks) == 1
+
+
+class SelfScheduling(torch.optim.AdamW):
+    def step(self):
+        super().step()
+        self.param_groups[0]["lr"] *= 0.9
+
+
+@pytest.mark.full
+def test_optimizer_that_sets_its_own_rate_is_not_scaled():
+    def run():
+        model = mlp()
+        optimizer = SelfScheduling(model.parameters(), lr=0.01)
+        with join(model, optimizer), pytest.warns(UserWarning, match="multiplier is disabled"):
+            train(model, optimizer, 40)
+        return optimizer.param_groups[0]["lr"]
+
+    assert launch(run, 2) == pytest.approx([0.01 * 0.9**40] * 2)
+
+
+@pytest.mark.parametrize("lr", [0.1, torch.tensor(0.1)], ids=["float", "tensor"])
+def test_rejects_changing_a_scaled_rate(lr):
+    model = mlp()
+    optimizer = SelfScheduling(model.parameters(), lr=lr)
+    with raises("SelfScheduling.step", "lr_scale=1"), join(model, optimizer, lr_scale=2):
+        train(model, optimizer, 1)
+
+
+@pytest.mark.full
+def test_groups_with_one_step_size_share_the_multiplier():
+    """Prodigy and D-Adaptation, which store that size as "d", reject groups with different rates."""
+
+    class Recorder(torch.optim.AdamW):
+        def step(self):
+            self.rates = [group["lr"] for group in self.param_groups]
+            super().step()
+
+    def run(options):
+        torch.manual_seed(rank())
+        noisy, clean = model = nn.ParameterList([torch.zeros(1024), torch.zeros(16)])
+        optimizer = Recorder([{"params": [parameter], **options} for parameter in model], lr=1e-3)
+        with join(model, optimizer):
+            for _ in range(50):
+                noisy.grad, clean.grad = torch.randn(1024), torch.ones(16)
+                optimizer.step()
+        return optimizer.rates
+
+    separate, shared = (launch(run, 2, options)[0] for options in ({}, {"d": 1e-6}))
+    assert separate[0] > separate[1]
+    assert shared[0] == shared[1] > 1.1e-3
+
+
+@pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)
     assert capfd.readouterr().out.count("compression: bf16, mixing.hops: 1, overlap: delayed") == 1

@@ -27,8 +27,9 @@ struct Simulation {
         updated[i] = decay_factor * model[i] + signal + noise;
         mean[i] = decay_factor * mean[i] + signal + (noise + others) / 16;
       }
-      estimator.observe(model, updated, decay_factor);
+      estimator.observe_update(model, updated, decay_factor);
       model = ++step % local_steps == 0 ? mean : updated;
+      estimator.observe_mixing(model);
     }
   }
 };
@@ -58,15 +59,16 @@ TEST(LrScale, RisesFromOneToLimit) {
 TEST(LrScale, ReplacedWeightsDoNotCauseJump) {
   LrScaleEstimator estimator;
   for (float weight = 0; weight < 16; ++weight)
-    estimator.observe(std::vector{weight}, std::vector{weight + 1});
-  estimator.observe(std::vector{-1000.f}, std::vector{-999.f});
+    estimator.observe_update(std::vector{weight}, std::vector{weight + 1});
+  estimator.observe_mixing(std::vector{-1000.f});
+  estimator.observe_update(std::vector{-1000.f}, std::vector{-999.f});
   EXPECT_DOUBLE_EQ(estimator.scale(100), std::sqrt(2.));
 }
 
 TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
   for (const float after : {0.f, NAN, INFINITY}) {
     LrScaleEstimator estimator;
-    for (int step = 0; step < 40; ++step) estimator.observe(std::vector{0.f}, std::vector{after});
+    for (int step = 0; step < 40; ++step) estimator.observe_update(std::vector{0.f}, std::vector{after});
     EXPECT_EQ(estimator.scale(4), 1);
   }
 }
@@ -98,7 +100,7 @@ TEST(LrScale, LoadsUntaggedFormat) {
   Reader reader(writer.view());
   LrScaleEstimator estimator = LrScaleEstimator::load(reader);
   EXPECT_TRUE(reader.ok() && reader.left() == 0);
-  estimator.observe(std::vector{0.f, 0.f}, std::vector{1.f, 1.f});
+  estimator.observe_update(std::vector{0.f, 0.f}, std::vector{1.f, 1.f});
   EXPECT_EQ(estimator.scale(4), 2);
 }
 

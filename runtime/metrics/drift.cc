@@ -49,7 +49,8 @@ std::optional<std::string> DriftDetector::observe(const Sample& sample) {
 
   evidence_ = std::clamp(evidence_ + (is_drifting(sample) ? 1 : -1), 0, kRequiredEvidence);
   if (evidence_ < kRequiredEvidence || sample.distance < 2 * reported_distance_) return std::nullopt;
-  reported_distance_ = sample.distance;
+  // Beyond the model's norm, training has diverged and further warnings add nothing.
+  reported_distance_ = sample.distance > sample.model_norm ? HUGE_VAL : sample.distance;
   return fmt::format(
       "the local models are drifting apart: by step {}, the consensus distance has grown to {:.3g}, which is "
       "{:.0f} % of the model's norm; {}",

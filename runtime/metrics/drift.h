@@ -23,7 +23,8 @@ class DriftDetector {
   explicit DriftDetector(const ExchangeOptions& options) : options_(options) {}
 
   // Takes samples in step order. Returns a warning with a remedy if the distance is large and still growing,
-  // or grows much faster than the learning rate explains. Warns again whenever the distance has doubled.
+  // or grows much faster than the learning rate explains. Warns again whenever the distance has doubled,
+  // until it exceeds the model's norm.
   std::optional<std::string> observe(const Sample& sample);
 
  private:

@@ -29,6 +29,10 @@ TEST(Drift, WarnsAtEachDoublingOfLargeDistance) {
   EXPECT_NE(warnings[0].find("mixing.step_size"), std::string::npos);
 }
 
+TEST(Drift, StopsRepeatingOnceModelsHaveDiverged) {
+  EXPECT_EQ(drift_warnings([](double step) { return std::exp(step / 10); }).size(), 1u);
+}
+
 TEST(Drift, WarnsAboutExponentialGrowthOfSmallDistance) {
   EXPECT_FALSE(drift_warnings([](double step) { return 0.03 * std::exp(step / 100 - 10); }).empty());
 }

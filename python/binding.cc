@@ -433,12 +433,16 @@ void bind_lr_scale(nb::module_& module) {
       .def_ro_static("SAMPLE_SIZE", &LrScaleEstimator::kSampleSize)
       .def_prop_ro("windows", &LrScaleEstimator::windows)
       .def("scale", &LrScaleEstimator::scale)
-      .def("observe",
-           [](LrScaleEstimator& self, const Samples& samples, float decay_factor) {
-             const std::size_t size = samples.shape(1);
-             self.observe_update({samples.data(), size}, {samples.data() + size, size}, decay_factor);
-             self.observe_mixing({samples.data() + 2 * size, size});
-           })
+      .def(
+          "observe",
+          [](LrScaleEstimator& self, const Samples& samples, float decay_factor,
+             std::optional<double> momentum) {
+            self.set_momentum(momentum);
+            const std::size_t size = samples.shape(1);
+            self.observe_update({samples.data(), size}, {samples.data() + size, size}, decay_factor);
+            self.observe_mixing({samples.data() + 2 * size, size});
+          },
+          nb::arg(), nb::arg(), nb::arg().none())
       .def("save",
            [](const LrScaleEstimator& self) {
              Writer writer;

@@ -11,17 +11,33 @@ namespace gossamer {
 namespace {
 
 // Precedes the saved state. Format 1 has no tag, and starts with a retained fraction, which is at most 1.
-constexpr double kFormat = 2;
+constexpr double kFormat = 3;
+
+// Long enough for most of a window's updates to reach all peers within it.
+constexpr std::uint32_t kWindowSteps = 16;
+
+// Returns the standard error of `slope`, the least-squares fit of y = slope * x.
+double slope_error(std::span<const float> x, std::span<const float> y, double slope) {
+  double variance = 0;
+  for (std::size_t i = 0; i < x.size(); ++i) variance += std::pow(x[i] * (y[i] - slope * x[i]), 2);
+  return std::sqrt(variance) / squared_norm(x);
+}
+
+// Returns the power of white noise relative to a constant, after a moving average with decay `beta` and a sum
+// over one window.
+double noise_gain(double beta) {
+  constexpr double w = kWindowSteps;
+  return (w - 2 * beta * (1 - std::pow(beta, w)) / (1 - beta * beta)) / (w * w);
+}
 
 }  // namespace
 
 void LrScaleEstimator::observe_update(std::span<const float> before, std::span<const float> after,
                                       float decay_factor) {
-  // Long enough for most of a window's updates to reach all peers within it.
-  constexpr std::uint32_t kWindowSteps = 16;
   GOSSAMER_CHECK(before.size() == after.size(), "sample sizes must match");
   if (before.size() != last_.size())
-    for (std::vector<float>* sum : {&unmixed_, &updates_, &corrections_}) sum->assign(before.size(), 0);
+    for (std::vector<float>* sum : {&unmixed_, &updates_, &corrections_, &previous_updates_})
+      sum->assign(before.size(), 0);
   if (steps_ >= kWindowSteps) end_window();
   ++steps_;
   for (std::size_t i = 0; i < before.size(); ++i) unmixed_[i] += after[i] - decay_factor * before[i];
@@ -37,13 +53,34 @@ void LrScaleEstimator::observe_mixing(std::span<const float> mixed) {
   }
 }
 
+// Converts the window's retained fraction to that of one step. `power` is <u, u>. The conversion amplifies
+// errors in the cancelled fraction, so it uses a lower bound for that.
+double LrScaleEstimator::retained_per_step(double retained, double power) const {
+  const double updates = dot(updates_, previous_updates_), corrections = dot(corrections_, previous_updates_);
+  const double persistent = (updates + corrections) / std::sqrt(retained * power * shared_power_);
+  if (!(persistent > 0 && *momentum_ >= 0 && *momentum_ < 1)) return 1;
+  // Mixing also pulls back a peer whose multiplier is above the others'. Counting that as noise would raise
+  // its multiplier further, so the component along the persistent direction is excluded.
+  const double along = -updates * corrections / (squared_norm(previous_updates_) * power);
+  const double rounding = 2 * slope_error(updates_, corrections_, retained - 1);
+  const double noise = 1 - retained - along - rounding;
+  if (!(noise > 0 && noise < 1)) return 1;
+  const double signal = (1 - noise) * std::lerp(1., noise_gain(*momentum_), std::min(persistent, 1.));
+  return signal / (signal + noise);
+}
+
 void LrScaleEstimator::end_window() {
   // A slower estimate lags behind DDP in the first few hundred steps, and a faster one destabilizes training
   // at high learning rates.
   constexpr double kSmoothing = 0.5;
-  const double retained = 1 + dot(updates_, corrections_) / squared_norm(updates_);
-  // Clamping limits the growth of the multiplier to sqrt(2) per window, even if the weights were replaced.
-  if (std::isfinite(retained)) retained_ += kSmoothing * (std::clamp(retained, 0., 1.) - retained_);
+  const double power = squared_norm(updates_), retained = 1 + dot(updates_, corrections_) / power;
+  if (std::isfinite(retained)) {
+    const double per_step = momentum_ ? retained_per_step(retained, power) : 1;
+    // Clamping limits the growth of the multiplier to sqrt(2) per window, even if the weights were replaced.
+    retained_ += kSmoothing * (std::clamp(retained, 0., per_step) - retained_);
+    shared_power_ = retained * power;
+    previous_updates_ = updates_;
+  }
   std::ranges::fill(updates_, 0.f);
   std::ranges::fill(corrections_, 0.f);
   ++windows_;
@@ -57,21 +94,23 @@ double LrScaleEstimator::scale(double limit) const {
 void LrScaleEstimator::save(Writer& to) const {
   to.put(kFormat);
   to.put(retained_);
+  to.put(shared_power_);
   to.put(windows_);
   to.put(steps_);
   to.put<std::uint64_t>(last_.size());
-  for (const std::vector<float>* sample : {&last_, &unmixed_, &updates_, &corrections_})
+  for (const std::vector<float>* sample : {&last_, &unmixed_, &updates_, &corrections_, &previous_updates_})
     to.array<float>(*sample);
 }
 
 LrScaleEstimator LrScaleEstimator::load(Reader& from) {
   LrScaleEstimator loaded;
   const auto tag = from.get<double>();
-  loaded.retained_ = tag == kFormat ? from.get<double>() : tag;
+  loaded.retained_ = tag > 1 ? from.get<double>() : tag;
+  if (tag == kFormat) loaded.shared_power_ = from.get<double>();
   loaded.windows_ = from.get<std::uint64_t>();
   loaded.steps_ = from.get<std::uint32_t>();
   const auto size = from.get<std::uint64_t>();
-  if (size > from.left() || !(loaded.retained_ >= 0 && loaded.retained_ <= 1)) from.fail();
+  if (tag > kFormat || size > from.left() || !(loaded.retained_ >= 0 && loaded.retained_ <= 1)) from.fail();
   if (!from.ok()) return {};
   const auto read = [&](std::vector<float>& sample) {
     sample.resize(size);
@@ -79,12 +118,14 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from) {
   };
   read(loaded.last_);
   read(loaded.unmixed_);
-  if (tag == kFormat) {
+  if (tag > 1) {
     read(loaded.updates_);
     read(loaded.corrections_);
-  } else {
-    loaded.last_ = loaded.unmixed_ = {};  // discards the unfinished window
   }
+  if (tag == kFormat)
+    read(loaded.previous_updates_);
+  else
+    loaded.last_ = loaded.unmixed_ = loaded.updates_ = loaded.corrections_ = {};  // discards the window
   return loaded;
 }
 

@@ -7,13 +7,17 @@
 // without weight decay, and c the sum of the corrections from mixing. The retained fraction
 // r = <u, u + c> / <u, u> estimates |mean of u over the peers|^2 / |u|^2. It is 1 if the peers agree, and
 // 1 / peers if their updates are independent. The multiplier is 1 / sqrt(r), for a moving average of r that
-// starts at 1. A persistent signal adds up over the window, so r errs towards a smaller multiplier.
+// starts at 1.
+//
+// Adam normalizes by the power of single gradients. Over a window, a persistent signal adds up faster than
+// noise, so the share of r that persists from the previous window is scaled down accordingly.
 //
 // Not thread-safe.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -24,6 +28,11 @@ namespace gossamer {
 class LrScaleEstimator {
  public:
   static constexpr std::size_t kSampleSize = 4096;  // recommended number of parameters to observe
+
+  // Sets the momentum (initially 0) of an optimizer that divides by the size of single gradients, such as
+  // Adam or RMSprop. Pass nullopt for one that normalizes its momentum, such as Lion or Muon. save() omits
+  // it.
+  void set_momentum(std::optional<double> beta) { momentum_ = beta; }
 
   // Records a fixed sample of the parameters, taken directly before and after an optimizer step. The step's
   // decoupled weight decay multiplied them by `decay_factor`. A different sample size discards the current
@@ -43,15 +52,19 @@ class LrScaleEstimator {
   static LrScaleEstimator load(Reader& from);
 
  private:
+  double retained_per_step(double retained, double power) const;
   void end_window();
 
+  std::optional<double> momentum_ = 0;
   double retained_ = 1;
+  double shared_power_ = 0;  // <u, u + c> of the previous window
   std::uint64_t windows_ = 0;
-  std::uint32_t steps_ = 0;         // in the current window
-  std::vector<float> last_;         // the most recent sample
-  std::vector<float> unmixed_;      // the sum of the updates since the model was last mixed
-  std::vector<float> updates_;      // u, which excludes `unmixed_`
-  std::vector<float> corrections_;  // c
+  std::uint32_t steps_ = 0;              // in the current window
+  std::vector<float> last_;              // the most recent sample
+  std::vector<float> unmixed_;           // the sum of the updates since the model was last mixed
+  std::vector<float> updates_;           // u, which excludes `unmixed_`
+  std::vector<float> corrections_;       // c
+  std::vector<float> previous_updates_;  // u of the previous window
 };
 
 }  // namespace gossamer

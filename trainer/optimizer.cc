@@ -185,6 +185,7 @@ class AdamW final : public OptimizerBase {
     updated_ += model.size();
     if (updated_ < count_) return;
     const OnHost<float> before(&stream, before_.values()), after(&stream, after_.values());
+    estimator_.set_momentum(options_.beta1);
     estimator_.observe_mixing(before.span());  // only mixing changes the model between steps
     estimator_.observe_update(before.span(), after.span(), step_.decay_factor);
   }

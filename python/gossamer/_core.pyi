@@ -55,7 +55,7 @@ class StopPolicy:
 class LrScaleEstimator:
     SAMPLE_SIZE: int
     windows: int
-    def observe(self, samples: _Floats, decay_factor: float, /) -> None:
+    def observe(self, samples: _Floats, decay_factor: float, momentum: float | None, /) -> None:
         """``samples`` is in host memory. Its rows are from before the update, after it, and after mixing."""
     def scale(self, limit: float, /) -> float: ...
     def save(self) -> bytes: ...

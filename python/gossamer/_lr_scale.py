@@ -48,6 +48,7 @@ class _Measurement:
         self._indices: list[tuple[Tensor, Tensor]] = []
         self._before: Tensor | None = None  # None unless the group was updated in this step
         self._decay_factor = 1.0
+        self._momentum: float | None = None
         self._update: list[Tensor] = []
         self._completed: tuple[Tensor, float] | None = None
         self._copied: torch.cuda.Event | None = None
@@ -59,8 +60,8 @@ class _Measurement:
             self._selection = positions, draws
             self._indices = _choose_sample([self._flat.parameters[i] for i in positions], draws)
 
-    def before_update(self, decay_factor: float) -> None:
-        self._before, self._decay_factor = self._sample(), decay_factor
+    def before_update(self, decay_factor: float, momentum: float | None) -> None:
+        self._before, self._decay_factor, self._momentum = self._sample(), decay_factor, momentum
 
     def before_mixing(self) -> None:
         after = self._sample()
@@ -80,12 +81,14 @@ class _Measurement:
     def state_dict(self) -> dict[str, Any]:
         return {
             "estimator": self.estimator().save(),
+            "momentum": self._momentum,
             "selection": self._selection,
             "update": None if self._before is None else (self._before, self._decay_factor),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._estimator.load(state["estimator"])
+        self._momentum = state["momentum"]
         positions, draws = state["selection"]
         # Different parameters may be frozen now.
         self.select([i for i in positions if i < len(self._flat.parameters)], draws)
@@ -96,7 +99,7 @@ class _Measurement:
         if self._completed is not None:
             if self._copied is not None:
                 self._copied.synchronize()
-            self._estimator.observe(*self._completed)
+            self._estimator.observe(*self._completed, self._momentum)
             self._completed = None
         return self._estimator
 
@@ -205,7 +208,8 @@ class LrScale:
         measurement = self._measurements[f"{type(optimizer).__name__}/{index[id(parameters[0])]}"]
         scale = measurement.scale(limit, self._comm)
         measurement.select([index[id(p)] for p in parameters if p.requires_grad], draws)
-        measurement.before_update(1 - float(groups[0]["lr"]) * self._decoupled_decay(optimizer, groups[0]))
+        decay_factor = 1 - float(groups[0]["lr"]) * self._decoupled_decay(optimizer, groups[0])
+        measurement.before_update(decay_factor, _gradient_momentum(optimizer, groups[0]))
         return scale
 
     def _scale_group(self, optimizer: Optimizer, group: dict[str, Any], scale: float) -> None:
@@ -295,9 +299,20 @@ def _scaling_units(optimizer: Optimizer) -> list[list[dict[str, Any]]]:
     return [groups] if "d" in groups[0] else [[group] for group in groups]
 
 
-def _is_adaptive(optimizer: Optimizer) -> bool:
+def _is_named(optimizer: Optimizer, *names: str) -> bool:
     classes = " ".join(kind.__name__ for kind in type(optimizer).__mro__).lower()
-    known = any(name in classes for name in _ADAPTIVE_NAMES)
+    return any(name in classes for name in names)
+
+
+def _gradient_momentum(optimizer: Optimizer, group: dict[str, Any]) -> float | None:
+    """Returns the momentum of an optimizer that is known to normalize single gradients, or else None."""
+    if _is_named(optimizer, "lion", "muon") or not _is_named(optimizer, "adam", "adafactor", "rmsprop"):
+        return None
+    return float((group["betas"][0] if group.get("betas") else group.get("momentum")) or 0)
+
+
+def _is_adaptive(optimizer: Optimizer) -> bool:
+    known = _is_named(optimizer, *_ADAPTIVE_NAMES)
     return all(
         (known or ("betas" in group and "eps" in group)) and group.get("lr") is not None
         for group in optimizer.param_groups

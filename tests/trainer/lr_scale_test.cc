@@ -13,6 +13,8 @@ struct Simulation {
   float shared = 0;
   int local_steps = 1;
   float decay_factor = 1;
+  bool persistent = false;  // whether the common part is constant
+  float rounding = 0;       // size of the error in the mixed model
   std::mt19937 engine{1};
   std::vector<float> model = std::vector(LrScaleEstimator::kSampleSize, 1000.f), mean = model;
   int step = 0;
@@ -22,13 +24,16 @@ struct Simulation {
     std::vector<float> updated(model.size());
     while (steps-- > 0) {
       for (std::size_t i = 0; i < model.size(); ++i) {
-        const float signal = std::sqrt(shared) * sign(), noise = std::sqrt(1 - shared) * sign();
+        const float signal = std::sqrt(shared) * (persistent ? 1 : sign()),
+                    noise = std::sqrt(1 - shared) * sign();
         const float others = std::sqrt(15 * (1 - shared)) * sign();
         updated[i] = decay_factor * model[i] + signal + noise;
         mean[i] = decay_factor * mean[i] + signal + (noise + others) / 16;
       }
       estimator.observe_update(model, updated, decay_factor);
       model = ++step % local_steps == 0 ? mean : updated;
+      if (rounding > 0)
+        for (float& weight : model) weight += rounding * sign();
       estimator.observe_mixing(model);
     }
   }
@@ -37,11 +42,22 @@ struct Simulation {
 TEST(LrScale, RestoresNormOfMeanUpdate) {
   for (Simulation peer :
        {Simulation{}, Simulation{.shared = 0.2f}, Simulation{.shared = 1}, Simulation{.local_steps = 6},
-        Simulation{.local_steps = 40}, Simulation{.decay_factor = 0.999f}}) {
+        Simulation{.local_steps = 40}, Simulation{.decay_factor = 0.999f},
+        Simulation{.shared = 0.1f, .persistent = true}, Simulation{.shared = 0.5f, .persistent = true},
+        Simulation{.shared = 1, .persistent = true}}) {
     LrScaleEstimator estimator;
     peer.run(estimator, 500);
     EXPECT_NEAR(estimator.scale(100) * std::sqrt(peer.shared + (1 - peer.shared) / 16), 1, 0.06)
         << peer.shared << " " << peer.local_steps << " " << peer.decay_factor;
+  }
+}
+
+TEST(LrScale, RoundingErrorDoesNotCauseOvershoot) {
+  LrScaleEstimator estimator;
+  Simulation peer{.shared = 1, .persistent = true, .rounding = 30};
+  for (int window = 0; window < 30; ++window) {
+    peer.run(estimator, 16);
+    EXPECT_LT(estimator.scale(4), 1.1) << window;
   }
 }
 
@@ -75,8 +91,8 @@ TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
 
 TEST(LrScale, ResumesWithinWindow) {
   LrScaleEstimator original;
-  Simulation peer{.local_steps = 3};
-  peer.run(original, 25);
+  Simulation peer{.shared = 0.3f, .local_steps = 3, .persistent = true};
+  peer.run(original, 41);
   Writer writer;
   original.save(writer);
   Reader reader(writer.view()), truncated(writer.view().first(writer.view().size() - 1));

@@ -62,7 +62,8 @@ constexpr Preset kPresets[] = {
 };
 
 constexpr std::string_view kDefaultFamily = "one-peer-exponential";
-constexpr CodecId kDefaultCodec = CodecId::bf16;
+// bf16 is too coarse for fine-tuning: its rounding hides small updates from the learning-rate multiplier.
+constexpr CodecId kDefaultCodec = CodecId::fp16;
 // The loss of model quality from a single delayed hop per step grows with the number of peers.
 constexpr std::size_t kMaxOverlappedPeers = 4;
 

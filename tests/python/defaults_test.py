@@ -76,6 +76,39 @@ def test_moves_as_far_as_ddp(name, signal, noise, lr):
     assert 0.85 < ratio < 1.1
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "RMSprop", "Lion"])
+@pytest.mark.parametrize("signal", [0.3, 3])
+def test_does_not_overshoot_with_signal_and_noise(name, signal):
+    args = optimizer_class(name), signal, 1, 1e-4
+    assert 0.75 < launch(distance_moved, 4, *args, True)[0] / distance_moved(*args, False) < 1.1
+
+
+def distance_along_weak_gradient(distributed):
+    """Fine-tunes weights that are 1,000 times as large as the learning rate."""
+    torch.manual_seed(0)
+    model = nn.ParameterList([0.05 * torch.randn(4096)])
+    optimizer = torch.optim.AdamW(model.parameters(), lr=5e-5, weight_decay=0)
+    gossip = join(model, optimizer) if distributed else None
+    for step in range(300):
+        if step == 150:
+            start = flat(model)
+        gradients = 0.3 + torch.randn(6, 4096)
+        model[0].grad = gradients[rank()] if gossip else gradients.mean(0)
+        optimizer.step()
+    moved = (start - flat(model)).mean().item()
+    if gossip:
+        gossip.finish()
+    return moved
+
+
+@pytest.mark.full
+def test_follows_a_weak_persistent_gradient_as_far_as_ddp():
+    ratio = launch(distance_along_weak_gradient, 6, True)[0] / distance_along_weak_gradient(False)
+    print(f"{ratio:.2f} times DDP's distance")
+    assert 0.78 < ratio < 1.1
+
+
 def distances_by_group(distributed):
     """Returns the final steps' size for a noisy group with large decaying weights, and for a clean one."""
     torch.manual_seed(0)
@@ -282,7 +315,7 @@ def test_groups_with_one_step_size_share_the_multiplier():
 @pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)
-    assert capfd.readouterr().out.count("compression: bf16, mixing.hops: 1, overlap: delayed") == 1
+    assert capfd.readouterr().out.count("compression: fp16, mixing.hops: 1, overlap: delayed") == 1
 
 
 @pytest.mark.full

@@ -31,10 +31,10 @@ void expect_same_models(const RunConfig& run, const RunConfig& reference) {
 
 TEST(Defaults, DependOnPeerCount) {
   EXPECT_EQ(describe_default(default_run(4)),
-            "using d-psgd on 4 peers (topology: one-peer-exponential, compression: bf16, mixing.hops: 1, "
+            "using d-psgd on 4 peers (topology: one-peer-exponential, compression: fp16, mixing.hops: 1, "
             "overlap: delayed)");
   EXPECT_EQ(describe_default(default_run(12, "algorithm: auto")),
-            "using d-psgd on 12 peers (topology: one-peer-exponential, compression: bf16, mixing.hops: 2, "
+            "using d-psgd on 12 peers (topology: one-peer-exponential, compression: fp16, mixing.hops: 2, "
             "overlap: none)");
 }
 

@@ -84,6 +84,7 @@ TEST(Hops, FullPeriodEqualsCompleteGraph) {
 
 TEST(Hops, AreIndependentOfChunks) {
   RunConfig run = default_run(12);
+  run.trainer.task.dimension = 600;  // fp16 payloads split only between blocks of 256 elements
   const auto whole = must_simulate({.run = run});
   run.buffer_mib = 256. / (1 << 20);
   const auto streamed = must_simulate({.run = run});

@@ -29,7 +29,7 @@ from ._parameters import FlatParameters
 from ._tensors import local
 from .errors import ConfigError
 
-# Each sampled tensor costs two kernel launches per step.
+# Each sampled tensor costs three kernel launches per step.
 _GROUP_TENSORS = 16  # the most to sample from one parameter group
 _OPTIMIZER_TENSORS = 64  # divided among the groups, which get at least one each
 _ADAPTIVE_NAMES = ("adafactor", "lion", "muon", "rmsprop")  # Adam variants are recognized by their betas

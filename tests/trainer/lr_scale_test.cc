@@ -84,7 +84,10 @@ TEST(LrScale, ReplacedWeightsDoNotCauseJump) {
 TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
   for (const float after : {0.f, NAN, INFINITY}) {
     LrScaleEstimator estimator;
-    for (int step = 0; step < 40; ++step) estimator.observe_update(std::vector{0.f}, std::vector{after});
+    for (int step = 0; step < 40; ++step) {
+      estimator.observe_update(std::vector{0.f}, std::vector{after});
+      estimator.observe_mixing(std::vector{0.f});
+    }
     EXPECT_EQ(estimator.scale(4), 1);
   }
 }

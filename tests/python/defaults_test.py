@@ -106,7 +106,7 @@ def distance_along_weak_gradient(distributed):
 def test_follows_a_weak_persistent_gradient_as_far_as_ddp():
     ratio = launch(distance_along_weak_gradient, 6, True)[0] / distance_along_weak_gradient(False)
     print(f"{ratio:.2f} times DDP's distance")
-    assert 0.78 < ratio < 1.1
+    assert 0.8 < ratio < 1.1
 
 
 def distances_by_group(distributed):

@@ -437,9 +437,9 @@ void bind_lr_scale(nb::module_& module) {
           "observe",
           [](LrScaleEstimator& self, const Samples& samples, float decay_factor,
              std::optional<double> momentum) {
-            self.set_momentum(momentum);
             const std::size_t size = samples.shape(1);
-            self.observe_update({samples.data(), size}, {samples.data() + size, size}, decay_factor);
+            self.observe_update({samples.data(), size}, {samples.data() + size, size}, decay_factor,
+                                momentum);
             self.observe_mixing({samples.data() + 2 * size, size});
           },
           nb::arg(), nb::arg(), nb::arg().none())

@@ -10,7 +10,8 @@
 namespace gossamer {
 namespace {
 
-// Precedes the saved state. Format 1 has no tag, and starts with a retained fraction, which is at most 1.
+// Precedes the saved state. The earlier format has no tag, and starts with a retained fraction, which is at
+// most 1.
 constexpr double kFormat = 3;
 
 // Long enough for most of a window's updates to reach all peers within it.
@@ -33,12 +34,12 @@ double noise_gain(double beta) {
 }  // namespace
 
 void LrScaleEstimator::observe_update(std::span<const float> before, std::span<const float> after,
-                                      float decay_factor) {
+                                      float decay_factor, std::optional<double> momentum) {
   GOSSAMER_CHECK(before.size() == after.size(), "sample sizes must match");
   if (before.size() != last_.size())
     for (std::vector<float>* sum : {&unmixed_, &updates_, &corrections_, &previous_updates_})
       sum->assign(before.size(), 0);
-  if (steps_ >= kWindowSteps) end_window();
+  if (steps_ >= kWindowSteps) end_window(momentum);
   ++steps_;
   for (std::size_t i = 0; i < before.size(); ++i) unmixed_[i] += after[i] - decay_factor * before[i];
   last_.assign(after.begin(), after.end());
@@ -55,27 +56,27 @@ void LrScaleEstimator::observe_mixing(std::span<const float> mixed) {
 
 // Converts the window's retained fraction to that of one step. `power` is <u, u>. The conversion amplifies
 // errors in the cancelled fraction, so it uses a lower bound for that.
-double LrScaleEstimator::retained_per_step(double retained, double power) const {
+double LrScaleEstimator::retained_per_step(double retained, double power, double momentum) const {
   const double updates = dot(updates_, previous_updates_), corrections = dot(corrections_, previous_updates_);
   const double persistent = (updates + corrections) / std::sqrt(retained * power * shared_power_);
-  if (!(persistent > 0 && *momentum_ >= 0 && *momentum_ < 1)) return 1;
+  if (!(persistent > 0 && momentum >= 0 && momentum < 1)) return 1;
   // Mixing also pulls back a peer whose multiplier is above the others'. Counting that as noise would raise
   // its multiplier further, so the component along the persistent direction is excluded.
   const double along = -updates * corrections / (squared_norm(previous_updates_) * power);
   const double rounding = 2 * slope_error(updates_, corrections_, retained - 1);
   const double noise = 1 - retained - along - rounding;
   if (!(noise > 0 && noise < 1)) return 1;
-  const double signal = (1 - noise) * std::lerp(1., noise_gain(*momentum_), std::min(persistent, 1.));
+  const double signal = (1 - noise) * std::lerp(1., noise_gain(momentum), std::min(persistent, 1.));
   return signal / (signal + noise);
 }
 
-void LrScaleEstimator::end_window() {
+void LrScaleEstimator::end_window(std::optional<double> momentum) {
   // A slower estimate lags behind DDP in the first few hundred steps, and a faster one destabilizes training
   // at high learning rates.
   constexpr double kSmoothing = 0.5;
   const double power = squared_norm(updates_), retained = 1 + dot(updates_, corrections_) / power;
   if (std::isfinite(retained)) {
-    const double per_step = momentum_ ? retained_per_step(retained, power) : 1;
+    const double per_step = momentum ? retained_per_step(retained, power, *momentum) : 1;
     // Clamping limits the growth of the multiplier to sqrt(2) per window, even if the weights were replaced.
     retained_ += kSmoothing * (std::clamp(retained, 0., per_step) - retained_);
     shared_power_ = retained * power;
@@ -105,27 +106,24 @@ void LrScaleEstimator::save(Writer& to) const {
 LrScaleEstimator LrScaleEstimator::load(Reader& from) {
   LrScaleEstimator loaded;
   const auto tag = from.get<double>();
-  loaded.retained_ = tag > 1 ? from.get<double>() : tag;
-  if (tag == kFormat) loaded.shared_power_ = from.get<double>();
+  const bool tagged = tag == kFormat;
+  loaded.retained_ = tagged ? from.get<double>() : tag;
+  if (tagged) loaded.shared_power_ = from.get<double>();
   loaded.windows_ = from.get<std::uint64_t>();
   loaded.steps_ = from.get<std::uint32_t>();
   const auto size = from.get<std::uint64_t>();
-  if (tag > kFormat || size > from.left() || !(loaded.retained_ >= 0 && loaded.retained_ <= 1)) from.fail();
+  if (size > from.left() || !(loaded.retained_ >= 0 && loaded.retained_ <= 1)) from.fail();
   if (!from.ok()) return {};
-  const auto read = [&](std::vector<float>& sample) {
-    sample.resize(size);
-    from.array<float>(sample);
-  };
-  read(loaded.last_);
-  read(loaded.unmixed_);
-  if (tag > 1) {
-    read(loaded.updates_);
-    read(loaded.corrections_);
+  if (!tagged) {
+    std::vector<float> discarded(size);  // the current window consisted of two arrays
+    for (int array = 0; array < 2; ++array) from.array<float>(discarded);
+    return loaded;
   }
-  if (tag == kFormat)
-    read(loaded.previous_updates_);
-  else
-    loaded.last_ = loaded.unmixed_ = loaded.updates_ = loaded.corrections_ = {};  // discards the window
+  for (std::vector<float>* sample :
+       {&loaded.last_, &loaded.unmixed_, &loaded.updates_, &loaded.corrections_, &loaded.previous_updates_}) {
+    sample->resize(size);
+    from.array<float>(*sample);
+  }
   return loaded;
 }
 

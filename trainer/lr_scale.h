@@ -29,15 +29,14 @@ class LrScaleEstimator {
  public:
   static constexpr std::size_t kSampleSize = 4096;  // recommended number of parameters to observe
 
-  // Sets the momentum (initially 0) of an optimizer that divides by the size of single gradients, such as
-  // Adam or RMSprop. Pass nullopt for one that normalizes its momentum, such as Lion or Muon. save() omits
-  // it.
-  void set_momentum(std::optional<double> beta) { momentum_ = beta; }
-
-  // Records a fixed sample of the parameters, taken directly before and after an optimizer step. The step's
-  // decoupled weight decay multiplied them by `decay_factor`. A different sample size discards the current
-  // window. REQUIRES: both spans have the same size.
-  void observe_update(std::span<const float> before, std::span<const float> after, float decay_factor = 1);
+  // Records a fixed sample of the parameters, taken directly before and after an optimizer step. A different
+  // sample size discards the current window. REQUIRES: both spans have the same size.
+  //
+  // The step's decoupled weight decay multiplied the parameters by `decay_factor`. `momentum` is that of an
+  // optimizer that divides by the size of single gradients, such as Adam or RMSprop, and nullopt for one that
+  // normalizes its momentum, such as Lion or Muon.
+  void observe_update(std::span<const float> before, std::span<const float> after, float decay_factor = 1,
+                      std::optional<double> momentum = 0);
   // Records the same sample after any mixing that followed the last update. Changes between this call and the
   // next update, such as pruning, are ignored, and so is a sample of a different size.
   void observe_mixing(std::span<const float> mixed);
@@ -52,10 +51,9 @@ class LrScaleEstimator {
   static LrScaleEstimator load(Reader& from);
 
  private:
-  double retained_per_step(double retained, double power) const;
-  void end_window();
+  double retained_per_step(double retained, double power, double momentum) const;
+  void end_window(std::optional<double> momentum);
 
-  std::optional<double> momentum_ = 0;
   double retained_ = 1;
   double shared_power_ = 0;  // <u, u + c> of the previous window
   std::uint64_t windows_ = 0;

@@ -185,9 +185,8 @@ class AdamW final : public OptimizerBase {
     updated_ += model.size();
     if (updated_ < count_) return;
     const OnHost<float> before(&stream, before_.values()), after(&stream, after_.values());
-    estimator_.set_momentum(options_.beta1);
     estimator_.observe_mixing(before.span());  // only mixing changes the model between steps
-    estimator_.observe_update(before.span(), after.span(), step_.decay_factor);
+    estimator_.observe_update(before.span(), after.span(), step_.decay_factor, options_.beta1);
   }
 
   void set_max_lr_scale(double limit) override { max_lr_scale_ = limit; }

@@ -26,10 +26,9 @@ from torch.utils.hooks import RemovableHandle
 from ._communicator import Communicator
 from ._core import LrScaleEstimator
 from ._parameters import FlatParameters
-from ._tensors import local
 from .errors import ConfigError
 
-# Each sampled tensor costs three kernel launches per step.
+# Each sampled tensor outside the flat array costs three kernel launches per step.
 _GROUP_TENSORS = 16  # the most to sample from one parameter group
 _OPTIMIZER_TENSORS = 64  # divided among the groups, which get at least one each
 _ADAPTIVE_NAMES = ("adafactor", "lion", "muon", "rmsprop")  # Adam variants are recognized by their betas
@@ -45,7 +44,7 @@ class _Measurement:
     def __init__(self, flat: FlatParameters) -> None:
         self._flat, self._estimator = flat, LrScaleEstimator()
         self._selection: tuple[list[int], int] = ([], 0)
-        self._indices: list[tuple[Tensor, Tensor]] = []
+        self._sample = flat.sampler({})
         self._before: Tensor | None = None  # None unless the group was updated in this step
         self._decay_factor = 1.0
         self._momentum: float | None = None
@@ -58,7 +57,8 @@ class _Measurement:
         """Samples up to ``draws`` of the parameters at these positions in the flat vector."""
         if (positions, draws) != self._selection:
             self._selection = positions, draws
-            self._indices = _choose_sample([self._flat.parameters[i] for i in positions], draws)
+            sizes = [self._flat.views[position].numel() for position in positions]
+            self._sample = self._flat.sampler({positions[i]: e for i, e in _choose_sample(sizes, draws)})
 
     def before_update(self, decay_factor: float, momentum: float | None) -> None:
         self._before, self._decay_factor, self._momentum = self._sample(), decay_factor, momentum
@@ -112,27 +112,20 @@ class _Measurement:
             self._node_scale = {key: statistics.median(comm.node.all_gather(estimator.scale(limit)))}
         return self._node_scale[key]
 
-    def _sample(self) -> Tensor:
-        values = [local(parameter).take(indices) for parameter, indices in self._indices]
-        return torch.cat(values) if values else torch.empty(0)
 
-
-def _choose_sample(parameters: list[Tensor], draws: int) -> list[tuple[Tensor, Tensor]]:
-    """Returns up to ``draws`` parameters, chosen in proportion to their size, with element indices."""
-    sizes = [local(parameter).numel() for parameter in parameters]
+def _choose_sample(sizes: list[int], draws: int) -> Iterator[tuple[int, Tensor]]:
+    """Chooses up to ``draws`` tensors in proportion to their size, and yields each index with its elements."""
     if not any(sizes):
-        return []
+        return
     ends, offsets = list(itertools.accumulate(sizes)), random.Random(0)
     # Evenly spaced positions would select the same tensor in every layer.
     shares = collections.Counter(
         bisect.bisect(ends, (draw + offsets.random()) / draws * ends[-1]) for draw in range(draws)
     )
-    generator, sample = torch.Generator().manual_seed(0), []
+    generator = torch.Generator().manual_seed(0)
     for index, share in shares.items():
         count = share * LrScaleEstimator.SAMPLE_SIZE // _GROUP_TENSORS
-        indices = torch.randint(sizes[index], (count,), generator=generator, device="cpu").unique()
-        sample.append((parameters[index], indices.to(parameters[index].device)))
-    return sample
+        yield index, torch.randint(sizes[index], (count,), generator=generator, device="cpu").unique()
 
 
 class _Override:

@@ -21,6 +21,7 @@ from training import (
 
 from gossamer import launch
 from gossamer._lr_scale import _choose_sample
+from gossamer._parameters import FlatParameters
 
 
 class Lion(torch.optim.Optimizer):
@@ -137,9 +138,25 @@ def test_each_group_moves_as_far_as_ddp():
 
 
 def test_sample_covers_repeated_layers():
-    parameters = [torch.empty(100) for _ in range(16 * 4)]
-    position = {id(parameter): index % 4 for index, parameter in enumerate(parameters)}
-    assert len({position[id(parameter)] for parameter, _ in _choose_sample(parameters, 16)}) >= 3
+    assert len({index % 4 for index, _ in _choose_sample([100] * (16 * 4), 16)}) >= 3
+
+
+@pytest.mark.parametrize("layout", ["contiguous", "channels_last", "bfloat16", "reassigned"])
+def test_sampler_reads_current_values(layout):
+    model = nn.Sequential(nn.Conv2d(3, 4, 2), nn.Conv2d(4, 5, 2))
+    if layout == "channels_last":
+        model.to(memory_format=torch.channels_last)
+    elif layout == "bfloat16":
+        model.bfloat16()
+    parameters = FlatParameters(model, 3, lambda size: size, allow_segments=True)
+    parameters.bind()
+    sample = parameters.sampler({2: torch.tensor([1, 7, 79]), 1: torch.tensor([3])})
+    if layout == "reassigned":
+        model[1].weight.data = model[1].weight.data.clone()
+    with torch.no_grad():
+        model[1].weight.copy_(torch.arange(80).view(5, 4, 2, 2))
+        model[0].bias.fill_(-1)
+    assert sample().tolist() == [1, 7, 79, -1]
 
 
 def assert_keeps_weight_decay(kind, **options):

@@ -19,6 +19,12 @@ std::string_view drift_remedy(const ExchangeOptions& options) {
   return "lower the learning rate, or use a topology that mixes faster";
 }
 
+// Returns a number of steps after which the pattern of exchanges repeats.
+std::uint64_t exchange_period(const SynchronizationOptions& options) {
+  const std::uint64_t cycle = options.local_steps / options.fragments - 1 + options.mixing_steps;
+  return cycle * options.fragments * std::max(options.average_every, 1u);
+}
+
 }  // namespace
 
 bool DriftDetector::is_drifting(const Sample& sample) const {
@@ -28,7 +34,7 @@ bool DriftDetector::is_drifting(const Sample& sample) const {
   constexpr double kUnstableGrowth = 5;
   if (sample.distance > kLarge * sample.model_norm) return sample.distance > earlier_distance_;
   // With periodic exchanges, the distance depends on where in the period a sample was taken.
-  if (options_.synchronization.local_steps > 1 || options_.synchronization.average_every > 0) return false;
+  if (!earlier_phases_.contains(sample.step % exchange_period(options_.synchronization))) return false;
   const double lr_growth = earlier_lr_ > 0 ? peak_lr_ / earlier_lr_ : 1;
   return sample.distance > kNegligible * sample.model_norm &&
          sample.distance > kUnstableGrowth * lr_growth * earlier_distance_;
@@ -38,11 +44,20 @@ std::optional<std::string> DriftDetector::observe(const Sample& sample) {
   constexpr std::uint64_t kGraceSteps = 50;  // peers start equal, so the distance always grows at first
   constexpr int kRequiredEvidence = 3;       // distances are noisy estimates
   if (!std::isfinite(sample.distance)) return std::nullopt;
-  if (!first_step_) first_step_ = sample.step;
+  // The distance also grows when local steps begin, so the comparison restarts there.
+  const SynchronizationOptions& synchronization = options_.synchronization;
+  const std::uint64_t local_start =
+      synchronization.local_steps > 1 ? synchronization.local_sgd_start_step : 0;
+  if (!first_step_ || (*first_step_ <= local_start && sample.step > local_start)) {
+    first_step_ = sample.step;
+    recent_.clear();
+    earlier_phases_.clear();
+  }
   peak_lr_ = std::fmax(peak_lr_, sample.learning_rate);
   for (; !recent_.empty() && 2 * recent_.front().step <= *first_step_ + sample.step; recent_.pop_front()) {
     earlier_distance_ = std::max(earlier_distance_, recent_.front().distance);
     earlier_lr_ = std::fmax(earlier_lr_, recent_.front().learning_rate);
+    earlier_phases_.insert(recent_.front().step % exchange_period(synchronization));
   }
   recent_.push_back(sample);
   if (sample.step < *first_step_ + kGraceSteps) return std::nullopt;

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <deque>
 #include <optional>
+#include <set>
 #include <string>
 
 #include "runtime/config/options.h"
@@ -35,6 +36,7 @@ class DriftDetector {
   std::deque<Sample> recent_;  // the second half of the observed steps
   // Maxima over the first half.
   double earlier_distance_ = 0, earlier_lr_ = 0;
+  std::set<std::uint64_t> earlier_phases_;  // their positions in the period of the exchanges
   double peak_lr_ = 0;
   int evidence_ = 0;  // rises with each sample that indicates drift, and falls otherwise
   double reported_distance_ = 0;

@@ -37,6 +37,31 @@ TEST(Drift, WarnsAboutExponentialGrowthOfSmallDistance) {
   EXPECT_FALSE(drift_warnings([](double step) { return 0.03 * std::exp(step / 100 - 10); }).empty());
 }
 
+TEST(Drift, WarnsAboutExponentialGrowthWithPeriodicExchanges) {
+  const Curve distance = [](double step) {
+    return 0.004 * (1 + std::fmod(step, 12)) * std::exp(step / 100 - 10);
+  };
+  EXPECT_FALSE(drift_warnings(distance, {.synchronization = {.local_steps = 12}}).empty());
+  EXPECT_FALSE(drift_warnings(distance, {.synchronization = {.average_every = 12}}).empty());
+}
+
+TEST(Drift, IgnoresDifferentPositionsInPeriod) {
+  // Each record is one step later in the period than the previous one.
+  DriftDetector::Sample sample{.model_norm = 1, .learning_rate = 1};
+  const ExchangeOptions options{.synchronization = {.local_steps = 399}};
+  DriftDetector detector(options);
+  for (sample.step = 400; sample.step < 400'000; sample.step += 400) {
+    sample.distance = sample.step % 399 < 200 ? 0.001 : 0.1;
+    ASSERT_EQ(detector.observe(sample), std::nullopt);
+  }
+}
+
+TEST(Drift, IgnoresStartOfLocalSteps) {
+  const Curve distance = [](double step) { return step <= 500 ? 0.001 : 0.1; };
+  EXPECT_TRUE(drift_warnings(distance, {.synchronization = {.local_steps = 10, .local_sgd_start_step = 500}})
+                  .empty());
+}
+
 TEST(Drift, IgnoresHealthyRuns) {
   EXPECT_TRUE(drift_warnings([](double) { return 0.05; }).empty());
   EXPECT_TRUE(drift_warnings([](double step) { return 100 / step; }).empty());

@@ -257,10 +257,12 @@ Result<> check_connected(const Topology& topology) {
       for (const Edge& edge : topology.at(round, self).out) root[find(edge.peer)] = find(self);
   for (PeerId peer = 1; peer < peers; ++peer)
     if (find(peer) != find(0))
-      return fail(Errc::invalid_argument,
-                  fmt::format("topology {} is not connected: there is no path from peer 0 to peer {}, so "
-                              "they would train separate models; add an edge between the components",
-                              topology.name(), peer));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("topology {} is not connected: there is no path from peer 0 to peer {}, so "
+                      "they would train separate models; make sure that the graph has a node for each "
+                      "of the {} peers, and edges that connect them",
+                      topology.name(), peer, peers));
   return {};
 }
 

@@ -144,6 +144,19 @@ void check_constraints(const YamlMap& top, const RunConfig& run, bool external_l
                           yaml_duration(timeouts.heartbeat_interval), yaml_duration(timeouts.heartbeat)));
 }
 
+// Rejects a launch with another number of peers than an explicit graph declares. An elastic run may start
+// with fewer.
+Result<> check_graph_size(const YamlDocument& document, std::size_t launched) {
+  const YamlValue peers = value_at(document.root(), "topology.peers"),
+                  schedule = value_at(document.root(), "topology.schedule");
+  if (!peers.present() || !peers.is_scalar() || !schedule.present() || schedule.layer() != peers.layer() ||
+      value_at(document.root(), "membership.max_peers").present() || peers.text() == std::to_string(launched))
+    return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("the topology has {} nodes, but the run has {} peers; use one node per peer",
+                          peers.text(), launched));
+}
+
 // Sizes the topology for membership.max_peers. Returns the peer count that it replaces, or 0.
 std::size_t reserve_ranks(YamlDocument& document) {
   const YamlValue limit = value_at(document.root(), "membership.max_peers"),
@@ -300,9 +313,11 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
   if (!overrides.transport.empty())
     GOSSAMER_TRY(document.set("transport.backend", overrides.transport,
                               fmt::format("--transport {}", overrides.transport), kFromFlags));
-  if (overrides.peers)
+  if (overrides.peers) {
+    GOSSAMER_TRY(check_graph_size(document, *overrides.peers));
     GOSSAMER_TRY(document.set("topology.peers", std::to_string(*overrides.peers),
                               fmt::format("--peers {}", *overrides.peers), kFromFlags));
+  }
   for (std::size_t i = 0; i < overrides.layers.size(); ++i)
     for (const auto& [key, value] : overrides.layers[i].sets)
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,

@@ -182,10 +182,10 @@ def test_trains_on_file_given_by_path(tmp_path, suffix):
     np.testing.assert_allclose(mixed, metropolis(graph) @ np.arange(3), rtol=1e-6)
 
 
-@pytest.mark.parametrize("nodes, remedy", [(2, "a node for each of the 3 peers"), (4, "as many peers as")])
-def test_rejects_graph_of_wrong_size(nodes, remedy):
+@pytest.mark.parametrize("nodes", [2, 4])
+def test_rejects_graph_of_wrong_size(nodes):
     def run():
-        with pytest.raises(gossamer.ConfigError, match=remedy):
+        with pytest.raises(gossamer.ConfigError, match=f"has {nodes} nodes, but the run has 3 peers"):
             gossamer.Session(np.zeros(1, np.float32), topology=nx.path_graph(nodes), out=None)
 
     gossamer.launch(run, 3)

@@ -23,13 +23,15 @@ class DriftDetector {
   // `options` must outlive the detector.
   explicit DriftDetector(const ExchangeOptions& options) : options_(options) {}
 
-  // Takes samples in step order. Returns a warning with a remedy if the distance is large and still growing,
-  // or grows much faster than the learning rate explains. Warns again whenever the distance has doubled,
-  // until it exceeds the model's norm.
-  std::optional<std::string> observe(const Sample& sample);
+  // Takes samples in step order, with the current schedule. Returns a warning with a remedy if the distance
+  // is large and still growing, or grows much faster than the learning rate explains. Warns again whenever
+  // the distance has doubled, until it exceeds the model's norm.
+  std::optional<std::string> observe(const Sample& sample, const SynchronizationOptions& schedule);
 
  private:
-  bool is_drifting(const Sample& sample) const;
+  bool is_large_and_growing(const Sample& sample) const;
+  // Updates `surge_`, and returns whether the distance has kept growing since then.
+  bool track_instability(const Sample& sample, const SynchronizationOptions& schedule);
 
   const ExchangeOptions& options_;
   std::optional<std::uint64_t> first_step_;
@@ -37,6 +39,7 @@ class DriftDetector {
   // Maxima over the first half.
   double earlier_distance_ = 0, earlier_lr_ = 0;
   std::set<std::uint64_t> earlier_phases_;  // their positions in the period of the exchanges
+  std::optional<Sample> surge_;             // the start of a fast rise, and the distance that it settled at
   double peak_lr_ = 0;
   int evidence_ = 0;  // rises with each sample that indicates drift, and falls otherwise
   double reported_distance_ = 0;

@@ -442,8 +442,9 @@ void Reporter::show() {
     if (!first_loss_) first_loss_ = status.loss;
     shown_ = status;
     for (const auto& observer : observers_) observer->interval(status);
-    if (auto warning = drift_.observe(
-            {status.step, status.consensus_distance, status.model_norm, status.learning_rate})) {
+    if (auto warning =
+            drift_.observe({status.step, status.consensus_distance, status.model_norm, status.learning_rate},
+                           session_->schedule())) {
       log_.warn("{}", *warning);
       add_incident({Incident::Kind::drift, rank_, std::move(*warning), status.step});
     }

@@ -113,6 +113,7 @@ class NodeSession final : public Session {
   bool exchanged() const override { return inter_node_->exchanged(); }
   bool next_step_exchanges() const override { return inter_node_->next_step_exchanges(); }
   Result<> set_local_steps(std::uint32_t steps) override { return inter_node_->set_local_steps(steps); }
+  const SynchronizationOptions& schedule() const override { return inter_node_->schedule(); }
   Result<> poll() override { return inter_node_->poll(); }
 
   bool bucketed() const override { return false; }

@@ -69,6 +69,7 @@ class PeerSession final : public Session {
   bool joining() const override { return peers_.roster().started; }
   std::uint32_t view() const override { return peers_.view(); }
   bool exchanged() const override { return exchanged_; }
+  const SynchronizationOptions& schedule() const override { return schedule_; }
   bool next_step_exchanges() const override {
     return !exchanges_gradients() && schedule_.exchanges_after(position_.step + 1);
   }

@@ -231,6 +231,8 @@ class Session {
   // Overrides synchronization.local_steps. All peers must call it at the same step. Requires fixed
   // membership.
   virtual Result<> set_local_steps(std::uint32_t steps) = 0;
+  // The synchronization options, including the effect of set_local_steps().
+  virtual const SynchronizationOptions& schedule() const = 0;
 
   // Handles membership events and sends the state to joining peers. Call it between steps; otherwise joining
   // peers wait until this peer finishes.

@@ -2,6 +2,7 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <cmath>
 #include <vector>
 
@@ -16,7 +17,7 @@ std::vector<std::string> drift_warnings(
   DriftDetector detector(options);
   std::vector<std::string> warnings;
   for (std::uint32_t step = 10; step <= 1000; step += 10)
-    if (const auto warning = detector.observe({step, distance(step), 1, lr(step)}))
+    if (const auto warning = detector.observe({step, distance(step), 1, lr(step)}, options.synchronization))
       warnings.push_back(*warning);
   return warnings;
 }
@@ -34,12 +35,12 @@ TEST(Drift, StopsRepeatingOnceModelsHaveDiverged) {
 }
 
 TEST(Drift, WarnsAboutExponentialGrowthOfSmallDistance) {
-  EXPECT_FALSE(drift_warnings([](double step) { return 0.03 * std::exp(step / 100 - 10); }).empty());
+  EXPECT_FALSE(drift_warnings([](double step) { return 0.15 * std::exp(step / 100 - 10); }).empty());
 }
 
 TEST(Drift, WarnsAboutExponentialGrowthWithPeriodicExchanges) {
   const Curve distance = [](double step) {
-    return 0.004 * (1 + std::fmod(step, 12)) * std::exp(step / 100 - 10);
+    return 0.008 * (12 + std::fmod(step, 12)) * std::exp(step / 100 - 10);
   };
   EXPECT_FALSE(drift_warnings(distance, {.synchronization = {.local_steps = 12}}).empty());
   EXPECT_FALSE(drift_warnings(distance, {.synchronization = {.average_every = 12}}).empty());
@@ -52,14 +53,24 @@ TEST(Drift, IgnoresDifferentPositionsInPeriod) {
   DriftDetector detector(options);
   for (sample.step = 400; sample.step < 400'000; sample.step += 400) {
     sample.distance = sample.step % 399 < 200 ? 0.001 : 0.1;
-    ASSERT_EQ(detector.observe(sample), std::nullopt);
+    ASSERT_EQ(detector.observe(sample, options.synchronization), std::nullopt);
   }
 }
 
 TEST(Drift, IgnoresStartOfLocalSteps) {
-  const Curve distance = [](double step) { return step <= 500 ? 0.001 : 0.1; };
+  const Curve distance = [](double step) { return step <= 500 ? 0.001 : 0.3; };
   EXPECT_TRUE(drift_warnings(distance, {.synchronization = {.local_steps = 10, .local_sgd_start_step = 500}})
                   .empty());
+}
+
+TEST(Drift, IgnoresGrowthBeforeFirstExchange) {
+  const Curve distance = [](double step) { return 0.003 * std::fmod(step, 200); };
+  EXPECT_TRUE(drift_warnings(distance, {.synchronization = {.local_steps = 200}}).empty());
+}
+
+TEST(Drift, IgnoresSurgeThatLevelsOff) {
+  const Curve distance = [](double step) { return std::clamp((step - 500) / 500, 0.001, 0.15); };
+  EXPECT_TRUE(drift_warnings(distance).empty());
 }
 
 TEST(Drift, IgnoresHealthyRuns) {

@@ -36,9 +36,14 @@ double noise_gain(double beta) {
 void LrScaleEstimator::observe_update(std::span<const float> before, std::span<const float> after,
                                       float decay_factor, std::optional<double> momentum) {
   GOSSAMER_CHECK(before.size() == after.size(), "sample sizes must match");
-  if (before.size() != last_.size())
+  if (before.size() != last_.size()) {
     for (std::vector<float>* sum : {&unmixed_, &updates_, &corrections_, &previous_updates_})
       sum->assign(before.size(), 0);
+  } else {
+    // Pruning erases the peers' disagreement before mixing can cancel it, which would look like agreement.
+    for (std::size_t i = 0; i < before.size(); ++i)
+      if (before[i] == 0 && last_[i] != 0) unmixed_[i] = updates_[i] = corrections_[i] = 0;
+  }
   if (steps_ >= kWindowSteps) end_window(momentum);
   ++steps_;
   for (std::size_t i = 0; i < before.size(); ++i) unmixed_[i] += after[i] - decay_factor * before[i];

@@ -38,7 +38,7 @@ class LrScaleEstimator {
   void observe_update(std::span<const float> before, std::span<const float> after, float decay_factor = 1,
                       std::optional<double> momentum = 0);
   // Records the same sample after any mixing that followed the last update. Changes between this call and the
-  // next update, such as pruning, are ignored, and so is a sample of a different size.
+  // next update are ignored, and so are the parameters that they zero and a sample of a different size.
   void observe_mixing(std::span<const float> mixed);
 
   // The multiplier for the next step, between 1 and `limit`.

@@ -81,6 +81,16 @@ TEST(LrScale, ReplacedWeightsDoNotCauseJump) {
   EXPECT_DOUBLE_EQ(estimator.scale(100), std::sqrt(2.));
 }
 
+TEST(LrScale, IgnoresPrunedParameters) {
+  LrScaleEstimator estimator;
+  // Mixing cancels 3/4 of the first parameter's update. The second is zeroed before its update is cancelled.
+  for (float weight = 1; weight < 200; ++weight) {
+    estimator.observe_update(std::vector{weight, 0.f}, std::vector{weight + 4, 4.f}, 1, std::nullopt);
+    estimator.observe_mixing(std::vector{weight + 1, 4.f});
+  }
+  EXPECT_NEAR(estimator.scale(100), 2, 0.01);
+}
+
 TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
   for (const float after : {0.f, NAN, INFINITY}) {
     LrScaleEstimator estimator;

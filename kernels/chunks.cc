@@ -62,8 +62,10 @@ Failure encode_error(std::string_view codec, const EncodeInput& input, const Lay
   if (max_bits == kInfinityBits)
     return fail(Errc::diverged,
                 fmt::format("{}: {} is NaN or infinite", codec, describe_element(layout, worst)));
-  return fail(Errc::diverged, fmt::format("{}: values are too large to encode; the largest is {} at {}",
-                                          codec, float_of(max_bits), describe_element(layout, worst)));
+  return fail(Errc::diverged,
+              fmt::format("{}: values are too large to encode; the largest is {} at {}. If "
+                          "training has not diverged, freeze that parameter or disable compression",
+                          codec, float_of(max_bits), describe_element(layout, worst)));
 }
 
 }  // namespace gossamer

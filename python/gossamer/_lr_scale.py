@@ -7,8 +7,6 @@ the result. See "Adaptive optimizers" in docs/algorithms.md.
 import bisect
 import collections
 import contextlib
-import copy
-import inspect
 import itertools
 import math
 import random
@@ -26,6 +24,7 @@ from torch.utils.hooks import RemovableHandle
 from ._communicator import Communicator
 from ._core import LrScaleEstimator
 from ._parameters import FlatParameters
+from ._weight_decay import WeightDecay, find_weight_decay
 from .errors import ConfigError
 
 # Each sampled tensor outside the flat array costs three kernel launches per step.
@@ -161,8 +160,11 @@ class LrScale:
         self._step_scales: list[float] = []
         self._overrides: list[_Override] = []
         self._restore_hook: RemovableHandle | None = None
-        self._self_scheduled: weakref.WeakSet[Optimizer] = weakref.WeakSet()
-        self._decoupled: dict[type, bool] = {}
+        self._disabled: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        # By optimizer and group index. Groups that have had no decay so far are absent.
+        self._decays: weakref.WeakKeyDictionary[Optimizer, dict[int, WeightDecay]] = (
+            weakref.WeakKeyDictionary()
+        )
 
     def check(self, optimizers: list[Optimizer]) -> None:
         """Rejects an explicit multiplier that would have no effect."""
@@ -177,41 +179,56 @@ class LrScale:
         limit = self._comm.peer.worker.max_lr_scale if self._setting == "auto" else self._setting
         if limit == 1:
             self.value = 1.0
-        if limit == 1 or optimizer in self._self_scheduled or not _is_adaptive(optimizer):
+        if limit == 1 or optimizer in self._disabled or not _is_adaptive(optimizer):
             return
+        decays = self._decays.setdefault(optimizer, {})
+        for index, group in enumerate(optimizer.param_groups):
+            if group.get("weight_decay") and index not in decays:
+                if (decay := find_weight_decay(optimizer, group)) is None:
+                    cause = f"{type(optimizer).__name__} has an unknown form of weight decay"
+                    self._disable(optimizer, cause, "pass lr_scale=1", fatal=self._setting != "auto")
+                    return
+                decays[index] = decay
         units = _scaling_units(optimizer)
         draws = min(max(_OPTIMIZER_TENSORS // len(units), 1), _GROUP_TENSORS)
-        for groups in units:
-            scale = self._measure(optimizer, groups, draws, limit) if self._setting == "auto" else limit
+        for unit in units:
+            scale = self._measure(optimizer, unit, draws, limit) if self._setting == "auto" else limit
             self._step_scales.append(scale)
-            for group in groups:
-                self._scale_group(optimizer, group, scale)
+            for index in unit:
+                self._scale_group(optimizer.param_groups[index], decays.get(index, WeightDecay()), scale)
         # The optimizer's own hooks run before the global ones, and may step a scheduler.
         if hooks := optimizer._optimizer_step_post_hooks:
             hook = torch.compiler.disable(lambda *_: self._undo_overrides(optimizer))
             self._restore_hook = optimizer.register_step_post_hook(hook)
             hooks.move_to_end(self._restore_hook.id, last=False)  # type: ignore[attr-defined]
 
-    def _measure(self, optimizer: Optimizer, groups: list[dict[str, Any]], draws: int, limit: float) -> float:
-        index = self._comm.flat.index
-        parameters = [p for group in groups for p in group["params"] if id(p) in index]
-        if not parameters:
+    def _measure(self, optimizer: Optimizer, unit: list[int], draws: int, limit: float) -> float:
+        positions = self._positions(optimizer, unit)
+        if not positions:
             return 1.0
-        # This name survives restarts and add_param_group().
-        measurement = self._measurements[f"{type(optimizer).__name__}/{index[id(parameters[0])]}"]
+        measurement = self._measurements[_measurement_name(optimizer, positions)]
         scale = measurement.scale(limit, self._comm)
-        measurement.select([index[id(p)] for p in parameters if p.requires_grad], draws)
-        decay_factor = 1 - float(groups[0]["lr"]) * self._decoupled_decay(optimizer, groups[0])
-        measurement.before_update(decay_factor, _gradient_momentum(optimizer, groups[0]))
+        parameters = self._comm.flat.parameters
+        measurement.select([position for position in positions if parameters[position].requires_grad], draws)
+        # Any other form of decay looks like agreement between the peers, which can only lower the multiplier.
+        group, decay = optimizer.param_groups[unit[0]], self._decays[optimizer].get(unit[0], WeightDecay())
+        decay_factor = 1 - float(group["lr"]) * float(group["weight_decay"]) if decay.like_adamw else 1
+        measurement.before_update(decay_factor, _gradient_momentum(optimizer, group))
         return scale
 
-    def _scale_group(self, optimizer: Optimizer, group: dict[str, Any], scale: float) -> None:
+    def _positions(self, optimizer: Optimizer, unit: list[int]) -> list[int]:
+        index = self._comm.flat.index
+        return [index[id(p)] for i in unit for p in optimizer.param_groups[i]["params"] if id(p) in index]
+
+    def _scale_group(self, group: dict[str, Any], decay: WeightDecay, scale: float) -> None:
         scaled = {"lr": group["lr"] * scale}
         # Gradients below Adam's and RMSprop's epsilon are not normalized, so their step must not grow.
-        if isinstance(group.get("eps"), float) and ("betas" in group or "centered" in group):
+        if isinstance(group.get("eps"), float) and not group.keys().isdisjoint(
+            ("betas", "beta2", "centered")
+        ):
             scaled["eps"] = group["eps"] * scale
-        if self._decoupled_decay(optimizer, group):
-            scaled["weight_decay"] = group["weight_decay"] / scale
+        if decay.lr_power:
+            scaled["weight_decay"] = group["weight_decay"] / scale**decay.lr_power
         self._overrides += [_Override(group, key, value, scale) for key, value in scaled.items()]
 
     def finish_update(self, optimizer: Optimizer) -> None:
@@ -234,9 +251,16 @@ class LrScale:
         cause = f"{type(optimizer).__name__}.step() or one of its pre-hooks sets '{modified[0].key}'"
         remedy = "use a scheduler outside step(), or pass lr_scale=1"
         # The new value may or may not be derived from the scaled one, so it cannot be converted back.
-        if any(override.scale != 1 for override in modified):
+        self._disable(optimizer, cause, remedy, fatal=any(override.scale != 1 for override in modified))
+
+    def _disable(self, optimizer: Optimizer, cause: str, remedy: str, *, fatal: bool) -> None:
+        if fatal:
             raise ConfigError(f"{cause}, which conflicts with the learning-rate multiplier; {remedy}")
-        self._self_scheduled.add(optimizer)
+        self._disabled.add(optimizer)
+        # A checkpoint would otherwise resume with a multiplier that this optimizer cannot use.
+        for unit in _scaling_units(optimizer):
+            if positions := self._positions(optimizer, unit):
+                self._measurements.pop(_measurement_name(optimizer, positions), None)
         warnings.warn(
             f"{cause}, so the learning-rate multiplier is disabled and training may be slower than with DDP; "
             f"{remedy}",
@@ -273,23 +297,17 @@ class LrScale:
             self._restore_hook.remove()
             self._restore_hook = None
 
-    def _decoupled_decay(self, optimizer: Optimizer, group: dict[str, Any]) -> float:
-        """Returns the group's weight decay if it is multiplied by the learning rate, or else 0."""
-        if not group.get("weight_decay"):
-            return 0
-        kind = type(optimizer)
-        if "decoupled_weight_decay" in group or kind.__module__.startswith("torch.optim."):
-            decoupled = group.get("decoupled_weight_decay", kind.__name__ in ("AdamW", "Adafactor", "Muon"))
-        elif (decoupled := self._decoupled.get(kind)) is None:
-            decoupled = self._decoupled[kind] = _probe_decoupled_decay(kind, group)
-        return float(group["weight_decay"]) if decoupled else 0
 
-
-def _scaling_units(optimizer: Optimizer) -> list[list[dict[str, Any]]]:
-    """Partitions the parameter groups into sets that share a multiplier."""
-    groups = optimizer.param_groups
+def _scaling_units(optimizer: Optimizer) -> list[list[int]]:
+    """Partitions the indices of the parameter groups into sets that share a multiplier."""
+    indices = list(range(len(optimizer.param_groups)))
     # Prodigy and D-Adaptation estimate one step size, "d", and reject groups with different learning rates.
-    return [groups] if "d" in groups[0] else [[group] for group in groups]
+    return [indices] if "d" in optimizer.param_groups[0] else [[index] for index in indices]
+
+
+def _measurement_name(optimizer: Optimizer, positions: list[int]) -> str:
+    """Returns a name that survives restarts and ``add_param_group()``."""
+    return f"{type(optimizer).__name__}/{positions[0]}"
 
 
 def _is_named(optimizer: Optimizer, *names: str) -> bool:
@@ -301,36 +319,18 @@ def _gradient_momentum(optimizer: Optimizer, group: dict[str, Any]) -> float | N
     """Returns the momentum of an optimizer that is known to normalize single gradients, or else None."""
     if _is_named(optimizer, "lion", "muon") or not _is_named(optimizer, "adam", "adafactor", "rmsprop"):
         return None
-    return float((group["betas"][0] if group.get("betas") else group.get("momentum")) or 0)
+    return float(
+        (group["betas"][0] if group.get("betas") else group.get("beta1") or group.get("momentum")) or 0
+    )
+
+
+def _has_adam_options(group: dict[str, Any]) -> bool:
+    return ("betas" in group or "beta2" in group) and ("eps" in group or "eps1" in group)
 
 
 def _is_adaptive(optimizer: Optimizer) -> bool:
     known = _is_named(optimizer, *_ADAPTIVE_NAMES)
     return all(
-        (known or ("betas" in group and "eps" in group)) and group.get("lr") is not None
+        (known or _has_adam_options(group)) and group.get("lr") is not None
         for group in optimizer.param_groups
     )
-
-
-def _probe_decoupled_decay(kind: type, group: dict[str, Any]) -> bool:
-    """Tests whether an optimizer class shrinks weights by ``lr * weight_decay``.
-
-    Third-party optimizers have no common flag for this, so a scratch instance steps with a zero gradient.
-    """
-    lr, decay = 0.125, 0.25
-    weight = torch.ones(2, 2, device=group["params"][0].device, requires_grad=True)
-    weight.grad = torch.zeros_like(weight)
-    options = {key: value for key, value in group.items() if key not in ("params", "param_names")}
-    try:
-        options = copy.deepcopy(options)  # a group may hold mutable state, such as a step counter
-        # Constructors validate their flags against the learning rate, as Adafactor does for relative_step.
-        flags = {
-            k: options[k] for k in inspect.signature(kind).parameters if isinstance(options.get(k), bool)
-        }
-        with torch.random.fork_rng(devices=[]):
-            kind([{**options, "params": [weight], "lr": lr, "weight_decay": decay}], lr=lr, **flags).step()
-    except Exception as error:
-        raise ConfigError(
-            f"cannot determine how {kind.__name__} applies weight decay; pass lr_scale=1"
-        ) from error
-    return math.isclose(1 - weight[0, 0].item(), lr * decay, rel_tol=0.05)

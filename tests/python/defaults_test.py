@@ -1,5 +1,6 @@
 """The default algorithm, the learning-rate multiplier and the averaging of optimizer state."""
 
+import functools
 import json
 
 import pytest
@@ -179,6 +180,77 @@ def test_keeps_weight_decay_of_transformers_adafactor():
     assert_keeps_weight_decay(kind, relative_step=False, scale_parameter=False)
 
 
+def shrinkage(make_optimizer, lr_scale):
+    """Returns how much more the weights shrink in 8 steps if weight decay is doubled."""
+    means = []
+    for weight_decay in 0.1, 0.2:
+        torch.manual_seed(0)
+        model = nn.ParameterList([torch.ones(16, 16)])
+        optimizer = make_optimizer(list(model), lr=0.01, weight_decay=weight_decay)
+        with join(model, optimizer, lr_scale=lr_scale):
+            for _ in range(8):
+                model[0].grad = torch.randn(16, 16)
+                optimizer.step()
+        means.append(model[0].mean().item())
+    return means[0] - means[1]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["adamc", "adamp", "adan", "adoptw", "lamb", "lion", "muon", "radamw"])
+def test_keeps_weight_decay_of_timm_optimizers(name):
+    create = functools.partial(pytest.importorskip("timm.optim").create_optimizer_v2, opt=name)
+    assert shrinkage(create, 2) == pytest.approx(shrinkage(create, 1), rel=0.15)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["adopt", "radam", "rmsproptf"])
+def test_does_not_change_coupled_weight_decay(name):
+    """This decay is part of the gradient, so changing it would move the optimum."""
+    model, seen = scalar_model(1), []
+    create = pytest.importorskip("timm.optim").create_optimizer_v2
+    optimizer = create(list(model.parameters()), name, lr=0.01, weight_decay=0.1)
+    optimizer.register_step_pre_hook(lambda *_: seen.append(dict(optimizer.param_groups[0])))
+    with join(model, optimizer, lr_scale=2):
+        model.weight.grad = torch.ones(1, 1)
+        optimizer.step()
+    assert (seen[0]["lr"], seen[0]["weight_decay"]) == (0.02, 0.1)
+
+
+class OpaqueLion(Lion):
+    def __init__(self, model):
+        super().__init__(model.parameters(), lr=0.01, weight_decay=0.1)
+
+
+def test_rejects_scaling_with_unknown_weight_decay():
+    model = mlp()
+    optimizer = OpaqueLion(model)
+    with raises("unknown form of weight decay", "lr_scale=1"), join(model, optimizer, lr_scale=2):
+        train(model, optimizer, 1)
+
+
+@pytest.mark.full
+def test_unknown_weight_decay_disables_the_measured_multiplier():
+    def run():
+        model = mlp()
+        optimizer = OpaqueLion(model)
+        with join(model, optimizer) as gossip, pytest.warns(UserWarning, match="multiplier is disabled"):
+            train(model, optimizer, 40)
+            return gossip.metrics()["lr_scale"]
+
+    assert launch(run, 2) == [1, 1]
+
+
+def test_recognizes_adam_with_separate_betas():
+    model = scalar_model()
+    optimizer = torch.optim.SGD(
+        [{"params": model.parameters(), "beta1": 0.9, "beta2": 0.99, "eps": 1e-8}], 0.1
+    )
+    with join(model, optimizer, lr_scale=2):
+        model.weight.grad = -torch.ones(1, 1)
+        optimizer.step()
+    assert_close(model.weight.item(), 0.2)
+
+
 @pytest.mark.full
 def test_multiplier_is_reported_and_resumed(tmp_path):
     def run(**settings):
@@ -286,15 +358,21 @@ class SelfScheduling(torch.optim.AdamW):
 
 
 @pytest.mark.full
-def test_optimizer_that_sets_its_own_rate_is_not_scaled():
+def test_optimizer_that_sets_its_own_rate_is_not_scaled(tmp_path):
     def run():
-        model = mlp()
+        torch.manual_seed(rank())
+        model = nn.ParameterList([torch.zeros(1024)])
         optimizer = SelfScheduling(model.parameters(), lr=0.01)
-        with join(model, optimizer), pytest.warns(UserWarning, match="multiplier is disabled"):
-            train(model, optimizer, 40)
+        with join(model, optimizer) as gossip, pytest.warns(UserWarning, match="multiplier is disabled"):
+            gossip.resume(tmp_path)
+            for _ in range(40):
+                model[0].grad = torch.randn(1024)
+                optimizer.step()
+            gossip.save(tmp_path)
         return optimizer.param_groups[0]["lr"]
 
-    assert launch(run, 2) == pytest.approx([0.01 * 0.9**40] * 2)
+    for steps in 40, 80:
+        assert launch(run, 2) == pytest.approx([0.01 * 0.9**steps] * 2)
 
 
 @pytest.mark.parametrize("lr", [0.1, torch.tensor(0.1)], ids=["float", "tensor"])
@@ -327,6 +405,23 @@ def test_groups_with_one_step_size_share_the_multiplier():
     separate, shared = (launch(run, 2, options)[0] for options in ({}, {"d": 1e-6}))
     assert separate[0] > separate[1]
     assert shared[0] == shared[1] > 1.1e-3
+
+
+@pytest.mark.full
+def test_more_local_steps_are_not_reported_as_drift(capfd):
+    def run():
+        torch.manual_seed(rank())
+        model = nn.ParameterList([torch.ones(1024)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
+        with join(model, optimizer, overlap="none", report={"interval_steps": 5}) as gossip:
+            for step in range(400):
+                if step == 200:
+                    gossip.set_local_steps(400)
+                model[0].grad = torch.randn(1024)
+                optimizer.step()
+
+    launch(run, 2)
+    assert "drifting" not in capfd.readouterr().err
 
 
 @pytest.mark.full

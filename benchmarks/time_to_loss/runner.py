@@ -137,6 +137,9 @@ class _Run:
         torch.save(result, self.directory / f"{index}.pt")
 
     def launch(self) -> list[dict[str, Any]]:
+        # Memory that earlier jobs freed is still resident, and the ranks could use it without growing.
+        gc.collect()
+        ctypes.CDLL(None).malloc_trim(0)
         processes = [FORK.Process(target=self.train, args=(index,)) for index in range(self.job.peers)]
         for process in processes:
             process.start()

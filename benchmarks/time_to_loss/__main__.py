@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from benchmarks.workloads import STEPS, Corpus, read_text
+from benchmarks.workloads import BATCH_SIZE, STEPS, Corpus, read_text
 from tests.network.namespaces import missing
 
 from .methods import METHODS
@@ -56,7 +56,9 @@ class Benchmark:
         self.cache.mkdir(parents=True, exist_ok=True)
 
     def run(self, method: str, **fields: Any) -> dict[str, Any]:
-        job = dataclasses.replace(Job(method, self.args.peers, self.args.width, self.args.steps), **fields)
+        args = self.args
+        job = Job(method, args.peers, args.width, args.steps, batch_size=args.batch_size)
+        job = dataclasses.replace(job, **fields)
         path = self.cache / (re.sub("[ /]", "-", "_".join(map(str, dataclasses.astuple(job)))) + ".json")
         if not path.exists():
             print(job, file=sys.stderr, flush=True)
@@ -123,12 +125,14 @@ def parse_args(argv: list[str] | None = None) -> argparse.Namespace:
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--lr", type=float, default=0.005, help="first learning rate of the search")
     parser.add_argument("--steps", type=int, default=STEPS, help="length of a training run")
+    parser.add_argument("--batch-size", type=int, default=BATCH_SIZE, help="sequences per rank and step")
     parser.add_argument("--timed-steps", type=int, default=96, help="length of a timing run")
     parser.add_argument("--repeats", type=int, default=3, help="number of timing runs")
     parser.add_argument("--width", type=int, default=96, help="embedding size of the model")
     parser.add_argument("--memory-width", type=int, default=512, help="embedding size for the memory run")
     args = parser.parse_args(argv)
-    if min(args.peers - 1, args.seeds, args.lr, args.steps, args.timed_steps, args.repeats) <= 0:
+    numbers = args.seeds, args.lr, args.steps, args.batch_size, args.timed_steps, args.repeats
+    if min(args.peers - 1, *numbers) <= 0:
         parser.error("--peers must be at least 2, and all other numbers positive")
     return args
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.workloads import Corpus, SmallTransformer, make_scheduler
+from benchmarks.workloads import BATCH_SIZE, Corpus, SmallTransformer, make_scheduler
 from tests.network.namespaces import Network, enter
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
@@ -56,6 +56,7 @@ class Job:
     seed: int = 1
     scenario: str = "unthrottled"
     untimed_steps: int = 0  # if positive, the job measures the steady state after these steps, and no loss
+    batch_size: int = BATCH_SIZE  # sequences per rank
 
 
 def _bytes_sent() -> int:
@@ -114,7 +115,7 @@ class _Run:
             while progress < job.steps:
                 if delay:
                     time.sleep(delay)
-                step(self.corpus.batch(job.seed, taken, index), self.rates[progress])
+                step(self.corpus.batch(job.seed, taken, index, job.batch_size), self.rates[progress])
                 taken = progress = taken + 1
                 if taken == job.untimed_steps:
                     start, sent = time.monotonic(), _bytes_sent()

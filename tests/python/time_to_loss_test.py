@@ -13,6 +13,7 @@ sys.path.append(str(ROOT))
 
 from benchmarks.time_to_loss.__main__ import tune  # noqa: E402
 from benchmarks.time_to_loss.report import steps_to_target  # noqa: E402
+from tests.network.namespaces import missing  # noqa: E402
 
 
 def benchmark(output, arguments):
@@ -44,7 +45,7 @@ def test_steps_to_target(target, steps):
 @pytest.mark.full
 def test_benchmark_runs_and_resumes(tmp_path):
     arguments = "--methods diloco --peers 2 --seeds 1 --steps 12 --width 8 --memory-width 8 --lr 0.5".split()
-    arguments += ["--scenarios", "50 ms", "--repeats", "1"]
+    arguments += ["--scenarios", "50 ms", "--repeats", "1", "--batch-size", "3"]
     _, tables = benchmark(tmp_path, arguments)
     assert float(tables["Quality"]["Gossamer DiLoCo"][2]) > 5
     # Lower bounds, which load cannot break: an exchange every 12 steps must cross the emulated network.
@@ -52,6 +53,24 @@ def test_benchmark_runs_and_resumes(tmp_path):
     assert "Gossamer DiLoCo" in (tmp_path / "time-to-loss.svg").read_text()
     log, cached = benchmark(tmp_path, arguments)
     assert cached == tables and "Job(" not in log
+
+
+@pytest.mark.full
+def test_peak_memory_counts_reused_heap():
+    script = """
+import torch
+from benchmarks.time_to_loss.runner import Corpus, Job, run_job
+
+torch.set_num_threads(1)
+job, corpus = Job("ddp", 2, 256, 4, untimed_steps=1), Corpus()
+before = run_job(job, corpus)["mib"]
+blocks = [torch.ones(8192) for _ in range(8192)]
+del blocks[:-1]  # the last one keeps the heap from shrinking
+print(run_job(job, corpus)["mib"] / before)
+"""
+    if reason := missing():
+        pytest.skip(reason)
+    assert float(subprocess.check_output([sys.executable, "-c", script], cwd=ROOT)) > 0.8
 
 
 @pytest.mark.long

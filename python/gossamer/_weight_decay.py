@@ -38,8 +38,11 @@ def find_weight_decay(optimizer: Optimizer, group: dict[str, Any]) -> WeightDeca
     for kind in type(optimizer).__mro__:
         if kind is not Optimizer and kind.__module__.startswith("torch.optim."):
             decoupled = group.get("decoupled_weight_decay", kind.__name__ in ("AdamW", "Adafactor", "Muon"))
-            builtin = WeightDecay(1, True) if decoupled else WeightDecay()
-            return builtin if kind is type(optimizer) else _probe(optimizer, group) or builtin
+            if decoupled:  # not probed, because a subclass's step() may have side effects
+                return WeightDecay(1, True)
+            if kind is type(optimizer):
+                return WeightDecay()
+            return _probe(optimizer, group) or WeightDecay()  # a subclass of Adam may decouple its decay
     return _probe(optimizer, group)
 
 

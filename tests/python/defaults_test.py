@@ -216,6 +216,30 @@ def test_does_not_change_coupled_weight_decay(name):
     assert (seen[0]["lr"], seen[0]["weight_decay"]) == (0.02, 0.1)
 
 
+def test_does_not_step_scratch_instances_of_adamw_subclass():
+    steps = []
+
+    class Logging(torch.optim.AdamW):
+        def step(self):
+            steps.append(self)
+            super().step()
+
+    assert_keeps_weight_decay(Logging)
+    assert len(steps) == 1
+
+
+def test_keeps_weight_decay_that_a_subclass_decouples():
+    class Decoupled(torch.optim.Adam):
+        def step(self):
+            group = self.param_groups[0]
+            decay, group["weight_decay"] = group["weight_decay"], 0
+            group["params"][0].data.mul_(1 - group["lr"] * decay)
+            super().step()
+            group["weight_decay"] = decay
+
+    assert_keeps_weight_decay(Decoupled)
+
+
 class OpaqueLion(Lion):
     def __init__(self, model):
         super().__init__(model.parameters(), lr=0.01, weight_decay=0.1)

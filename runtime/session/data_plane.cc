@@ -131,7 +131,8 @@ Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation)
 Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait) {
   const auto guard = lock();
   update_guard_->measure(range, offset);
-  return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+  const bool deferred = !wait && stream().kind() != MemoryKind::host && !checks_every_step();
+  return deferred ? Result<>() : complete_update_check();
 }
 
 Result<> DataPlane::check_model() {

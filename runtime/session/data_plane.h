@@ -47,12 +47,15 @@ class DataPlane {
   VectorView model() const { return model_; }
   void set_model(VectorView model) { model_ = model; }
 
-  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
-  // checked asynchronously, and the engine returns the error instead of sending.
+  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set or the guard is
+  // calibrating, device memory is checked asynchronously, and the engine returns the error instead of
+  // sending.
   Result<> check_update(VectorView range, std::size_t offset, bool wait);
   Result<> accept_model(VectorView model, bool trained);
   // Checks model() and waits for the result. Requires the lock.
   Result<> check_model();
+  // Whether check_update() must be called after every step, even one that sends nothing.
+  bool checks_every_step() const { return update_guard_->calibrating(); }
 
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;

@@ -14,6 +14,8 @@ namespace {
 
 // Two updates, because a warm-up schedule may make the first one tiny.
 constexpr std::uint64_t kCalibrationUpdates = 2;
+// With bf16 and a small learning rate, the largest weights may never change. A GradScaler skips fewer steps.
+constexpr std::uint64_t kCalibrationChecksMax = 32;
 constexpr double kCalibrationGrowth = 1e12;
 
 Failure rejected_update(const Tensor& tensor, float magnitude, float last) {
@@ -92,7 +94,8 @@ Result<> UpdateGuard::check(double mixed) {
       return status_ = rejected_update(layout_.tensors()[i], magnitude, history.last);
     history.scale = std::clamp<double>(magnitude, history.scale,
                                        calibrating ? limit : std::max(2 * history.scale, explained));
-    if (std::exchange(history.last, magnitude) != magnitude && ++history.changes == kCalibrationUpdates)
+    history.changes += std::exchange(history.last, magnitude) != magnitude;
+    if (history.changes == kCalibrationUpdates || ++history.checks == kCalibrationChecksMax)
       calibrating_ = false;
   }
   return {};

@@ -7,6 +7,7 @@
 // Requires the engine's lock.
 #pragma once
 
+#include <atomic>
 #include <cstdint>
 #include <vector>
 
@@ -32,12 +33,16 @@ class UpdateGuard {
   // Waits for the measurements. `mixed` bounds how far a mixing correction has moved any weight, which is not
   // this peer's fault. Errors: diverged, which all later calls repeat.
   Result<> check(double mixed);
+  // Whether updates still set the scales. Until this is false, measure and check every step separately, or a
+  // later jump would count as one of the first updates. Does not require the lock.
+  bool calibrating() const { return calibrating_; }
 
  private:
   struct History {
     double scale = 1;
     float last = 0;             // the largest magnitude at the last check
     std::uint64_t changes = 0;  // of `last`
+    std::uint64_t checks = 0;
   };
 
   Result<> collect();
@@ -49,7 +54,7 @@ class UpdateGuard {
   std::vector<float> magnitudes_;   // the result of collect()
   std::vector<History> history_;
   bool measured_ = false;
-  bool calibrating_ = true;
+  std::atomic<bool> calibrating_ = true;
   Result<> status_;
 };
 

@@ -81,20 +81,25 @@ def test_16_bit_model_matches_host(dtype, overlap):
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "overlap", "dtype"),
+    ("algorithm", "overlap", "local_steps", "dtype"),
     [
-        ("d-psgd", "none", torch.float32),
-        ("d-psgd", "delayed", torch.bfloat16),
-        ("ad-psgd", "none", torch.float32),
+        ("d-psgd", "none", 1, torch.float32),
+        ("d-psgd", "delayed", 1, torch.bfloat16),
+        ("ad-psgd", "none", 1, torch.float32),
+        # The jump precedes the first exchange, but is not one of the first updates.
+        ("d-psgd", "none", 8, torch.float32),
+        ("d-psgd", "delayed", 8, torch.float32),
+        ("ad-psgd", "none", 8, torch.float32),
     ],
     ids=str,
 )
-def test_bad_update_is_not_sent(algorithm, overlap, dtype):
+def test_bad_update_is_not_sent(algorithm, overlap, local_steps, dtype):
     def run():
         use_fake_device()
         model = mlp().to(dtype)
         optimizer = sgd(model)
-        with raises("'0.bias' jumped"), join(model, optimizer, algorithm, overlap=overlap):
+        settings = {"overlap": overlap, "synchronization": {"local_steps": local_steps}}
+        with raises("'0.bias' jumped"), join(model, optimizer, algorithm, **settings):
             train(model, optimizer, 5)
             model[0].bias.data[0] += 1e6 * rank()
             for _ in range(20):

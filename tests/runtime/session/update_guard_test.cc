@@ -57,6 +57,15 @@ TEST_F(UpdateGuardTest, FirstUpdatesSetScale) {
   EXPECT_FALSE(step({1e9f, 0}));
 }
 
+TEST_F(UpdateGuardTest, CalibrationEndsIfLargestWeightsNeverChange) {
+  load({1, 1}, false);
+  for (int i = 0; i < 32; ++i) {
+    EXPECT_TRUE(guard_.calibrating());
+    ASSERT_TRUE(step({1, 1}));
+  }
+  EXPECT_FALSE(step({1e6f, 1}));
+}
+
 TEST_F(UpdateGuardTest, RejectsInfinityInFirstUpdate) {
   load({0, 0}, false);
   EXPECT_FALSE(step({INFINITY, 0}));

@@ -334,8 +334,10 @@ void BucketEngine::apply(VectorView vector) {
   if (!std::exchange(correction_ready_, false)) return;
   largest_correction_ = std::max(largest_correction_, std::sqrt(squared_correction_norm()));
   GOSSAMER_CHECK(!in_place_ || vector == vector_, "apply() requires the published vector");
-  for (Chunk& chunk : chunks_)
+  for (Chunk& chunk : chunks_) {
+    largest_correction_ = std::max(largest_correction_, std::exchange(chunk.unapplied_norm, 0));
     chunk.store.apply(vector.subspan(chunk.offset, chunk.size), rounding(chunk, false));
+  }
 }
 
 void BucketEngine::cancel() {
@@ -621,6 +623,7 @@ void BucketEngine::collect_result(Exchange& exchange) {
   scratch_->put(std::move(exchange.staged));
   if (traits_.asynchronous) affine_apply(stream_, affine->a, add.span(), chunk.snapshot.span());
   chunk.store.accumulate(affine->a, add.span());
+  chunk.unapplied_norm += std::sqrt(chunk.squared_norm);
   correction_ready_ = true;
 }
 

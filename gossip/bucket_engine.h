@@ -101,6 +101,7 @@ class BucketEngine {
     ChunkStore store;
     Buffer<float> snapshot = {};  // async only: persists between rounds
     double squared_norm = 0;      // of the last correction
+    double unapplied_norm = 0;    // bounds the norm of the corrections since the last apply()
     std::size_t fragment = 0;
   };
   struct Pending {  // a payload not yet sent to all of its receivers

@@ -213,7 +213,7 @@ class Engine {
   std::vector<PeerId> waiting_for() const;
 
   EngineStats stats() const;
-  // An upper bound on the 2-norm of any correction that was applied to a bucket.
+  // An upper bound on how far any apply() has moved a single element.
   double largest_correction() const;
   Round rounds_closed() const;  // stats().rounds
   Round next_round() const;     // the first round that some bucket has not opened

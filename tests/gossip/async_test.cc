@@ -127,6 +127,24 @@ TEST(AdPsgdTiming, RepliesOnlyAfterFirstPublish) {
   EXPECT_EQ(network.model(0)[0] + network.model(1)[0], 8.f);
 }
 
+// The weight check would otherwise blame the peer for the sum of many replies.
+TEST(AdPsgdTiming, LargestCorrectionCoversAllRepliesSinceLastApply) {
+  const auto topology = graph("complete", 2);
+  Network network(*topology, {.algorithm = "ad-psgd", .dimension = 1});
+  network.model(0) = {0};
+  network.model(1) = {1000};
+  network.engine(0).publish(network.model(0), 0);
+  for (int exchange = 0; exchange < 5; ++exchange) {
+    network.engine(1).publish(network.model(1), 0);
+    for (int i = 0; i < 200; ++i)
+      for (PeerId p = 0; p < 2; ++p) ASSERT_TRUE(network.engine(p).step());
+    network.engine(1).apply(network.model(1));
+  }
+  network.engine(0).apply(network.model(0));
+  EXPECT_NEAR(network.model(0)[0], 500, 1e-3);
+  EXPECT_GE(network.engine(0).largest_correction(), 499.9);
+}
+
 // A common implementation bug: the reply overwrites the model with the average.
 class Overwriting final : public Mixer {
  public:

@@ -42,6 +42,8 @@ struct SynchronizationOptions {
   bool exchanges_after(std::uint64_t step) const { return exchanges_in(step) > exchanges_in(step - 1); }
   std::uint64_t exchanges_in(std::uint64_t steps) const;  // number of exchanges in the first `steps` steps
   std::uint64_t step_of(std::uint64_t exchange) const;    // the step that ends with `exchange`; 0 maps to 0
+  // The number of steps after which the pattern of local steps and exchanges repeats.
+  std::uint64_t cycle() const { return std::uint64_t{local_steps} / fragments - 1 + mixing_steps; }
 };
 
 enum class MixingOrder : std::uint8_t { adapt_then_combine, combine_then_adapt };

@@ -20,8 +20,7 @@ std::string_view drift_remedy(const ExchangeOptions& options, const Synchronizat
 
 // Returns the position of `step` in the repeating pattern of local steps, exchanges and exact averages.
 std::uint64_t phase(std::uint64_t step, const SynchronizationOptions& schedule) {
-  const std::uint64_t cycle = schedule.local_steps / schedule.fragments - 1 + schedule.mixing_steps;
-  return step % (cycle * schedule.fragments * std::max(schedule.average_every, 1u));
+  return step % (schedule.cycle() * schedule.fragments * std::max(schedule.average_every, 1u));
 }
 
 // Returns the number of steps for which the distance may grow after the start or a change of the training.

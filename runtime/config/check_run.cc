@@ -3,11 +3,11 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
-#include <numeric>
 #include <vector>
 
 #include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
+#include "topologies/analysis/check.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -239,31 +239,68 @@ Result<> check_codec(const ExchangeOptions& run, const Compressor& compressor) {
                   run.algorithm, name(run.compression.codec)));
 }
 
-// Rejects a disconnected graph. Each algorithm validates the mixing weights itself.
+// Rejects a graph that is not strongly connected. Each algorithm validates the mixing weights itself.
 Result<> check_connected(const Topology& topology) {
   constexpr std::size_t kWorkMax = 4'000'000;  // peers times rounds
   const std::size_t peers = topology.peer_count(), period = topology.period();
   // Aperiodic families are connected over time by construction. Very large schedules are left to `gossamer
   // topology check`.
   if (topology.properties().connected.value_or(false) || period == 0 || period > kWorkMax / peers) return {};
-  std::vector<PeerId> root(peers);
-  std::iota(root.begin(), root.end(), PeerId{0});
-  const auto find = [&](PeerId peer) {
-    while (root[peer] != peer) peer = root[peer] = root[root[peer]];
-    return peer;
-  };
-  for (Round round = 0; round < period; ++round)
-    for (PeerId self = 0; self < peers; ++self)
-      for (const Edge& edge : topology.at(round, self).out) root[find(edge.peer)] = find(self);
-  for (PeerId peer = 1; peer < peers; ++peer)
-    if (find(peer) != find(0))
+  for (const bool forward : {true, false}) {
+    std::vector<bool> reached(peers);
+    reached[0] = true;
+    for (std::vector<PeerId> stack{0}; !stack.empty();) {
+      const PeerId at = stack.back();
+      stack.pop_back();
+      for (Round round = 0; round < period; ++round) {
+        const Neighbourhood edges = topology.at(round, at);
+        for (const Edge& edge : forward ? edges.out : edges.in) {
+          if (!reached[edge.peer]) stack.push_back(edge.peer);
+          reached[edge.peer] = true;
+        }
+      }
+    }
+    const auto peer = static_cast<std::size_t>(std::ranges::find(reached, false) - reached.begin());
+    if (peer < peers)
       return fail(
           Errc::invalid_argument,
-          fmt::format("topology {} is not connected: there is no path from peer 0 to peer {}, so "
+          fmt::format("topology {} is not connected: there is no path from peer {} to peer {}, so "
                       "they would train separate models; make sure that the graph has a node for each "
                       "of the {} peers, and edges that connect them",
-                      topology.name(), peer, peers));
+                      topology.name(), forward ? 0 : peer, forward ? peer : 0, peers));
+  }
   return {};
+}
+
+// Whether the algorithm multiplies the models by the mixing matrices alone, without damping or exact
+// averages.
+bool relies_on_weights(const ExchangeOptions& run) {
+  const Algorithm* algorithm = find_algorithm(run.algorithm);
+  return algorithm && algorithm->weights != Weights::any && !algorithm->step_size &&
+         run.synchronization.mode == Synchronization::sync && run.synchronization.average_every == 0;
+}
+
+// Rejects a connected graph on which the models oscillate or diverge, such as an even ring without self
+// weights. Positive weights on all edges and self-loops rule that out without a spectral analysis.
+Result<> check_reaches_consensus(const Topology& topology) {
+  constexpr std::size_t kWorkMax = 4096;  // peers times rounds
+  const std::size_t peers = topology.peer_count(), period = topology.period();
+  if (peers == 1 || period == 0 || period > kWorkMax / peers) return {};
+  bool positive = true;
+  for (Round round = 0; round < period; ++round)
+    for (PeerId self = 0; self < peers; ++self) {
+      const Neighbourhood edges = topology.at(round, self);
+      positive &= edges.self_weight > 0 &&
+                  std::ranges::all_of(edges.in, [](const Edge& edge) { return edge.weight > 0; });
+    }
+  if (positive) return {};
+  const auto report = check_topology(topology);
+  if (!report || report->second_eigenvalue_modulus < 1 - 1e-9) return {};
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("the models would never reach consensus on topology {}, whose second eigenvalue has "
+                  "modulus {:.3g}; give each peer a positive self weight, or omit the weights",
+                  topology.name(), report->second_eigenvalue_modulus));
 }
 
 }  // namespace
@@ -322,7 +359,7 @@ Result<> check_exchange(const ExchangeOptions& run) {
     GOSSAMER_TRY(check_mixing(run, mixer->traits()));
     if (mixer->traits().uses_graph) GOSSAMER_TRY(check_connected(*topology));
   }
-  return {};
+  return relies_on_weights(run) ? check_reaches_consensus(*topology) : Result<>();
 }
 
 Result<> check_slices(const ExchangeOptions& run) {

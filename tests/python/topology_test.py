@@ -189,3 +189,47 @@ def test_rejects_graph_of_wrong_size(nodes):
             gossamer.Session(np.zeros(1, np.float32), topology=nx.path_graph(nodes), out=None)
 
     gossamer.launch(run, 3)
+
+
+EVEN_RING = nx.to_numpy_array(nx.cycle_graph(4)) / 2
+ONE_WAY_PATH = nx.path_graph(4, nx.DiGraph)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "topology", "message"),
+    [
+        ("d-psgd", EVEN_RING, "never reach consensus"),
+        ("sgp", EVEN_RING, "never reach consensus"),
+        ("d-psgd", [EVEN_RING, np.eye(4), EVEN_RING], "never reach consensus"),
+        ("sgp", ONE_WAY_PATH, "no path from peer 1 to peer 0"),
+        ("sgp", ONE_WAY_PATH.reverse(), "no path from peer 0 to peer 1"),
+    ],
+)
+def test_rejects_graph_without_consensus(algorithm, topology, message):
+    def run():
+        with pytest.raises(gossamer.ConfigError, match=message):
+            gossamer.Session(np.zeros(1, np.float32), algorithm=algorithm, topology=topology, out=None)
+
+    gossamer.launch(run, 4)
+
+
+@pytest.mark.parametrize(
+    ("matrix", "settings"),
+    [
+        ((1 - np.eye(4)) / 3, {"algorithm": "d-psgd"}),
+        (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"average_every": 5}}),
+        (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"stale": 1}}),
+    ],
+)
+def test_reaches_consensus_without_self_weights(matrix, settings):
+    def run():
+        model = np.zeros(1, np.float32)
+        with gossamer.Session(model, topology=matrix, out=None, **settings) as session:
+            model += session.rank
+            for _ in range(200):
+                session.exchange(model, 0.0)
+            mixed = model[0]
+            session.finish(model)
+        return mixed
+
+    assert_close(gossamer.launch(run, 4), [1.5] * 4, 1e-3)

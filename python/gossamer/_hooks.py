@@ -107,7 +107,7 @@ class OptimizerSet:
 
     def indices(self, optimizer: Optimizer) -> list[int]:
         """Returns the positions of the optimizer's parameters in the flat vector."""
-        return [self._index[id(p)] for p in parameters_of(optimizer) if id(p) in self._index]
+        return self._comm.flat.positions(parameters_of(optimizer))
 
     def by_name(self) -> dict[str, Optimizer]:
         """Returns the optimizers under names that are stable across restarts."""

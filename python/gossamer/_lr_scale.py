@@ -24,7 +24,7 @@ from torch.utils.hooks import RemovableHandle
 from ._communicator import Communicator
 from ._core import LrScaleEstimator
 from ._parameters import FlatParameters
-from ._weight_decay import WeightDecay, find_weight_decay
+from ._weight_decay import WeightDecay, find_weight_decays
 from .errors import ConfigError
 
 # Each sampled tensor outside the flat array costs three kernel launches per step.
@@ -182,13 +182,16 @@ class LrScale:
         if limit == 1 or optimizer in self._disabled or not _is_adaptive(optimizer):
             return
         decays = self._decays.setdefault(optimizer, {})
-        for index, group in enumerate(optimizer.param_groups):
-            if group.get("weight_decay") and index not in decays:
-                if (decay := find_weight_decay(optimizer, group)) is None:
-                    cause = f"{type(optimizer).__name__} has an unknown form of weight decay"
-                    self._disable(optimizer, cause, "pass lr_scale=1", fatal=self._setting != "auto")
-                    return
-                decays[index] = decay
+        new = [
+            i
+            for i, group in enumerate(optimizer.param_groups)
+            if group.get("weight_decay") and i not in decays
+        ]
+        if (found := find_weight_decays(optimizer, new)) is None:
+            cause = f"{type(optimizer).__name__} has an unknown form of weight decay"
+            self._disable(optimizer, cause, "pass lr_scale=1", fatal=self._setting != "auto")
+            return
+        decays.update(found)
         units = _scaling_units(optimizer)
         draws = min(max(_OPTIMIZER_TENSORS // len(units), 1), _GROUP_TENSORS)
         for unit in units:
@@ -217,8 +220,7 @@ class LrScale:
         return scale
 
     def _positions(self, optimizer: Optimizer, unit: list[int]) -> list[int]:
-        index = self._comm.flat.index
-        return [index[id(p)] for i in unit for p in optimizer.param_groups[i]["params"] if id(p) in index]
+        return self._comm.flat.positions(p for i in unit for p in optimizer.param_groups[i]["params"])
 
     def _scale_group(self, group: dict[str, Any], decay: WeightDecay, scale: float) -> None:
         scaled = {"lr": group["lr"] * scale}

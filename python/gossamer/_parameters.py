@@ -2,7 +2,7 @@
 
 import collections
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch
@@ -89,6 +89,10 @@ class FlatParameters:
             self.segments = [self.new_vector()]
             self.views = self.split(self.segments[0])
         self._slots = list(self._find_slots())
+
+    def positions(self, parameters: Iterable[Tensor]) -> list[int]:
+        """Returns the indices of those parameters that are part of the vector."""
+        return [self.index[id(p)] for p in parameters if id(p) in self.index]
 
     def new_header(self) -> Tensor:
         """Allocates the first segment of a segmented vector."""

@@ -30,20 +30,41 @@ class WeightDecay(NamedTuple):
     like_adamw: bool = False
 
 
-def find_weight_decay(optimizer: Optimizer, group: dict[str, Any]) -> WeightDecay | None:
-    """Returns how a group of an adaptive optimizer decays, or None if that cannot be determined.
+def find_weight_decays(optimizer: Optimizer, indices: list[int]) -> dict[int, WeightDecay] | None:
+    """Returns how these groups of an adaptive optimizer decay, or None if that cannot be determined.
 
     Third-party optimizers have no common flag for this, so scratch instances take a few steps.
     """
+    by_flags: dict[frozenset[tuple[str, Any]], WeightDecay] = {}
+    decays = {}
+    for index in indices:
+        group = optimizer.param_groups[index]
+        flags = frozenset(item for item in group.items() if isinstance(item[1], bool | str | None))
+        if (decay := by_flags.get(flags) or _find(optimizer, group)) is None:
+            return None
+        decays[index] = by_flags[flags] = decay
+    return decays
+
+
+def _find(optimizer: Optimizer, group: dict[str, Any]) -> WeightDecay | None:
     for kind in type(optimizer).__mro__:
         if kind is not Optimizer and kind.__module__.startswith("torch.optim."):
             decoupled = group.get("decoupled_weight_decay", kind.__name__ in ("AdamW", "Adafactor", "Muon"))
-            if decoupled:  # not probed, because a subclass's step() may have side effects
-                return WeightDecay(1, True)
-            if kind is type(optimizer):
-                return WeightDecay()
-            return _probe(optimizer, group) or WeightDecay()  # a subclass of Adam may decouple its decay
+            return WeightDecay(1, True) if decoupled else WeightDecay()
+        if _may_change_decay(kind):
+            break
     return _probe(optimizer, group)
+
+
+def _may_change_decay(kind: type) -> bool:
+    """Returns False for a subclass that only wraps ``step()``. It is not probed, as it may have side effects."""
+    for name, method in vars(kind).items():
+        code = getattr(inspect.unwrap(method), "__code__", None) if callable(method) else None
+        if code is None or name == "__init__" or method.__module__.startswith("torch.optim."):
+            continue
+        if "weight_decay" in code.co_consts or (name == "step" and "step" not in code.co_names):
+            return True
+    return False
 
 
 def _probe(optimizer: Optimizer, group: dict[str, Any]) -> WeightDecay | None:

@@ -228,6 +228,61 @@ def test_does_not_step_scratch_instances_of_adamw_subclass():
     assert len(steps) == 1
 
 
+def test_keeps_weight_decay_that_an_adamw_subclass_redefines():
+    class Independent(torch.optim.AdamW):
+        """Decays by a fixed factor, whatever the learning rate."""
+
+        def step(self):
+            group = self.param_groups[0]
+            decay, group["weight_decay"] = group["weight_decay"], 0
+            group["params"][0].data.mul_(1 - decay)
+            super().step()
+            group["weight_decay"] = decay
+
+    model = scalar_model(1.0)
+    optimizer = Independent(model.parameters(), lr=0.01, weight_decay=0.1)
+    with join(model, optimizer, lr_scale=2):
+        model.weight.grad = torch.zeros(1, 1)
+        optimizer.step()
+    assert_close(model.weight.item(), 0.9)
+
+
+@pytest.mark.parametrize("base", [torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop])
+def test_subclass_that_cannot_be_probed(base):
+    class Configured(base):
+        def __init__(self, model):
+            super().__init__(model.parameters(), lr=0.01, weight_decay=0.1)
+
+    class Custom(Configured):
+        def step(self):
+            self.param_groups[0]["params"][0].data.mul_(1 - self.param_groups[0]["weight_decay"])
+            super().step()
+
+    model = mlp()
+    with join(model, optimizer := Configured(model), lr_scale=2):
+        train(model, optimizer, 1)
+    with raises("unknown form of weight decay"), join(model, optimizer := Custom(model), lr_scale=2):
+        train(model, optimizer, 1)
+
+
+def test_probes_once_for_groups_with_equal_flags():
+    def instances(groups):
+        created = []
+
+        class Counting(Lion):
+            def __init__(self, params, lr=0.01):
+                created.append(self)
+                super().__init__(params, lr=lr, weight_decay=0.1)
+
+        model = mlp()
+        optimizer = Counting([{"params": p} for p in list(model.parameters())[:groups]])
+        with join(model, optimizer, lr_scale=2):
+            train(model, optimizer, 1)
+        return len(created)
+
+    assert instances(4) == instances(1) > 1
+
+
 def test_keeps_weight_decay_that_a_subclass_decouples():
     class Decoupled(torch.optim.Adam):
         def step(self):

@@ -218,7 +218,7 @@ def test_rejects_graph_without_consensus(algorithm, topology, message):
     [
         ((1 - np.eye(4)) / 3, {"algorithm": "d-psgd"}),
         (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"average_every": 5}}),
-        (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"stale": 1}}),
+        (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"mode": "stale", "stale": 1}}),
     ],
 )
 def test_reaches_consensus_without_self_weights(matrix, settings):

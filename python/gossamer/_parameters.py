@@ -181,8 +181,9 @@ class FlatParameters:
         if self.sharded:
             return
         array = self.segments[0]
+        start, element_size = array.data_ptr(), array.element_size()
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
-            address = array.data_ptr() + array.element_size() * self.offsets[index]
+            address = start + element_size * self.offsets[index]
             if not self.segmented and view.data_ptr() != address and view.numel():
                 # share_memory() has moved the storage out of the vector.
                 view = self.views[index] = self._view(array, index).copy_(view)

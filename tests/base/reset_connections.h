@@ -4,6 +4,8 @@
 #include <netinet/in.h>
 #include <netinet/tcp.h>
 #include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
 
 namespace gossamer {
 
@@ -17,7 +19,8 @@ inline int reset_connections() {
     if (::getsockopt(fd, IPPROTO_TCP, TCP_INFO, &info, &size) != 0 || info.tcpi_state != TCP_ESTABLISHED)
       continue;
     const sockaddr disconnect{.sa_family = AF_UNSPEC};
-    count += ::connect(fd, &disconnect, sizeof disconnect) == 0;
+    // ThreadSanitizer treats connect() as the creation of a socket, which would race with its readers.
+    count += ::syscall(SYS_connect, fd, &disconnect, sizeof disconnect) == 0;
     ::shutdown(fd, SHUT_RD);  // makes the socket readable, as after a received reset
   }
   return count;

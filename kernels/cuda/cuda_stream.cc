@@ -53,7 +53,7 @@ class CudaStream final : public DeviceStream {
   ~CudaStream() override {
     const Scope scope = enter();
     pool_.reset();
-    for (const EventHandle event : {mark_, begin_, end_})
+    for (const EventHandle event : {mark_, diverted_, begin_, end_})
       if (event != nullptr) (void)api_.cuEventDestroy_v2(event);
     if (stream_ != nullptr) (void)api_.cuStreamDestroy_v2(stream_);
   }
@@ -63,6 +63,7 @@ class CudaStream final : public DeviceStream {
     GOSSAMER_TRY_ASSIGN(kernels_, load_kernels(context_));
     record(api_.cuStreamCreate(&stream_, kStreamNonBlocking), "creating a stream");
     record(api_.cuEventCreate(&mark_, kEventDisableTiming), "creating an event");
+    record(api_.cuEventCreate(&diverted_, kEventDisableTiming), "creating an event");
     record(api_.cuEventCreate(&begin_, 0), "creating an event");
     record(api_.cuEventCreate(&end_, 0), "creating an event");
     GOSSAMER_TRY(status_);
@@ -90,6 +91,19 @@ class CudaStream final : public DeviceStream {
 
   void wait_for_stream(void* other) override { order(other, stream_); }
   void signal_stream(void* other) override { order(stream_, other); }
+
+  void divert(void* other, const std::function<void()>& launches) override {
+    const Scope scope = enter();
+    diversion_ = other;
+    launches();
+    diversion_.reset();
+    record(api_.cuEventRecord(diverted_, other), "ordering streams");
+  }
+  void wait_for_diverted() override {
+    const Scope scope = enter();
+    busy_ = true;
+    record(api_.cuStreamWaitEvent(stream_, diverted_, 0), "ordering streams");
+  }
 
   void call(const std::function<Result<>(void* stream)>& functions) override {
     const Scope scope = enter();
@@ -192,10 +206,10 @@ class CudaStream final : public DeviceStream {
     if (blocks == 0) return;
     GOSSAMER_CHECK(blocks <= 0x7fffffff, "the kernel exceeds the maximum grid size");
     const Scope scope = enter();
-    busy_ = true;
+    busy_ |= !diversion_;
     void* arguments[] = {const_cast<void*>(argument)};
     record(api_.cuLaunchKernel((*kernels_)[id], static_cast<unsigned>(blocks), 1, 1, kThreadsPerBlock, 1, 1,
-                               0, stream_, arguments, nullptr),
+                               0, diversion_.value_or(stream_), arguments, nullptr),
            "launching a kernel");
   }
 
@@ -232,7 +246,9 @@ class CudaStream final : public DeviceStream {
   std::recursive_mutex mutex_;
   const KernelTable* kernels_ = nullptr;
   StreamHandle stream_ = nullptr;
-  EventHandle mark_ = nullptr;  // for order()
+  EventHandle mark_ = nullptr;             // for order()
+  EventHandle diverted_ = nullptr;         // the end of the last divert()
+  std::optional<StreamHandle> diversion_;  // set during divert()
   EventHandle begin_ = nullptr, end_ = nullptr;
   std::optional<MemoryPool> pool_;
   std::span<std::byte> scratch_[kSlots];

@@ -34,6 +34,16 @@ class DeviceStream : public Stream {
   // Makes future work on `other` wait for all work currently enqueued on this stream.
   virtual void signal_stream(void* other) = 0;
 
+  // Calls `launches`, whose launch() calls go to `other` instead, so that this stream does not wait for
+  // `other`.
+  virtual void divert(void* other, const std::function<void()>& launches) {
+    wait_for_stream(other);
+    launches();
+    signal_stream(other);
+  }
+  // Makes future work on this stream wait for the last divert(). Its stream may have been destroyed.
+  virtual void wait_for_diverted() {}
+
   // Invokes a callback with the underlying cudaStream_t while this stream's device is current, for calling
   // other CUDA libraries. An error from the callback is reported by finish().
   virtual void call(const std::function<Result<>(void* stream)>& functions) = 0;

@@ -130,13 +130,26 @@ Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation)
 
 Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait) {
   const auto guard = lock();
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
   update_guard_->measure(range, offset);
-  const bool deferred = !wait && stream().kind() != MemoryKind::host && !checks_every_step();
-  return deferred ? Result<>() : complete_update_check();
+  return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+}
+
+Result<> DataPlane::check_local_step(const Vector& model) {
+  const auto guard = lock();
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
+  update_guard_->measure_on(model.stream, model.view());
+  return {};
 }
 
 Result<> DataPlane::check_model() {
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
   update_guard_->measure(model_);
+  return complete_update_check();
+}
+
+Result<> DataPlane::complete_all_checks() {
+  update_guard_->collect_diverted();
   return complete_update_check();
 }
 
@@ -146,7 +159,7 @@ Result<> DataPlane::complete_update_check() {
 
 Result<> DataPlane::accept_model(VectorView model, bool trained) {
   const auto guard = lock();
-  GOSSAMER_TRY(complete_update_check());  // an earlier snapshot may still be waiting to be sent
+  GOSSAMER_TRY(complete_all_checks());  // or an earlier bad update would be accepted, too
   return update_guard_->accept(model, trained);
 }
 

@@ -47,15 +47,14 @@ class DataPlane {
   VectorView model() const { return model_; }
   void set_model(VectorView model) { model_ = model; }
 
-  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set or the guard is
-  // calibrating, device memory is checked asynchronously, and the engine returns the error instead of
-  // sending.
+  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
+  // checked asynchronously, and the engine returns the error instead of sending.
   Result<> check_update(VectorView range, std::size_t offset, bool wait);
+  // For a step that sends nothing. Enqueues the check of a device model on the caller's stream.
+  Result<> check_local_step(const Vector& model);
   Result<> accept_model(VectorView model, bool trained);
   // Checks model() and waits for the result. Requires the lock.
   Result<> check_model();
-  // Whether check_update() must be called after every step, even one that sends nothing.
-  bool checks_every_step() const { return update_guard_->calibrating(); }
 
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
@@ -64,6 +63,7 @@ class DataPlane {
 
  private:
   Result<> complete_update_check();
+  Result<> complete_all_checks();
 
   const SessionOptions& options_;
   const SessionWorld& world_;

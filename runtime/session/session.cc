@@ -120,10 +120,12 @@ class PeerSession final : public Session {
     data_.set_model(model.view());
     exchanged_ = false;
     std::optional<StreamGuard> stream;
-    if (!overlaps_on_device() || next_step_exchanges() || data_.checks_every_step()) {
-      if (overlaps_on_device() && next_step_exchanges()) GOSSAMER_TRY(exchange_.wait_until_ready());
+    if (!overlaps_on_device() || next_step_exchanges()) {
+      if (overlaps_on_device()) GOSSAMER_TRY(exchange_.wait_until_ready());
       stream.emplace(data_, model);
       GOSSAMER_TRY(data_.check_update(model.view(), 0, false));
+    } else {
+      GOSSAMER_TRY(data_.check_local_step(model));
     }
     if (exchanges_gradients()) return {};
     GOSSAMER_TRY(layerwise_.require_none_pending());

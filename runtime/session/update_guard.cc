@@ -14,9 +14,8 @@ namespace {
 
 // Two updates, because a warm-up schedule may make the first one tiny.
 constexpr std::uint64_t kCalibrationUpdates = 2;
-// With bf16 and a small learning rate, the largest weights may never change. A GradScaler skips fewer steps.
-constexpr std::uint64_t kCalibrationChecksMax = 32;
 constexpr double kCalibrationGrowth = 1e12;
+constexpr std::size_t kQueuedStepsMax = 64;
 
 Failure rejected_update(const Tensor& tensor, float magnitude, float last) {
   const std::string subject = tensor.name.empty() ? "the model" : fmt::format("'{}'", tensor.name);
@@ -39,63 +38,89 @@ UpdateGuard::UpdateGuard(const Layout& layout, Stream& stream, double max_growth
     : layout_(layout),
       stream_(stream),
       max_growth_(max_growth > 0 ? max_growth : HUGE_VAL),
-      max_bits_(&stream, layout.tensors().size()),
+      capacity_(stream.kind() == MemoryKind::host ? 1 : kQueuedStepsMax),
+      max_bits_(&stream, capacity_ * layout.tensors().size()),
       magnitudes_(max_bits_.size()),
-      history_(max_bits_.size()) {}
+      history_(layout.tensors().size()) {}
 
-void UpdateGuard::measure(VectorView range, std::size_t offset) {
-  measured_ = true;
+// Diverted kernels may still write to the buffer.
+UpdateGuard::~UpdateGuard() { collect_diverted(); }
+
+void UpdateGuard::enqueue(VectorView range, std::size_t offset) {
+  GOSSAMER_CHECK(!full(), "too many unchecked measurements");
+  std::uint32_t* const row = max_bits_.span().data() + row_of(measured_++);
   for (std::size_t i = 0; i < history_.size(); ++i) {
     const Tensor& tensor = layout_.tensors()[i];
     if (tensor.offset >= offset && tensor.offset < offset + range.size())
-      update_max_magnitude(stream_, range.subspan(tensor.offset - offset, tensor.count),
-                           max_bits_.span().data() + i);
+      update_max_magnitude(stream_, range.subspan(tensor.offset - offset, tensor.count), row + i);
   }
 }
 
-Result<> UpdateGuard::collect() {
-  measured_ = false;
-  const std::span<std::uint32_t> bits = max_bits_.span();
-  if (stream_.kind() == MemoryKind::host) {
-    for (std::size_t i = 0; i < bits.size(); ++i)
-      magnitudes_[i] = std::bit_cast<float>(std::exchange(bits[i], 0u));
-    return {};
+void UpdateGuard::measure(VectorView range, std::size_t offset) {
+  collect_diverted();
+  enqueue(range, offset);
+  ready_ = measured_;
+}
+
+void UpdateGuard::measure_on(void* stream, VectorView model) {
+  static_cast<DeviceStream&>(stream_).divert(stream, [&] { enqueue(model, 0); });
+}
+
+void UpdateGuard::collect_diverted() {
+  if (std::exchange(ready_, measured_) < measured_) static_cast<DeviceStream&>(stream_).wait_for_diverted();
+}
+
+// Moves the rows that are ready to `magnitudes_`.
+Result<> UpdateGuard::download() {
+  for (std::uint64_t next = checked_; next < ready_; ++next) {
+    const std::span<std::uint32_t> bits = max_bits_.span().subspan(row_of(next), history_.size());
+    float* const row = magnitudes_.data() + row_of(next);
+    if (stream_.kind() == MemoryKind::host) {
+      for (std::size_t i = 0; i < bits.size(); ++i) row[i] = std::bit_cast<float>(std::exchange(bits[i], 0u));
+    } else {
+      auto& device = static_cast<DeviceStream&>(stream_);
+      device.download(bits.data(), row, bits.size_bytes());
+      device.clear(bits.data(), bits.size_bytes());
+    }
   }
-  auto& device = static_cast<DeviceStream&>(stream_);
-  device.download(bits.data(), magnitudes_.data(), bits.size_bytes());
-  device.clear(bits.data(), bits.size_bytes());
-  return device.finish();
+  return stream_.finish();
 }
 
 Result<> UpdateGuard::accept(VectorView model, bool trained) {
   measure(model);
-  GOSSAMER_TRY(collect());
+  GOSSAMER_TRY(download());
+  const float* const magnitudes = magnitudes_.data() + row_of(checked_++);
   if (trained) calibrating_ = false;
   for (std::size_t i = 0; i < history_.size(); ++i) {
-    history_[i].last = magnitudes_[i];
-    history_[i].scale = std::fmax(history_[i].scale, magnitudes_[i]);  // ignores NaN
+    history_[i].last = magnitudes[i];
+    history_[i].scale = std::fmax(history_[i].scale, magnitudes[i]);  // ignores NaN
   }
   return {};
 }
 
 Result<> UpdateGuard::check(double mixed) {
-  if (!status_ || !measured_) return status_;
-  GOSSAMER_TRY(collect());
+  if (checked_ == ready_) return status_;
+  if (status_) status_ = download();
+  for (; checked_ < ready_; ++checked_)
+    if (status_) status_ = check_step(magnitudes_.data() + row_of(checked_), mixed);
+  return status_;
+}
+
+Result<> UpdateGuard::check_step(const float* magnitudes, double mixed) {
   const bool calibrating = calibrating_;
   const double growth = calibrating ? std::max(max_growth_, kCalibrationGrowth) : max_growth_;
   for (std::size_t i = 0; i < history_.size(); ++i) {
     History& history = history_[i];
-    const float magnitude = magnitudes_[i];
+    const float magnitude = magnitudes[i];
     if (magnitude == 0) continue;  // includes the tensors that were not measured
     // Several corrections may have been applied since the last check, so `mixed` gets a margin.
     const double explained = 4 * mixed;
     const double limit = std::isfinite(magnitude) ? growth * history.scale + explained : history.scale;
-    if (!(magnitude <= limit))
-      return status_ = rejected_update(layout_.tensors()[i], magnitude, history.last);
+    if (!(magnitude <= limit)) return rejected_update(layout_.tensors()[i], magnitude, history.last);
     history.scale = std::clamp<double>(magnitude, history.scale,
                                        calibrating ? limit : std::max(2 * history.scale, explained));
     history.changes += std::exchange(history.last, magnitude) != magnitude;
-    if (history.changes == kCalibrationUpdates || ++history.checks == kCalibrationChecksMax)
+    if (history.changes == kCalibrationUpdates || ++history.checks == kCalibrationStepsMax)
       calibrating_ = false;
   }
   return {};

@@ -4,10 +4,12 @@
 // least 1, so that tensors initialized with zeros can grow. A weight above `max_growth` times the scale is
 // rejected. The scale at most doubles per step, so an explosion that takes several steps is rejected too.
 //
+// On a device, the measurements of several steps are queued and checked later, one by one, so the verdict is
+// the same as on the host.
+//
 // Requires the engine's lock.
 #pragma once
 
-#include <atomic>
 #include <cstdint>
 #include <vector>
 
@@ -20,22 +22,31 @@ namespace gossamer {
 
 class UpdateGuard {
  public:
+  // The most steps in which updates can set the scales; see accept(). With bf16 and a small learning rate,
+  // the largest weights may never change. A GradScaler skips fewer steps than this.
+  static constexpr std::uint64_t kCalibrationStepsMax = 32;
+
   // `layout` and `stream` must outlive the guard. With a `max_growth` of 0, all finite weights are accepted.
   UpdateGuard(const Layout& layout, Stream& stream, double max_growth);
+  ~UpdateGuard();
 
   // Raises the scales to those of weights that were initialized or loaded. A tensor that already contains
   // infinity, such as a mask, may keep it. If the model is not `trained`, its first two updates also set the
   // scales, because the initialization says little about the size of the solution.
+  // REQUIRES: no measurement is queued.
   Result<> accept(VectorView model, bool trained);
 
+  // Whether check() must make room before the next measurement.
+  bool full() const { return measured_ - checked_ == capacity_; }
   // Measures whole tensors, starting at element `offset` of the model. Does not wait for a device.
   void measure(VectorView range, std::size_t offset = 0);
+  // Measures the model on the caller's CUDA stream, so that an exchange in flight does not wait for that
+  // stream. check() ignores the result until the next measure() or collect_diverted().
+  void measure_on(void* stream, VectorView model);
+  void collect_diverted();
   // Waits for the measurements. `mixed` bounds how far a mixing correction has moved any weight, which is not
   // this peer's fault. Errors: diverged, which all later calls repeat.
   Result<> check(double mixed);
-  // Whether updates still set the scales. Until this is false, measure and check every step separately, or a
-  // later jump would count as one of the first updates. Does not require the lock.
-  bool calibrating() const { return calibrating_; }
 
  private:
   struct History {
@@ -45,16 +56,21 @@ class UpdateGuard {
     std::uint64_t checks = 0;
   };
 
-  Result<> collect();
+  std::size_t row_of(std::uint64_t measurement) const { return measurement % capacity_ * history_.size(); }
+  void enqueue(VectorView range, std::size_t offset);
+  Result<> download();
+  Result<> check_step(const float* magnitudes, double mixed);
 
   const Layout& layout_;
   Stream& stream_;
   const double max_growth_;
-  Buffer<std::uint32_t> max_bits_;  // by tensor, since the last collect()
-  std::vector<float> magnitudes_;   // the result of collect()
+  const std::size_t capacity_;      // measurements
+  Buffer<std::uint32_t> max_bits_;  // a ring with one row per measurement and one column per tensor
+  std::vector<float> magnitudes_;   // the same rows after download()
   std::vector<History> history_;
-  bool measured_ = false;
-  std::atomic<bool> calibrating_ = true;
+  // Counts of measurements, in increasing order. The stream is ordered after the `ready_` ones.
+  std::uint64_t checked_ = 0, ready_ = 0, measured_ = 0;
+  bool calibrating_ = true;
   Result<> status_;
 };
 

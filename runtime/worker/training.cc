@@ -298,6 +298,8 @@ bool TrainingPeer::is_lagging() {
 
 Result<> TrainingPeer::average_optimizer_state() {
   GOSSAMER_TRY(wait_pending_buckets());
+  GOSSAMER_TRY(
+      worker_->session().check_model(vector(trainer_->model())));  // a bad update also corrupts the moments
   for (const std::span<float> moment : optimizer_->moments())
     GOSSAMER_TRY(worker_->session().average(vector(moment), vector(moment)));
   return {};

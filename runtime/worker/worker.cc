@@ -13,6 +13,7 @@
 #include "runtime/config/presets.h"
 #include "runtime/monitor/output_dir.h"
 #include "runtime/session/config_fields.h"
+#include "runtime/session/update_guard.h"
 #include "runtime/worker/sketch_queue.h"
 #include "topologies/topology_spec.h"
 
@@ -43,6 +44,10 @@ Result<NodeCounts> combine_slices(const LocalGroup& group, const SessionStats& s
                   "the processes of this node must make the same calls at the same step");
   }
   return others;
+}
+
+bool averages_optimizer_after(const ExchangeOptions& options, std::uint64_t step) {
+  return options.mixing.optimizer_state_every > 0 && step % options.mixing.optimizer_state_every == 0;
 }
 
 }  // namespace
@@ -195,10 +200,7 @@ std::size_t Worker::member_count() const {
 
 double Worker::max_lr_scale() const { return gossamer::max_lr_scale(config_, member_count()); }
 
-bool Worker::optimizer_average_due() const {
-  const std::uint32_t every = config_.mixing.optimizer_state_every;
-  return every > 0 && steps_ % every == 0;
-}
+bool Worker::optimizer_average_due() const { return averages_optimizer_after(config_, steps_); }
 
 // Returns the stream for reading device tensors, ordered after the caller's work.
 Stream* Worker::device_stream() {
@@ -211,6 +213,8 @@ Result<> Worker::step(double lr, double loss) {
   const Duration compute_time = clock_.now() - step_started_;
   Result<> status = exchange(lr);
   if (status) count_step(loss, compute_time);
+  // A bad update also corrupts the optimizer's state.
+  if (status && optimizer_average_due()) status = session_->check_model(model());
   if (status && reporter_->due(steps_) && !stopping()) status = record(lr);
   if (status) status = poll();
   if (!status && can_rejoin(status.error())) status = rejoin(status.error());
@@ -225,7 +229,8 @@ bool Worker::blocks_stop() const {
 }
 
 bool Worker::next_step_reads_model() const {
-  return session_->next_step_exchanges() || reporter_->due(steps_ + 1) || elastic();
+  return session_->next_step_exchanges() || reporter_->due(steps_ + 1) || elastic() ||
+         averages_optimizer_after(config_, steps_ + 1) || steps_ < UpdateGuard::kCalibrationStepsMax;
 }
 
 Result<> Worker::exchange(double lr) {

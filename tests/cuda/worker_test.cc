@@ -256,6 +256,20 @@ TEST(OverlappedStep, RoundDoesNotWaitForNextStep) {
     });
 }
 
+// The weight check of a local step must not put the round in flight behind that step's kernels.
+TEST(OverlappedStep, RoundDoesNotWaitForLocalSteps) {
+  const Job job{.settings = {{"overlap", "delayed"}, {"synchronization.local_steps", "4"}}};
+  run_job(job, "staged", [](Trainer& trainer) -> Result<> {
+    Session& session = trainer.worker.session();
+    const Vector model = trainer.model();
+    fake_cuda::set_stalled(trainer.handle);
+    for (int step = 0; step < 3; ++step) GOSSAMER_TRY(session.exchange(model, 0.1));
+    const auto status = session.wait([&] { return session.stats().rounds == 1; });
+    fake_cuda::set_stalled(nullptr);
+    return status;
+  });
+}
+
 // Checks the table in docs/gpu.md.
 TEST(DirectBlockingStep, SynchronizesAsDocumented) {
   for (const auto& [algorithm, limit] : {std::pair("d-psgd", 3u), {"choco-sgd", 7u}, {"all-reduce", 22u}}) {

@@ -4,7 +4,19 @@ import json
 
 import pytest
 import torch
-from training import LAYERWISE, assert_identical, flat, join, mlp, raises, rank, sgd, train
+from training import (
+    LAYERWISE,
+    assert_identical,
+    flat,
+    join,
+    loss_of,
+    mlp,
+    raises,
+    rank,
+    scalar_model,
+    sgd,
+    train,
+)
 
 import gossamer
 from gossamer import _communicator, _losses, launch
@@ -107,6 +119,76 @@ def test_bad_update_is_not_sent(algorithm, overlap, local_steps, dtype):
         return flat(model).abs().max().item() < 10
 
     assert launch(run, 2) == [True, False]
+
+
+LOCAL_STEPS = {"overlap": "delayed", "synchronization": {"local_steps": 4}}
+
+
+def corrupt_step(model, optimizer):
+    """Takes a step with a huge gradient on rank 1."""
+    optimizer.zero_grad()
+    loss_of(model, 0).backward()
+    model[0].bias.grad[0] += 1e8 * (rank() == 1)
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+@pytest.mark.parametrize("event", ["reanchor", "load", "optimizer_state"])
+def test_bad_local_step_does_not_escape(event):
+    def run():
+        use_fake_device()
+        model = mlp()
+        optimizer = sgd(model, momentum=0.9)
+        mixing = {"optimizer_state_every": int(event == "optimizer_state")}
+        with (
+            raises("'0.bias' jumped"),
+            join(model, optimizer, "d-psgd", mixing=mixing, **LOCAL_STEPS) as gossip,
+        ):
+            train(model, optimizer, 8)
+            corrupt_step(model, optimizer)
+            if event == "reanchor":
+                gossip.reanchor()
+            elif event == "load":
+                model[2].load_state_dict(mlp(5)[2].state_dict())
+            train(model, optimizer, 12)
+        return flat(model).abs().max().item() < 10
+
+    assert launch(run, 2) == [True, False]
+
+
+@pytest.mark.parametrize("on_device", [False, True])
+@pytest.mark.parametrize("algorithm", ["diloco", "choco-sgd"])
+def test_jump_in_16_bit_model_before_first_exchange(on_device, algorithm):
+    def run():
+        if on_device:
+            use_fake_device()
+        model = mlp().bfloat16()
+        optimizer = sgd(model)
+        settings = {"synchronization": {"local_steps": 8}, "report": {"interval_steps": 100}}
+        with raises("'0.bias' jumped"), join(model, optimizer, algorithm, **settings):
+            train(model, optimizer, 5)
+            corrupt_step(model, optimizer)
+            train(model, optimizer, 20)
+        return flat(model).abs().max().item() < 10
+
+    assert launch(run, 2) == [True, False]
+
+
+@pytest.mark.parametrize("overlap", ["none", "delayed"])
+def test_steady_growth_between_rare_exchanges_matches_host(overlap):
+    def run(on_device):
+        if on_device:
+            use_fake_device()
+        model = scalar_model()
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", overlap=overlap, synchronization={"local_steps": 90}):
+            for step in range(200):
+                optimizer.param_groups[0]["lr"] = 0.01 * min(1, (step + 1) / 100)
+                model.weight.grad = model.weight.detach() - 5000
+                optimizer.step()
+        return flat(model)
+
+    assert_identical(launch(run, 2, True), launch(run, 2, False))
 
 
 @pytest.mark.parametrize("before_step", [True, False])

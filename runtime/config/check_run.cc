@@ -274,22 +274,26 @@ Result<> check_connected(const Topology& topology) {
 
 // Whether the algorithm multiplies the models by the mixing matrices alone, without damping or exact
 // averages.
-bool relies_on_weights(const ExchangeOptions& run) {
+bool relies_on_weights(const ExchangeOptions& run, const Compressor& compressor) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
-  return algorithm && algorithm->weights != Weights::any && !algorithm->step_size &&
-         run.synchronization.mode == Synchronization::sync && run.synchronization.average_every == 0;
+  if (!algorithm || (algorithm->step_size && step_size(run, compressor, Layout::flat(4096)) < 1))
+    return false;
+  return algorithm->weights != Weights::any && run.synchronization.mode == Synchronization::sync &&
+         run.synchronization.average_every == 0;
 }
 
 // Rejects a connected graph on which the models oscillate or diverge, such as an even ring without self
 // weights. Positive weights on all edges and self-loops rule that out without a spectral analysis.
 Result<> check_reaches_consensus(const Topology& topology) {
-  constexpr std::size_t kWorkMax = 4096;  // peers times rounds
+  constexpr std::size_t kEdgesMax = 1'000'000;  // per period; larger graphs would delay the start
   const std::size_t peers = topology.peer_count(), period = topology.period();
-  if (peers == 1 || period == 0 || period > kWorkMax / peers) return {};
+  if (peers == 1 || period == 0 || topology.properties().second_modulus.value_or(1) < 1 - 1e-9) return {};
   bool positive = true;
+  std::size_t edge_count = 0;
   for (Round round = 0; round < period; ++round)
     for (PeerId self = 0; self < peers; ++self) {
       const Neighbourhood edges = topology.at(round, self);
+      if ((edge_count += 1 + edges.in.size()) > kEdgesMax) return {};
       positive &= edges.self_weight > 0 &&
                   std::ranges::all_of(edges.in, [](const Edge& edge) { return edge.weight > 0; });
     }
@@ -359,7 +363,7 @@ Result<> check_exchange(const ExchangeOptions& run) {
     GOSSAMER_TRY(check_mixing(run, mixer->traits()));
     if (mixer->traits().uses_graph) GOSSAMER_TRY(check_connected(*topology));
   }
-  return relies_on_weights(run) ? check_reaches_consensus(*topology) : Result<>();
+  return relies_on_weights(run, *compressor) ? check_reaches_consensus(*topology) : Result<>();
 }
 
 Result<> check_slices(const ExchangeOptions& run) {

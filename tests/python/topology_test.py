@@ -199,6 +199,8 @@ ONE_WAY_PATH = nx.path_graph(4, nx.DiGraph)
     ("algorithm", "topology", "message"),
     [
         ("d-psgd", EVEN_RING, "never reach consensus"),
+        ("d-psgd", [EVEN_RING] * 1100, "never reach consensus"),
+        ("choco-sgd", EVEN_RING, "never reach consensus"),
         ("sgp", EVEN_RING, "never reach consensus"),
         ("d-psgd", [EVEN_RING, np.eye(4), EVEN_RING], "never reach consensus"),
         ("sgp", ONE_WAY_PATH, "no path from peer 1 to peer 0"),
@@ -208,7 +210,8 @@ ONE_WAY_PATH = nx.path_graph(4, nx.DiGraph)
 def test_rejects_graph_without_consensus(algorithm, topology, message):
     def run():
         with pytest.raises(gossamer.ConfigError, match=message):
-            gossamer.Session(np.zeros(1, np.float32), algorithm=algorithm, topology=topology, out=None)
+            settings = {"algorithm": algorithm, "topology": topology, "compression": None}
+            gossamer.Session(np.zeros(1, np.float32), out=None, **settings)
 
     gossamer.launch(run, 4)
 
@@ -217,6 +220,7 @@ def test_rejects_graph_without_consensus(algorithm, topology, message):
     ("matrix", "settings"),
     [
         ((1 - np.eye(4)) / 3, {"algorithm": "d-psgd"}),
+        (EVEN_RING, {"algorithm": "choco-sgd", "mixing": {"step_size": 0.5}}),
         (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"average_every": 5}}),
         (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"mode": "stale", "stale": 1}}),
     ],

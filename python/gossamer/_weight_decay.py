@@ -35,6 +35,8 @@ def find_weight_decays(optimizer: Optimizer, indices: list[int]) -> dict[int, We
 
     Third-party optimizers have no common flag for this, so scratch instances take a few steps.
     """
+    if _keeps_decay_elsewhere(optimizer):
+        return None
     by_flags: dict[frozenset[tuple[str, Any]], WeightDecay] = {}
     decays = {}
     for index in indices:
@@ -59,12 +61,41 @@ def _find(optimizer: Optimizer, group: dict[str, Any]) -> WeightDecay | None:
 def _may_change_decay(kind: type) -> bool:
     """Returns False for a subclass that only wraps ``step()``. It is not probed, as it may have side effects."""
     for name, method in vars(kind).items():
-        code = getattr(inspect.unwrap(method), "__code__", None) if callable(method) else None
-        if code is None or name == "__init__" or method.__module__.startswith("torch.optim."):
-            continue
-        if "weight_decay" in code.co_consts or (name == "step" and "step" not in code.co_names):
-            return True
+        if name != "__init__" and inspect.isfunction(method) and not _is_from_torch(method):
+            words = _words_of(method, set())
+            if "weight_decay" in words or (name == "step" and "step" not in words):
+                return True
     return False
+
+
+def _words_of(function: Any, visited: set[Any]) -> set[Any]:
+    """Returns the names and constants in a function, and in the global functions that it refers to."""
+    function, words = inspect.unwrap(function), set[Any]()
+    if function in visited or not inspect.isfunction(function) or _is_from_torch(function):
+        return words
+    visited.add(function)
+    codes = [function.__code__]
+    for code in codes:
+        words.update(code.co_names, code.co_consts)
+        codes += filter(inspect.iscode, code.co_consts)
+    helpers = [function.__globals__.get(word) for word in words]
+    return words.union(*(_words_of(helper, visited) for helper in helpers if inspect.isfunction(helper)))
+
+
+def _is_from_torch(value: Any) -> bool:
+    return (value.__module__ or "").startswith("torch.")
+
+
+def _keeps_decay_elsewhere(optimizer: Optimizer) -> bool:
+    """Returns whether the decay is stored where the multiplier cannot compensate for it."""
+    if any(group.get("weight_decay") for group in optimizer.param_groups):
+        return False
+    values = [
+        place.get(key)
+        for place in (vars(optimizer), *optimizer.param_groups)
+        for key in ("weight_decay", "wd")
+    ]
+    return any(isinstance(value, float) and value != 0 for value in values)
 
 
 def _probe(optimizer: Optimizer, group: dict[str, Any]) -> WeightDecay | None:
@@ -91,7 +122,10 @@ def _classify(step: Callable[..., Tensor], weight: Tensor) -> WeightDecay | None
         or (update - step(_PROBE_LR, _PROBE_DECAY, 1 + _PROBE_DECAY)).norm() < 0.01 * decay.norm()
     ):
         return WeightDecay()
-    power = 1 + math.log2(measure(2 * _PROBE_LR)[2] / share)
+    faster, _, faster_share = measure(2 * _PROBE_LR)
+    if torch.equal(faster, update):  # the optimizer derives its own rate, as with Adafactor's relative_step
+        return WeightDecay()
+    power = 1 + math.log2(faster_share / share)
     like_adamw = torch.allclose(decay, _PROBE_LR * _PROBE_DECAY * weight, rtol=0.05)
     return WeightDecay(round(power), like_adamw) if abs(power - round(power)) < 0.25 else None
 

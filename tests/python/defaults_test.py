@@ -265,6 +265,50 @@ def test_subclass_that_cannot_be_probed(base):
         train(model, optimizer, 1)
 
 
+def take_decay(group):
+    decay, group["weight_decay"] = group["weight_decay"], 0
+    group["params"][0].data.mul_(1 - group["lr"] * decay)
+    return decay
+
+
+def put_decay(group, decay):
+    group["weight_decay"] = decay
+
+
+def test_keeps_weight_decay_that_a_helper_decouples():
+    class Decoupled(torch.optim.Adam):
+        def step(self):
+            decays = [take_decay(group) for group in self.param_groups]
+            super().step()
+            list(map(put_decay, self.param_groups, decays))
+
+    assert_keeps_weight_decay(Decoupled)
+
+
+@pytest.mark.parametrize("in_group", [False, True])
+def test_rejects_scaling_with_decay_under_another_name(in_group):
+    model = mlp()
+    optimizer = Lion(model.parameters(), lr=0.01)
+    (optimizer.param_groups[0] if in_group else vars(optimizer))["wd" if in_group else "weight_decay"] = 0.1
+    with raises("unknown form of weight decay"), join(model, optimizer, lr_scale=2):
+        train(model, optimizer, 1)
+
+
+def test_keeps_weight_decay_of_optimizer_that_ignores_lr():
+    class RelativeLion(Lion):
+        def step(self):
+            for group in self.param_groups:
+                for parameter in group["params"]:
+                    parameter.data -= 0.01 * (parameter.grad.sign() + group["weight_decay"] * parameter.data)
+
+    model = scalar_model(1.0)
+    optimizer = RelativeLion(model.parameters(), lr=0.5, weight_decay=0.1)
+    with join(model, optimizer, lr_scale=2):
+        model.weight.grad = torch.zeros(1, 1)
+        optimizer.step()
+    assert_close(model.weight.item(), 0.999)
+
+
 def test_probes_once_for_groups_with_equal_flags():
     def instances(groups):
         created = []

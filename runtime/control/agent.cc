@@ -8,6 +8,17 @@ namespace gossamer::control {
 
 using boost::system::error_code;
 
+namespace {
+
+bool any_member_finished(const MemberTable& members) {
+  for (PeerId rank = 0; rank < members.size(); ++rank)
+    if (const wire::Departure* departure = members.log().departure(rank))
+      if (departure->kind() == wire::Departure::LEFT) return true;
+  return false;
+}
+
+}  // namespace
+
 ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox,
                            SendWindow& send_window)
     : io_(io),
@@ -102,10 +113,12 @@ void ControlAgent::on_first_frame(Link& link, const wire::Frame& frame) {
       return send_rejection(link, wire::Rejection::MOVED, "another process now listens on this port");
   } else if (frame.has_join()) {
     if (options_.elastic) return rejoin_.on_join(link, frame.join(), rendezvous_.request());
-    if (members_.in_run())
-      return links_.reject(
-          link, wire::Rejection::STARTED,
-          fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
+    // A script may start its next run while this peer is still leaving, so the client must retry.
+    if (!members_.active() || any_member_finished(members_))
+      return send_rejection(link, wire::Rejection::NOT_IN_RUN, "the previous run is still shutting down");
+    return links_.reject(
+        link, wire::Rejection::STARTED,
+        fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
   } else {
     return links_.reject(link, wire::Rejection::MALFORMED, "the first message is neither Join nor Hello");
   }

@@ -249,6 +249,25 @@ INSTANTIATE_TEST_SUITE_P(
                  Errc::invalid_argument, "rank 7 does not exist in a run of 3 peers"}),
     [](const auto& info) { return info.param.label; });
 
+TEST(Join, WaitsForCoordinatorToLeavePreviousRun) {
+  Peers run(2);
+  const std::string address = run[0].address();
+  ASSERT_TRUE(run[1].leave(kTestTimeout));
+  auto early = Control::start(test_options(2, 1, address), run.log).value();
+  in_parallel(2, [&](std::size_t i) {
+    if (i == 1) {
+      const auto roster = early->join("");
+      EXPECT_TRUE(roster) << error_of(roster);
+      return;
+    }
+    std::this_thread::sleep_for(200ms);  // lets the early peer reach the old coordinator
+    ASSERT_TRUE(run[0].leave(kTestTimeout));
+    run.kill(0);
+    const auto roster = run.restart(0, address);
+    EXPECT_TRUE(roster) << error_of(roster);
+  });
+}
+
 TEST(Join, RejectsLatePeer) {
   Peers run(2);
   auto late = Control::start(test_options(2, 1, run[1].address()), run.log);

@@ -1,6 +1,9 @@
 #include "gossip/algorithms.h"
 
 #include <fmt/format.h>
+#include <algorithm>
+#include <cmath>
+#include <utility>
 
 #include "gossip/requirements.h"
 
@@ -16,7 +19,16 @@ bool is_lossy(CodecId codec) {
 }
 
 bool is_complete(const Topology& topology) {
-  return topology.period() == 1 && topology.properties().degree == topology.peer_count() - 1;
+  const std::size_t peers = topology.peer_count();
+  if (topology.period() != 1) return false;
+  if (const auto degree = topology.properties().degree) return *degree == peers - 1;
+  const auto is_uniform = [peers](const Edge& edge) {
+    return std::abs(edge.weight * static_cast<double>(peers) - 1) < 1e-5;
+  };
+  for (PeerId self = 0; self < peers; ++self)
+    if (std::cmp_not_equal(std::ranges::count_if(topology.at(0, self).in, is_uniform), peers - 1))
+      return false;
+  return true;
 }
 
 std::span<const Algorithm> algorithms() {

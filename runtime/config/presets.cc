@@ -111,6 +111,15 @@ bool overlaps_by_default(const ExchangeOptions& options) {
 
 std::optional<std::string> describe_default(const ExchangeOptions& options) {
   const auto& schedule = options.topology.schedule;
+  if (options.algorithm == "diloco" && options.topology.peers > 1) {
+    const auto topology = make_topology(options.topology);
+    return fmt::format(
+        "using diloco over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
+        "outer.momentum: {:g}, overlap: {})",
+        topology && is_complete(**topology) ? "all-reduce" : "gossip", options.topology.peers,
+        options.synchronization.local_steps, name(options.compression.codec), options.outer.lr,
+        options.outer.momentum, name(options.overlap));
+  }
   if (options.algorithm != ExchangeOptions{}.algorithm || options.compression.codec != kDefaultCodec ||
       schedule.size() != 1 || schedule.front().family != kDefaultFamily || options.topology.peers == 1)
     return std::nullopt;

@@ -42,7 +42,7 @@ void apply_default_preset(ExchangeOptions& options);
 std::uint32_t default_hops(const ExchangeOptions& options);
 bool overlaps_by_default(const ExchangeOptions& options);
 
-// Describes the settings in one line if they use the default's algorithm, graph and codec.
+// Describes the settings in one line if they use DiLoCo, or the default's algorithm, graph and codec.
 std::optional<std::string> describe_default(const ExchangeOptions& options);
 
 }  // namespace gossamer

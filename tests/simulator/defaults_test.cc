@@ -38,6 +38,17 @@ TEST(Defaults, DependOnPeerCount) {
             "overlap: none)");
 }
 
+TEST(Defaults, DilocoUsesAllReduceOnAnyCompleteGraph) {
+  for (const char* yaml :
+       {"algorithm: diloco", "algorithm: diloco\ntopology: {edges: [[0, 1], [0, 2], [1, 2]]}",
+        "algorithm: diloco\ntopology: {schedule: [{edges: [[0, 1], [0, 2], [1, 2]]}]}"})
+    EXPECT_EQ(describe_default(default_run(3, yaml)),
+              "using diloco over all-reduce on 3 peers (synchronization.local_steps: 12, compression: int4, "
+              "outer.lr: 1, outer.momentum: 0.8, overlap: none)");
+  EXPECT_TRUE(describe_default(default_run(3, "algorithm: diloco\ntopology: {family: path}"))
+                  ->starts_with("using diloco over gossip"));
+}
+
 TEST(Defaults, YieldToExplicitSettings) {
   for (const char* yaml : {"algorithm: d-psgd", "topology: {family: ring}"})
     for (const std::size_t peers : {4, 12}) {

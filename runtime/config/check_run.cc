@@ -91,7 +91,8 @@ Result<> check_wrappers(const ExchangeOptions& run, const MixerTraits& traits) {
                                                    : "synchronization.local_sgd_start_step",
                   "every step already ends with an exchange", "use synchronization.local_steps > 1");
   if (run.outer.nesterov && run.outer.momentum == 0)
-    return reject("outer.nesterov", "the outer momentum is 0", "use outer.momentum > 0");
+    return reject("outer.nesterov", "the outer momentum is 0",
+                  "use outer.momentum > 0 or outer.nesterov: false");
   if (run.ratio_warmup > 0 && synchronization.mode != Synchronization::sync)
     return reject("compression.warmup", "both ends of an edge must be in the same round",
                   "use synchronization: {mode: sync}");

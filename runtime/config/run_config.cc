@@ -299,8 +299,9 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
       return fail(Errc::invalid_argument,
                   fmt::format("{0}={1}: this key belongs in a section; use {2}={{'{0}': {1}}}", key, value,
                               section_of(*inside)));
-    GOSSAMER_TRY(
-        document.set(key, expand_argument(key, value), fmt::format("{}={}", key, value), kFromProgram));
+    // Errors start with their origin, and a whole edge list would bury the reason.
+    const std::string source = fmt::format("{}={:.80}{}", key, value, value.size() > 80 ? "..." : "");
+    GOSSAMER_TRY(document.set(key, expand_argument(key, value), source, kFromProgram));
   }
   const Environment environment = overrides.environment ? *overrides.environment : process_environment();
   for (const std::string& key : environment_keys())

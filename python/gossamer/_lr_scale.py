@@ -31,7 +31,8 @@ from .errors import ConfigError
 # Each sampled tensor outside the flat array costs three kernel launches per step.
 _GROUP_TENSORS = 16  # the most to sample from one parameter group
 _OPTIMIZER_TENSORS = 64  # divided among the groups, which get at least one each
-_ADAPTIVE_NAMES = ("adafactor", "lion", "muon", "rmsprop")  # Adam variants are recognized by their betas
+# Adam variants are recognized by their betas.
+_ADAPTIVE_NAMES = ("adafactor", "adagrad", "lion", "muon", "rmsprop")
 
 
 class _Measurement:
@@ -171,8 +172,8 @@ class LrScale:
         """Rejects an explicit multiplier that would have no effect."""
         if self._setting not in ("auto", 1) and not any(map(_is_adaptive, optimizers)):
             raise ConfigError(
-                "lr_scale only applies to Adam variants, Adafactor, Lion, Muon and RMSprop with an explicit "
-                "learning rate; change the learning rate instead"
+                "lr_scale only applies to Adam variants, Adafactor, Adagrad, Lion, Muon and RMSprop "
+                "with an explicit learning rate; change the learning rate instead"
             )
 
     def apply(self, optimizer: Optimizer) -> None:
@@ -180,7 +181,12 @@ class LrScale:
         limit = self._comm.peer.worker.max_lr_scale if self._setting == "auto" else self._setting
         if limit == 1:
             self.value = 1.0
-        if limit == 1 or optimizer in self._disabled or not _is_adaptive(optimizer):
+        if limit == 1 or optimizer in self._disabled:
+            return
+        if not _is_adaptive(optimizer):
+            if self._setting == "auto" and not _is_named(type(optimizer), "sgd"):
+                cause = f"{type(optimizer).__name__} is neither SGD nor a known adaptive optimizer with a learning rate"
+                self._disable(optimizer, cause, "retune the learning rate and pass lr_scale=1", fatal=False)
             return
         decays = self._decays.setdefault(optimizer, {})
         new = [

@@ -68,7 +68,7 @@ def distance_moved(kind, signal, noise, lr, distributed):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "RMSprop", "Lion"])
+@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "Adagrad", "RMSprop", "Lion"])
 @pytest.mark.parametrize("signal, noise, lr", [(0, 1, 3e-3), (1, 0.01, 2e-5)], ids=["noisy", "fine-tuning"])
 def test_moves_as_far_as_ddp(name, signal, noise, lr):
     """A fixed multiplier is off by a factor of 2 in one of the two cases."""
@@ -359,6 +359,17 @@ def test_unknown_weight_decay_disables_the_measured_multiplier():
         with join(model, optimizer) as gossip, pytest.warns(UserWarning, match="multiplier is disabled"):
             train(model, optimizer, 40)
             return gossip.metrics()["lr_scale"]
+
+    assert launch(run, 2) == [1, 1]
+
+
+def test_warns_about_unrecognized_optimizer():
+    def run():
+        model = mlp()
+        optimizer = torch.optim.Rprop(model.parameters())
+        with join(model, optimizer), pytest.warns(UserWarning, match="Rprop is neither SGD nor") as caught:
+            train(model, optimizer, 3)
+        return sum("Rprop" in str(warning.message) for warning in caught)
 
     assert launch(run, 2) == [1, 1]
 

@@ -185,7 +185,7 @@ class LrScale:
             return
         if not _is_adaptive(optimizer):
             if self._setting == "auto" and not _is_named(type(optimizer), "sgd"):
-                cause = f"{type(optimizer).__name__} is neither SGD nor a known adaptive optimizer with a learning rate"
+                cause = f"{type(optimizer).__name__} is neither SGD nor a known adaptive optimizer with an lr"
                 self._disable(optimizer, cause, "retune the learning rate and pass lr_scale=1", fatal=False)
             return
         decays = self._decays.setdefault(optimizer, {})
@@ -327,9 +327,8 @@ def _is_named(kind: type, *names: str) -> bool:
 
 def _gradient_momentum(optimizer: Optimizer, group: dict[str, Any]) -> float | None:
     """Returns the momentum of an optimizer that is known to normalize single gradients, or else None."""
-    if _is_named(type(optimizer), "lion", "muon") or not _is_named(
-        type(optimizer), "adam", "adafactor", "rmsprop"
-    ):
+    kind = type(optimizer)
+    if _is_named(kind, "lion", "muon") or not _is_named(kind, "adam", "adafactor", "rmsprop"):
         return None
     return float(
         (group["betas"][0] if group.get("betas") else group.get("beta1") or group.get("momentum")) or 0

@@ -7,7 +7,6 @@ the result. See "Adaptive optimizers" in docs/algorithms.md.
 import bisect
 import collections
 import contextlib
-import functools
 import itertools
 import math
 import random
@@ -184,7 +183,7 @@ class LrScale:
         if limit == 1 or optimizer in self._disabled:
             return
         if not _is_adaptive(optimizer):
-            if self._setting == "auto" and not _is_named(type(optimizer), "sgd"):
+            if self._setting == "auto" and not _is_named(optimizer, "sgd"):
                 cause = f"{type(optimizer).__name__} is neither SGD nor a known adaptive optimizer with an lr"
                 self._disable(optimizer, cause, "retune the learning rate and pass lr_scale=1", fatal=False)
             return
@@ -319,16 +318,14 @@ def _measurement_name(optimizer: Optimizer, positions: list[int]) -> str:
     return f"{type(optimizer).__name__}/{positions[0]}"
 
 
-@functools.lru_cache  # called several times per group and step
-def _is_named(kind: type, *names: str) -> bool:
-    classes = " ".join(base.__name__ for base in kind.__mro__).lower()
+def _is_named(optimizer: Optimizer, *names: str) -> bool:
+    classes = " ".join(kind.__name__ for kind in type(optimizer).__mro__).lower()
     return any(name in classes for name in names)
 
 
 def _gradient_momentum(optimizer: Optimizer, group: dict[str, Any]) -> float | None:
     """Returns the momentum of an optimizer that is known to normalize single gradients, or else None."""
-    kind = type(optimizer)
-    if _is_named(kind, "lion", "muon") or not _is_named(kind, "adam", "adafactor", "rmsprop"):
+    if _is_named(optimizer, "lion", "muon") or not _is_named(optimizer, "adam", "adafactor", "rmsprop"):
         return None
     return float(
         (group["betas"][0] if group.get("betas") else group.get("beta1") or group.get("momentum")) or 0
@@ -340,7 +337,7 @@ def _has_adam_options(group: dict[str, Any]) -> bool:
 
 
 def _is_adaptive(optimizer: Optimizer) -> bool:
-    known = _is_named(type(optimizer), *_ADAPTIVE_NAMES)
+    known = _is_named(optimizer, *_ADAPTIVE_NAMES)
     return all(
         (known or _has_adam_options(group)) and group.get("lr") is not None
         for group in optimizer.param_groups

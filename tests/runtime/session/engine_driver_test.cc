@@ -71,6 +71,8 @@ TEST(EngineDriver, LockExcludesBackgroundThread) {
     ASSERT_FALSE(fabric->visited()) << "in turn " << turn;
     std::this_thread::sleep_for(std::chrono::microseconds(200));
     ASSERT_FALSE(fabric->visited()) << "a little later in turn " << turn;
+    guard.unlock();
+    std::this_thread::sleep_for(std::chrono::microseconds(200));  // the mutex is not fair
   }
 }
 

@@ -62,7 +62,8 @@ def simulated_step_time(
     """Returns the mean step time in seconds of a simulated run."""
     config = method | {
         "base": str(TASK),
-        "trainer": {"hidden": [16], "steps": STEPS, "batch_size": 1},
+        # A smaller model could not be split into enough chunks to emulate streaming.
+        "trainer": {"hidden": [64], "steps": STEPS, "batch_size": 1},
         "report": {"interval_steps": STEPS},
         "timeouts": {"stall": "10 min"},
     }

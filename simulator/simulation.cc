@@ -309,7 +309,7 @@ Result<> Simulation::enlarge(const Layout& layout) {
   // can compete for a NIC, which whole models would exaggerate.
   const bool rounds_compete =
       max_open_rounds(run_) > 1 ||
-      (topology_->period() == 0 && run_.synchronization.mode == Synchronization::sync);
+      (topology_->period() != 1 && run_.synchronization.mode == Synchronization::sync);
   if (rounds_compete)
     run_.buffer_mib = static_cast<double>(buffer_budget(run_, large.size() * sizeof(float))) / (1 << 20);
   run_.buffer_mib /= size;  // match the large model's chunk count; 0 stays automatic

@@ -129,6 +129,18 @@ TEST(LongStreaming, CompetingRoundsAreAsFastAsSgp) {
   EXPECT_LE(equidyn, 1.05 * sgp);
 }
 
+// Unchunked, the payloads of peers that are ahead would delay their receivers more in every round.
+TEST(LongStreaming, PeriodicScheduleRunsAtLineRate) {
+  sim::SimulationSetup setup{.run = small_run("d-psgd", "one-peer-exponential", 32, 24), .check = false};
+  setup.run.trainer.task.dimension = 1280;
+  setup.run.mixing.hops = 2;
+  setup.network =
+      sim::parse_network("{card_bandwidth: 100 Mbit/s, as_if: {parameters: 25.6 M, compute: 100 ms}}", "test")
+          .value();
+  const double ideal = 24 * (0.1 + 2 * 25.6e6 * 32 / 100e6);
+  EXPECT_NEAR(must_simulate(setup).seconds / ideal, 1.05, 0.05);
+}
+
 // Counts the chunks that arrive from rank 2 in each round.
 class ChunkCounter final : public testing_support::ForwardingMixer {
  public:

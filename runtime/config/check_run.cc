@@ -275,11 +275,12 @@ Result<> check_connected(const Topology& topology) {
 
 // Whether the algorithm multiplies the models by the mixing matrices alone, without damping or exact
 // averages.
+// The damping of stale rounds only offsets their delay, so it does not count.
 bool relies_on_weights(const ExchangeOptions& run, const Compressor& compressor) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (!algorithm || (algorithm->step_size && step_size(run, compressor, Layout::flat(4096)) < 1))
     return false;
-  return algorithm->weights != Weights::any && run.synchronization.mode == Synchronization::sync &&
+  return algorithm->weights != Weights::any && run.synchronization.mode != Synchronization::async &&
          run.synchronization.average_every == 0;
 }
 

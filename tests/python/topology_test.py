@@ -222,7 +222,6 @@ def test_rejects_graph_without_consensus(algorithm, topology, message):
         ((1 - np.eye(4)) / 3, {"algorithm": "d-psgd"}),
         (EVEN_RING, {"algorithm": "choco-sgd", "mixing": {"step_size": 0.5}}),
         (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"average_every": 5}}),
-        (EVEN_RING, {"algorithm": "d-psgd", "synchronization": {"mode": "stale", "stale": 1}}),
     ],
 )
 def test_reaches_consensus_without_self_weights(matrix, settings):
@@ -237,3 +236,12 @@ def test_reaches_consensus_without_self_weights(matrix, settings):
         return mixed
 
     assert_close(gossamer.launch(run, 4), [1.5] * 4, 1e-3)
+
+
+def test_rejects_oscillation_with_stale_rounds():
+    def run():
+        with pytest.raises(gossamer.ConfigError, match="never reach consensus"):
+            settings = {"topology": EVEN_RING, "synchronization": {"mode": "stale"}}
+            gossamer.Session(np.zeros(1, np.float32), out=None, **settings)
+
+    gossamer.launch(run, 4)

@@ -8,17 +8,6 @@ namespace gossamer::control {
 
 using boost::system::error_code;
 
-namespace {
-
-bool any_member_finished(const MemberTable& members) {
-  for (PeerId rank = 0; rank < members.size(); ++rank)
-    if (const wire::Departure* departure = members.log().departure(rank))
-      if (departure->kind() == wire::Departure::LEFT) return true;
-  return false;
-}
-
-}  // namespace
-
 ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox,
                            SendWindow& send_window)
     : io_(io),
@@ -114,7 +103,7 @@ void ControlAgent::on_first_frame(Link& link, const wire::Frame& frame) {
   } else if (frame.has_join()) {
     if (options_.elastic) return rejoin_.on_join(link, frame.join(), rendezvous_.request());
     // A script may start its next run while this peer is still leaving, so the client must retry.
-    if (!members_.active() || any_member_finished(members_))
+    if (!members_.active() || reporter_.run_ended())
       return send_rejection(link, wire::Rejection::NOT_IN_RUN, "the previous run is still shutting down");
     return links_.reject(
         link, wire::Rejection::STARTED,

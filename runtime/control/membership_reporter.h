@@ -24,6 +24,8 @@ class MembershipReporter {
   void report_left();
   void report_evicted(const std::string& reason);
   Result<> status() const { return mailbox_.membership_status(); }
+  // Whether a member has left at the end of the run.
+  bool run_ended() const { return mailbox_.run_ended(); }
 
  private:
   Roster::Entry make_entry(PeerId rank) const;

@@ -69,7 +69,7 @@ Result<> Worker::join() {
   };
   reporter_ = std::make_unique<Reporter>(config_, *topology_, full_layout_, options_.reporter, clock_, log_);
   GOSSAMER_TRY(connect());
-  if (const auto choice = describe_default(config_); choice && is_root()) log_.info("{}", *choice);
+  if (const auto choice = is_root() ? describe_default(config_) : std::nullopt) log_.info("{}", *choice);
   if (options_.session.device) {
     GOSSAMER_TRY_ASSIGN(device_stream_,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));

@@ -109,9 +109,6 @@ class OptimizerSet:
         """Returns the positions of the optimizer's parameters in the flat vector."""
         return self._comm.flat.positions(parameters_of(optimizer))
 
-    def trains_model(self, optimizer: Optimizer) -> bool:
-        return any(id(p) in self._index for group in optimizer.param_groups for p in group["params"])
-
     def by_name(self) -> dict[str, Optimizer]:
         """Returns the optimizers under names that are stable across restarts."""
         named: dict[str, Optimizer] = {}
@@ -256,8 +253,7 @@ class StepHooks:
             reject_ddp_wrappers(self._flat.model, self._comm.node)
             self._first_backward = False
         self.batch_check.observe(self._flat.parameters[index].grad)
-        if self._reducer.collects_in_backward:
-            self._reducer.gradient_ready(index, self._should_sync())
+        self._reducer.gradient_ready(index, self._should_sync())
 
     def _on_backward_end(self, indices: set[int]) -> None:
         self._reduced = self._should_sync()
@@ -315,7 +311,7 @@ class StepHooks:
             handle.remove()
 
     def _pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        if not self._optimizers.trains_model(optimizer) or _is_nested_step():
+        if not self._optimizers.indices(optimizer) or _is_nested_step():
             return None
         self._lr_scale.restore()  # in case the previous step raised
         self._before_update()
@@ -408,10 +404,9 @@ class StepHooks:
 
 def _are_finite(gradients: list[Tensor | None], device: torch.device) -> list[bool]:
     """Checks each gradient with one pass over the data and a single device synchronization."""
+    zero = torch.zeros((), dtype=torch.float32, device=device)
     sums = [
-        torch.zeros((), dtype=torch.float32, device=device)
-        if g is None
-        else (g._values() if g.is_sparse else local(g)).sum(dtype=torch.float32)
+        zero if g is None else (g._values() if g.is_sparse else local(g)).sum(dtype=torch.float32)
         for g in gradients
     ]
     return list(map(math.isfinite, torch.stack(sums).tolist())) if sums else []

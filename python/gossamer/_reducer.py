@@ -24,7 +24,6 @@ class Reducer:
     of a header and the gradients themselves.
 
     Attributes:
-        collects_in_backward: ``gradient_ready()`` must be called for each new gradient. Otherwise it must not.
         exchanges_in_backward: The algorithm runs at the end of each synchronized backward pass.
         exchanges_in_step: The algorithm keeps state about gradients, so it runs exactly once per step, on the
             unscaled and clipped local gradients.
@@ -49,7 +48,6 @@ class Reducer:
             self._allocate()
         starts = [start for start, _ in self._buckets]
         self._bucket_of = [bisect.bisect_right(starts, offset) - 1 for offset in self._flat.offsets[:-1]]
-        self.collects_in_backward = bool(self._views) and not self._flat.sharded
         self._collecting = False
         self._reset()
 
@@ -76,6 +74,8 @@ class Reducer:
 
     def gradient_ready(self, index: int, sync: bool) -> None:
         """Takes a parameter's new gradient. With layerwise overlap, sends the buckets that are complete."""
+        if not self._views or self._flat.sharded:
+            return
         if self._was_sent(index):
             raise ConfigError(
                 f"{self._flat.names[index]} received another gradient after overlap='layerwise' sent it; "
@@ -130,7 +130,7 @@ class Reducer:
         self._comm.exchange_gradient([self._flat.new_vector().zero_()], 0.0, buckets_sent=False)
 
     def release(self) -> None:
-        self._vector, self._views, self.collects_in_backward = torch.empty(0), [], False
+        self._vector, self._views = torch.empty(0), []
 
     def _was_sent(self, index: int) -> bool:
         return self._bucket_of[index] > self._next_bucket

@@ -8,12 +8,11 @@ from torch import Tensor
 
 # Elements per piece in operations that would otherwise need a temporary copy of the model.
 CHUNK_SIZE = 1 << 22
-_PLAIN_TYPES = (Tensor, torch.nn.Parameter)  # a failed attribute lookup on a tensor is slow
 
 
 def is_sharded(value: object) -> bool:
     """Returns whether ``value`` is a DTensor, without importing that module."""
-    return type(value) not in _PLAIN_TYPES and isinstance(value, Tensor) and hasattr(value, "to_local")
+    return isinstance(value, Tensor) and hasattr(value, "to_local")
 
 
 def local(tensor: Any) -> Tensor:

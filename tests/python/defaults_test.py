@@ -228,6 +228,16 @@ def test_does_not_step_scratch_instances_of_adamw_subclass():
     assert len(steps) == 1
 
 
+def weight_after_decay(kind, lr):
+    """Returns a weight of 1 after one scaled step without a gradient."""
+    model = scalar_model(1.0)
+    optimizer = kind(model.parameters(), lr=lr, weight_decay=0.1)
+    with join(model, optimizer, lr_scale=2):
+        model.weight.grad = torch.zeros(1, 1)
+        optimizer.step()
+    return model.weight.item()
+
+
 def test_keeps_weight_decay_that_an_adamw_subclass_redefines():
     class Independent(torch.optim.AdamW):
         """Decays by a fixed factor, whatever the learning rate."""
@@ -239,12 +249,7 @@ def test_keeps_weight_decay_that_an_adamw_subclass_redefines():
             super().step()
             group["weight_decay"] = decay
 
-    model = scalar_model(1.0)
-    optimizer = Independent(model.parameters(), lr=0.01, weight_decay=0.1)
-    with join(model, optimizer, lr_scale=2):
-        model.weight.grad = torch.zeros(1, 1)
-        optimizer.step()
-    assert_close(model.weight.item(), 0.9)
+    assert_close(weight_after_decay(Independent, lr=0.01), 0.9)
 
 
 @pytest.mark.parametrize("base", [torch.optim.Adam, torch.optim.AdamW, torch.optim.RMSprop])
@@ -301,12 +306,7 @@ def test_keeps_weight_decay_of_optimizer_that_ignores_lr():
                 for parameter in group["params"]:
                     parameter.data -= 0.01 * (parameter.grad.sign() + group["weight_decay"] * parameter.data)
 
-    model = scalar_model(1.0)
-    optimizer = RelativeLion(model.parameters(), lr=0.5, weight_decay=0.1)
-    with join(model, optimizer, lr_scale=2):
-        model.weight.grad = torch.zeros(1, 1)
-        optimizer.step()
-    assert_close(model.weight.item(), 0.999)
+    assert_close(weight_after_decay(RelativeLion, lr=0.5), 0.999)
 
 
 def test_probes_once_for_groups_with_equal_flags():

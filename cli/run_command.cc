@@ -141,6 +141,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
     return fail(Errc::invalid_argument,
                 "--resume needs an output directory; pass it with --out or instead of the config file");
   GOSSAMER_TRY(check_run(run));
+  warn_about_unused_keys(run);
   GOSSAMER_TRY(take_hosts_from_topology(run, per_node, environment, &hosts));
   if (in_directory) warn_about_retained_codec(run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
@@ -240,6 +241,7 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   const std::size_t per_node = process.run.local_world_size;
   GOSSAMER_TRY_ASSIGN(process.launch, detect_peer_launch(arguments, process.run, environment));
   GOSSAMER_TRY(check_run(process.run));
+  if (process.launch.rank == 0) warn_about_unused_keys(process.run);
   if (in_directory && process.launch.rank == 0) warn_about_retained_codec(process.run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(process.run.report.watch));
   GOSSAMER_TRY(find_rendezvous(process.launch, environment, process.run.control_interface,
@@ -365,6 +367,10 @@ Result<RunConfig> load_trainer_config(const std::string& file, const Overrides& 
         "FILE is missing; specify a config file, a topology file or, for `gossamer run`, a command after --");
   return parse_run_config("trainer: {task: quadratic}", std::filesystem::path(overrides.topology).filename(),
                           overrides);
+}
+
+void warn_about_unused_keys(const RunConfig& run) {
+  if (!run.unused_warning.empty()) fmt::print(stderr, "gossamer: {}\n", run.unused_warning);
 }
 
 Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environment) {

@@ -34,6 +34,9 @@ Result<> recognize_topology_file(std::string* file, Overrides* overrides);
 // needs no data.
 Result<RunConfig> load_trainer_config(const std::string& file, const Overrides& overrides);
 
+// Prints `run.unused_warning`, if any.
+void warn_about_unused_keys(const RunConfig& run);
+
 struct RunArguments {
   std::string file;                  // config or topology file; optional
   std::vector<std::string> command;  // empty selects the built-in trainer

@@ -215,10 +215,12 @@ Result<int> simulate(const Flags& flags) {
       return fail(Errc::invalid_argument,
                   fmt::format("{} applies only to training, not to --consensus; remove it", flag));
   Overrides overrides = flags.overrides;
+  overrides.simulated = true;
   if (flags.seed) overrides.sets.emplace_back("seed", std::to_string(*flags.seed));
   std::string file = flags.run;
   GOSSAMER_TRY(recognize_topology_file(&file, &overrides));
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_trainer_config(file, overrides));
+  warn_about_unused_keys(run);
   if (flags.consensus) return consensus(flags, run);
   sim::SimulationSetup setup{
       .run = run, .seed = run.seeds.network, .check = !flags.no_checks, .out = flags.out};

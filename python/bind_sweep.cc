@@ -57,8 +57,8 @@ struct TrialNetwork {
 
 Result<TrialConfig> load_trial_config(const std::string& base,
                                       const std::vector<std::pair<std::string, Sets>>& layers,
-                                      bool external_loop) {
-  Overrides overrides{.external_loop = external_loop};
+                                      bool external_loop, bool simulated) {
+  Overrides overrides{.external_loop = external_loop, .simulated = simulated};
   for (const auto& [origin, sets] : layers) overrides.layers.push_back({origin, sets});
   GOSSAMER_TRY_ASSIGN(RunConfig run, base.empty() ? parse_run_config("", "sweep", overrides)
                                                   : load_run_config(base, overrides));
@@ -177,8 +177,8 @@ void bind_trial_config(nb::module_& module) {
   using Config = TrialConfig;
   nb::class_<Config> type(module, "TrialConfig");
   type.def_static("load", [](const std::string& base, const std::vector<std::pair<std::string, Sets>>& layers,
-                             bool external_loop) {
-    return value_or_raise(load_trial_config(base, layers, external_loop));
+                             bool external_loop, bool simulated) {
+    return value_or_raise(load_trial_config(base, layers, external_loop, simulated));
   });
   type.def("check", [](const Config& self) { value_or_raise(check_compatibility(self.run)); });
   type.def("to_yaml", [](const Config& self) { return to_yaml(self.run); });

@@ -101,7 +101,7 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
 
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::optional<std::size_t> peers) {
   const Environment environment = process_environment();
-  Overrides overrides{.peers = peers, .external_loop = true};
+  Overrides overrides{.peers = peers, .external_loop = true, .simulated = options.host != nullptr};
   std::string file(value_of(environment, "GOSSAMER_RUN"));
   if (file.empty()) {
     file = options.config_file;
@@ -134,6 +134,7 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   const std::string name =
       options.node ? fmt::format("node {}.{}", rank, options.node->group.rank) : fmt::format("peer {}", rank);
   script->log = options.make_log ? options.make_log(name, level) : std::make_unique<Log>(name, level);
+  if (rank == 0 && !config.unused_warning.empty()) script->log->warn("{}", config.unused_warning);
   return script;
 }
 

@@ -130,7 +130,11 @@ class TrialConfig:
     supports_time_limit: bool
     @staticmethod
     def load(
-        base: str, layers: Sequence[tuple[str, Sequence[tuple[str, str]]]], external_loop: bool, /
+        base: str,
+        layers: Sequence[tuple[str, Sequence[tuple[str, str]]]],
+        external_loop: bool,
+        simulated: bool,
+        /,
     ) -> TrialConfig: ...
     def check(self) -> None: ...
     def to_yaml(self) -> str: ...

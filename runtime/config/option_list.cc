@@ -48,6 +48,10 @@ Condition built_in_trainer(const RunConfig& run) {
   return {{}, "with the built-in trainer", [&run] { return !run.external_loop; }};
 }
 
+Condition in_real_runs(const RunConfig& run) {
+  return {{}, "in real runs", [&run] { return !run.simulated; }, true};
+}
+
 Condition with_dataset() { return when("trainer.task", "linear, logistic, mlp"); }
 
 // The device of a user's model is not known until it joins.
@@ -116,7 +120,8 @@ void add_run(RunConfig& run, Options& options) {
   add_seed("seeds.batches", seeds.batches, "sample order, or the quadratic problem and its noise",
            {built_in_trainer(run)});
   add_seed("seeds.exchange", seeds.exchange, "stochastic rounding and partner selection");
-  add_seed("seeds.network", seeds.network, "delays and faults in simulations");
+  add_seed("seeds.network", seeds.network, "delays and faults",
+           {{{}, "in simulations", [&run] { return run.simulated; }, true}});
 }
 
 // These entries only document the keys; read_topology() parses them.
@@ -365,7 +370,7 @@ void add_trainer(RunConfig& run, Options& options) {
   options.add("trainer.device", choice(trainer.device, {"cpu", "cuda"}),
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
               "data](tasks-and-data.md))",
-              with_data);
+              {with_dataset(), in_real_runs(run)});
   options.add("trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
               "minimum duration of a step, enforced by sleeping; emulates the compute time of a larger model",
               built_in);
@@ -467,10 +472,11 @@ void add_trainer(RunConfig& run, Options& options) {
 }
 
 void add_process(RunConfig& run, Options& options) {
+  const Condition real = in_real_runs(run);
   options.add("node.local_world_size", count(run.local_world_size, {.min = 1, .max = 64}),
               "number of processes on a host that act as one peer. They average among themselves, and each "
               "exchanges one slice with other nodes (see [GPUs](gpu.md)). `topology.peers` then counts nodes",
-              {built_in_trainer(run)});
+              {built_in_trainer(run), real});
   TransportOptions& transport = run.transport;
   TimeoutOptions& timeouts = run.timeouts;
   MembershipOptions& membership = run.membership;
@@ -478,7 +484,8 @@ void add_process(RunConfig& run, Options& options) {
   options.add(
       "transport.backend", choice(transport.backend, {"auto", "tcp", "ucx", "libfabric", "loopback"}),
       "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
-      "`tcp`; `loopback` runs all peers as threads of one process (see [transports](transports.md))");
+      "`tcp`; `loopback` runs all peers as threads of one process (see [transports](transports.md))",
+      {real});
   options.add("transport.interface", text(transport.interface, "interface, subnet or address"),
               "network for model traffic, e.g. `eth0`, `10.1.0.0/16`, or a device name such as `mlx5_0:1`",
               {when("transport.backend", "auto, tcp, ucx, libfabric")},
@@ -492,28 +499,30 @@ void add_process(RunConfig& run, Options& options) {
   options.add("transport.gpu_memory", choice(transport.gpu_memory, {"auto", "direct", "staged"}),
               "`direct` transfers payloads straight from GPU memory; `staged` copies them through host "
               "memory; `auto` uses `direct` if supported (see [GPUs](gpu.md))",
-              {on_gpu(run)});
+              {real, on_gpu(run)});
   options.add("transport.zero_copy", flag(transport.zero_copy),
               "let peers on the same host read large payloads from the sender's memory instead of copying "
-              "them (see [transports](transports.md))");
+              "them (see [transports](transports.md))",
+              {real});
   options.add(
       "transport.spin", duration(transport.spin, {.min = 0, .max = 60}),
       "time that a waiting peer polls after the last message before it sleeps. Try `50us` with dedicated "
       "cores and short rounds; on shared cores, polling delays other peers",
-      {when("overlap", "none"), when("synchronization.mode", "sync")});
+      {real, when("overlap", "none"), when("synchronization.mode", "sync")});
   options.add("transport.checksum", flag(transport.checksum),
               "verify a checksum for each payload; costs a full read on both sides, and RDMA fabrics already "
               "check integrity");
 
   options.add("control.interface", text(run.control_interface, "interface, subnet or address"),
-              "network for the [control plane](control-plane.md)", {}, "the rendezvous network");
+              "network for the [control plane](control-plane.md)", {real}, "the rendezvous network");
   options.add(
       "control.port", count(run.control_port, {.min = 0, .max = 65535}),
       "TCP port for the control plane and the `tcp` backend; 0 selects a free port. Further peers on the "
-      "same host use the following ports (see [firewalls and NAT](clusters.md#firewalls-and-nat))");
+      "same host use the following ports (see [firewalls and NAT](clusters.md#firewalls-and-nat))",
+      {real});
   options.add("control.advertise", text(run.control_advertise, "host or host:port"),
-              "address at which the other peers reach this one, e.g. a forwarded port of a NAT gateway", {},
-              "the listening address");
+              "address at which the other peers reach this one, e.g. a forwarded port of a NAT gateway",
+              {real}, "the listening address");
 
   options.add("membership.mode", choice(membership.mode),
               "`fixed`: a peer failure ends the run (exit code 5). `elastic`: the other peers continue, and "
@@ -536,12 +545,12 @@ void add_process(RunConfig& run, Options& options) {
               "([details](membership.md#restarts-with-missing-members))",
               {elastic});
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
-              "maximum number of times that `gossamer run` restarts each peer", {elastic});
+              "maximum number of times that `gossamer run` restarts each peer", {real, elastic});
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),
               "delay before a restart",
-              {elastic, {{"membership.restarts"}, "with `membership.restarts`", [&membership] {
-                           return membership.restarts > 0;
-                         }}});
+              {real, elastic, {{"membership.restarts"}, "with `membership.restarts`", [&membership] {
+                                 return membership.restarts > 0;
+                               }}});
 
   options.add(
       "timeouts.join", duration(timeouts.join, kTimeoutRange),
@@ -565,15 +574,18 @@ void add_process(RunConfig& run, Options& options) {
               "time allowed to checkpoint and exit after a stop request, before `gossamer run` kills the "
               "peer. Slurm (`KillWait`) and Kubernetes have their own limits, also 30 s by default");
 
+  const Condition saves{
+      {}, "in real runs and simulated scripts", [&run] { return !run.simulated || run.external_loop; }, true};
   options.add("checkpoint.every", checkpoint_interval(run.checkpoint),
               "checkpoint interval; `auto` is 10 min, except in a plain training loop. Unless it is `never`, "
               "a stop request also saves one (see "
-              "[checkpoints](checkpoints.md))");
+              "[checkpoints](checkpoints.md))",
+              {saves});
   options.add("checkpoint.keep", count(run.checkpoint.keep, {.min = 1, .max = 1'000'000}),
               "number of recent checkpoints to keep",
-              {{{"checkpoint.every"}, "if checkpoints are saved", [&run] {
-                  return run.external_loop || run.checkpoint.enabled();
-                }}});
+              {saves, {{"checkpoint.every"}, "if checkpoints are saved", [&run] {
+                         return run.external_loop || run.checkpoint.enabled();
+                       }}});
   options.add("report.interval_steps", count(run.report.interval_steps),
               "steps between metrics records; 0 selects 1% of the run, with shorter intervals at the start");
   options.add("report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNonNegative),
@@ -581,7 +593,7 @@ void add_process(RunConfig& run, Options& options) {
               {built_in_trainer(run)});
   options.add("report.save_models", flag(run.report.save_models), "save the final models");
   options.add("report.watch", text(run.report.watch, "off, port, or address:port"),
-              "address of the live dashboard (see [monitoring](monitoring.md))", {},
+              "address of the live dashboard (see [monitoring](monitoring.md))", {real},
               "a free port on 127.0.0.1");
 }
 

@@ -42,6 +42,7 @@ struct Condition {
   // apply. With `holds`, a phrase that completes "applies only", e.g. "with a dataset".
   std::string where;
   std::function<bool()> holds = {};
+  bool by_command = false;  // the command decides it, with the precedence of a flag
 };
 
 struct Option {

@@ -1,9 +1,11 @@
 #include "runtime/config/run_config.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <filesystem>
+#include <set>
 #include <span>
 #include <utility>
 
@@ -87,7 +89,9 @@ void reject(const YamlValue& value, const Option& option, const Condition& unmet
   value.fail(fmt::format("does not apply to {0}: {1}; remove it, or set {0}: {2}", key, owner_value, values));
 }
 
-void read_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options) {
+// Adds the keys that overrides have made ineffective to `unused`.
+void read_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options,
+                  std::set<std::string>& unused) {
   for (const bool trainer : {true, false})
     for (const Option& option : options) {
       if (!option.value.set || option.key.starts_with("trainer.") != trainer) continue;
@@ -99,14 +103,18 @@ void read_options(const YamlMap& top, const Paths& paths, const std::vector<Opti
         option.value.set(value, paths);
       else if (unmet == nullptr)
         section.require(leaf_of(option.key));
-      else if (value.present() && !is_superseded(value, unmet->keys, top))
+      else if (!value.present())
+        continue;
+      else if (unmet->by_command ? value.layer() < kFromFlags : is_superseded(value, unmet->keys, top))
+        unused.insert(option.key);
+      else
         reject(value, option, *unmet, options);
     }
 }
 
 // An algorithm with its own communication pattern averages over all peers, as on a complete graph, typically
 // by passing slices along a ring. Any other graph would be ignored. A topology file still provides the peers.
-void drop_unused_graph(const YamlMap& top, RunConfig& run) {
+void drop_unused_graph(const YamlMap& top, RunConfig& run, std::set<std::string>& unused) {
   const std::vector<GraphSpec> complete = family_spec("complete", 1).schedule;
   if (run.topology.weights == WeightRule::standard &&
       (run.topology.schedule == complete || run.topology.schedule == family_spec("ring", 1).schedule))
@@ -119,6 +127,7 @@ void drop_unused_graph(const YamlMap& top, RunConfig& run) {
           fmt::format("does not apply to algorithm: {}, which averages over all peers without a graph; "
                       "remove it, or use a gossip algorithm such as d-psgd",
                       run.algorithm));
+  unused.insert("the graph of the topology");
   run.topology.schedule = complete;
   run.topology.weights = WeightRule::standard;
 }
@@ -205,9 +214,10 @@ bool selects_default(const YamlMap& top) {
 }
 
 // Errors are recorded in `document`.
-RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
+RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides) {
   RunConfig run;
-  run.external_loop = external_loop;
+  run.external_loop = overrides.external_loop;
+  run.simulated = overrides.simulated;
   const std::vector<Option> options = options_of(run);
   // `epochs` from a higher layer overrides `steps` and `time`.
   const YamlValue epochs = value_at(document.root(), "trainer.epochs");
@@ -225,22 +235,28 @@ RunConfig read(YamlDocument& document, const Paths& paths, bool external_loop) {
   complete_topology(document, run);
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
-  if (!external_loop && !top.has("trainer"))
+  if (!run.external_loop && !top.has("trainer"))
     top.require(
         "trainer",
         "describe the model and data there, or train with your own program: gossamer run FILE -- PROGRAM");
-  if (!algorithm.uses_graph) drop_unused_graph(top, run);
-  read_options(top, paths, options);
+  std::set<std::string> unused;
+  if (!algorithm.uses_graph) drop_unused_graph(top, run, unused);
+  read_options(top, paths, options, unused);
   if (is_default && !top.map("mixing").has("hops"))
     run.mixing.options["hops"] = static_cast<double>(default_hops(run));
   if (is_default && !top.has("overlap") && overlaps_by_default(run)) {
     run.overlap = Overlap::delayed;
-    read_options(top, paths, options);  // rejects the options that require `overlap: none`
+    read_options(top, paths, options, unused);  // rejects the options that require `overlap: none`
   }
   run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option_for("compression.bits", options));
   check_constraints(top, run);
+  if (!unused.empty())
+    run.unused_warning = fmt::format(
+        "not used, because the command or another setting takes precedence: {}; `gossamer keys` says where "
+        "each key applies",
+        fmt::join(unused, ", "));
   return run;
 }
 
@@ -371,7 +387,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
   paths.layers_directory = overrides.layers_directory;
-  RunConfig run = read(document, paths, overrides.external_loop);
+  RunConfig run = read(document, paths, overrides);
   GOSSAMER_TRY(document.finish());
   if (lists_peers && *overrides.peers != run.topology.peers) {
     if (run.membership.max_peers == 0)

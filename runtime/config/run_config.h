@@ -3,7 +3,7 @@
 // Precedence: --set flags > GOSSAMER_* variables > program arguments > file > algorithm preset > default. An
 // unknown key is an error that gives its line and column and suggests the closest valid key. So is a key that
 // would have no effect in the run, unless an override of higher precedence has changed the key that decides
-// this: `--set compression=top-k` also replaces the options of the file's codec.
+// this: `--set compression=top-k` also replaces the options of the file's codec. Such keys cause a warning.
 //
 // The commands, the Python package and the C++ library all validate their settings here and in check_run().
 #pragma once
@@ -69,6 +69,8 @@ struct RunConfig : ExchangeOptions {
   std::string name;                  // defaults to the config file's stem
   std::size_t local_world_size = 1;  // processes that act as one peer (runtime/node)
   bool external_loop = false;        // a user's program trains instead of `trainer`
+  bool simulated = false;            // the simulator replaces the hosts and the network
+  std::string unused_warning;        // names the keys that overrides have made ineffective, if any
   TrainerOptions trainer;
   CheckpointOptions checkpoint;
   ReportOptions report;
@@ -92,6 +94,7 @@ struct Overrides {
   // them, so that users can change settings without editing the program.
   std::vector<std::pair<std::string, std::string>> arguments = {};
   bool external_loop = false;              // a user program trains, so `trainer` keys are errors
+  bool simulated = false;                  // has the precedence of a flag over keys of real runs
   std::vector<OverrideLayer> layers = {};  // highest precedence
   std::string layers_directory = {};       // base of relative paths in `layers`
 };

@@ -118,6 +118,25 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.straggler.factor", {"3"}},
 };
 
+// Keys that concern real hosts, with a valid value. A simulation must reject them.
+const Sets kRealOnly = {{"trainer.device", "cuda"},
+                        {"node.local_world_size", "2"},
+                        {"transport.backend", "tcp"},
+                        {"transport.interface", "lo"},
+                        {"transport.ucx_tls", "tcp"},
+                        {"transport.provider", "tcp"},
+                        {"transport.gpu_memory", "staged"},
+                        {"transport.zero_copy", "false"},
+                        {"transport.spin", "1 ms"},
+                        {"control.interface", "lo"},
+                        {"control.port", "7000"},
+                        {"control.advertise", "host"},
+                        {"membership.restarts", "1"},
+                        {"membership.restart_after", "1 s"},
+                        {"checkpoint.every", "5 steps"},
+                        {"checkpoint.keep", "3"},
+                        {"report.watch", "off"}};
+
 // Keys whose effect a fault-free simulation cannot show, by the directory of the tests that cover them.
 const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"tests/runtime/config", {"base", "name"}},
@@ -239,7 +258,8 @@ class EveryKey : public testing::Test {
 
   // Returns what the run computed, sent and took, or nothing if it is rejected.
   static std::optional<std::string> observe(const Sets& sets) {
-    const auto run = parse_run_config("", "test", {.sets = sets, .environment = Environment{}});
+    const auto run =
+        parse_run_config("", "test", {.sets = sets, .environment = Environment{}, .simulated = true});
     if (!run || !check_run(*run)) return std::nullopt;
     sim::SimulationSetup setup{.run = *run, .seed = run->seeds.network, .check = false, .curve_points = 1};
     setup.network.latency = {.kind = sim::Delay::Kind::uniform,
@@ -253,6 +273,18 @@ class EveryKey : public testing::Test {
 
   const std::string data_ = testing::TempDir() + fmt::format("every-key-{}.csv", ::getpid());
 };
+
+TEST_F(EveryKey, OfRealRunsIsRejectedInSimulations) {
+  for (const auto& set : kRealOnly) {
+    Sets sets = contexts().front().sets;
+    sets.push_back(set);
+    const auto run =
+        parse_run_config("", "test", {.sets = sets, .environment = Environment{}, .simulated = true});
+    ASSERT_FALSE(run) << set.first;
+    EXPECT_NE(run.error().message.find("applies only in real runs"), std::string::npos)
+        << run.error().message;
+  }
+}
 
 TEST_F(EveryKey, IsRejectedOrHasEffect) {
   std::map<std::string, std::vector<std::string>> values;

@@ -79,6 +79,7 @@ class Workload:
     """Turns cells into trials."""
 
     built_in = False
+    simulated = True
     parameters: Collection[str] = ()
 
     def __init__(self, options: Options) -> None:
@@ -121,9 +122,9 @@ class Workload:
         layers = [(origin, _to_sets(layer)) for origin, layer in cell.layers()]
         load = functools.partial(_core.TrialConfig.load, self.options.base)
         if "topology" in settings and not has_peers(settings["topology"]):
-            peers = settings.get("topology.peers") or load([], not self.built_in).peers
+            peers = settings.get("topology.peers") or load([], not self.built_in, self.simulated).peers
             layers.append(("peers", [("topology.peers", json.dumps(peers))]))
-        config = load(layers, not self.built_in)
+        config = load(layers, not self.built_in, self.simulated)
         for stream in self.options.vary:
             if not _sets(settings, STREAMS[stream]):
                 config.set_seed(stream, cell.seed)
@@ -226,6 +227,8 @@ class SimulatedTrainer(Workload):
 
 class Processes(Workload):
     """Real processes, started by ``gossamer run``: the built-in trainer, or the user's command."""
+
+    simulated = False
 
     def __init__(
         self, options: Options, command: Sequence[str], grid: Mapping[str, Any], executable: str
@@ -407,7 +410,7 @@ def _to_sets(settings: Settings) -> list[tuple[str, str]]:
 
 
 def _load_topology(settings: Settings) -> _core.TrialConfig:
-    return _core.TrialConfig.load("", [("topology", _to_sets(settings))], True)
+    return _core.TrialConfig.load("", [("topology", _to_sets(settings))], True, True)
 
 
 def _sets(settings: Settings, key: str) -> bool:

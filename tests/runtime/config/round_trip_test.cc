@@ -30,7 +30,7 @@ RunConfig random_run(std::uint64_t seed) {
       family_spec(exact ? "complete" : pick("ring", "random-ring", "torus"), 3 * (2 + random.below(4)));
   if (uses_seed(run.topology)) run.topology.seed = random.bits64();
   run.seeds = Seeds(random.bits64());
-  if (random.below(2) == 0) run.seeds.batches = random.bits64(), run.seeds.network = random.bits64();
+  if (random.below(2) == 0) run.seeds.batches = random.bits64();
   run.synchronization.mode = pick(Synchronization::sync, Synchronization::stale, Synchronization::async);
   run.synchronization.local_steps = static_cast<std::uint32_t>(1 + random.below(100));
   if (run.synchronization.mode == Synchronization::stale)

@@ -199,6 +199,24 @@ TEST(RunConfig, AlgorithmOverrideDropsOldAlgorithmOptions) {
       parsed(written, {.sets = {{"algorithm", "all-reduce"}}, .environment = Environment{}});
   EXPECT_TRUE(run.mixing.options.empty());
   EXPECT_EQ(run.topology.schedule.front().family, "complete");
+  for (const char* unused : {"mixing.step_size", "the graph of the topology"})
+    EXPECT_NE(run.unused_warning.find(unused), std::string::npos) << run.unused_warning;
+  EXPECT_EQ(parsed(written).unused_warning, "");
+}
+
+TEST(RunConfig, OneFileServesRealAndSimulatedRuns) {
+  const std::string file = "transport: {backend: ucx}\nseeds: {network: 7}\n" + std::string(kSmall);
+  Overrides real = no_environment(), simulated{.environment = Environment{}, .simulated = true};
+  EXPECT_NE(parsed(file, real).unused_warning.find(": seeds.network;"), std::string::npos);
+  EXPECT_NE(parsed(file, simulated).unused_warning.find(": transport.backend;"), std::string::npos);
+  EXPECT_EQ(parsed(to_yaml(parsed(file, simulated)), simulated).seeds.network, 7u);
+
+  real.sets = {{"seeds.network", "2"}};
+  EXPECT_EQ(rejection(file, real),
+            "--set seeds.network=2: seeds.network: applies only in simulations; remove it");
+  simulated.sets = {{"control.port", "7000"}};
+  EXPECT_EQ(rejection(file, simulated),
+            "--set control.port=7000: control.port: applies only in real runs; remove it");
 }
 
 TEST(RunConfig, ExternalLoopRejectsKeysOfBuiltInTrainer) {

@@ -235,6 +235,7 @@ class StepHooks:
         end_step: Callable[[], None],
     ) -> None:
         self.sync = True
+        self.updated = False  # an optimizer has run since this was last cleared
         self.wrapper_called: bool | None = None
         self._update_check = ManualUpdateCheck()
         self._reduction_check = ForeignReductionCheck(comm)
@@ -337,6 +338,7 @@ class StepHooks:
             return None
         self._lr_scale.restore()  # in case the previous step raised
         self._before_update()
+        self.updated = True
         if optimizer in self._optimizers.attached:
             self._optimizers.validate(optimizer)
         else:

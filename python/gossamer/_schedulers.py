@@ -9,19 +9,30 @@ from typing import Any
 
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from .errors import ConfigError
+
+_REMEDY = (
+    "call its step() in every iteration, or only between the epochs of gossip.epochs(); SequentialLR and "
+    "LambdaLR express schedules with several phases"
+)
+
 
 class SchedulerSync:
-    """Repeats the missed calls for the schedulers that the training loop advances in every iteration.
+    """Repeats the calls that a scheduler has missed.
+
+    The calls are known if all steps of the run have advanced the scheduler equally. One that advances only
+    between the epochs of ``epochs()`` misses none, because that loop repeats the ends of missed epochs.
 
     Attributes:
         step: The step count to which the schedulers' state belongs.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, elastic: bool) -> None:
         self.step = 0
+        self._elastic = elastic
         self._restored: list[str] = []  # until the step count after loading is known
         self._missed: dict[str, int] = {}
-        self._advances: dict[str, list[int]] = {}  # of last_epoch, in the last two iterations
+        self._advances: dict[str, int | None] = {}  # of last_epoch in every step so far; None if they differ
         self._before: dict[str, int] = {}  # last_epoch at the start of this iteration
 
     def state_dict(self) -> dict[str, Any]:
@@ -29,11 +40,8 @@ class SchedulerSync:
 
     def load_state_dict(self, state: Mapping[str, Any], names: Iterable[str]) -> None:
         """``names`` are those of the objects that were saved with ``state``."""
-        self.step, self._missed, self._advances = (
-            state["step"],
-            dict(state["missed"]),
-            dict(state["advances"]),
-        )
+        self.step = state["step"]
+        self._missed, self._advances = dict(state["missed"]), dict(state["advances"])
         self._restored = list(names)
 
     def catch_up(self, objects: Mapping[str, object], step: int) -> None:
@@ -42,25 +50,33 @@ class SchedulerSync:
             self._missed[name] = self._missed.get(name, 0) + step - self.step
         self.step, self._restored = step, []
         for name, scheduler in _schedulers_in(objects).items():
-            if name in self._missed and self._advances.get(name) == [1, 1]:
-                with warnings.catch_warnings():
-                    warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
-                    for _ in range(self._missed.pop(name)):
+            if name in self._missed and name in self._advances:
+                missed, advance = self._missed.pop(name), self._advances[name]
+                if advance is None:
+                    raise ConfigError(
+                        f"this peer skipped {missed} steps, and cannot know which of them advanced '{name}'; {_REMEDY}"
+                    )
+                for _ in range(advance * missed):
+                    with warnings.catch_warnings():
+                        warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                         scheduler.step()
             self._before[name] = scheduler.last_epoch
 
     def end_iteration(self, objects: Mapping[str, object], has_epochs: bool) -> None:
-        """Records which schedulers the iteration has advanced."""
+        """Checks how far an iteration with an optimizer step has advanced the schedulers."""
         for name, scheduler in _schedulers_in(objects).items():
-            advance = scheduler.last_epoch - self._before.get(name, scheduler.last_epoch)
-            self._advances[name] = [*self._advances.get(name, [])[-1:], advance]
-            missed = self._missed.pop(name, 0) if self._advances[name] == [0, 0] else 0
-            if missed and not has_epochs:
-                warnings.warn(
-                    f"this peer skipped {missed} steps to join the run, and with them any call of {name}.step(); "
-                    "advance the scheduler in every step, or after each epoch of gossip.epochs()",
-                    stacklevel=2,
-                )
+            if name not in self._before:  # it was registered during the iteration
+                continue
+            advance = scheduler.last_epoch - self._before[name]
+            usual = self._advances.setdefault(name, advance)
+            if usual is not None and (advance != usual or not (advance or has_epochs)):
+                self._advances[name] = None
+                if self._elastic:
+                    warnings.warn(
+                        f"step {self.step} advanced '{name}' by {advance}, so peers that join this elastic run "
+                        f"later will fail to catch up with it; {_REMEDY}",
+                        stacklevel=2,
+                    )
 
 
 def _schedulers_in(objects: Mapping[str, object]) -> dict[str, LRScheduler]:

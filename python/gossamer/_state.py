@@ -69,7 +69,7 @@ class TrainingState:
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self.epochs = Epochs()
-        self._schedulers = SchedulerSync()
+        self._schedulers = SchedulerSync(comm.peer.worker.elastic)
         optimizers.on_attach, optimizers.on_discover = self._load_pending, self._reject_late_optimizer
 
     def register(self, objects: Mapping[str, Stateful]) -> None:

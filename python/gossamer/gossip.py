@@ -6,6 +6,7 @@ import contextlib
 import copy
 import math
 import operator
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, SupportsFloat
@@ -102,6 +103,7 @@ class Gossip:
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
             alternative to ``no_sync()``.
         broadcast_buffers: Whether all-reduce copies rank 0's buffers to all peers in every step, like DDP.
+            It does by default. Under gossip, buffers stay local until the model is averaged.
         check_overflow: Whether to check local gradients for NaN and infinity, so that a peer keeps
             communicating when GradScaler skips its step. It costs one device synchronization per step, and
             may be disabled if the loop never skips steps.
@@ -137,7 +139,7 @@ class Gossip:
         evaluate: Callable[[], Any] | None = None,
         lr_scale: float | Literal["auto"] = "auto",
         gradient_accumulation_steps: int = 1,
-        broadcast_buffers: bool = True,
+        broadcast_buffers: bool | None = None,
         check_overflow: bool = True,
         node_group: torch.distributed.ProcessGroup | bool | None = None,
         **settings: Any,
@@ -171,7 +173,13 @@ class Gossip:
 
         self.model = model
         self._evaluate = evaluate
-        self._comm = comm = Communicator(options, module, node, broadcast_buffers)
+        self._comm = comm = Communicator(options, module, node, broadcast_buffers is not False)
+        if broadcast_buffers and comm.mixes_models and any(True for _ in module.buffers()):
+            warnings.warn(
+                "broadcast_buffers=True applies only while gradients are all-reduced; under gossip, buffers stay "
+                "local until averaged_model() or finish() averages them. Remove the argument",
+                stacklevel=3,
+            )
         self._peer = comm.peer
         self._finished = False
         self._steps_taken = 0  # by this process, unlike `step`
@@ -439,13 +447,16 @@ class Gossip:
         self._state.release_progress()
         self._state.catch_up()
         proceed = self._comm.between_steps()
-        self._state.catch_up()
+        with self._peer.guard(recoverable=False):
+            self._state.catch_up()
+        self._hooks.updated = False
         return proceed
 
     def _end_iteration(self, stepped: bool) -> None:
         if not stepped:
             self._hooks.complete_step()
-        self._state.end_iteration()
+        if self._hooks.updated:  # loops may or may not advance their schedulers if GradScaler skips a step
+            self._state.end_iteration()
 
     def _end_step(self) -> None:
         self._loop.count_step()

@@ -27,6 +27,7 @@ from training import (
 
 import gossamer
 from gossamer import launch
+from gossamer._schedulers import SchedulerSync
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]
 
@@ -249,6 +250,28 @@ def test_resumes_consecutive_schedulers(stop):
 
     launch(run, 1, stop)
     assert launch(run, 1, 16) == [(stop, pytest.approx(0.01 * 2**6 * 0.9**10))]
+
+
+@pytest.mark.parametrize(("steps", "irregular"), [((0, 1), 3), ((2, 3), 1)])
+def test_does_not_guess_the_missed_calls_of_an_irregular_scheduler(steps, irregular):
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, DECAY)
+        with join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            with pytest.warns(match=f"step {irregular} advanced 'scheduler' by 0"):
+                for step in gossip.steps(4):
+                    train(model, optimizer, 1)
+                    if step in steps:
+                        scheduler.step()
+            saved = gossip.state_dict()["schedulers"]
+        joining = SchedulerSync(elastic=True)
+        joining.load_state_dict(saved, ["scheduler"])
+        with pytest.raises(gossamer.ConfigError, match="skipped 2 steps"):
+            joining.catch_up({"scheduler": scheduler}, 6)
+
+    launch(run, 1)
 
 
 def test_warns_about_unregistered_scheduler():

@@ -690,3 +690,12 @@ def test_rejects_updates_without_optimizer():
             loss_of(model, step).backward()
             for parameter in model.parameters():
                 parameter.data -= 0.1 * parameter.grad
+
+
+def test_warns_that_gossip_does_not_broadcast_buffers():
+    def run():
+        model = mlp(norm=True)
+        with pytest.warns(match="broadcast_buffers=True applies only"):
+            join(model, sgd(model), "d-psgd", broadcast_buffers=True).finish()
+
+    launch(run, 2)

@@ -242,7 +242,7 @@ def settings_for(accelerator: Accelerator, settings: Mapping[str, Any] | None) -
     if ddp := accelerator.ddp_handler:
         if ddp.comm_hook != DDPCommunicationHookType.NO:
             raise ConfigError("comm_hook requires DDP; use Gossamer's 'compression' setting instead")
-        result.setdefault("broadcast_buffers", ddp.broadcast_buffers is not False)
+        result.setdefault("broadcast_buffers", False if ddp.broadcast_buffers is False else None)
     return result
 
 

@@ -27,6 +27,7 @@
 
 #include "base/memory.h"
 #include "base/result.h"
+#include "transports/route.h"
 
 namespace gossamer {
 
@@ -226,6 +227,10 @@ class Fabric {
   virtual int wait_fd() const = 0;
   // Prepares for sleeping on wait_fd(). Returns false if events are pending; call poll() first.
   virtual bool arm() = 0;
+
+  // The distinct routes of the connections that have carried puts, in sorted order. Empty for fabrics that do
+  // not leave the process.
+  virtual std::vector<FabricRoute> routes() const { return {}; }
 };
 
 inline Result<std::unique_ptr<Region>> Fabric::allocate_device(std::size_t) {

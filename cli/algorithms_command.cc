@@ -30,8 +30,10 @@ Names rejections(const Algorithm& algorithm, const std::vector<Choice>& all) {
   return errors;
 }
 
-std::string describe_preset(const Algorithm& algorithm) {
+std::string describe_preset(const Algorithm& algorithm, bool tuned = false) {
+  if (tuned && !algorithm.tuned) return "none";
   ExchangeOptions preset;
+  preset.tuned = tuned;
   apply_preset(algorithm, preset);
   std::string text = preset.topology.schedule.front().family;
   if (preset.topology.weights != WeightRule::standard)
@@ -41,6 +43,8 @@ std::string describe_preset(const Algorithm& algorithm) {
     text += fmt::format(", {}-bit qsgd", std::bit_width(codec.levels) + 1);
   else if (codec.codec != CodecId::none)
     text += fmt::format(", {}", name(codec.codec));
+  if (const std::uint64_t steps = preset.synchronization.exact_steps)
+    text += fmt::format(", {} exact steps", steps);
   return text;
 }
 
@@ -61,7 +65,8 @@ std::vector<std::pair<std::string, std::string>> properties(const Algorithm& alg
           {"graph", std::string(kShapes[static_cast<std::size_t>(algorithm.shape)])},
           {"optimizer", algorithm.own_momentum ? "sgd without momentum" : "any"},
           {"options", options.empty() ? "none" : fmt::format("{}", fmt::join(options, ", "))},
-          {"preset", describe_preset(algorithm)}};
+          {"preset", describe_preset(algorithm)},
+          {"tuned", describe_preset(algorithm, true)}};
 }
 
 // Summarizes which values of one setting are supported.

@@ -73,7 +73,12 @@ struct Preset {
   CompressionOptions compression = {};
   std::uint32_t local_steps = 1;
   OuterOptions outer = {};
+  std::uint64_t exact_steps = 0;
+  bool adapts_to_peers = false;  // the hops and the overlap depend on the number of peers
 };
+
+// The length of the exact start in tuned presets. Most of the gap to all-reduce would arise in these steps.
+inline constexpr std::uint64_t kTunedExactSteps = 100;
 
 // How an algorithm communicates in a particular run. Buffers are planned from this before any mixer exists.
 struct TrafficPlan {
@@ -117,7 +122,8 @@ struct Algorithm {
   // Applies MixerSetup::outer itself instead of being wrapped, and supports synchronization.fragments.
   bool own_outer_optimizer = false;
   std::span<const AlgorithmOption> options = {};
-  Preset preset = {};
+  Preset preset = {};                // as published
+  std::optional<Preset> tuned = {};  // for `preset: tuned`
   // May read the topology, `options` and `compression`, but not the compressor or the layout.
   TrafficPlan (*traffic)(const MixerSetup&) = [](const MixerSetup&) { return TrafficPlan{}; };
   // For memory estimates: persistent state, in multiples of the fp32 model, and vectors per payload.

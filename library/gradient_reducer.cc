@@ -41,7 +41,8 @@ Result<> GradientReducer::reduce(Session& session, std::span<void* const> gradie
       if (!added_[i]) GOSSAMER_TRY(add(session, i, gradients[i], lr));
     added_.assign(added_.size(), false);
     complete_tensors_ = sent_buckets_ = 0;
-  } else if (const Vector vector = gradients_.in_place(); vector.segments.empty() || supports_segments_) {
+  } else if (const Vector vector = gradients_.in_place();
+             vector.segments.empty() || supports_segments_ || session.in_exact_start()) {
     return session.gradient(vector, lr);
   } else {
     gradients_.read();

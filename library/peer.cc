@@ -227,7 +227,8 @@ void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
   require(!impl_->layerwise() || impl_->reducer->has_any(),
           "overlap: layerwise has no effect; call gradient_ready() during the backward pass, or use overlap: "
           "none");
-  if (session.needs_gradients()) impl_->call([&] { return impl_->reducer->reduce(session, gradients, lr); });
+  if (session.needs_gradients() || session.in_exact_start())
+    impl_->call([&] { return impl_->reducer->reduce(session, gradients, lr); });
   impl_->stage = Impl::Stage::reduced;
 }
 

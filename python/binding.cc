@@ -15,7 +15,6 @@
 #include "runtime/config/composition.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/node/node_group.h"
-#include "trainer/lr_scale.h"
 #include "worker/script.h"
 
 namespace gossamer {
@@ -78,6 +77,7 @@ void bind_functions(nb::module_& module) {
   module.def("version", [] { return std::string(gossamer_version()); });
   module.def("exit_code", [](Errc code) { return exit_code(code); });
   module.def("slice_size", [](std::size_t size, std::size_t count) { return slice_size(size, count); });
+  module.def("gradient_sample_size", &LrScaleEstimator::sample_size);
   module.def("check_device", [](int device) { call_runtime([&] { return make_cuda_stream(device); }); });
   module.def("launch_info", [] {
     static LaunchInfo info;  // keeps the rendezvous port reserved
@@ -145,36 +145,32 @@ void bind_options(nb::module_& module) {
       });
 }
 
-void bind_lr_scale(nb::module_& module) {
-  using Samples = nb::ndarray<const float, nb::shape<3, -1>, nb::c_contig, nb::device::cpu>;
-  nb::class_<LrScaleEstimator>(module, "LrScaleEstimator")
-      .def(nb::init<>())
-      .def_ro_static("SAMPLE_SIZE", &LrScaleEstimator::kSampleSize)
-      .def_prop_ro("windows", &LrScaleEstimator::windows)
-      .def("scale", &LrScaleEstimator::scale)
-      .def(
-          "observe",
-          [](LrScaleEstimator& self, const Samples& samples, float decay_factor,
-             std::optional<double> momentum) {
-            const std::size_t size = samples.shape(1);
-            self.observe_update({samples.data(), size}, {samples.data() + size, size}, decay_factor,
-                                momentum);
-            self.observe_mixing({samples.data() + 2 * size, size});
-          },
-          nb::arg(), nb::arg(), nb::arg().none())
-      .def("save",
-           [](const LrScaleEstimator& self) {
-             Writer writer;
-             self.save(writer);
-             return nb::bytes(writer.view().data(), writer.view().size());
-           })
-      .def("load", [](LrScaleEstimator& self, const nb::bytes& state) {
-        Reader reader(std::string_view(state.c_str(), state.size()));
-        self = LrScaleEstimator::load(reader);
-        if (!reader.ok())
-          raise_error({Errc::corrupt,
-                       "the saved learning-rate multiplier is corrupt; resume from another checkpoint"});
-      });
+// The state provider calls save_lr_scale() and load_lr_scale() while another call is in progress.
+void bind_lr_scale(nb::class_<PythonWorker>& type) {
+  using Sample = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
+  static constexpr auto estimator = [](Self self) -> auto& { return *self.state().lr_scale_estimator(); };
+  type.def_prop_ro("max_lr_scale", [](Self self) { return self.worker().max_lr_scale(); });
+  type.def_prop_ro("lr_scales",
+                   [](Self self) { return estimator(self).scales(self.worker().max_lr_scale()); });
+  type.def("observe_gradient", [](Self self, const std::string& group, const Sample& sample, double momentum,
+                                  double second_moment, bool averaged) {
+    self.script();  // a call in progress may be using the estimator
+    estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment}, averaged);
+  });
+  type.def("forget_lr_scale", [](Self self, const std::string& group) { estimator(self).forget(group); });
+  type.def("save_lr_scale", [](Self self) {
+    Writer writer;
+    estimator(self).save(writer);
+    return nb::bytes(writer.view().data(), writer.view().size());
+  });
+  type.def("load_lr_scale", [](Self self, const nb::bytes& state, bool own) {
+    Reader reader(std::string_view(state.c_str(), state.size()));
+    LrScaleEstimator loaded = LrScaleEstimator::load(reader, own);
+    if (!reader.ok())
+      raise_error(
+          {Errc::corrupt, "the saved learning-rate multiplier is corrupt; resume from another checkpoint"});
+    estimator(self) = std::move(loaded);
+  });
 }
 
 void bind_properties(nb::class_<PythonWorker>& type) {
@@ -200,7 +196,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("steps", [](Self self) { return self.worker().steps(); })
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
-      .def_prop_ro("max_lr_scale", [](Self self) { return self.worker().max_lr_scale(); })
+      .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
       .def_prop_ro("optimizer_average_due", [](Self self) { return self.worker().optimizer_average_due(); })
       .def_prop_ro("loop_requirement", [](Self self) { return self.worker().loop_requirement(); })
       .def_prop_ro("has_pending_state", [](Self self) { return self.worker().has_pending_state(); })
@@ -385,7 +381,6 @@ NB_MODULE(_core, module) {
   bind_enums(module);
   bind_functions(module);
   bind_options(module);
-  bind_lr_scale(module);
   bind_partition(module);
   bind_topology(module);
   bind_simulation(module);
@@ -393,6 +388,7 @@ NB_MODULE(_core, module) {
   nanobind::class_<PythonWorker> worker(module, "Worker");
   bind_properties(worker);
   bind_training(worker);
+  bind_lr_scale(worker);
   bind_metrics(worker);
   bind_collectives(worker);
   bind_neighbours(module, worker);

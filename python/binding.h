@@ -21,6 +21,7 @@
 
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
+#include "trainer/lr_scale.h"
 #include "worker/script.h"
 
 namespace gossamer {
@@ -145,6 +146,8 @@ class PythonState final : public TrainingState {
 
   Vector model() override { return vector(model_); }
 
+  LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
+
   Result<> update_model() override {
     return call_python([&] { provider_.attr("update_model")(); });
   }
@@ -192,6 +195,7 @@ class PythonState final : public TrainingState {
   Arrays model_arrays_;  // own the memory of model_
   MemoryKind memory_ = MemoryKind::host;
   void* stream_ = nullptr;
+  LrScaleEstimator lr_scale_;
   std::string metadata_;
   std::vector<ByteArray> exported_;  // keeps the views returned by save() alive
   std::map<std::string, std::span<const std::byte>> loading_;

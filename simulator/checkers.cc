@@ -468,8 +468,7 @@ class WatchedOptimizer final : public Optimizer {
       : inner_(std::move(inner)), self_(self), chunks_(std::move(chunks)) {}
 
   void begin(double learning_rate) override { inner_->begin(learning_rate); }
-  void set_max_lr_scale(double limit) override { inner_->set_max_lr_scale(limit); }
-  std::optional<double> lr_scale() const override { return inner_->lr_scale(); }
+  void set_lr_scale(double scale) override { inner_->set_lr_scale(scale); }
   std::vector<std::span<float>> moments() override { return inner_->moments(); }
 
   void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,

@@ -328,7 +328,11 @@ Result<> Simulation::enlarge(const Layout& layout) {
   run_.buffer_mib /= size;  // match the large model's chunk count; 0 stays automatic
   GOSSAMER_TRY_ASSIGN(const double overhead, chunk_overhead(run_, *topology_, layout));
   const double encoded = size * large_bytes / bytes_of(layout);
-  network_->enlarge((own_codec ? encoded : size) / overhead, encoded / overhead);
+  // With a codec, the plain payloads are those of exact averages, which have no headers.
+  const double plain = own_codec                                 ? encoded / overhead
+                       : run_.compression.codec == CodecId::none ? size / overhead
+                                                                 : size;
+  network_->enlarge(plain, encoded / overhead);
   return {};
 }
 
@@ -403,7 +407,8 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
   // Sample only after an exchange, because local models drift apart in between.
   const bool settled = sample_every_ == 0 || !setup_.evaluate_curve ||
                        run_.synchronization.mode != Synchronization::sync || run_.trainer.adapt_every > 0 ||
-                       smallest == 0 || run_.synchronization.exchanges_after(smallest);
+                       smallest <= run_.synchronization.exact_steps ||
+                       run_.synchronization.exchanges_after(smallest);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
   samples_ = now + 1;
   sampled_ = run_.synchronization.mode == Synchronization::sync ? smallest : sum / peers.size();
@@ -413,6 +418,10 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
 void Simulation::sample(Peer& sampling) {
   sampling.trains = true;
   sampling.begun = sampling.training->steps();
+  // During the exact start, a peer that has joined copies another's model after each step.
+  if (sampling.incarnation > 1 && sampling.begun <= run_.synchronization.exact_steps)
+    for (std::size_t chunk = 0; chunk < checkers_.size(); ++chunk)
+      checkers_[chunk]->started(sampling.id, range(sampling, chunk));
   // Copy the model, because the next exchanges update it layer by layer.
   if (run_.priority_scheduling && setup_.evaluate_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))

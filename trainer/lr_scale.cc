@@ -1,122 +1,181 @@
 #include "trainer/lr_scale.h"
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <utility>
-
-#include "base/check.h"
-#include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
 
-// Long enough for most of a window's updates to reach all peers within it.
-constexpr std::uint32_t kWindowSteps = 16;
+// A ratio needs several samples, even if the optimizer's own memory is shorter.
+constexpr double kMinSampleDecay = 0.9;
+// Adagrad's sum never decays, but a moving average must.
+constexpr double kMaxSampleDecay = 0.9999;
 
-// Returns the standard error of `slope`, the least-squares fit of y = slope * x.
-double slope_error(std::span<const float> x, std::span<const float> y, double slope) {
-  double variance = 0;
-  for (std::size_t i = 0; i < x.size(); ++i) variance += std::pow(x[i] * (y[i] - slope * x[i]), 2);
-  return std::sqrt(variance) / squared_norm(x);
+bool is_finite_sample(std::span<const float> values) {
+  return std::ranges::all_of(values, [](float value) { return std::isfinite(value); });
 }
 
-// Returns the power of white noise relative to a constant, after a moving average with decay `beta` and a sum
-// over one window.
-double noise_gain(double beta) {
-  constexpr double w = kWindowSteps;
-  return (w - 2 * beta * (1 - std::pow(beta, w)) / (1 - beta * beta)) / (w * w);
+template <class T>
+std::vector<T> read_values(Reader& from) {
+  const auto size = Reader(from).get<std::uint64_t>();
+  std::vector<T> values(std::min<std::uint64_t>(size, from.left() / sizeof(T)));
+  from.array(std::span(values));
+  return values;
+}
+
+// Samples travel as bfloat16, which has the range of any gradient.
+void write_sample(std::span<const float> values, Writer& to) {
+  std::vector<std::uint16_t> rounded;
+  for (const float value : values)
+    rounded.push_back(static_cast<std::uint16_t>((std::bit_cast<std::uint32_t>(value) + 0x8000) >> 16));
+  to.array<std::uint16_t>(rounded);
+}
+
+struct DecodedSample {
+  std::uint64_t steps = 0;
+  std::vector<float> values;
+};
+
+std::map<std::string, DecodedSample> decode_samples(std::string_view message) {
+  std::map<std::string, DecodedSample> samples;
+  for (Reader from(message); from.left() > 0;) {
+    const std::string group = from.text();
+    DecodedSample sample{from.get<std::uint64_t>(), {}};
+    for (const std::uint32_t bits : read_values<std::uint16_t>(from))
+      sample.values.push_back(std::bit_cast<float>(bits << 16));
+    if (from.ok() && is_finite_sample(sample.values)) samples[group] = std::move(sample);
+  }
+  return samples;
 }
 
 }  // namespace
 
-void LrScaleEstimator::observe_update(std::span<const float> before, std::span<const float> after,
-                                      float decay_factor, std::optional<double> momentum) {
-  GOSSAMER_CHECK(before.size() == after.size(), "sample sizes must match");
-  if (before.size() != last_.size()) {
-    for (std::vector<float>* sum : {&unmixed_, &updates_, &corrections_, &previous_updates_})
-      sum->assign(before.size(), 0);
-  } else {
-    // Pruning erases the peers' disagreement before mixing can cancel it, which would look like agreement.
-    for (std::size_t i = 0; i < before.size(); ++i)
-      if (before[i] == 0 && last_[i] != 0) unmixed_[i] = updates_[i] = corrections_[i] = 0;
-  }
-  if (steps_ >= kWindowSteps) end_window(momentum);
-  ++steps_;
-  for (std::size_t i = 0; i < before.size(); ++i) unmixed_[i] += after[i] - decay_factor * before[i];
-  last_.assign(after.begin(), after.end());
+std::size_t LrScaleEstimator::sample_size(std::size_t group_elements, std::size_t model_elements) {
+  constexpr std::size_t kElementsPerValue = 32, kMinTotal = 512, kMaxTotal = 4096, kMinPerGroup = 128;
+  const std::size_t total = std::clamp(model_elements / kElementsPerValue, kMinTotal, kMaxTotal);
+  const std::size_t share = total * group_elements / std::max<std::size_t>(model_elements, 1);
+  return std::min(std::max(share, kMinPerGroup), group_elements);
 }
 
-// Local steps count towards the window in which they are mixed. Earlier, they would look like agreement.
-void LrScaleEstimator::observe_mixing(std::span<const float> mixed) {
-  if (mixed.size() != last_.size() || std::ranges::equal(mixed, last_)) return;
-  for (std::size_t i = 0; i < mixed.size(); ++i) {
-    corrections_[i] += mixed[i] - std::exchange(last_[i], mixed[i]);
-    updates_[i] += std::exchange(unmixed_[i], 0.f);
+// One pair of samples stands for `elapsed` steps.
+void LrScaleEstimator::Group::add(std::span<const float> own, std::span<const float> other,
+                                  std::uint64_t elapsed, double peers) {
+  const double kept = std::max(std::pow(decay, static_cast<double>(elapsed)), kMinSampleDecay);
+  for (std::size_t i = 0; i < own.size(); ++i) {
+    const double a = own[i], b = other[i], signal = a * b, power = (a * a + b * b) / 2;
+    local[i] = kept * local[i] + (1 - kept) * power;
+    global[i] = kept * global[i] + (1 - kept) * (signal + (power - signal) / peers);
   }
 }
 
-// Converts the window's retained fraction to that of one step. `power` is <u, u>. The conversion amplifies
-// errors in the cancelled fraction, so it uses a lower bound for that.
-double LrScaleEstimator::retained_per_step(double retained, double power, double momentum) const {
-  const double updates = dot(updates_, previous_updates_), corrections = dot(corrections_, previous_updates_);
-  const double persistent = (updates + corrections) / std::sqrt(retained * power * shared_power_);
-  if (!(persistent > 0 && momentum >= 0 && momentum < 1)) return 1;
-  // Mixing also pulls back a peer whose multiplier is above the others'. Counting that as noise would raise
-  // its multiplier further, so the component along the persistent direction is excluded.
-  const double along = -updates * corrections / (squared_norm(previous_updates_) * power);
-  const double rounding = 2 * slope_error(updates_, corrections_, retained - 1);
-  const double noise = 1 - retained - along - rounding;
-  if (!(noise > 0 && noise < 1)) return 1;
-  const double signal = (1 - noise) * std::lerp(1., noise_gain(momentum), std::min(persistent, 1.));
-  return signal / (signal + noise);
+void LrScaleEstimator::observe(const std::string& name, std::span<const float> gradient,
+                               Normalization normalization, bool averaged) {
+  Group& group = groups_[name];
+  if (!is_finite_sample(gradient)) return;
+  if (const std::size_t size = gradient.size(); group.sample.size() != size)
+    group = {
+        std::vector<float>(size), std::vector<double>(size), std::vector<double>(size), 0, 0, group.ratio};
+  const double momentum = normalization.momentum;
+  for (std::size_t i = 0; i < gradient.size(); ++i)
+    group.sample[i] = static_cast<float>(momentum * group.sample[i] + (1 - momentum) * gradient[i]);
+  group.decay = std::min(normalization.second_moment, kMaxSampleDecay);
+  if (averaged)
+    group.add(group.sample, group.sample, 1, 1);
+  else
+    ++group.steps;
 }
 
-void LrScaleEstimator::end_window(std::optional<double> momentum) {
-  // A slower estimate lags behind DDP in the first few hundred steps, and a faster one destabilizes training
-  // at high learning rates.
-  constexpr double kSmoothing = 0.5;
-  const double power = squared_norm(updates_), retained = 1 + dot(updates_, corrections_) / power;
-  if (std::isfinite(retained)) {
-    const double per_step = momentum ? retained_per_step(retained, power, *momentum) : 1;
-    // Clamping limits the growth of the multiplier to sqrt(2) per window, even if the weights were replaced.
-    retained_ += kSmoothing * (std::clamp(retained, 0., per_step) - retained_);
-    shared_power_ = retained * power;
-    previous_updates_ = updates_;
+void LrScaleEstimator::publish(std::uint64_t number) {
+  Writer message;
+  for (auto& [name, group] : groups_) {
+    if (group.steps == 0) continue;
+    message.text(name);
+    message.put(std::exchange(group.steps, 0));
+    write_sample(group.sample, message);
   }
-  std::ranges::fill(updates_, 0.f);
-  std::ranges::fill(corrections_, 0.f);
-  ++windows_;
-  steps_ = 0;
+  if (!message.view().empty()) pending_[number] = message.string();
 }
 
-double LrScaleEstimator::scale(double limit) const {
-  return retained_ * limit * limit > 1 ? 1 / std::sqrt(retained_) : limit;
+void LrScaleEstimator::compare(std::string_view other, std::size_t peers) {
+  const auto theirs = decode_samples(other);
+  for (const auto& [name, own] : decode_samples(pending_.begin()->second)) {
+    const auto group = groups_.find(name);
+    const auto match = theirs.find(name);
+    if (group != groups_.end() && match != theirs.end() && match->second.values.size() == own.values.size() &&
+        group->second.sample.size() == own.values.size())
+      group->second.add(own.values, match->second.values, own.steps, static_cast<double>(peers));
+  }
+  pending_.erase(pending_.begin());
+}
+
+std::string LrScaleEstimator::statistics() const {
+  Writer to;
+  for (const auto& [name, group] : groups_) {
+    double sum = 0, count = 0;
+    for (std::size_t i = 0; i < group.local.size(); ++i) {
+      if (!(group.local[i] > 0)) continue;  // the element has never had a gradient
+      sum += group.global[i] / group.local[i];
+      ++count;
+    }
+    to.text(name);
+    to.put(sum);
+    to.put(count);
+  }
+  return to.string();
+}
+
+void LrScaleEstimator::update(std::span<const std::string> statistics) {
+  std::map<std::string, std::pair<double, double>> totals;
+  for (const std::string& process : statistics)
+    for (Reader from(process); from.left() > 0;) {
+      auto& [sum, count] = totals[from.text()];
+      sum += from.get<double>();
+      count += from.get<double>();
+    }
+  for (auto& [name, group] : groups_)
+    if (const auto [sum, count] = totals[name]; count > 0) group.ratio = sum / count;
+}
+
+std::map<std::string, double> LrScaleEstimator::scales(double limit) const {
+  std::map<std::string, double> scales;
+  for (const auto& [name, group] : groups_)
+    scales[name] = group.ratio > 0 ? std::clamp(1 / std::sqrt(group.ratio), 1., limit) : limit;
+  return scales;
 }
 
 void LrScaleEstimator::save(Writer& to) const {
-  to.put(retained_);
-  to.put(shared_power_);
-  to.put(windows_);
-  to.put(steps_);
-  to.put<std::uint64_t>(last_.size());
-  for (const std::vector<float>* sample : {&last_, &unmixed_, &updates_, &corrections_, &previous_updates_})
-    to.array<float>(*sample);
+  to.put<std::uint64_t>(groups_.size());
+  for (const auto& [name, group] : groups_) {
+    to.text(name);
+    to.array<float>(group.sample);
+    to.array<double>(group.local);
+    to.array<double>(group.global);
+    to.put(group.steps);
+    to.put(group.decay);
+    to.put(group.ratio);
+  }
+  to.put<std::uint64_t>(pending_.size());
+  for (const auto& [number, message] : pending_) {
+    to.put(number);
+    to.text(message);
+  }
 }
 
-LrScaleEstimator LrScaleEstimator::load(Reader& from) {
+LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
   LrScaleEstimator loaded;
-  loaded.retained_ = from.get<double>();
-  loaded.shared_power_ = from.get<double>();
-  loaded.windows_ = from.get<std::uint64_t>();
-  loaded.steps_ = from.get<std::uint32_t>();
-  const auto size = from.get<std::uint64_t>();
-  if (size > from.left() || !(loaded.retained_ >= 0 && loaded.retained_ <= 1)) from.fail();
-  if (!from.ok()) return {};
-  for (std::vector<float>* sample :
-       {&loaded.last_, &loaded.unmixed_, &loaded.updates_, &loaded.corrections_, &loaded.previous_updates_}) {
-    sample->resize(size);
-    from.array<float>(*sample);
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    Group& group = loaded.groups_[from.text()];
+    group = {read_values<float>(from),  read_values<double>(from), read_values<double>(from),
+             from.get<std::uint64_t>(), from.get<double>(),        from.get<double>()};
+    if (group.local.size() != group.sample.size() || group.global.size() != group.sample.size()) from.fail();
   }
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    const auto number = from.get<std::uint64_t>();
+    loaded.pending_[number] = from.text();
+  }
+  if (!own) loaded.pending_.clear();
   return loaded;
 }
 

@@ -1,68 +1,81 @@
 // Measures the learning-rate multiplier for optimizers that normalize their updates, such as Adam or Muon.
 //
-// Such an optimizer takes steps of the same size for any batch size. Mixing cancels the noise in the peers'
-// updates, so the model moves up to sqrt(peers) times less than it would with averaged gradients.
+// Such an optimizer divides by the size of its gradients. A local gradient has more noise than the mean over
+// n peers, so the averaged model moves up to sqrt(n) times less than it would with averaged gradients.
 //
-// A peer can observe this without communicating. Over a window of steps, let u be the sum of its own updates
-// without weight decay, and c the sum of the corrections from mixing. The retained fraction
-// r = <u, u + c> / <u, u> estimates |mean of u over the peers|^2 / |u|^2. It is 1 if the peers agree, and
-// 1 / peers if their updates are independent. The multiplier is 1 / sqrt(r), for a moving average of r that
-// starts at 1.
+// The gradients of two peers share the signal but not the noise. For each element, s = g_i g_j therefore
+// estimates the signal's power, p = (g_i^2 + g_j^2) / 2 the power of a local gradient, and s + (p - s) / n
+// that of the mean. The estimator keeps moving averages of the last two, like the optimizer's second moment,
+// for a fixed sample of the elements. The multiplier is 1 / sqrt(r), where r is the mean of their ratios.
 //
-// Adam normalizes by the power of single gradients. Over a window, a persistent signal adds up faster than
-// noise, so the share of r that persists from the previous window is scaled down accordingly.
-//
-// Not thread-safe.
+// The estimator does no I/O; worker/sample_exchange.h delivers the samples. Not thread-safe.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
-#include <optional>
+#include <map>
 #include <span>
+#include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/serial.h"
 
 namespace gossamer {
 
+// How an optimizer normalizes its updates. Both values are decay rates per step, in [0, 1].
+struct Normalization {
+  double momentum = 0;       // of the average of gradients that it normalizes, as Lion and Muon do
+  double second_moment = 0;  // of the average of squares that it divides by, as Adam does
+};
+
 class LrScaleEstimator {
  public:
-  static constexpr std::size_t kSampleSize = 4096;  // recommended number of parameters to observe
+  // The number of elements to sample from a parameter group. Except in tiny models and groups, the samples of
+  // all groups take at most 8 KiB, and at most 1/16 byte per parameter.
+  static std::size_t sample_size(std::size_t group_elements, std::size_t model_elements);
 
-  // Records a fixed sample of the parameters, taken directly before and after an optimizer step. A different
-  // sample size discards the current window. REQUIRES: both spans have the same size.
-  //
-  // The step's decoupled weight decay multiplied the parameters by `decay_factor`. `momentum` is that of an
-  // optimizer that divides by the size of single gradients, such as Adam or RMSprop, and nullopt for one that
-  // normalizes its momentum, such as Lion or Muon.
-  void observe_update(std::span<const float> before, std::span<const float> after, float decay_factor = 1,
-                      std::optional<double> momentum = 0);
-  // Records the same sample after any mixing that followed the last update. Changes between this call and the
-  // next update are ignored, and so are the parameters that they zero and a sample of a different size.
-  void observe_mixing(std::span<const float> mixed);
+  // Records the sample of a parameter group's gradient in one step. `averaged` is true if that is the mean
+  // over all peers. A non-finite sample is ignored, and one of a different size restarts the group's
+  // averages.
+  void observe(const std::string& group, std::span<const float> gradient, Normalization normalization,
+               bool averaged);
+  void forget(const std::string& group) { groups_.erase(group); }
+  bool empty() const { return groups_.empty(); }
 
-  // The multiplier for the next step, between 1 and `limit`.
-  double scale(double limit) const;
-  // The number of completed windows. The estimate changes only when this does.
-  std::uint64_t windows() const { return windows_; }
+  // Encodes the latest sample of each group that has a new local one, if any, as a message in pending().
+  void publish(std::uint64_t number);
+  // The messages that have not been compared yet, by number.
+  const std::map<std::uint64_t, std::string>& pending() const { return pending_; }
+  // Compares the first pending message with that of another peer, and removes it. Groups that are missing or
+  // malformed in `other` are skipped. REQUIRES: pending() is not empty.
+  void compare(std::string_view other, std::size_t peers);
+
+  // The multipliers change only in update(), which takes the statistics() of all processes of this peer.
+  std::string statistics() const;
+  void update(std::span<const std::string> statistics);
+  // The multiplier of each group, between 1 and `limit`.
+  std::map<std::string, double> scales(double limit) const;
 
   void save(Writer& to) const;
-  // The result is valid only if from.ok() afterwards.
-  static LrScaleEstimator load(Reader& from);
+  // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
+  // valid only if from.ok() afterwards.
+  static LrScaleEstimator load(Reader& from, bool own);
 
  private:
-  double retained_per_step(double retained, double power, double momentum) const;
-  void end_window(std::optional<double> momentum);
+  struct Group {
+    std::vector<float> sample;   // of what the optimizer normalizes
+    std::vector<double> local;   // the power of what this peer's optimizer has seen
+    std::vector<double> global;  // the power that it would have seen with averaged gradients
+    std::uint64_t steps = 0;     // local gradients since the last publish()
+    double decay = 0;
+    double ratio = 1;
 
-  double retained_ = 1;
-  double shared_power_ = 0;  // <u, u + c> of the previous window
-  std::uint64_t windows_ = 0;
-  std::uint32_t steps_ = 0;              // in the current window
-  std::vector<float> last_;              // the most recent sample
-  std::vector<float> unmixed_;           // the sum of the updates since the model was last mixed
-  std::vector<float> updates_;           // u, which excludes `unmixed_`
-  std::vector<float> corrections_;       // c
-  std::vector<float> previous_updates_;  // u of the previous window
+    void add(std::span<const float> own, std::span<const float> other, std::uint64_t elapsed, double peers);
+  };
+
+  std::map<std::string, Group> groups_;
+  std::map<std::uint64_t, std::string> pending_;
 };
 
 }  // namespace gossamer

@@ -9,13 +9,12 @@
 #include "kernels/buffer.h"
 #include "kernels/device/training_kernels.h"
 #include "kernels/vector.h"
-#include "trainer/lr_scale.h"
 
 namespace gossamer {
 namespace {
 
 // Tags the serialized state so that loading it into a different optimizer fails.
-enum class StateKind : std::uint32_t { sgd = 1, adamw_without_multiplier = 2, adamw = 3 };
+enum class StateKind : std::uint32_t { sgd = 1, adamw = 2 };
 
 // Base class that owns the per-parameter state buffers and the step count.
 class OptimizerBase : public Optimizer {
@@ -27,13 +26,12 @@ class OptimizerBase : public Optimizer {
     return moments;
   }
 
-  // Format: optimizer tag, parameter count, step count, buffers, and for AdamW the multiplier's state.
+  // Format: optimizer tag, parameter count, step count and buffers.
   void save(Writer& writer) const final {
     writer.put(kind_);
     writer.put<std::uint64_t>(count_);
     writer.put(steps_);
     for (const auto& buffer : buffers_) writer.array(OnHost<float>(stream_, buffer.span()).span());
-    if (kind_ == StateKind::adamw) estimator_.save(writer);
   }
 
   Result<> load(Reader& reader) final {
@@ -43,7 +41,7 @@ class OptimizerBase : public Optimizer {
     const Failure truncated =
         fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
     if (!reader.ok()) return truncated;
-    if ((kind == StateKind::adamw_without_multiplier ? StateKind::adamw : kind) != kind_)
+    if (kind != kind_)
       return fail(Errc::invalid_argument,
                   "the checkpoint was written by a different optimizer; restore the original "
                   "trainer.optimizer or start a new run");
@@ -57,12 +55,10 @@ class OptimizerBase : public Optimizer {
       return fail(Errc::invalid_argument,
                   "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "
                   "disabled since it was written, or the file is incomplete");
-    const auto estimator = kind == StateKind::adamw ? LrScaleEstimator::load(reader) : estimator_;
     if (!reader.ok()) return truncated;
     for (std::size_t i = 0; i < buffers.size(); ++i)
       from_host<float>(stream_, buffers[i].span(), buffers_[i].span());
     steps_ = steps;
-    estimator_ = estimator;
     return {};
   }
 
@@ -91,7 +87,6 @@ class OptimizerBase : public Optimizer {
   Stream* const stream_;
   std::vector<Buffer<float>> buffers_;
   std::uint64_t steps_ = 0;
-  LrScaleEstimator estimator_;
 };
 
 // SGD with momentum as in torch.optim.SGD: unlike Sutskever et al. 2013, the buffer omits the learning rate.
@@ -123,32 +118,6 @@ class Sgd final : public OptimizerBase {
   device::SgdStep step_;
 };
 
-// A copy of evenly spaced blocks of the model, in the model's memory.
-class ParameterSample {
- public:
-  ParameterSample(std::size_t parameters, Stream* stream)
-      : parameters_(parameters), values_(stream, std::min(parameters, LrScaleEstimator::kSampleSize)) {}
-
-  // Updates the values that lie in `range`, which starts at element `offset` of the model.
-  void read(Stream& stream, std::size_t offset, std::span<const float> range) {
-    constexpr std::size_t kBlockSize = 64;
-    for (std::size_t at = 0; at < values_.size(); at += kBlockSize) {
-      const std::size_t block = at * parameters_ / values_.size();
-      const std::size_t begin = std::max(block, offset),
-                        end = std::min(block + kBlockSize, offset + range.size());
-      if (begin < end)
-        copy(stream, range.subspan(begin - offset, end - begin),
-             values_.span().subspan(at + begin - block, end - begin));
-    }
-  }
-
-  std::span<const float> values() const { return values_.span(); }
-
- private:
-  std::size_t parameters_;
-  Buffer<float> values_;
-};
-
 // Adam (Kingma and Ba 2015) with decoupled weight decay (Loshchilov and Hutter 2019).
 class AdamW final : public OptimizerBase {
  public:
@@ -162,11 +131,10 @@ class AdamW final : public OptimizerBase {
 
   void begin(double learning_rate) override {
     ++steps_;
-    updated_ = 0;
     const double t = static_cast<double>(steps_);
     step_.decay_factor = static_cast<float>(1 - learning_rate * options_.weight_decay);
-    step_.epsilon = static_cast<float>(*lr_scale() * options_.epsilon);
-    step_.lr = static_cast<float>(*lr_scale() * learning_rate / (1 - std::pow(options_.beta1, t)));
+    step_.epsilon = static_cast<float>(lr_scale_ * options_.epsilon);
+    step_.lr = static_cast<float>(lr_scale_ * learning_rate / (1 - std::pow(options_.beta1, t)));
     step_.bias_correction = static_cast<float>(1 / std::sqrt(1 - std::pow(options_.beta2, t)));
   }
 
@@ -177,29 +145,15 @@ class AdamW final : public OptimizerBase {
     step.x = model.data();
     step.m = buffers_[0].span().data() + offset;
     step.v = buffers_[1].span().data() + offset;
-    const bool measures = options_.lr_scale == 0 && max_lr_scale_ > 1;
-    if (measures) before_.read(stream, offset, model);
     each(stream, offset, gradient, model, step);
-    if (!measures) return;
-    after_.read(stream, offset, model);
-    updated_ += model.size();
-    if (updated_ < count_) return;
-    const OnHost<float> before(&stream, before_.values()), after(&stream, after_.values());
-    estimator_.observe_mixing(before.span());  // only mixing changes the model between steps
-    estimator_.observe_update(before.span(), after.span(), step_.decay_factor, options_.beta1);
   }
 
-  void set_max_lr_scale(double limit) override { max_lr_scale_ = limit; }
-  std::optional<double> lr_scale() const override {
-    return options_.lr_scale > 0 ? options_.lr_scale : estimator_.scale(max_lr_scale_);
-  }
+  void set_lr_scale(double scale) override { lr_scale_ = scale; }
 
  private:
   OptimizerOptions options_;
   device::AdamwStep step_;
-  double max_lr_scale_ = 1;
-  ParameterSample before_{count_, stream_}, after_{count_, stream_};
-  std::size_t updated_ = 0;  // parameters updated in this step
+  double lr_scale_ = 1;
 };
 
 Failure out_of_range(std::string_view option, double value, std::string_view range) {

@@ -5,7 +5,6 @@
 
 #include <cstdint>
 #include <memory>
-#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -27,10 +26,8 @@ class Optimizer {
   virtual void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
                      std::span<float> model) = 0;
 
-  // Sets the upper limit of the automatic learning-rate multiplier (lr_scale.h), which is initially 1.
-  virtual void set_max_lr_scale(double) {}
-  // The multiplier for the next step. No value if the optimizer does not use one.
-  virtual std::optional<double> lr_scale() const { return std::nullopt; }
+  // Sets the learning-rate multiplier (lr_scale.h) for the next steps. It is initially 1. SGD needs none.
+  virtual void set_lr_scale(double) {}
   // The momentum buffers, which the caller may average across peers between steps.
   virtual std::vector<std::span<float>> moments() = 0;
 
@@ -48,6 +45,7 @@ struct OptimizerOptions {
   double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
   double beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8;  // adamw
   // adamw: multiplies the learning rate and epsilon to compensate for small local batches. 0 means automatic.
+  // The caller applies it with Optimizer::set_lr_scale().
   double lr_scale = 0;
 };
 

@@ -14,6 +14,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint64_t kLiveSamples = 2000;  // test samples per evaluation during training
+constexpr const char* kOnlyGroup = "model";   // all parameters share one learning-rate multiplier
 
 // The fraction of a step that has elapsed at a point of the forward or backward pass. Assumes equal cost per
 // element, and a backward pass that takes twice as long as the forward pass.
@@ -153,6 +154,8 @@ Result<> TrainingPeer::build_trainer() {
   task.initialize(run_.seeds.model, initial.span());
   from_host<float>(&stream_, initial.span(), initial_model_.span());
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(training.optimizer, task.layout().size(), &stream_));
+  if (training.optimizer.name == "adamw" && training.optimizer.lr_scale == 0)
+    gradient_sample_ = Buffer<float>(&stream_, LrScaleEstimator::sample_size(initial.size(), initial.size()));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
   trainer_ =
       std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule, length_.epochs,
@@ -178,6 +181,7 @@ Result<> TrainingPeer::begin() {
 
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   trainer_->save(saved_);
+  lr_scale_.save(saved_);
   saved_.put(first_loss_);
   saved_.put(losses_);
   StateDict state{.metadata = saved_.view()};
@@ -205,6 +209,10 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   }
   Reader reader(state.metadata);
   GOSSAMER_TRY(trainer_->load(reader));
+  LrScaleEstimator estimator = LrScaleEstimator::load(reader, source == StateSource::exact);
+  if (!reader.ok())
+    return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
+  lr_scale_ = std::move(estimator);
   if (source != StateSource::exact) return {};
   first_loss_ = reader.get<double>();
   losses_ = reader.get<double>();
@@ -224,7 +232,8 @@ Result<> TrainingPeer::train() {
     const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();
     bucket_wait_ = {};
-    if (optimizer_->lr_scale()) optimizer_->set_max_lr_scale(worker_->max_lr_scale());
+    const double lr_scale = next_lr_scale();
+    optimizer_->set_lr_scale(lr_scale);
     catching_up_ = run_.trainer.catch_up && is_lagging();
     if (catching_up_ || !worker_->session().bucketed()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
@@ -246,7 +255,7 @@ Result<> TrainingPeer::train() {
     GOSSAMER_TRY(update_and_exchange());
     GOSSAMER_TRY(adapt_local_steps());
     worker_->count_step(last_loss_, computed);
-    if (const auto scale = optimizer_->lr_scale()) worker_->log("lr_scale", *scale);
+    if (run_.trainer.optimizer.name == "adamw") worker_->log("lr_scale", lr_scale);
     if (worker_->optimizer_average_due()) GOSSAMER_TRY(average_optimizer_state());
     // Records describe the model after the exchange. Steps after the final checkpoint are not recorded,
     // because the resumed run repeats them.
@@ -355,14 +364,38 @@ Result<> TrainingPeer::write_results() {
                                  .averaged = all.span()});
 }
 
+double TrainingPeer::next_lr_scale() const {
+  if (worker_->session().in_exact_start()) return 1;
+  if (run_.trainer.optimizer.lr_scale > 0) return run_.trainer.optimizer.lr_scale;
+  return lr_scale_.empty() ? 1 : lr_scale_.scales(worker_->max_lr_scale()).begin()->second;
+}
+
+// Takes evenly spaced blocks, because each copy is a kernel launch on a GPU.
+void TrainingPeer::sample_gradient() {
+  constexpr std::size_t kBlocks = 64;
+  const std::span<float> gradient = trainer_->gradient(), sample = gradient_sample_.span();
+  for (std::size_t block = 0; block < kBlocks; ++block) {
+    const std::size_t begin = sample.size() * block / kBlocks,
+                      count = sample.size() * (block + 1) / kBlocks - begin;
+    if (count > 0)
+      copy(stream_, gradient.subspan(begin * gradient.size() / sample.size(), count),
+           sample.subspan(begin, count));
+  }
+  lr_scale_.observe(kOnlyGroup, OnHost<float>(&stream_, sample).span(),
+                    {.second_moment = run_.trainer.optimizer.beta2}, worker_->session().in_exact_start());
+}
+
+void TrainingPeer::clip_gradient(double max_norm) {
+  if (max_norm == 0) return;
+  const double norm = std::sqrt(squared_norm(stream_, trainer_->gradient()));
+  if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
+}
+
 void TrainingPeer::compute_gradient() {
   last_loss_ = trainer_->compute_gradient();
-  if (double max_norm = run_.trainer.optimizer.clip; max_norm > 0) {
-    if (worker_->session().exchanges_gradients())
-      max_norm /= std::sqrt(static_cast<double>(worker_->session().peers()));
-    const double norm = std::sqrt(squared_norm(stream_, trainer_->gradient()));
-    if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
-  }
+  const Session& session = worker_->session();
+  const double peers = session.exchanges_gradients() ? static_cast<double>(session.peers()) : 1;
+  if (!session.in_exact_start()) clip_gradient(run_.trainer.optimizer.clip / std::sqrt(peers));
   if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), trainer_->gradient());
 }
 
@@ -425,8 +458,10 @@ Result<> TrainingPeer::update_and_exchange() {
   if (bucketed && run_.priority_scheduling) pending_buckets_ = worker_->session().buckets().size();
   if (!moved) {
     GOSSAMER_TRY(worker_->session().gradient(vector(trainer_->gradient()), lr));
+    if (worker_->session().in_exact_start()) clip_gradient(run_.trainer.optimizer.clip);
     pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
   }
+  if (gradient_sample_.size() > 0 && !catching_up_ && worker_->max_lr_scale() > 1) sample_gradient();
   GOSSAMER_TRY(worker_->exchange(lr));
   if (trainer_->model().data() != initial_model_.span().data())
     initial_model_ = {};  // free the buffer if the trainer no longer uses it

@@ -13,6 +13,7 @@
 #include "kernels/buffer.h"
 #include "runtime/config/run_config.h"
 #include "runtime/node/members.h"
+#include "trainer/lr_scale.h"
 #include "trainer/trainer.h"
 #include "worker/worker.h"
 
@@ -86,6 +87,7 @@ class TrainingPeer final : private TrainingState {
   Vector model() override { return vector(trainer_->model()); }
   void step_restored(std::uint64_t step) override { trainer_->set_step(step); }
   Result<> update_model() override { return wait_pending_buckets(); }
+  LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
   Result<StateDict> save(bool with_parameters) override;
   void release() override { saved_ = {}; }
   bool can_save() const override { return trainer_->can_save() && pending_buckets_ == 0; }
@@ -103,7 +105,10 @@ class TrainingPeer final : private TrainingState {
   Result<> between_steps();
   LocalGroup local_group() const;
   bool interrupted();
+  double next_lr_scale() const;
+  void sample_gradient();
   void compute_gradient();
+  void clip_gradient(double max_norm);
   Result<> compute_bucketed();
   Result<> wait_next_bucket();
   Result<> wait_pending_buckets();
@@ -129,6 +134,8 @@ class TrainingPeer final : private TrainingState {
   double gradient_scale_ = 1;
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
+  LrScaleEstimator lr_scale_;
+  Buffer<float> gradient_sample_;  // empty unless `lr_scale` is `auto`
   std::unique_ptr<Trainer> trainer_;
   std::unique_ptr<Worker> worker_;
   Writer saved_;  // backs the result of save()

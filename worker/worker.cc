@@ -17,6 +17,7 @@
 #include "runtime/session/update_guard.h"
 #include "topologies/topology_spec.h"
 #include "worker/combine_models.h"
+#include "worker/sample_exchange.h"
 #include "worker/sketch_queue.h"
 
 namespace gossamer {
@@ -70,10 +71,12 @@ Worker::~Worker() = default;
 
 Result<> Worker::join() {
   GOSSAMER_TRY_ASSIGN(topology_, make_topology(config_.topology));
+  has_edges_ = topology_->properties().degree != 0u;
   options_.reporter.on_wait = [this] {
     if (!checkpoints_) return Result<>();
     forward_stop_request();
-    return checkpoints_->poll();
+    const Result<> status = samples_->poll();
+    return status ? checkpoints_->poll() : status;
   };
   options_.reporter.interrupted = [this, caller = options_.reporter.interrupted] {
     return (caller && caller()) || blocks_stop();
@@ -104,6 +107,7 @@ Result<> Worker::connect() {
   if (options_.synchronous_checkpoints) checkpoints_->make_synchronous();
   checkpoints_->on_complete(
       [this](const CheckpointStatus& status) { reporter_->checkpoint_completed(status.step, status.error); });
+  samples_ = std::make_unique<SampleExchange>(*session, options_.local_group);
   session_ = std::move(session);
   return {};
 }
@@ -150,6 +154,7 @@ void Worker::disconnect(const Error& cause) {
   session_->abort(cause);
   reporter_->detach();
   checkpoints_.reset();
+  samples_.reset();
   session_.reset();
 }
 
@@ -219,7 +224,9 @@ std::size_t Worker::member_count() const {
   return count;
 }
 
-double Worker::max_lr_scale() const { return gossamer::max_lr_scale(config_, member_count()); }
+double Worker::max_lr_scale() const {
+  return has_edges_ ? gossamer::max_lr_scale(config_, member_count()) : 1;
+}
 
 bool Worker::optimizer_average_due() const { return averages_optimizer_after(config_, steps_); }
 
@@ -304,6 +311,9 @@ bool Worker::next_step_reads_model() const {
 
 Result<> Worker::exchange(double lr) {
   last_lr_ = lr;
+  const SynchronizationOptions& schedule = session_->schedule();
+  if (auto* const estimator = state_->lr_scale_estimator(); estimator && schedule.exchanges_after(steps_ + 1))
+    GOSSAMER_TRY(samples_->exchange(*estimator, schedule.exchanges_in(steps_ + 1)));
   return session_->exchange(model(), lr);
 }
 
@@ -341,11 +351,13 @@ Result<> Worker::report_sketches(bool wait) {
 }
 
 // All members pause after the first round of the view. None is then blocked in the middle of a step, where it
-// could not send its state to a joining peer.
+// could not send its state to a joining peer. The exact start has no rounds, and its first step in a view may
+// end before all members know of that view.
 bool Worker::below_min_peers() const {
   if (config_.membership.min_peers == 0 || member_count() >= config_.membership.min_peers) return false;
   const SessionStats stats = session_->stats();
-  return stats.next_round > stats.view_start && !stop_requested_;
+  const bool exact = stats.next_round == 0 && steps_ <= config_.synchronization.exact_steps;
+  return (exact ? steps_ > stats.view_step + 1 : stats.next_round > stats.view_start) && !stop_requested_;
 }
 
 Result<> Worker::wait_for_min_peers() {
@@ -593,6 +605,7 @@ Result<> Worker::write_checkpoint(const std::string& directory, std::uint32_t ke
 Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   GOSSAMER_TRY(load_received_state());
   checkpoints_->finish();
+  if (const auto* const estimator = state_->lr_scale_estimator()) GOSSAMER_TRY(samples_->finish(*estimator));
   GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(reporter_->finish(model(), lr));
   finished_ = true;

@@ -36,6 +36,8 @@
 
 namespace gossamer {
 
+class LrScaleEstimator;
+class SampleExchange;
 class SketchQueue;
 
 // Where the training state came from.
@@ -57,6 +59,9 @@ class TrainingState {
   virtual void step_restored(std::uint64_t) {}
   // Called before an automatic checkpoint, for loops in which model() can lag behind the last step.
   virtual Result<> update_model() { return {}; }
+  // The estimator in which the loop records its gradients, if any. It is part of the state that save()
+  // returns.
+  virtual LrScaleEstimator* lr_scale_estimator() { return nullptr; }
 
   // Returns views that stay valid until release(). `with_parameters` is true for a checkpoint. It is false
   // for a rejoining peer, which receives model() separately. Device tensors require SessionOptions::device.
@@ -110,7 +115,8 @@ class Worker final : private ModelState {
   const std::string& output_dir() const { return reporter_->directory(); }
   std::uint64_t steps() const { return steps_; }
   std::size_t member_count() const;
-  // The upper limit of the automatic learning-rate multiplier, for the current members.
+  // The upper limit of the automatic learning-rate multiplier, for the current members. It is 1 if the
+  // graph has no edges.
   double max_lr_scale() const;
   // Whether the caller must now average its optimizer state, after step() or count_step().
   bool optimizer_average_due() const;
@@ -247,6 +253,7 @@ class Worker final : private ModelState {
   const Clock& clock_;
   Log& log_;
   std::unique_ptr<Topology> topology_;
+  bool has_edges_ = true;
   Layout full_layout_;
   std::unique_ptr<Stream> device_stream_;   // downloads device tensors; null on the host
   std::atomic<Duration> hang_extension_{};  // read by the session's watchdog thread
@@ -256,6 +263,7 @@ class Worker final : private ModelState {
   std::optional<DirectoryLock> checkpoint_lock_;
   std::optional<DirectoryLock> save_lock_;  // of `save_dir_`
   std::unique_ptr<CheckpointCoordinator> checkpoints_;
+  std::unique_ptr<SampleExchange> samples_;
   std::string checkpoint_dir_;
   // Of the last save_checkpoint() in `checkpoint_dir_`, whose files automatic checkpoints must not remove.
   std::optional<std::uint32_t> keep_;

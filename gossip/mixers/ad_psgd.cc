@@ -119,6 +119,9 @@ Algorithm ad_psgd_algorithm() {
           .keeps_mean = true,
           .asynchronous = true,
           .elastic = true,
+          .tuned = Preset{.family = "one-peer-exponential",
+                          .compression = {.codec = CodecId::fp16},
+                          .exact_steps = kTunedExactSteps},
           .make = make_ad_psgd};
 }
 

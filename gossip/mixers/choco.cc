@@ -298,6 +298,9 @@ Algorithm choco_algorithm() {
           .elastic = true,
           .options = kChocoOptions,
           .preset = {.compression = kChocoCodec},
+          .tuned = Preset{.family = "one-peer-exponential",
+                          .compression = kChocoCodec,
+                          .exact_steps = kTunedExactSteps},
           .traffic =
               [](const MixerSetup& setup) { return TrafficPlan{.converts_state = has_bf16_replicas(setup)}; },
           .graph_state_vectors = choco_state_vectors,

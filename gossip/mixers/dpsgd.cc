@@ -173,6 +173,11 @@ Algorithm dpsgd_algorithm() {
           .elastic = true,
           .memory_bound = true,
           .options = {&kHops, 1},
+          // This is `algorithm: auto`.
+          .tuned = Preset{.family = "one-peer-exponential",
+                          .compression = {.codec = CodecId::fp16},
+                          .exact_steps = kTunedExactSteps,
+                          .adapts_to_peers = true},
           .traffic = [](const MixerSetup& setup) { return TrafficPlan{.hops = hops_of(setup)}; },
           .make = make_dpsgd};
 }

@@ -118,8 +118,8 @@ class GOSSAMER_EXPORT Peer {
   ///     written and the peer has left the run.
   bool next_step(std::uint64_t total_steps);
 
-  /// Averages or corrects the gradients in place, if the algorithm does so. Call it once per step, before the
-  /// optimizer.
+  /// Averages or corrects the gradients in place, if the algorithm does so. Call it once per step, before
+  /// clipping and the optimizer. Gossip algorithms average them during the first `exact_steps`.
   ///
   /// @param gradients One contiguous array for each of Model::parameters, with its shape and type. The
   ///     addresses may change between steps. Pass zeros for an unused parameter.

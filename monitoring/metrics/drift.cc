@@ -58,8 +58,9 @@ std::optional<std::string> DriftDetector::observe(const Sample& sample,
                                                   const SynchronizationOptions& schedule) {
   constexpr int kRequiredEvidence = 3;  // distances are noisy estimates
   if (!std::isfinite(sample.distance)) return std::nullopt;
-  // The distance also grows when the number of local steps changes, so the comparison restarts there.
-  const std::uint64_t change = schedule.local_sgd_start_step;
+  // The distance also grows when gossip starts or the number of local steps changes, so the comparison
+  // restarts there.
+  const std::uint64_t change = std::max(schedule.exact_steps, schedule.local_sgd_start_step);
   if (!first_step_ || (*first_step_ <= change && sample.step > change)) {
     first_step_ = sample.step;
     recent_.clear();

@@ -150,6 +150,17 @@ class Communicator:
             if self.node:
                 self.node.gather_slices(gradient)
 
+    def average_gradient(self, gradient: list[Tensor]) -> None:
+        """During the exact start, averages segments of any size in place."""
+        with self.worker() as worker:
+            part = self._local_slice(gradient)
+            staged = [segment.to(self._runtime_device) for segment in part]
+            worker.gradient(staged, math.nan)
+            if self._stages_on_host:
+                _copy_segments(staged, part)
+            if self.node:
+                self.node.gather_slices(gradient)
+
     def _stage_gradient(self, segments: list[Tensor], offset: int) -> list[Tensor]:
         if not self._stages_on_host:
             return segments

@@ -25,9 +25,13 @@ _LEADER_ONLY = {
     "close",
     "drain_checkpoint",
     "extend_hang_timeout",
+    "forget_lr_scale",
+    "load_lr_scale",
     "log",
     "log_message",
+    "observe_gradient",
     "receive",
+    "save_lr_scale",
     "send",
     "set_stream",
 }

@@ -22,7 +22,7 @@ from ._lr_scale import LrScale
 from ._optimizers import parameters_of
 from ._parameters import FlatParameters
 from ._peer import Peer
-from ._reducer import Reducer
+from ._reducer import ExactReducer, Reducer
 from ._tensors import local
 from .errors import ConfigError
 
@@ -226,11 +226,12 @@ class StepHooks:
         self,
         comm: Communicator,
         optimizers: OptimizerSet,
-        reducer: Reducer,
         lr_scale: LrScale,
         *,
         accumulation_steps: int,
+        broadcast_buffers: bool,
         check_overflow: bool,
+        check_model: Callable[[], None],
         before_update: Callable[[], None],
         end_step: Callable[[], None],
     ) -> None:
@@ -242,7 +243,9 @@ class StepHooks:
         self._call = _StepCall()
         self.batch_check = IdenticalBatchCheck(comm)
         self._comm, self._flat = comm, comm.flat
-        self._optimizers, self._reducer, self._lr_scale = optimizers, reducer, lr_scale
+        self._optimizers, self._lr_scale = optimizers, lr_scale
+        self._algorithm_reducer = Reducer(comm)
+        self._exact_reducer = ExactReducer(comm, broadcast_buffers, check_model)
         self._accumulation_steps = accumulation_steps
         self._check_overflow = check_overflow and not comm.peer.worker.averages_gradients
         self._before_update, self._end_step = before_update, end_step
@@ -257,7 +260,11 @@ class StepHooks:
         BackwardHooks(self._flat, self._on_gradient, self._on_backward_end, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
         cleanup.callback(lr_scale.restore)
-        cleanup.callback(reducer.release)
+        cleanup.callback(self._algorithm_reducer.release)
+
+    @property
+    def _reducer(self) -> Reducer:
+        return self._exact_reducer if self._comm.peer.worker.in_exact_start else self._algorithm_reducer
 
     def _bypassed_wrapper(self) -> bool:
         return self.wrapper_called is False and self._reducer.exchanges_in_backward
@@ -283,7 +290,7 @@ class StepHooks:
         self._backward_passes += not self._bypassed_wrapper()
         self._just_ended = False
         self._reducer.end_backward(self._reduced)
-        if indices and not self._optimizers.attached and not self._reducer.exchanges_in_backward:
+        if indices and not self._optimizers.attached and not self._algorithm_reducer.exchanges_in_backward:
             self._update_check.observe(self._flat.parameters[max(indices)])
         self.batch_check.end_backward()
         self._unchecked |= indices

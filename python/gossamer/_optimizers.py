@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import inspect
+import math
 from collections.abc import Callable, Mapping
 from typing import Any, Literal
 
@@ -32,6 +33,7 @@ class Traits:
     adaptive: bool
     weight_decay: WeightDecay | Callable[[Group], WeightDecay] | None = None
     momentum: str | float | None = None
+    second_moment: str | float | None = None
     epsilon: str | None = None
     shared_lr: bool = False
 
@@ -41,12 +43,20 @@ class Traits:
             return None
         return _check_decay(self.weight_decay(group) if callable(self.weight_decay) else self.weight_decay)
 
-    def momentum_of(self, group: Group) -> float | None:
-        """Returns a group's momentum, or None if the optimizer normalizes the update and not the gradient."""
-        if not isinstance(self.momentum, str):
-            return self.momentum
-        value = group[self.momentum]
-        return float((value[0] if isinstance(value, tuple | list) else value) or 0)
+    def momentum_of(self, group: Group) -> float:
+        """Returns the decay rate of the average of gradients that the optimizer normalizes, or 0."""
+        # Lion's mix of two averages has about as much noise as one whose weight is their geometric mean.
+        weights = [1 - rate for rate in _rates(self.momentum, group)]
+        return 1 - math.pow(math.prod(weights), 1 / len(weights))
+
+    def second_moment_of(self, group: Group) -> float:
+        """Returns the decay rate of the average of squares that the optimizer divides by, or 0."""
+        return _rates(self.second_moment, group)[-1]
+
+
+def _rates(setting: str | float | None, group: Group) -> list[float]:
+    value = group[setting] if isinstance(setting, str) else setting
+    return [float(rate or 0) for rate in (value if isinstance(value, tuple | list) else [value])]
 
 
 def register_optimizer(
@@ -55,6 +65,7 @@ def register_optimizer(
     adaptive: bool,
     weight_decay: WeightDecay | Callable[[Group], WeightDecay] | None = None,
     momentum: str | float | None = None,
+    second_moment: str | float | None = None,
     epsilon: str | None = None,
     shared_lr: bool = False,
 ) -> None:
@@ -63,7 +74,7 @@ def register_optimizer(
     Most optimizers of PyTorch, Transformers and timm are already registered. An entry also covers the
     subclasses that do not override ``step()``. Call this on every peer, before the first step::
 
-        gossamer.register_optimizer(MyAdamW, adaptive=True, weight_decay="decoupled", momentum="betas")
+        gossamer.register_optimizer(MyAdamW, adaptive=True, weight_decay="decoupled", second_moment="betas")
 
     Args:
         cls: A subclass of ``torch.optim.Optimizer``.
@@ -74,9 +85,10 @@ def register_optimizer(
             ``1 - lr * weight_decay`` (AdamW). ``"proportional"`` is any other decay that is proportional to
             the learning rate (LAMB), and ``"corrected"`` one that is proportional to its square (AdamC).
             ``"independent"`` does not depend on the learning rate. ``"coupled"`` is added to the gradient (Adam).
-        momentum: For an optimizer that divides by the size of single gradients, as Adam and RMSprop do: the
-            momentum, or its key in a parameter group. Of a pair such as ``"betas"``, the first value counts.
-            Omit it for one that normalizes the whole update, as Lion and Muon do.
+        momentum: For an optimizer that normalizes its momentum, as Lion and Muon do: the momentum, or its key in
+            a parameter group. The key may hold Lion's pair of ``"betas"``.
+        second_moment: For an optimizer that divides by a moving average of squared gradients, as Adam and
+            RMSprop do: its decay rate, or the key of that rate. Of a tuple such as ``"betas"``, the last counts.
         epsilon: The key of a constant that is added to that divisor, such as ``"eps"``.
         shared_lr: Whether all parameter groups must have the same learning rate, as with Prodigy.
 
@@ -85,11 +97,14 @@ def register_optimizer(
     """
     if not (isinstance(cls, type) and issubclass(cls, Optimizer)):
         raise ConfigError(f"cls must be a subclass of torch.optim.Optimizer, got {cls!r:.80}")
-    traits = Traits(adaptive, weight_decay, momentum, epsilon, shared_lr)
+    traits = Traits(adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr)
     if not adaptive and traits != Traits(adaptive=False):
-        raise ConfigError("weight_decay, momentum, epsilon and shared_lr only apply with adaptive=True")
+        raise ConfigError("the other arguments only apply with adaptive=True")
     if adaptive and not callable(weight_decay):
         _check_decay(weight_decay)
+    for rate in momentum, second_moment:
+        if not (rate is None or isinstance(rate, str) or 0 <= rate <= 1):
+            raise ConfigError(f"momentum and second_moment must be keys or numbers from 0 to 1, got {rate!r}")
     _registered[cls] = traits
 
 
@@ -105,7 +120,7 @@ def traits_of(optimizer: Optimizer) -> Traits | None:
             # PyTorch wraps step() in each class that it instantiates.
             if inspect.unwrap(kind.step) is not inspect.unwrap(base.step):  # type: ignore[attr-defined]
                 return None
-            for key in traits.momentum, traits.epsilon:
+            for key in traits.momentum, traits.second_moment, traits.epsilon:
                 if isinstance(key, str) and key not in optimizer.param_groups[0]:
                     raise ConfigError(
                         f"the parameter groups of {kind.__name__} have no key '{key}'; correct the "
@@ -171,44 +186,46 @@ _registered: dict[type, Traits] = {}
 
 _PLAIN = Traits(adaptive=False)
 _adaptive = functools.partial(Traits, True)
-_adam = functools.partial(Traits, True, momentum="betas", epsilon="eps")
+_adam = functools.partial(Traits, True, second_moment="betas", epsilon="eps")
 
 # By import path. Entries are resolved to classes, and only in libraries that the script has imported.
 _BUILT_IN: dict[str, Traits] = {
     "torch.optim.ASGD": _PLAIN,
-    "torch.optim.Adafactor": _adaptive("decoupled", momentum=0),
-    "torch.optim.Adagrad": _adaptive("coupled"),
+    "torch.optim.Adafactor": _adaptive("decoupled", second_moment=0.99),
+    "torch.optim.Adagrad": _adaptive("coupled", second_moment=1),
     "torch.optim.Adam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.AdamW": _adam("decoupled"),
     "torch.optim.Adamax": _adam("coupled"),
     "torch.optim.LBFGS": _PLAIN,
-    "torch.optim.Muon": _adaptive("decoupled"),
+    "torch.optim.Muon": _adaptive("decoupled", momentum="momentum"),
     "torch.optim.NAdam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.RAdam": _adam(_decoupled_if("decoupled_weight_decay")),
-    "torch.optim.RMSprop": _adam("coupled", momentum="momentum"),
+    "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
     "torch.optim.SGD": _PLAIN,
     "torch.optim.SparseAdam": _adam("coupled"),
-    "transformers.optimization.Adafactor": _adaptive(_adafactor_decay, momentum="beta1"),
-    "timm.optim.AdaBelief": _adaptive(_adabelief_decay, epsilon="eps"),
-    "timm.optim.Adafactor": _adaptive(_adafactor_decay, momentum="beta1"),
-    "timm.optim.AdafactorBigVision": _adaptive(_big_vision_decay, momentum="momentum"),
-    "timm.optim.Adahessian": _adaptive("decoupled", epsilon="eps"),
+    "transformers.optimization.Adafactor": _adaptive(_adafactor_decay, second_moment=0.99),
+    "timm.optim.AdaBelief": _adam(_adabelief_decay),
+    "timm.optim.Adafactor": _adaptive(_adafactor_decay, second_moment=0.99),
+    "timm.optim.AdafactorBigVision": _adaptive(_big_vision_decay, second_moment=0.99),
+    "timm.optim.Adahessian": _adam("decoupled"),
     "timm.optim.AdamP": _adam("decoupled"),
     "timm.optim.AdamWLegacy": _adam(_timm_decoupled),
-    "timm.optim.Adan": _adaptive("decoupled", epsilon="eps"),
-    "timm.optim.Adopt": _adaptive(_decoupled_if("decoupled"), epsilon="eps"),
-    "timm.optim.LaProp": _adaptive(_timm_decoupled, epsilon="eps"),
-    "timm.optim.Lamb": _adaptive(_decoupled_if("decoupled_decay", "proportional"), epsilon="eps"),
+    "timm.optim.Adan": _adam("decoupled"),
+    "timm.optim.Adopt": _adam(_decoupled_if("decoupled")),
+    "timm.optim.LaProp": _adam(_timm_decoupled),
+    "timm.optim.Lamb": _adaptive(
+        _decoupled_if("decoupled_decay", "proportional"), momentum=0.9, epsilon="eps"
+    ),
     "timm.optim.Lars": _PLAIN,
-    "timm.optim.Lion": _adaptive(_timm_decoupled),
-    "timm.optim.Mars": _adaptive("decoupled", epsilon="eps"),
-    "timm.optim.Muon": _adaptive("decoupled", epsilon="eps"),
+    "timm.optim.Lion": _adaptive(_timm_decoupled, momentum="betas"),
+    "timm.optim.Mars": _adam("decoupled"),
+    "timm.optim.Muon": _adaptive("decoupled", momentum="momentum", epsilon="eps"),
     "timm.optim.NAdamLegacy": _adam("coupled"),
     "timm.optim.NAdamW": _adam(_timm_decoupled),
-    "timm.optim.NvNovoGrad": _adaptive(_decoupled_if("decoupled_decay", "proportional"), epsilon="eps"),
+    "timm.optim.NvNovoGrad": _adam(_decoupled_if("decoupled_decay", "proportional")),
     "timm.optim.RAdamLegacy": _adam("decoupled"),
-    "timm.optim.RMSpropTF": _adam(_decoupled_if("decoupled_decay"), momentum="momentum"),
+    "timm.optim.RMSpropTF": _adam(_decoupled_if("decoupled_decay"), second_moment="alpha"),
     "timm.optim.SGDP": _PLAIN,
     "timm.optim.SGDW": _PLAIN,
-    "timm.optim.kron.Kron": _adaptive(_decoupled_if("decoupled_decay", "proportional")),
+    "timm.optim.kron.Kron": _adaptive(_decoupled_if("decoupled_decay", "proportional"), momentum="momentum"),
 }

@@ -135,32 +135,6 @@ class FlatParameters:
             ("frozen parameters", str([(name, p.shape, p.dtype) for name, p in self.frozen.items()])),
         ]
 
-    def sampler(self, elements: dict[int, Tensor]) -> Callable[[], Tensor]:
-        """Returns a function that reads the current values of some elements into a new vector.
-
-        Args:
-            elements: Row-major element indices, by the position of the parameter.
-        """
-        if not elements:
-            return lambda: torch.empty(0)
-        parts = [(self.parameters[i], indices.to(self.device)) for i, indices in elements.items()]
-
-        def read_parameters() -> Tensor:
-            return torch.cat([local(parameter).take(indices) for parameter, indices in parts])
-
-        if self.segmented or self.sharded:
-            return read_parameters
-        array = self.segments[0]
-        positions = torch.cat([indices + self.offsets[i] for i, indices in elements.items()]).to(self.device)
-        homes = [(self.parameters[i], array[self.offsets[i] :].data_ptr()) for i in elements]
-
-        def read() -> Tensor:
-            # One gather is faster, but a script or an optimizer may reassign ``.data`` at any time.
-            in_array = all(p.data_ptr() == address and p.is_contiguous() for p, address in homes)
-            return array.index_select(0, positions) if in_array else read_parameters()
-
-        return read
-
     def bind(self) -> None:
         """Moves the parameters into the vector, discarding any stored rounding error."""
         self.validate()

@@ -2,12 +2,13 @@
 
 import bisect
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
 from ._communicator import Communicator
+from ._header import GradientHeader
 from ._tensors import flatten, float_chunks, has_strides_of, local, shard_like, storage_users
 from .errors import ConfigError
 
@@ -32,7 +33,7 @@ class Reducer:
     def __init__(self, comm: Communicator) -> None:
         worker = comm.peer.worker
         self._comm, self._flat, self._header = comm, comm.flat, comm.header
-        self._buckets = worker.buckets
+        self._buckets, self._segmented = worker.buckets, comm.flat.segmented
         if self._buckets and comm.mixes_models:
             raise ConfigError(
                 f"overlap='layerwise' sends gradients during backward, but {worker.algorithm} exchanges "
@@ -52,7 +53,7 @@ class Reducer:
         self._reset()
 
     def _allocate(self) -> None:
-        if self._flat.segmented:
+        if self._segmented:
             self._vector = self._flat.new_header()
             self._views = [self._vector[:0]] * len(self._flat.parameters)
         else:
@@ -61,7 +62,7 @@ class Reducer:
 
     def _segments(self, start: int, end: int) -> list[Tensor]:
         """Returns a range of the vector that consists of whole tensors."""
-        if not self._flat.segmented:
+        if not self._segmented:
             return [self._vector[start:end]]
         tensors = zip([0, *self._flat.offsets[:-1]], [self._vector, *self._views], strict=True)
         return [flatten(tensor) for offset, tensor in tensors if start <= offset < end]
@@ -82,7 +83,7 @@ class Reducer:
                 "use activation checkpointing with use_reentrant=False, or overlap='none'"
             )
         sending = sync and bool(self._buckets)
-        if sending or (self._flat.parameters[index].dtype == torch.float32 and not self._flat.segmented):
+        if sending or (self._flat.parameters[index].dtype == torch.float32 and not self._segmented):
             self._collect(index)
         if sending:
             self._waiting[self._bucket_of[index]].discard(index)
@@ -102,7 +103,7 @@ class Reducer:
         usage = self._collect_all()
         if self._node:
             segments = self._segments(0, self._flat.offsets[-1])
-            for chunk in float_chunks(segments) if self._flat.segmented else segments:
+            for chunk in float_chunks(segments) if self._segmented else segments:
                 self._node.average(chunk)
             self._node.average(usage)
         if self.exchanges_in_backward:
@@ -140,6 +141,9 @@ class Reducer:
         self._comm.send_bucket(self._segments(start, end), self._next_bucket, start)
         self._next_bucket -= 1
 
+    def _send(self, segments: list[Tensor], lr: float) -> None:
+        self._comm.exchange_gradient(segments, lr, buckets_sent=bool(self._buckets))
+
     def _holds_discarded_gradient(self) -> bool:
         """Whether the script refers to a part of the vector that is no longer a parameter's ``grad``."""
         for parameter, view in zip(self._flat.parameters, self._views, strict=True):
@@ -159,7 +163,7 @@ class Reducer:
         return torch.empty_like(weights, dtype=torch.float32 if weights.dtype == torch.float16 else None)
 
     def _collect(self, index: int) -> None:
-        if self._flat.segmented:
+        if self._segmented:
             self._views[index] = self._segment_for(index)
         elif not self._collecting and self._holds_discarded_gradient():
             self._allocate()
@@ -196,9 +200,7 @@ class Reducer:
                 self._comm.node.average(self._vector[: self._header.size])
         while self._next_bucket >= 0:
             self._send_bucket()
-        self._comm.exchange_gradient(
-            self._segments(0, self._flat.offsets[-1]), lr, buckets_sent=bool(self._buckets)
-        )
+        self._send(self._segments(0, self._flat.offsets[-1]), lr)
         self._reset()
         if self._header:
             return self._header.read(self._vector, self._is_root)
@@ -220,5 +222,45 @@ class Reducer:
                 local(gradient).copy_(view)
             elif sparse and not dense:
                 parameter.grad = view.to_sparse(1).to(parameter.dtype)
-        if self._flat.segmented:
+        if self._segmented:
             self._allocate()  # drops the references, so that zero_grad() frees the gradients
+
+
+class ExactReducer(Reducer):
+    """Averages the gradients during the exact start of a gossip run, as all-reduce does.
+
+    The gradients stay where they are, and nothing is kept between two reductions.
+
+    Args:
+        comm: The peer's communicator.
+        broadcast_buffers: Whether to copy rank 0's buffers to all peers.
+        before_reduce: Runs the collectives that other peers may reach without a backward pass.
+    """
+
+    def __init__(
+        self, comm: Communicator, broadcast_buffers: bool, before_reduce: Callable[[], None]
+    ) -> None:
+        super().__init__(comm)
+        self._header = GradientHeader(self._flat.model, len(self._flat.parameters), broadcast_buffers)
+        self._header_size, self._before_reduce = self._header.size, before_reduce
+        self._segmented = True
+        self.exchanges_in_backward, self.exchanges_in_step = True, False
+
+    def reduce(self) -> None:
+        self._before_reduce()
+        self._vector = torch.zeros(self._header_size, dtype=torch.float32, device=self._flat.device)
+        self._views = [self._vector[:0]] * len(self._flat.parameters)
+        try:
+            super().reduce()
+        finally:
+            self.release()
+
+    def _allocate(self) -> None:
+        """Does nothing, because ``reduce()`` allocates the header."""
+
+    def _segments(self, start: int, end: int) -> list[Tensor]:
+        """Returns the whole vector. There are no buckets."""
+        return [self._vector, *map(flatten, self._views)]
+
+    def _send(self, segments: list[Tensor], lr: float) -> None:
+        self._comm.average_gradient(segments)

@@ -17,6 +17,7 @@ from ._communicator import Communicator
 from ._core import StateSource
 from ._epochs import Epochs
 from ._hooks import OptimizerSet
+from ._lr_scale import LrScale
 from ._optimizers import parameters_of
 from ._replica import Replica, assign
 from ._schedulers import SchedulerSync
@@ -56,7 +57,7 @@ class TrainingState:
     """
 
     def __init__(
-        self, comm: Communicator, replica: Replica, optimizers: OptimizerSet, lr_scale: Stateful
+        self, comm: Communicator, replica: Replica, optimizers: OptimizerSet, lr_scale: LrScale
     ) -> None:
         self._comm, self._flat = comm, comm.flat
         self._replica, self._optimizers, self._lr_scale = replica, optimizers, lr_scale
@@ -199,7 +200,7 @@ class TrainingState:
         if missing:
             warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=2)
         self.user_values = state["user"]
-        self._lr_scale.load_state_dict(state["lr_scale"])
+        self._lr_scale.load_state_dict(state["lr_scale"], own=source == StateSource.EXACT)
         if source == StateSource.EXACT:
             _rng.set_state(state["rng"])
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])

@@ -32,7 +32,6 @@ from ._node import Node
 from ._optimizers import unwrap_optimizer
 from ._parameters import reshard
 from ._peer import StrPath, make_options
-from ._reducer import Reducer
 from ._replica import Anchor, Replica
 from ._serialization import dumps, encode, loads
 from ._state import Stateful, TrainingState
@@ -87,7 +86,8 @@ class Gossip:
         model: A module whose trainable parameters are float32, bfloat16 or float16 and on one device.
         optimizer: One or more optimizers. Others are attached automatically at their first step.
         algorithm: An algorithm listed by ``gossamer algorithms``. The default, ``"auto"``, is D-PSGD with a
-            topology, codec and overlap that suit the number of peers.
+            topology, codec and overlap that suit the number of peers, after 100 steps that average gradients
+            as DDP does (``exact_steps``). To use it on your own ``topology``, pass ``"auto"`` explicitly.
         topology: A ``Topology``, or anything that it accepts: a family (``"ring"``), a file, a networkx graph,
             a mixing matrix or a config section. A function is called with the number of each round, and must
             return the same graph on all peers. With ``"empty"``, models are mixed only by ``finish()``.
@@ -102,8 +102,8 @@ class Gossip:
             algorithm mixes models, ``"auto"`` measures it, between 1 and the square root of the peer count.
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
             alternative to ``no_sync()``.
-        broadcast_buffers: Whether all-reduce copies rank 0's buffers to all peers in every step, like DDP.
-            It does by default. Under gossip, buffers stay local until the model is averaged.
+        broadcast_buffers: Whether all-reduce and the exact start copy rank 0's buffers to all peers in every
+            step, like DDP. They do by default. Under gossip, buffers stay local until the model is averaged.
         check_overflow: Whether to check local gradients for NaN and infinity, so that a peer keeps
             communicating when GradScaler skips its step. It costs one device synchronization per step, and
             may be disabled if the loop never skips steps.
@@ -204,10 +204,11 @@ class Gossip:
             self._hooks = StepHooks(
                 comm,
                 self._optimizers,
-                Reducer(comm),
                 self._lr_scale,
                 accumulation_steps=gradient_accumulation_steps,
+                broadcast_buffers=broadcast_buffers is not False,
                 check_overflow=check_overflow,
+                check_model=self._check_model,
                 before_update=self._before_update,
                 end_step=self._end_step,
             )
@@ -252,6 +253,11 @@ class Gossip:
     def rejoined(self) -> bool:
         """Whether this process joined an elastic run in progress, and so missed the earlier collectives."""
         return self._peer.worker.rejoined
+
+    @property
+    def in_exact_start(self) -> bool:
+        """Whether the current step is one of the first ``exact_steps``, which average gradients as DDP does."""
+        return self.active and self._peer.worker.in_exact_start
 
     def steps(self, total: int) -> Iterator[int]:
         """Runs the training loop until ``step`` reaches ``total``, starting where a resumed run left off.
@@ -466,8 +472,10 @@ class Gossip:
             self._state.warn_about_unused()
             if self._peer.worker.elastic or (self._resumes and self._loop.in_iteration):
                 self._state.warn_about_unregistered_scheduler()
-        with self._loop.exit_on_stop(), self._lr_scale.mixing():
+        self._lr_scale.end_step()
+        with self._loop.exit_on_stop():
             self._comm.step(self._optimizers.lr(), loss)
+        self._lr_scale.log()
         if self._peer.worker.optimizer_average_due:
             average_moments(self._comm, self._optimizers)
         self._state.end_step()

@@ -139,6 +139,9 @@ class Session:
     def gradient(self, gradient: Array, lr: float) -> None:
         """Averages or corrects a gradient in place. Gradient-based algorithms need this before each update.
 
+        With other algorithms it is optional, and averages the gradient during the first ``exact_steps``.
+        Without it, each of those steps ends with the exact average of the models, which is the same for SGD.
+
         Args:
             gradient: An array with the model's shape.
             lr: The learning rate of this step.

@@ -99,7 +99,8 @@ Result<std::optional<PauseCoordinator::Pause>> PauseCoordinator::reached(std::ui
     }));
     GOSSAMER_TRY(std::move(status));
   }
-  if (!pause_ || (pause_->step != step && !asynchronous_)) return std::optional<Pause>();
+  const bool shares_steps = !asynchronous_ || session_.in_exact_start();
+  if (!pause_ || (pause_->step != step && shares_steps)) return std::optional<Pause>();
   return std::exchange(pause_, std::nullopt);
 }
 

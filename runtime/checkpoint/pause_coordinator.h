@@ -2,7 +2,8 @@
 //
 // Any peer can request a pause. Peer 0 then queries every peer's step and announces the step after the
 // largest one. A peer that has replied takes at most one more step before it receives the announcement, so no
-// peer can overshoot. Under asynchronous algorithms, each peer pauses after its next step instead.
+// peer can overshoot. Under asynchronous algorithms, each peer pauses after its next step instead, once the
+// exact start is over.
 //
 // Sends no messages until a pause is requested. Not thread-safe.
 #pragma once

@@ -90,6 +90,13 @@ Result<> check_wrappers(const ExchangeOptions& run, const MixerTraits& traits) {
     return reject(synchronization.mixing_steps > 1 ? "synchronization.mixing_steps"
                                                    : "synchronization.local_sgd_start_step",
                   "every step already ends with an exchange", "use synchronization.local_steps > 1");
+  if (gradients && synchronization.exact_steps > 0)
+    return reject("exact_steps", "the algorithm averages gradients in every step", "remove it");
+  if (synchronization.local_sgd_start_step > 0 &&
+      synchronization.local_sgd_start_step <= synchronization.exact_steps)
+    return reject("synchronization.local_sgd_start_step",
+                  fmt::format("the first {} steps average gradients", synchronization.exact_steps),
+                  "use a later step, or lower exact_steps");
   if (run.outer.nesterov && run.outer.momentum == 0)
     return reject("outer.nesterov", "the outer momentum is 0",
                   "use outer.momentum > 0 or outer.nesterov: false");

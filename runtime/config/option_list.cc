@@ -75,6 +75,18 @@ void add_run(RunConfig& run, Options& options) {
               "training algorithm; also selects its preset. `auto` selects the "
               "[default](algorithms.md#the-default) for the number of peers",
               {}, "auto");
+  options.add(
+      "preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
+      "`paper` is the algorithm as published; `tuned` selects [settings](algorithms.md#tuned-presets) "
+      "that come close to DDP's quality with little traffic",
+      {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })});
+  options.add("exact_steps", count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}),
+              "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
+              "100 with `algorithm: auto` or `preset: tuned`",
+              {{{"algorithm"}, "if the algorithm mixes models", [&run] {
+                  const Algorithm* algorithm = find_algorithm(run.algorithm);
+                  return !algorithm || algorithm->exchanges == Exchanges::model;
+                }}});
   options.add("seed",
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
@@ -428,8 +440,8 @@ void add_trainer(RunConfig& run, Options& options) {
   options.add("trainer.optimizer.weight_decay", number(optimizer.weight_decay, kNonNegative),
               "sgd: added to the gradient; adamw: decoupled", built_in);
   options.add("trainer.optimizer.clip", number(optimizer.clip, kNonNegative),
-              "maximum norm of the local gradient; 0 disables clipping. If gradients are exchanged, the "
-              "limit is divided by sqrt(peers)",
+              "maximum norm of the local gradient, or of the averaged one during `exact_steps`; 0 disables "
+              "clipping. If the algorithm exchanges gradients, the limit is divided by sqrt(peers)",
               built_in);
   options.add("trainer.optimizer.momentum", number(optimizer.momentum, kDecay), "heavy-ball momentum", sgd);
   options.add("trainer.optimizer.nesterov", flag(optimizer.nesterov),

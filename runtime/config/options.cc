@@ -16,15 +16,17 @@ std::string_view enum_name(E value, const std::string_view (&choices)[N]) {
 }  // namespace
 
 std::uint64_t SynchronizationOptions::exchanges_in(std::uint64_t steps) const {
-  const std::uint64_t first = std::min(steps, local_sgd_start_step), alone = cycle() - mixing_steps;
-  const std::uint64_t rest = (steps - first) % cycle();
-  return first + (steps - first) / cycle() * mixing_steps + (rest > alone ? rest - alone : 0);
+  const std::uint64_t first = std::min(steps, std::max(exact_steps, local_sgd_start_step));
+  const std::uint64_t rest = (steps - first) % cycle(), alone = cycle() - mixing_steps;
+  return first - std::min(steps, exact_steps) + (steps - first) / cycle() * mixing_steps +
+         (rest > alone ? rest - alone : 0);
 }
 
 std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
-  if (exchange <= local_sgd_start_step) return exchange;
-  const std::uint64_t before = exchange - local_sgd_start_step - 1;
-  return exchange + (before / mixing_steps + 1) * (cycle() - mixing_steps);
+  if (exchange == 0) return 0;
+  const std::uint64_t step = exact_steps + exchange, first = std::max(exact_steps, local_sgd_start_step);
+  if (step <= first) return step;
+  return step + ((step - first - 1) / mixing_steps + 1) * (cycle() - mixing_steps);
 }
 
 std::string_view name(Synchronization mode) { return enum_name(mode, {"sync", "stale", "async"}); }

@@ -30,8 +30,10 @@ struct SynchronizationOptions {
   std::uint32_t backup_workers = 0;
   std::uint32_t max_lag = 4;
 
-  // The first `local_sgd_start_step` steps all end with an exchange. After that, `local_steps` - 1 steps
-  // without an exchange alternate with `mixing_steps` steps with one.
+  // The first `exact_steps` steps average gradients, and do not count as exchanges. The steps up to
+  // `local_sgd_start_step` then all end with an exchange. After that, `local_steps` - 1 steps without an
+  // exchange alternate with `mixing_steps` steps with one.
+  std::uint64_t exact_steps = 0;
   std::uint32_t local_steps = 1;
   std::uint32_t mixing_steps = 1;
   std::uint64_t local_sgd_start_step = 0;
@@ -118,6 +120,7 @@ struct Seeds {
 
 struct ExchangeOptions {
   std::string algorithm = "d-psgd";  // see gossip/algorithms.h
+  bool tuned = false;                // the other options started from Algorithm::tuned
   TopologySpec topology;
   SynchronizationOptions synchronization;
   CompressionOptions compression;

@@ -11,9 +11,6 @@ namespace {
 
 constexpr std::size_t kPeers = 4;  // enough to demonstrate gossip, and small enough for a laptop
 
-constexpr std::string_view kDefaultFamily = "one-peer-exponential";
-// bf16 is too coarse for fine-tuning: its rounding hides small updates from the learning-rate multiplier.
-constexpr CodecId kDefaultCodec = CodecId::fp16;
 // The loss of model quality from a single delayed hop per step grows with the number of peers.
 constexpr std::size_t kMaxOverlappedPeers = 4;
 
@@ -24,19 +21,15 @@ std::string_view simplest_family(Shape shape) {
 }  // namespace
 
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
-  const Preset& preset = algorithm.preset;
+  const Preset& preset = options.tuned ? *algorithm.tuned : algorithm.preset;
   options.topology = family_spec(
       std::string(preset.family.empty() ? simplest_family(algorithm.shape) : preset.family), kPeers);
   options.topology.weights = preset.weights;
   if (algorithm.asynchronous) options.synchronization.mode = Synchronization::async;
   options.synchronization.local_steps = preset.local_steps;
+  options.synchronization.exact_steps = preset.exact_steps;
   options.compression = preset.compression;
   options.outer = preset.outer;
-}
-
-void apply_default_preset(ExchangeOptions& options) {
-  options.topology = family_spec(std::string(kDefaultFamily), kPeers);
-  options.compression.codec = kDefaultCodec;
 }
 
 std::uint32_t default_hops(const ExchangeOptions& options) {
@@ -51,16 +44,12 @@ bool overlaps_by_default(const ExchangeOptions& options) {
 }
 
 std::optional<std::string> describe_default(const ExchangeOptions& options) {
-  const auto& schedule = options.topology.schedule;
-  const bool is_default = options.algorithm == ExchangeOptions{}.algorithm &&
-                          options.compression.codec == kDefaultCodec && schedule.size() == 1 &&
-                          schedule.front().family == kDefaultFamily;
-  if (options.topology.peers == 1 || !(is_default || find_algorithm(options.algorithm)->own_outer_optimizer))
-    return std::nullopt;
+  const bool has_outer_optimizer = find_algorithm(options.algorithm)->own_outer_optimizer;
+  if (options.topology.peers == 1 || !(options.tuned || has_outer_optimizer)) return std::nullopt;
   const auto topology = make_topology(options.topology);
   if (!topology) return std::nullopt;
   const TrafficPlan flow = traffic(options, **topology);
-  if (!is_default) {
+  if (has_outer_optimizer) {
     return fmt::format(
         "using {} over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
         "outer.momentum: {:g}, overlap: {})",
@@ -68,9 +57,10 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
         options.outer.lr, options.outer.momentum, name(options.overlap));
   }
-  return fmt::format("using {} on {} peers (topology: {}, compression: {}, mixing.hops: {}, overlap: {})",
-                     options.algorithm, options.topology.peers, kDefaultFamily, name(kDefaultCodec),
-                     flow.hops, name(options.overlap));
+  return fmt::format(
+      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}, mixing.hops: {}, overlap: {})",
+      options.algorithm, options.topology.peers, options.synchronization.exact_steps, (*topology)->name(),
+      name(options.compression.codec), flow.hops, name(options.overlap));
 }
 
 }  // namespace gossamer

@@ -11,18 +11,16 @@ namespace gossamer {
 struct Algorithm;
 struct ExchangeOptions;
 
-// REQUIRES: `options` is default-initialized.
+// Applies the tuned preset if `options.tuned` is set, and otherwise the paper's. REQUIRES: the algorithm has
+// that preset, and the other options are default-initialized.
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
-
-// `algorithm: auto` is D-PSGD with this preset's graph and codec. REQUIRES: as for apply_preset().
-void apply_default_preset(ExchangeOptions& options);
 
 // The settings of `algorithm: auto` that depend on the number of peers and the other options.
 std::uint32_t default_hops(const ExchangeOptions& options);
 bool overlaps_by_default(const ExchangeOptions& options);
 
-// Describes the settings in one line if the algorithm has its own outer optimizer, or if they use the
-// default's algorithm, graph and codec.
+// Describes the settings in one line if the algorithm has its own outer optimizer, or if they come from a
+// tuned preset.
 std::optional<std::string> describe_default(const ExchangeOptions& options);
 
 }  // namespace gossamer

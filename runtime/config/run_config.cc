@@ -203,14 +203,20 @@ std::size_t reserve_ranks(YamlDocument& document) {
   return launched;
 }
 
-// Whether the config leaves the method to `algorithm: auto`. A config that describes a graph, or needs
-// several neighbours per round, gets plain D-PSGD instead.
-bool selects_default(const YamlMap& top) {
-  if (top.text("algorithm", "auto") != "auto" || top.map("synchronization").has("backup_workers"))
-    return false;
-  return std::ranges::all_of(top.map("topology").keys(), [](const std::string& key) {
-    return key == "peers" || key == "name" || key == "seed";
-  });
+// Whether the config selects the algorithm's tuned preset, as `algorithm: auto` does. One that names no
+// algorithm, but describes a graph or needs several neighbours per round, gets D-PSGD as published.
+bool selects_tuned(const YamlMap& top) {
+  const std::string algorithm = top.text("algorithm", "");
+  if (const YamlValue preset = top.find("preset"); preset.present()) {
+    if (algorithm == "auto" && preset.text() == "paper")
+      preset.fail("conflicts with algorithm: auto, which is a tuned preset; name an algorithm instead");
+    return preset.text() == "tuned";
+  }
+  if (!algorithm.empty()) return algorithm == "auto";
+  return !top.map("synchronization").has("backup_workers") &&
+         std::ranges::all_of(top.map("topology").keys(), [](const std::string& key) {
+           return key == "peers" || key == "name" || key == "seed";
+         });
 }
 
 // Errors are recorded in `document`.
@@ -229,9 +235,10 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option_for("algorithm", options).value.set(value, paths);
-  const bool is_default = selects_default(top);
   const Algorithm& algorithm = *find_algorithm(run.algorithm);
-  is_default ? apply_default_preset(run) : apply_preset(algorithm, run);
+  run.tuned = selects_tuned(top) && algorithm.tuned;
+  const bool is_default = run.tuned && algorithm.tuned->adapts_to_peers;
+  apply_preset(algorithm, run);
   complete_topology(document, run);
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
@@ -241,6 +248,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
         "describe the model and data there, or train with your own program: gossamer run FILE -- PROGRAM");
   std::set<std::string> unused;
   if (!algorithm.uses_graph) drop_unused_graph(top, run, unused);
+  if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
   read_options(top, paths, options, unused);
   if (is_default && !top.map("mixing").has("hops"))
     run.mixing.options["hops"] = static_cast<double>(default_hops(run));

@@ -99,7 +99,7 @@ class NodeSession final : public Session {
 
   Result<> gradient(Vector gradient, double lr) override {
     GOSSAMER_TRY(group_->average(gradient.span(), gradient.stream));
-    if (!inter_node_->needs_gradients()) return {};
+    if (!inter_node_->needs_gradients() && !in_exact_start()) return {};
     GOSSAMER_TRY(inter_node_->gradient(slice(gradient), lr));
     return gather(gradient);
   }
@@ -110,6 +110,7 @@ class NodeSession final : public Session {
   }
   Result<> check_model(Vector model) override { return inter_node_->check_model(slice(model)); }
   Result<> accept_model(Vector model) override { return inter_node_->accept_model(slice(model)); }
+  bool in_exact_start() const override { return inter_node_->in_exact_start(); }
   bool exchanged() const override { return inter_node_->exchanged(); }
   bool next_step_exchanges() const override { return inter_node_->next_step_exchanges(); }
   Result<> set_local_steps(std::uint32_t steps) override { return inter_node_->set_local_steps(steps); }

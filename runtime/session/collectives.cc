@@ -52,7 +52,6 @@ Result<> Collectives::wait_for_view() {
   return wait_.for_control([&] { return !elastic->changing(); });
 }
 
-// Sends `value` to the coordinator and returns the result of `reduce` on all peers.
 Result<std::string> Collectives::all_reduce(std::string_view value, const Reducer& reduce) {
   GOSSAMER_TRY(wait_for_view());
   Writer contribution;

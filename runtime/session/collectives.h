@@ -39,12 +39,13 @@ class Collectives {
   // A barrier that survives the failure of any member. Returns the largest `value`.
   Result<std::uint64_t> all_max(std::uint64_t value);
 
- private:
   using Contributions = Agreement::Values;
   using Reducer = std::function<std::string(const Contributions&)>;
-
-  Result<> wait_for_view();
+  // Sends a small `value` to the coordinator and returns the result of `reduce` on all peers.
   Result<std::string> all_reduce(std::string_view value, const Reducer& reduce);
+
+ private:
+  Result<> wait_for_view();
   std::string check_and_reduce(Contributions values, const Reducer& reduce) const;
   Result<> average_on_ring(std::span<const float> input, std::span<float> mean);
   Result<bool> try_average(std::span<const float> input, std::span<float> mean);

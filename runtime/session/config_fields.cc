@@ -43,9 +43,9 @@ std::vector<ConfigField> settings_of(RunConfig run) {
 }
 
 std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const Layout& layout) {
-  constexpr std::string_view kSections[] = {"algorithm",       "topology",  "mixing",  "compression",
-                                            "synchronization", "outer",     "overlap", "priority_scheduling",
-                                            "bucket_mib",      "buffer_mib"};
+  constexpr std::string_view kSections[] = {
+      "algorithm",           "topology",   "mixing",     "compression", "synchronization", "outer", "overlap",
+      "priority_scheduling", "bucket_mib", "buffer_mib", "exact_steps"};
   RunConfig config;
   static_cast<ExchangeOptions&>(config) = options;
   std::vector<ConfigField> fields = settings_of(config);

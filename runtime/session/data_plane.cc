@@ -167,7 +167,8 @@ Result<> DataPlane::complete_all_checks() {
 }
 
 Result<> DataPlane::complete_update_check() {
-  return update_guard_->check(exchanges_gradients() ? 0 : engine_->largest_correction());
+  return update_guard_->check(
+      exchanges_gradients() ? 0 : std::max(largest_correction_, engine_->largest_correction()));
 }
 
 Result<> DataPlane::accept_model(VectorView model, bool trained) {
@@ -189,6 +190,7 @@ SessionStats DataPlane::stats() const {
   SessionStats stats{.rounds = engine.rounds,
                      .next_round = next,
                      .view_start = engine_->view().first_round,
+                     .view_step = engine_->view().first_step,
                      .cut_short = engine.cut_short,
                      .dropped = engine.dropped,
                      .bytes_sent = traffic.bytes_sent,

@@ -3,6 +3,7 @@
 // The driver may run the engine on a background thread, so hold lock() while using any of them.
 #pragma once
 
+#include <algorithm>
 #include <memory>
 #include <mutex>
 
@@ -56,6 +57,8 @@ class DataPlane {
   Result<> accept_model(VectorView model, bool trained);
   // Checks model() and waits for the result. Requires the lock.
   Result<> check_model();
+  // Tells the checks that other peers have moved the model by `norm` outside of a round. Requires the lock.
+  void record_correction(double norm) { largest_correction_ = std::max(largest_correction_, norm); }
 
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
@@ -69,6 +72,7 @@ class DataPlane {
   const SessionOptions& options_;
   const SessionWorld& world_;
   VectorView model_;
+  double largest_correction_ = 0;
   std::unique_ptr<UpdateGuard> update_guard_;
   std::unique_ptr<DynamicTopology> topology_;
   std::unique_ptr<Compressor> compressor_;

@@ -165,8 +165,11 @@ void Elastic::enter(const View& view) {
   member_ = true;
   admitted_at_[self_] = view.first_step;
   const Round skipped = synchronization_.exchanges_in(base_step_);
-  if (engine_.traits().asynchronous)
+  if (engine_.traits().asynchronous) {
+    // Asynchronous peers share their steps only during the exact start.
+    state_.set_step(std::max(state_.step(), std::min(view.first_step, synchronization_.exact_steps)));
     return engine_.enter(view, synchronization_.exchanges_in(state_.step()) - skipped);
+  }
   engine_.enter(view, view.first_round);
   // Members that have finished start rounds without taking steps.
   state_.set_step(std::max(view.first_step, synchronization_.step_of(skipped + view.first_round)));

@@ -6,7 +6,7 @@ session_lib = static_library('gossamer_session',
   'handshake.cc', 'messenger.cc', 'peer_tracker.cc', 'session.cc', 'session_join.cc', 'vector_exchange.cc',
   'memory_check.cc', 'momentum_checkpoint.cc',
   'choice_checker.cc', 'link_probe.cc', 'topology_updater.cc',
-  'transport_log.cc', 'update_guard.cc', 'wait_loop.cc', 'watchdog.cc',
+  'transport_log.cc', 'update_guard.cc', 'wait_loop.cc', 'watchdog.cc', 'exact_start.cc',
   include_directories: root_inc,
   dependencies: [control_dep, config_dep, gossip_dep, transports_dep, kernels_dep, cuda_dep, topologies_dep, base_dep, fmt_dep, xxhash_dep, threads_dep],
   override_options: unity)

@@ -10,6 +10,7 @@
 #include "runtime/session/algorithm_state.h"
 #include "runtime/session/bucket_exchange.h"
 #include "runtime/session/bucket_tuner.h"
+#include "runtime/session/exact_start.h"
 #include "runtime/session/handshake.h"
 #include "runtime/session/link_probe.h"
 #include "runtime/session/memory_check.h"
@@ -75,8 +76,9 @@ class PeerSession final : public Session {
   std::uint32_t view() const override { return peers_.view(); }
   bool exchanged() const override { return exchanged_; }
   const SynchronizationOptions& schedule() const override { return schedule_; }
+  bool in_exact_start() const override { return exact_.active(); }
   bool next_step_exchanges() const override {
-    return !exchanges_gradients() && schedule_.exchanges_after(position_.step + 1);
+    return exact_.active() || (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
   }
   bool exchanges_gradients() const override { return data_.exchanges_gradients(); }
   bool needs_gradients() const override {
@@ -84,7 +86,7 @@ class PeerSession final : public Session {
   }
   std::span<const Bucket> buckets() const override { return data_.mixers().buckets(); }
   bool bucketed() const override {
-    return options_.exchange.overlap == Overlap::layerwise &&
+    return options_.exchange.overlap == Overlap::layerwise && !exact_.active() &&
            (exchanges_gradients() || next_step_exchanges());
   }
 
@@ -99,6 +101,7 @@ class PeerSession final : public Session {
   }
 
   Result<> gradient(Vector gradient, double lr) override {
+    if (exact_.active()) return average_exact_gradient(gradient);
     GOSSAMER_TRY(check_step_call("gradient()", gradient));
     if (overlaps_on_device() && exchanges_gradients()) GOSSAMER_TRY(exchange_.wait_until_ready());
     const StreamGuard stream(data_, gradient);
@@ -117,6 +120,7 @@ class PeerSession final : public Session {
   Result<> exchange(Vector model, double lr) override {
     GOSSAMER_TRY(require(SessionStage::training, "exchange()"));
     GOSSAMER_TRY(check_vector(model, layout_.size()));
+    if (exact_.active()) return end_exact_step(model);
     if (needs_gradients() && !std::exchange(has_gradient_, false))
       return fail(Errc::invalid_argument,
                   fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
@@ -252,6 +256,7 @@ class PeerSession final : public Session {
     const StreamGuard stream(data_, model);
     data_.set_model(model.view());
     GOSSAMER_TRY(data_.check_update(model.view(), 0, true));
+    if (exact_.active()) GOSSAMER_TRY(exact_.finish());
     position_.stage = SessionStage::finishing;
     calls_.neighbours().close();
     GOSSAMER_TRY(peers_.poll());
@@ -376,12 +381,16 @@ class PeerSession final : public Session {
   // The slash separates application topics from the session's own.
   Result<> send(PeerId to, std::string_view topic, std::string bytes) override {
     GOSSAMER_TRY(check_rank(to));
+    if (topic == kTrainingTopic) message_bytes_sent_ += bytes.size();
     messenger_.send(to, fmt::format("/{}", topic), std::move(bytes));
     return {};
   }
 
   Messenger::Messages receive(std::string_view topic) override {
-    return messenger_.take(fmt::format("/{}", topic));
+    Messenger::Messages messages = messenger_.take(fmt::format("/{}", topic));
+    if (topic == kTrainingTopic)
+      for (const auto& [peer, bytes] : messages) message_bytes_received_ += bytes.size();
+    return messages;
   }
 
   Result<> wait(const std::function<bool()>& done) override {
@@ -391,6 +400,8 @@ class PeerSession final : public Session {
 
   SessionStats stats() const override {
     SessionStats stats = data_.stats();
+    stats.bytes_sent += message_bytes_sent_;
+    stats.bytes_received += message_bytes_received_;
     stats.waiting = wait_.current_wait();
     stats.waited = wait_.completed_waits() + stats.waiting;
     return stats;
@@ -482,13 +493,17 @@ class PeerSession final : public Session {
     return wait_.for_control([&] { return choices.confirmed(); });
   }
 
+  Result<> check_memory_kind(Vector vector) const {
+    if (vector.kind == data_.stream().kind()) return {};
+    return fail(
+        Errc::unsupported,
+        vector.kind == MemoryKind::host
+            ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
+            : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
+  }
+
   Result<> check_vector(Vector vector, std::size_t size) const {
-    if (vector.kind != data_.stream().kind())
-      return fail(
-          Errc::unsupported,
-          vector.kind == MemoryKind::host
-              ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
-              : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
+    GOSSAMER_TRY(check_memory_kind(vector));
     if (!vector.segments.empty() && !supports_segments(options_.exchange))
       return fail(
           Errc::unsupported,
@@ -573,6 +588,25 @@ class PeerSession final : public Session {
     return fail(Errc::finished, "the run finished before this peer could join it");
   }
 
+  Result<> average_exact_gradient(Vector gradient) {
+    GOSSAMER_TRY(require(SessionStage::training, "gradient()"));
+    GOSSAMER_TRY(check_memory_kind(gradient));
+    const StreamGuard stream(data_, gradient);
+    const Result<> status = exact_.average_gradient(gradient.view());
+    return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
+  }
+
+  Result<> end_exact_step(Vector model) {
+    const StreamGuard stream(data_, model);
+    data_.set_model(model.view());
+    exchanged_ = false;
+    GOSSAMER_TRY(data_.check_update(model.view(), 0, true));
+    state_.mark_modified();
+    GOSSAMER_TRY(exact_.end_step());
+    exchanged_ = true;
+    return {};
+  }
+
   Result<> end_bucketed_step(VectorView vector) {
     if (options_.exchange.priority_scheduling) {
       layerwise_.defer_step();
@@ -631,6 +665,7 @@ class PeerSession final : public Session {
   bool has_gradient_ = false;  // gradient() was called in the current step
   bool exchanged_ = false;
   bool logs_transport_ = false;
+  std::uint64_t message_bytes_sent_ = 0, message_bytes_received_ = 0;  // of kTrainingTopic
 
   std::optional<BucketTuner> tuner_;  // declared first: the engine in data_ may use the tuner's mixers
   Messenger messenger_{*world_.control};
@@ -639,6 +674,7 @@ class PeerSession final : public Session {
   CallChecker calls_{position_, messenger_, !is_free_running(options_.exchange), peers_.is_elastic()};
   WaitLoop wait_{options_, *world_.clock, data_, peers_, calls_};
   Collectives collectives_{position_, data_, peers_, wait_, calls_};
+  ExactStart exact_{schedule_.exact_steps, position_, data_, peers_, calls_, wait_, collectives_};
   VectorExchange exchange_{options_.exchange, data_, wait_};
   BucketExchange layerwise_{data_, wait_};
   AlgorithmState state_{options_.exchange, layout_, data_, exchange_, collectives_};

@@ -168,10 +168,11 @@ struct LaunchInfo;
 SessionOptions session_options_for(const LaunchInfo& launch);
 
 struct SessionStats {
-  Round rounds = 0;      // rounds completed since this peer (re)joined
-  Round next_round = 0;  // counted from the start of the run
-  Round view_start = 0;  // first round of the latest view
-  Round cut_short = 0;   // rounds that lost a required peer
+  Round rounds = 0;             // rounds completed since this peer (re)joined
+  Round next_round = 0;         // counted from the start of the run
+  Round view_start = 0;         // first round of the latest view
+  std::uint64_t view_step = 0;  // steps that were complete when the latest view was decided
+  Round cut_short = 0;          // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
   std::uint64_t bytes_sent = 0, bytes_received = 0;
@@ -183,6 +184,9 @@ struct SessionStats {
   Duration waiting{};                         // duration of the current wait; included in `waited`
   std::vector<PeerId> waiting_for;            // neighbours whose payloads are outstanding
 };
+
+// Application messages of this topic count as traffic in SessionStats.
+inline constexpr std::string_view kTrainingTopic = "training";
 
 struct LinkEstimate {
   double latency = 0;                                           // seconds; half of the round-trip time
@@ -222,6 +226,11 @@ class Session {
   virtual Result<> start(ModelState& state) = 0;
   // Convenience overload for fixed membership.
   virtual Result<> start(std::span<float> model) = 0;
+
+  // Whether the current step is one of the first `exact_steps` (exact_start.h). gradient() then averages, and
+  // may be called any number of times, with segments, and with any size that is equal on all peers. A step
+  // without that call ends with the exact average of the models.
+  virtual bool in_exact_start() const = 0;
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
   virtual Result<> gradient(Vector gradient, double lr) = 0;

@@ -28,8 +28,9 @@ def rank():
 
 
 def join(*args, **kwargs):
-    """Joins without an output directory."""
-    return gossamer.join(*args, **{"out": None, **kwargs})
+    """Joins without an output directory. Runs are short, so the default skips its exact start."""
+    defaults = {} if len(args) > 2 or kwargs.get("algorithm") or "config" in kwargs else {"exact_steps": 0}
+    return gossamer.join(*args, **{"out": None, **defaults, **kwargs})
 
 
 def mlp(seed=1, norm=False):

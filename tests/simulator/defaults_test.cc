@@ -19,6 +19,7 @@ using testing_support::small_run;
 RunConfig default_run(std::size_t peers, const std::string& yaml = "") {
   RunConfig run = parse_run_config("trainer: {task: quadratic}\n" + yaml, "test", {.peers = peers}).value();
   run.trainer = small_run("", "ring", peers, 8).trainer;
+  run.synchronization.exact_steps = std::min<std::uint64_t>(run.synchronization.exact_steps, 2);
   return run;
 }
 
@@ -34,10 +35,12 @@ void expect_same_models(const RunConfig& run, const RunConfig& reference) {
 
 TEST(Defaults, DependOnPeerCount) {
   EXPECT_EQ(describe_default(default_run(4)),
-            "using d-psgd on 4 peers (topology: one-peer-exponential, compression: fp16, mixing.hops: 1, "
+            "using d-psgd on 4 peers (exact_steps: 2, topology: one-peer-exponential, compression: fp16, "
+            "mixing.hops: 1, "
             "overlap: delayed)");
   EXPECT_EQ(describe_default(default_run(12, "algorithm: auto")),
-            "using d-psgd on 12 peers (topology: one-peer-exponential, compression: fp16, mixing.hops: 2, "
+            "using d-psgd on 12 peers (exact_steps: 2, topology: one-peer-exponential, compression: fp16, "
+            "mixing.hops: 2, "
             "overlap: none)");
 }
 
@@ -64,6 +67,114 @@ TEST(Defaults, YieldToExplicitSettings) {
   EXPECT_EQ(default_run(4, "overlap: none").overlap, Overlap::none);
   EXPECT_EQ(hops(default_run(12, "mixing: {hops: 1}")), 1u);
   EXPECT_EQ(default_run(12, "compression: {codec: none}").compression.codec, CodecId::none);
+}
+
+TEST(Defaults, KeepTheirSettingsOnTheUsersGraph) {
+  for (const char* graph :
+       {"{family: ring}", "{family: ring, directed: true}", "{family: one-peer-hypercube}",
+        "{schedule: [{edges: [[0, 1], [2, 3]]}, {edges: [[1, 2], [3, 0]]}]}"}) {
+    SCOPED_TRACE(graph);
+    const RunConfig run = default_run(4, fmt::format("algorithm: auto\ntopology: {}", graph));
+    RunConfig expected = default_run(4);
+    expected.topology = default_run(4, fmt::format("topology: {}", graph)).topology;
+    EXPECT_EQ(to_yaml(run), to_yaml(expected));
+    const auto outcome = must_simulate({.run = run});
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
+  }
+  const auto uneven = check_run(
+      default_run(3, "algorithm: auto\ntopology: {directed: true, edges: [[0, 1], [1, 2], [2, 0], [0, 2]]}"));
+  ASSERT_FALSE(uneven);
+  EXPECT_NE(uneven.error().message.find("doubly stochastic"), std::string::npos);
+}
+
+TEST(Presets, AreSelectedByOneSetting) {
+  const auto parse = [](const std::string& yaml) {
+    return parse_run_config("trainer: {task: quadratic}\n" + yaml, "test");
+  };
+  for (const Algorithm& algorithm : algorithms()) {
+    SCOPED_TRACE(algorithm.name);
+    const std::string named = fmt::format("algorithm: {}\n", algorithm.name);
+    EXPECT_EQ(parse(named).value().synchronization.exact_steps, 0u);
+    const auto tuned = parse(named + "preset: tuned");
+    ASSERT_EQ(tuned.has_value(), algorithm.tuned.has_value());
+    if (!tuned) continue;
+    EXPECT_EQ(tuned->synchronization.exact_steps, 100u);
+    EXPECT_EQ(to_yaml(parse_run_config(to_yaml(*tuned), "test").value()), to_yaml(*tuned));
+    const auto outcome = must_simulate({.run = default_run(6, named + "preset: tuned")});
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
+  }
+  EXPECT_EQ(to_yaml(parse("").value()), to_yaml(parse("algorithm: d-psgd\npreset: tuned").value()));
+  EXPECT_FALSE(parse("algorithm: auto\npreset: paper"));
+  EXPECT_FALSE(parse("algorithm: all-reduce\nexact_steps: 5"));
+}
+
+// The algorithm's preset on 8 peers, with an exact start.
+std::vector<RunConfig> runs_with_exact_start(std::uint64_t exact_steps, const std::string& yaml = "") {
+  std::vector<RunConfig> runs;
+  for (const Algorithm& algorithm : algorithms()) {
+    if (algorithm.exchanges != Exchanges::model || (!yaml.empty() && !algorithm.elastic)) continue;
+    RunConfig& run =
+        runs.emplace_back(default_run(8, fmt::format("algorithm: {}\n{}", algorithm.name, yaml)));
+    run.synchronization.exact_steps = exact_steps;
+  }
+  return runs;
+}
+
+TEST(ExactStart, EqualsAllReduce) {
+  for (const RunConfig& run : runs_with_exact_start(8)) {
+    SCOPED_TRACE(run.algorithm);
+    expect_same_models(run, small_run("all-reduce", "complete", 8, 8));
+  }
+}
+
+// With identical gradients of zero, a replica or an outer optimizer that still had the initial model would
+// move the common one.
+TEST(ExactStart, GossipStartsFromTheCommonModel) {
+  for (RunConfig run : runs_with_exact_start(4)) {
+    SCOPED_TRACE(run.algorithm);
+    run.trainer.task.steps_per_epoch = 4;
+    run.trainer.schedule = {.kind = "step", .milestones = {1}, .factor = 1e-20};
+    run.trainer.steps = 30;
+    if (!is_lossy(run.compression.codec) || find_algorithm(run.algorithm)->state_vectors > 0 ||
+        find_algorithm(run.algorithm)->graph_state_vectors)
+      expect_same_models(run, small_run("all-reduce", "complete", 8, 4));
+  }
+}
+
+TEST(ExactStart, CountsItsBytes) {
+  RunConfig run = default_run(4);
+  run.trainer.task.dimension = 1000;
+  run.synchronization.exact_steps = run.trainer.steps;
+  sim::SimulationSetup setup{.run = run};
+  setup.network.parameters = 1e8;
+  // A ring all-reduce sends each fp32 value 2 (n - 1) / n times.
+  EXPECT_NEAR(static_cast<double>(must_simulate(setup).peers[0].bytes_sent) / (8 * 1e8 * 4 * 1.5), 1, 0.02);
+}
+
+TEST(ExactStart, SurvivesFailuresAroundTheSwitch) {
+  using std::chrono::milliseconds;
+  for (RunConfig run : runs_with_exact_start(12, "membership: {mode: elastic}"))
+    for (const int crash_ms : {15, 45, 75, 95, 105, 115, 125, 150}) {
+      SCOPED_TRACE(fmt::format("{}, crash at {} ms", run.algorithm, crash_ms));
+      run.trainer.steps = 40;
+      sim::SimulationSetup setup{.run = run};
+      setup.network.compute = {.base = milliseconds(10)};
+      setup.network.latency = {.base = std::chrono::microseconds(20)};
+      setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(20)}};
+      const auto outcome = must_simulate(setup);
+      EXPECT_TRUE(outcome.good()) << describe(outcome);
+      EXPECT_EQ(outcome.view, 2u);
+    }
+}
+
+TEST(ExactStart, ShiftsTheSchedule) {
+  const SynchronizationOptions schedule{.exact_steps = 3, .local_steps = 3, .local_sgd_start_step = 5};
+  std::string pattern;
+  for (std::uint64_t step = 1; step <= 11; ++step) {
+    pattern += schedule.exchanges_after(step) ? 'x' : '-';
+    EXPECT_EQ(schedule.step_of(schedule.exchanges_in(step)) == step, pattern.back() == 'x');
+  }
+  EXPECT_EQ(pattern, "---xx--x--x");
 }
 
 TEST(Defaults, CombineWithOtherOptions) {
@@ -110,6 +221,7 @@ TEST(Hops, SurviveCrashInAnyHop) {
   using std::chrono::milliseconds;
   for (int crash_ms = 30; crash_ms < 36; ++crash_ms) {
     sim::SimulationSetup setup{.run = default_run(6, "membership: {mode: elastic}")};
+    setup.run.synchronization.exact_steps = 0;
     setup.run.trainer.steps = 60;  // the peer rejoins after about 45
     setup.network.compute = setup.network.latency = {.base = milliseconds(1)};
     setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(20)}};
@@ -141,6 +253,17 @@ TEST(AdamW, MeasuredMultiplierIsIndependentOfBuckets) {
   EXPECT_TRUE(must_simulate({.run = run, .check = false}).models == measured);
   run.trainer.optimizer.lr_scale = 1;
   EXPECT_FALSE(must_simulate({.run = run, .check = false}).models == measured);
+}
+
+TEST(AdamW, MeasuredMultiplierIsIndependentOfTiming) {
+  RunConfig run = small_run("d-psgd", "ring", 9, 20);
+  run.trainer.optimizer = {.name = "adamw", .learning_rate = 0.01};
+  sim::SimulationSetup setup{.run = run};
+  const auto expected = must_simulate(setup).models;
+  setup.network.latency = setup.network.compute = {.kind = sim::Delay::Kind::uniform,
+                                                   .base = std::chrono::milliseconds(1),
+                                                   .spread = std::chrono::milliseconds(60)};
+  EXPECT_TRUE(must_simulate(setup).models == expected);
 }
 
 TEST(OptimizerState, AveragingMomentumReducesDisagreement) {

@@ -26,6 +26,8 @@ using Sets = std::vector<std::pair<std::string, std::string>>;
 // or from one without the key. Options of algorithms and graph families get values from their declarations.
 const std::map<std::string, std::vector<std::string>> kValues = {
     {"algorithm", {"d-psgd", "sgp", "choco-sgd"}},
+    {"preset", {"tuned"}},
+    {"exact_steps", {"3"}},
     {"seed", {"2"}},
     {"overlap", {"delayed", "layerwise"}},
     {"bucket_mib", {"1e-6"}},
@@ -215,12 +217,16 @@ class EveryKey : public testing::Test {
     std::vector<Context> all;
     const auto add = [&](std::vector<std::string_view> prefixes, const Sets& sets) {
       all.push_back({std::move(prefixes), model});
+      // The default would not get beyond its exact start.
+      if (std::ranges::count(sets, "algorithm", &Sets::value_type::first) == 0)
+        all.back().sets.emplace_back("exact_steps", "0");
       all.back().sets.insert(all.back().sets.end(), sets.begin(), sets.end());
     };
     for (const Algorithm& algorithm : algorithms()) {
       Sets sets{{"algorithm", std::string(algorithm.name)}};
       if (algorithm.preset.local_steps > 1) sets.emplace_back("synchronization.local_steps", "2");
-      add({"mixing.", "outer.", "compression.", "synchronization.", "overlap"}, sets);
+      add({"mixing.", "outer.", "compression.", "synchronization.", "overlap", "preset", "exact_steps"},
+          sets);
     }
     for (const char* codec :
          {"fp16", "top-k", "random-k", "threshold", "low-rank", "sign", "terngrad", "int8"})

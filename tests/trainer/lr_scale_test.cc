@@ -3,118 +3,117 @@
 #include <gtest/gtest.h>
 
 #include <cmath>
-#include <random>
+#include <limits>
+
+#include "base/random.h"
 
 namespace gossamer {
 namespace {
 
-// One of 16 peers that average exactly. Updates have unit variance, of which `shared` is common.
-struct Simulation {
-  float shared = 0;
-  int local_steps = 1;
-  float decay_factor = 1;
-  bool persistent = false;  // whether the common part is constant
-  float rounding = 0;       // size of the error in the mixed model
-  std::mt19937 engine{1};
-  std::vector<float> model = std::vector(LrScaleEstimator::kSampleSize, 1000.f), mean = model;
-  int step = 0;
+constexpr Normalization kAdam{.second_moment = 0.99};
 
-  void run(LrScaleEstimator& estimator, int steps) {
-    const auto sign = [&] { return engine() & 1 ? 1.f : -1.f; };
-    std::vector<float> updated(model.size());
+// Two of 16 peers, whose gradients are `signal` plus independent noise of variance 1.
+struct SampledPeers {
+  static constexpr std::size_t kPeers = 16;
+
+  double signal = 0;
+  LrScaleEstimator own = {}, other = {};
+  Random random{1, Purpose::test};
+  std::uint64_t exchanges = 0;
+
+  std::vector<float> gradient(double noise = 1) {
+    std::vector<float> values(1024);
+    for (float& value : values) value = static_cast<float>(signal + noise * random.normal());
+    return values;
+  }
+
+  void run(int steps, Normalization normalization = kAdam) {
     while (steps-- > 0) {
-      for (std::size_t i = 0; i < model.size(); ++i) {
-        const float signal = std::sqrt(shared) * (persistent ? 1 : sign()),
-                    noise = std::sqrt(1 - shared) * sign();
-        const float others = std::sqrt(15 * (1 - shared)) * sign();
-        updated[i] = decay_factor * model[i] + signal + noise;
-        mean[i] = decay_factor * mean[i] + signal + (noise + others) / 16;
-      }
-      estimator.observe_update(model, updated, decay_factor);
-      model = ++step % local_steps == 0 ? mean : updated;
-      if (rounding > 0)
-        for (float& weight : model) weight += rounding * sign();
-      estimator.observe_mixing(model);
+      own.observe("all", gradient(), normalization, false);
+      other.observe("all", gradient(), normalization, false);
+      own.publish(++exchanges);
+      other.publish(exchanges);
+      own.compare(other.pending().at(exchanges), kPeers);
+      other.compare("", kPeers);
     }
+  }
+
+  double scale(double limit = 4) {
+    own.update(std::vector{own.statistics()});
+    return own.scales(limit).at("all");
+  }
+
+  // The ratio of the sizes of a local and an averaged gradient.
+  double expected(double variance = 1) const {
+    return std::sqrt((signal * signal + variance) / (signal * signal + variance / kPeers));
   }
 };
 
-TEST(LrScale, RestoresNormOfMeanUpdate) {
-  for (Simulation peer :
-       {Simulation{}, Simulation{.shared = 0.2f}, Simulation{.shared = 1}, Simulation{.local_steps = 6},
-        Simulation{.local_steps = 40}, Simulation{.decay_factor = 0.999f},
-        Simulation{.shared = 0.1f, .persistent = true}, Simulation{.shared = 0.5f, .persistent = true},
-        Simulation{.shared = 1, .persistent = true}}) {
-    LrScaleEstimator estimator;
-    peer.run(estimator, 500);
-    EXPECT_NEAR(estimator.scale(100) * std::sqrt(peer.shared + (1 - peer.shared) / 16), 1, 0.06)
-        << peer.shared << " " << peer.local_steps << " " << peer.decay_factor;
+TEST(LrScale, IsTheRatioOfLocalToAveragedGradients) {
+  for (const double signal : {0., 0.3, 1., 30.}) {
+    SampledPeers peers{signal};
+    peers.run(200);
+    EXPECT_NEAR(peers.scale() / peers.expected(), 1, 0.04) << signal;
+    EXPECT_LE(peers.scale(1.01), 1.01);
   }
 }
 
-TEST(LrScale, RoundingErrorDoesNotCauseOvershoot) {
-  LrScaleEstimator estimator;
-  Simulation peer{.shared = 1, .persistent = true, .rounding = 30};
-  for (int window = 0; window < 30; ++window) {
-    peer.run(estimator, 16);
-    EXPECT_LT(estimator.scale(4), 1.1) << window;
-  }
+TEST(LrScale, MomentumHasLessNoise) {
+  SampledPeers peers{0.3};
+  peers.run(200, {.momentum = 0.9, .second_moment = 0.99});
+  EXPECT_NEAR(peers.scale() / peers.expected(0.1 / 1.9), 1, 0.05);
 }
 
-TEST(LrScale, RisesFromOneToLimit) {
-  LrScaleEstimator estimator;
-  EXPECT_EQ(estimator.scale(4), 1);
-  Simulation peer;
-  peer.run(estimator, 40);
-  EXPECT_LT(estimator.scale(4), 2);
-  peer.run(estimator, 110);
-  EXPECT_GT(estimator.scale(4), 3.5);
-  EXPECT_EQ(estimator.scale(1.25), 1.25);
+TEST(LrScale, RisesWithTheSecondMomentAfterAveragedGradients) {
+  SampledPeers peers;
+  for (int step = 0; step < 500; ++step) peers.own.observe("all", peers.gradient(0.25), kAdam, true);
+  EXPECT_EQ(peers.scale(), 1);
+  peers.run(20);
+  const double old = std::pow(0.99, 20);
+  EXPECT_NEAR(peers.scale() / std::sqrt(old + 16 * (1 - old)), 1, 0.08);
 }
 
-TEST(LrScale, ReplacedWeightsDoNotCauseJump) {
-  LrScaleEstimator estimator;
-  for (float weight = 0; weight < 16; ++weight)
-    estimator.observe_update(std::vector{weight}, std::vector{weight + 1});
-  estimator.observe_mixing(std::vector{-1000.f});
-  estimator.observe_update(std::vector{-1000.f}, std::vector{-999.f});
-  EXPECT_DOUBLE_EQ(estimator.scale(100), std::sqrt(2.));
+TEST(LrScale, IgnoresNonFiniteAndMalformedSamples) {
+  SampledPeers peers{1};
+  peers.run(50);
+  const double before = peers.scale();
+  peers.own.observe("all", std::vector(1024, std::numeric_limits<float>::infinity()), kAdam, false);
+  peers.own.publish(51);
+  EXPECT_TRUE(peers.own.pending().empty());
+  peers.own.observe("all", peers.gradient(), kAdam, false);
+  peers.own.publish(52);
+  const std::string truncated = peers.own.pending().at(52).substr(0, 100);
+  peers.own.compare(truncated, SampledPeers::kPeers);
+  EXPECT_EQ(peers.scale(), before);
 }
 
-TEST(LrScale, IgnoresPrunedParameters) {
-  LrScaleEstimator estimator;
-  // Mixing cancels 3/4 of the first parameter's update. The second is zeroed before its update is cancelled.
-  for (float weight = 1; weight < 200; ++weight) {
-    estimator.observe_update(std::vector{weight, 0.f}, std::vector{weight + 4, 4.f}, 1, std::nullopt);
-    estimator.observe_mixing(std::vector{weight + 1, 4.f});
-  }
-  EXPECT_NEAR(estimator.scale(100), 2, 0.01);
+TEST(LrScale, ShardsShareOneMultiplier) {
+  SampledPeers noisy, clean{100};
+  noisy.run(100);
+  clean.run(100);
+  noisy.own.update(std::vector{noisy.own.statistics(), clean.own.statistics()});
+  EXPECT_NEAR(noisy.own.scales(4).at("all"), 1 / std::sqrt((1 + 1. / 16) / 2), 0.02);
 }
 
-TEST(LrScale, IgnoresZeroAndNonFiniteUpdates) {
-  for (const float after : {0.f, NAN, INFINITY}) {
-    LrScaleEstimator estimator;
-    for (int step = 0; step < 40; ++step) {
-      estimator.observe_update(std::vector{0.f}, std::vector{after});
-      estimator.observe_mixing(std::vector{0.f});
-    }
-    EXPECT_EQ(estimator.scale(4), 1);
-  }
+TEST(LrScale, SamplesAreSmall) {
+  EXPECT_EQ(LrScaleEstimator::sample_size(1'000'000'000, 1'000'000'000), 4096u);
+  EXPECT_EQ(LrScaleEstimator::sample_size(16'000, 32'000), 500u);
+  EXPECT_EQ(LrScaleEstimator::sample_size(10, 32'000), 10u);
 }
 
-TEST(LrScale, ResumesWithinWindow) {
-  LrScaleEstimator original;
-  Simulation peer{.shared = 0.3f, .local_steps = 3, .persistent = true};
-  peer.run(original, 41);
-  Writer writer;
-  original.save(writer);
-  Reader reader(writer.view()), truncated(writer.view().first(writer.view().size() - 1));
-  LrScaleEstimator resumed = LrScaleEstimator::load(reader);
-  ASSERT_TRUE(reader.ok());
-  Simulation(peer).run(original, 10);
-  peer.run(resumed, 10);
-  EXPECT_EQ(resumed.scale(4), original.scale(4));
-  LrScaleEstimator::load(truncated);
+TEST(LrScale, Resumes) {
+  SampledPeers original{0.5};
+  original.run(10);
+  original.own.observe("all", original.gradient(), kAdam, false);
+  original.own.publish(11);
+  Writer saved;
+  original.own.save(saved);
+  Reader own(saved.view()), foreign(saved.view()), truncated(saved.view().first(saved.view().size() - 1));
+  const LrScaleEstimator resumed = LrScaleEstimator::load(own, true);
+  EXPECT_EQ(resumed.statistics(), original.own.statistics());
+  EXPECT_EQ(resumed.pending(), original.own.pending());
+  EXPECT_TRUE(LrScaleEstimator::load(foreign, false).pending().empty());
+  LrScaleEstimator::load(truncated, true);
   EXPECT_FALSE(truncated.ok());
 }
 

@@ -140,8 +140,7 @@ class _RunCallback(TrainerCallback):
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
         if self._checkpoint:
             gossip.load_peer_state(Path(self._checkpoint, PEER_STATE))
-        if gossip.mixes_models:
-            args.average_tokens_across_devices = False  # needs an all-gather in every step
+        self._stop_averaging_tokens(args)
         if args.include_num_input_tokens_seen != "no":
             gossip.warn_about_barrier("include_num_input_tokens_seen", "disable it")
         check_data_loader(gossip, objects["train_dataloader"])
@@ -167,6 +166,12 @@ class _RunCallback(TrainerCallback):
             trainer._initial_global_step += skipped
             trainer._globalstep_last_logged += skipped
             state.epoch = state.global_step / _steps_per_epoch(args, objects["train_dataloader"])
+        self._stop_averaging_tokens(args)
+
+    def _stop_averaging_tokens(self, args: Any) -> None:
+        """Disables an all-gather that would make the peers wait for each other in every gossip step."""
+        if (gossip := self._trainer.gossip) and gossip.mixes_models and not gossip.in_exact_start:
+            args.average_tokens_across_devices = False
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer.gossip:

@@ -1,0 +1,159 @@
+#include "runtime/session/exact_start.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <set>
+#include <utility>
+
+#include "base/random.h"
+#include "kernels/buffer.h"
+#include "kernels/convert.h"
+#include "kernels/vector.h"
+#include "runtime/session/state_transfer.h"
+
+namespace gossamer {
+namespace {
+
+// All calls match each other, so they have one name.
+constexpr const char* kExactCall = "a training step or finish()";
+
+enum ExactFlag : std::uint8_t {
+  kHasGradient = 1,
+  kEndsStep = 2,
+  kLocalUpdate = 4,  // the peer's update is not based on averaged gradients
+  kFollows = 8,      // the peer copies the model
+  kAdmits = 16,      // the peer has finished, but may have admitted a member that it has not heard from
+};
+
+}  // namespace
+
+Result<ExactStart::Status> ExactStart::agree(std::uint8_t flags, std::uint64_t gradient_size) {
+  const auto combine = [](const Agreement::Values& values) {
+    std::uint8_t all = 0;
+    std::set<std::uint64_t> sizes;
+    std::set<std::pair<bool, PeerId>> sources;  // those that do not follow come first
+    for (const auto& [peer, value] : values) {
+      Reader reader(value);
+      const auto theirs = reader.get<std::uint8_t>();
+      all |= theirs;
+      if (theirs & kHasGradient) sizes.insert(reader.get<std::uint64_t>());
+      if (theirs & kEndsStep) sources.emplace((theirs & kFollows) != 0, peer);
+    }
+    Writer result;
+    result.put(all);
+    result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.begin());
+    result.put<PeerId>(sources.empty() ? 0 : sources.begin()->second);
+    result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.rbegin());
+    return result.string();
+  };
+  Writer own;
+  own.put(flags);
+  own.put(gradient_size);
+  GOSSAMER_TRY_ASSIGN(const std::string result, collectives_.all_reduce(own.string(), combine));
+  Reader reader(result);
+  const Status status{reader.get<std::uint8_t>(), reader.get<std::uint64_t>(), reader.get<PeerId>()};
+  const auto largest_size = reader.get<std::uint64_t>();
+  if (!reader.ok() || status.source >= peers_.size())
+    return fail(Errc::corrupt, "received a malformed collective result");
+  if (largest_size != status.gradient_size)
+    return fail(Errc::invalid_argument,
+                fmt::format("the peers' gradients have {} and {} elements; use the same model on all peers",
+                            status.gradient_size, largest_size));
+  return status;
+}
+
+Result<> ExactStart::average_gradient(VectorView gradient) {
+  const CallChecker::Scope call(calls_, kExactCall);
+  GOSSAMER_TRY_ASSIGN(const Status status, agree(kHasGradient, gradient.size()));
+  const bool complete = !(status.flags & kEndsStep);
+  averaged_ = complete && averaged_.value_or(true);
+  return complete ? average(gradient, false) : Result<>();
+}
+
+Result<> ExactStart::end_step() {
+  std::uint8_t flags = kEndsStep;
+  if (!std::exchange(averaged_, std::nullopt).value_or(false)) flags |= kLocalUpdate;
+  if (peers_.roster().started) flags |= kFollows;
+  GOSSAMER_TRY(complete_step(flags));
+  ++position_.step;
+  return active() ? Result<>() : start_gossip();
+}
+
+// A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
+// run therefore stops admitting peers, and then checks once more that all have finished.
+Result<> ExactStart::finish() {
+  for (bool admits = peers_.is_elastic(); active(); ++position_.step) {
+    GOSSAMER_TRY_ASSIGN(const Status status, complete_step(admits ? kFollows | kAdmits : kFollows));
+    if (status.flags & kEndsStep) continue;
+    if (!(status.flags & kAdmits)) break;
+    GOSSAMER_TRY(wait_.for_control([this] { return peers_.elastic()->close(); }));
+    admits = false;
+  }
+  return start_gossip();
+}
+
+// Returns once no peer has another gradient in this step.
+Result<ExactStart::Status> ExactStart::complete_step(std::uint8_t flags) {
+  for (;;) {
+    const CallChecker::Scope call(calls_, kExactCall);
+    GOSSAMER_TRY_ASSIGN(const Status status, agree(flags, 0));
+    if (status.flags & kHasGradient) {
+      const VectorSegment zeros[] = {{.count = status.gradient_size}};
+      if (!(status.flags & kEndsStep)) GOSSAMER_TRY(average(VectorView(zeros), false));
+      continue;
+    }
+    const Result<> reconciled = status.flags & kEndsStep ? reconcile_models(status) : Result<>();
+    if (reconciled) return status;
+    if (reconciled.error().code != Errc::not_found) return Failure(reconciled.error());  // the source failed
+  }
+}
+
+Result<> ExactStart::reconcile_models(const Status& status) {
+  if (status.flags & kLocalUpdate) return average(data_.model(), true);
+  const Transfers::Buffers model = buffers_of(data_.model(), data_.stream().kind());
+  if (status.flags & kFollows) {
+    GOSSAMER_TRY(collectives_.broadcast(model, status.source));
+    return peers_.roster().started ? data_.accept_model(data_.model(), true) : Result<>();
+  }
+  if (position_.step + 1 < steps_) return {};
+  // Equal gradients do not guarantee equal models, but replicas must start from bitwise identical ones.
+  GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model));
+  return equal ? Result<>() : average(data_.model(), true);
+}
+
+// Works in chunks, which bounds the memory for converting segments. They depend only on the vector's size.
+Result<> ExactStart::average(VectorView vector, bool is_model) {
+  constexpr std::size_t kChunks = 16, kMinChunkSize = 1 << 20, kMaxChunkSize = 1 << 24;
+  const std::size_t chunk_size = std::clamp(vector.size() / kChunks, kMinChunkSize, kMaxChunkSize);
+  const std::size_t largest = std::min(chunk_size, vector.size());
+  const bool in_place = vector.is_flat() && !is_model;
+  Stream& stream = data_.stream();
+  auto guard = data_.lock();
+  Buffer<float> staged(&stream, in_place ? 0 : largest), means(&stream, is_model ? largest : 0);
+  for (std::size_t at = 0; at < vector.size(); at += chunk_size) {
+    const VectorView chunk = vector.subspan(at, std::min(chunk_size, vector.size() - at));
+    const std::span<float> own = in_place ? chunk.flat() : staged.span().first(chunk.size());
+    const std::span<float> mean = is_model ? means.span().first(chunk.size()) : own;
+    if (!in_place) read_view(stream, chunk, own);
+    guard.unlock();
+    const Result<> status = collectives_.average(own, mean);
+    guard.lock();
+    GOSSAMER_TRY(status);
+    if (is_model) data_.record_correction(std::sqrt(squared_distance(stream, own, mean)));
+    // 16-bit weights are rounded stochastically, in the same way on all peers.
+    if (!in_place)
+      write_view(stream, mean, chunk, is_model ? std::optional(mix_seed(position_.step, at)) : std::nullopt);
+  }
+  return stream.finish();
+}
+
+// The other members treat a peer that joined as one that knows no common model.
+Result<> ExactStart::start_gossip() {
+  const auto guard = data_.lock();
+  if (!peers_.roster().started && data_.model().is_flat()) data_.engine().start(data_.model().flat());
+  return data_.stream().finish();
+}
+
+}  // namespace gossamer

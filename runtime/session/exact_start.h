@@ -1,0 +1,68 @@
+// The first steps of a gossip run (`exact_steps`), which average gradients as DistributedDataParallel does.
+//
+// Each call starts with a reduction on the control plane, which tells all peers what the others are doing. If
+// all have a gradient, they average it in place, so nothing stays allocated between calls. Peers that have
+// finished contribute zeros, as with DDP's join().
+//
+// Gossip lets peers skip updates and take different numbers of backward passes, so these steps must too. A
+// step in which some peer has no averaged gradient ends with the exact average of the models instead. Peers
+// that have finished, or have joined with older state, copy another peer's model after each step.
+//
+// The engine runs no rounds meanwhile. After the last step, its mixers restart from the common model.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+
+#include "runtime/session/collectives.h"
+
+namespace gossamer {
+
+class ExactStart {
+ public:
+  // The references must outlive this object.
+  ExactStart(std::uint64_t steps, SessionPosition& position, DataPlane& data, PeerTracker& peers,
+             CallChecker& calls, WaitLoop& wait, Collectives& collectives)
+      : steps_(steps),
+        position_(position),
+        data_(data),
+        peers_(peers),
+        calls_(calls),
+        wait_(wait),
+        collectives_(collectives) {}
+
+  // Whether the current step belongs to the start. The other methods require this.
+  bool active() const { return position_.step < steps_; }
+
+  // Replaces the gradient with the mean, unless some peer has already ended the step.
+  Result<> average_gradient(VectorView gradient);
+  // Makes DataPlane::model() equal on all peers, if necessary, and counts the step.
+  Result<> end_step();
+  // Takes part in the steps of the other peers, until the start is over or they have finished too.
+  Result<> finish();
+
+ private:
+  // What the peers are doing.
+  struct Status {
+    std::uint8_t flags = 0;  // the union over all peers
+    std::uint64_t gradient_size = 0;
+    PeerId source = 0;  // the peer whose model the others copy
+  };
+
+  Result<Status> agree(std::uint8_t flags, std::uint64_t gradient_size);
+  Result<Status> complete_step(std::uint8_t flags);
+  Result<> reconcile_models(const Status& status);
+  Result<> average(VectorView vector, bool is_model);
+  Result<> start_gossip();
+
+  const std::uint64_t steps_;
+  SessionPosition& position_;
+  DataPlane& data_;
+  PeerTracker& peers_;
+  CallChecker& calls_;
+  WaitLoop& wait_;
+  Collectives& collectives_;
+  std::optional<bool> averaged_;  // whether this step's gradients were all averaged; empty if it had none
+};
+
+}  // namespace gossamer

@@ -1,0 +1,126 @@
+#include "worker/sample_exchange.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <bit>
+#include <limits>
+#include <vector>
+
+namespace gossamer {
+namespace {
+
+constexpr std::uint64_t kSampleLag = 2;  // exchanges
+constexpr std::uint64_t kNoMoreSamples = std::numeric_limits<std::uint64_t>::max();
+
+struct SamplePartners {
+  PeerId to = 0, from = 0;
+  std::size_t members = 0;
+};
+
+// A peer that is alone is its own partner.
+SamplePartners sample_partners(const Session& session, std::uint64_t number) {
+  std::vector<PeerId> members;
+  std::size_t self = 0;
+  for (PeerId peer = 0; peer < session.peers(); ++peer) {
+    if (peer == session.rank()) self = members.size();
+    if (peer == session.rank() || session.member(peer)) members.push_back(peer);
+  }
+  const std::size_t count = members.size();
+  const std::size_t distance = count == 1 ? 0 : count >> (1 + number % (std::bit_width(count) - 1));
+  return {members[(self + distance) % count], members[(self + count - distance) % count], count};
+}
+
+}  // namespace
+
+bool SampleExchange::waits() const {
+  return session_.schedule().mode == Synchronization::sync && session_.schedule().backup_workers == 0;
+}
+
+Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes) {
+  if (to == session_.rank()) return {};
+  Writer message;
+  message.put<std::uint8_t>(is_request);
+  message.put(number);
+  message.text(bytes);
+  return session_.send(to, kTrainingTopic, message.string());
+}
+
+// After resuming, this also repeats the samples that were in flight.
+Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::uint64_t through) {
+  for (const auto& [number, bytes] : estimator.pending())
+    if (number > sent_through_)
+      GOSSAMER_TRY(send(sample_partners(session_, number).to, false, number, bytes));
+  sent_through_ = through;
+  return poll();
+}
+
+Result<> SampleExchange::poll() {
+  for (const auto& [peer, message] : session_.receive(kTrainingTopic)) {
+    Reader reader(message);
+    const bool is_request = reader.get<std::uint8_t>() != 0;
+    Sample sample{reader.get<std::uint64_t>(), reader.text()};
+    if (!reader.ok())
+      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
+    if (is_request)
+      requests_[peer] = sample.number;
+    else if (sent_through_ != kNoMoreSamples)
+      received_.push_back(std::move(sample));
+  }
+  while (!waits() && received_.size() > 2 * kSampleLag) received_.pop_front();
+  // Messages stay in order, so a sample that was sent arrives before this empty one.
+  for (const auto& [peer, number] : std::exchange(requests_, {})) {
+    if (number <= sent_through_)
+      GOSSAMER_TRY(send(peer, false, number));
+    else
+      requests_[peer] = number;
+  }
+  return {};
+}
+
+// Returns the sample to compare with this peer's, or an empty string.
+Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
+  const auto find = [&] { return std::ranges::find(received_, number, &Sample::number); };
+  if (waits() && find() == received_.end() && from != session_.rank()) {
+    GOSSAMER_TRY(send(from, true, number));
+    const std::uint32_t view = session_.view();
+    Result<> status;
+    GOSSAMER_TRY(session_.wait([&] {
+      status = poll();
+      return !status || find() != received_.end() || session_.view() != view;
+    }));
+    GOSSAMER_TRY(status);
+  }
+  auto found = find();
+  if (found == received_.end() && !waits() && !received_.empty()) --found;
+  if (found == received_.end()) return std::string();
+  std::string bytes = std::move(found->bytes);
+  received_.erase(found);
+  return bytes;
+}
+
+Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t number) {
+  estimator.publish(number);
+  GOSSAMER_TRY(send_pending(estimator, number));
+  while (!estimator.pending().empty() && estimator.pending().begin()->first + kSampleLag <= number) {
+    const std::uint64_t oldest = estimator.pending().begin()->first;
+    const SamplePartners partners = sample_partners(session_, oldest);
+    GOSSAMER_TRY_ASSIGN(const std::string other, take(oldest, partners.from));
+    estimator.compare(other, partners.members);
+  }
+  if (waits()) std::erase_if(received_, [&](const Sample& old) { return old.number + kSampleLag <= number; });
+
+  // The processes of a peer share one multiplier. Their collective blocks, so not every step runs it.
+  constexpr std::uint64_t kGroupInterval = 4;
+  const bool due = group_.size == 1 || session_.schedule().local_steps > 1 || number % kGroupInterval == 0;
+  if (!due || estimator.empty()) return {};
+  GOSSAMER_TRY_ASSIGN(const auto statistics, group_.all_gather(estimator.statistics()));
+  estimator.update(statistics);
+  return {};
+}
+
+Result<> SampleExchange::finish(const LrScaleEstimator& estimator) {
+  return send_pending(estimator, kNoMoreSamples);
+}
+
+}  // namespace gossamer

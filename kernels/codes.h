@@ -97,20 +97,30 @@ GOSSAMER_HD inline std::uint32_t to_bf16(float x) {
 
 // Rounds to nearest even. REQUIRES: |v| < 65520.
 GOSSAMER_HD inline std::uint32_t to_half(float v) {
+#if defined(__CUDA_ARCH__)
+  std::uint16_t half;
+  asm("cvt.rn.f16.f32 %0, %1;" : "=h"(half) : "f"(v));
+  return half;
+#else
   const std::uint32_t magnitude = magnitude_bits(v);
   // Below 2^-14, fp16 values are multiples of 2^-24. That is the float32 spacing in [0.5, 1), so adding 0.5
   // performs the rounding.
   const std::uint32_t small = float_bits(float_of(magnitude) + 0.5f) - 0x3f000000u;
   const std::uint32_t normal = (magnitude - (112u << 23) + 0xfffu + ((magnitude >> 13) & 1u)) >> 13;
   return ((float_bits(v) >> 16) & 0x8000u) | (magnitude < 0x38800000u ? small : normal);
+#endif
 }
 
 // Unlike in IEEE fp16, exponent 31 decodes to finite values below 2^17 instead of infinity or NaN.
 GOSSAMER_HD inline float from_half(std::uint32_t h) {
   const std::uint32_t magnitude = (h & 0x7fffu) << 13;
+#if defined(__CUDA_ARCH__)
+  return float_of(magnitude | (h & 0x8000u) << 16) * 0x1p112f;  // GPUs multiply denormals at full speed
+#else
   const float small = float_of(magnitude + (113u << 23)) - 0x1p-14f;
   const float normal = float_of(magnitude + (112u << 23));
   return float_of(float_bits(magnitude < (1u << 23) ? small : normal) | (h & 0x8000u) << 16);
+#endif
 }
 
 // Rounds to nearest even and saturates at 448.

@@ -12,7 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build" / "test")).resolve()
 CLI = BUILD_DIR / "cli" / "gossamer"
-SITE = BUILD_DIR / "tests" / "python" / os.environ.get("SITE_UNDER_TEST", "site")
+SITE = BUILD_DIR / "tests" / "python" / "site"
 
 sys.path.insert(0, str(SITE))
 os.environ.update(

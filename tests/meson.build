@@ -5,8 +5,8 @@ through_fabrics = environment()
 through_fabrics.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
 subdir('base')
 subdir('topologies')
-subdir('kernels')
 subdir('cuda')
+subdir('kernels')
 subdir('fuzz')
 subdir('transports')
 subdir('gossip')
@@ -31,7 +31,7 @@ pytest_suites = {
   'dashboard-e2e': {'args': ['monitoring/dashboard']},
   'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
 }
-if ucx_dep.found() and not sanitized
+if ucx_dep.found() and cuda_found and not sanitized
   pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full'}}
 endif
 if build_binding

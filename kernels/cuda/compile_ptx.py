@@ -1,6 +1,8 @@
 #!/usr/bin/env python3
 """Compiles kernels.cu to PTX that every CUDA 12 or newer driver can load, for GPUs from Turing on.
 
+The same PTX, which the tests interpret, is then assembled for current GPUs, so that they need not compile it.
+
 nvcc labels its output with the toolkit's own PTX version, which older drivers reject even if no new
 instruction is used. This script lowers the label, and ptxas then verifies that the code conforms to it.
 """
@@ -14,22 +16,28 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ARCHITECTURE = "-arch=compute_75"
 PTX_VERSION = "8.0"  # CUDA 12.0
+GPUS = "80,90,100,120"  # Ampere and Ada, Hopper, and both kinds of Blackwell
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--architectures", default=GPUS, help="skipped if the toolkit is too old for them")
     parser.add_argument("nvcc", type=Path)
-    parser.add_argument("output", type=Path)
+    parser.add_argument("ptx", type=Path)
+    parser.add_argument("fatbin", type=Path)
     parser.add_argument("flags", nargs=argparse.REMAINDER, help="further arguments for nvcc")
     args = parser.parse_args()
 
     flags = ["-std=c++20", "-O3", "--fmad=false", "--expt-relaxed-constexpr", f"-I{HERE.parents[1]}"]
-    command = [args.nvcc, *flags, *args.flags, ARCHITECTURE, "-ptx", HERE / "kernels.cu", "-o", args.output]
-    if code := subprocess.call(command):
-        return code
-    ptx = re.sub(r"^\.version .*", f".version {PTX_VERSION}", args.output.read_text(), flags=re.M)
-    args.output.write_text(ptx)
-    return subprocess.call([args.nvcc.with_name("ptxas"), ARCHITECTURE, args.output])
+    command = [args.nvcc, *flags, *args.flags, ARCHITECTURE, "-ptx", HERE / "kernels.cu", "-o", args.ptx]
+    if status := subprocess.call(command):
+        return status
+    ptx = re.sub(r"^\.version .*", f".version {PTX_VERSION}", args.ptx.read_text(), flags=re.M)
+    args.ptx.write_text(ptx)
+    known = subprocess.check_output([args.nvcc, "--list-gpu-code"], text=True).split()
+    code = ",".join(f"sm_{gpu}" for gpu in args.architectures.split(",") if f"sm_{gpu}" in known)
+    assemble = [ARCHITECTURE, f"-code={code}", "--fmad=false", "--threads=0", "-Xfatbin=-compress-all"]
+    return subprocess.call([args.nvcc, *assemble, "-fatbin", args.ptx, "-o", args.fatbin])
 
 
 if __name__ == "__main__":

@@ -22,16 +22,11 @@ Result<> check_build() {
               "this build has no CUDA support; install the toolkit and rebuild with -Dcuda=enabled");
 }
 
-// Loads the kernels once per context, which must be current.
-Result<const KernelTable*> load_kernels(const PrimaryContext& context) {
-  static std::mutex mutex;
-  static auto& tables = *new std::map<ContextHandle, KernelTable>;
-  const std::lock_guard lock(mutex);
-  if (const auto found = tables.find(context.handle()); found != tables.end()) return &found->second;
-
+// `image` is the PTX or the fat binary.
+Result<KernelTable> load_module(const PrimaryContext& context, const void* image) {
   const std::string_view ptx = kernel_ptx();
   ModuleHandle module = nullptr;
-  GOSSAMER_TRY(context.check(context.api().cuModuleLoadData(&module, ptx.data()),
+  GOSSAMER_TRY(context.check(context.api().cuModuleLoadData(&module, image),
                              "compiling the kernels, which need compute capability 7.5", Errc::unsupported));
   KernelTable table{};
   constexpr std::string_view kEntry = ".entry ";
@@ -43,7 +38,23 @@ Result<const KernelTable*> load_kernels(const PrimaryContext& context) {
     GOSSAMER_TRY(context.check(context.api().cuModuleGetFunction(&function, module, name.c_str()),
                                "loading a kernel", Errc::unsupported));
   }
-  return &(tables[context.handle()] = table);
+  return table;
+}
+
+// Loads the kernels once per context, which must be current.
+Result<const KernelTable*> load_kernels(const PrimaryContext& context) {
+  static std::mutex mutex;
+  static auto& tables = *new std::map<ContextHandle, KernelTable>;
+  const std::lock_guard lock(mutex);
+  if (const auto found = tables.find(context.handle()); found != tables.end()) return &found->second;
+
+  // The driver needs an aligned image, and may read it until a kernel is first launched.
+  static const auto& fatbin = *new std::string(kernel_fatbin());
+  auto table = load_module(context, fatbin.data());
+  // The GPU has another architecture, or the driver is older than the toolkit.
+  if (!table) table = load_module(context, kernel_ptx().data());
+  GOSSAMER_TRY(table);
+  return &(tables[context.handle()] = *table);
 }
 
 class CudaStream final : public DeviceStream {

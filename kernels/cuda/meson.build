@@ -1,9 +1,11 @@
-# The kernels of ../device are embedded as PTX, which the driver compiles for the GPU on first use.
+# The kernels of ../device are embedded as machine code, and as PTX, which the driver compiles for other GPUs.
 cuda_sources = files('cuda_stream.cc', 'memory_pool.cc', 'ptx.cc', 'torch_allocator.cc')
 cuda_args = []
 if cuda_found
-  kernels_ptx = custom_target('kernels.ptx', input: 'kernels.cu', output: 'kernels.ptx', depfile: 'kernels.ptx.d',
-    command: [find_program('compile_ptx.py'), nvcc.full_path(), '@OUTPUT@', '-MD', '-MF', '@DEPFILE@',
+  # Each architecture takes several seconds to assemble, so test builds have only one.
+  architectures = get_option('tests').enabled() ? ['--architectures=90'] : []
+  kernels_ptx = custom_target('kernels.ptx', input: 'kernels.cu', output: ['kernels.ptx', 'kernels.fatbin'], depfile: 'kernels.ptx.d',
+    command: [find_program('compile_ptx.py'), architectures, nvcc.full_path(), '@OUTPUT@', '-MD', '-MF', '@DEPFILE@',
       get_option('werror') ? ['-Werror', 'all-warnings'] : []])
   cuda_sources += embed.process(kernels_ptx)
   cuda_args += ['-DGOSSAMER_HAVE_CUDA', '-Wno-overlength-strings']

@@ -28,5 +28,7 @@ inline constexpr std::string_view kKernelPrefix = "_ZN8gossamer4cuda3runILj";
 
 // Returns the null-terminated PTX of all kernels. Empty in a build without CUDA.
 std::string_view kernel_ptx();
+// Returns a fat binary with the machine code of that PTX for several architectures. It may be unaligned.
+std::string_view kernel_fatbin();
 
 }  // namespace gossamer::cuda

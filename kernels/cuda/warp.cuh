@@ -28,15 +28,11 @@ class Warp {
   template <class F>
   __device__ std::uint32_t max(F f) {
     std::uint32_t result = f(lane());
-#if __CUDA_ARCH__ >= 800
-    return __reduce_max_sync(kAll, result);
-#else
     for (unsigned width = 16; width > 0; width /= 2) {
       const std::uint32_t other = __shfl_xor_sync(kAll, result, width);
       result = other > result ? other : result;
     }
     return result;
-#endif
   }
   // Butterfly reduction. Addition is commutative, so all lanes get a bitwise identical result.
   template <class F>

@@ -1,5 +1,5 @@
 // Vectorized loads and stores for device kernels: up to 16 bytes per access, with a fallback for unaligned
-// addresses. Host emulation always uses the fallback.
+// addresses.
 #pragma once
 
 #include <cstddef>
@@ -34,9 +34,7 @@ GOSSAMER_HD inline bool aligned(const void* at, std::uintptr_t to) {
 // Loads from a possibly unaligned address. Word is an integer type, float or Words.
 template <class Word>
 GOSSAMER_HD Word load_any(const std::byte* from) {
-#if defined(__CUDA_ARCH__)
   if (aligned(from, alignof(Word))) return *reinterpret_cast<const Word*>(from);
-#endif
   Word word;
   std::memcpy(&word, from, sizeof word);
   return word;
@@ -44,12 +42,10 @@ GOSSAMER_HD Word load_any(const std::byte* from) {
 
 template <class Word>
 GOSSAMER_HD void store_any(const Word& word, std::byte* to) {
-#if defined(__CUDA_ARCH__)
   if (aligned(to, alignof(Word))) {
     *reinterpret_cast<Word*>(to) = word;
     return;
   }
-#endif
   std::memcpy(to, &word, sizeof word);
 }
 
@@ -62,9 +58,7 @@ GOSSAMER_HD inline std::uint32_t coded_magnitude(Code code, const std::byte* cod
 
 // Loads four consecutive floats. `from` only needs float alignment.
 GOSSAMER_HD inline Float4 load_four(const float* from) {
-#if defined(__CUDA_ARCH__)
   if (aligned(from, 16)) return *reinterpret_cast<const Float4*>(from);
-#endif
   return {{from[0], from[1], from[2], from[3]}};
 }
 

@@ -1,9 +1,9 @@
 // The Warp abstraction that device kernels are written against: 32 lanes executing in lockstep.
 //
 // A kernel is a struct that holds its arguments and defines warps(), the number of warps to launch, and
-// operator()(Warp&, index), the work of one warp. Warp has two implementations. On a GPU
-// (kernels/cuda/warp.cuh), each lane is a thread and a PerLane value is a register. The host emulation loops
-// over the lanes, so the arithmetic and addressing of a kernel can be tested without a GPU.
+// operator()(Warp&, index), the work of one warp. Warp is a template parameter, so that host
+// code can include the structs without CUDA. In its implementation (kernels/cuda/warp.cuh), each lane is a
+// thread and a PerLane value is a register.
 //
 //   PerLane<T> v               one T per lane, accessed as v[lane]
 //   each(f)                    runs f(lane) on every lane, followed by a warp barrier

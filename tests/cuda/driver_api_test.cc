@@ -42,19 +42,21 @@ std::string_view kernel_text(unsigned id) {
   return begin == ptx.npos ? "" : ptx.substr(begin, ptx.find(".entry ", begin + 1) - begin);
 }
 
-class CudaPtx : public ::testing::Test {
-  void SetUp() override {
-    if (kernel_ptx().find(".target") == std::string_view::npos)
-      GTEST_SKIP() << "this build has no CUDA support";
-  }
-};
-
-TEST_F(CudaPtx, HasKernelForEveryWorkType) {
+TEST(CudaPtx, HasKernelForEveryWorkType) {
   for (std::size_t index = 0; index < std::variant_size_v<device::Work>; ++index)
     EXPECT_FALSE(kernel_text(kernel_id(index)).empty()) << index;
 }
 
-TEST_F(CudaPtx, DecodersUse128BitStores) {
+TEST(CudaPtx, ConvertsToFp16InHardware) {
+  const unsigned id = kernel_id(device::Work(device::EncodeWork()).index(), Code::f16);
+  EXPECT_NE(kernel_text(id).find("cvt.rn.f16.f32"), std::string_view::npos);
+}
+
+TEST(CudaPtx, IsAlsoAssembled) {
+  EXPECT_TRUE(kernel_fatbin().starts_with("\x50\xed\x55\xba"));  // the magic number of a fat binary
+}
+
+TEST(CudaPtx, DecodersUse128BitStores) {
   const std::size_t index = device::Work(device::DecodeWork()).index();
   for (std::size_t code = 0; code < kCodes; ++code)
     EXPECT_NE(kernel_text(kernel_id(index, static_cast<Code>(code))).find("st.global.wb.v4"),

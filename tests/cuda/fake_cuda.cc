@@ -33,6 +33,11 @@ Counters counters() {
   return values;
 }
 bool owns(const void* data, std::size_t size) { return GOSSAMER_HOOK(fake_cuda_owns)(data, size); }
+std::vector<std::string> unlaunched_kernels() {
+  std::vector<std::string> names;
+  GOSSAMER_HOOK(fake_cuda_unlaunched_kernels)(&names);
+  return names;
+}
 void fail_after(int copies) { GOSSAMER_HOOK(fake_cuda_fail_after)(copies); }
 void set_stalled(void* stream) { GOSSAMER_HOOK(fake_cuda_set_stalled)(stream); }
 void enqueue(void* stream, std::function<void()> kernel) {

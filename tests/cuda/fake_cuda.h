@@ -17,6 +17,8 @@ Counters counters();
 inline std::size_t bytes_in_use() { return counters().bytes_in_use; }
 bool owns(const void* data, std::size_t size);  // whether this is device memory
 
+std::vector<std::string> unlaunched_kernels();  // those that were loaded but never launched
+
 // Lets the next `copies` copies succeed and all later ones fail. Pass -1 to disable failures.
 void fail_after(int copies);
 // Blocks the work that is enqueued on `stream` from now on, as a long kernel would. Null unblocks it.

@@ -1,23 +1,25 @@
 // A CUDA 12.4 driver with four emulated GPUs, for Gossamer and for UCX's cuda_copy and cuda_ipc modules.
 //
-// - Kernels run on the CPU (tests/kernels/emulated_stream.h), and device memory faults on any other access.
+// - The compiled kernels run in a PTX interpreter (ptx.h), and device memory faults on any other access.
 // - Work is deferred until something waits for it, which exposes missing synchronization. Only the default
 //   stream is synchronous, so that tests can pass host tensors as device vectors.
 // - Calls fail without a current context, and modules fail to load if their PTX version is too new.
 // - Contexts, allocations, copies and synchronizations are counted.
 #include "tests/cuda/fake_driver.h"
 
+#include <cxxabi.h>
+
 #include <algorithm>
 #include <condition_variable>
 #include <cstdio>
 #include <deque>
 #include <mutex>
+#include <optional>
 #include <vector>
 
 #include "base/cuda_driver.h"
-#include "kernels/cuda/module.h"
 #include "tests/cuda/fake_memory.h"
-#include "tests/kernels/emulated_stream.h"
+#include "tests/cuda/ptx.h"
 
 namespace gossamer::testing::fake_cuda {
 
@@ -47,13 +49,15 @@ struct WorkQueue {  // a stream
 
 struct LoadedKernel {
   Gpu* gpu;
-  std::size_t id;
+  const char* module;
+  std::string name;
+  std::optional<ptx::Kernel> code;  // parsed by the first launch
 };
 
 namespace {
 
-constexpr Status kInvalidValue = 1, kInvalidContext = 201, kUnsupportedPtx = 222, kInvalidHandle = 400,
-                 kNotFound = 500, kLaunchFailed = 719, kNotSupported = 801;
+constexpr Status kInvalidValue = 1, kInvalidContext = 201, kNoBinaryForGpu = 209, kUnsupportedPtx = 222,
+                 kInvalidHandle = 400, kNotFound = 500, kLaunchFailed = 719, kNotSupported = 801;
 constexpr int kGpus = 4;
 constexpr std::size_t kGpuMemory = std::size_t{1} << 30;
 
@@ -128,29 +132,21 @@ void count_synchronization() {
   ++thread_synchronizations;
 }
 
-// Rebuilds a work item from a kernel argument. Encode and Decode consist of their work item.
-template <std::size_t... kIndices>
-device::Work work_of(std::size_t index, const void* argument, std::index_sequence<kIndices...>) {
-  device::Work work;
-  ((index == kIndices
-        ? void(work.emplace<kIndices>(
-              *static_cast<const std::variant_alternative_t<kIndices, device::Work>*>(argument)))
-        : void()),
-   ...);
-  return work;
+std::string readable_name(const LoadedKernel& kernel) {
+  const std::unique_ptr<char, void (*)(void*)> name(
+      abi::__cxa_demangle(kernel.name.c_str(), nullptr, nullptr, nullptr), std::free);
+  return name ? name.get() : kernel.name;
 }
 
-bool launch_matches(const device::Work& work, std::size_t id, std::uint64_t threads) {
-  bool matches = true;
-  std::visit(
-      [&]<class Work>(const Work& item) {
-        if constexpr (cuda::kHasKernelPerCode<Work>)
-          matches = item.quantizer.code == static_cast<Code>(id % kCodes);
-        device::with_kernel(
-            item, [&](const auto& kernel) { matches &= threads >= kernel.warps() * device::kLanes; });
-      },
-      work);
-  return matches;
+// A fault ends the process, because a test might otherwise take it for an error that it expects.
+template <class Work>
+void interpret(const LoadedKernel& kernel, Work work) {
+  try {
+    work();
+  } catch (const std::exception& error) {
+    std::fprintf(stderr, "in the kernel %s: %s\n", readable_name(kernel).c_str(), error.what());
+    std::abort();
+  }
 }
 
 }  // namespace
@@ -178,6 +174,11 @@ void fake_cuda_set_stalled(void* stream) {
 bool fake_cuda_owns(const void* data, std::size_t size) {
   const std::lock_guard lock(state.mutex);
   return state.memory.find_on_device(data) && state.memory.translate(data, size);
+}
+void fake_cuda_unlaunched_kernels(std::vector<std::string>* names) {
+  const std::lock_guard lock(state.mutex);
+  for (const LoadedKernel& kernel : state.kernels)
+    if (!kernel.code) names->push_back(readable_name(kernel));
 }
 void fake_cuda_enqueue(void* stream, std::function<void()> kernel) {
   const std::lock_guard lock(state.mutex);
@@ -320,25 +321,30 @@ Status cuEventElapsedTime(float* milliseconds, Marker*, Marker*) { return store(
 
 Status cuModuleLoadData(const char** module, const char* ptx) {
   GOSSAMER_REQUIRE_CONTEXT();
+  if (std::strncmp(ptx, "//", 2) != 0) return kNoBinaryForGpu;  // machine code
   const char* const version = std::strstr(ptx, ".version ");
   return version && std::atof(version + std::strlen(".version ")) <= 8.4 ? store(module, ptx)
                                                                          : kUnsupportedPtx;
 }
-Status cuModuleGetFunction(LoadedKernel** function, const char*, const char* name) {
+Status cuModuleGetFunction(LoadedKernel** function, const char* module, const char* name) {
   GOSSAMER_REQUIRE_CONTEXT();
-  if (!std::string_view(name).starts_with(cuda::kKernelPrefix)) return kNotFound;
-  const LoadedKernel kernel{current(), std::stoul(name + cuda::kKernelPrefix.size())};
-  return store(function, &state.kernels.emplace_back(kernel));
+  LoadedKernel& kernel = state.kernels.emplace_back();
+  kernel.gpu = current();
+  kernel.module = module;
+  kernel.name = name;
+  return store(function, &kernel);
 }
 Status cuLaunchKernel(LoadedKernel* kernel, unsigned blocks, unsigned, unsigned, unsigned threads, unsigned,
                       unsigned, unsigned, WorkQueue* stream, void** arguments, void**) {
   GOSSAMER_REQUIRE_CONTEXT();
   if (!kernel || kernel->gpu != current() || (stream && stream->gpu != current())) return kInvalidHandle;
-  const device::Work work = work_of(kernel->id / kCodes, arguments[0],
-                                    std::make_index_sequence<std::variant_size_v<device::Work>>());
-  if (!launch_matches(work, kernel->id, std::uint64_t{blocks} * threads)) return kInvalidValue;
-  fake_cuda_enqueue(stream, [work] { run_emulated(work); });
-  return kSuccess;
+  if (!kernel->code) interpret(*kernel, [&] { kernel->code.emplace(kernel->module, kernel->name); });
+  const auto* const argument = static_cast<const std::byte*>(arguments[0]);
+  std::vector parameter(argument, argument + kernel->code->parameter_size());
+  return submit(stream, [=]() mutable {
+    const auto find_region = [](std::uint64_t address) { return state.memory.region(address); };
+    interpret(*kernel, [&] { kernel->code->run(blocks, threads, parameter, find_region); });
+  });
 }
 
 // --- Memory.

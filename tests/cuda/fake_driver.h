@@ -4,6 +4,8 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
+#include <string>
+#include <vector>
 
 namespace gossamer::testing::fake_cuda {
 
@@ -29,6 +31,7 @@ void fake_cuda_counters(Counters* counters);
 void fake_cuda_fail_after(int copies);
 void fake_cuda_set_stalled(void* stream);
 bool fake_cuda_owns(const void* data, std::size_t size);
+void fake_cuda_unlaunched_kernels(std::vector<std::string>* names);
 void fake_cuda_enqueue(void* stream, std::function<void()> kernel);
 }
 

@@ -1,7 +1,7 @@
 // The address space of the fake CUDA driver. Not thread-safe.
 //
-// Device memory is mapped twice. The addresses that the driver returns fault on access, except while kernels
-// run. Copies use the second mapping.
+// Device memory is mapped twice. The addresses that the driver returns fault on access, except while the
+// fakes of other CUDA libraries run. Copies and kernels use the second mapping.
 #pragma once
 
 #include <fcntl.h>
@@ -14,6 +14,7 @@
 #include <string>
 
 #include "base/check.h"
+#include "tests/cuda/ptx.h"
 
 namespace gossamer::testing::fake_cuda {
 
@@ -52,6 +53,23 @@ class AddressSpace {
     if (!allocation) return bytes;
     const auto offset = static_cast<std::size_t>(bytes - allocation->base);
     return size <= allocation->size - offset ? allocation->shadow + offset : nullptr;
+  }
+
+  // Returns the allocation at `address` for the interpreter. Tests also pass host tensors as device vectors,
+  // so the pages between allocations are regions too.
+  ptx::Region region(std::uint64_t address) {
+    constexpr std::uint64_t kPage = 4096;
+    const auto number = [](const void* pointer) { return reinterpret_cast<std::uint64_t>(pointer); };
+    const auto above = allocations_.upper_bound(reinterpret_cast<const void*>(address));
+    std::uint64_t begin = kPage;
+    if (above != allocations_.begin()) {
+      const Allocation& below = std::prev(above)->second;
+      begin = number(below.base) + below.size;
+      if (address < begin) return {number(below.base), below.size, below.shadow ? below.shadow : below.base};
+      if (below.shadow) begin = (begin + kPage - 1) / kPage * kPage;
+    }
+    const std::uint64_t end = above == allocations_.end() ? ~std::uint64_t{0} : number(above->first);
+    return {begin, end - begin, reinterpret_cast<std::byte*>(begin)};
   }
 
   std::byte* allocate(int device, std::size_t size) {

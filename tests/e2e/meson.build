@@ -71,13 +71,10 @@ test('e2e-accuracy-long', accuracy_test, protocol: 'gtest', env: e2e_env, depend
   suite: ['e2e', 'long'], args: '--gtest_filter=AccuracyOfFiveSeeds.*')
 
 # The CLI on the fake CUDA driver.
-gossamer_device = cuda_found ? gossamer_exe : executable('gossamer_device', '../../cli/main.cc',
-  dependencies: [fake_kernels_dep, commands_dep], override_options: 'optimization=1')
 device_env = e2e_env
-device_env.set('COMMAND_UNDER_TEST', gossamer_device.full_path())
 device_env.set('LD_LIBRARY_PATH', fake_cuda_dir, meson.project_build_root() / 'tests' / 'trainer')
 device_training_test = executable('device_training_test', 'device_training_test.cc', link_with: e2e_command,
-  dependencies: [json_dep.as_system(), base_dep, gtest_dep])
-test('e2e-training-device', device_training_test, protocol: 'gtest', env: device_env, depends: [gossamer_device, libcuda, libcublas],
+  dependencies: [fake_kernels_dep.partial_dependency(), json_dep.as_system(), base_dep, gtest_dep])
+test('e2e-training-device', device_training_test, protocol: 'gtest', env: device_env, depends: [gossamer_exe, libcuda, libcublas],
   timeout: 180, suite: ['e2e', 'full'])
 test('e2e-training-gpu', device_training_test, protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: ['e2e', 'full'])

@@ -8,7 +8,7 @@ test('membership', executable('membership_test', 'membership_test.cc', dependenc
   protocol: 'gtest', timeout: 120)
 test('consensus-over-ucx', executable('consensus_ucx_test', 'consensus_ucx_test.cc', dependencies: gossip_test_deps),
   protocol: 'gtest', env: through_fabrics, timeout: 240)
-# Runs the algorithms in device memory, on the emulated device and on a GPU if available.
+# Runs the algorithms in device memory, on the fake CUDA driver and on a GPU if available.
 test('gossip-device', executable('gossip_device_test', 'device_test.cc', link_with: fabric_backends,
     dependencies: [fake_kernels_dep] + gossip_test_deps), protocol: 'gtest', timeout: 240, depends: fake_cuda_driver)
 # The other algorithms, each against its paper's equations.

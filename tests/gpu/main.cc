@@ -1,7 +1,7 @@
 // Standalone runner for the device tests (tests/kernels/device_cases.h) and the GPU kernel benchmark.
 //
-//   gpu_check tests emulated|cuda [FIRST]   runs the cases starting at index FIRST, printing one line each
-//   gpu_check bench TABLE                   writes the benchmark results to the Markdown file TABLE
+//   gpu_check tests [FIRST]   runs the cases starting at index FIRST, printing one line each
+//   gpu_check bench TABLE     writes the benchmark results to the Markdown file TABLE
 //
 // Exit codes: 0 on success, 1 on failure, 3 if a failure left the device unusable, 77 if there is no GPU.
 #include <cstdio>
@@ -14,7 +14,6 @@
 #include "kernels/cuda/cuda.h"
 #include "tests/gpu/sort.h"
 #include "tests/kernels/device_cases.h"
-#include "tests/kernels/emulated_stream.h"
 
 namespace gossamer {
 namespace {
@@ -37,15 +36,10 @@ bool is_usable(DeviceStream& stream) {
   return stream.finish() && received == sent;
 }
 
-int run_tests(bool emulated, std::size_t first) {
-  EmulatedStream host;
-  std::unique_ptr<DeviceStream> cuda;
-  if (!emulated) {
-    auto instance = make_cuda_stream(0);
-    if (!instance) return absent(instance.error());
-    cuda = std::move(*instance);
-  }
-  DeviceStream& stream = emulated ? static_cast<DeviceStream&>(host) : *cuda;
+int run_tests(std::size_t first) {
+  const auto instance = make_cuda_stream(0);
+  if (!instance) return absent(instance.error());
+  DeviceStream& stream = **instance;
   int passed = 0, failed = 0;
   const std::vector<DeviceCase> cases = device_cases();
   for (std::size_t c = first; c < cases.size(); ++c) {
@@ -57,7 +51,7 @@ int run_tests(bool emulated, std::size_t first) {
     ++(found.empty() ? passed : failed);
     if (!found.empty() && !is_usable(stream)) return kDeviceLost;
   }
-  std::printf("%s: %d passed, %d failed\n", emulated ? "emulated" : "cuda", passed, failed);
+  std::printf("%d passed, %d failed\n", passed, failed);
   return failed == 0 ? 0 : 1;
 }
 
@@ -104,10 +98,9 @@ int run_bench(const char* path) {
 }  // namespace gossamer
 
 int main(int argc, char** argv) {
-  if ((argc == 3 || argc == 4) && std::strcmp(argv[1], "tests") == 0)
-    return gossamer::run_tests(std::strcmp(argv[2], "emulated") == 0,
-                               argc == 4 ? std::strtoul(argv[3], nullptr, 10) : 0);
+  if ((argc == 2 || argc == 3) && std::strcmp(argv[1], "tests") == 0)
+    return gossamer::run_tests(argc == 3 ? std::strtoul(argv[2], nullptr, 10) : 0);
   if (argc == 3 && std::strcmp(argv[1], "bench") == 0) return gossamer::run_bench(argv[2]);
-  std::fprintf(stderr, "usage: gpu_check tests emulated|cuda [FIRST] | gpu_check bench TABLE\n");
+  std::fprintf(stderr, "usage: gpu_check tests [FIRST] | gpu_check bench TABLE\n");
   return 2;
 }

@@ -5,7 +5,9 @@
 #include <cmath>
 #include <cstring>
 #include <limits>
+#include <map>
 #include <stdexcept>
+#include <tuple>
 
 #include "base/random.h"
 #include "kernels/device/codecs.h"
@@ -17,6 +19,14 @@
 
 namespace gossamer {
 namespace {
+
+// edge_case_vector(), cached because all codecs use the same vectors and generating them is slow.
+std::vector<float> input(std::size_t count, std::size_t kind, std::uint64_t seed, float bound = 0x1p120f) {
+  static std::map<std::tuple<std::size_t, std::size_t, std::uint64_t, float>, std::vector<float>> cache;
+  const auto [entry, is_new] = cache.try_emplace({count, kind, seed, bound});
+  if (is_new) entry->second = edge_case_vector(count, kind, seed, bound);
+  return entry->second;
+}
 
 std::vector<Layout> layouts() {
   std::vector<Layout> all;
@@ -46,16 +56,27 @@ std::vector<Layout> layouts() {
   return all;
 }
 
+// Selects one in `stride` combinations of layout, values and mode.
+struct Sampler {
+  unsigned stride = 1, next = 0;
+};
+
 struct Codecs {
-  explicit Codecs(const CompressionOptions& options)
-      : host(must(make_compressor(options))), device(must(make_device_compressor(options))) {}
+  explicit Codecs(const CompressionOptions& options, Sampler sample = {})
+      : host(must(make_compressor(options))),
+        device(must(make_device_compressor(options))),
+        sampler(sample) {}
+  bool skip() const { return sampler.next++ % sampler.stride != 0; }
+
   std::unique_ptr<Compressor> host, device;
+  mutable Sampler sampler;
 };
 
 // Compares host and device encoding of a vector in all three EncodeOf modes.
 std::string compare_encode(DeviceStream& stream, const Codecs& codecs, const Layout& layout,
                            const std::vector<float>& x, const std::vector<float>& memory, std::size_t shift) {
   for (const EncodeOf source : {EncodeOf::plain, EncodeOf::difference, EncodeOf::feedback}) {
+    if (codecs.skip()) continue;
     const std::size_t capacity = codecs.host->capacity(layout);
     std::vector<std::byte> bytes(capacity);
     std::vector<float> old = memory, reconstructed(x.size(), 5.0f);
@@ -100,29 +121,29 @@ std::string compare_encode(DeviceStream& stream, const Codecs& codecs, const Lay
   return {};
 }
 
-std::string check_encode(DeviceStream& stream, const CompressionOptions& options) {
-  const Codecs codecs(options);
+std::string check_encode(DeviceStream& stream, const CompressionOptions& options, Sampler sampler) {
+  const Codecs codecs(options, sampler);
   for (const Layout& layout : layouts())
     for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
       // The bound keeps differences encodable. With several oversized elements, the device and the host could
       // report different ones.
-      const auto x = edge_case_vector(layout.size(), kind, 1, 0x1p119f),
-                 memory = edge_case_vector(layout.size(), kind, 2, 0x1p119f);
+      const auto x = input(layout.size(), kind, 1, 0x1p119f),
+                 memory = input(layout.size(), kind, 2, 0x1p119f);
       if (auto found = compare_encode(stream, codecs, layout, x, memory, kind % 2); !found.empty())
         return "kind " + std::to_string(kind) + ", " + found;
     }
   return {};
 }
 
-std::string check_invalid_input(DeviceStream& stream, const CompressionOptions& options) {
-  const Codecs codecs(options);
+std::string check_invalid_input(DeviceStream& stream, const CompressionOptions& options, Sampler sampler) {
+  const Codecs codecs(options, sampler);
   const Layout layout = layouts().back();
-  const std::vector<float> memory = edge_case_vector(layout.size(), 0, 2);
+  const std::vector<float> memory = input(layout.size(), 0, 2);
   for (const float bad :
        {std::nanf(""), -std::numeric_limits<float>::infinity(), std::numeric_limits<float>::max()})
     for (const std::size_t at :
          {std::size_t{0}, std::size_t{9}, std::size_t{400}, std::size_t{2000}, layout.size() - 1}) {
-      auto x = edge_case_vector(layout.size(), 0, 1);
+      auto x = input(layout.size(), 0, 1);
       x[at] = bad;
       if (auto found = compare_encode(stream, codecs, layout, x, memory, 0); !found.empty()) return found;
     }
@@ -135,10 +156,10 @@ std::string compare_decode(DeviceStream& stream, const Codecs& codecs, const Lay
                            std::size_t shift) {
   const std::size_t n = layout.size();
   const bool replica = target == DecodeTo::replica, wide = target == DecodeTo::wide;
-  std::vector<float> out = wide ? std::vector<float>() : edge_case_vector(n, 0, 3),
-                     sum = replica ? edge_case_vector(n, 0, 4) : std::vector<float>();
+  std::vector<float> out = wide ? std::vector<float>() : input(n, 0, 3),
+                     sum = replica ? input(n, 0, 4) : std::vector<float>();
   const std::vector<float> local =
-      replica || target == DecodeTo::difference ? edge_case_vector(n, 0, 5) : std::vector<float>();
+      replica || target == DecodeTo::difference ? input(n, 0, 5) : std::vector<float>();
   std::vector<double> totals(wide ? n : 0, 0.25);
   const std::vector<float> before = out;
 
@@ -193,15 +214,16 @@ std::vector<std::byte> encoded(const Compressor& codec, const std::vector<float>
   return bytes;
 }
 
-std::string check_decode(DeviceStream& stream, const CompressionOptions& options) {
-  const Codecs codecs(options);
+std::string check_decode(DeviceStream& stream, const CompressionOptions& options, Sampler sampler) {
+  const Codecs codecs(options, sampler);
   for (const Layout& layout : layouts())
     for (const std::size_t kind : {0u, 1u, 2u, 3u}) {
       std::vector<std::vector<std::byte>> payloads;
       for (std::uint64_t seed = 1; seed <= 3; ++seed)
-        payloads.push_back(encoded(*codecs.host, edge_case_vector(layout.size(), kind, seed), layout, seed));
+        payloads.push_back(encoded(*codecs.host, input(layout.size(), kind, seed), layout, seed));
       for (const DecodeTo target :
            {DecodeTo::add, DecodeTo::assign, DecodeTo::difference, DecodeTo::replica, DecodeTo::wide}) {
+        if (codecs.skip()) continue;
         const bool single = target == DecodeTo::replica || target == DecodeTo::wide;
         std::vector<std::vector<std::byte>> some(payloads.begin(),
                                                  payloads.begin() + (single || kind == 1 ? 1 : 3));
@@ -211,25 +233,26 @@ std::string check_decode(DeviceStream& stream, const CompressionOptions& options
           if (auto found = compare_decode(stream, codecs, layout, {}, target, 0); !found.empty())
             return found;
       }
+      if (kind == 0) codecs.skip();  // so that each layout has other combinations
     }
   // More payloads than fit in one pass.
   Layout layout;
   layout.add("matrix", {21, 37});
   std::vector<std::vector<std::byte>> many;
   for (std::uint64_t seed = 1; seed <= 35; ++seed)
-    many.push_back(encoded(*codecs.host, edge_case_vector(777, 0, seed), layout, seed));
+    many.push_back(encoded(*codecs.host, input(777, 0, seed), layout, seed));
   for (const DecodeTo target : {DecodeTo::add, DecodeTo::assign, DecodeTo::difference})
     if (auto found = compare_decode(stream, codecs, layout, many, target, 0); !found.empty()) return found;
   return {};
 }
 
 // Corrupts payloads with bit flips, NaN-like byte patterns and wrong lengths.
-std::string check_corrupt_payloads(DeviceStream& stream, const CompressionOptions& options) {
+std::string check_corrupt_payloads(DeviceStream& stream, const CompressionOptions& options, Sampler) {
   const Codecs codecs(options);
   Layout layout;
   for (const std::size_t n : {5u, 700u, 33u, 1030u}) layout.add("t" + std::to_string(n), {n});
   if (options.codec == CodecId::low_rank) layout.add("matrix", {20, 31});
-  const auto good = encoded(*codecs.host, edge_case_vector(layout.size(), 0, 1), layout, 1);
+  const auto good = encoded(*codecs.host, input(layout.size(), 0, 1), layout, 1);
   Random random(1, Purpose::test, static_cast<std::uint64_t>(options.codec));
   for (int attempt = 0; attempt < 90; ++attempt) {
     auto bytes = good;
@@ -261,7 +284,7 @@ std::string check_corrupt_payloads(DeviceStream& stream, const CompressionOption
 // with 255 or 256 selected elements, and NaN.
 std::string check_top_k(DeviceStream& stream) {
   constexpr std::size_t kCount = 150001;
-  const auto x = edge_case_vector(kCount, 0, 1);
+  const auto x = input(kCount, 0, 1);
   std::vector<std::vector<float>> vectors = {x, std::vector<float>(kCount, -0.375f),
                                              std::vector<float>(kCount, 0.0f)};
   auto clustered = x;  // clustered large elements, which the sample misrepresents
@@ -278,7 +301,7 @@ std::string check_top_k(DeviceStream& stream) {
   auto bad = x;
   bad[77777] = std::nanf("");
   vectors.push_back(bad);
-  const std::vector<float> replica = edge_case_vector(kCount, 0, 2);
+  const std::vector<float> replica = input(kCount, 0, 2);
   for (const double ratio : {0.0021, 0.0102, 0.3, 0.95})
     for (std::size_t which = 0; which < vectors.size(); ++which) {
       const Codecs codecs({.codec = CodecId::top_k, .ratio = ratio});
@@ -339,7 +362,7 @@ std::vector<Named> codecs() {
 
 }  // namespace
 
-std::vector<DeviceCase> device_cases() {
+std::vector<DeviceCase> device_cases(unsigned stride) {
   std::vector<DeviceCase> cases = vector_cases();
   cases.push_back({"selects", check_top_k});
   for (const Named& named : codecs())
@@ -349,9 +372,11 @@ std::vector<DeviceCase> device_cases() {
       if (options.codec == CodecId::low_rank && scope == Scope::model) continue;  // unsupported
       const std::string name =
           std::string(named.name) + (scope == Scope::tensor ? " by tensor" : " by model");
-      const auto add = [&](const char* what, std::string (*run)(DeviceStream&, const CompressionOptions&)) {
+      const Sampler sampler{stride, static_cast<unsigned>(cases.size() / 4)};  // differs between codecs
+      const auto add = [&](const char* what,
+                           std::string (*run)(DeviceStream&, const CompressionOptions&, Sampler)) {
         cases.push_back(
-            {name + ": " + what, [options, run](DeviceStream& stream) { return run(stream, options); }});
+            {name + ": " + what, [=](DeviceStream& stream) { return run(stream, options, sampler); }});
       };
       add("encodes", check_encode);
       add("rejects", check_invalid_input);

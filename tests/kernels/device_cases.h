@@ -18,7 +18,8 @@ struct DeviceCase {
   std::function<std::string(DeviceStream&)> run;
 };
 
-std::vector<DeviceCase> device_cases();
+// With a `stride`, each codec is tested on that fraction of the combinations of layout, values and mode.
+std::vector<DeviceCase> device_cases(unsigned stride = 1);
 // The subset of device_cases() for vector operations and training kernels.
 std::vector<DeviceCase> vector_cases();
 

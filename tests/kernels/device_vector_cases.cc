@@ -2,7 +2,9 @@
 #include <bit>
 #include <cmath>
 #include <limits>
+#include <numeric>
 
+#include "kernels/convert.h"
 #include "kernels/device/vector.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
@@ -263,6 +265,75 @@ std::string check_training_kernels(DeviceStream& stream) {
   return {};
 }
 
+// Gathers samples 2 and 0 of a dense and of a sparse matrix with 40 features.
+std::string check_gather(DeviceStream& stream) {
+  constexpr std::size_t kFeatures = 40;
+  std::vector<float> dense(3 * kFeatures), values;
+  std::vector<std::uint32_t> columns;
+  std::vector<std::uint64_t> row_begin = {0};
+  for (std::uint32_t i = 0; i < dense.size(); ++i) {
+    if (i % 7 != 0) {
+      values.push_back(dense[i] = static_cast<float>(i));
+      columns.push_back(i % kFeatures);
+    }
+    if ((i + 1) % kFeatures == 0) row_begin.push_back(values.size());
+  }
+  std::vector<float> expected(dense.begin() + 2 * kFeatures, dense.end());
+  expected.insert(expected.end(), dense.begin(), dense.begin() + kFeatures);
+  const OnDevice<std::uint32_t> samples(stream, {2, 0}, 0), column(stream, columns, 0);
+  const OnDevice<std::uint64_t> begin(stream, row_begin, 0);
+  const OnDevice<float> x(stream, dense, 0), value(stream, values, 0);
+  for (const bool sparse : {false, true}) {
+    const OnDevice<float> rows(stream, std::vector<float>(expected.size(), -1), 1);
+    stream.launch(device::GatherRows{samples.span().data(), 2, kFeatures, sparse ? nullptr : x.span().data(),
+                                     begin.span().data(), column.span().data(), value.span().data(),
+                                     rows.span().data()});
+    if (auto found = difference("gathered rows", rows.to_host(), expected); !found.empty()) return found;
+  }
+  return {};
+}
+
+// Reads every 16-bit value. Writes those, the midpoints between them, and the neighbours of the midpoints.
+std::string check_16_bit_vectors(DeviceStream& stream) {
+  Stream host;
+  for (const FloatType type : {FloatType::bf16, FloatType::fp16}) {
+    std::vector<std::uint16_t> codes(1 << 16);
+    std::iota(codes.begin(), codes.end(), 0);
+    std::vector<float> x(codes.size());
+    const OnDevice<std::uint16_t> codes_device(stream, codes, 1);
+    const OnDevice<float> x_device(stream, x, 1);
+    const VectorSegment on_host{codes.data(), 0, codes.size(), type},
+        on_device{codes_device.span().data(), 0, codes.size(), type};
+    const VectorView view({&on_host, 1}), device_view({&on_device, 1});
+    read_view(host, view, x);
+    read_view(stream, device_view, x_device.span());
+    if (auto found = difference("read_view", x_device.to_host(), x); !found.empty()) return found;
+
+    for (const std::size_t count : {0x7000u, 0xffffu})
+      for (const VectorView vector : {device_view, VectorView(x_device.span())}) {
+        std::uint32_t expected = 0;
+        const OnDevice<std::uint32_t> largest(stream, {0}, 0);
+        update_max_magnitude(host, view.subspan(1, count), &expected);
+        update_max_magnitude(stream, vector.subspan(1, count), largest.span().data());
+        if (largest.to_host()[0] != expected) return "wrong largest magnitude";
+      }
+
+    for (const int nudge : {-2, -1, 0, 1}) {
+      std::vector<float> y = x;
+      for (std::size_t i = 0; nudge != -2 && i + 1 < x.size(); ++i)
+        y[i] = float_of(float_bits(x[i] / 2 + x[i + 1] / 2) + static_cast<std::uint32_t>(nudge));
+      const OnDevice<float> y_device(stream, y, 0);
+      for (const auto counter : {std::optional<std::uint64_t>(), std::optional<std::uint64_t>(5)}) {
+        write_view(host, y, view, counter);
+        write_view(stream, y_device.span(), device_view, counter);
+        if (auto found = difference("write_view", codes_device.to_host(), codes); !found.empty())
+          return found;
+      }
+    }
+  }
+  return {};
+}
+
 // Sums of small integers are exact, so the order of summation does not matter.
 std::string check_sketch(DeviceStream& stream) {
   for (const std::size_t size : {0u, 1u, 129u, 256u, 257u, 20'011u}) {
@@ -286,6 +357,8 @@ std::vector<DeviceCase> vector_cases() {
           {"sums", check_reductions},
           {"sketch", check_sketch},
           {"power iterations", check_power_iteration},
+          {"16-bit vectors", check_16_bit_vectors},
+          {"gathers", check_gather},
           {"trains", check_training_kernels}};
 }
 

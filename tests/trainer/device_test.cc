@@ -1,6 +1,7 @@
 // Unit tests for GPU training. See tests/e2e/device_training_test.cc for end-to-end tests.
 #include "kernels/buffer.h"
-#include "tests/kernels/emulated_stream.h"
+#include "kernels/cuda/cuda.h"
+#include "tests/cuda/fake_cuda.h"
 #include "tests/trainer/testing.h"
 #include "trainer/cublas.h"
 #include "trainer/optimizer.h"
@@ -8,11 +9,15 @@
 namespace gossamer {
 namespace {
 
+std::unique_ptr<DeviceStream> fake_stream() {
+  return make_cuda_stream(0, {.driver = testing::fake_cuda::driver()}).value();
+}
+
 TEST(Cublas, ReportsMissingLibraryOrSymbol) {
-  EmulatedStream stream;
-  expect_failure(Cublas::load(stream, "libcublas-missing.so"), Errc::unsupported,
+  const auto stream = fake_stream();
+  expect_failure(Cublas::load(*stream, "libcublas-missing.so"), Errc::unsupported,
                  {"cannot load cuBLAS (libcublas-missing.so", "LD_LIBRARY_PATH", "trainer.device: cpu"});
-  expect_failure(Cublas::load(stream, "libc.so.6"), Errc::unsupported,
+  expect_failure(Cublas::load(*stream, "libc.so.6"), Errc::unsupported,
                  {"missing the symbol cublasGetStatusName"});
 }
 
@@ -51,8 +56,8 @@ TEST(DeviceOptimizers, MatchHostAcrossCheckpoint) {
       return std::vector<float>(last.span().begin(), last.span().end());
     };
     Stream host;
-    EmulatedStream device;
-    EXPECT_TRUE(train(host) == train(device)) << options.name << " with momentum " << options.momentum;
+    EXPECT_TRUE(train(host) == train(*fake_stream()))
+        << options.name << " with momentum " << options.momentum;
   }
 }
 

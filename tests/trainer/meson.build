@@ -1,9 +1,9 @@
 trainer_test = executable('trainer_test',
-  'allocation_test.cc', 'data_test.cc', 'device_test.cc', 'lr_scale_test.cc', 'optimizer_test.cc', 'partition_test.cc', 'primitives_test.cc', 'tasks_test.cc',
-  'training_test.cc',
+  'allocation_test.cc', 'data_test.cc', 'lr_scale_test.cc', 'optimizer_test.cc', 'partition_test.cc', 'primitives_test.cc', 'tasks_test.cc',
+  'training_test.cc', cuda_found ? 'device_test.cc' : [],
   cpp_args: '-DGOSSAMER_EXAMPLES="@0@"'.format(meson.project_source_root() / 'examples'),
-  link_with: emulated_device, dependencies: [trainer_dep, zlib_dep, dependency('libhwy'), gtest_dep])
-test('trainer', trainer_test, protocol: 'gtest', timeout: 60)
+  dependencies: [cuda_found ? fake_cuda_dep : [], trainer_dep, zlib_dep, dependency('libhwy'), gtest_dep])
+test('trainer', trainer_test, protocol: 'gtest', depends: libcuda, timeout: 60)
 # Fake cuBLAS, which executables with the emulated GPU find through LD_LIBRARY_PATH.
 libcublas = shared_module('cublas', 'fake_cublas.cc', name_suffix: 'so.13', include_directories: root_inc,
   link_with: libcuda, dependencies: cuda_headers)

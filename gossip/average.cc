@@ -27,13 +27,14 @@ std::span<const T> elements(const Arrival& arrival) {
 }  // namespace
 
 void Average::begin(const View& view, std::span<const float> vector, std::span<float> mean,
-                    std::optional<Round> number) {
+                    std::optional<Round> number, Summation summation) {
   GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
   GOSSAMER_CHECK(view.has(self_) && vector.size() == mean.size(),
                  "average() requires a member, and input and output of equal size");
   call_ = {view.number, number.value_or(call_.view == view.number ? call_.number + 1 : 1)};
   vector_ = vector;
   mean_ = mean;
+  summation_ = summation;
   ring_.clear();
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
     if (peer == self_) position_ = ring_.size();
@@ -43,13 +44,13 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
     if (vector.data() != mean.data()) copy(stream_, vector, mean);
     return;
   }
-  const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) / sizeof(double);
+  const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) / sum_size();
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   const std::size_t stripe_max = slice_max * ring_.size();
   stripes_ = (vector.size() + stripe_max - 1) / stripe_max;
   // Small slices need a deeper pipeline to keep the same number of bytes in flight.
   const std::size_t depth = std::max<std::size_t>(
-      2, std::min<std::size_t>(transport_.window(), kBytesInFlight / (slice_max * sizeof(double))));
+      2, std::min<std::size_t>(transport_.window(), kBytesInFlight / (slice_max * sum_size())));
   pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, depth);
   stripes_ = (stripes_ + pipeline_depth_ - 1) / pipeline_depth_ * pipeline_depth_;
   messages_ = stripes_ * phases();
@@ -157,7 +158,7 @@ Result<bool> Average::use(const Arrival& arrival) {
   const auto [phase, begin, count] = slice((position_ + n - 1) % n, used_);
   const bool sum = phase + 1u < n;
   if (arrival.header.phase != phase || arrival.header.count != count ||
-      arrival.bytes.size() != count * (sum ? sizeof(double) : sizeof(float)))
+      arrival.bytes.size() != count * (sum ? sum_size() : sizeof(float)))
     return fail(
         Errc::corrupt,
         fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size",
@@ -171,7 +172,13 @@ Result<bool> Average::use(const Arrival& arrival) {
   }
   const std::span<const float> own = vector_.subspan(begin, count);
   const std::span<float> mean = mean_.subspan(begin, count);
-  if (sum) {
+  if (sum && summation_ == Summation::fp32) {
+    const auto with_own = elements<float>(outgoing_.back(), count);
+    const WeightedVector terms[] = {{1, own}, {1, elements<float>(arrival)}};
+    weighted_sum(stream_, terms, with_own);
+    const WeightedVector total{1.f / static_cast<float>(n), with_own};
+    if (phase + 2u == n) weighted_sum(stream_, {&total, 1}, mean);
+  } else if (sum) {
     const auto with_own = elements<double>(outgoing_.back(), count);
     widen(stream_, elements<double>(arrival), own, with_own);
     if (phase + 2u == n) narrow(stream_, 1 / static_cast<double>(n), with_own, mean);
@@ -195,7 +202,10 @@ Result<> Average::send() {
       if (!leased && leased.error().code == Errc::would_block) return {};
       if (!leased) return Failure(leased.error());
       outgoing_.push_front(*leased);
-      widen(stream_, {}, vector_.subspan(begin, count), elements<double>(*leased, count));
+      if (summation_ == Summation::fp32)
+        copy(stream_, vector_.subspan(begin, count), elements<float>(*leased, count));
+      else
+        widen(stream_, {}, vector_.subspan(begin, count), elements<double>(*leased, count));
       GOSSAMER_TRY(stream_.finish());
     }
     if (outgoing_.empty()) return {};
@@ -204,7 +214,7 @@ Result<> Average::send() {
     header.phase = phase;
     header.round = call_.number;
     header.count = count;
-    header.used = count * (phase + 1u < ring_.size() ? sizeof(double) : sizeof(float));
+    header.used = count * (phase + 1u < ring_.size() ? sum_size() : sizeof(float));
     header.bucket = bucket_;
     const PeerId to[] = {next()};
     transport_.send(outgoing_.front(), header, to, true);

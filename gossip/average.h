@@ -1,6 +1,6 @@
 // Exact average of the vectors of all members, computed by a pipelined ring all-reduce in rank order.
 //
-// The vector is split into slices. Each slice travels around the ring twice: first as an fp64 partial sum,
+// The vector is split into slices. Each slice travels around the ring twice: first as a partial sum,
 // then as the fp32 mean. Only the slices in flight need extra memory.
 //
 // A call is identified by its view and its sequence number within the view. A member sends only after its
@@ -26,6 +26,10 @@
 
 namespace gossamer {
 
+// The type of the partial sums. With fp64, the mean is rounded once, so that of equal vectors is exact. fp32
+// sends a third less, and is what an all-reduce of gradients does.
+enum class Summation : std::uint8_t { fp64, fp32 };
+
 class Average {
  public:
   // `bucket` is the ID used in payload headers. All references must outlive this object.
@@ -34,7 +38,7 @@ class Average {
 
   // See Engine::average() and Engine::average_status().
   void begin(const View& view, std::span<const float> vector, std::span<float> mean,
-             std::optional<Round> number = {});
+             std::optional<Round> number = {}, Summation summation = Summation::fp64);
   std::optional<Errc> outcome() const { return outcome_; }
   std::vector<PeerId> waiting_for() const;
 
@@ -61,6 +65,7 @@ class Average {
   PeerId next() const { return ring_[(position_ + 1) % ring_.size()]; }
   PeerId previous() const { return ring_[(position_ + ring_.size() - 1) % ring_.size()]; }
   std::size_t phases() const { return 2 * (ring_.size() - 1); }
+  std::size_t sum_size() const { return summation_ == Summation::fp64 ? sizeof(double) : sizeof(float); }
   Slice slice(std::size_t position, std::uint64_t message) const;
   Result<> receive();
   Result<> send();
@@ -78,6 +83,7 @@ class Average {
   std::optional<Errc> outcome_ = Errc::ok;
   std::span<const float> vector_;
   std::span<float> mean_;
+  Summation summation_ = Summation::fp64;
   std::vector<PeerId> ring_;
   std::size_t position_ = 0;           // this peer's index in ring_
   std::size_t pipeline_depth_ = 1;     // stripes in flight, to overlap transfer and summation

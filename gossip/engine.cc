@@ -6,7 +6,6 @@
 #include <set>
 
 #include "base/check.h"
-#include "gossip/average.h"
 #include "gossip/bucket_engine.h"
 #include "gossip/transfers.h"
 #include "kernels/buffer.h"
@@ -149,15 +148,15 @@ void Engine::load_corrections(Reader& from) {
   for (const auto& engine : engines_) engine->load_correction(from);
 }
 
-void Engine::average(std::span<const float> vector, std::span<float> mean) {
+void Engine::average(std::span<const float> vector, std::span<float> mean, Summation summation) {
   GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() called while a round is open");
-  average_->begin(view(), vector, mean);
+  average_->begin(view(), vector, mean, {}, summation);
 }
 
-void Engine::average(std::span<const float> vector, std::span<float> mean, const View& members,
-                     Round number) {
+void Engine::average(std::span<const float> vector, std::span<float> mean, const View& members, Round number,
+                     Summation summation) {
   GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() called while a round is open");
-  average_->begin(members, vector, mean, number);
+  average_->begin(members, vector, mean, number, summation);
 }
 
 std::optional<Errc> Engine::average_status() const { return average_->outcome(); }

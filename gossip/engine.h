@@ -43,6 +43,7 @@
 #include "base/clock.h"
 #include "base/result.h"
 #include "base/vector_view.h"
+#include "gossip/average.h"
 #include "gossip/mixer.h"
 #include "gossip/view.h"
 #include "topologies/topology.h"
@@ -50,7 +51,6 @@
 
 namespace gossamer {
 
-class Average;
 class BucketEngine;
 class Transfers;
 
@@ -177,18 +177,18 @@ class Engine {
   void load_corrections(Reader& from);
 
   // Starts averaging `vector` over all members of view(); step() makes progress. Every member must call this
-  // with the same size. Elements are summed in fp64 and rounded once, so the result is bitwise identical on
-  // all members, and the mean of equal vectors is exact.
+  // with the same size. The result is bitwise identical on all members.
   //
   // Do not access either span until average_status() has a value. They may alias, in which case their
   // contents are undefined after a failure.
   //
   // REQUIRES: Transport::set_peer() was called for all members, no other average is in progress, and no
   // synchronous round is open.
-  void average(std::span<const float> vector, std::span<float> mean);
+  void average(std::span<const float> vector, std::span<float> mean, Summation summation = Summation::fp64);
   // Averages over `members`, a subset of view(). They may have taken part in different
   // earlier calls, so they must agree on a `number` for this one that exceeds all previous numbers.
-  void average(std::span<const float> vector, std::span<float> mean, const View& members, Round number);
+  void average(std::span<const float> vector, std::span<float> mean, const View& members, Round number,
+               Summation summation = Summation::fp64);
   // Status of the last average(): nullopt while in progress, ok when `mean` is complete, or peer_gone if a
   // member was lost or the view changed (retry in the next view). A failure may affect only some members, so
   // they must agree on the status before using the result.

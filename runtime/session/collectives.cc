@@ -267,8 +267,8 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
   return gathered;
 }
 
-Result<> Collectives::average(std::span<const float> input, std::span<float> mean) {
-  if (!peers_.is_elastic() || input.data() != mean.data()) return average_on_ring(input, mean);
+Result<> Collectives::average(std::span<const float> input, std::span<float> mean, Summation summation) {
+  if (!peers_.is_elastic() || input.data() != mean.data()) return average_on_ring(input, mean, summation);
 
   // A retry needs the input, so an elastic run averages in place through a bounded buffer.
   constexpr std::size_t kBufferSize = std::size_t{4} << 20;  // elements
@@ -276,7 +276,7 @@ Result<> Collectives::average(std::span<const float> input, std::span<float> mea
   while (!mean.empty()) {
     const std::span<float> chunk = mean.first(std::min(kBufferSize, mean.size()));
     const std::span<float> result = buffer.span().first(chunk.size());
-    GOSSAMER_TRY(average(chunk, result));
+    GOSSAMER_TRY(average(chunk, result, summation));
     const auto guard = data_.lock();
     copy(data_.stream(), result, chunk);
     GOSSAMER_TRY(data_.stream().finish());
@@ -286,11 +286,12 @@ Result<> Collectives::average(std::span<const float> input, std::span<float> mea
 }
 
 // An elastic run repeats the average among the survivors of a failure.
-Result<> Collectives::average_on_ring(std::span<const float> input, std::span<float> mean) {
+Result<> Collectives::average_on_ring(std::span<const float> input, std::span<float> mean,
+                                      Summation summation) {
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(wait_.for_rounds());
   while (peers_.is_elastic()) {
-    GOSSAMER_TRY_ASSIGN(const bool succeeded, try_average(input, mean));
+    GOSSAMER_TRY_ASSIGN(const bool succeeded, try_average(input, mean, summation));
     // After a failure only some members may have the result, so all must agree on whether to retry.
     GOSSAMER_TRY_ASSIGN(const std::string failed, all_reduce(succeeded ? "" : "failed", largest_value));
     if (failed.empty()) return {};
@@ -298,7 +299,7 @@ Result<> Collectives::average_on_ring(std::span<const float> input, std::span<fl
   auto guard = data_.lock();
   for (const std::size_t distance : {std::size_t{1}, peers_.size() - 1})
     GOSSAMER_TRY(connect(static_cast<PeerId>((peers_.rank() + distance) % peers_.size())));
-  data_.engine().average(input, mean);
+  data_.engine().average(input, mean, summation);
   GOSSAMER_TRY_ASSIGN(const bool succeeded, wait_for_average(std::move(guard)));
   if (succeeded) return {};
   return Failure(peers_.diagnose({Errc::peer_gone, "lost the connection to a peer while averaging"}));
@@ -306,7 +307,8 @@ Result<> Collectives::average_on_ring(std::span<const float> input, std::span<fl
 
 // One attempt in an elastic run. All participants must use the same view, so that the next view either aborts
 // the attempt on a peer or keeps it from starting.
-Result<bool> Collectives::try_average(std::span<const float> input, std::span<float> mean) {
+Result<bool> Collectives::try_average(std::span<const float> input, std::span<float> mean,
+                                      Summation summation) {
   const auto pack = [](std::uint32_t view, Round calls) {
     Writer writer;
     writer.put(view);
@@ -332,7 +334,7 @@ Result<bool> Collectives::try_average(std::span<const float> input, std::span<fl
   const View members = peers_.participants();
   if (members.number != view) return false;
   auto guard = data_.lock();
-  engine.average(input, mean, members, ring_calls_);
+  engine.average(input, mean, members, ring_calls_, summation);
   return wait_for_average(std::move(guard));
 }
 

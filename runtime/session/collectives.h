@@ -26,7 +26,8 @@ class Collectives {
   Result<> barrier();
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
-  Result<> average(std::span<const float> input, std::span<float> mean);
+  Result<> average(std::span<const float> input, std::span<float> mean,
+                   Summation summation = Summation::fp64);
 
   // Sends `bytes` to the peers in `send_to`, and returns the bytes of those in `receive_from`. All peers must
   // make this call, but each waits only for the listed ones. An elastic run skips peers that are absent or
@@ -47,8 +48,8 @@ class Collectives {
  private:
   Result<> wait_for_view();
   std::string check_and_reduce(Contributions values, const Reducer& reduce) const;
-  Result<> average_on_ring(std::span<const float> input, std::span<float> mean);
-  Result<bool> try_average(std::span<const float> input, std::span<float> mean);
+  Result<> average_on_ring(std::span<const float> input, std::span<float> mean, Summation summation);
+  Result<bool> try_average(std::span<const float> input, std::span<float> mean, Summation summation);
   Result<bool> wait_for_average(std::unique_lock<std::mutex> guard);
   std::string hash(const Transfers::Buffers& buffers);
   Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain);

@@ -138,7 +138,7 @@ Result<> ExactStart::average(VectorView vector, bool is_model) {
     const std::span<float> mean = is_model ? means.span().first(chunk.size()) : own;
     if (!in_place) read_view(stream, chunk, own);
     guard.unlock();
-    const Result<> status = collectives_.average(own, mean);
+    const Result<> status = collectives_.average(own, mean, is_model ? Summation::fp64 : Summation::fp32);
     guard.lock();
     GOSSAMER_TRY(status);
     if (is_model) data_.record_correction(std::sqrt(squared_distance(stream, own, mean)));

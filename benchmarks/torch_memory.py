@@ -35,7 +35,7 @@ TEXT = "Each peer trains on its own data, and then averages its model with those
 Settings = dict[str, Any] | None
 CASES: dict[str, Settings] = {
     "pytorch": None,
-    "default": {},
+    "default": {"exact_steps": 1},  # so that a short run covers both phases
     "d-psgd": {"algorithm": "d-psgd"},
     "d-psgd-delayed": {"algorithm": "d-psgd", "overlap": "delayed"},
     "all-reduce": {"algorithm": "all-reduce"},

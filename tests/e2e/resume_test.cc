@@ -21,6 +21,7 @@ namespace fs = std::filesystem;
 constexpr const char* kRun =
     "trainer: {task: quadratic, dimension: 240, tensors: 4, condition: 4, heterogeneity: 0.3, noise: 0.05, "
     "batch_size: 1, steps: 60, optimizer: {learning_rate: 0.1}}\n"
+    "exact_steps: 0\n"
     "checkpoint: {every: 25 steps}\n"
     "report: {interval_steps: 5}\n"
     "topology: {peers: 4}\n";
@@ -75,6 +76,7 @@ std::vector<Kind> kinds(bool asynchronous) {
   all.push_back(
       {"exact_averages", {"synchronization.average_every=4", "outer.momentum=0.3", "overlap=delayed"}});
   all.push_back({"adaptive_steps", {"synchronization.local_steps=9", "trainer.adapt_every=15"}});
+  all.push_back({"exact_start", {"algorithm=choco-sgd", "exact_steps=55"}});
   all.push_back({"all_reduce_delayed", {"algorithm=all-reduce", "overlap=delayed"}});
   return all;
 }

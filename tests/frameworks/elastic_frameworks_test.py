@@ -25,7 +25,11 @@ from gossamer.integrations.transformers import GossipTrainer
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
 STEPS, EVALUATE_EVERY, BATCH_SIZE = 40, 10, 8
-SETTINGS = {"membership": {"mode": "elastic", "min_peers": 2}, "checkpoint_dir": "checkpoints"}
+SETTINGS = {
+    "exact_steps": 0,
+    "membership": {"mode": "elastic", "min_peers": 2},
+    "checkpoint_dir": "checkpoints",
+}
 SAMPLES = [{"labels": torch.tensor([index / 100])} for index in range(7 * BATCH_SIZE)]
 
 

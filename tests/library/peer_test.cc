@@ -169,11 +169,24 @@ TEST_F(PeerTest, AverageFollowsGradientDescent) {
            {{"algorithm", "d-psgd"}, {"topology", "ring"}},
            {{"algorithm", "choco-sgd"}},
            {{"algorithm", "gradient-tracking"}},
+           {{"algorithm", "choco-sgd"}, {"exact_steps", "4"}},
            {{"algorithm", "all-reduce"}},
            {{"algorithm", "all-reduce"}, {"overlap", "layerwise"}, {"bucket_mib", "0.00005"}}}) {
     SCOPED_TRACE(::testing::PrintToString(settings));
     EXPECT_THAT(train(settings, Storage::separate, 4), is_gradient_descent(4, 8));
   }
+}
+
+TEST_F(PeerTest, ExactStartAveragesGradients) {
+  run_peers(2, {}, [](PeerOptions options) {
+    Program program(options);
+    program.peer.join(program.model);
+    ASSERT_TRUE(program.peer.next_step(1));
+    program.step();
+    for (std::size_t i = 0; i < kSize; ++i)
+      EXPECT_FLOAT_EQ(program.moment()[i], 1 - (target(0, i) + target(1, i)) / 2);
+    program.peer.finish();
+  });
 }
 
 TEST_F(PeerTest, EveryAlgorithmTreatsSeparateTensorsAsOneVector) {

@@ -48,7 +48,10 @@ def compare_with_ddp(script, peers=2, atol=1e-5, ddp=None, **settings):
     assert_identical(weights, weights[:1] * peers)
 
 
-overlaps = pytest.mark.parametrize("settings", [{}, LAYERWISE], ids=["blocking", "layerwise"])
+EXACT_START = {"algorithm": "auto"}
+overlaps = pytest.mark.parametrize(
+    "settings", [{}, LAYERWISE, EXACT_START], ids=["blocking", "layerwise", "exact start"]
+)
 
 
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adagrad", "RMSprop", "Adafactor", "NAdam"])
@@ -67,7 +70,9 @@ def test_optimizers(name):
 
 
 @pytest.mark.parametrize(
-    "settings", [{}, LAYERWISE, {"compression": "fp16", "atol": 1e-3}], ids=["blocking", "layerwise", "fp16"]
+    "settings",
+    [{}, LAYERWISE, {"compression": "fp16", "atol": 1e-3}, EXACT_START],
+    ids=["blocking", "layerwise", "fp16", "exact start"],
 )
 @pytest.mark.parametrize("no_sync", [False, True])
 @pytest.mark.parametrize("fused", [False, True])
@@ -136,7 +141,8 @@ def test_unused_parameters(settings):
 
 
 @pytest.mark.parametrize("name", ["SGD", "SparseAdam"])
-def test_sparse_gradients(name):
+@pytest.mark.parametrize("algorithm", ["all-reduce", "auto"])
+def test_sparse_gradients(name, algorithm):
     def script(wrap):
         torch.manual_seed(rank())
         model = wrap(nn.Embedding(6, 4, sparse=True))
@@ -147,7 +153,7 @@ def test_sparse_gradients(name):
             optimizer.step()
         return model, []
 
-    compare_with_ddp(script)
+    compare_with_ddp(script, algorithm=algorithm)
 
 
 @overlaps
@@ -169,14 +175,15 @@ def test_buffers_and_frozen_parameters(settings):
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
-def test_mixed_dtypes(dtype):
+@pytest.mark.parametrize("algorithm", ["all-reduce", "auto"])
+def test_mixed_dtypes(dtype, algorithm):
     def script(wrap):
         module = mlp(seed=rank(), norm=True).to(dtype)
         module[1].float()
         model = wrap(module)
         return model, train(model, sgd(model), 10)
 
-    compare_with_ddp(script, atol=torch.finfo(dtype).eps)
+    compare_with_ddp(script, atol=torch.finfo(dtype).eps, algorithm=algorithm)
 
 
 class Checkpointed(nn.Sequential):

@@ -4,6 +4,7 @@ import functools
 import json
 import warnings
 
+import numpy
 import pytest
 import torch
 from torch import nn
@@ -21,10 +22,10 @@ from training import (
     train,
 )
 
+import gossamer
 from gossamer import launch, register_optimizer
-from gossamer._lr_scale import _choose_sample
+from gossamer._lr_scale import _choose_sample, _take
 from gossamer._optimizers import _BUILT_IN, traits_of
-from gossamer._parameters import FlatParameters
 
 
 class Lion(torch.optim.Optimizer):
@@ -43,7 +44,7 @@ class Lion(torch.optim.Optimizer):
                 momentum.lerp_(parameter.grad, 0.01)
 
 
-register_optimizer(Lion, adaptive=True, weight_decay="decoupled")
+register_optimizer(Lion, adaptive=True, weight_decay="decoupled", momentum=0.97)
 
 
 def optimizer_class(name):
@@ -144,25 +145,74 @@ def test_each_group_moves_as_far_as_ddp():
 
 
 def test_sample_covers_repeated_layers():
-    assert len({index % 4 for index, _ in _choose_sample([100] * (16 * 4), 16)}) >= 3
+    assert len({index % 4 for index, _ in _choose_sample([100] * (16 * 4), 4096)}) >= 3
 
 
-@pytest.mark.parametrize("layout", ["contiguous", "channels_last", "bfloat16", "reassigned"])
-def test_sampler_reads_current_values(layout):
-    model = nn.Sequential(nn.Conv2d(3, 4, 2), nn.Conv2d(4, 5, 2))
-    if layout == "channels_last":
-        model.to(memory_format=torch.channels_last)
-    elif layout == "bfloat16":
-        model.bfloat16()
-    parameters = FlatParameters(model, 3, lambda size: size, allow_segments=True)
-    parameters.bind()
-    sample = parameters.sampler({2: torch.tensor([1, 7, 79]), 1: torch.tensor([3])})
-    if layout == "reassigned":
-        model[1].weight.data = model[1].weight.data.clone()
-    with torch.no_grad():
-        model[1].weight.copy_(torch.arange(80).view(5, 4, 2, 2))
-        model[0].bias.fill_(-1)
-    assert sample().tolist() == [1, 7, 79, -1]
+@pytest.mark.parametrize("layout", ["contiguous", "channels_last", "bfloat16", "sparse"])
+def test_sample_does_not_depend_on_the_storage(layout):
+    values = torch.arange(80.0).view(5, 4, 2, 2)
+    stored = {
+        "channels_last": values.to(memory_format=torch.channels_last),
+        "bfloat16": values.bfloat16(),
+        "sparse": values.to_sparse(1),
+    }
+    assert _take(stored.get(layout, values), torch.tensor([1, 7, 79])).tolist() == [1, 7, 79]
+
+
+def gradients_of_all_peers(step, peers):
+    """Returns one row per peer. The elements have different signals and amounts of noise."""
+    signal, noise = numpy.random.default_rng(0).uniform([[-0.6], [0.5]], [[0.6], [2]], (2, 512))
+    return (signal + noise * numpy.random.default_rng(1 + step).normal(size=(peers, 512))).astype("float32")
+
+
+def true_multiplier(steps, peers, exact_steps):
+    """Compares Adam's second moment with the one that the true mean gradients give."""
+    local = mean = 0
+    for step in range(steps):
+        gradients = gradients_of_all_peers(step, peers)
+        seen = gradients.mean(0) if step < exact_steps else gradients[0]
+        local, mean = 0.99 * local + seen**2, 0.99 * mean + gradients.mean(0) ** 2
+    return (mean / local).mean() ** -0.5
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"exact_steps": 0},
+        {"exact_steps": 60},
+        {"algorithm": "sgp", "topology": {"family": "ring", "directed": True}},
+        {"algorithm": "d-psgd", "topology": "star", "synchronization": {"local_steps": 3}},
+        {"algorithm": "ad-psgd", "network": {"stragglers": [{"peer": 1, "factor": 1.5}]}},
+    ],
+    ids=["default", "after the exact start", "directed", "local steps", "asynchronous"],
+)
+def test_multiplier_matches_the_true_mean_gradient(settings):
+    def run():
+        model = nn.ParameterList([torch.zeros(512)])
+        optimizer = adamw(model, betas=(0.9, 0.99))
+        with gossamer.join(model, optimizer) as gossip:
+            for step in range(100):
+                model[0].grad = torch.from_numpy(gradients_of_all_peers(step, 6)[gossip.rank])
+                optimizer.step()
+            return gossip.metrics()["lr_scale"]
+
+    expected = true_multiplier(100, 6, settings.get("exact_steps", 0))
+    assert gossamer.simulate(run, 6, **settings).values == pytest.approx([expected] * 6, rel=0.06)
+
+
+def test_multiplier_does_not_wait_for_peers_without_gradients():
+    def run():
+        torch.manual_seed(rank())
+        model = nn.ParameterList([torch.zeros(512)])
+        optimizer = adamw(model)
+        with join(model, optimizer) as gossip:
+            for step in gossip.steps(20 + 10 * rank()):
+                if rank() == 1 or step >= 8:
+                    model[0].grad = torch.randn(512)
+                    optimizer.step()
+            return gossip.metrics()["lr_scale"]
+
+    assert launch(run, 2) == pytest.approx([2**0.5] * 2, rel=0.05)
 
 
 def assert_keeps_weight_decay(kind, **options):
@@ -307,6 +357,7 @@ def test_rejects_scaling_an_unknown_optimizer():
         ({"adaptive": True}, "weight_decay must be one of"),
         ({"adaptive": False, "epsilon": "eps"}, "only apply with adaptive=True"),
         ({"adaptive": True, "weight_decay": "coupled", "momentum": "beta"}, "no key 'beta'"),
+        ({"adaptive": True, "weight_decay": "coupled", "second_moment": 2}, "from 0 to 1"),
         ({"adaptive": True, "weight_decay": lambda group: "l2"}, "got 'l2'"),
     ],
 )
@@ -330,8 +381,8 @@ def test_multiplier_is_reported_and_resumed(tmp_path):
             train(model, optimizer, 60, start=40)
             return flat(model), gossip.metrics()["lr_scale"]
 
-    uninterrupted = launch(run, 2, out=tmp_path / "out")
-    assert_identical(launch(run, 2), uninterrupted)
+    uninterrupted = launch(run, 2, out=tmp_path / "out", exact_steps=20)
+    assert_identical(launch(run, 2, exact_steps=20), uninterrupted)
     rows = [json.loads(line) for line in (tmp_path / "out" / "peer-0.jsonl").read_text().splitlines()]
     scales = [row["scalars"]["lr_scale"] for row in rows if "scalars" in row]
     assert 1 == scales[0] < scales[-1] <= 2**0.5
@@ -339,8 +390,6 @@ def test_multiplier_is_reported_and_resumed(tmp_path):
 
 @pytest.mark.full
 def test_resumes_after_adding_parameter_groups(tmp_path):
-    """More groups reduce the number of parameters that are sampled from each."""
-
     def run(resumed):
         model = nn.ParameterList([torch.zeros(2**14) for _ in range(6)])
         groups = [{"params": [parameter]} for parameter in model]
@@ -379,28 +428,18 @@ def test_new_group_does_not_reset_the_multiplier():
     assert launch(run, 2)[0] > 1.3
 
 
-@pytest.mark.full
-@pytest.mark.parametrize("edit", ["prune", "clamp", "lookahead"])
-def test_weight_edits_are_not_mistaken_for_mixing(edit):
-    """The peers have the same gradients, so the multiplier must stay at 1."""
-
+def test_equal_gradients_need_no_multiplier():
     def run():
+        torch.manual_seed(0)
         model = nn.ParameterList([torch.zeros(1024)])
-        weight, slow = model[0].data, torch.zeros(1024)
         optimizer = torch.optim.AdamW(model.parameters())
         with join(model, optimizer) as gossip:
-            for step in range(70):
-                model[0].grad = torch.ones(1024)
+            for _ in range(20):
+                model[0].grad = torch.randn(1024)
                 optimizer.step()
-                if edit == "prune":
-                    weight[100:] = 0
-                elif edit == "clamp":
-                    weight[100:].clamp_(-0.005, 0.005)
-                elif step % 5 == 4:
-                    model[0].data.copy_(slow.lerp_(model[0].data, 0.5))
             return gossip.metrics()["lr_scale"]
 
-    assert launch(run, 2) == pytest.approx([1, 1], abs=0.01)
+    assert launch(run, 2) == [1, 1]
 
 
 @pytest.mark.parametrize("lr", [0.1, torch.tensor(0.1)], ids=["float", "tensor"])

@@ -510,7 +510,7 @@ RESTARTED = """
 import os, torch, gossamer
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.01)
-with gossamer.join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+with gossamer.join(model, optimizer, exact_steps=0, membership={"mode": "elastic"}) as gossip:
     gossip.resume("checkpoints")
     os.write(1, f"{gossip.step} ".encode())
     for _ in gossip.steps(10**9 if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0" else 0):

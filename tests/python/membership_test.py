@@ -47,7 +47,7 @@ def incidents(kind):
     ]
 
 
-def train_until_done(node_group=None, timeouts=(), disk=None, **membership):
+def train_until_done(node_group=None, timeouts=(), disk=None, exact_steps=0, **membership):
     """Trains until the file "done" exists, and records the step and the members after every step."""
     model = mlp(seed=rank())
     optimizer = adamw(model)
@@ -56,6 +56,7 @@ def train_until_done(node_group=None, timeouts=(), disk=None, **membership):
         optimizer,
         out="out",
         node_group=node_group,
+        exact_steps=exact_steps,
         membership={"mode": "elastic", **membership},
         timeouts={"heartbeat_interval": "200 ms", **dict(timeouts)},
     ) as gossip:
@@ -168,8 +169,9 @@ def test_grows_to_max_peers(job):
     assert history(4)[0][0] > 1
 
 
-def test_starts_with_min_peers_and_pauses_below(job):
-    job.function = lambda: train_until_done(min_peers=3, last_call="0 s")
+@pytest.mark.parametrize("exact_steps", [0, 10**6])
+def test_starts_with_min_peers_and_pauses_below(job, exact_steps):
+    job.function = lambda: train_until_done(exact_steps=exact_steps, min_peers=3, last_call="0 s")
     job.start(0, 1, 3, peers=4)
     job.wait_for_members(0, 1, 3)
     job.kill(3)
@@ -535,6 +537,7 @@ def test_builtin_trainer_reports_native_stack():
 def test_launcher_starts_fewer_than_max_peers():
     config = {
         "trainer": {"task": "quadratic", "steps": 5},
+        "exact_steps": 2,
         "membership": {"mode": "elastic", "max_peers": 4},
         "timeouts": {"heartbeat_interval": "100 ms"},
     }

@@ -104,7 +104,8 @@ def test_each_process_sends_only_its_slice():
 
 
 @pytest.mark.parametrize("wrap", [unwrapped, replicate, shard])
-def test_all_reduce_with_clipping_equals_ddp(wrap):
+@pytest.mark.parametrize(("algorithm", "rounds"), [("all-reduce", 4), ("auto", 0)])
+def test_averaged_gradients_with_clipping_equal_ddp(wrap, algorithm, rounds):
     def fit(model, no_sync):
         optimizer = sgd(model)
         for step in range(4):
@@ -118,11 +119,25 @@ def test_all_reduce_with_clipping_equals_ddp(wrap):
 
     def run(node):
         reference, model = DistributedDataParallel(mlp(norm=True)), wrap(mlp(norm=True), node)
-        with join(model, None, "all-reduce", node_group=node) as gossip:
+        with join(model, None, algorithm, node_group=node) as gossip:
             assert_close(fit(model, gossip.no_sync), fit(reference, reference.no_sync))
-            assert gossip.stats()["rounds"] == 4
+            assert gossip.stats()["rounds"] == rounds
 
     on_nodes(run)
+
+
+@pytest.mark.parametrize(("wrap", "mode"), [(shard, "fixed"), (replicate, "fixed"), (replicate, "elastic")])
+def test_processes_of_a_node_share_the_multiplier(wrap, mode):
+    def run(node):
+        model = wrap(mlp(), node)
+        optimizer = adamw(model, betas=(0.9, 0.9))
+        with join(model, optimizer, node_group=node, exact_steps=2, membership={"mode": mode}) as gossip:
+            for step in gossip.steps(16):
+                train(model, optimizer, 1, step)
+            return gossip.metrics()["lr_scale"]
+
+    scales = on_nodes(run)
+    assert scales[::2] == scales[1::2] and 1.05 < min(scales) <= max(scales) <= 2**0.5
 
 
 def test_algorithms():

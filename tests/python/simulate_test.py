@@ -76,7 +76,7 @@ def use_everything(**settings):
 @pytest.mark.parametrize(
     "settings",
     [
-        {},
+        {"exact_steps": 1},
         {"algorithm": "choco-sgd", "topology": "ring", "compression": "sign"},
         {"algorithm": "sgp", "overlap": "delayed"},
         LAYERWISE,
@@ -334,7 +334,7 @@ def test_uneven_shards_can_be_evaluated_after_each_epoch():
     def run():
         model = torch.nn.Linear(1, 1)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-        with gossamer.join(model, optimizer) as gossip:
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
             shard = gossamer.partition(torch.rand(96, 1), 3, "dirichlet", labels=labels)[gossip.rank]
             loader = DataLoader(shard, 8, sampler=torch.utils.data.RandomSampler(shard, num_samples=32))
             for _, batches in gossip.epochs(loader, 2):

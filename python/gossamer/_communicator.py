@@ -182,19 +182,22 @@ class Communicator:
                 self.pull_model()
             return proceed
 
-    def average(self, tensor: Tensor) -> Tensor:
-        """Returns the float32 mean of a tensor, or of its local shard, over all processes that hold it."""
+    def average(self, tensor: Tensor, sharded: bool = False) -> Tensor:
+        """Returns the float32 mean of a tensor, or of its local shard, over all processes that hold it.
+
+        ``sharded`` marks a plain tensor as consisting of local shards.
+        """
         values = local(tensor).to(self.flat.device, torch.float32, copy=True).contiguous()
-        if self.node and not is_sharded(tensor):
+        if self.node and not (sharded or is_sharded(tensor)):
             self.node.average(values)
         return self._average_over_peers(values.view(-1)).view(values.shape).to(tensor.device)
 
-    def broadcast_tensor(self, tensor: Tensor, src: int) -> None:
+    def broadcast_tensor(self, tensor: Tensor, src: int, sharded: bool = False) -> None:
         """Overwrites a dense tensor with that of rank ``src``. Shards come from that rank's node."""
         source = next(node for node, ranks in enumerate(self.ranks_by_node) if src in ranks)
         target, data = local(tensor), as_bytes(tensor)
         for chunk in data.split(4 * CHUNK_SIZE) if data.numel() else ():
-            if self.node and not is_sharded(tensor):
+            if self.node and not (sharded or is_sharded(tensor)):
                 staged = chunk.to(self.flat.device)
                 self.node.broadcast(staged, self.ranks_by_node[source].index(src))
                 chunk.copy_(staged)

@@ -5,11 +5,15 @@ processes that have the same local rank on the other nodes. See docs/gpu.md.
 """
 
 import contextlib
+import itertools
+import json
 import math
 import os
+import resource
 import socket
 import time
-from collections.abc import Iterator
+import zlib
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, cast
 
@@ -20,18 +24,20 @@ from torch.nn.parallel import DistributedDataParallel
 
 from . import _core
 from ._peer import reject_in_simulation
-from ._tensors import float_chunks, is_sharded, slice_segments
+from ._tensors import CHUNK_SIZE, is_sharded, slice_segments
 from .errors import ConfigError, Error, PeerLostError
 
 Layout = list[tuple[str, tuple[int, ...]]]
 
 _master_host = ""  # set if node_group() initialized torch.distributed without MASTER_ADDR
+_store_calls = itertools.count()
 
 
 def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
     """Creates one process group per node, for ``join(node_group=...)``.
 
-    All processes must call it. It initializes torch.distributed if necessary::
+    All processes must call it, and it connects only those of one node. It initializes torch.distributed if
+    necessary::
 
         node = gossamer.node_group()
         model = DistributedDataParallel(model, process_group=node)
@@ -45,34 +51,73 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
         The group that contains this process.
     """
     reject_in_simulation("a node group", "simulate each node as one peer")
-    if not dist.is_initialized():
-        _init_process_group()
+    backend = None if dist.is_initialized() else _init_process_group()
+
+    def group_ranks(keys: list[Any]) -> list[list[int]]:
+        nodes: dict[Any, list[int]] = {}
+        for rank, key in enumerate(keys):
+            nodes.setdefault(key, []).append(rank)
+        return list(nodes.values())
+
     if local_world_size:
-        keys = [rank // local_world_size for rank in range(dist.get_world_size())]
+        nodes = group_ranks([rank // local_world_size for rank in range(dist.get_world_size())])
     else:
-        keys = _all_gather((socket.gethostname(), os.environ.get("GROUP_RANK")))
-    nodes = [[rank for rank, key in enumerate(keys) if key == node] for node in dict.fromkeys(keys)]
-    return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(nodes)[0])
+        nodes = _reduce(f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}", group_ranks)
+    return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(nodes, backend=backend)[0])
 
 
-def _init_process_group() -> None:
+def _init_process_group() -> str:
+    """Creates a default group that connects its processes only if it is used. Returns the nodes' backend."""
     global _master_host
     backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
-    if {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
-        dist.init_process_group(backend)
-        return
-    rank, world_size, address = _core.launch_info()
-    _master_host = address.rpartition(":")[0].strip("[]")
-    if address:  # free for this use, because nodes choose their own rendezvous ports
-        dist.init_process_group(backend, f"tcp://{address}", rank=rank, world_size=world_size)
-    else:
-        dist.init_process_group(backend, store=dist.HashStore(), rank=rank, world_size=world_size)
+    # NCCL always connects on first use, and Gloo can from PyTorch 2.8 on.
+    lazy_backend = "nccl" if torch.cuda.is_available() and torch.__version__ < "2.8" else backend
+    arguments: dict[str, Any] = {}
+    if not {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
+        rank, world_size, address = _core.launch_info()
+        _master_host = address.rpartition(":")[0].strip("[]")
+        # The address is free for this use, because nodes choose their own rendezvous ports.
+        arguments = {"init_method": f"tcp://{address}"} if address else {"store": dist.HashStore()}
+        arguments.update(rank=rank, world_size=world_size)
+    # Rank 0 may host the store, which has a socket for every process.
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    sockets = arguments.get("world_size") or int(os.environ["WORLD_SIZE"])
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + sockets, hard), hard))
+    with contextlib.ExitStack() as cleanup:
+        if "TORCH_GLOO_LAZY_INIT" not in os.environ:
+            os.environ["TORCH_GLOO_LAZY_INIT"] = "1"
+            cleanup.callback(os.environ.pop, "TORCH_GLOO_LAZY_INIT")
+        dist.init_process_group(lazy_backend, **arguments)
+    return backend
 
 
 def _all_gather(value: Any, group: dist.ProcessGroup | None = None) -> list[Any]:
     values = [None] * dist.get_world_size(group)
     dist.all_gather_object(values, value, group=group)
     return values
+
+
+def _reduce(value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
+    """Collective: returns rank 0's result of ``reduce`` on the values of all ranks, which must suit JSON.
+
+    It goes through the store, because a collective of the default group would connect the nodes.
+    """
+    if dist.get_backend() == dist.Backend.MPI:  # it has no store
+        return reduce(_all_gather(value))
+    store = dist.PrefixStore(f"gossamer/{next(_store_calls)}", dist.distributed_c10d._get_default_store())
+    rank, world_size = dist.get_rank(), dist.get_world_size()
+    store.set(str(rank), json.dumps(value))
+    if rank == 0:
+        values = [json.loads(store.get(str(other))) for other in range(world_size)]
+        store.set("result", cast(str, zlib.compress(json.dumps(reduce(values)).encode())))
+    result = json.loads(zlib.decompress(store.get("result")))
+    if store.add("readers", 1) == world_size:
+        store.set("done", "")
+    if rank == 0:  # if it exits now, so may the store
+        store.wait(["done"])
+        for key in [*map(str, range(world_size)), "result", "readers", "done"]:
+            store.delete_key(key)  # torchrun's store outlives a restart
+    return result
 
 
 def has_process_group() -> bool:
@@ -82,9 +127,14 @@ def has_process_group() -> bool:
 
 def share_address(port: int, root: int) -> str:
     """Collective: returns "host:port" of rank ``root``, which runs on the same host as rank 0."""
-    hosts, ports = zip(*_all_gather((socket.gethostname(), port)), strict=True)
-    host = _master_host or os.environ.get("MASTER_ADDR") or (hosts[0] if len(set(hosts)) > 1 else "127.0.0.1")
-    return f"[{host}]:{ports[root]}" if ":" in host else f"{host}:{ports[root]}"
+
+    def select(entries: list[Any]) -> tuple[str, dict[str, int]]:
+        hosts, ports, roots = zip(*entries, strict=True)
+        return hosts[0] if len(set(hosts)) > 1 else "127.0.0.1", {str(rank): ports[rank] for rank in roots}
+
+    first_host, ports = _reduce((socket.gethostname(), port, root), select)
+    host = _master_host or os.environ.get("MASTER_ADDR") or first_host
+    return f"[{host}]:{ports[str(root)]}" if ":" in host else f"{host}:{ports[str(root)]}"
 
 
 class Node:
@@ -106,13 +156,16 @@ class Node:
         self._group = group
         self._ranks = dist.get_process_group_ranks(group)
         self.local_rank, self.size = dist.get_rank(group), len(self._ranks)
-        namespace = os.stat("/proc/self/ns/pid").st_ino
-        groups, pids, namespaces = zip(*_all_gather((self._ranks, os.getpid(), namespace)), strict=True)
-        self.ranks_by_node = [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
-        if sum(map(len, self.ranks_by_node)) != len(groups) or len(set(map(len, groups))) > 1:
+        self.ranks_by_node: list[list[int]] = _reduce(
+            self._ranks, lambda groups: [list(ranks) for ranks in sorted(set(map(tuple, groups)))]
+        )
+        sizes = list(map(len, self.ranks_by_node))
+        if sum(sizes) != dist.get_world_size() or len(set(sizes)) > 1:
             raise ConfigError(f"node groups must be disjoint and of equal size, got {self.ranks_by_node}")
         self.node_rank = self.ranks_by_node.index(self._ranks)
-        self._pids = {rank: pids[rank] for rank in self._ranks if namespaces[rank] == namespace}
+        namespace = os.stat("/proc/self/ns/pid").st_ino
+        processes = _all_gather((dist.get_rank(), os.getpid(), namespace), group)
+        self._pids = {rank: pid for rank, pid, theirs in processes if theirs == namespace}
         self.sharded = any(map(is_sharded, model.parameters()))
         self.wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
         wrapped = {id(parameter) for module in self.wrappers for parameter in module.parameters()}
@@ -184,13 +237,37 @@ class Node:
         if self.sharded:
             return
         if len(vector) > 1:
-            for owner in range(self.size):
-                for chunk in float_chunks(self.slice(vector, owner)):
-                    self.broadcast(chunk, owner)
-            return
-        padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
+            self._gather_segments(vector)
+        else:
+            self._gather_in_place(vector[0].as_strided((self.padded_size(len(vector[0])),), (1,)))
+
+    def _gather_segments(self, vector: list[Tensor]) -> None:
+        """Gathers through a buffer of at most 256 MiB, in 16-bit words, so that no value is converted."""
+        slices = [
+            [part.view(torch.int16) for part in self.slice(vector, owner)] for owner in range(self.size)
+        ]
+        longest = max(sum(map(len, parts)) for parts in slices)
+        width = max(math.ceil(longest / 8), 2 * CHUNK_SIZE // self.size)
+        width = min(width, longest, 32 * CHUNK_SIZE // self.size)
+        buffer = vector[0].new_empty(self.size, width, dtype=torch.int16)
+        for start in range(0, longest, width):
+            received: list[Tensor] = []
+            targets: list[Tensor] = []
+            for owner, row in enumerate(buffer):
+                parts = slice_segments(slices[owner], start, start + width)
+                sizes = list(map(len, parts))
+                if owner != self.local_rank:
+                    received += row[: sum(sizes)].split(sizes)
+                    targets += parts
+                elif parts:
+                    torch.cat(parts, out=row[: sum(sizes)])
+            self._gather_in_place(buffer.view(-1).view(torch.uint8))
+            if targets:
+                torch._foreach_copy_(targets, received)
+
+    def _gather_in_place(self, tensor: Tensor) -> None:
         with self._explain_failures():
-            dist.all_gather_into_tensor(padded, padded.chunk(self.size)[self.local_rank], self._group)
+            dist.all_gather_into_tensor(tensor, tensor.chunk(self.size)[self.local_rank], self._group)
 
     def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
         with self._explain_failures():

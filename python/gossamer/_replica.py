@@ -19,6 +19,7 @@ from ._backup import Backup
 from ._classes import is_instance
 from ._communicator import Communicator
 from ._tensors import (
+    CHUNK_SIZE,
     alias,
     as_bytes,
     checksum,
@@ -27,7 +28,6 @@ from ._tensors import (
     is_dense,
     is_sharded,
     local,
-    shard_like,
     storage_users,
 )
 from .errors import ConfigError, SourceLostError
@@ -67,10 +67,11 @@ class Replica:
         """Copies rank 0's frozen parameters and buffers. The worker broadcasts the trainable parameters."""
         if not self._comm.peer.worker.rejoined:
             tensors = {**self._flat.frozen, **self.buffers()}
-            for name in self._compare(tensors, strict=True)[0]:
-                assign(tensors[name], self._fetch(tensors[name], 0))
-                if name in self._flat.frozen:
-                    self.unique_frozen.add(name)
+            names = self._compare(tensors, strict=True)[0]
+            for batch in _batches(tensors, names):
+                for name, value in zip(batch, self._fetch(list(batch.values()), 0), strict=True):
+                    assign(tensors[name], value)
+            self.unique_frozen.update(self._flat.frozen.keys() & names)
         self.frozen_checksums = {name: checksum(value) for name, value in self._flat.frozen.items()}
 
     def omitted_parameters(self) -> set[str]:
@@ -224,29 +225,45 @@ class Replica:
         names, root = self._compare(tensors, strict=False)
         if source is not None:
             root = self._comm.ranks_by_node[source][0]
-        for name in names:
-            tensor = tensors[name]
-            value = None
-            while value is None:
+        for batch in _batches(tensors, names):
+            values = None
+            while values is None:
                 try:
-                    value = self._fetch(tensor, root)
+                    values = dict(zip(batch, self._fetch(list(batch.values()), root), strict=True))
                 except SourceLostError:
                     root = min(self._comm.all_gather(None))
-            if source is None and tensor.is_floating_point() and is_dense(tensor) and name not in excluded:
-                value = self._finite_mean(tensor, value)
-            yield tensor, value
+            averaged = [
+                n for n, t in batch.items() if t.is_floating_point() and is_dense(t) and n not in excluded
+            ]
+            if source is None and averaged:
+                means = self._finite_means([(batch[name], values[name]) for name in averaged])
+                values.update(zip(averaged, means, strict=True))
+            yield from zip(batch.values(), values.values(), strict=True)
 
-    def _finite_mean(self, tensor: Tensor, common: Tensor) -> Tensor:
-        """Returns the mean of the processes' finite values, or ``common`` where there is none, as in a mask."""
+    def _finite_means(self, pairs: list[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
+        """For pairs of a tensor and a value that all processes share, yields the mean of the finite elements.
+
+        Where there are none, as in a mask, the result is the common value.
+        """
         # Averaging differences to a common value preserves float64 precision.
-        base = common.to(torch.promote_types(common.dtype, torch.float32)).nan_to_num(0, 0, 0)
-        difference = local(tensor) - base
-        mean = self._comm.average(shard_like(tensor, difference))
-        if not mean.isfinite().all():
+        bases = [c.to(torch.promote_types(c.dtype, torch.float32)).nan_to_num(0, 0, 0) for _, c in pairs]
+        difference = torch.cat(
+            [
+                (local(t) - base).flatten().to(self._flat.device, torch.float32)
+                for (t, _), base in zip(pairs, bases, strict=True)
+            ]
+        )
+        sharded = is_sharded(pairs[0][0])
+        means = self._comm.average(difference, sharded)
+        if not means.isfinite().all():
             finite = difference.isfinite()
-            mean = self._comm.average(shard_like(tensor, difference.where(finite, 0)))
-            mean /= self._comm.average(shard_like(tensor, finite.float()))
-        return torch.where(mean.isfinite(), base + mean, common).to(common.dtype)
+            means = self._comm.average(difference.where(finite, 0), sharded)
+            means /= self._comm.average(finite.float(), sharded)
+        for (_, common), base, part in zip(
+            pairs, bases, means.split([b.numel() for b in bases]), strict=True
+        ):
+            mean = part.view(base.shape).to(base.device)
+            yield torch.where(mean.isfinite(), base + mean, common).to(common.dtype)
 
     def _compare(self, tensors: dict[str, Tensor], strict: bool) -> tuple[list[str], int]:
         """Returns the names of the tensors whose values differ between processes, and the lowest live rank.
@@ -256,8 +273,23 @@ class Replica:
         """
         if self._comm.world_size == 1:
             return [], 0
-        summary = {name: (f"{t.dtype} {list(t.shape)}", _digest(t)) for name, t in tensors.items()}
-        summaries = self._comm.all_gather(summary)
+        # Large messages take one broadcast per process, so names and types are sent only if they differ.
+        layout = {name: f"{t.dtype} {list(t.shape)}" for name, t in tensors.items()}
+        fingerprint = hashlib.sha256(repr(layout).encode()).hexdigest()
+        gathered = self._comm.all_gather((fingerprint, " ".join(_digest(tensors[name]) for name in layout)))
+        layouts = dict.fromkeys(gathered, layout)
+        if any(theirs != fingerprint for theirs, _ in gathered.values()):
+            layouts = self._comm.all_gather(layout)
+        summaries = {
+            rank: dict(
+                zip(
+                    layouts[rank],
+                    zip(layouts[rank].values(), gathered[rank][1].split(), strict=True),
+                    strict=True,
+                )
+            )
+            for rank in gathered.keys() & layouts.keys()
+        }
         differing = []
         for name in sorted(set().union(*summaries.values())):
             types = {entry[name][0] if name in entry else "missing" for entry in summaries.values()}
@@ -275,12 +307,37 @@ class Replica:
                 )
         return differing, min(summaries)
 
-    def _fetch(self, tensor: Tensor, src: int) -> Tensor:
-        if not is_dense(tensor):
-            return self._comm.broadcast(tensor, src).to(tensor.device)
-        value = local(tensor).clone()
-        self._comm.broadcast_tensor(shard_like(tensor, value), src)
-        return value
+    def _fetch(self, tensors: list[Tensor], src: int) -> list[Tensor]:
+        """Returns the values that rank ``src`` has for one of the ``_batches()``."""
+        if not is_dense(tensors[0]):
+            return [self._comm.broadcast(tensors[0], src).to(tensors[0].device)]
+        values, sharded = [local(tensor).clone() for tensor in tensors], is_sharded(tensors[0])
+        if len(values) == 1:
+            self._comm.broadcast_tensor(values[0], src, sharded)
+            return values
+        data = torch.cat([as_bytes(value).to(self._flat.device) for value in values])
+        self._comm.broadcast_tensor(data, src, sharded)
+        for value, part in zip(values, data.split([value.nbytes for value in values]), strict=True):
+            value.copy_(part.clone().view(value.dtype).view(value.shape))  # the clone is aligned
+        return values
+
+
+def _batches(tensors: dict[str, Tensor], names: list[str]) -> Iterator[dict[str, Tensor]]:
+    """Groups the named tensors for collectives: small dense ones together, with shards apart from the others."""
+    for sharded in False, True:
+        batch: dict[str, Tensor] = {}
+        size = 0
+        for name in names:
+            if is_sharded(tensor := tensors[name]) != sharded:
+                continue
+            count = tensor.numel() if is_dense(tensor) else CHUNK_SIZE + 1
+            if batch and size + count > CHUNK_SIZE:
+                yield batch
+                batch, size = {}, 0
+            batch[name] = tensor
+            size += count
+        if batch:
+            yield batch
 
 
 def assign(tensor: Tensor, value: Tensor) -> None:

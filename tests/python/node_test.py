@@ -3,10 +3,14 @@
 import collections
 import contextlib
 import copy
+import itertools
 import json
 import math
+import os
 import subprocess
 import sys
+from pathlib import Path
+from unittest import mock
 
 import pytest
 import safetensors.torch
@@ -33,8 +37,10 @@ from training import (
 )
 
 import gossamer
-from gossamer import _export, launch
+from gossamer import _export, _node, launch
 from gossamer._launch import reserve_port
+from gossamer._node import Node, share_address
+from gossamer._tensors import local
 
 STEPS = 10
 
@@ -99,6 +105,69 @@ def test_each_process_sends_only_its_slice():
         size = flat(model).numel()
         first = math.ceil(size / 512) * 256  # half, rounded up to a multiple of 256
         assert 0 <= sent - 4 * [first, size - first][gossip.local_rank] * STEPS <= 400 * STEPS
+
+    on_nodes(run)
+
+
+@pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo cannot connect on first use")
+def test_torch_connects_only_the_processes_of_a_node():
+    def count_sockets():
+        rows = [
+            line.split()
+            for name in ("tcp", "tcp6")
+            for line in Path("/proc/net", name).read_text().splitlines()
+        ]
+        established = {f"socket:[{row[9]}]" for row in rows if row[3] == "01"}
+        return sum(
+            os.path.realpath(fd).rpartition("/")[2] in established for fd in Path("/proc/self/fd").iterdir()
+        )
+
+    def run():
+        before = count_sockets()
+        Node(gossamer.node_group(2), mlp())
+        share_address(1234, 0)
+        sockets = count_sockets() - before
+        dist.barrier()  # the default group still works
+        return sockets
+
+    assert launch(run, 6)[1:] == [2] * 5  # the store, which rank 0 hosts, and the node's other process
+
+
+def test_gathers_mixed_segments_in_their_own_types(monkeypatch):
+    monkeypatch.setattr(_node, "CHUNK_SIZE", 1024)
+    sizes = [5000, 3, 0, 1, 777, 12001] * 4
+
+    def run():
+        node = Node(gossamer.node_group(3), mlp())
+        torch.manual_seed(0)
+        types = itertools.cycle([torch.bfloat16] * 4 + [torch.float32])
+        expected = [torch.randn(size).to(next(types)) for size in sizes]
+        vector = [torch.zeros_like(segment) for segment in expected]
+        for own, values in zip(node.slice(vector), node.slice(expected), strict=True):
+            own.copy_(values)
+        with mock.patch.object(dist, "all_gather_into_tensor", wraps=dist.all_gather_into_tensor) as gather:
+            node.gather_slices(vector)
+        assert all(map(torch.equal, vector, expected))
+        assert 1 < gather.call_count <= 8
+        assert sum(call.args[0].nbytes for call in gather.call_args_list) < 3 * sum(sizes)
+
+    launch(run, 3)
+
+
+@pytest.mark.parametrize("wrap", [unwrapped, shard])
+def test_averages_combine_small_tensors(wrap):
+    def run(node):
+        model = nn.Sequential(*(nn.BatchNorm1d(3) for _ in range(40)))
+        other = wrap(copy.deepcopy(model), node)
+        with join(model, None, "d-psgd", node_group=node) as gossip:
+            tensors = [local(t) for t in [*other.parameters(), *other.buffers()]]
+            for index, tensor in enumerate(tensors):
+                tensor.fill_(index + 2 * gossip.node_rank)
+            with mock.patch.object(gossip._comm, "worker", wraps=gossip._comm.worker) as collectives:
+                gossip.average_module(other)
+        assert collectives.call_count <= 6
+        for index, tensor in enumerate(tensors):  # counters are taken from rank 0
+            assert (tensor == index + tensor.is_floating_point()).all()
 
     on_nodes(run)
 

@@ -46,6 +46,7 @@ inline constexpr const char* kDriverLibrary = "libcuda.so.1";
   FUNCTION(cuEventCreate, (EventHandle*, unsigned flags))                                                \
   FUNCTION(cuEventDestroy_v2, (EventHandle))                                                             \
   FUNCTION(cuEventElapsedTime, (float* milliseconds, EventHandle begin, EventHandle end))                \
+  FUNCTION(cuEventQuery, (EventHandle))                                                                  \
   FUNCTION(cuEventRecord, (EventHandle, StreamHandle))                                                   \
   FUNCTION(cuFlushGPUDirectRDMAWrites, (int target, int scope))                                          \
   FUNCTION(cuGetErrorString, (Status, const char** text))                                                \
@@ -64,6 +65,7 @@ inline constexpr const char* kDriverLibrary = "libcuda.so.1";
   FUNCTION(cuModuleLoadData, (ModuleHandle*, const void* image))                                         \
   FUNCTION(cuPointerSetAttribute, (const void* value, int attribute, void* memory))                      \
   FUNCTION(cuStreamCreate, (StreamHandle*, unsigned flags))                                              \
+  FUNCTION(cuStreamCreateWithPriority, (StreamHandle*, unsigned flags, int priority))                    \
   FUNCTION(cuStreamDestroy_v2, (StreamHandle))                                                           \
   FUNCTION(cuStreamQuery, (StreamHandle))                                                                \
   FUNCTION(cuStreamSynchronize, (StreamHandle))                                                          \

@@ -8,7 +8,9 @@ namespace gossamer {
 void Layout::add(std::string name, std::vector<std::size_t> shape, bool bf16) {
   std::size_t count = 1;
   for (std::size_t extent : shape) count *= extent;
-  tensors_.push_back({std::move(name), std::move(shape), size_, count, bf16});
+  const bool is_vector = std::ranges::count(shape, count) > 0;
+  const bool small = count < 1024 || (is_vector && count <= 16384);
+  tensors_.push_back({std::move(name), std::move(shape), size_, count, bf16, small});
   size_ += count;
 }
 
@@ -25,6 +27,7 @@ Layout Layout::slice(std::size_t offset, std::size_t count) const {
                        skipped + (i == 0 ? origin_.tensor_offset : 0)};
     const std::size_t covered = std::min(tensor.count - skipped, count - slice.size_);
     slice.add(tensor.name, covered == tensor.count ? tensor.shape : std::vector{covered}, tensor.bf16);
+    slice.tensors_.back().small = tensor.small;
   }
   return slice;
 }

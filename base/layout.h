@@ -17,6 +17,9 @@ struct Tensor {
   std::size_t offset = 0;          // in elements, from the start of the flat vector
   std::size_t count = 0;           // number of elements (the product of `shape`)
   bool bf16 = false;  // always passed as a bf16 segment (vector_view.h), so copies can use bf16 too
+  // A vector of at most 16,384 elements, such as a bias or a normalization weight, or any tensor of fewer
+  // than 1,024. The parts of a sliced tensor inherit this.
+  bool small = false;
 };
 
 // Contiguous tensors in order of increasing offset. Const methods are thread-safe.

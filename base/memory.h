@@ -35,6 +35,12 @@ class Stream {
   // Blocks until all enqueued work is complete. Returns any device error.
   virtual Result<> finish() { return {}; }
 
+  // mark() returns the current end of the queue. reached() tells, without blocking, whether the work before a
+  // mark is complete, and fails like finish(). Later marks are never smaller.
+  using Mark = std::uint64_t;
+  virtual Mark mark() { return 0; }
+  virtual Result<bool> reached(Mark) { return true; }
+
   // Parallel loop for host streams: run() calls part(context, p) for each p in [0, parts) on up to width()
   // threads and waits for completion. The default uses the calling thread; see kernels/parallel.h for a
   // thread pool.

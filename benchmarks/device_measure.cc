@@ -31,10 +31,6 @@ void add_device_vectors(DeviceStream& stream, const KernelVectors& v, std::vecto
     weighted_sum(stream, terms, v.out);
     return stream.finish();
   });
-  add("mix of 3 with update norm", 16, [=, &stream] {
-    const WeightedVector others[] = {{0.25f, v.y}, {0.25f, v.z}};
-    return discard_value(mix(stream, others, v.x, v.out));
-  });
   add("copy and norm", 8, [=, &stream] { return discard_value(copy_and_norm(stream, v.x, v.out)); });
   add("distance", 8, [=, &stream] { return discard_value(squared_distance(stream, v.x, v.y)); });
 }

@@ -13,8 +13,9 @@ ChunkTable::ChunkTable(const Layout& layout, Scope scope, Code code) {
   hash_ = 0xcbf29ce484222325u;  // FNV-1a, a word at a time
   const Layout::Origin& origin = layout.origin();
   const std::size_t skipped = scope == Scope::model ? origin.offset : origin.tensor_offset;
-  const auto add = [&](std::size_t number, std::size_t first, std::size_t count) {
-    hash_ = (hash_ ^ count) * 0x100000001b3u;
+  const auto add = [&](std::size_t number, std::size_t first, std::size_t count, bool small) {
+    const std::uint64_t precise = small && code == Code::dither8;
+    hash_ = (hash_ ^ count ^ precise << 63) * 0x100000001b3u;
     if (count == 0) return;
     chunks_.push_back({.first = first,
                        .count = count,
@@ -22,19 +23,20 @@ ChunkTable::ChunkTable(const Layout& layout, Scope scope, Code code) {
                        .first_part = parts_,
                        .codes = code_bytes_,
                        .skipped_tiles = first == 0 ? skipped / kTile : 0,
+                       .precise = precise,
                        .number = static_cast<std::uint32_t>(number)});
     tiles_ += tile_count(count);
     parts_ += (count + kSumChunk - 1) / kSumChunk;
-    code_bytes_ += chunk_code_bytes(code, count);
+    code_bytes_ += chunk_code_bytes(chunks_.back().code(code), count);
   };
   if (scope == Scope::model) {
-    add(0, 0, layout.size());
+    add(0, 0, layout.size(), false);
     return;
   }
   const std::vector<Tensor>& tensors = layout.tensors();
   chunks_.reserve(tensors.size());
   for (std::size_t t = 0; t < tensors.size(); ++t)
-    add(origin.tensor + t, tensors[t].offset, tensors[t].count);
+    add(origin.tensor + t, tensors[t].offset, tensors[t].count, tensors[t].small);
 }
 
 std::string describe_element(const Layout& layout, std::size_t element) {

@@ -8,6 +8,7 @@
 #include "base/check.h"
 #include "kernels/codecs.h"
 #include "kernels/tile_payload.h"
+#include "kernels/vector.h"
 
 namespace gossamer {
 
@@ -19,7 +20,26 @@ Result<std::size_t> Compressor::encode_from(Stream& stream, const EncodeInput& i
   GOSSAMER_CHECK(fits(input.memory, input.source != EncodeOf::plain), "wrong replica or residual size");
   GOSSAMER_CHECK(fits(input.reconstructed, input.source == EncodeOf::feedback),
                  "wrong size of `reconstructed`");
-  return encode_vector(stream, input, layout, seed, encoded);
+  if (input.wide.empty() || widens()) return encode_vector(stream, input, layout, seed, encoded);
+  GOSSAMER_TRY_ASSIGN(const std::size_t used,
+                      encode_vector(stream, {input.source, input.x, input.memory, input.reconstructed},
+                                    layout, seed, encoded));
+  const MixedPayload own{encoded.first(used), input.wide_weight};
+  GOSSAMER_TRY(mix(stream, {&own, 1}, layout, {.wide = input.wide}));
+  return used;
+}
+
+Result<> Compressor::mix(Stream& stream, std::span<const MixedPayload> payloads, const Layout& layout,
+                         const MixInto& into) const {
+  GOSSAMER_CHECK(into.wide.size() == layout.size() && into.origin.empty(), "expected an fp64 accumulator");
+  for (const MixedPayload& payload : payloads) {
+    const WeightedPayload one{payload.encoded};
+    GOSSAMER_TRY(decode(stream, {&one, 1}, layout,
+                        {.target = DecodeTo::wide, .wide = into.wide, .wide_weight = payload.weight}));
+  }
+  if (!into.out.empty())
+    add_correction(stream, {.wide = into.wide, .step = into.step}, into.x, into.out, into.squared_norm);
+  return {};
 }
 
 Result<> Compressor::decode(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
@@ -107,6 +127,9 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
                   "compression.values must be none, fp16, bf16, fp8, int8, int4 or natural");
   }
 
+  if (codec == CodecId::dither8 && scope == Scope::model)
+    return fail(Errc::invalid_argument,
+                "compression.scope must be tensor for dither8, whose precision depends on the tensor");
   if (codec == CodecId::low_rank) {
     if (scope == Scope::model)
       return fail(Errc::invalid_argument,
@@ -130,6 +153,7 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
     case CodecId::qsgd:
     case CodecId::terngrad:
     case CodecId::sign:
+    case CodecId::dither8:
     case CodecId::natural: return make_tile_codec(options, implementation);
     case CodecId::top_k:
     case CodecId::random_k:

@@ -9,6 +9,9 @@
 // Scope::tensor compresses each tensor independently, with its own scales and k. Scope::model compresses the
 // vector as a whole, and is not supported by low-rank, which needs the tensor shapes.
 //
+// A `deferred` call need not wait for a device. Its error is then returned by the stream's finish() or
+// reached(), its outputs are unspecified after an error, and its arguments must stay allocated until then.
+//
 // Immutable after construction and therefore thread-safe.
 #pragma once
 
@@ -41,6 +44,7 @@ enum class CodecId : std::uint16_t {
   natural = 12,
   threshold = 13,
   low_rank = 14,
+  dither8 = 15,
 };
 
 enum class Scope : std::uint8_t { tensor, model };
@@ -65,6 +69,7 @@ struct DecodeInto {
   std::span<float> sum = {};          // used by replica
   std::span<double> wide = {};        // fp64 accumulator, used by target wide
   double wide_weight = 1;
+  bool deferred = false;  // see Compressor
 };
 
 // Operands of encode_from(). See EncodeOf in kernels/tiles.h.
@@ -73,6 +78,29 @@ struct EncodeInput {
   std::span<const float> x = {};
   std::span<float> memory = {};  // the replica (difference) or the residual (feedback); updated in place
   std::span<float> reconstructed = {};  // feedback only: receives the decoded payload
+  std::span<double> wide = {};          // optional, unless plain: wide += wide_weight * the decoded payload
+  double wide_weight = 1;
+  bool deferred = false;  // see Compressor
+};
+
+struct MixedPayload {
+  std::span<const std::byte> encoded;
+  double weight = 1;
+};
+
+// Operands of mix(), which computes a correction d from decoded payloads q_j with weights w_j.
+struct MixInto {
+  // d = sum_j w_j (q_j - q) in fp32, where q is this payload decoded or, if it is empty, x.
+  std::span<const std::byte> own = {};
+  // If this is not empty: wide += sum_j w_j q_j and d = step * wide instead, in fp64.
+  std::span<double> wide = {};
+  double step = 1;
+
+  // out = (x - origin) + d. Empty inputs count as zeros, and `out` may be x. Only `wide` allows an empty
+  // `out`.
+  std::span<const float> x = {}, origin = {};
+  std::span<float> out = {};
+  double* squared_norm = nullptr;  // optional: |d|^2 is added to it, as by add_correction() (vector.h)
 };
 
 class Compressor {
@@ -135,9 +163,16 @@ class Compressor {
     return decode(stream, {&one, 1}, layout, {.target = DecodeTo::add, .out = target});
   }
 
+  // Decodes payloads and moves a vector towards them, in a single pass where the codec supports it. Always
+  // deferred. Errors: corrupt if a payload is invalid; diverged if d overflows. The outputs are then
+  // unspecified. REQUIRES: the codec is dense, or into.wide is used.
+  virtual Result<> mix(Stream& stream, std::span<const MixedPayload> payloads, const Layout& layout,
+                       const MixInto& into) const;
+
  private:
   // Codec hooks. Encode and decode arguments are already validated, except for the size of `encoded`.
   virtual MemoryKind memory() const { return MemoryKind::host; }
+  virtual bool widens() const { return false; }  // whether encode_vector() handles EncodeInput::wide
   virtual Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                             std::uint64_t seed, std::span<std::byte> encoded) const = 0;
   virtual Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads,

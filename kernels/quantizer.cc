@@ -49,6 +49,7 @@ TileOptions tile_options(const CompressionOptions& options) {
       break;
     case CodecId::terngrad: stochastic(1); break;
     case CodecId::sign: all.quantizer.code = Code::sign; break;
+    case CodecId::dither8: all.quantizer.code = Code::dither8; break;
     case CodecId::natural: all.quantizer.code = Code::natural; break;
     default: GOSSAMER_CHECK(options.codec == CodecId::none, "expected a dense codec"); break;
   }
@@ -84,6 +85,9 @@ double contraction_of(const TileOptions& options, std::size_t count) {
     }
     // d = |x|_1^2 / (n |x|_2^2), which is 1/n in the worst case (one-hot) and about 2/pi for Gaussian data.
     case Code::sign: return 1 / n - (n == 1 ? 1e-6 : 0);
+    // The variance is at most a quarter of a squared level, and the maximum is at least 63.5 levels.
+    case Code::dither8:
+    case Code::dither16: return 1 - n / (127.0 * 127.0);
     case Code::natural: return 7.0 / 8 - 1e-4;
   }
   return 0;
@@ -105,6 +109,7 @@ std::string_view codec_name(CodecId codec) {
     case CodecId::natural: return "natural";
     case CodecId::threshold: return "threshold";
     case CodecId::low_rank: return "low-rank";
+    case CodecId::dither8: return "dither8";
   }
   return "unknown";
 }

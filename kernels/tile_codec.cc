@@ -36,7 +36,7 @@ class TileCodec final : public Compressor {
   CodecTraits traits() const override {
     const bool exact = quantizer_.code == Code::f32;
     return {.seeded = uses_rng(quantizer_.code),
-            .unbiased = exact || quantizer_.code == Code::natural ||
+            .unbiased = exact || quantizer_.code == Code::natural || is_dithered(quantizer_.code) ||
                         (is_stochastic(quantizer_.code) && options_.unbiased),
             .linear = exact};
   }
@@ -51,6 +51,9 @@ class TileCodec final : public Compressor {
       worst = std::min(worst, std::max(0.0, contraction_of(options_, chunk.count)));
     return worst;
   }
+
+  Result<> mix(Stream& stream, std::span<const MixedPayload> payloads, const Layout& layout,
+               const MixInto& into) const override;
 
  private:
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
@@ -75,22 +78,17 @@ class TileCodec final : public Compressor {
     const bool streaming = touched >= kStreamingBytes;
     parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
       std::vector<CodedTiles> from(payloads.size());
-      for_each_chunk_range(chunks.chunks(), &Chunk::first_tile, begin, end,
-                           [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
-                             for (std::size_t p = 0; p < payloads.size(); ++p) {
-                               const std::byte* const bytes = payloads[p].encoded.data();
-                               from[p] = {.codes = bytes + format_.codes_at(chunks) + chunk.codes +
-                                                   tile * tile_stride(quantizer_.code, kTile),
-                                          .scales = scale_of(bytes, chunks, chunk, tile),
-                                          .one_scale = options_.one_scale,
-                                          .weight = payloads[p].weight};
-                             }
-                             const std::size_t first = tile * kTile, count = std::min<std::size_t>(
-                                                                         tiles * kTile, chunk.count - first);
-                             if (kernels_.decode(tiles_into(into, chunk.first + first, count, quantizer_,
-                                                            from, streaming)) >= kInfinityBits)
-                               valid = false;
-                           });
+      for_each_chunk_range(
+          chunks.chunks(), &Chunk::first_tile, begin, end,
+          [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
+            for (std::size_t p = 0; p < payloads.size(); ++p)
+              from[p] = tiles_of(payloads[p].encoded, payloads[p].weight, chunks, chunk, tile);
+            const std::size_t first = tile * kTile,
+                              count = std::min<std::size_t>(tiles * kTile, chunk.count - first);
+            if (kernels_.decode(tiles_into(into, chunk.first + first, count, format_.quantizer_of(chunk),
+                                           from, streaming)) >= kInfinityBits)
+              valid = false;
+          });
     });
     if (check_output && !valid) {
       for (const WeightedPayload& payload : payloads)
@@ -105,6 +103,17 @@ class TileCodec final : public Compressor {
     return has_scale(quantizer_.code) ? payload + format_.scale_at(chunks, chunk, tile) : nullptr;
   }
 
+  CodedTiles tiles_of(std::span<const std::byte> payload, float weight, const ChunkTable& chunks,
+                      const Chunk& chunk, std::uint64_t tile) const {
+    return {.codes = payload.data() + format_.codes_at(chunks) + chunk.codes +
+                     tile * tile_stride(chunk.code(quantizer_.code), kTile),
+            .scales = scale_of(payload.data(), chunks, chunk, tile),
+            .one_scale = options_.one_scale,
+            .weight = weight};
+  }
+
+  double mix_parts(Stream& stream, std::span<const MixedPayload> payloads, const ChunkTable& chunks,
+                   const MixInto& into) const;
   float measure(Stream& stream, const EncodeInput& input, const Chunk& chunk) const;
   Result<> check(std::span<const std::byte> encoded, const Layout& layout, const ChunkTable& chunks) const;
   bool values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
@@ -170,31 +179,32 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
 
   std::atomic<bool> fits = true;
   parallel_for(stream, chunks.tiles(), kGrainTiles, [&](std::uint64_t begin, std::uint64_t end) {
-    for_each_chunk_range(
-        chunks.chunks(), &Chunk::first_tile, begin, end,
-        [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
-          if (!fits.load(std::memory_order_relaxed)) return;
-          const std::size_t first = tile * kTile, at = chunk.first + first;
-          const auto from_element = [at](auto vector) {
-            return vector.empty() ? nullptr : vector.data() + at;
-          };
-          EncodeTiles job{.quantizer = quantizer_for(options_, chunk.count),
-                          .source = input.source,
-                          .x = from_element(input.x),
-                          .memory = from_element(input.memory),
-                          .reconstructed = from_element(input.reconstructed),
-                          .count = std::min<std::size_t>(tiles * kTile, chunk.count - first),
-                          .first_tile = chunk.skipped_tiles + tile,
-                          .key = key,
-                          .chunk = chunk.number,
-                          .codes = codes + chunk.codes + tile * tile_stride(quantizer_.code, kTile),
-                          .streaming = streaming};
-          if (options_.one_scale)
-            job.measure = measures[static_cast<std::size_t>(&chunk - chunks.chunks().data())];
-          else
-            job.scales = scale_of(encoded.data(), chunks, chunk, tile);
-          if (!kernels_.encode(job)) fits = false;
-        });
+    for_each_chunk_range(chunks.chunks(), &Chunk::first_tile, begin, end,
+                         [&](const Chunk& chunk, std::uint64_t tile, std::uint64_t tiles) {
+                           if (!fits.load(std::memory_order_relaxed)) return;
+                           const std::size_t first = tile * kTile, at = chunk.first + first;
+                           const auto from_element = [at](auto vector) {
+                             return vector.empty() ? nullptr : vector.data() + at;
+                           };
+                           EncodeTiles job{.quantizer = format_.quantizer_of(chunk),
+                                           .source = input.source,
+                                           .x = from_element(input.x),
+                                           .memory = from_element(input.memory),
+                                           .reconstructed = from_element(input.reconstructed),
+                                           .count = std::min<std::size_t>(tiles * kTile, chunk.count - first),
+                                           .first_tile = chunk.skipped_tiles + tile,
+                                           .key = key,
+                                           .chunk = chunk.number,
+                                           .codes = codes + chunk.codes +
+                                                    tile * tile_stride(chunk.code(quantizer_.code), kTile),
+                                           .streaming = streaming};
+                           if (options_.one_scale)
+                             job.measure =
+                                 measures[static_cast<std::size_t>(&chunk - chunks.chunks().data())];
+                           else
+                             job.scales = scale_of(encoded.data(), chunks, chunk, tile);
+                           if (!kernels_.encode(job)) fits = false;
+                         });
   });
   if (!fits) return rejected();
   if (policy)
@@ -206,12 +216,82 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   const std::size_t scales_end = kCodecHeaderSize + 4 * format_.scales_of(chunks);
   std::memset(encoded.data() + scales_end, 0, format_.codes_at(chunks) - scales_end);
   for (const Chunk& chunk : chunks.chunks()) {
+    const Code code = chunk.code(quantizer_.code);
     const std::size_t tail = chunk.count % kTile;
-    const std::size_t end = chunk.count / kTile * tile_stride(quantizer_.code, kTile) +
-                            (tail != 0 ? tile_stride(quantizer_.code, tail) : 0);
-    std::memset(codes + chunk.codes + end, 0, chunk_code_bytes(quantizer_.code, chunk.count) - end);
+    const std::size_t end =
+        chunk.count / kTile * tile_stride(code, kTile) + (tail != 0 ? tile_stride(code, tail) : 0);
+    std::memset(codes + chunk.codes + end, 0, chunk_code_bytes(code, chunk.count) - end);
   }
   return size;
+}
+
+// Returns |d|^2. All intermediate values of a part stay in the L1 cache.
+double TileCodec::mix_parts(Stream& stream, std::span<const MixedPayload> payloads, const ChunkTable& chunks,
+                            const MixInto& into) const {
+  std::vector<double> squares(chunks.parts());
+  parallel_for(stream, squares.size(), kGrainSize / kSumChunk, [&](std::uint64_t begin, std::uint64_t end) {
+    alignas(64) float own[kSumChunk], d[kSumChunk];
+    std::vector<CodedTiles> from(payloads.size());
+    const auto mix_part = [&](const Chunk& chunk, std::uint64_t part) {
+      const std::size_t first = chunk.first + part * kSumChunk, tile = part * kSumChunk / kTile,
+                        count = std::min(kSumChunk, chunk.count - part * kSumChunk);
+      const Quantizer quantizer = format_.quantizer_of(chunk);
+      if (!into.own.empty()) {
+        const CodedTiles tiles = tiles_of(into.own, 1, chunks, chunk, tile);
+        kernels_.decode({.quantizer = quantizer,
+                         .target = DecodeTo::assign,
+                         .from = {&tiles, 1},
+                         .count = count,
+                         .out = own});
+      }
+      for (std::size_t p = 0; p < payloads.size(); ++p)
+        from[p] = tiles_of(payloads[p].encoded, static_cast<float>(payloads[p].weight), chunks, chunk, tile);
+      kernels_.decode({.quantizer = quantizer,
+                       .target = DecodeTo::difference,
+                       .from = from,
+                       .count = count,
+                       .local = into.own.empty() ? into.x.data() + first : own,
+                       .out = d});
+      squares[chunk.first_part + part] = kernels_.sum(SumOf::products, d, d, count);
+
+      WeightedVector terms[3];
+      std::size_t used = 0;
+      if (!into.x.empty()) terms[used++] = {1, into.x.subspan(first, count)};
+      if (!into.origin.empty()) terms[used++] = {-1, into.origin.subspan(first, count)};
+      terms[used++] = {1, {d, count}};
+      kernels_.weighted_sum({terms, used}, 0, into.out.data() + first, count, false);
+    };
+    for_each_chunk_range(chunks.chunks(), &Chunk::first_part, begin, end,
+                         [&](const Chunk& chunk, std::uint64_t first, std::uint64_t parts) {
+                           for (std::uint64_t part = first; part < first + parts; ++part)
+                             mix_part(chunk, part);
+                         });
+  });
+  return sum_of_chunks(squares.size(), [&](std::size_t part) { return squares[part]; });
+}
+
+Result<> TileCodec::mix(Stream& stream, std::span<const MixedPayload> payloads, const Layout& layout,
+                        const MixInto& into) const {
+  if (!into.wide.empty()) return Compressor::mix(stream, payloads, layout, into);
+  const ChunkTable chunks = format_.table(layout);
+  for (const MixedPayload& payload : payloads) GOSSAMER_TRY(check(payload.encoded, layout, chunks));
+
+  double moved = 0;
+  if (quantizer_.code == Code::f32 && into.own.empty() && into.origin.empty()) {
+    std::vector<WeightedVector> others;
+    for (const auto& [encoded, weight] : payloads)
+      others.push_back(
+          {static_cast<float>(weight), {reinterpret_cast<const float*>(encoded.data()), layout.size()}});
+    moved = gossamer::mix(stream, others, into.x, into.out).value_or(HUGE_VAL);
+  } else {
+    moved = mix_parts(stream, payloads, chunks, into);
+  }
+  if (into.squared_norm != nullptr) *into.squared_norm += moved;
+  if (std::isfinite(moved)) return {};
+  for (const MixedPayload& payload : payloads)
+    if (!has_scale(quantizer_.code) && !values_are_finite(stream, payload.encoded, layout, chunks))
+      return format_.non_finite();
+  return fail(Errc::diverged, "the difference to a neighbour's model overflows fp32");
 }
 
 // Validates the length, header and scales, but not the values.

@@ -3,7 +3,7 @@
 //   payload = header, scales (one float32 per tile or per chunk) padded to 64 bytes, codes
 //
 // bf16 has no scales. `none` has no header either, so a receive buffer can be used directly as a float
-// vector.
+// vector. In a dither8 payload, the codes of small tensors (Tensor::small) have 16 bits.
 //
 // Immutable and thread-safe.
 #pragma once
@@ -32,6 +32,11 @@ struct TilePayload {
   ChunkTable table(const Layout& layout) const {
     // Unscaled formats encode elements independently, so a single chunk suffices.
     return ChunkTable(layout, has_scale(code()) ? scope : Scope::model, code());
+  }
+  Quantizer quantizer_of(const Chunk& chunk) const {
+    Quantizer quantizer = quantizer_for(options, chunk.count);
+    quantizer.code = chunk.code(code());
+    return quantizer;
   }
   std::size_t scales_of(const ChunkTable& chunks) const {
     return !has_scale(code()) ? 0 : options.one_scale ? chunks.chunks().size() : chunks.tiles();

@@ -37,22 +37,27 @@ enum class Code : std::uint8_t {
   stochastic8 = 6,  // integers of up to 8 bits, with unbiased stochastic rounding
   stochastic4 = 7,
   stochastic2 = 8,
-  sign = 9,      // 1 for x < 0; the scale is the mean magnitude
-  natural = 10,  // sign and exponent, with stochastic rounding to a power of two
+  sign = 9,       // 1 for x < 0; the scale is the mean magnitude
+  natural = 10,   // sign and exponent, with stochastic rounding to a power of two
+  dither8 = 11,   // integers -127 .. 127 times a power of two, with unbiased stochastic rounding
+  dither16 = 12,  // the same with 8 more bits, for the small tensors of a dither8 payload
 };
-inline constexpr std::size_t kCodes = 11;
+inline constexpr std::size_t kCodes = 13;
 
 constexpr std::size_t code_bits(Code code) {
-  constexpr std::uint8_t kBits[kCodes] = {32, 16, 16, 8, 8, 4, 8, 4, 2, 1, 8};
+  constexpr std::uint8_t kBits[kCodes] = {32, 16, 16, 8, 8, 4, 8, 4, 2, 1, 8, 8, 16};
   return kBits[static_cast<std::size_t>(code)];
 }
 constexpr bool has_scale(Code code) { return code != Code::f32 && code != Code::bf16; }
 constexpr bool is_stochastic(Code code) { return code >= Code::stochastic8 && code <= Code::stochastic2; }
-constexpr bool uses_rng(Code code) { return is_stochastic(code) || code == Code::natural; }
+constexpr bool is_dithered(Code code) { return code == Code::dither8 || code == Code::dither16; }
+constexpr bool uses_rng(Code code) {
+  return is_stochastic(code) || is_dithered(code) || code == Code::natural;
+}
 
 // Dispatches a run-time Code to a template: returns run(std::integral_constant<Code, code>()).
 template <class Run>
-auto with_code(Code code, const Run& run) {
+constexpr auto with_code(Code code, const Run& run) {
   switch (code) {
     case Code::f32: return run(std::integral_constant<Code, Code::f32>());
     case Code::f16: return run(std::integral_constant<Code, Code::f16>());
@@ -64,6 +69,8 @@ auto with_code(Code code, const Run& run) {
     case Code::stochastic4: return run(std::integral_constant<Code, Code::stochastic4>());
     case Code::stochastic2: return run(std::integral_constant<Code, Code::stochastic2>());
     case Code::sign: return run(std::integral_constant<Code, Code::sign>());
+    case Code::dither8: return run(std::integral_constant<Code, Code::dither8>());
+    case Code::dither16: return run(std::integral_constant<Code, Code::dither16>());
     case Code::natural: break;
   }
   return run(std::integral_constant<Code, Code::natural>());
@@ -113,9 +120,13 @@ struct Chunk {
   std::size_t codes = 0;            // byte offset within the code section (host) or the payload (device)
   std::size_t scales = 0;           // device only: byte offset of its first scale in the payload
   std::uint64_t skipped_tiles = 0;  // tiles before a Layout::slice(); added to the RNG tile index
+  std::uint64_t precise = 0;        // 1 if it has Code::dither16 instead of the payload's code
   std::uint32_t number = 0;         // tensor index in the layout; selects the random stream
   float divisor = 1;                // device only: Quantizer::divisor for this chunk
+
+  constexpr Code code(Code of_payload) const { return precise != 0 ? Code::dither16 : of_payload; }
 };
+static_assert(sizeof(Chunk) == 72, "tables are compared by their bytes, so there must be no padding");
 
 // The arguments of Kernels::encode: consecutive tiles of one chunk.
 struct EncodeTiles {

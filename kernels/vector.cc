@@ -191,10 +191,7 @@ void weighted_sum(std::span<const WeightedVector> terms, std::span<float> out) {
 
 std::optional<double> mix(Stream& stream, std::span<const WeightedVector> others, std::span<const float> x,
                           std::span<float> out) {
-  if (DeviceStream* const device = device_of(stream)) {
-    const auto moved = mix(*device, others, x, out);
-    return moved ? *moved : std::nullopt;
-  }
+  GOSSAMER_CHECK(device_of(stream) == nullptr, "expected a host stream");
   const bool in_place = x.data() == out.data();
   GOSSAMER_CHECK(x.size() == out.size() && (in_place || !overlap(x, out)),
                  "the output must be the input itself or a disjoint vector of the same size");
@@ -209,6 +206,41 @@ std::optional<double> mix(Stream& stream, std::span<const WeightedVector> others
   // Squares of floats cannot overflow fp64, so a non-finite sum implies a non-finite element.
   if (!std::isfinite(moved)) return std::nullopt;
   return moved;
+}
+
+void add_correction(Stream& stream, const Correction& d, std::span<const float> x, std::span<float> out,
+                    double* squared_norm) {
+  const std::size_t size = d.values.size() + d.wide.size();
+  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && (out.empty() || out.size() == size),
+                 "vector sizes must match");
+  if (DeviceStream* const device = device_of(stream))
+    return device->launch(device::Mix{.chunks = {.tiles = tile_count(size)},
+                                      .count = size,
+                                      .initial = d.values.empty() ? nullptr : d.values.data(),
+                                      .wide = d.wide.empty() ? nullptr : const_cast<double*>(d.wide.data()),
+                                      .step = d.step,
+                                      .x = x.empty() ? nullptr : x.data(),
+                                      .out = out.empty() ? nullptr : out.data(),
+                                      .squared_norm = squared_norm});
+  const Kernels& kernels = best_kernels();
+  const double squares = sum_of_pass(stream, size, [&](std::size_t begin, std::size_t length, double* sums) {
+    alignas(64) float narrowed[kSumChunk];
+    for (std::size_t at = begin; at < begin + length; at += kSumChunk, ++sums) {
+      const std::size_t count = std::min(kSumChunk, begin + length - at);
+      const float* const part = d.wide.empty() ? d.values.data() + at : narrowed;
+      if (d.wide.empty())
+        *sums = kernels.sum(SumOf::products, part, part, count);
+      else
+        kernels.narrow(d.step, d.wide.data() + at, narrowed, count, false, sums);
+      if (!x.empty()) {
+        const WeightedVector terms[] = {{1, x.subspan(at, count)}, {1, {part, count}}};
+        kernels.weighted_sum({terms, 2}, 0, out.data() + at, count, false);
+      } else if (!out.empty()) {
+        kernels.copy(part, out.data() + at, count, false);
+      }
+    }
+  });
+  if (squared_norm != nullptr) *squared_norm += squares;
 }
 
 double dot(std::span<const float> x, std::span<const float> y) {

@@ -73,9 +73,21 @@ void weighted_sum(Stream& stream, std::span<const WeightedVector> terms, std::sp
 // out = x + d with d = ((w0 (x0 - x)) + w1 (x1 - x)) + ..., in one pass. Bitwise identical to
 // Compressor::decode() with target `difference` followed by axpy(1, d, x). `out` may alias x; otherwise,
 // large outputs use non-temporal stores. Returns squared_norm(d), or nullopt if d is not finite, in which
-// case `out` is unspecified.
+// case `out` is unspecified. REQUIRES: a host stream.
 std::optional<double> mix(Stream& stream, std::span<const WeightedVector> others, std::span<const float> x,
                           std::span<float> out);
+
+// A change d to a vector: either `values`, or step * wide, multiplied in double and rounded once.
+struct Correction {
+  std::span<const float> values = {};
+  std::span<const double> wide = {};
+  double step = 1;
+};
+
+// out = x + d and *squared_norm += |d|^2, without synchronizing. Without x, out = d; `out` may be x or empty.
+// `squared_norm` is null or in the stream's memory. On a device, its last bits depend on the order of warps.
+void add_correction(Stream& stream, const Correction& d, std::span<const float> x, std::span<float> out,
+                    double* squared_norm);
 
 // Reductions, accumulated in fp64.
 double dot(std::span<const float> x, std::span<const float> y);

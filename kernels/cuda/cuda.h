@@ -44,6 +44,7 @@ Result<std::shared_ptr<DeviceAllocator>> make_torch_allocator(const std::string&
 struct CudaStreamOptions {
   std::shared_ptr<DeviceAllocator> allocator = {};  // default: the driver
   std::string driver = cuda::kDriverLibrary;
+  bool high_priority = false;  // its kernels start before the waiting blocks of ordinary streams
 };
 
 // Creates a stream on a GPU. Errors: unsupported; invalid_argument if there is no such device.

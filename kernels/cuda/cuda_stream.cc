@@ -1,5 +1,6 @@
 #include <array>
 #include <cstring>
+#include <deque>
 #include <map>
 #include <mutex>
 #include <optional>
@@ -66,20 +67,26 @@ class CudaStream final : public DeviceStream {
     pool_.reset();
     for (const EventHandle event : {mark_, diverted_, begin_, end_})
       if (event != nullptr) (void)api_.cuEventDestroy_v2(event);
+    for (const EventHandle event : marks_) (void)api_.cuEventDestroy_v2(event);
+    for (const EventHandle event : spare_events_) (void)api_.cuEventDestroy_v2(event);
     if (stream_ != nullptr) (void)api_.cuStreamDestroy_v2(stream_);
   }
 
-  Result<> open(std::shared_ptr<DeviceAllocator> allocator) {
+  Result<> open(const CudaStreamOptions& options) {
+    constexpr int kHighestPriority = -100;  // the driver clamps it to the device's range
     const Scope scope = enter();
     GOSSAMER_TRY_ASSIGN(kernels_, load_kernels(context_));
-    record(api_.cuStreamCreate(&stream_, kStreamNonBlocking), "creating a stream");
+    record(api_.cuStreamCreateWithPriority(&stream_, kStreamNonBlocking,
+                                           options.high_priority ? kHighestPriority : 0),
+           "creating a stream");
     record(api_.cuEventCreate(&mark_, kEventDisableTiming), "creating an event");
     record(api_.cuEventCreate(&diverted_, kEventDisableTiming), "creating an event");
     record(api_.cuEventCreate(&begin_, 0), "creating an event");
     record(api_.cuEventCreate(&end_, 0), "creating an event");
     GOSSAMER_TRY(status_);
-    pool_.emplace(context_, stream_, std::move(allocator));
-    GOSSAMER_TRY_ASSIGN(staging_, pool_->allocate_pinned(kStagingSize));
+    pool_.emplace(context_, stream_, options.allocator);
+    GOSSAMER_TRY_ASSIGN(staging_, pool_->allocate_pinned(kStagingSize + sizeof(device::Status)));
+    flags_ = new (staging_ + kStagingSize) device::Status;
     return {};
   }
 
@@ -87,6 +94,32 @@ class CudaStream final : public DeviceStream {
     const Scope scope = enter();
     synchronize();
     return status_;
+  }
+  Mark mark() override {
+    const Scope scope = enter();
+    if (!busy_ && !shared_) return reached_;
+    if (spare_events_.empty())
+      record(api_.cuEventCreate(&spare_events_.emplace_back(), kEventDisableTiming), "creating an event");
+    marks_.push_back(spare_events_.back());
+    spare_events_.pop_back();
+    record(api_.cuEventRecord(marks_.back(), stream_), "recording an event");
+    return reached_ + marks_.size();
+  }
+  Result<bool> reached(Mark mark) override {
+    const Scope scope = enter();
+    while (reached_ < mark && status_) {
+      const Status status = api_.cuEventQuery(marks_.front());
+      if (status == kNotReady) break;
+      record(status, "running the stream's work");
+      pass_mark();
+      check_flags(reached_);
+    }
+    GOSSAMER_TRY(status_);
+    return reached_ >= mark;
+  }
+  bool waits_for_other() override {
+    const Scope scope = enter();
+    return follows_ && !idle();
   }
   bool idle() override {
     const Scope scope = enter();
@@ -112,7 +145,7 @@ class CudaStream final : public DeviceStream {
   }
   void wait_for_diverted() override {
     const Scope scope = enter();
-    busy_ = true;
+    busy_ = follows_ = true;
     record(api_.cuStreamWaitEvent(stream_, diverted_, 0), "ordering streams");
   }
 
@@ -174,6 +207,27 @@ class CudaStream final : public DeviceStream {
     pool_->release(memory);
   }
 
+  Result<const std::byte*> constant(std::span<const std::byte> bytes) override {
+    constexpr std::size_t kBlockSize = 16 << 10;
+    const Scope scope = enter();
+    std::string key(reinterpret_cast<const char*>(bytes.data()), bytes.size());
+    if (const auto found = constants_.find(key); found != constants_.end()) return found->second;
+    const std::size_t size = padded(bytes.size(), 16);
+    if (size > constant_space_.size()) {
+      GOSSAMER_TRY_ASSIGN(std::byte* const block, allocate(std::max(size, kBlockSize)));
+      constant_space_ = {block, std::max(size, kBlockSize)};
+    }
+    std::byte* const copy = std::exchange(constant_space_, constant_space_.subspan(size)).data();
+    upload(bytes.data(), copy, bytes.size());
+    return constants_[std::move(key)] = copy;
+  }
+
+  device::Status* defer(std::function<Result<>()> diagnose) override {
+    const Scope scope = enter();
+    deferred_.push_back({reached_ + marks_.size() + 1, std::move(diagnose)});
+    return flags_;
+  }
+
   Result<std::byte*> scratch(std::size_t size, unsigned slot) override {
     std::span<std::byte>& buffer = scratch_[slot];
     if (buffer.data() != nullptr && size <= buffer.size()) return buffer.data();
@@ -210,6 +264,11 @@ class CudaStream final : public DeviceStream {
     std::size_t size;
   };
 
+  struct Deferred {
+    Mark mark;  // the first one after its kernels
+    std::function<Result<>()> diagnose;
+  };
+
   Scope enter() { return {std::lock_guard(mutex_), ContextScope(context_)}; }
 
   void launch_kernel(unsigned id, const void* argument, std::uint64_t warps) {
@@ -226,7 +285,7 @@ class CudaStream final : public DeviceStream {
 
   void order(StreamHandle earlier, StreamHandle later) {
     const Scope scope = enter();
-    busy_ |= later == stream_;
+    if (later == stream_) busy_ = follows_ = true;
     record(api_.cuEventRecord(mark_, earlier), "ordering streams");
     record(api_.cuStreamWaitEvent(later, mark_, 0), "ordering streams");
   }
@@ -245,7 +304,29 @@ class CudaStream final : public DeviceStream {
     for (const Download& download : downloads_) std::memcpy(download.host, download.staged, download.size);
     downloads_.clear();
     staged_ = 0;
-    busy_ = false;
+    busy_ = follows_ = false;
+    while (!marks_.empty()) pass_mark();
+    check_flags(reached_ + 1);
+  }
+
+  void pass_mark() {
+    spare_events_.push_back(marks_.front());
+    marks_.pop_front();
+    ++reached_;
+  }
+
+  // REQUIRES: the work before `mark` is complete.
+  void check_flags(Mark mark) {
+    const volatile device::Status& flags = *flags_;
+    if (!status_ || (flags.rejected == 0 && flags.non_finite == 0)) {
+      while (!deferred_.empty() && deferred_.front().mark <= mark) deferred_.pop_front();
+      return;
+    }
+    if (deferred_.empty()) return;  // called by a diagnosis below
+    for (const Deferred& call : std::exchange(deferred_, {}))
+      if (status_) status_ = call.diagnose();
+    if (status_)
+      status_ = fail(Errc::diverged, "a value became NaN, infinite or too large during the exchange");
   }
 
   void record(Status status, const char* action) {
@@ -263,8 +344,16 @@ class CudaStream final : public DeviceStream {
   EventHandle begin_ = nullptr, end_ = nullptr;
   std::optional<MemoryPool> pool_;
   std::span<std::byte> scratch_[kSlots];
-  bool busy_ = false;    // work was enqueued since the stream was last idle
-  bool shared_ = false;  // call() has exposed the stream, so other code may enqueue work at any time
+  bool busy_ = false;     // work was enqueued since the stream was last idle
+  bool shared_ = false;   // call() has exposed the stream, so other code may enqueue work at any time
+  bool follows_ = false;  // that work includes a wait for another stream
+  Mark reached_ = 0;
+  std::deque<EventHandle> marks_;  // the events of the marks after `reached_`
+  std::vector<EventHandle> spare_events_;
+  device::Status* flags_ = nullptr;  // in pinned memory
+  std::deque<Deferred> deferred_;    // the calls that may still set them
+  std::map<std::string, const std::byte*> constants_;
+  std::span<std::byte> constant_space_;
   std::byte* staging_ = nullptr;
   std::size_t staged_ = 0;  // bytes of staging_ in use
   std::vector<Download> downloads_;
@@ -299,7 +388,7 @@ Result<std::unique_ptr<DeviceStream>> make_cuda_stream(int device, const CudaStr
   GOSSAMER_TRY(cuda::check_build());
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(device, options.driver));
   auto stream = std::make_unique<cuda::CudaStream>(context);
-  GOSSAMER_TRY(stream->open(options.allocator));
+  GOSSAMER_TRY(stream->open(options));
   return stream;
 }
 

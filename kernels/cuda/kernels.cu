@@ -19,7 +19,9 @@ template <unsigned kId>
 void instantiate(const void** address) {
   using Work = std::variant_alternative_t<kId / kCodes, device::Work>;
   constexpr auto kCode = static_cast<Code>(kId % kCodes);
-  if constexpr (std::is_same_v<Work, device::EncodeWork>)
+  if constexpr (kCode == Code::dither16)
+    *address = nullptr;  // part of the kernels for dither8
+  else if constexpr (std::is_same_v<Work, device::EncodeWork>)
     *address = reinterpret_cast<const void*>(run<kId, device::Encode<kCode>>);
   else if constexpr (std::is_same_v<Work, device::DecodeWork>)
     *address = reinterpret_cast<const void*>(run<kId, device::Decode<kCode>>);

@@ -69,6 +69,7 @@ class Warp {
   __device__ static std::uint64_t add(std::uint64_t* p, std::uint64_t n) {
     return atomicAdd(wide(p), static_cast<unsigned long long>(n));
   }
+  __device__ static double add(double* p, double n) { return atomicAdd(p, n); }
   __device__ static void atomic_max(std::uint32_t* p, std::uint32_t n) { atomicMax(p, n); }
   __device__ static void atomic_max(std::uint64_t* p, std::uint64_t n) {
     atomicMax(wide(p), static_cast<unsigned long long>(n));

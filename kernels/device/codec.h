@@ -31,6 +31,11 @@ class DeviceCodec : public Compressor {
                          std::uint64_t seed) const;
   Failure diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
                             const Layout& layout) const;
+  // The same for data that may be valid.
+  Result<> check_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+                       std::uint64_t seed) const;
+  Result<> check_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+                          const Layout& layout) const;
 
  private:
   MemoryKind memory() const final { return MemoryKind::cuda; }

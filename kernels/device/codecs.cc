@@ -9,8 +9,8 @@
 namespace gossamer {
 namespace device {
 
-Failure DeviceCodec::diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
-                                    std::uint64_t seed) const {
+Result<> DeviceCodec::check_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+                                  std::uint64_t seed) const {
   std::vector<float> x(input.x.size()), memory(input.memory.size()),
       reconstructed(input.reconstructed.size());
   stream.download(input.x.data(), x.data(), input.x.size_bytes());
@@ -21,14 +21,20 @@ Failure DeviceCodec::diagnose_input(DeviceStream& stream, const EncodeInput& inp
   const auto used =
       host_->encode_from(host_stream, {input.source, x, memory, reconstructed}, layout, seed, encoded);
   if (!used) return Failure(used.error());
+  return {};
+}
+
+Failure DeviceCodec::diagnose_input(DeviceStream& stream, const EncodeInput& input, const Layout& layout,
+                                    std::uint64_t seed) const {
+  if (const auto valid = check_input(stream, input, layout, seed); !valid) return Failure(valid.error());
   return fail(
       Errc::diverged,
       fmt::format("{}: the input contained a non-finite or oversized value and changed during encoding",
                   name()));
 }
 
-Failure DeviceCodec::diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
-                                       const Layout& layout) const {
+Result<> DeviceCodec::check_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+                                     const Layout& layout) const {
   Stream host_stream;
   std::vector<float> temporary(layout.size());
   for (const WeightedPayload& payload : payloads) {
@@ -38,6 +44,12 @@ Failure DeviceCodec::diagnose_payloads(DeviceStream& stream, std::span<const Wei
     if (const auto done = host_->add_decoded(host_stream, bytes, layout, 0, temporary); !done)
       return Failure(done.error());
   }
+  return {};
+}
+
+Failure DeviceCodec::diagnose_payloads(DeviceStream& stream, std::span<const WeightedPayload> payloads,
+                                       const Layout& layout) const {
+  if (const auto valid = check_payloads(stream, payloads, layout); !valid) return Failure(valid.error());
   return fail(Errc::corrupt, fmt::format("{} payload was modified during decoding", name()));
 }
 

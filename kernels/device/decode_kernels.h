@@ -43,33 +43,100 @@ struct DecodeWork {
   const std::byte* from[kPayloadsPerPass] = {};
   Chunks chunks;  // chunk table of the dense vector
   Status* status = nullptr;
+  // Validate the headers here instead of in Check. `status` is then in host memory, so it must not be read.
+  bool deferred = false;
+  CodecHeader expected = {};
 };
 
+// Compares all fields but the seed.
+template <class Warp>
+GOSSAMER_HD void check_header(Warp& warp, const std::byte* payload, const CodecHeader& expected,
+                              Status* status) {
+  constexpr std::size_t kSeed = offsetof(CodecHeader, seed);
+  warp.each([&](unsigned lane) {
+    if (lane >= sizeof expected / 4 || lane == kSeed / 4 || lane == kSeed / 4 + 1) return;
+    const auto ours = load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&expected) + 4 * lane);
+    if (load_any<std::uint32_t>(payload + 4 * lane) != ours) status->rejected = 1;
+  });
+}
+
+// Loads a scale. An invalid one is flagged and replaced by 0.
 template <Code kCode>
-struct Decode {
-  DecodeWork work;
+GOSSAMER_HD float checked_scale(const std::byte* from, Status* status) {
+  if constexpr (has_scale(kCode)) {
+    const auto scale = load_any<float>(from);
+    if (valid_scale(kCode, scale)) return scale;
+    status->rejected = 1;
+  }
+  return 0;
+}
 
-  static constexpr std::size_t kBits = code_bits(kCode);
+// Loads the eight codes that belong to `lane` in a full tile.
+template <Code kCode>
+GOSSAMER_HD Code8 lane_codes(const std::byte* tile, unsigned lane) {
+  constexpr std::size_t kBits = code_bits(kCode);
+  constexpr std::uint32_t kMask = kBits == 32 ? ~0u : (1u << kBits % 32) - 1;
+  Code8 c;
+  if constexpr (kBits >= 8) {
+    const auto low = load_any<Words<kBits / 8>>(tile + kBits / 2 * lane),
+               high = load_any<Words<kBits / 8>>(tile + kBits / 2 * (kLanes + lane));
+    GOSSAMER_UNROLL
+    for (unsigned i = 0; i < 4; ++i) {
+      c.v[i] = low.v[i * kBits / 32] >> (i * kBits % 32) & kMask;
+      c.v[4 + i] = high.v[i * kBits / 32] >> (i * kBits % 32) & kMask;
+    }
+  } else if constexpr (kBits >= 2) {
+    const unsigned word = kBits == 4 ? lane : lane % 16, shift = word == lane ? 0 : 2;
+    const auto all = load_any<std::uint32_t>(tile + 4 * word) >> shift;
+    GOSSAMER_UNROLL
+    for (unsigned i = 0; i < 4; ++i) {
+      c.v[i] = all >> (8 * i) & kMask;
+      c.v[4 + i] = all >> (8 * i + 4) & kMask;
+    }
+  } else {
+    const auto low = static_cast<std::uint32_t>(tile[lane / 2]) >> (lane % 2 * 4),
+               high = static_cast<std::uint32_t>(tile[16 + lane / 2]) >> (lane % 2 * 4);
+    GOSSAMER_UNROLL
+    for (unsigned i = 0; i < 4; ++i) {
+      c.v[i] = low >> i & 1u;
+      c.v[4 + i] = high >> i & 1u;
+    }
+  }
+  return c;
+}
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesPerWarp); }
+// Loads code i of a partial tile of `count` elements.
+template <Code kCode>
+GOSSAMER_HD std::uint32_t code_at(const std::byte* tile, unsigned count, unsigned i) {
+  constexpr unsigned kBits = code_bits(kCode);
+  if constexpr (kBits >= 8) {
+    std::uint32_t code = 0;
+    for (unsigned b = 0; b < kBits / 8; ++b)
+      code |= static_cast<std::uint32_t>(tile[i * kBits / 8 + b]) << (8 * b);
+    return code;
+  } else if constexpr (kBits == 1) {
+    return static_cast<std::uint32_t>(tile[i / 8]) >> (i % 8) & 1u;
+  } else {
+    const auto stride = static_cast<unsigned>(tile_stride(kCode, count));
+    return static_cast<std::uint32_t>(tile[i % stride]) >> (kBits * (i / stride)) & ((1u << kBits) - 1);
+  }
+}
 
-  // Writes nothing if a payload failed validation.
+template <Code kCode>
+struct DecodeTile {
+  const DecodeWork& work;
+
   template <class Warp>
-  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    const bool rejected =
-        warp.ballot([&](unsigned) { return work.status->rejected != 0 || work.status->bad_scale != 0; }) != 0;
-    if (rejected) return;
-    for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
-      const Chunk& chunk = work.chunks.table[c];
-      const Location at{.first = chunk.first + tile * kTile,
-                        .count = left < kTile ? left : kTile,
-                        .codes = chunk.codes + tile * tile_stride(kCode, kTile),
-                        .scale = chunk.scales + (work.one_scale ? 0 : 4 * tile)};
-      if (at.count == kTile)
-        full_tile(warp, at);
-      else
-        partial_tile(warp, at);
-    });
+  GOSSAMER_HD void operator()(Warp& warp, std::uint32_t c, std::uint64_t tile, std::uint64_t left) const {
+    const Chunk& chunk = work.chunks.table[c];
+    const Location at{.first = chunk.first + tile * kTile,
+                      .count = left < kTile ? left : kTile,
+                      .codes = chunk.codes + tile * tile_stride(kCode, kTile),
+                      .scale = chunk.scales + (work.one_scale ? 0 : 4 * tile)};
+    if (at.count == kTile)
+      full_tile(warp, at);
+    else
+      partial_tile(warp, at);
   }
 
  private:
@@ -79,39 +146,7 @@ struct Decode {
   };
 
   GOSSAMER_HD float scale_of(unsigned payload, const Location& at) const {
-    return has_scale(kCode) ? load_any<float>(work.from[payload] + at.scale) : 1.0f;
-  }
-
-  // Loads the eight codes that belong to `lane` in a full tile.
-  GOSSAMER_HD static Code8 get(const std::byte* tile, unsigned lane) {
-    constexpr std::uint32_t kMask = kBits == 32 ? ~0u : (1u << kBits % 32) - 1;
-    Code8 c;
-    if constexpr (kBits >= 8) {
-      const auto low = load_any<Words<kBits / 8>>(tile + kBits / 2 * lane),
-                 high = load_any<Words<kBits / 8>>(tile + kBits / 2 * (kLanes + lane));
-      GOSSAMER_UNROLL
-      for (unsigned i = 0; i < 4; ++i) {
-        c.v[i] = low.v[i * kBits / 32] >> (i * kBits % 32) & kMask;
-        c.v[4 + i] = high.v[i * kBits / 32] >> (i * kBits % 32) & kMask;
-      }
-    } else if constexpr (kBits >= 2) {
-      const unsigned word = kBits == 4 ? lane : lane % 16, shift = word == lane ? 0 : 2;
-      const auto all = load_any<std::uint32_t>(tile + 4 * word) >> shift;
-      GOSSAMER_UNROLL
-      for (unsigned i = 0; i < 4; ++i) {
-        c.v[i] = all >> (8 * i) & kMask;
-        c.v[4 + i] = all >> (8 * i + 4) & kMask;
-      }
-    } else {
-      const auto low = static_cast<std::uint32_t>(tile[lane / 2]) >> (lane % 2 * 4),
-                 high = static_cast<std::uint32_t>(tile[16 + lane / 2]) >> (lane % 2 * 4);
-      GOSSAMER_UNROLL
-      for (unsigned i = 0; i < 4; ++i) {
-        c.v[i] = low >> i & 1u;
-        c.v[4 + i] = high >> i & 1u;
-      }
-    }
-    return c;
+    return checked_scale<kCode>(work.from[payload] + at.scale, work.status);
   }
 
   template <class Warp>
@@ -120,13 +155,12 @@ struct Decode {
     const std::uint64_t first = at.first;
     const std::uint32_t max_bits = warp.max([&](unsigned lane) -> std::uint32_t {
       if (into.target == DecodeTo::replica || into.target == DecodeTo::wide) {
-        const Code8 codes = get(work.from[0] + at.codes, lane);
+        const Code8 codes = lane_codes<kCode>(work.from[0] + at.codes, lane);
         const float scale = scale_of(0, at);
         if (into.target == DecodeTo::wide) {
           GOSSAMER_UNROLL
-          for (int i = 0; i < 8; ++i)
-            into.widen(first + 4 * lane + static_cast<unsigned>(i) + (i < 4 ? 0 : kTile / 2 - 4),
-                       decode_element(kCode, codes.v[i], scale));
+          for (unsigned i = 0; i < 8; ++i)
+            into.widen(first + element_of(lane, i), decode_element(kCode, codes.v[i], scale));
           return 0;
         }
         Float8 out = load_eight(into.out + first, lane), sum = load_eight(into.sum + first, lane);
@@ -142,7 +176,7 @@ struct Decode {
       if (into.begins_with_out()) sum = load_eight(into.out + first, lane);
       if (into.uses_own()) local = load_eight(into.local + first, lane);
       for (unsigned p = 0; p < into.payloads; ++p) {
-        const Code8 codes = get(work.from[p] + at.codes, lane);
+        const Code8 codes = lane_codes<kCode>(work.from[p] + at.codes, lane);
         const float scale = scale_of(p, at);
         GOSSAMER_UNROLL
         for (int i = 0; i < 8; ++i)
@@ -166,19 +200,18 @@ struct Decode {
   template <class Warp>
   GOSSAMER_HD void partial_tile(Warp& warp, const Location& at) const {
     const DecodePass& into = work.into;
-    const std::size_t stride = tile_stride(kCode, at.count);
     const std::uint32_t max_bits = warp.max([&](unsigned lane) {
       std::uint32_t largest = 0;
       for (std::uint64_t i = lane; i < at.count; i += kLanes) {
         const std::uint64_t e = at.first + i;
         if (into.target == DecodeTo::replica) {
-          into.update_replica(decoded(0, at, stride, i), into.local[e], into.out + e, into.sum + e);
+          into.update_replica(decoded(0, at, i), into.local[e], into.out + e, into.sum + e);
         } else if (into.target == DecodeTo::wide) {
-          into.widen(e, decoded(0, at, stride, i));
+          into.widen(e, decoded(0, at, i));
         } else {
           float sum = into.begins_with_out() ? into.out[e] : 0.0f;
           for (unsigned p = 0; p < into.payloads; ++p)
-            sum += into.term(p, decoded(p, at, stride, i), into.uses_own() ? into.local[e] : 0.0f);
+            sum += into.term(p, decoded(p, at, i), into.uses_own() ? into.local[e] : 0.0f);
           into.out[e] = sum;
           largest = larger(largest, magnitude_bits(sum));
         }
@@ -188,18 +221,31 @@ struct Decode {
     report_non_finite(warp, max_bits);
   }
 
-  GOSSAMER_HD float decoded(unsigned payload, const Location& at, std::size_t stride, std::uint64_t i) const {
-    const std::byte* const tile = work.from[payload] + at.codes;
-    std::uint32_t code = 0;
-    if constexpr (kBits >= 8) {
-      for (std::size_t b = 0; b < kBits / 8; ++b)
-        code |= static_cast<std::uint32_t>(tile[i * kBits / 8 + b]) << (8 * b);
-    } else if constexpr (kBits == 1) {
-      code = static_cast<std::uint32_t>(tile[i / 8]) >> (i % 8) & 1u;
-    } else {
-      code = static_cast<std::uint32_t>(tile[i % stride]) >> (kBits * (i / stride)) & ((1u << kBits) - 1);
-    }
+  GOSSAMER_HD float decoded(unsigned payload, const Location& at, std::uint64_t i) const {
+    const std::uint32_t code = code_at<kCode>(work.from[payload] + at.codes, static_cast<unsigned>(at.count),
+                                              static_cast<unsigned>(i));
     return decode_element(kCode, code, scale_of(payload, at));
+  }
+};
+
+template <Code kCode>
+struct Decode {
+  DecodeWork work;
+
+  GOSSAMER_HD std::uint64_t warps() const { return warps_for(work.chunks); }
+
+  // Writes nothing if Check has rejected a payload.
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    if (work.deferred) {
+      for (unsigned p = 0; index == 0 && p < work.into.payloads; ++p)
+        check_header(warp, work.from[p], work.expected, work.status);
+    } else if (warp.ballot([&](unsigned) {
+                 return work.status->rejected != 0 || work.status->bad_scale != 0;
+               }) != 0) {
+      return;
+    }
+    run_tiles<DecodeTile, kCode>(warp, index, work);
   }
 };
 
@@ -216,7 +262,6 @@ struct Check {
   Status* status = nullptr;
 
   static constexpr std::uint64_t kPerWarp = 4 * kTile;
-  static constexpr std::size_t kSeed = offsetof(CodecHeader, seed);  // the header check skips the seed
 
   GOSSAMER_HD std::uint64_t warps() const {
     return 1 + ceil_div(scales > values ? scales : values, kPerWarp);
@@ -225,11 +270,7 @@ struct Check {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     if (index == 0) {
-      warp.each([&](unsigned lane) {
-        if (!has_header || lane >= sizeof expected / 4 || lane == kSeed / 4 || lane == kSeed / 4 + 1) return;
-        const auto ours = load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&expected) + 4 * lane);
-        if (load_any<std::uint32_t>(payload + 4 * lane) != ours) status->rejected = 1;
-      });
+      if (has_header) check_header(warp, payload, expected, status);
       return;
     }
     const std::uint64_t begin = (index - 1) * kPerWarp;

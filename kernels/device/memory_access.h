@@ -27,6 +27,11 @@ struct Code8 {
   std::uint32_t v[8];
 };
 
+// The position within a tile of element i of a lane's Float8.
+GOSSAMER_HD inline unsigned element_of(unsigned lane, unsigned i) {
+  return 4 * lane + i + (i < 4 ? 0 : unsigned{kTile} / 2 - 4);
+}
+
 GOSSAMER_HD inline bool aligned(const void* at, std::uintptr_t to) {
   return (reinterpret_cast<std::uintptr_t>(at) & (to - 1)) == 0;
 }

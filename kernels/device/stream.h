@@ -23,10 +23,13 @@ class DeviceStream : public Stream {
   // Synchronizes. Errors: unsupported or internal, with the driver's message; the stream is then unusable.
   Result<> finish() override = 0;
   // Returns whether all enqueued work is complete or has failed, so that finish() will not block.
-  virtual bool idle() { return true; }
+  virtual bool idle() = 0;
+  // Like !idle(), but false if the stream has been idle since the last wait_for_stream() or
+  // wait_for_diverted().
+  virtual bool waits_for_other() = 0;
   // Blocks until the work enqueued so far is complete. Unlike finish(), it may run concurrently with other
   // calls.
-  virtual void wait_idle() const {}
+  virtual void wait_idle() const = 0;
 
   // Makes future work on this stream wait for all work currently enqueued on `other`, which is a cudaStream_t
   // on the same device (null for the default stream).
@@ -36,13 +39,9 @@ class DeviceStream : public Stream {
 
   // Calls `launches`, whose launch() calls go to `other` instead, so that this stream does not wait for
   // `other`.
-  virtual void divert(void* other, const std::function<void()>& launches) {
-    wait_for_stream(other);
-    launches();
-    signal_stream(other);
-  }
+  virtual void divert(void* other, const std::function<void()>& launches) = 0;
   // Makes future work on this stream wait for the last divert(). Its stream may have been destroyed.
-  virtual void wait_for_diverted() {}
+  virtual void wait_for_diverted() = 0;
 
   // Invokes a callback with the underlying cudaStream_t while this stream's device is current, for calling
   // other CUDA libraries. An error from the callback is reported by finish().
@@ -60,9 +59,18 @@ class DeviceStream : public Stream {
   virtual Result<std::byte*> allocate(std::size_t size) = 0;
   // Allocates pinned host memory. Kernels and copy() accept it like device memory, and download() into it
   // does not block. Errors: unsupported if out of memory.
-  virtual Result<std::byte*> allocate_pinned(std::size_t size) { return allocate(size); }
+  virtual Result<std::byte*> allocate_pinned(std::size_t size) = 0;
   // Frees memory of either kind. Work that is already enqueued on this stream may still use it.
   virtual void release(std::byte* memory) = 0;
+
+  // Returns a read-only copy of `bytes` on the device. Equal contents are uploaded only once, and stay there
+  // for the life of the stream. Fails like allocate().
+  virtual Result<const std::byte*> constant(std::span<const std::byte> bytes) = 0;
+
+  // Returns flags in host memory for the kernels that are launched next, which must only write them. If one
+  // is set, finish() and reached() fail with the first error that `diagnose` or a later such function
+  // returns.
+  virtual device::Status* defer(std::function<Result<>()> diagnose) = 0;
 
   // Number of independent scratch buffers. scratch() returns at least `size` bytes that remain valid until
   // the next call with the same slot, and fails like allocate().

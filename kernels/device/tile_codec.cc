@@ -12,14 +12,18 @@ class TileCodec final : public DeviceCodec {
   TileCodec(const CompressionOptions& options, std::unique_ptr<Compressor> host)
       : DeviceCodec(std::move(host)), format_(options), quantizer_(format_.options.quantizer) {}
 
+  Result<> mix(Stream& stream, std::span<const MixedPayload> payloads, const Layout& layout,
+               const MixInto& into) const override;
+
  private:
+  bool widens() const override { return true; }
   Result<std::size_t> encode_vector(Stream& stream, const EncodeInput& input, const Layout& layout,
                                     std::uint64_t seed, std::span<std::byte> encoded) const override;
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
 
-  // Returns the chunk table with the payload offsets of codes and scales filled in.
-  std::vector<Chunk> placed(const ChunkTable& chunks) const {
+  // Returns the chunk table on the device, with the payload offsets of codes and scales filled in.
+  Result<Chunks> placed(DeviceStream& stream, const ChunkTable& chunks) const {
     std::vector<Chunk> table;
     for (const Chunk& chunk : chunks.chunks()) {
       Chunk& one = table.emplace_back(chunk);
@@ -27,7 +31,17 @@ class TileCodec final : public DeviceCodec {
       one.scales = format_.scale_at(chunks, chunk, 0);
       one.divisor = quantizer_for(format_.options, chunk.count).divisor;
     }
-    return table;
+    GOSSAMER_TRY_ASSIGN(const std::byte* const copy, stream.constant(std::as_bytes(std::span(table))));
+    return on_device(chunks, reinterpret_cast<const Chunk*>(copy));
+  }
+
+  // Validates the lengths, and returns the status for a kernel that validates the rest.
+  Result<Status*> defer(DeviceStream& stream, std::vector<WeightedPayload> payloads, const Layout& layout,
+                        const ChunkTable& chunks) const {
+    for (const WeightedPayload& payload : payloads)
+      GOSSAMER_TRY(check_size(name(), payload.encoded.size(), format_.size_of(chunks)));
+    return stream.defer(
+        [this, &stream, &layout, all = std::move(payloads)] { return check_payloads(stream, all, layout); });
   }
 
   Result<> check(DeviceStream& stream, const WeightedPayload& payload, const Layout& layout,
@@ -45,19 +59,32 @@ Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeIn
   const std::size_t size = format_.size_of(chunks);
   GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
 
-  if (format_.has_header()) {
-    const CodecHeader head = format_.header(layout, chunks);
-    stream.upload(&head, encoded.data(), sizeof head);
-    const std::size_t scales_end = kCodecHeaderSize + 4 * format_.scales_of(chunks);
-    stream.clear(encoded.data() + scales_end, format_.codes_at(chunks) - scales_end);
+  GOSSAMER_TRY_ASSIGN(const Chunks table, placed(stream, chunks));
+  const bool one_scale = format_.options.one_scale && has_scale(quantizer_.code);
+  EncodeWork work{.quantizer = quantizer_,
+                  .v = {input.source, input.x.data(), input.memory.data()},
+                  .memory = input.memory.data(),
+                  .reconstructed = input.reconstructed.data(),
+                  .payload = encoded.data(),
+                  .chunks = table,
+                  .padded = format_.has_header(),
+                  .key = draw_key(seed),
+                  .deferred = input.deferred && !one_scale,
+                  .wide = input.wide.empty() ? nullptr : input.wide.data(),
+                  .wide_weight = input.wide_weight,
+                  .header = format_.header(layout, chunks),
+                  .scales_end = kCodecHeaderSize + 4 * format_.scales_of(chunks),
+                  .codes_at = format_.codes_at(chunks)};
+  if (work.deferred) {
+    work.status = stream.defer(
+        [this, &stream, input, &layout, seed] { return check_input(stream, input, layout, seed); });
+    stream.launch(work);
+    return size;
   }
 
-  const std::vector<Chunk> table = placed(chunks);
-  const bool one_scale = format_.options.one_scale && has_scale(quantizer_.code);
   const std::size_t measured = one_scale ? chunks.chunks().size() : 0;
   struct Arrays {
     Status* status;
-    Chunk* table;
     std::uint32_t* max_bits;
     float* measures;
     double* sums;
@@ -65,21 +92,12 @@ Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeIn
   };
   GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
                         return Arrays{.status = scratch.zeros<Status>(1),
-                                      .table = scratch.copy(table),
                                       .max_bits = scratch.zeros<std::uint32_t>(measured),
                                       .measures = scratch.take<float>(measured),
                                       .sums = scratch.take<double>(measured),
                                       .parts = scratch.take<double>(one_scale ? chunks.parts() : 0)};
                       }));
-  EncodeWork work{.quantizer = quantizer_,
-                  .v = {input.source, input.x.data(), input.memory.data()},
-                  .memory = input.memory.data(),
-                  .reconstructed = input.reconstructed.data(),
-                  .payload = encoded.data(),
-                  .chunks = on_device(chunks, arrays.table),
-                  .padded = format_.has_header(),
-                  .key = draw_key(seed),
-                  .status = arrays.status};
+  work.status = arrays.status;
   if (one_scale) {
     const Terms terms = quantizer_.code == Code::sign  ? Terms::magnitudes
                         : quantizer_.norm == Norm::two ? Terms::squares
@@ -123,14 +141,20 @@ Result<> TileCodec::decode_payloads(Stream& base_stream, std::span<const Weighte
                                     const Layout& layout, const DecodeInto& into) const {
   DeviceStream& stream = stream_of(base_stream);
   const ChunkTable chunks = format_.table(layout);
-  const std::vector<Chunk> table = placed(chunks);
-  struct Arrays {
-    Status* status;
-    Chunk* table;
-  };
-  GOSSAMER_TRY_ASSIGN(const Arrays arrays, Scratch::arrays(stream, [&](Scratch& scratch) {
-                        return Arrays{scratch.zeros<Status>(1), scratch.copy(table)};
-                      }));
+  GOSSAMER_TRY_ASSIGN(const Chunks table, placed(stream, chunks));
+  DecodeWork work{.quantizer = quantizer_,
+                  .one_scale = format_.options.one_scale,
+                  .chunks = table,
+                  .deferred = into.deferred && has_scale(quantizer_.code),
+                  .expected = format_.header(layout, chunks)};
+  const auto address_of = [&](std::size_t p) { return payloads[p].encoded.data(); };
+  if (work.deferred) {
+    GOSSAMER_TRY_ASSIGN(work.status, defer(stream, {payloads.begin(), payloads.end()}, layout, chunks));
+    launch_passes(stream, work, into, payloads, address_of);
+    return {};
+  }
+  GOSSAMER_TRY_ASSIGN(work.status,
+                      Scratch::arrays(stream, [](Scratch& scratch) { return scratch.zeros<Status>(1); }));
 
   // Unscaled payloads may contain NaN or infinity. If the output is overwritten anyway, check the result
   // instead, which saves a pass over the payloads.
@@ -138,26 +162,61 @@ Result<> TileCodec::decode_payloads(Stream& base_stream, std::span<const Weighte
   const bool check_output =
       floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
   for (const WeightedPayload& payload : payloads)
-    GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !check_output, arrays.status));
+    GOSSAMER_TRY(check(stream, payload, layout, chunks, floats && !check_output, work.status));
   if (floats && !check_output) {  // validate before modifying the output
-    GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
+    GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, work.status));
     if (status.rejected != 0 || status.non_finite != 0) return diagnose_payloads(stream, payloads, layout);
   }
 
-  const DecodeWork work{.quantizer = quantizer_,
-                        .one_scale = format_.options.one_scale,
-                        .chunks = on_device(chunks, arrays.table),
-                        .status = arrays.status};
-  launch_passes(stream, work, into, payloads, [&](std::size_t p) { return payloads[p].encoded.data(); });
-  GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, arrays.status));
+  launch_passes(stream, work, into, payloads, address_of);
+  GOSSAMER_TRY_ASSIGN(const Status status, status_of(stream, work.status));
   if (status.rejected != 0 || status.bad_scale != 0) return diagnose_payloads(stream, payloads, layout);
   if (check_output && status.non_finite != 0) {  // distinguish a non-finite payload from overflow of the sum
-    stream.clear(arrays.status, sizeof status);
+    stream.clear(work.status, sizeof status);
     for (const WeightedPayload& payload : payloads)
-      GOSSAMER_TRY(check(stream, payload, layout, chunks, true, arrays.status));
-    GOSSAMER_TRY_ASSIGN(const Status of_payloads, status_of(stream, arrays.status));
+      GOSSAMER_TRY(check(stream, payload, layout, chunks, true, work.status));
+    GOSSAMER_TRY_ASSIGN(const Status of_payloads, status_of(stream, work.status));
     if (of_payloads.non_finite != 0) return diagnose_payloads(stream, payloads, layout);
   }
+  return {};
+}
+
+Result<> TileCodec::mix(Stream& base_stream, std::span<const MixedPayload> payloads, const Layout& layout,
+                        const MixInto& into) const {
+  DeviceStream& stream = stream_of(base_stream);
+  const ChunkTable chunks = format_.table(layout);
+  const auto address = [](auto vector) { return vector.empty() ? nullptr : vector.data(); };
+  Mix work{.own = address(into.own),
+           .local = into.own.empty() && into.wide.empty() ? into.x.data() : nullptr,
+           .wide = address(into.wide),
+           .step = into.step,
+           .code = quantizer_.code,
+           .one_scale = format_.options.one_scale,
+           .expected = format_.header(layout, chunks)};
+  GOSSAMER_TRY_ASSIGN(work.chunks, placed(stream, chunks));
+  std::vector<WeightedPayload> encoded;
+  for (const MixedPayload& payload : payloads) encoded.push_back({payload.encoded});
+
+  // All passes but the last only compute d.
+  if (payloads.size() > Mix::kPayloadsMax && into.wide.empty()) {
+    GOSSAMER_TRY_ASSIGN(std::byte* const partial, stream.scratch(into.out.size_bytes()));
+    work.out = reinterpret_cast<float*>(partial);
+  }
+  GOSSAMER_TRY_ASSIGN(work.status, defer(stream, std::move(encoded), layout, chunks));
+  for (const MixedPayload& payload : payloads) {
+    if (work.payloads == Mix::kPayloadsMax) {
+      stream.launch(work);
+      work.initial = work.out;
+      work.payloads = 0;
+    }
+    work.from[work.payloads] = payload.encoded.data();
+    work.weights[work.payloads++] = payload.weight;
+  }
+  work.x = address(into.x);
+  work.origin = address(into.origin);
+  work.out = address(into.out);
+  work.squared_norm = into.squared_norm;
+  stream.launch(work);
   return {};
 }
 

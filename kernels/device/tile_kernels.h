@@ -10,6 +10,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "kernels/codec_header.h"
 #include "kernels/codes.h"
 #include "kernels/device/memory_access.h"
 #include "kernels/device/warp.h"
@@ -61,8 +62,9 @@ GOSSAMER_HD inline float updated_memory(EncodeOf source, float v, float memory, 
   return source == EncodeOf::difference ? memory + q : v - q;
 }
 
-inline constexpr std::uint64_t kTilesPerWarp = 4;  // consecutive tiles
-inline constexpr unsigned kPayloadsPerPass = 16;   // maximum number of payloads summed per pass
+// Consecutive tiles. A chunk of 2^20 elements then has 256 blocks, two for each SM of a large GPU.
+inline constexpr std::uint64_t kTilesPerWarp = 2;
+inline constexpr unsigned kPayloadsPerPass = 16;  // maximum number of payloads summed per pass
 
 GOSSAMER_HD inline std::uint64_t ceil_div(std::uint64_t all, std::uint64_t each) {
   return (all + each - 1) / each;
@@ -99,41 +101,41 @@ struct EncodeWork {
   bool padded = true;               // zero-pad each chunk's codes to a multiple of 8 bytes
   std::uint64_t key = 0;
   Status* status = nullptr;
+  bool deferred = false;   // `status` is in host memory, so it must not be read
+  double* wide = nullptr;  // as in EncodeInput
+  double wide_weight = 1;
+  CodecHeader header = {};                     // written unless codes_at is 0
+  std::uint64_t scales_end = 0, codes_at = 0;  // the bytes in between are cleared
 };
 
 template <Code kCode>
-struct Encode {
-  EncodeWork work;
+struct EncodeTile {
+  const EncodeWork& work;
 
   static constexpr std::size_t kBits = code_bits(kCode);
 
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(work.chunks.tiles, kTilesPerWarp); }
-
   template <class Warp>
-  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    // Stop if ChunkScale (which runs before `memory` is modified) or another tile has flagged an error.
-    if (warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
-    for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
-      const Chunk& chunk = work.chunks.table[c];
-      Location at{.first = chunk.first + tile * kTile,
-                  .count = static_cast<unsigned>(left < kTile ? left : kTile),
-                  .tile = tile,
-                  .random_tile = chunk.skipped_tiles + tile,
-                  .number = chunk.number,
-                  .codes = work.payload + chunk.codes + tile * tile_stride(kCode, kTile),
-                  .scale = work.measures != nullptr || !has_scale(kCode)
-                               ? nullptr
-                               : work.payload + chunk.scales + 4 * tile,
-                  .measure = work.measures != nullptr ? work.measures[c] : 0.0f,
-                  .quantizer = work.quantizer};
-      at.quantizer.divisor = chunk.divisor;
-      if (at.count < kTile)
-        partial_tile(warp, at, left);
-      else if constexpr (kBits == 1)
-        one_bit_tile(warp, at);
-      else
-        full_tile(warp, at);
-    });
+  GOSSAMER_HD void operator()(Warp& warp, std::uint32_t c, std::uint64_t tile, std::uint64_t left) const {
+    const Chunk& chunk = work.chunks.table[c];
+    Location at{.first = chunk.first + tile * kTile,
+                .count = static_cast<unsigned>(left < kTile ? left : kTile),
+                .tile = tile,
+                .random_tile = chunk.skipped_tiles + tile,
+                .number = chunk.number,
+                .codes = work.payload + chunk.codes + tile * tile_stride(kCode, kTile),
+                .scale = work.measures != nullptr || !has_scale(kCode)
+                             ? nullptr
+                             : work.payload + chunk.scales + 4 * tile,
+                .measure = work.measures != nullptr ? work.measures[c] : 0.0f,
+                .quantizer = work.quantizer};
+    at.quantizer.code = kCode;
+    at.quantizer.divisor = chunk.divisor;
+    if (at.count < kTile)
+      partial_tile(warp, at, left);
+    else if constexpr (kBits == 1)
+      one_bit_tile(warp, at);
+    else
+      full_tile(warp, at);
   }
 
  private:
@@ -207,6 +209,7 @@ struct Encode {
     const float q = decode_element(kCode, code, scale);
     work.memory[i] = updated_memory(work.v.source, v, work.memory[i], q);
     if (work.reconstructed != nullptr) work.reconstructed[i] = q;
+    if (work.wide != nullptr) work.wide[i] += work.wide_weight * static_cast<double>(q);
   }
 
   template <class Warp>
@@ -245,6 +248,10 @@ struct Encode {
       }
       store_eight(memories[lane], work.memory + at.first, lane);
       if (work.reconstructed != nullptr) store_eight(decoded, work.reconstructed + at.first, lane);
+      if (work.wide == nullptr) return;
+      GOSSAMER_UNROLL
+      for (unsigned i = 0; i < 8; ++i)
+        work.wide[at.first + element_of(lane, i)] += work.wide_weight * static_cast<double>(decoded.v[i]);
     });
     put(warp, codes, at.codes);
   }
@@ -351,6 +358,44 @@ struct Encode {
         for (std::size_t b = 0; b < (8 - written % 8) % 8; ++b) at.codes[stride + b] = std::byte{0};
       }
     });
+  }
+};
+
+// Calls Tile<code>{work} for each tile of warp `index`, with the code of its chunk.
+template <template <Code> class Tile, Code kCode, class Warp, class Work>
+GOSSAMER_HD void run_tiles(Warp& warp, std::uint64_t index, const Work& work) {
+  for_tiles_of_warp(work.chunks, index, [&](std::uint32_t c, std::uint64_t tile, std::uint64_t left) {
+    if constexpr (kCode == Code::dither8)
+      if (work.chunks.table[c].precise != 0) return Tile<Code::dither16>{work}(warp, c, tile, left);
+    Tile<kCode>{work}(warp, c, tile, left);
+  });
+}
+
+// The first warp of a kernel handles the header, even if there are no tiles.
+GOSSAMER_HD inline std::uint64_t warps_for(const Chunks& chunks) {
+  return chunks.tiles == 0 ? 1 : ceil_div(chunks.tiles, kTilesPerWarp);
+}
+
+template <Code kCode>
+struct Encode {
+  EncodeWork work;
+
+  GOSSAMER_HD std::uint64_t warps() const { return warps_for(work.chunks); }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    // Stop if ChunkScale (which runs before `memory` is modified) or another tile has flagged an error.
+    if (!work.deferred && warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
+    if (index == 0 && work.codes_at != 0)
+      warp.each([&](unsigned lane) {
+        const std::size_t at = 4 * lane;
+        if (at < kCodecHeaderSize)
+          store_any(load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&work.header) + at),
+                    work.payload + at);
+        if (work.scales_end + at < work.codes_at)
+          store_any(std::uint32_t{0}, work.payload + work.scales_end + at);
+      });
+    run_tiles<EncodeTile, kCode>(warp, index, work);
   }
 };
 

@@ -1,7 +1,6 @@
 #include "kernels/device/vector.h"
 
 #include <algorithm>
-#include <cmath>
 
 #include "base/check.h"
 #include "kernels/codes.h"
@@ -87,22 +86,6 @@ Result<double> narrow(DeviceStream& stream, double a, std::span<const double> x,
   GOSSAMER_CHECK(x.size() == to.size(), "vector sizes must match");
   return squares_of(
       stream, device::CopyAndSquare<double>{.a = a, .from = x.data(), .to = to.data(), .count = to.size()});
-}
-
-Result<std::optional<double>> mix(DeviceStream& stream, std::span<const WeightedVector> others,
-                                  std::span<const float> x, std::span<float> out) {
-  GOSSAMER_CHECK(x.size() == out.size(), "vector sizes must match");
-  GOSSAMER_CHECK(others.size() <= device::kTermsMax, "at most 128 vectors can be mixed on a device");
-  device::Mix work{
-      .x = x.data(), .out = out.data(), .count = out.size(), .others = static_cast<unsigned>(others.size())};
-  for (std::size_t t = 0; t < others.size(); ++t) {
-    GOSSAMER_CHECK(others[t].x.size() == out.size(), "vector sizes must match");
-    work.from[t] = others[t].x.data();
-    work.weights[t] = others[t].weight;
-  }
-  GOSSAMER_TRY_ASSIGN(const double moved, squares_of(stream, work));
-  if (!std::isfinite(moved)) return std::nullopt;
-  return moved;
 }
 
 void weighted_sum(DeviceStream& stream, std::span<const WeightedVector> terms, std::span<float> out) {

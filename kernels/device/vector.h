@@ -4,7 +4,6 @@
 // DeviceStream::finish().
 #pragma once
 
-#include <optional>
 #include <span>
 
 #include "kernels/device/stream.h"
@@ -32,9 +31,6 @@ void weighted_sum(DeviceStream& stream, std::span<const WeightedVector> terms, s
 // These also return the squared norm of the output.
 Result<double> copy_and_norm(DeviceStream& stream, std::span<const float> from, std::span<float> to);
 Result<double> narrow(DeviceStream& stream, double a, std::span<const double> x, std::span<float> to);
-// REQUIRES: others.size() <= 128.
-Result<std::optional<double>> mix(DeviceStream& stream, std::span<const WeightedVector> others,
-                                  std::span<const float> x, std::span<float> out);
 
 // Sums in fp64, in the order of kernels/reduce.h.
 Result<double> dot(DeviceStream& stream, std::span<const float> x, std::span<const float> y);

@@ -1,4 +1,4 @@
-// Device kernels for element-wise operations, mixing and reductions on flat vectors.
+// Device kernels for element-wise operations and reductions on flat vectors.
 #pragma once
 
 #include <cmath>
@@ -177,38 +177,6 @@ GOSSAMER_HD void squares_of_part(Warp& warp, std::uint64_t index, std::uint64_t 
   });
   warp.once([&] { parts[index] = sum; });
 }
-
-// out = x + d with d = ((w0 (x0 - x)) + w1 (x1 - x)) + ...; also sums the squares of d. `out` may alias x.
-struct Mix {
-  const float* x = nullptr;
-  float* out = nullptr;
-  std::uint64_t count = 0;
-  double* parts = nullptr;
-  unsigned others = 0;
-  const float* from[kTermsMax] = {};
-  float weights[kTermsMax] = {};
-
-  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(count, kSumChunk); }
-
-  template <class Warp>
-  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    struct Moved {
-      float local, by;
-    };
-    squares_of_part(
-        warp, index, count, parts,
-        [&](std::uint64_t i) {
-          const float local = x[i];
-          float by = 0;
-          for (unsigned t = 0; t < others; ++t) by += weights[t] * (from[t][i] - local);
-          return Moved{local, by};
-        },
-        [&](std::uint64_t i, const Moved& moved) {
-          out[i] = moved.local + moved.by;
-          return moved.by;
-        });
-  }
-};
 
 // Copies floats, or multiplies doubles by a and rounds them once. Also sums the squares of `to`.
 template <class From>

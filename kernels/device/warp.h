@@ -14,7 +14,7 @@
 //   shuffle_xor(v, mask)       v[lane ^ mask] for each lane
 //   broadcast(v, lane)         v[lane]
 //   exclusive_scan(f, &total)  exclusive prefix sum of f(lane), as std::uint32_t
-//   add(p, n)                  atomic *p += n; returns the old value
+//   add(p, n)                  atomic *p += n for an integer or a double; returns the old value
 //   atomic_max(p, n)           atomic *p = max(*p, n)
 //   atomic_or(p, bits)         atomic *p |= bits
 //

@@ -7,6 +7,7 @@
 #include "kernels/device/convert_kernels.h"
 #include "kernels/device/decode_kernels.h"
 #include "kernels/device/low_rank_kernels.h"
+#include "kernels/device/mix_kernel.h"
 #include "kernels/device/positions_kernels.h"
 #include "kernels/device/select_kernels.h"
 #include "kernels/device/sketch_kernels.h"

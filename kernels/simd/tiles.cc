@@ -101,7 +101,7 @@ HWY_INLINE VI to_ints(VF v) {
 }
 
 // Returns the byte offset of the code within each lane produced by encode_lanes().
-constexpr int code_byte(Code code) { return is_stochastic(code) ? 2 : 0; }
+constexpr int code_byte(Code code) { return is_stochastic(code) || code == Code::dither8 ? 2 : 0; }
 
 template <Code kCode>
 HWY_INLINE VU encode_lanes(VF x, VF factor, VU scale, VU r16) {
@@ -114,7 +114,7 @@ HWY_INLINE VU encode_lanes(VF x, VF factor, VU scale, VU r16) {
     return hn::Or(hn::ShiftRight<24>(sign_bits(v)), hn::IfThenElse(below(m, 0x3c800000u), small, normal));
   } else if constexpr (kCode == Code::nearest8 || kCode == Code::nearest4) {
     return uints(to_ints(hn::Mul(x, factor)));
-  } else if constexpr (is_stochastic(kCode)) {
+  } else if constexpr (is_stochastic(kCode) || is_dithered(kCode)) {
     return uints(hn::Add(to_ints(hn::Mul(x, factor)), ints(r16)));
   } else {
     static_assert(kCode == Code::natural);
@@ -146,6 +146,10 @@ HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
     const VF small = hn::Sub(float_from(hn::Add(m, set(113u << 23))), hn::Set(F(), 0x1p-14f));
     const VU value = hn::IfThenElse(below(m, 1u << 23), bits_of(small), hn::Add(m, set(112u << 23)));
     return hn::Mul(float_from(hn::Or(value, hn::ShiftLeft<16>(hn::And(h, set(0x8000))))), scale);
+  } else if constexpr (kCode == Code::dither16) {
+    const hn::Rebind<std::int16_t, F> s16;
+    const VI c = hn::PromoteTo(I(), hn::LoadU(s16, reinterpret_cast<const std::int16_t*>(bytes + 2 * i)));
+    return hn::Mul(hn::ConvertTo(F(), c), scale);
   } else if constexpr (kCode == Code::e4m3) {
     const VU c = hn::PromoteTo(U(), hn::LoadU(d8, bytes + i));
     const VU m = hn::ShiftLeft<20>(hn::And(c, set(0x7f)));
@@ -261,6 +265,18 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
     for (std::size_t i = 0; i < kTile; i += kLanes) {
       const VU flipped = hn::Xor(bits_of(load(v + i)), set(0x80000000u));  // positive iff x < 0
       hn::StoreMaskBits(I(), hn::Gt(ints(flipped), zero), bytes + i / 8);
+    }
+  } else if constexpr (kCode == Code::dither16) {
+    const hn::Rebind<std::uint16_t, F> d16;
+    alignas(64) std::uint32_t words[kTile / 2];
+    draws.begin(tile);
+    draws.words(words);
+    for (std::size_t i = 0; i < kTile; i += kLanes) {
+      const VU word = hn::Load(U(), words + i % (kTile / 2));
+      const VU r8 = hn::ShiftRight<24>(i < kTile / 2 ? hn::ShiftLeft<16>(word) : word);
+      const VU fixed = encode_lanes<kCode>(load(v + i), hn::Set(F(), by.factor), hn::Zero(U()), r8);
+      hn::StoreU(hn::TruncateTo(d16, hn::ShiftRight<8>(fixed)), d16,
+                 reinterpret_cast<std::uint16_t*>(bytes) + i);
     }
   } else if constexpr (code_bits(kCode) == 16) {
     const VF factor = hn::Set(F(), by.factor);

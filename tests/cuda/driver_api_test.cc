@@ -58,7 +58,9 @@ TEST(CudaPtx, IsAlsoAssembled) {
 
 TEST(CudaPtx, DecodersUse128BitStores) {
   const std::size_t index = device::Work(device::DecodeWork()).index();
-  for (std::size_t code = 0; code < kCodes; ++code)
+  EXPECT_NE(kernel_text(kernel_id(device::Work(device::Mix()).index())).find("st.global.wb.v4"),
+            std::string_view::npos);
+  for (std::size_t code = 0; code < static_cast<std::size_t>(Code::dither16); ++code)
     EXPECT_NE(kernel_text(kernel_id(index, static_cast<Code>(code))).find("st.global.wb.v4"),
               std::string_view::npos)
         << code;

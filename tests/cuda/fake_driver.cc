@@ -35,6 +35,7 @@ struct WorkQueue;
 struct Marker {  // an event
   WorkQueue* stream = nullptr;
   std::uint64_t position = 0;
+  bool queried = false;
 };
 
 struct WorkQueue {  // a stream
@@ -45,6 +46,7 @@ struct WorkQueue {  // a stream
   Gpu* gpu = nullptr;
   std::deque<Item> pending;
   std::uint64_t enqueued = 0;
+  bool high_priority = false;
 };
 
 struct LoadedKernel {
@@ -276,6 +278,11 @@ Status cuStreamCreate(WorkQueue** stream, unsigned flags) {
   if (flags != cuda::kStreamNonBlocking) return kNotSupported;
   return store(stream, &state.streams.emplace_back(WorkQueue{current()}));
 }
+Status cuStreamCreateWithPriority(WorkQueue** stream, unsigned flags, int priority) {
+  const Status status = cuStreamCreate(stream, flags);
+  if (status == kSuccess) (*stream)->high_priority = priority < 0;
+  return status;
+}
 Status cuStreamQuery(WorkQueue* stream) {
   const std::lock_guard lock(state.mutex);
   return query(end_of(stream));
@@ -284,6 +291,7 @@ Status cuStreamDestroy_v2(WorkQueue* stream) { return cuStreamQuery(stream); }
 Status cuStreamSynchronize(WorkQueue* stream) {
   std::unique_lock lock(state.mutex);
   count_synchronization();
+  state.counters.session_synchronizations += stream && stream->high_priority;
   ++state.counters.stalled_threads;
   state.resumed.wait(lock, [end = end_of(stream)] { return query(end) == kSuccess; });
   --state.counters.stalled_threads;
@@ -313,6 +321,9 @@ Status cuEventRecord(Marker* event, WorkQueue* stream) {
 }
 Status cuEventQuery(Marker* event) {
   const std::lock_guard lock(state.mutex);
+  // A real kernel does not finish at once, so a session has to come back.
+  if (!is_reached(*event) && event->stream->high_priority && !std::exchange(event->queried, true))
+    return cuda::kNotReady;
   return query(*event);
 }
 Status cuEventElapsedTime(float* milliseconds, Marker*, Marker*) { return store(milliseconds, 1); }
@@ -338,6 +349,7 @@ Status cuLaunchKernel(LoadedKernel* kernel, unsigned blocks, unsigned, unsigned,
                       unsigned, unsigned, WorkQueue* stream, void** arguments, void**) {
   GOSSAMER_REQUIRE_CONTEXT();
   if (!kernel || kernel->gpu != current() || (stream && stream->gpu != current())) return kInvalidHandle;
+  state.counters.session_launches += stream && stream->high_priority;
   if (!kernel->code) interpret(*kernel, [&] { kernel->code.emplace(kernel->module, kernel->name); });
   const auto* const argument = static_cast<const std::byte*>(arguments[0]);
   std::vector parameter(argument, argument + kernel->code->parameter_size());

@@ -17,8 +17,10 @@ struct Counters {
   std::uint64_t bytes_in_use = 0;
   std::uint64_t synchronizations = 0;
   std::uint64_t thread_synchronizations = 0;  // by the thread that reads the counters
-  std::uint64_t host_copies = 0;              // between the host and a device
-  std::uint64_t pageable_copies = 0;          // host copies whose host memory is not pinned
+  // On streams with a raised priority, which only sessions create.
+  std::uint64_t session_synchronizations = 0, session_launches = 0;
+  std::uint64_t host_copies = 0;      // between the host and a device
+  std::uint64_t pageable_copies = 0;  // host copies whose host memory is not pinned
   std::uint64_t downloaded_bytes = 0;
   std::uint64_t ipc_copies = 0, ipc_bytes = 0;  // from or to the memory of another process
   std::uint64_t flushes = 0;

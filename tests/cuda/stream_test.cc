@@ -1,10 +1,12 @@
 // Tests the CUDA stream and its memory pool on the fake driver.
 #include <gtest/gtest.h>
 
+#include <cmath>
 #include <numeric>
 
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
+#include "kernels/device/codecs.h"
 #include "kernels/vector.h"
 #include "tests/cuda/fake_cuda.h"
 
@@ -73,6 +75,42 @@ TEST(CudaStream, ReturnsCachedMemoryToExhaustedAllocator) {
             "CUDA device 0, allocating 8192 bytes with 1023 of 1024 MiB free: out of memory (2)");
   stream.reset();
   EXPECT_TRUE(allocator->block.expired());
+}
+
+// A payload is sent once its mark is reached, so that must fail if the input or an earlier payload was
+// invalid.
+TEST(CudaStream, MarksReportDeferredErrors) {
+  enum Fault { none, input, header, scale };
+  const Layout layout = Layout::flat(300);
+  const auto codec = make_device_compressor({.codec = CodecId::dither8}).value();
+  for (const auto& [fault, message] : {std::pair(none, ""),
+                                       {input, "element 7 is NaN"},
+                                       {header, "valid codec header"},
+                                       {scale, "scale 0 is -1"}})
+    for (const bool mixes : {false, true}) {
+      const auto stream = open_stream();
+      Buffer<float> x(stream.get(), layout.size());
+      Buffer<std::byte> payload(stream.get(), codec->capacity(layout));
+      const float nan = std::nanf(""), negative = -1;
+      const auto before = counters();
+      if (fault == input) stream->upload(&nan, &x.span()[7], sizeof nan);
+      ASSERT_TRUE(codec->encode_from(*stream, {.x = x.span(), .deferred = true}, layout, 1, payload.span()));
+      if (fault >= header)
+        stream->upload(&negative, &payload.span()[fault == header ? 0 : 64], sizeof negative);
+      const MixedPayload mixed{payload.span()};
+      const WeightedPayload decoded{payload.span()};
+      ASSERT_TRUE(mixes ? codec->mix(*stream, {&mixed, 1}, layout, {.x = x.span(), .out = x.span()})
+                        : codec->decode(*stream, {&decoded, 1}, layout, {.out = x.span(), .deferred = true}));
+      const Result<bool> reached = stream->reached(stream->mark());
+      if (fault == none) {
+        EXPECT_EQ(reached.value(), true);
+        EXPECT_EQ(counters().synchronizations, before.synchronizations);
+      } else {
+        ASSERT_FALSE(reached);
+        EXPECT_NE(reached.error().message.find(message), std::string::npos) << reached.error().message;
+        EXPECT_FALSE(stream->finish());
+      }
+    }
 }
 
 TEST(CudaStream, KeepsFirstError) {

@@ -39,9 +39,13 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       {.codec = CodecId::natural},
       {.codec = CodecId::low_rank, .rank = 1},
       {.codec = CodecId::low_rank, .rank = 3},
+      {.codec = CodecId::dither8},
   };
   CompressionOptions options = codecs[((data[0] & 0x7f) >> 1) % std::size(codecs)];
-  options.scope = (data[0] & 1) != 0 && options.codec != CodecId::low_rank ? Scope::model : Scope::tensor;
+  options.scope =
+      (data[0] & 1) != 0 && options.codec != CodecId::low_rank && options.codec != CodecId::dither8
+          ? Scope::model
+          : Scope::tensor;
   const auto codec = make_compressor(options);
   if (!codec) std::abort();
 

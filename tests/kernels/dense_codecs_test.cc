@@ -213,6 +213,81 @@ TEST(DenseCodecs, FlushTinyTilesToZero) {
 }
 
 #ifdef __FLT16_MAX__
+// A matrix, whose elements have 8 bits, and a bias of the same size, whose elements have 16.
+Layout matrix_and_bias(std::size_t rows) {
+  Layout layout;
+  layout.add("weight", {rows, 100});
+  layout.add("bias", {rows * 100});
+  return layout;
+}
+
+TEST(Dither8, RoundsToNeighbouringMultiplesOfPowerOfTwo) {
+  const auto codec = compressor({.codec = CodecId::dither8});
+  const Layout layout = matrix_and_bias(11);
+  auto x = normal_vector(layout.size());
+  x[0] = 127.0f / 16;  // the largest maximum for a level of 1/16
+  x[256] = std::nextafter(x[0], 8.0f);
+  const auto q = round_trip(*codec, x, layout);
+  for (const Tensor& tensor : layout.tensors())
+    for (std::size_t first = tensor.offset, end = first + tensor.count; first < end; first += 256) {
+      const std::size_t last = std::min(first + 256, end);
+      double largest = 0;
+      for (std::size_t i = first; i < last; ++i) largest = std::max<double>(largest, std::abs(x[i]));
+      const double level = std::exp2(std::ceil(std::log2(largest / 127))) / (tensor.name == "bias" ? 256 : 1);
+      for (std::size_t i = first; i < last; ++i) {
+        ASSERT_EQ(std::fmod(q[i], level), 0) << i;
+        ASSERT_LE(std::abs(q[i] - x[i]), level) << i;
+      }
+    }
+  EXPECT_EQ(codec->capacity(layout), 64 + 64 + 1104 + 2200u);
+}
+
+// With a shared seed, the rounded difference is unbiased even far below one level, and equal values cancel.
+TEST(Dither8, SharedSeedPreservesSmallDifferences) {
+  const auto codec = compressor({.codec = CodecId::dither8});
+  const Layout layout = matrix_and_bias(160);
+  const std::size_t half = layout.size() / 2;
+  const auto level = [&](std::size_t i) { return i < half ? 0x1p-6f : 0x1p-14f; };
+  std::vector<float> x(layout.size()), y(x.size());
+  for (std::size_t i = 0; i < x.size(); ++i) {
+    x[i] = 1 + static_cast<float>(i % 251) / 300;
+    y[i] = x[i] + (i % 2 == 0 ? 0 : level(i) / 16);
+  }
+  const auto qx = decoded(*codec, encoded(*codec, x, layout, 9), layout),
+             qy = decoded(*codec, encoded(*codec, y, layout, 9), layout);
+  double bias[2] = {}, difference[2] = {};
+  for (std::size_t i = 0; i < x.size(); ++i) {
+    ASSERT_TRUE(qx[i] == qy[i] || (i % 2 != 0 && qy[i] - qx[i] == level(i))) << i;
+    bias[i / half] += (qx[i] - x[i]) / level(i) / static_cast<double>(half);
+    difference[i / half] += (qy[i] - qx[i]) / level(i) / static_cast<double>(half / 2);
+  }
+  for (const int tensor : {0, 1}) {  // four standard deviations
+    EXPECT_NEAR(bias[tensor], 0, 0.016);
+    EXPECT_NEAR(difference[tensor], 1. / 16, 0.011);
+  }
+}
+
+TEST(Dither8, MixMatchesDecodedValues) {
+  const auto codec = compressor({.codec = CodecId::dither8});
+  const Layout layout = matrix_and_bias(45);
+  const auto x = normal_vector(layout.size(), 1), origin = normal_vector(layout.size(), 2);
+  const auto own = encoded(*codec, x, layout),
+             theirs = encoded(*codec, normal_vector(layout.size(), 3), layout);
+  const auto q = decoded(*codec, own, layout), other = decoded(*codec, theirs, layout);
+  std::vector<float> out(x.size());
+  double squares = 0, expected = 0;
+  Stream stream;
+  const MixedPayload payload{theirs, 0.5};
+  ASSERT_TRUE(codec->mix(stream, {&payload, 1}, layout,
+                         {.own = own, .x = x, .origin = origin, .out = out, .squared_norm = &squares}));
+  for (std::size_t i = 0; i < x.size(); ++i) {
+    const float d = 0.5f * (other[i] - q[i]);
+    ASSERT_EQ(out[i], (x[i] - origin[i]) + d) << i;
+    expected += static_cast<double>(d) * d;
+  }
+  EXPECT_NEAR(squares / expected, 1, 1e-12);
+}
+
 TEST(Fp16, MatchesCompilerFloat16) {
   const auto codec = compressor({.codec = CodecId::fp16});
   Random random(1, Purpose::test);

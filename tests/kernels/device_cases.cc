@@ -252,6 +252,7 @@ std::string check_corrupt_payloads(DeviceStream& stream, const CompressionOption
   Layout layout;
   for (const std::size_t n : {5u, 700u, 33u, 1030u}) layout.add("t" + std::to_string(n), {n});
   if (options.codec == CodecId::low_rank) layout.add("matrix", {20, 31});
+  if (options.codec == CodecId::dither8) layout.add("matrix", {40, 31});
   const auto good = encoded(*codecs.host, input(layout.size(), 0, 1), layout, 1);
   Random random(1, Purpose::test, static_cast<std::uint64_t>(options.codec));
   for (int attempt = 0; attempt < 90; ++attempt) {
@@ -320,6 +321,72 @@ std::string check_top_k(DeviceStream& stream) {
   return {};
 }
 
+bool needs_tensors(const CompressionOptions& options) {
+  return options.codec == CodecId::low_rank || options.codec == CodecId::dither8;
+}
+
+// Deferred encoding with an fp64 accumulator, and every form of mix().
+std::string check_mix(DeviceStream& stream, const CompressionOptions& options, Sampler) {
+  const Codecs codecs(options);
+  Stream host;
+  Layout layout;
+  layout.add("matrix", {36, 31});
+  layout.add("bias", {301});
+  const std::size_t n = layout.size();
+  const auto x = edge_case_vector(n, 0, 1), origin = edge_case_vector(n, 0, 2);
+  auto replica = origin;
+  std::vector<double> wide(n, 0.125);
+  std::vector<std::byte> own(codecs.host->capacity(layout));
+  const OnDevice<float> device_x(stream, x, 0), device_origin(stream, origin, 1),
+      device_replica(stream, replica, 0);
+  const OnDevice<double> device_wide(stream, wide, 0);
+  const OnDevice<std::byte> device_own(stream, own, 0);
+  const std::size_t used = must(
+      codecs.host->encode_from(host, {EncodeOf::difference, x, replica, {}, wide, -0.3}, layout, 5, own));
+  must(codecs.device->encode_from(
+      stream,
+      {EncodeOf::difference, device_x.span(), device_replica.span(), {}, device_wide.span(), -0.3, true},
+      layout, 5, device_own.span()));
+  if (auto found = difference("own payload", device_own.to_host(), own); !found.empty()) return found;
+
+  const auto theirs = encoded(*codecs.host, edge_case_vector(n, 0, 3), layout, 5);
+  const OnDevice<std::byte> device_theirs(stream, theirs, 0);
+  const bool dense = options.codec != CodecId::top_k && options.codec != CodecId::threshold &&
+                     options.codec != CodecId::random_k && options.codec != CodecId::low_rank;
+  for (int form = 0; form < (dense ? 4 : 1); ++form) {
+    std::vector<MixedPayload> payloads, device_payloads;
+    for (int p = 0; p < (form == 3 && options.codec == CodecId::none ? 70 : 2); ++p) {
+      payloads.push_back({theirs, 0.3 / (p + 1)});
+      device_payloads.push_back({device_theirs.span(), payloads.back().weight});
+    }
+    auto out = x;
+    double squares = 0;
+    const OnDevice<float> device_out(stream, out, form % 2);
+    const OnDevice<double> device_squares(stream, {squares}, 0);
+    MixInto into{.x = out, .out = out, .squared_norm = &squares},
+        device_into{
+            .x = device_out.span(), .out = device_out.span(), .squared_norm = device_squares.span().data()};
+    if (form == 0) {
+      into.wide = wide;
+      device_into.wide = device_wide.span();
+      into.step = device_into.step = 0.7;
+    } else if (form < 3) {
+      into.own = std::span(own).first(used);
+      device_into.own = device_own.span().first(used);
+    }
+    if (form == 2) {
+      into.origin = origin;
+      device_into.origin = device_origin.span();
+    }
+    must(codecs.host->mix(host, payloads, layout, into));
+    must(codecs.device->mix(stream, device_payloads, layout, device_into));
+    const std::string of = " in form " + std::to_string(form);
+    if (auto found = difference("mix", device_out.to_host(), out); !found.empty()) return found + of;
+    if (!(std::abs(device_squares.to_host()[0] / squares - 1) < 1e-12)) return "wrong norm" + of;
+  }
+  return difference("accumulator", device_wide.to_host(), wide);
+}
+
 struct Named {
   const char* name;
   CompressionOptions options;
@@ -344,6 +411,7 @@ std::vector<Named> codecs() {
           {"sign", {.codec = CodecId::sign}},
           {"sign one scale", {.codec = CodecId::sign, .one_scale = true}},
           {"natural", {.codec = CodecId::natural}},
+          {"dither8", {.codec = CodecId::dither8}},
           {"top-k words", {.codec = CodecId::top_k, .ratio = 0.002}},
           {"top-k bytes", {.codec = CodecId::top_k, .ratio = 0.03}},
           {"top-k bitmap", {.codec = CodecId::top_k, .ratio = 0.4}},
@@ -369,7 +437,7 @@ std::vector<DeviceCase> device_cases(unsigned stride) {
     for (const Scope scope : {Scope::tensor, Scope::model}) {
       CompressionOptions options = named.options;
       options.scope = scope;
-      if (options.codec == CodecId::low_rank && scope == Scope::model) continue;  // unsupported
+      if (needs_tensors(options) && scope == Scope::model) continue;
       const std::string name =
           std::string(named.name) + (scope == Scope::tensor ? " by tensor" : " by model");
       const Sampler sampler{stride, static_cast<unsigned>(cases.size() / 4)};  // differs between codecs
@@ -382,6 +450,7 @@ std::vector<DeviceCase> device_cases(unsigned stride) {
       add("rejects", check_invalid_input);
       add("decodes", check_decode);
       add("corrupt payloads", check_corrupt_payloads);
+      if (scope == Scope::tensor) add("mixes", check_mix);
     }
   for (DeviceCase& one : cases)
     one.run = [run = std::move(one.run)](DeviceStream& stream) {

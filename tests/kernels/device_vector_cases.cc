@@ -85,53 +85,37 @@ std::string check_elementwise(DeviceStream& stream) {
   return difference("clear", z_device.to_host(), std::vector<float>(z.size()));
 }
 
-// Operations with a fused norm: full and partial blocks, in place and out of place, and NaN inputs.
+// Operations with a fused norm: full and partial blocks.
 std::string check_fused_norms(DeviceStream& stream) {
-  for (const std::size_t n : {0u, 1u, 31u, 33u, 127u, 128u, 129u, 4095u, 4096u, 4097u, 140001u})
-    for (const std::size_t others : {0u, 1u, 2u, 5u}) {
-      if (others > 2 && n > 5000) continue;
-      const std::string of = " for size and inputs " + std::to_string(n) + ", " + std::to_string(others);
-      const auto x = edge_case_vector(n, others, 1, 0x1p60f);
-      const OnDevice<float> x_device(stream, x, n % 2), separate(stream, std::vector<float>(n, 3.0f), 1);
-      std::vector<float> to(n, 4.0f);
-      std::vector<std::vector<float>> in;
-      std::vector<OnDevice<float>> on_device;
-      std::vector<WeightedVector> host_terms, device_terms;
-      for (std::size_t t = 0; t < others; ++t) in.push_back(edge_case_vector(n, others, t + 2, 0x1p60f));
-      for (std::size_t t = 0; t < others; ++t) {
-        on_device.emplace_back(stream, in[t], t % 2);
-        host_terms.push_back({0.3f - 0.2f * static_cast<float>(t), in[t]});
-        device_terms.push_back({host_terms[t].weight, on_device[t].span()});
-      }
-      Stream host;
-      const auto moved = mix(host, host_terms, x, to);
-      if (!moved || must(mix(stream, device_terms, x_device.span(), separate.span())) != moved)
-        return "wrong norm from mix" + of;
-      if (auto found = difference("mix and norm", separate.to_host(), to); !found.empty()) return found + of;
-      if (must(mix(stream, device_terms, x_device.span(), x_device.span())) != moved)
-        return "wrong norm from in-place mix" + of;
-      if (auto found = difference("mix in place", x_device.to_host(), to); !found.empty()) return found + of;
-      if (n > 0 && others > 0) {
-        auto bad = in.back();
-        bad[n / 2] = others == 1 ? std::nanf("") : HUGE_VALF;
-        const OnDevice<float> bad_device(stream, bad, 0);
-        device_terms.back().x = bad_device.span();
-        if (must(mix(stream, device_terms, x_device.span(), separate.span())))
-          return "mix accepted a non-finite input" + of;
-      }
-      if (others != 0) continue;
-      const OnDevice<float> from(stream, x, 1);
-      if (must(copy_and_norm(stream, from.span(), separate.span())) != copy_and_norm(host, x, to))
-        return "wrong norm from copy_and_norm" + of;
-      if (auto found = difference("copy and norm", separate.to_host(), to); !found.empty()) return found + of;
-      std::vector<double> wide(n);
-      for (std::size_t i = 0; i < n; ++i)
-        wide[i] = static_cast<double>(x[i]) * (1 + 1e-9 * static_cast<double>(i));
-      const OnDevice<double> wide_device(stream, wide, 1);
-      if (must(narrow(stream, -0.7, wide_device.span(), separate.span())) != narrow(host, -0.7, wide, to))
-        return "wrong norm from narrow" + of;
-      if (auto found = difference("narrow", separate.to_host(), to); !found.empty()) return found + of;
-    }
+  for (const std::size_t n : {0u, 1u, 31u, 33u, 127u, 128u, 129u, 4095u, 4096u, 4097u, 140001u}) {
+    const std::string of = " for size " + std::to_string(n);
+    const auto x = edge_case_vector(n, 0, 1, 0x1p60f);
+    const OnDevice<float> separate(stream, std::vector<float>(n, 3.0f), 1);
+    std::vector<float> to(n, 4.0f);
+    Stream host;
+    const OnDevice<float> from(stream, x, 1);
+    if (must(copy_and_norm(stream, from.span(), separate.span())) != copy_and_norm(host, x, to))
+      return "wrong norm from copy_and_norm" + of;
+    if (auto found = difference("copy and norm", separate.to_host(), to); !found.empty()) return found + of;
+    std::vector<double> wide(n);
+    for (std::size_t i = 0; i < n; ++i)
+      wide[i] = static_cast<double>(x[i]) * (1 + 1e-9 * static_cast<double>(i));
+    const OnDevice<double> wide_device(stream, wide, 1);
+    if (must(narrow(stream, -0.7, wide_device.span(), separate.span())) != narrow(host, -0.7, wide, to))
+      return "wrong norm from narrow" + of;
+    if (auto found = difference("narrow", separate.to_host(), to); !found.empty()) return found + of;
+
+    double squares = 1;
+    const OnDevice<double> device_squares(stream, {squares}, 0);
+    add_correction(host, {x}, to, to, &squares);
+    add_correction(host, {.wide = wide, .step = 0.3}, to, to, &squares);
+    add_correction(stream, {from.span()}, separate.span(), separate.span(), device_squares.span().data());
+    add_correction(stream, {.wide = wide_device.span(), .step = 0.3}, separate.span(), separate.span(),
+                   device_squares.span().data());
+    if (auto found = difference("add_correction", separate.to_host(), to); !found.empty()) return found + of;
+    if (!(std::abs(device_squares.to_host()[0] / squares - 1) < 1e-12))
+      return "wrong norm from add_correction" + of;
+  }
   return {};
 }
 

@@ -86,9 +86,9 @@ class EachCode : public testing::TestWithParam<std::size_t> {
 };
 
 std::string code_name(const testing::TestParamInfo<std::size_t>& info) {
-  constexpr const char* kNames[kCodes] = {"f32",         "f16",      "bf16",        "e4m3",
-                                          "nearest8",    "nearest4", "stochastic8", "stochastic4",
-                                          "stochastic2", "sign",     "natural"};
+  constexpr const char* kNames[kCodes] = {"f32",      "f16",         "bf16",        "e4m3",        "nearest8",
+                                          "nearest4", "stochastic8", "stochastic4", "stochastic2", "sign",
+                                          "natural",  "dither8",     "dither16"};
   const Quantizer quantizer = quantizers()[info.param];
   return std::string(kNames[static_cast<std::size_t>(quantizer.code)]) + "_" +
          std::to_string(quantizer.levels) + (quantizer.norm == Norm::two ? "_two" : "_max");

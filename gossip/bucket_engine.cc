@@ -1,6 +1,7 @@
 #include "gossip/bucket_engine.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <algorithm>
 #include <cmath>
 #include <limits>
@@ -16,12 +17,8 @@
 namespace gossamer {
 namespace {
 
-// Returns a list such as "peer 1, peer 3".
-std::string format_senders(std::span<const Arrival> arrivals) {
-  std::string text;
-  for (const Arrival& arrival : arrivals)
-    text += fmt::format("{}peer {}", text.empty() ? "" : ", ", arrival.from);
-  return text;
+Failure payload_error(Round round, const std::set<PeerId>& senders, const Error& error) {
+  return fail(fmt::format("round {}, payloads from peer {}", round, fmt::join(senders, ", peer ")), error);
 }
 
 }  // namespace
@@ -50,6 +47,9 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
   GOSSAMER_CHECK(bucket < 1u << kBucketBits && chunks_.size() < 1u << (32 - kBucketBits),
                  "too many buckets or chunks");
   GOSSAMER_CHECK(chunks_.size() == 1 || setup.backup_workers == 0, "backup workers require a single chunk");
+  GOSSAMER_CHECK(setup.blocking_hops == 0 ||
+                     (setup.blocking_hops < traits_.hops && setup.max_open_rounds == 1 && !in_place_),
+                 "blocking hops must be followed by delayed ones");
   if (setup.fragments > 1) assign_fragments(size);
   reserve();
   for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
@@ -72,6 +72,7 @@ void BucketEngine::assign_fragments(std::size_t size) {
 
 // Allocates the snapshots and the temporary of collect_result(), so that rounds allocate no vectors.
 void BucketEngine::reserve() {
+  norms_ = Buffer<double>(&stream_, chunks_.size());
   for (Chunk& chunk : chunks_) {
     if (traits_.asynchronous) chunk.snapshot = Buffer<float>(&stream_, chunk.size);
     if (!in_place_) chunk.store.reserve(setup_.max_open_rounds);
@@ -140,6 +141,8 @@ void BucketEngine::next_view() {
 void BucketEngine::install(const View& next) {
   GOSSAMER_CHECK(next.number > view().number && next.incarnations.size() == setup_.peers,
                  "views must be installed in order");
+  // Kernels may be reading the payloads of members that left. The next advance() reports any error.
+  if (!consumed_.empty() && stream_.finish()) release_all_consumed();
   const std::vector<PeerId> ranks = changed(view(), next);
   for (const PeerId peer : ranks) {
     // A newer incarnation may already be connected to receive the training state. Its channel stays open,
@@ -184,12 +187,9 @@ void BucketEngine::forget(PeerId peer) {
 }
 
 void BucketEngine::drop_edges(PeerId peer, OpenRound& round) {
-  const auto drop = [peer](Neighbourhood& hop) {
+  for (Neighbourhood& hop : round.hops)
     for (auto* edges : {&hop.in, &hop.out})
       std::erase_if(*edges, [peer](const Edge& edge) { return edge.peer == peer; });
-  };
-  drop(round.edges);
-  std::ranges::for_each(round.later_hops, drop);
 }
 
 // Returns whether a payload was still addressed to `peer`.
@@ -224,28 +224,23 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
       return;
     }
   }
-  if (in_place_) vector_ = vector;
 
   while (view_ends()) next_view();
   OpenRound& round = open_[next_round_];
-  round.edges = next_edges(views_.front(), 0);
-  for (std::uint32_t hop = 1; hop < traits_.hops; ++hop)
-    round.later_hops.push_back(next_edges(views_.front(), hop));
+  for (std::uint32_t hop = 0; hop < traits_.hops; ++hop)
+    round.hops.push_back(next_edges(views_.front(), hop));
   for (std::size_t later = 1; later < views_.size(); ++later)
     for (const PeerId peer : changed(views_[later - 1].view, views_[later].view)) drop_edges(peer, round);
   round.info = {.round = next_round_++,
                 .self = setup_.self,
                 .peers = setup_.peers,
-                .edges = &round.edges,
                 .learning_rate = learning_rate,
                 .slot = slots_.back(),
-                .view = views_.front().view.number,
-                .later_hops = round.later_hops};
+                .view = views_.front().view.number};
   slots_.pop_back();
   round.opened = clock_.now();
-  round.request_due = round.opened + round.timeout;
   round.exchanges.resize(chunks_.size());
-  for (std::uint32_t index = 0; index < chunks_.size(); ++index) begin(round, index, vector);
+  begin_hops(round, 0, vector);
 
   if (!first || !traits_.asynchronous) return;
   while (const Arrival* const early = inbox_.first_from_round(0)) {
@@ -255,22 +250,40 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
   }
 }
 
+// Starts the blocking or the delayed hops of a round, or all of them.
+void BucketEngine::begin_hops(OpenRound& round, std::uint32_t first, VectorView vector) {
+  const bool blocks = first < setup_.blocking_hops;
+  const std::uint32_t end = blocks ? setup_.blocking_hops : traits_.hops;
+  round.in_place = in_place_ || blocks;
+  if (round.in_place) vector_ = vector;
+  round.info.edges = &round.hops[first];
+  round.info.later_hops = std::span(round.hops).subspan(first + 1, end - first - 1);
+  round.info.first_hop = static_cast<Phase>(first);
+  round.next_deferred = round.first_unfinished = 0;
+  round.timeout = kRequestAfter;
+  round.request_due = clock_.now() + round.timeout;
+  for (std::uint32_t index = 0; index < chunks_.size(); ++index) begin(round, index, vector);
+}
+
 void BucketEngine::begin(OpenRound& round, std::uint32_t index, VectorView vector) {
   Chunk& chunk = chunks_[index];
   Exchange& exchange = round.exchanges[index];
+  exchange.state = Exchange::State::passive;
+  exchange.in_place = round.in_place;
   exchange.info = round.info;
   exchange.info.chunk = index;
+  exchange.info.squared_norm = &norms_.span()[index];
   if (chunk.fragment != round.info.round % setup_.fragments) {
     exchange.state = Exchange::State::done;
     return;
   }
   const VectorView values = vector.subspan(chunk.offset, chunk.size);
-  if (!in_place_ && !traits_.asynchronous) exchange.snapshot = chunk.store.snapshot(values);
+  if (!round.in_place && !traits_.asynchronous) exchange.snapshot = chunk.store.snapshot(values);
   Scratch placeholder(scratch_, &stream_, chunk.size);  // only the plan is needed until stage()
-  const std::span<const float> snapshot = traits_.asynchronous   ? chunk.snapshot.span()
-                                          : needs_staging(chunk) ? placeholder.span()
-                                          : in_place_            ? values.flat()
-                                                                 : exchange.snapshot.span().first(chunk.size);
+  const std::span<const float> snapshot = traits_.asynchronous      ? chunk.snapshot.span()
+                                          : needs_staging(exchange) ? placeholder.span()
+                                          : round.in_place          ? values.flat()
+                                                           : exchange.snapshot.span().first(chunk.size);
 
   Plan plan = mixer_.begin(stream_, exchange.info, snapshot);
   // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every round.
@@ -289,10 +302,10 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, VectorView vecto
 // Converts a chunk when the mixer first needs its values, so that only the chunks in flight exist in fp32.
 void BucketEngine::stage(Exchange& exchange) {
   Chunk& chunk = chunks_[exchange.info.chunk];
-  if (!needs_staging(chunk) || exchange.staged.size() > 0) return;
+  if (!needs_staging(exchange) || exchange.staged.size() > 0) return;
   exchange.staged = scratch_->take(&stream_, chunk.size);
   const std::span<float> values = exchange.staged.span().first(chunk.size);
-  if (in_place_)
+  if (exchange.in_place)
     read_view(stream_, vector_.subspan(chunk.offset, chunk.size), values);
   else
     chunk.store.unpack(exchange.snapshot, values);
@@ -302,24 +315,27 @@ void BucketEngine::stage(Exchange& exchange) {
 // Returns the values to mix in place. Call write_back() after changing them.
 std::span<float> BucketEngine::in_place_values(Exchange& exchange) {
   const Chunk& chunk = chunks_[exchange.info.chunk];
-  return needs_staging(chunk) ? exchange.staged.span().first(chunk.size)
-                              : vector_.subspan(chunk.offset, chunk.size).flat();
+  return needs_staging(exchange) ? exchange.staged.span().first(chunk.size)
+                                 : vector_.subspan(chunk.offset, chunk.size).flat();
 }
 
 void BucketEngine::write_back(Exchange& exchange, bool same_on_all_peers) {
   const Chunk& chunk = chunks_[exchange.info.chunk];
-  if (!needs_staging(chunk)) return;
+  if (!needs_staging(exchange)) return;
+  // If delayed hops follow, apply() rounds the same weights again, and must not reuse the random bits.
+  const std::uint64_t source = same_on_all_peers ? setup_.peers
+                               : in_place_       ? setup_.self
+                                                 : setup_.peers + 1 + setup_.self;
   write_view(stream_, in_place_values(exchange), vector_.subspan(chunk.offset, chunk.size),
-             rounding(chunk, same_on_all_peers));
+             rounding(chunk, source));
   scratch_->put(std::move(exchange.staged));
 }
 
 // Gradients are rounded to nearest. For weights that would discard every correction below half their spacing.
 // Peers use independent random bits, whose errors average out, unless they must get the same result.
-std::optional<std::uint64_t> BucketEngine::rounding(const Chunk& chunk, bool same_on_all_peers) const {
+std::optional<std::uint64_t> BucketEngine::rounding(const Chunk& chunk, std::uint64_t source) const {
   if (traits_.exchanges == Exchanges::gradient) return std::nullopt;
-  const std::uint64_t peer = same_on_all_peers ? setup_.peers : setup_.self;
-  return mix_seed(mix_seed(next_round_ + stats_.skipped, peer), bucket_) + chunk.offset;
+  return mix_seed(mix_seed(next_round_ + stats_.skipped, source), bucket_) + chunk.offset;
 }
 
 void BucketEngine::set_plan(Exchange& exchange, Plan plan) {
@@ -349,12 +365,12 @@ void BucketEngine::apply(VectorView vector) {
   GOSSAMER_CHECK(!in_place_ || vector == vector_, "apply() requires the published vector");
   for (Chunk& chunk : chunks_) {
     largest_correction_ = std::max(largest_correction_, std::exchange(chunk.unapplied_norm, 0));
-    chunk.store.apply(vector.subspan(chunk.offset, chunk.size), rounding(chunk, false));
+    chunk.store.apply(vector.subspan(chunk.offset, chunk.size), rounding(chunk, setup_.self));
   }
 }
 
 void BucketEngine::cancel() {
-  if (in_place_ && !open_.empty() && !failed_)
+  if (mixes_in_place() && !failed_)
     failed_ = Error{Errc::interrupted, "an earlier exchange did not complete; start a new session"};
 }
 
@@ -407,7 +423,9 @@ Result<> BucketEngine::take(const Arrival& arrival) {
     transport_.release(arrival);
     return served;
   }
-  const bool late = exchange ? exchange->state == Exchange::State::done : key.round < next_round_;
+  const bool late = exchange
+                        ? exchange->state == Exchange::State::done && !has_delayed_hops_left(round->second)
+                        : key.round < next_round_;
   if (late || !inbox_.insert(arrival)) return unexpected_payload(arrival);
   if (exchange) enqueue(round->second, *exchange);
   return {};
@@ -434,6 +452,8 @@ Result<> BucketEngine::serve_request(const Arrival& arrival) {
 
 Result<> BucketEngine::advance(std::size_t& window) {
   if (failed_) return Failure(*failed_);
+  unreached_ = kNoMark;
+  GOSSAMER_TRY(release_consumed());
   for (Exchange& reply : replies_) {
     for (const PeerId peer : gone_) drop_receiver(reply, peer);
     GOSSAMER_TRY(send(reply));
@@ -446,6 +466,14 @@ Result<> BucketEngine::advance(std::size_t& window) {
       failed_ = advanced.error();
       return advanced;
     }
+    if (round.first_unfinished == chunks_.size() && has_delayed_hops_left(round)) {
+      // A host checks the weights of the next step while this round may still be open.
+      if (const auto norms = norms_.span(); stream_.kind() == MemoryKind::host)
+        largest_correction_ =
+            std::max(largest_correction_, std::sqrt(std::accumulate(norms.begin(), norms.end(), 0.0)));
+      begin_hops(round, setup_.blocking_hops, vector_);
+      continue;
+    }
     window -= std::min(window, round.active);
     if (round.first_unfinished < chunks_.size()) {
       GOSSAMER_TRY(check(round));
@@ -453,6 +481,8 @@ Result<> BucketEngine::advance(std::size_t& window) {
       ++next;
       continue;
     }
+    GOSSAMER_TRY(read_norms(0, chunks_.size()));
+    release_all_consumed();
     // Any remaining payload has an unknown phase, or a sender that is not a neighbour in this round.
     if (const Arrival* left = inbox_.first_from_round(next->first); left && left->header.round == next->first)
       return unexpected_payload(*left);
@@ -484,7 +514,7 @@ Result<> BucketEngine::advance(OpenRound& round, std::size_t window) {
     if (exchange.state == State::done) {
       round.active -= was_active;
     } else if (!exchange.sends.empty() || exchange.grace_deadline) {
-      ++blocked;  // stays queued, because new credit and deadlines do not enqueue it
+      ++blocked;  // stays queued, because new credit, marks and deadlines do not enqueue it
       continue;
     }
     exchange.queued = false;
@@ -514,15 +544,60 @@ Result<> BucketEngine::advance(OpenRound& round, Exchange& exchange) {
     if (!received) break;
     if (traits_.hops > 1) find_unaware_senders(round, exchange);
   }
-  return release_consumed();
+  return {};
+}
+
+// Within one advance(), no mark counts as reached after an earlier one did not. This keeps payloads in order.
+Result<bool> BucketEngine::reached(Stream::Mark mark) {
+  if (mark >= unreached_) return false;
+  const Result<bool> done = stream_.reached(mark);
+  if (!done) return stream_error(done.error());
+  if (!*done) unreached_ = mark;
+  return done;
 }
 
 Result<> BucketEngine::release_consumed() {
-  if (consumed_.empty()) return {};
-  GOSSAMER_TRY(stream_.finish());
-  for (const Inbox::Key& key : consumed_) inbox_.release(key);
-  consumed_.clear();
+  for (; !consumed_.empty(); consumed_.pop_front()) {
+    GOSSAMER_TRY_ASSIGN(const bool done, reached(consumed_.front().mark));
+    if (!done) break;
+    inbox_.release(consumed_.front().key);
+  }
   return {};
+}
+
+// REQUIRES: the stream has finished.
+void BucketEngine::release_all_consumed() {
+  for (; !consumed_.empty(); consumed_.pop_front()) inbox_.release(consumed_.front().key);
+}
+
+// Waits for the stream, and collects and clears the accumulated norms of some chunks.
+Result<> BucketEngine::read_norms(std::size_t first, std::size_t count) {
+  const std::span<double> norms = norms_.span().subspan(first, count);
+  std::vector<double> values(count);
+  if (stream_.kind() == MemoryKind::host) {
+    std::ranges::swap_ranges(norms, values);
+  } else {
+    auto& device = static_cast<DeviceStream&>(stream_);
+    device.download(norms.data(), values.data(), norms.size_bytes());
+    device.clear(norms.data(), norms.size_bytes());
+  }
+  if (const auto finished = stream_.finish(); !finished) return stream_error(finished.error());
+  for (std::size_t i = 0; i < count; ++i) {
+    Chunk& chunk = chunks_[first + i];
+    if (!std::exchange(chunk.norm_unread, false)) continue;
+    chunk.squared_norm = values[i];
+    chunk.unapplied_norm += std::sqrt(values[i]);
+  }
+  return {};
+}
+
+// A device reports an invalid payload late, but before that payload is released.
+Failure BucketEngine::stream_error(const Error& error) const {
+  if (consumed_.empty() || (error.code != Errc::corrupt && error.code != Errc::version))
+    return Failure(error);
+  std::set<PeerId> senders;
+  for (const Consumed& payload : consumed_) senders.insert(payload.key.from);
+  return payload_error(consumed_.front().key.round, senders, error);
 }
 
 // Encodes the payload into its buffer and fills in its header.
@@ -531,7 +606,10 @@ Result<> BucketEngine::encode(Exchange& exchange, Pending& pending) {
   const RoundInfo& info = exchange.info;
   GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                       mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
-  GOSSAMER_TRY(stream_.finish());  // the fabric reads the buffer next
+  // A payload that waits for the device may lose its credit to another, and then holds its buffer. Such
+  // payloads must not exhaust the pool, so the last buffers are filled at once.
+  if (pending.buffer->index >= TransportSetup{}.send_buffers_max / 2) GOSSAMER_TRY(stream_.finish());
+  pending.encoded = stream_.mark();
   pending.header = {.codec = static_cast<std::uint16_t>(encoded.codec),
                     .view = info.view,
                     .phase = pending.what.phase,
@@ -560,11 +638,13 @@ Result<> BucketEngine::send(Exchange& exchange) {
       if (!buffer && buffer.error().code == Errc::would_block) continue;
       if (!buffer) return Failure(buffer.error());
       pending.buffer = *buffer;
-      if (const auto encoded = encode(exchange, pending); !encoded) {
+      if (const auto status = encode(exchange, pending); !status) {
         transport_.return_buffer(*std::exchange(pending.buffer, std::nullopt));
-        return encoded;
+        return status;
       }
     }
+    GOSSAMER_TRY_ASSIGN(const bool encoded, reached(pending.encoded));
+    if (!encoded) continue;
     std::erase_if(pending.what.to, [&](PeerId to) { return std::ranges::find(ready, to) != ready.end(); });
     transport_.send(*pending.buffer, pending.header, ready, pending.what.to.empty());
     if (pending.what.to.empty()) pending.buffer.reset();
@@ -595,22 +675,25 @@ Result<bool> BucketEngine::receive(OpenRound& round, Exchange& exchange) {
   if (!missing.empty() && !skip_missing(round, exchange, missing)) return false;
 
   std::ranges::sort(arrivals, {}, &Arrival::from);
-  const auto mixed = mix(exchange, arrivals);
-  for (const Arrival& arrival : arrivals) consumed_.push_back(Inbox::key_of(arrival));
-  // On a GPU, one synchronization serves both this phase and the encoding of the next.
-  if (!mixed || stream_.kind() == MemoryKind::host) GOSSAMER_TRY(release_consumed());
-  if (mixed) return true;
-  return fail(fmt::format("round {}, payloads from {}", info.round, format_senders(arrivals)), mixed.error());
+  if (const auto mixed = mix(exchange, arrivals); !mixed) {
+    std::set<PeerId> senders;
+    for (const Arrival& arrival : arrivals) senders.insert(arrival.from);
+    return payload_error(info.round, senders, mixed.error());
+  }
+  const Stream::Mark mark = stream_.mark();
+  for (const Arrival& arrival : arrivals) consumed_.push_back({Inbox::key_of(arrival), mark});
+  GOSSAMER_TRY(release_consumed());
+  return true;
 }
 
 Result<> BucketEngine::mix(Exchange& exchange, std::span<const Arrival> arrivals) {
   stage(exchange);
-  if (in_place_ && traits_.mixes_in_one_pass) {
-    Chunk& chunk = chunks_[exchange.info.chunk];
-    GOSSAMER_TRY_ASSIGN(chunk.squared_norm,
-                        mixer_.mix(stream_, exchange.info, arrivals, in_place_values(exchange)));
+  if (exchange.in_place && traits_.mixes_in_one_pass) {
+    GOSSAMER_TRY_ASSIGN(Plan plan, mixer_.mix(stream_, exchange.info, arrivals, in_place_values(exchange)));
+    set_plan(exchange, std::move(plan));
+    if (!exchange.sends.empty() || !exchange.awaits.empty() || exchange.continues) return {};
+    chunks_[exchange.info.chunk].norm_unread = true;
     write_back(exchange, false);
-    set_plan(exchange, {});
     exchange.state = Exchange::State::done;
     return {};
   }
@@ -628,15 +711,27 @@ void BucketEngine::collect_result(Exchange& exchange) {
   const auto affine = mixer_.result(stream_, exchange.info, add.span());
   chunk.store.recycle(std::move(exchange.snapshot));
   if (!affine) return;
-  chunk.squared_norm = affine->squared_norm ? *affine->squared_norm : squared_norm(stream_, add.span());
-  if (in_place_) {
-    affine_apply(stream_, affine->a, add.span(), in_place_values(exchange));
+  const bool measures = !affine->squared_norm && !affine->norm_accumulated;
+  double* const norm = measures ? &norms_.span()[exchange.info.chunk] : nullptr;
+  const bool adds_in_place = measures && exchange.in_place && affine->a == 1;
+  const std::span<float> target = adds_in_place ? in_place_values(exchange) : std::span<float>();
+  if (measures) add_correction(stream_, {add.span()}, target, target, norm);
+  chunk.norm_unread = !affine->squared_norm;
+  if (affine->squared_norm) {
+    chunk.squared_norm = *affine->squared_norm;
+    chunk.unapplied_norm += std::sqrt(chunk.squared_norm);
+  } else if (traits_.asynchronous || setup_.max_open_rounds > 1) {
+    // apply() may come before the round closes. The stream keeps any error.
+    (void)read_norms(exchange.info.chunk, 1).has_value();
+  }
+
+  if (exchange.in_place) {
+    if (!adds_in_place) affine_apply(stream_, affine->a, add.span(), in_place_values(exchange));
     return write_back(exchange, affine->a == 0);
   }
   scratch_->put(std::move(exchange.staged));
   if (traits_.asynchronous) affine_apply(stream_, affine->a, add.span(), chunk.snapshot.span());
   chunk.store.accumulate(affine->a, add.span());
-  chunk.unapplied_norm += std::sqrt(chunk.squared_norm);
   correction_ready_ = true;
 }
 
@@ -657,7 +752,7 @@ void BucketEngine::add_senders(std::set<PeerId>& senders) const {
       for (const Await& await : exchange.awaits) senders.insert(await.from);
   for (const Inbox::Key& key : missing_) senders.insert(key.from);
   for (const auto& [number, round] : open_)
-    for (const Neighbourhood& hop : round.later_hops)
+    for (const Neighbourhood& hop : std::span(round.hops).subspan(1))
       for (const Edge& edge : hop.in) senders.insert(edge.peer);
   const Neighbourhood next = next_edges(views_.back(), 0);
   for (const Edge& edge : next.in) senders.insert(edge.peer);
@@ -697,17 +792,18 @@ bool BucketEngine::skip_missing(OpenRound& round, Exchange& exchange, const std:
   const Time now = clock_.now();
   if (!exchange.grace_deadline) exchange.grace_deadline = now + (now - round.opened) / 8;
   if (now < *exchange.grace_deadline) return false;
+  Neighbourhood& edges = round.hops.front();
   double rest = 1;
   for (const Await& await : missing) {
     missing_.insert(key_of(exchange, await));
-    for (const Edge& edge : round.edges.in)
+    for (const Edge& edge : edges.in)
       if (edge.peer == await.from) rest -= edge.weight;
   }
   // Rescale the remaining weights to sum to 1. If the self weight is negative, rescaling would overshoot, so
   // the local model replaces the missing ones instead.
-  const double growth = round.edges.self_weight < 0 ? 1 : 1 / rest;
-  round.edges.self_weight *= growth;
-  for (Edge& edge : round.edges.in) edge.weight *= growth;
+  const double growth = edges.self_weight < 0 ? 1 : 1 / rest;
+  edges.self_weight *= growth;
+  for (Edge& edge : edges.in) edge.weight *= growth;
   return true;
 }
 

@@ -57,6 +57,8 @@ class BucketEngine {
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
   void publish(VectorView vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
+  bool mixes_in_place() const { return !open_.empty() && open_.begin()->second.in_place; }
+  bool waits_for_device() const { return unreached_ != kNoMark; }
   bool correction_ready() const { return correction_ready_; }
   // Serializes the pending correction, if any.
   void save_correction(Writer& to) const;
@@ -95,6 +97,7 @@ class BucketEngine {
   // Time to wait for a payload before requesting it. The timeout quadruples after each request.
   static constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
   static constexpr Duration kRequestAfterMax = std::chrono::minutes(1);
+  static constexpr Stream::Mark kNoMark = ~Stream::Mark{0};
 
   struct Chunk {
     std::size_t offset, size;
@@ -102,12 +105,18 @@ class BucketEngine {
     Buffer<float> snapshot = {};  // async only: persists between rounds
     double squared_norm = 0;      // of the last correction
     double unapplied_norm = 0;    // bounds the norm of the corrections since the last apply()
+    bool norm_unread = false;     // the new value of `squared_norm` is in norms_
     std::size_t fragment = 0;
   };
   struct Pending {  // a payload not yet sent to all of its receivers
     Outgoing what;
     std::optional<SendBuffer> buffer;  // set once the payload is encoded
     PayloadHeader header;
+    Stream::Mark encoded = 0;
+  };
+  struct Consumed {  // a received payload that kernels may be reading until `mark`
+    Inbox::Key key;
+    Stream::Mark mark;
   };
   // The progress of one chunk in one round.
   struct Exchange {
@@ -116,6 +125,7 @@ class BucketEngine {
     enum class State : std::uint8_t { deferred, active, passive, done };
     State state = State::passive;
     bool queued = false;  // is in OpenRound::queue
+    bool in_place = false;
     RoundInfo info;
     std::vector<Pending> sends;
     std::vector<Await> awaits;
@@ -126,8 +136,8 @@ class BucketEngine {
   };
   struct OpenRound {
     RoundInfo info;
-    Neighbourhood edges;
-    std::vector<Neighbourhood> later_hops;
+    std::vector<Neighbourhood> hops;
+    bool in_place = false;            // the current hops mix the trainer's vector
     std::vector<Exchange> exchanges;  // by chunk
     std::deque<Exchange*> queue;      // exchanges that may be able to progress, in FIFO order
     std::size_t active = 0;           // number of active exchanges
@@ -157,6 +167,8 @@ class BucketEngine {
   bool drop_receiver(Exchange& exchange, PeerId peer);
 
   // Rounds.
+  void begin_hops(OpenRound& round, std::uint32_t first, VectorView vector);
+  bool has_delayed_hops_left(const OpenRound& round) const { return round.in_place && !in_place_; }
   void begin(OpenRound& round, std::uint32_t index, VectorView vector);
   static void set_plan(Exchange& exchange, Plan plan);
   static void find_unaware_senders(OpenRound& round, const Exchange& exchange);
@@ -165,7 +177,6 @@ class BucketEngine {
   Result<> advance(OpenRound& round, Exchange& exchange);
   Result<> encode(Exchange& exchange, Pending& pending);
   Result<> send(Exchange& exchange);
-  Result<> release_consumed();
   Result<bool> receive(OpenRound& round, Exchange& exchange);
   Result<> mix(Exchange& exchange, std::span<const Arrival> arrivals);
   void collect_result(Exchange& exchange);
@@ -173,14 +184,21 @@ class BucketEngine {
   static bool needs_request(const OpenRound& round);
   void request(OpenRound& round);
 
+  // Work on a device.
+  Result<bool> reached(Stream::Mark mark);
+  Result<> release_consumed();
+  void release_all_consumed();
+  Result<> read_norms(std::size_t first, std::size_t count);
+  Failure stream_error(const Error& error) const;
+
   // Chunks that are not stored as an fp32 array.
-  bool needs_staging(const Chunk& chunk) const {
-    return in_place_ ? !vector_.is_flat() : chunk.store.packed();
+  bool needs_staging(const Exchange& exchange) const {
+    return exchange.in_place ? !vector_.is_flat() : chunks_[exchange.info.chunk].store.packed();
   }
   void stage(Exchange& exchange);
   std::span<float> in_place_values(Exchange& exchange);
   void write_back(Exchange& exchange, bool same_on_all_peers);
-  std::optional<std::uint64_t> rounding(const Chunk& chunk, bool same_on_all_peers) const;
+  std::optional<std::uint64_t> rounding(const Chunk& chunk, std::uint64_t source) const;
 
   // Backup workers.
   bool skip_missing(OpenRound& round, Exchange& exchange, const std::vector<Await>& missing);
@@ -202,7 +220,7 @@ class BucketEngine {
   const Topology& topology_;
   Mixer& mixer_;
   const MixerTraits traits_;
-  const bool in_place_;
+  const bool in_place_;  // for all hops
   Transport& transport_;
   Stream& stream_;
   std::shared_ptr<ScratchPool> scratch_;
@@ -217,10 +235,12 @@ class BucketEngine {
   Round next_round_ = 0;
   std::size_t skips_ = 0;  // consecutive skipped exchanges
   std::map<Round, OpenRound> open_;
-  std::vector<std::size_t> slots_;    // free values of RoundInfo::slot
-  std::vector<Exchange> replies_;     // unsent replies to asynchronous requests
-  std::optional<Error> failed_;       // returned by every later advance()
-  std::vector<Inbox::Key> consumed_;  // payloads that enqueued kernels may still be reading
+  std::vector<std::size_t> slots_;  // free values of RoundInfo::slot
+  std::vector<Exchange> replies_;   // unsent replies to asynchronous requests
+  std::optional<Error> failed_;     // returned by every later advance()
+  std::deque<Consumed> consumed_;
+  Stream::Mark unreached_ = kNoMark;  // the first mark that the last advance() had to wait for
+  Buffer<double> norms_;              // RoundInfo::squared_norm of each chunk
   Inbox inbox_;
   std::set<Inbox::Key> missing_;    // late payloads of rounds that have already closed
   std::optional<Round> requested_;  // the latest round that a peer has requested

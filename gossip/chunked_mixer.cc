@@ -45,8 +45,8 @@ class ChunkedMixer final : public Mixer {
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     return mixers_[info.chunk]->result(stream, renumbered(info), add);
   }
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
     return mixers_[info.chunk]->mix(stream, renumbered(info), arrivals, vector);
   }
 

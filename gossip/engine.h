@@ -18,6 +18,13 @@
 // fixed order, oldest round first, and at most EngineSetup::max_active_chunks are in flight, so transport
 // buffers and temporaries do not grow with the vector. A chunk is mixed either completely or not at all.
 //
+// Hops. A round consists of MixerTraits::hops exchanges. The first EngineSetup::blocking_hops of them mix the
+// trainer's vector in place. The others start from a snapshot of the result, while training continues.
+//
+// Devices. The engine polls a GPU for encoded payloads and for free receive buffers, and waits for it once
+// per round to read the norms. Mixers that make only deferred codec calls (kernels/compressor.h) add no
+// waits.
+//
 // Segments. A vector that is not one fp32 array is converted chunk by chunk. This requires mixers whose
 // begin() only records the snapshot and can be repeated, or asynchronous ones. 16-bit weights are rounded
 // stochastically.
@@ -67,6 +74,9 @@ struct EngineSetup {
   // The trainer does not access the vector between publish() and apply(). Unless rounds overlap or are
   // asynchronous, step() then mixes the vector in place, without a snapshot.
   bool trainer_waits = false;
+  // Otherwise, the trainer waits only for this many hops; see mixes_in_place(). Requires a mixer with more
+  // hops and rounds that do not overlap each other.
+  std::uint32_t blocking_hops = 0;
   std::size_t max_active_chunks = std::numeric_limits<std::size_t>::max();  // over all buckets and rounds
   // Round r exchanges only the chunks that start in part r % fragments of their bucket, on the graph of round
   // r / fragments. Values above 1 require synchronous rounds that do not overlap each other.
@@ -161,6 +171,9 @@ class Engine {
   std::size_t open_rounds() const;
   std::size_t open_rounds(std::size_t bucket) const;
 
+  // Whether an open round still reads and writes the published vector.
+  bool mixes_in_place() const;
+
   // Whether a closed round is waiting for apply().
   bool correction_ready() const;
   // Applies all pending corrections: vector = a * vector + add. If the engine mixes in place, this only
@@ -205,6 +218,9 @@ class Engine {
 
   // The time at which step() must be called even if nothing arrives.
   Time next_deadline() const;
+
+  // Whether step() should be called again soon, because it is waiting for a GPU, which signals no descriptor.
+  bool waits_for_device() const;
 
   // Whether all outgoing payloads have been delivered.
   bool drained() const;

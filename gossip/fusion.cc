@@ -155,6 +155,7 @@ class FusedMixer final : public Mixer {
       GOSSAMER_CHECK(one && (&bucket == &buckets_.front() || one->a == all.a),
                      "fused buckets must use the same algorithm");
       all.a = one->a;
+      all.norm_accumulated = one->norm_accumulated;
       if (all.squared_norm && one->squared_norm)
         *all.squared_norm += *one->squared_norm;
       else

@@ -8,6 +8,8 @@
 //   arrived(info, arrivals)      -> Plan for the next phase; the round ends if it awaits nothing
 //   result(info, add)            -> Affine: model = a * model + add
 //
+// If some hops of a round block and the others are delayed, each part has its own begin() and result().
+//
 // All payloads of a phase are encoded before arrived() is called. Arrivals are passed together, sorted by
 // sender, so floating-point sums are reproducible.
 //
@@ -54,7 +56,11 @@ struct RoundInfo {
   std::size_t slot = 0;                            // unique among open rounds; less than max_open_rounds
   std::uint32_t view = 0;                          // number of the view that the round belongs to
   std::uint32_t chunk = 0;                         // index into Mixer::chunks()
-  std::span<const Neighbourhood> later_hops = {};  // the edges of the hops after the first
+  std::span<const Neighbourhood> later_hops = {};  // the edges of the hops that follow `edges`
+  Phase first_hop = 0;                             // the position of `edges` among the hops of the round
+  // In the stream's memory, or null. Adding squared norms to it (kernels/vector.h) avoids waiting for a
+  // device.
+  double* squared_norm = nullptr;
 };
 
 // A payload that is encoded once and sent to every peer in `to`.
@@ -89,6 +95,7 @@ struct Encoded {
 struct Affine {
   double a = 1;
   std::optional<double> squared_norm = {};  // of `add`, if the mixer has computed it
+  bool norm_accumulated = false;  // the mixer has added that norm to RoundInfo::squared_norm instead
 };
 
 enum class Exchanges : std::uint8_t { model, gradient };
@@ -155,9 +162,10 @@ class Mixer {
   virtual std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) = 0;
 
   // Optional fusion of arrived() and result(), used if the snapshot is the trainer's vector. Adds the
-  // correction to `vector` and returns its squared 2-norm. After an error `vector` is undefined.
-  virtual Result<double> mix(Stream&, const RoundInfo&, std::span<const Arrival> /*arrivals*/,
-                             std::span<float> /*vector*/) {
+  // correction of this phase to `vector`, and its squared 2-norm to info.squared_norm. The round ends with an
+  // empty plan. After an error `vector` is undefined.
+  virtual Result<Plan> mix(Stream&, const RoundInfo&, std::span<const Arrival> /*arrivals*/,
+                           std::span<float> /*vector*/) {
     return fail(Errc::internal, "this algorithm does not mix in place");
   }
 

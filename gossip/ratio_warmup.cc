@@ -55,8 +55,8 @@ class WarmupMixer final : public Mixer {
     return inner_->result(stream, info, add);
   }
 
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
     codec_.enter(info.round);
     return inner_->mix(stream, info, arrivals, vector);
   }

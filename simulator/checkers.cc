@@ -124,7 +124,7 @@ void Checkers::delivered(PeerId to, const Arrival& arrival) {
 }
 
 void Checkers::corrected(PeerId peer, Round round, double a, std::span<const float> snapshot,
-                         std::span<const float> add, std::optional<PeerId> partner) {
+                         std::span<const float> add, std::optional<PeerId> partner, Phase hop) {
   progressed(peer);
   if (setup_.traits.exchanges == Exchanges::model && a == 1 && ledgers_[peer].kept) {
     Ledger& ledger = ledgers_[peer];
@@ -141,12 +141,12 @@ void Checkers::corrected(PeerId peer, Round round, double a, std::span<const flo
     const Process other{*partner, view.incarnations[*partner]};
     return this->add(pairs_[{std::min(one, other), std::max(one, other)}], a, snapshot, add);
   }
-  Sum& sum = rounds_[{view.number, round}];
+  Sum& sum = rounds_[{view.number, round, hop}];
   this->add(sum, a, snapshot, add);
   sum.members = view.incarnations;
   if (++sum.peers < view.members()) return;
   check_sum(sum, 0, round);
-  rounds_.erase({view.number, round});
+  rounds_.erase({view.number, round, hop});
 }
 
 void Checkers::add(Sum& sum, double a, std::span<const float> snapshot, std::span<const float> add) const {
@@ -364,7 +364,8 @@ class WatchedMixer final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    checkers_.begun(self_, info.round, info.edges);
+    if (info.first_hop == 0) checkers_.begun(self_, info.round, info.edges);
+    hop_ = info.first_hop;
     if (!asynchronous_) snapshots_[info.round] = snapshot;
     live_ = snapshot;
     Plan plan = inner_->begin(stream, info, snapshot);
@@ -403,24 +404,25 @@ class WatchedMixer final : public Mixer {
     if (!affine) return affine;
     const auto found = snapshots_.find(info.round);
     checkers_.corrected(self_, info.round, affine->a, found == snapshots_.end() ? live_ : found->second, add,
-                        partner_);
+                        partner_, info.first_hop);
     if (found != snapshots_.end()) snapshots_.erase(found);
     return affine;
   }
 
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
     take(info.round, arrivals);
     const std::vector<float> before(vector.begin(), vector.end());
-    auto moved = inner_->mix(stream, info, arrivals, vector);
-    if (!moved) return moved;
+    auto plan = inner_->mix(stream, info, arrivals, vector);
+    if (!plan) return plan;
     std::vector<float> correction(vector.size());
     for (std::size_t i = 0; i < vector.size(); ++i) correction[i] = vector[i] - before[i];
     checkers_.corrected(self_, info.round, 1, before, correction,
-                        arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt);
+                        arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt, hop_++);
     snapshots_.erase(info.round);
-    awaits_.erase(info.round);
-    return moved;
+    awaits_[info.round] = plan->await;
+    if (plan->await.empty()) awaits_.erase(info.round);
+    return plan;
   }
 
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
@@ -459,6 +461,7 @@ class WatchedMixer final : public Mixer {
   std::map<Round, std::vector<Await>> awaits_;         // expected in the current phase
   std::span<const float> live_;
   std::optional<PeerId> partner_;  // peer of the latest payload
+  Phase hop_ = 0;                  // of the next mix()
   bool view_is_new_ = false;
 };
 

@@ -29,6 +29,7 @@
 #include <set>
 #include <span>
 #include <string>
+#include <tuple>
 #include <vector>
 
 #include "gossip/algorithms.h"
@@ -76,7 +77,8 @@ class Checkers {
   void skipped_payloads(PeerId to, Round round, std::size_t arrived, std::span<const Await> missing);
   void corrected(PeerId peer, Round round, double a, std::span<const float> snapshot,
                  std::span<const float> add,
-                 std::optional<PeerId> partner = std::nullopt);  // async only
+                 std::optional<PeerId> partner = std::nullopt,  // async only
+                 Phase hop = 0);                                // the first hop that the correction covers
   void own_replica(PeerId from, PeerId to, Round round, Phase phase, std::uint64_t hash);
   void their_replica(PeerId at, PeerId of, Round round, Phase phase, std::uint64_t hash);
   void stepped(PeerId peer, std::span<const float> before, std::span<const float> after);
@@ -149,13 +151,13 @@ class Checkers {
   std::map<std::string, int, std::less<>> reported_;
   std::uint64_t found_ = 0;
 
-  std::vector<Round> begun_;                               // rounds started per peer
-  std::map<Key, std::vector<std::uint64_t>> payloads_;     // hashes of undelivered payloads
-  std::set<Key> unwanted_;                                 // dropped by the receiver before being encoded
-  std::map<Key, std::uint64_t> replicas_;                  // hashes at the owner, not yet compared
-  std::map<std::pair<std::uint32_t, Round>, Sum> rounds_;  // keyed by view number and round
-  std::map<std::pair<Process, Process>, Sum> pairs_;       // async: corrections per pair
-  Sum whole_;                                              // asynchronous corrections that belong to no pair
+  std::vector<Round> begun_;                            // rounds started per peer
+  std::map<Key, std::vector<std::uint64_t>> payloads_;  // hashes of undelivered payloads
+  std::set<Key> unwanted_;                              // dropped by the receiver before being encoded
+  std::map<Key, std::uint64_t> replicas_;               // hashes at the owner, not yet compared
+  std::map<std::tuple<std::uint32_t, Round, Phase>, Sum> rounds_;  // keyed by view number, round and hop
+  std::map<std::pair<Process, Process>, Sum> pairs_;               // async: corrections per pair
+  Sum whole_;  // asynchronous corrections that belong to no pair
   std::uint64_t sums_checked_ = 0;
   Sum mass_;
   double weight_ = 0;

@@ -50,13 +50,16 @@ class AdPsgd final : public Mixer {
     return plan;
   }
 
-  Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
+  Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
     Scratch decoded = setup_.scratch();
-    if (what.kind == kRequest) return encode_vector(stream, setup_, snapshot_, 0, out, sent_.span());
+    // A reply has the round of its request, so both models get the same dither.
+    const std::uint64_t dither =
+        mix_seed(mix_seed(setup_.seed, info.round), what.kind == kRequest ? info.self : what.to.front());
+    if (what.kind == kRequest) return encode_vector(stream, setup_, snapshot_, dither, out, sent_.span());
     const auto asked = requests_.find(what.to.front());
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, snapshot_, 0, out, decoded.span()));
+                        encode_vector(stream, setup_, snapshot_, dither, out, decoded.span()));
     move(stream, what.kind, asked->second.span(), decoded.span());
     requests_.erase(asked);
     return encoded;
@@ -118,9 +121,10 @@ Algorithm ad_psgd_algorithm() {
           .source = "Lian et al., ICML 2018, arXiv 1710.06952",
           .keeps_mean = true,
           .asynchronous = true,
+          .codecs = kModelCodecs,
           .elastic = true,
           .tuned = Preset{.family = "one-peer-exponential",
-                          .compression = {.codec = CodecId::fp16},
+                          .compression = {.codec = CodecId::dither8},
                           .exact_steps = kTunedExactSteps},
           .make = make_ad_psgd};
 }

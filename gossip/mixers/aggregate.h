@@ -29,28 +29,34 @@ class Aggregate {
   // round.
   Result<std::size_t> encode(Stream& stream, const RoundInfo& info, std::span<const float> x,
                              std::span<std::byte> out, std::uint32_t payload = 0) {
-    GOSSAMER_TRY_ASSIGN(const std::size_t used,
-                        setup_.compressor->encode_difference(stream, x, own_.span(), *setup_.layout,
-                                                             codec_seed(setup_, info, payload), out));
     double leaving = 0;
     for (const Edge& edge : info.edges->out) leaving += edge.weight;
-    GOSSAMER_TRY(add(stream, -leaving, out.first(used)));
-    return used;
+    const EncodeInput input{.source = EncodeOf::difference,
+                            .x = x,
+                            .memory = own_.span(),
+                            .wide = sum_.span(),
+                            .wide_weight = -leaving,
+                            .deferred = true};
+    return setup_.compressor->encode_from(stream, input, *setup_.layout, codec_seed(setup_, info, payload),
+                                          out);
   }
 
   // Applies a neighbour's difference: h_j += q.
   Result<> add(Stream& stream, double weight, std::span<const std::byte> q) {
-    const WeightedPayload one{q};
-    return setup_.compressor->decode(stream, {&one, 1}, *setup_.layout,
-                                     {.target = DecodeTo::wide, .wide = sum_.span(), .wide_weight = weight});
+    const MixedPayload one{q, weight};
+    return setup_.compressor->mix(stream, {&one, 1}, *setup_.layout, {.wide = sum_.span()});
   }
 
-  // Applies one difference per arrival and returns an empty plan.
-  Result<Plan> add(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
+  // Applies one difference per arrival and returns an empty plan. `into` may use r in the same pass.
+  Result<Plan> add(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   MixInto into = {}) {
+    std::vector<MixedPayload> payloads;
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
-      GOSSAMER_TRY(add(stream, weight_from(*info.edges, arrival.from), arrival.bytes.range()));
+      payloads.push_back({arrival.bytes.range(), weight_from(*info.edges, arrival.from)});
     }
+    into.wide = sum_.span();
+    GOSSAMER_TRY(setup_.compressor->mix(stream, payloads, *setup_.layout, into));
     return Plan{};
   }
 

@@ -102,6 +102,7 @@ class ChocoPerEdge final : public Choco {
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
+    paired_.clear();
     Plan plan;
     for (const Edge& edge : info.edges->out)
       plan.send.push_back({.id = edge.peer, .phase = 0, .kind = kind(), .to = {edge.peer}});
@@ -114,9 +115,10 @@ class ChocoPerEdge final : public Choco {
     const ReplicaStore::Key key{what.to.front(), Replica::own};
     Scratch scratch = setup_.scratch();
     GOSSAMER_TRY_ASSIGN(const std::span<float> own, replicas_.checkout(key, scratch));
+    const EncodeInput input{.source = EncodeOf::difference, .x = snapshot_, .memory = own, .deferred = true};
     GOSSAMER_TRY_ASSIGN(std::size_t used,
-                        setup_.compressor->encode_difference(stream, snapshot_, own, *setup_.layout,
-                                                             codec_seed(setup_, info, what.id), out));
+                        setup_.compressor->encode_from(stream, input, *setup_.layout,
+                                                       codec_seed(setup_, info, what.id), out));
     GOSSAMER_TRY(replicas_.commit(key, own));
     if (what.kind & kHashed) {
       put_number(stream, hash_of(replicas_.storage(key)), out.subspan(used));
@@ -134,16 +136,22 @@ class ChocoPerEdge final : public Choco {
       const Edge edge{arrival.from, weight_from(*info.edges, arrival.from)};
       const WeightedPayload payload{q, gamma() * static_cast<float>(edge.weight)};
       std::span<float> own;
-      if (mirrored(edge, info.edges->out)) {
-        GOSSAMER_TRY_ASSIGN(own, replicas_.checkout({arrival.from, Replica::own}, own_scratch));
+      if (const Edge* const out = counterpart(edge, *info.edges)) {
+        paired_.push_back(out->peer);
+        GOSSAMER_TRY_ASSIGN(own, replicas_.checkout({out->peer, Replica::own}, own_scratch));
       }
       // theirs += q; sum += weight (theirs - own). One pass suffices unless `theirs` is rounded in between.
       if (!own.empty() && !replicas_.rounds()) {
-        GOSSAMER_TRY(setup_.compressor->decode(
-            stream, {&payload, 1}, *setup_.layout,
-            {.target = DecodeTo::replica, .out = theirs, .local = own, .sum = sum(stream)}));
+        GOSSAMER_TRY(setup_.compressor->decode(stream, {&payload, 1}, *setup_.layout,
+                                               {.target = DecodeTo::replica,
+                                                .out = theirs,
+                                                .local = own,
+                                                .sum = sum(stream),
+                                                .deferred = true}));
       } else {
-        GOSSAMER_TRY(setup_.compressor->add_decoded(stream, q, *setup_.layout, 1, theirs));
+        const WeightedPayload difference{q};
+        GOSSAMER_TRY(setup_.compressor->decode(stream, {&difference, 1}, *setup_.layout,
+                                               {.out = theirs, .deferred = true}));
         GOSSAMER_TRY(replicas_.commit(key, theirs));
         if (own.empty())
           axpy(stream, payload.weight, theirs, sum(stream));
@@ -158,14 +166,14 @@ class ChocoPerEdge final : public Choco {
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     Scratch scratch = setup_.scratch();
     for (const Edge& edge : info.edges->out) {
-      if (mirrored(edge, info.edges->in)) continue;
+      if (mirrored(edge, info.edges->in) || is_paired(edge)) continue;
       // encode() has just validated this replica, so only a device error can occur, which the stream reports.
       if (const auto own = replicas_.checkout({edge.peer, Replica::own}, scratch))
         axpy(stream, -gamma() * static_cast<float>(edge.weight), *own, sum(stream));
     }
-    const Affine correction = additive_correction(stream, sum(stream), add);
+    copy(stream, sum(stream), add);
     sum_.release();
-    return correction;
+    return Affine{};
   }
 
   void view(const View& view, const Topology&, std::span<const PeerId> changed) override {
@@ -188,6 +196,18 @@ class ChocoPerEdge final : public Choco {
     return std::find(others.begin(), others.end(), edge) != others.end();
   }
 
+  bool is_paired(const Edge& out) const { return std::ranges::count(paired_, out.peer) > 0; }
+
+  // The outgoing edge whose replica is subtracted in the same pass as that of `in`: its reverse, or else an
+  // unused directed edge with the same weight.
+  const Edge* counterpart(const Edge& in, const Neighbourhood& edges) const {
+    const bool has_reverse = mirrored(in, edges.out);
+    const auto found = std::ranges::find_if(edges.out, [&](const Edge& out) {
+      return has_reverse ? out == in : out.weight == in.weight && !mirrored(out, edges.in) && !is_paired(out);
+    });
+    return found == edges.out.end() ? nullptr : &*found;
+  }
+
   std::span<float> sum(Stream& stream) {
     if (!sum_.acquired()) clear(stream, sum_.span());
     return sum_.span();
@@ -195,6 +215,7 @@ class ChocoPerEdge final : public Choco {
 
   ReplicaStore replicas_;
   Scratch sum_;
+  std::vector<PeerId> paired_;  // the receivers whose replicas arrived() has subtracted in this round
 };
 
 class ChocoAggregate final : public Choco {
@@ -218,30 +239,18 @@ class ChocoAggregate final : public Choco {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY_ASSIGN(const auto bytes, codec_bytes(arrival));
-      GOSSAMER_TRY(models_.add(stream, weight_from(*info.edges, arrival.from), bytes));
-    }
-    return Plan{};
+    return models_.add(stream, info, arrivals);
   }
 
-  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return Affine{.squared_norm = narrow(stream, step_size_, models_.sum(), add)};
+  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
+    add_correction(stream, {.wide = models_.sum(), .step = step_size_}, {}, add, info.squared_norm);
+    return Affine{.norm_accumulated = true};
   }
 
-  // Works in blocks, because codecs such as top-k do not allow the vector to be split into chunks.
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
-    constexpr std::size_t kBlock = ScratchPool::kBlockSize;
-    GOSSAMER_TRY(arrived(stream, info, arrivals));
-    double norm = 0;
-    for (std::size_t at = 0; at < vector.size(); at += kBlock) {
-      const std::size_t count = std::min(kBlock, vector.size() - at);
-      Scratch correction(setup_.pool, setup_.stream, count);
-      norm += narrow(stream, step_size_, models_.sum().subspan(at, count), correction.span());
-      axpy(stream, 1, correction.span(), vector.subspan(at, count));
-    }
-    return norm;
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    return models_.add(stream, info, arrivals,
+                       {.step = step_size_, .x = vector, .out = vector, .squared_norm = info.squared_norm});
   }
 
   void save(Writer& writer) const override { models_.save(writer); }

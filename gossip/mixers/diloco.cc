@@ -157,18 +157,20 @@ class GossipDiloco final : public Diloco {
   std::unique_ptr<Mixer> gossip_;
 };
 
-// Whole models cannot be quantized to a few bits, so lossy codecs need CHOCO-SGD's replicas.
+// Whole models cannot be quantized to a few bits, so most lossy codecs need CHOCO-SGD's replicas.
+bool needs_replicas(CodecId codec) { return is_lossy(codec) && std::ranges::count(kModelCodecs, codec) == 0; }
+
 Algorithm diloco_gossip(const MixerSetup& setup) {
-  return is_lossy(setup.compressor->codec()) ? choco_algorithm() : dpsgd_algorithm();
+  return needs_replicas(setup.compressor->codec()) ? choco_algorithm() : dpsgd_algorithm();
 }
 
 bool diloco_uses_choco(const MixerSetup& setup) {
-  return is_lossy(setup.compression.codec) && !is_complete(*setup.topology);
+  return needs_replicas(setup.compression.codec) && !is_complete(*setup.topology);
 }
 
 constexpr AlgorithmOption for_diloco_gossip(AlgorithmOption option) {
   option.applies = diloco_uses_choco;
-  option.applies_to = "a lossy codec on a graph that is not complete";
+  option.applies_to = "fp8, int8 or int4 on a graph that is not complete";
   return option;
 }
 
@@ -199,7 +201,7 @@ Result<std::unique_ptr<Mixer>> make_diloco(const MixerSetup& setup) {
 }  // namespace
 
 Algorithm diloco_algorithm() {
-  static constexpr CodecId kCodecs[] = {CodecId::fp8, CodecId::int8, CodecId::int4};
+  static constexpr CodecId kCodecs[] = {CodecId::fp8, CodecId::int8, CodecId::int4, CodecId::dither8};
   return {
       .name = "diloco",
       .summary = "Peers take many local steps, and an outer optimizer applies their quantized mean update.",

@@ -6,8 +6,10 @@
 // With symmetric weights the corrections sum to zero over all peers, which preserves the mean.
 // Weights that are only row stochastic still lead to consensus, but on a weighted mean.
 //
-// With a rounding codec (fp16, bf16) the difference is taken between the rounded models of both ends,
-// Q(x_j) - Q(x_i), which preserves the mean where Q(x_j) - x_i would not.
+// With a rounding codec the difference is taken between the rounded models of both ends, Q(x_j) - Q(x_i),
+// which preserves the mean where Q(x_j) - x_i would not. With dither8, all peers use the same random numbers
+// in a hop. Equal weights then round equally, and the expected correction is that of exact mixing, even if
+// the models differ by less than one level.
 //
 // With `mixing.hops`, a round repeats the update on consecutive graphs of the schedule, one phase per hop.
 //
@@ -19,6 +21,7 @@
 #include <cmath>
 #include <numbers>
 
+#include "base/random.h"
 #include "gossip/algorithms.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
@@ -41,124 +44,109 @@ class Dpsgd final : public Mixer {
   explicit Dpsgd(const MixerSetup& setup)
       : setup_(setup),
         damping_(std::sin(std::numbers::pi / (4 * static_cast<double>(setup.max_open_rounds) - 2))) {
-    for (std::size_t slot = 0; slot < setup.max_open_rounds; ++slot) rounds_.emplace_back(setup_);
+    for (std::size_t slot = 0; slot < setup.max_open_rounds; ++slot)
+      rounds_.push_back(
+          {.own = {setup.pool, setup.stream, payload_capacity() / sizeof(float)}, .mixed = setup.scratch()});
   }
 
   std::string_view name() const override { return "d-psgd"; }
-  MixerTraits traits() const override {
-    return {.mixes_in_one_pass = setup_.compressor->codec() == CodecId::none};
-  }
+  MixerTraits traits() const override { return {.mixes_in_one_pass = true, .hops = hops_}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
-    return rounds_[info.slot].begin(info, snapshot);
+    OpenRound& round = rounds_[info.slot];
+    round.snapshot = round.model = snapshot;
+    round.hop = 0;
+    return plan(info);
   }
 
-  Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
+  Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    return rounds_[info.slot].encode(stream, out);
+    OpenRound& round = rounds_[info.slot];
+    const Compressor& codec = *setup_.compressor;
+    const std::uint64_t dither = mix_seed(mix_seed(setup_.seed, info.round), what.phase);
+    GOSSAMER_TRY_ASSIGN(
+        const std::size_t used,
+        codec.encode_from(stream, {.x = round.model, .deferred = true}, *setup_.layout, dither, out));
+    if (codec.codec() != CodecId::none)
+      copy(stream, {reinterpret_cast<const float*>(out.data()), used / sizeof(float)}, round.own.span());
+    return Encoded{used, codec.codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return rounds_[info.slot].add(stream, info, arrivals, damping_);
+    OpenRound& round = rounds_[info.slot];
+    const bool is_last = round.hop == info.later_hops.size();
+    return mix_hop(stream, info, arrivals, is_last ? round.snapshot : std::span<const float>(),
+                   round.mixed.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    const Affine correction = additive_correction(stream, rounds_[info.slot].sum(stream), add);
-    rounds_[info.slot].release();
-    return correction;
+    OpenRound& round = rounds_[info.slot];
+    if (round.mixed.acquired())
+      copy(stream, round.mixed.span(), add);
+    else
+      clear(stream, add);
+    round.own.release();
+    round.mixed.release();
+    return Affine{.norm_accumulated = true};
   }
 
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
-    auto edge = info.edges->in.begin();
-    std::vector<WeightedVector> models;
-    for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
-      if (arrival.bytes.size() != vector.size_bytes())
-        return fail(Errc::corrupt, fmt::format("peer {} sent {} bytes, expected {} floats", arrival.from,
-                                               arrival.bytes.size(), vector.size()));
-      while (edge->peer != arrival.from) ++edge;
-      models.push_back({static_cast<float>(damping_ * edge->weight),
-                        {reinterpret_cast<const float*>(arrival.bytes.address()), vector.size()}});
-    }
-    if (const auto moved = gossamer::mix(stream, models, vector, vector)) return *moved;
-    for (std::size_t i = 0; i < models.size(); ++i)
-      if (!all_finite(stream, models[i].x))
-        return fail(Errc::corrupt,
-                    fmt::format("peer {} sent a value that is NaN or infinite", arrivals[i].from));
-    return fail(Errc::diverged, "the difference to a neighbour's model overflows fp32");
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    return mix_hop(stream, info, arrivals, {}, vector);
   }
 
  private:
-  MixerSetup setup_;
-  double damping_;                    // 1 unless rounds overlap
-  std::vector<NeighbourSum> rounds_;  // by RoundInfo::slot
-};
+  struct OpenRound {
+    Scratch own;    // a copy of the payload that this peer has sent in the current hop
+    Scratch mixed;  // unless mixing in place: the model between hops, and finally the correction
+    std::span<const float> snapshot = {}, model = {};
+    std::size_t hop = 0;  // counted from RoundInfo::first_hop
+  };
 
-class MultiHopDpsgd final : public Mixer {
- public:
-  explicit MultiHopDpsgd(const MixerSetup& setup) : setup_(setup) {}
-
-  std::string_view name() const override { return "d-psgd"; }
-  MixerTraits traits() const override { return {.hops = hops_}; }
-  std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
-
-  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
-    snapshot_ = snapshot;
-    hop_ = 0;
-    return begin_hop(info, snapshot);
+  const Neighbourhood& edges(const RoundInfo& info) const {
+    const std::size_t hop = rounds_[info.slot].hop;
+    return hop == 0 ? *info.edges : info.later_hops[hop - 1];
   }
 
-  Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
-                         std::span<std::byte> out) override {
-    return neighbours_.encode(stream, out);
-  }
-
-  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    if (!arrivals.empty()) GOSSAMER_TRY(neighbours_.add(stream, current_hop(info), arrivals));
-    if (++hop_ == hops_) return Plan{};  // result() adds the last correction, which saves a pass
-    const std::span<const float> model = hop_ == 1 ? snapshot_ : std::span<const float>(mixed_.span());
-    const WeightedVector terms[] = {{1, model}, {1, neighbours_.sum(stream)}};
-    weighted_sum(stream, terms, mixed_.span());
-    neighbours_.release();
-    return begin_hop(info, mixed_.span());
-  }
-
-  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    const WeightedVector terms[] = {{1, mixed_.span()}, {-1, snapshot_}, {1, neighbours_.sum(stream)}};
-    weighted_sum(stream, terms, add);
-    neighbours_.release();
-    mixed_.release();
-    return Affine{};
-  }
-
- private:
-  RoundInfo current_hop(RoundInfo info) const {
-    if (hop_ > 0) info.edges = &info.later_hops[hop_ - 1];
-    return info;
-  }
-
-  Plan begin_hop(const RoundInfo& info, std::span<const float> model) {
-    Plan plan = neighbours_.begin(current_hop(info), model);
-    for (Outgoing& outgoing : plan.send) outgoing.phase = hop_;
-    for (Await& await : plan.await) await.phase = hop_;
-    plan.continues = true;
+  Plan plan(const RoundInfo& info) const {
+    const auto phase = static_cast<Phase>(info.first_hop + rounds_[info.slot].hop);
+    Plan plan = exchange_with_neighbours(edges(info));
+    for (Outgoing& outgoing : plan.send) outgoing.phase = phase;
+    for (Await& await : plan.await) await.phase = phase;
+    plan.continues = hops_ > 1;
     return plan;
   }
 
-  MixerSetup setup_;
+  // out = (model - origin) + the correction of this hop. Returns the plan of the next hop.
+  Result<Plan> mix_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                       std::span<const float> origin, std::span<float> out) {
+    OpenRound& round = rounds_[info.slot];
+    std::vector<MixedPayload> payloads;
+    for (const Arrival& arrival : arrivals) {
+      GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
+      payloads.push_back({arrival.bytes.range(), damping_ * weight_from(edges(info), arrival.from)});
+    }
+    MixInto into{.x = round.model, .origin = origin, .out = out, .squared_norm = info.squared_norm};
+    if (round.own.acquired()) into.own = std::as_bytes(round.own.span());
+    if (const auto mixed = setup_.compressor->mix(stream, payloads, *setup_.layout, into); !mixed) {
+      for (const Arrival& arrival : arrivals)
+        if (const auto valid = decode_vector(stream, setup_, arrival, round.mixed.span()); !valid)
+          return fail(fmt::format("peer {} sent an invalid model", arrival.from), valid.error());
+      return Failure(mixed.error());
+    }
+    round.own.release();
+    round.model = out;
+    return round.hop++ == info.later_hops.size() ? Plan{} : plan(info);
+  }
+
+  const MixerSetup setup_;
   const std::uint32_t hops_ = hops_of(setup_);
-  NeighbourSum neighbours_{setup_};
-  Scratch mixed_ = setup_.scratch();  // the model after the completed hops
-  std::span<const float> snapshot_;
-  Phase hop_ = 0;
+  const double damping_;           // 1 unless rounds overlap
+  std::vector<OpenRound> rounds_;  // by RoundInfo::slot
 };
 
-Result<std::unique_ptr<Mixer>> make_dpsgd(const MixerSetup& setup) {
-  if (hops_of(setup) > 1) return std::make_unique<MultiHopDpsgd>(setup);
-  return std::make_unique<Dpsgd>(setup);
-}
+Result<std::unique_ptr<Mixer>> make_dpsgd(const MixerSetup& setup) { return std::make_unique<Dpsgd>(setup); }
 
 }  // namespace
 
@@ -170,12 +158,13 @@ Algorithm dpsgd_algorithm() {
           .keeps_mean = true,
           .rounds_overlap = true,
           .drops_late = true,
+          .codecs = kModelCodecs,
           .elastic = true,
           .memory_bound = true,
           .options = {&kHops, 1},
           // This is `algorithm: auto`.
           .tuned = Preset{.family = "one-peer-exponential",
-                          .compression = {.codec = CodecId::fp16},
+                          .compression = {.codec = CodecId::dither8},
                           .exact_steps = kTunedExactSteps,
                           .adapts_to_peers = true},
           .traffic = [](const MixerSetup& setup) { return TrafficPlan{.hops = hops_of(setup)}; },

@@ -13,6 +13,9 @@
 
 namespace gossamer {
 
+// The lossy codecs that can carry whole models if both ends of an edge use the same seed.
+inline constexpr CodecId kModelCodecs[] = {CodecId::dither8};
+
 // The plan of a round with one phase: one payload to all out-neighbours, one from each in-neighbour.
 Plan exchange_with_neighbours(const Neighbourhood& edges);
 

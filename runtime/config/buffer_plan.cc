@@ -220,7 +220,9 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   // These algorithms keep their temporaries in their state.
   if (algorithm->needs_full_vector || algorithm->needs_full_tensors) return {};
   const bool is_split = chunk_count_ > chunks_.size();
-  if (mixes_in_one_pass(**codec)) return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
+  const bool keeps_own_payload = !algorithm->lossy_codecs && options_.compression.codec != CodecId::none;
+  if (mixes_in_one_pass(**codec) && !keeps_own_payload)
+    return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
 
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));

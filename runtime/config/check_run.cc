@@ -151,6 +151,20 @@ Result<> check_mixing(const ExchangeOptions& run, const MixerTraits& traits) {
     return fail(Errc::invalid_argument,
                 "mixing.hops requires synchronous rounds without backup workers or bucket_mib: auto; set "
                 "mixing.hops: 1");
+  if (const std::uint32_t blocking = run.mixing.blocking_hops; blocking > 0) {
+    if (run.overlap != Overlap::delayed || blocking >= traits.hops)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format(
+              "mixing.blocking_hops: {} requires overlap: delayed and more than {} mixing.hops; to wait "
+              "for all hops, use overlap: none",
+              blocking, blocking));
+    if (!supports_blocking_hops(run))
+      return fail(
+          Errc::invalid_argument,
+          "cannot use mixing.blocking_hops with outer, synchronization.average_every or mixing.order: "
+          "combine-then-adapt, which apply to whole rounds; remove it");
+  }
   if (run.mixing.optimizer_state_every == 0) return {};
   if (traits.exchanges == Exchanges::gradient)
     return fail(Errc::invalid_argument,

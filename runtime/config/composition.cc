@@ -31,6 +31,11 @@ bool supports_hops(const ExchangeOptions& options) {
          options.synchronization.backup_workers == 0 && options.bucket_mib != 0;
 }
 
+bool supports_blocking_hops(const ExchangeOptions& options) {
+  return !options.outer.active() && options.synchronization.average_every == 0 &&
+         options.mixing.order == MixingOrder::adapt_then_combine;
+}
+
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
   constexpr std::size_t kMaxBuckets = 32;      // a channel has at most 64 slots, and a bucket may need two
   constexpr std::size_t kMaxAutoBuckets = 64;  // before automatic merging

@@ -20,6 +20,8 @@ std::size_t max_lag(const ExchangeOptions& options);
 
 // Whether a round may have several hops.
 bool supports_hops(const ExchangeOptions& options);
+// Whether a round may have both blocking and delayed hops.
+bool supports_blocking_hops(const ExchangeOptions& options);
 
 // Splits the model into the buckets that are exchanged: several with `overlap: layerwise`, otherwise one.
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout);

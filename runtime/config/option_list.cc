@@ -302,6 +302,10 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add("mixing.weight_by_samples", flag(mixing.weight_by_samples),
               "weight each peer's gradient by its share of the samples", {with_dataset()});
   add_algorithm_options(run, options);
+  options.add("mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
+              "how many of `mixing.hops` a step waits for; the others overlap with the next step",
+              {when_algorithm([](const Algorithm& each) { return each.find_option("hops") != nullptr; }),
+               when("overlap", "delayed")});
 
   options.add("outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),
               "learning rate of the outer optimizer, applied to the model's change since the previous round. "

@@ -2,6 +2,9 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <limits>
+
 #include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/options.h"
@@ -11,8 +14,16 @@ namespace {
 
 constexpr std::size_t kPeers = 4;  // enough to demonstrate gossip, and small enough for a laptop
 
-// The loss of model quality from a single delayed hop per step grows with the number of peers.
-constexpr std::size_t kMaxOverlappedPeers = 4;
+// Delayed hops cost no time, but the loss of model quality from the delay grows with the number of peers.
+struct HopsUpTo {
+  std::size_t peers;
+  Hops hops;
+};
+constexpr HopsUpTo kHopsByPeers[] = {{1, {.total = 1, .blocking = 1}},
+                                     {2, {.total = 1, .blocking = 0}},
+                                     {8, {.total = 2, .blocking = 0}},
+                                     {32, {.total = 2, .blocking = 1}},
+                                     {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 2}}};
 
 std::string_view simplest_family(Shape shape) {
   return shape == Shape::tree ? "binary-tree" : shape == Shape::star ? "star" : "ring";
@@ -32,15 +43,13 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   options.outer = preset.outer;
 }
 
-std::uint32_t default_hops(const ExchangeOptions& options) {
-  return options.topology.peers > kMaxOverlappedPeers && supports_hops(options) ? 2 : 1;
-}
-
-bool overlaps_by_default(const ExchangeOptions& options) {
+Hops default_hops(const ExchangeOptions& options) {
+  Hops hops = std::ranges::lower_bound(kHopsByPeers, options.topology.peers, {}, &HopsUpTo::peers)->hops;
+  if (!supports_hops(options)) hops.total = 1;
   const SynchronizationOptions& schedule = options.synchronization;
-  return options.topology.peers > 1 && options.topology.peers <= kMaxOverlappedPeers &&
-         schedule.mode == Synchronization::sync && schedule.local_steps == 1 && schedule.average_every == 0 &&
-         !options.outer.active();
+  if (schedule.mode != Synchronization::sync || schedule.local_steps > 1 || !supports_blocking_hops(options))
+    hops.blocking = hops.total;
+  return hops;
 }
 
 std::optional<std::string> describe_default(const ExchangeOptions& options) {
@@ -57,10 +66,12 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
         options.outer.lr, options.outer.momentum, name(options.overlap));
   }
+  const std::uint32_t blocking = options.mixing.blocking_hops;
   return fmt::format(
-      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}, mixing.hops: {}, overlap: {})",
+      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}, mixing.hops: {}, overlap: {}{})",
       options.algorithm, options.topology.peers, options.synchronization.exact_steps, (*topology)->name(),
-      name(options.compression.codec), flow.hops, name(options.overlap));
+      name(options.compression.codec), flow.hops, name(options.overlap),
+      blocking > 0 ? fmt::format(", mixing.blocking_hops: {}", blocking) : "");
 }
 
 }  // namespace gossamer

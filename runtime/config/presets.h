@@ -15,9 +15,13 @@ struct ExchangeOptions;
 // that preset, and the other options are default-initialized.
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
 
-// The settings of `algorithm: auto` that depend on the number of peers and the other options.
-std::uint32_t default_hops(const ExchangeOptions& options);
-bool overlaps_by_default(const ExchangeOptions& options);
+// The hops of `algorithm: auto`, which depend on the number of peers and the other options but never on
+// timing.
+struct Hops {
+  std::uint32_t total = 1;
+  std::uint32_t blocking = 1;  // the others overlap with the next step
+};
+Hops default_hops(const ExchangeOptions& options);
 
 // Describes the settings in one line if the algorithm has its own outer optimizer, or if they come from a
 // tuned preset.

@@ -219,6 +219,18 @@ bool selects_tuned(const YamlMap& top) {
          });
 }
 
+// Fills in the hops and the overlap that the config leaves open. Returns whether it has enabled overlap.
+bool apply_default_hops(const YamlMap& top, RunConfig& run) {
+  const Hops hops = default_hops(run);
+  const AlgorithmSetting& total =
+      run.mixing.options.emplace("hops", static_cast<double>(hops.total)).first->second;
+  if (top.has("overlap") || top.map("mixing").has("blocking_hops")) return false;
+  if (hops.blocking >= std::min<double>(hops.total, std::get<double>(total))) return false;
+  run.overlap = Overlap::delayed;
+  run.mixing.blocking_hops = hops.blocking;
+  return true;
+}
+
 // Errors are recorded in `document`.
 RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides) {
   RunConfig run;
@@ -249,13 +261,10 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   std::set<std::string> unused;
   if (!algorithm.uses_graph) drop_unused_graph(top, run, unused);
   if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
+  if (is_default && top.map("mixing").has("blocking_hops")) run.overlap = Overlap::delayed;
   read_options(top, paths, options, unused);
-  if (is_default && !top.map("mixing").has("hops"))
-    run.mixing.options["hops"] = static_cast<double>(default_hops(run));
-  if (is_default && !top.has("overlap") && overlaps_by_default(run)) {
-    run.overlap = Overlap::delayed;
+  if (is_default && apply_default_hops(top, run))
     read_options(top, paths, options, unused);  // rejects the options that require `overlap: none`
-  }
   run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option_for("compression.bits", options));

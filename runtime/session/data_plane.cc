@@ -105,6 +105,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .backup_workers = exchange.synchronization.backup_workers,
                   .max_lag = max_lag(exchange),
                   .trainer_waits = mixers_->buffers().in_place(),
+                  .blocking_hops = exchange.mixing.blocking_hops,
                   .max_active_chunks = limits.active_chunks,
                   .fragments = exchange.synchronization.fragments,
                   .prioritize_first_buckets = exchange.priority_scheduling,

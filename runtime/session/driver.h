@@ -47,28 +47,29 @@ struct DriverSetup {
   int wake_fd = -1;         // readable while the control plane has events
   bool background = false;  // run the engine concurrently with the caller, even without a detached transfer
   Duration spin{};
-  // Optional. The background thread lets this stream become idle before it drives the engine.
+  // Optional. The background thread does not drive the engine while this stream waits for the caller's.
   DeviceStream* await_stream = nullptr;
 };
 
-// Converts to true if, since construction, a round or collective has completed or Engine::can_publish() has
-// changed.
+// Converts to true if, since construction, a round, its blocking hops or a collective has completed or
+// Engine::can_publish() has changed.
 class Progress {
  public:
   explicit Progress(const Engine& engine)
       : engine_(engine),
         open_(engine.open_rounds()),
         free_(engine.can_publish()),
-        in_collective_(engine.in_collective()) {}
+        in_collective_(engine.in_collective()),
+        in_place_(engine.mixes_in_place()) {}
   explicit operator bool() const {
     return engine_.open_rounds() < open_ || engine_.can_publish() != free_ ||
-           engine_.in_collective() != in_collective_;
+           engine_.in_collective() != in_collective_ || (in_place_ && !engine_.mixes_in_place());
   }
 
  private:
   const Engine& engine_;
   std::size_t open_;
-  bool free_, in_collective_;
+  bool free_, in_collective_, in_place_;
 };
 
 using MakeDriver = std::function<std::unique_ptr<Driver>(const DriverSetup&)>;

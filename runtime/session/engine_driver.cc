@@ -16,6 +16,8 @@ namespace gossamer {
 namespace {
 
 constexpr std::chrono::milliseconds kSleepMax(100);
+// A background thread that polled a GPU without pausing would keep the lock from the training thread.
+constexpr std::chrono::microseconds kDevicePoll(20);
 
 }  // namespace
 
@@ -68,11 +70,11 @@ Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
   }
   const Progress progress(engine_);
   GOSSAMER_TRY(engine_.step());
-  if (progress) return {};
+  if (progress || engine_.waits_for_device()) return {};
   if (spin_ > Duration::zero()) {
     const Time last = clock_.now() + kSleepMax;
     GOSSAMER_TRY(spin(progress, last));
-    if (progress || clock_.now() >= last) return {};
+    if (progress || engine_.waits_for_device() || clock_.now() >= last) return {};
   }
   if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
   return engine_.step();
@@ -118,7 +120,7 @@ Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard) {
     return progress(guard);
   }
   GOSSAMER_TRY(engine_.step());
-  if (!delivered && engine_.drained()) return {};
+  if ((!delivered && engine_.drained()) || engine_.waits_for_device()) return {};
   if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
   return engine_.step();
 }
@@ -139,12 +141,12 @@ void EngineDriver::sleep(Time deadline, int wake_fd) {
 void EngineDriver::run() {
   while (!stop_) {
     Time deadline;
-    bool armed = false;
+    bool armed = false, polls = false;
     {
       std::unique_lock guard(mutex_);
       // The stream may be waiting for a whole training step. Holding the lock for that long would block the
       // training thread until the GPU has no work left.
-      if (await_stream_ && !await_stream_->idle()) {
+      if (await_stream_ && await_stream_->waits_for_other()) {
         guard.unlock();
         await_stream_->wait_idle();
         continue;
@@ -156,11 +158,13 @@ void EngineDriver::run() {
       if (caller_waits_ && (!result || progress || !running_)) eventfd_write(wake_caller_fd_, 1);
       if (error_ || !running_) return;
       deadline = engine_.next_deadline();
+      polls = engine_.waits_for_device();
       // Arm under the lock, because the training thread also uses the fabric.
-      armed = fabric_.arm();
+      armed = !polls && fabric_.arm();
     }
     // The training thread handles the control plane.
     if (armed) sleep(deadline, -1);
+    if (polls) std::this_thread::sleep_for(kDevicePoll);
   }
 }
 

@@ -295,7 +295,8 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   std::unique_ptr<Stream> stream;
   Device device;
   if (options.device) {
-    GOSSAMER_TRY_ASSIGN(stream, make_cuda_stream(*options.device, {options.allocator}));
+    GOSSAMER_TRY_ASSIGN(
+        stream, make_cuda_stream(*options.device, {.allocator = options.allocator, .high_priority = true}));
     GOSSAMER_TRY_ASSIGN(device.memory, make_cuda_memory({.device = *options.device}));
   }
   FabricOptions fabric{.kind = backend_of(exchange.transport),

@@ -36,15 +36,20 @@ Result<> VectorExchange::publish(VectorView vector, double lr) {
   return wait_.progress(std::move(guard));
 }
 
-Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
+// Starts a round, and returns once it no longer accesses the vector. The caller may then free it.
+Result<> VectorExchange::start_round(VectorView vector, double lr) {
   auto status = publish(vector, lr);
-  if (status) status = wait_.for_rounds();
+  if (status) status = wait_.for_engine([this] { return !data_.engine().mixes_in_place(); });
   if (!status) {
-    // The caller may free the vector as soon as this call returns.
     const auto guard = data_.lock();
     data_.engine().cancel();
-    return status;
   }
+  return status;
+}
+
+Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
+  GOSSAMER_TRY(start_round(vector, lr));
+  GOSSAMER_TRY(wait_.for_rounds());
   apply(vector);
   outstanding_ = false;
   return {};
@@ -79,7 +84,7 @@ Result<> VectorExchange::wait_until_ready() {
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
   if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
-  GOSSAMER_TRY(publish(data_.model(), lr));
+  GOSSAMER_TRY(start_round(data_.model(), lr));
   return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();
 }
 

@@ -1,4 +1,5 @@
-// Exchanges the full vector once per round: blocking, delayed by one exchange, or free-running.
+// Exchanges the full vector once per round: blocking, wholly or partly delayed by one exchange, or
+// free-running.
 //
 // Methods that take no vector work on DataPlane::model().
 #pragma once
@@ -47,6 +48,7 @@ class VectorExchange {
  private:
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
   Result<> publish(VectorView vector, double lr);
+  Result<> start_round(VectorView vector, double lr);
 
   DataPlane& data_;
   WaitLoop& wait_;

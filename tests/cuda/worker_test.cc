@@ -105,8 +105,17 @@ Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outco
   // Asynchronous steps do not wait for exchanges, so the warm-up may not have included one yet.
   if (script->config.synchronization.mode == Synchronization::async)
     while (worker.session().stats().bytes_received < 3 * kModelBytes) GOSSAMER_TRY(trainer.train(1));
+  const auto wait_for_rounds = [&]() -> Result<> {
+    if (body || script->config.synchronization.mode != Synchronization::sync) return {};
+    return worker.session().wait([&] {
+      const SessionStats stats = worker.session().stats();
+      return stats.rounds == stats.next_round;
+    });
+  };
+  GOSSAMER_TRY(wait_for_rounds());
   outcome.before = counters();
   GOSSAMER_TRY(body ? body(trainer) : trainer.train(kSteps));
+  GOSSAMER_TRY(wait_for_rounds());
   outcome.after = counters();
   GOSSAMER_TRY(worker.finish(0.1));
   outcome.bytes_received = worker.session().stats().bytes_received;
@@ -178,7 +187,8 @@ TEST_P(DirectTraining, StaysOnGpu) {
 INSTANTIATE_TEST_SUITE_P(
     , DirectTraining,
     ::testing::Values(
-        Job{.name = "defaults", .overlapped = true, .peers = 3}, Job{.name = "defaults_two_hops", .peers = 5},
+        Job{.name = "defaults", .overlapped = true, .peers = 3},
+        Job{.name = "blocking_and_delayed_hops", .settings = {{"mixing.blocking_hops", "1"}}, .peers = 5},
         Job{"elastic", {{"membership.mode", "elastic"}}, true},
         Job{"streamed", {{"algorithm", "d-psgd"}, {"overlap", "delayed"}, {"buffer_mib", "1"}}, true},
         Job{"all_reduce", {{"algorithm", "all-reduce"}, {"overlap", "delayed"}}, true},
@@ -271,16 +281,37 @@ TEST(OverlappedStep, RoundDoesNotWaitForLocalSteps) {
   });
 }
 
-// Checks the table in docs/gpu.md.
-TEST(DirectBlockingStep, SynchronizesAsDocumented) {
-  for (const auto& [algorithm, limit] : {std::pair("d-psgd", 3u), {"choco-sgd", 7u}, {"all-reduce", 22u}}) {
-    const Job job{.settings = {{"algorithm", algorithm}}, .peers = 8};
-    // A phase that has to wait for credit synchronizes once more, so take the peer that waited least.
-    std::uint64_t fewest = ~std::uint64_t{0};
-    for (const Outcome& peer : run_job(job, "direct"))
-      fewest = std::min(fewest, peer.steady(&Counters::synchronizations));
-    RecordProperty(algorithm, static_cast<int>(fewest));
-    EXPECT_LE(fewest, limit * kSteps) << algorithm;
+// Checks the table in docs/gpu.md. The model has 128 chunks, like one of 125M parameters.
+TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
+  constexpr std::uint64_t kChunks = 128;
+  struct Case {
+    Job job;
+    std::uint64_t hops, launches_per_chunk;
+  };
+  const Case cases[] = {
+      {{.name = "delayed", .peers = 3}, 2, 5},
+      {{.name = "split", .settings = {{"mixing.blocking_hops", "1"}}, .peers = 3}, 2, 5},
+      {{.name = "blocking", .settings = {{"overlap", "none"}}, .peers = 5}, 2, 4},
+      {{.name = "d-psgd", .settings = {{"algorithm", "d-psgd"}}, .peers = 3}, 1, 2},
+      {{.name = "choco", .settings = {{"algorithm", "choco-sgd"}}, .peers = 3}, 1, 2},
+      {{.name = "choco per edge",
+        .settings = {{"algorithm", "choco-sgd"}, {"topology.family", "one-peer-exponential"}},
+        .peers = 3},
+       1,
+       3}};
+  for (auto [job, hops, launches_per_chunk] : cases) {
+    SCOPED_TRACE(job.name);
+    job.settings.emplace_back("buffer_mib", fmt::format("{}", 32. * kModelBytes / kChunks / (1 << 20)));
+    job.settings.emplace_back("transport.backend", "tcp");
+    const auto outcomes = run_job(job, "staged"), reference = run_job(job, "");
+    for (std::size_t rank = 0; rank < job.peers; ++rank) {
+      const Outcome& peer = outcomes[rank];
+      EXPECT_LE(peer.steady(&Counters::session_synchronizations), 4 * kSteps);
+      // The weight check adds one launch per tensor and step.
+      EXPECT_LE(peer.steady(&Counters::session_launches), (launches_per_chunk * kChunks + 1) * kSteps);
+      EXPECT_GE(peer.steady(&Counters::session_launches), 2 * hops * kChunks * kSteps);
+      EXPECT_EQ(peer.model_hash, reference[rank].model_hash);
+    }
   }
 }
 

@@ -14,7 +14,7 @@ namespace gossamer {
 namespace {
 
 std::unique_ptr<DeviceStream> make_fake_stream() {
-  return make_cuda_stream(0, {.driver = testing::fake_cuda::driver()}).value();
+  return make_cuda_stream(0, {.driver = testing::fake_cuda::driver(), .high_priority = true}).value();
 }
 
 using testing::PayloadMemory;
@@ -44,13 +44,17 @@ Layout matrices() {
 
 std::vector<Kind> kinds() {
   const CompressionOptions sign{.codec = CodecId::sign}, qsgd{.codec = CodecId::qsgd},
-      top_k{.codec = CodecId::top_k, .ratio = 0.05}, bf16{.codec = CodecId::bf16};
+      top_k{.codec = CodecId::top_k, .ratio = 0.05}, bf16{.codec = CodecId::bf16},
+      dither8{.codec = CodecId::dither8};
   return {
       {"d_psgd", "ring", {}},
       {"d_psgd_in_place", "ring", {.trainer_waits = true}},
       {"d_psgd_one_peer", "one-peer-hypercube", {}},
       {"d_psgd_stale", "ring", {.max_open_rounds = 2}},
       {"d_psgd_bf16", "ring", {.compression = bf16}},
+      {"d_psgd_dither8",
+       "one-peer-exponential",
+       {.layout = matrices(), .compression = dither8, .trainer_waits = true}},
       {"choco_top_k", "ring", {.algorithm = "choco-sgd", .compression = top_k}},
       {"choco_qsgd_one_peer", "one-peer-hypercube", {.algorithm = "choco-sgd", .compression = qsgd}},
       {"choco_sign", "ring", {.algorithm = "choco-sgd", .compression = sign}},

@@ -93,7 +93,8 @@ TEST(EngineInPlace, NanErrorNamesSender) {
   const auto stepped = group[0].engine->step();
   ASSERT_FALSE(stepped);
   EXPECT_EQ(stepped.error().code, Errc::corrupt);
-  EXPECT_NE(stepped.error().message.find("peer 1 sent a value that is NaN"), std::string::npos)
+  EXPECT_NE(stepped.error().message.find("peer 1 sent an invalid model: none payload: a value is NaN"),
+            std::string::npos)
       << stepped.error().message;
 }
 

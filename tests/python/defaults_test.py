@@ -536,7 +536,7 @@ def test_more_local_steps_are_not_reported_as_drift(capfd):
 @pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)
-    assert capfd.readouterr().out.count("compression: fp16, mixing.hops: 1, overlap: delayed") == 1
+    assert capfd.readouterr().out.count("compression: dither8, mixing.hops: 1, overlap: delayed") == 1
 
 
 @pytest.mark.full

@@ -34,14 +34,29 @@ void expect_same_models(const RunConfig& run, const RunConfig& reference) {
 }
 
 TEST(Defaults, DependOnPeerCount) {
-  EXPECT_EQ(describe_default(default_run(4)),
-            "using d-psgd on 4 peers (exact_steps: 2, topology: one-peer-exponential, compression: fp16, "
-            "mixing.hops: 1, "
-            "overlap: delayed)");
-  EXPECT_EQ(describe_default(default_run(12, "algorithm: auto")),
-            "using d-psgd on 12 peers (exact_steps: 2, topology: one-peer-exponential, compression: fp16, "
-            "mixing.hops: 2, "
-            "overlap: none)");
+  for (const auto& [peers, hops] : {std::pair(2, "1, overlap: delayed"),
+                                    {8, "2, overlap: delayed"},
+                                    {9, "2, overlap: delayed, mixing.blocking_hops: 1"},
+                                    {32, "2, overlap: delayed, mixing.blocking_hops: 1"},
+                                    {33, "2, overlap: none"}})
+    EXPECT_EQ(
+        describe_default(default_run(static_cast<std::size_t>(peers), "algorithm: auto")),
+        fmt::format(
+            "using d-psgd on {} peers (exact_steps: 2, topology: one-peer-exponential, compression: dither8, "
+            "mixing.hops: {})",
+            peers, hops));
+}
+
+TEST(Defaults, SendAboutTwoBytesPerParameter) {
+  RunConfig run = default_run(9);
+  run.synchronization.exact_steps = 0;
+  run.trainer.task.dimension = 20000;
+  const auto outcome = must_simulate({.run = run});
+  ASSERT_TRUE(outcome.good()) << describe(outcome);
+  EXPECT_EQ(outcome.sums_checked, 2 * run.trainer.steps) << "each part of a round preserves the mean";
+  EXPECT_NEAR(
+      static_cast<double>(outcome.peers[0].bytes_sent) / static_cast<double>(run.trainer.steps * 20000), 2.1,
+      0.1);
 }
 
 TEST(Defaults, DilocoUsesAllReduceOnAnyCompleteGraph) {
@@ -66,6 +81,9 @@ TEST(Defaults, YieldToExplicitSettings) {
     }
   EXPECT_EQ(default_run(4, "overlap: none").overlap, Overlap::none);
   EXPECT_EQ(hops(default_run(12, "mixing: {hops: 1}")), 1u);
+  EXPECT_EQ(default_run(12, "mixing: {hops: 1}").overlap, Overlap::none);
+  EXPECT_EQ(default_run(12, "overlap: delayed").mixing.blocking_hops, 0u);
+  EXPECT_EQ(default_run(64, "mixing: {blocking_hops: 1}").overlap, Overlap::delayed);
   EXPECT_EQ(default_run(12, "compression: {codec: none}").compression.codec, CodecId::none);
 }
 
@@ -182,7 +200,7 @@ TEST(Defaults, CombineWithOtherOptions) {
                            "synchronization: {backup_workers: 1}",
                            "synchronization: {local_steps: 2, average_every: 2}", "outer: {momentum: 0.5}",
                            "overlap: delayed", "overlap: layerwise", "overlap: layerwise\nbucket_mib: auto"})
-    for (const std::size_t peers : {3, 5}) {
+    for (const std::size_t peers : {3, 9}) {
       SCOPED_TRACE(fmt::format("{} peers, {}", peers, yaml));
       const RunConfig run = default_run(peers, yaml);
       EXPECT_EQ(to_yaml(parse_run_config(to_yaml(run), "test").value()), to_yaml(run));
@@ -209,7 +227,7 @@ TEST(Hops, FullPeriodEqualsCompleteGraph) {
 
 TEST(Hops, AreIndependentOfChunks) {
   RunConfig run = default_run(12);
-  run.trainer.task.dimension = 600;  // fp16 payloads split only between blocks of 256 elements
+  run.trainer.task.dimension = 600;  // payloads split only between blocks of 256 elements
   const auto whole = must_simulate({.run = run});
   run.buffer_mib = 256. / (1 << 20);
   const auto streamed = must_simulate({.run = run});
@@ -219,10 +237,12 @@ TEST(Hops, AreIndependentOfChunks) {
 
 TEST(Hops, SurviveCrashInAnyHop) {
   using std::chrono::milliseconds;
-  for (int crash_ms = 30; crash_ms < 36; ++crash_ms) {
-    sim::SimulationSetup setup{.run = default_run(6, "membership: {mode: elastic}")};
+  for (int crash_ms = 30; crash_ms < 42; ++crash_ms) {
+    const char* const overlap = crash_ms < 36 ? "overlap: none" : "mixing: {blocking_hops: 1}";
+    sim::SimulationSetup setup{.run =
+                                   default_run(6, fmt::format("membership: {{mode: elastic}}\n{}", overlap))};
     setup.run.synchronization.exact_steps = 0;
-    setup.run.trainer.steps = 60;  // the peer rejoins after about 45
+    setup.run.trainer.steps = 120;  // the peer rejoins within the first 90
     setup.network.compute = setup.network.latency = {.base = milliseconds(1)};
     setup.faults.crashes = {{.peer = 2, .at = milliseconds(crash_ms), .restart_after = milliseconds(20)}};
     const auto outcome = must_simulate(setup);
@@ -231,7 +251,28 @@ TEST(Hops, SurviveCrashInAnyHop) {
   }
 }
 
+// A step takes as long as its computation and its blocking hops, if the delayed ones fit into the next step.
+TEST(Hops, OnlyBlockingOnesCostTime) {
+  for (const auto& [yaml, blocking] : {std::pair("overlap: delayed", 0), {"", 1}, {"overlap: none", 2}}) {
+    sim::SimulationSetup setup{.run = default_run(9, yaml), .check = false};
+    setup.run.synchronization.exact_steps = 0;
+    setup.run.trainer.steps = 20;
+    setup.run.trainer.task.dimension = 20000;
+    setup.network =
+        sim::parse_network("{nic_bandwidth: 8 Gbit/s, emulated_model: {parameters: 100 M, compute: 300 ms}}",
+                           "test")
+            .value();
+    EXPECT_NEAR(must_simulate(setup).seconds / 20, 0.3 + 0.104 * blocking, 0.02) << yaml;
+  }
+}
+
 TEST(Hops, RejectUnsupportedSettings) {
+  for (const char* yaml :
+       {"mixing: {blocking_hops: 2}", "mixing: {blocking_hops: 1}\nouter: {momentum: 0.5}"}) {
+    const auto status = check_run(default_run(4, yaml));
+    ASSERT_FALSE(status);
+    EXPECT_NE(status.error().message.find("mixing.blocking_hops"), std::string::npos);
+  }
   RunConfig stale = default_run(4, "mixing: {hops: 2}\nsynchronization: {mode: stale}"),
             other = default_run(4, "algorithm: sgp");
   other.mixing.options["hops"] = 2.0;

@@ -68,6 +68,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"compression.scales", {"single"}},
     {"compression.unbiased", {"true", "false"}},
     {"mixing.order", {"combine-then-adapt"}},
+    {"mixing.blocking_hops", {"1"}},
     {"mixing.optimizer_state_every", {"2"}},
     {"mixing.weight_by_samples", {"true"}},
     {"outer.lr", {"0.5"}},
@@ -247,6 +248,7 @@ class EveryKey : public testing::Test {
         {{"algorithm", "d-psgd"},
          {"synchronization.backup_workers", "1"},
          {"trainer.straggler", "{peer: 1, factor: 20}"}});
+    add({"mixing.blocking_hops"}, {{"overlap", "delayed"}});
     add({"trainer.time"}, {{"algorithm", "ad-psgd"}});
     add({"bucket_mib"}, {{"overlap", "layerwise"}});
     add({"priority_scheduling"}, {{"overlap", "layerwise"}, {"bucket_mib", "1e-6"}});

@@ -284,14 +284,39 @@ TEST(Methods, AdaComm) {
   expect_equal(run, x);
 }
 
+TEST(Methods, BlockingAndDelayedHops) {
+  constexpr Round kHops = 3;
+  for (const char* family : {"one-peer-exponential", "ring"})
+    for (const std::uint32_t blocking : {0u, 1u, 2u}) {
+      RunConfig run = run_of(family);
+      run.overlap = Overlap::delayed;
+      run.mixing.options["hops"] = static_cast<double>(kHops);
+      run.mixing.blocking_hops = blocking;
+      const Reference reference(run);
+      Models64 x = reference.start(), sent = x, mixed = x;
+      const auto apply_delayed = [&] {
+        for (PeerId p = 0; p < kPeers; ++p) x[p] = sum(1, x[p], 1, sum(1, mixed[p], -1, sent[p]));
+      };
+      for (Round t = 0; t < kSteps; ++t) {
+        reference.local_step(x);
+        apply_delayed();
+        for (Round hop = 0; hop < blocking; ++hop) x = reference.mix(x, t * kHops + hop);
+        sent = mixed = x;
+        for (Round hop = blocking; hop < kHops; ++hop) mixed = reference.mix(mixed, t * kHops + hop);
+      }
+      apply_delayed();
+      expect_equal(run, x);
+    }
+}
+
 // The senders whose payloads were mixed.
 using Received = std::vector<std::vector<std::vector<PeerId>>>;  // by peer and round
 class RecordingMixer final : public testing_support::ForwardingMixer {
  public:
   RecordingMixer(std::unique_ptr<Mixer> inner, std::vector<std::vector<PeerId>>& received)
       : ForwardingMixer(std::move(inner)), received_(received) {}
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
     received_.emplace_back();
     for (const Arrival& arrival : arrivals) received_.back().push_back(arrival.from);
     return inner_->mix(stream, info, arrivals, vector);

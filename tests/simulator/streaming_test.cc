@@ -152,6 +152,11 @@ class ChunkCounter final : public testing_support::ForwardingMixer {
     for (const Arrival& arrival : arrivals) counts_[info.round] += arrival.from == 2;
     return inner_->arrived(stream, info, arrivals);
   }
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    for (const Arrival& arrival : arrivals) counts_[info.round] += arrival.from == 2;
+    return inner_->mix(stream, info, arrivals, vector);
+  }
 
  private:
   std::map<Round, int>& counts_;

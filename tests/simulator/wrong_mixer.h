@@ -33,8 +33,8 @@ class ForwardingMixer : public Mixer {
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     return inner_->result(stream, info, add);
   }
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
     return inner_->mix(stream, info, arrivals, vector);
   }
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
@@ -58,11 +58,11 @@ class Biased : public ForwardingMixer {
     add[0] += bias(info);
     return affine;
   }
-  Result<double> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<float> vector) override {
-    const auto moved = inner_->mix(stream, info, arrivals, vector);
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    auto plan = inner_->mix(stream, info, arrivals, vector);
     vector[0] += bias(info);
-    return moved;
+    return plan;
   }
 
  protected:

@@ -308,6 +308,9 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
     if (Draw hops(mix_seed(seed, 30)); hops.chance(0.6)) {
       RunConfig run = setup.run;
       run.mixing.options["hops"] = static_cast<double>(hops.between(2, 3));
+      if (run.overlap == Overlap::delayed)
+        run.mixing.blocking_hops = static_cast<std::uint32_t>(hops.between(0, 1));
+      if (hops.chance(0.5)) run.compression = {.codec = CodecId::dither8};
       if (check_run(run)) setup.run = std::move(run);
     }
     return setup;

@@ -108,6 +108,14 @@ class SavedWhileInFlight : public testing::TestWithParam<std::string> {};
 
 TEST_P(SavedWhileInFlight, ResumesBitwise) { expect_bitwise_resume(exchange_for(GetParam(), kDelayed)); }
 
+TEST(SavedBetweenHops, ResumesBitwise) {
+  ExchangeOptions exchange = exchange_for("d-psgd", kDelayed);
+  exchange.compression.codec = CodecId::dither8;
+  exchange.mixing.options["hops"] = 2.0;
+  exchange.mixing.blocking_hops = 1;
+  expect_bitwise_resume(exchange);
+}
+
 // Returns the synchronous algorithms that support these options.
 std::vector<std::string> algorithms_with(const std::string& more) {
   std::vector<std::string> all;

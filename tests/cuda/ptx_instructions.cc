@@ -315,6 +315,7 @@ Operation float_operation(Text name) {
   if (name == "sqrt.rn") return lanewise<T>([](T a) { return std::sqrt(a); });
   if (name == "rcp.rn" || name == "rcp.approx.ftz") return lanewise<T>([](T a) { return 1 / a; });
   if (name == "ex2.approx.ftz") return lanewise<T>([](T a) { return std::exp2(a); });
+  if (name == "atom.add") return atomic<T>([](T a, T b) { return a + b; });
   if (name == "mov" || name == "selp")
     return bit_operation<std::conditional_t<sizeof(T) == 8, uint64_t, uint32_t>>(name);
   return comparison<T>(name);

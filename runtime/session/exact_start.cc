@@ -51,8 +51,9 @@ Result<ExactStart::Status> ExactStart::agree(std::uint8_t flags, std::uint64_t g
   Writer own;
   own.put(flags);
   own.put(gradient_size);
-  GOSSAMER_TRY_ASSIGN(const std::string result, collectives_.all_reduce(own.string(), combine));
-  Reader reader(result);
+  const auto result = collectives_.all_reduce(own.string(), combine);
+  if (!result) return tl::unexpected(result.error());
+  Reader reader(*result);
   const Status status{reader.get<std::uint8_t>(), reader.get<std::uint64_t>(), reader.get<PeerId>()};
   const auto largest_size = reader.get<std::uint64_t>();
   if (!reader.ok() || status.source >= peers_.size())

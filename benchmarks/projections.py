@@ -23,13 +23,35 @@ class Model(NamedTuple):
         """The median step time of a node, at 6 FLOPs per parameter and token."""
         return 6 * self.parameters * self.tokens / NODE_FLOPS
 
+    @property
+    def host_s(self) -> float:
+        """The CPU time that a GPU's process needs for one hop. docs/memory.md gives the size of a chunk."""
+        shard_bytes = 4 * self.parameters / GPUS
+        return HOST_SECONDS * shard_bytes / (min(shard_bytes / 4, 256 << 20) / 32)
+
+    @property
+    def kernel_s(self) -> float:
+        """The GPU time of one hop."""
+        return KERNEL_BYTES * self.parameters / GPUS / MEMORY_BYTES_PER_S
+
+
+class Method(NamedTuple):
+    settings: dict[str, Any]
+    hops_per_step: float
+    exact_steps: int = 0
+
 
 class Network(NamedTuple):
     gbit_per_s: int  # per node and direction
     latency_us: int
 
 
-NODE_FLOPS = 8 * 400e12
+GPUS = 8  # per node; each exchanges its share of the model
+NODE_FLOPS = GPUS * 400e12
+MEMORY_BYTES_PER_S = 2.5e12  # per GPU
+KERNEL_BYTES = 20  # memory traffic per parameter and hop, for copying, encoding and mixing
+HOST_SECONDS = 30e-6  # per chunk and hop; see docs/gpu.md
+RUN_STEPS, EXACT_STEPS = 10_000, 100
 JITTER = 0.05  # standard deviation of the logarithm of the compute time
 MODELS = {"1B": Model(10**9, 131072), "8B": Model(8 * 10**9, 32768)}
 NETWORKS = {
@@ -37,30 +59,36 @@ NETWORKS = {
     "Ethernet, 100 Gbit/s": Network(100, 30),
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
-METHODS: dict[str, dict[str, Any]] = {
-    "Default": {},
-    "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
+METHODS = {
+    "Default": Method({"exact_steps": 0}, hops_per_step=2, exact_steps=EXACT_STEPS),
+    "DiLoCo over gossip": Method(
+        {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1 / 12
+    ),
 }
 TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
 STEPS = 12  # one DiLoCo round
 
 
-def ddp_step_time(model: Model, network: Network, nodes: int, element_bytes: int) -> float:
-    """Returns the mean step time in seconds of an all-reduce with perfect overlap and no latency."""
+def all_reduce_step_time(
+    model: Model, network: Network, nodes: int, element_bytes: int, overlap: bool
+) -> float:
+    """Returns the mean step time in seconds of an all-reduce with perfect or no overlap, and no latency."""
     transfer = 2 * (nodes - 1) / nodes * element_bytes * model.parameters / (network.gbit_per_s * 1e9 / 8)
     rng = random.Random(0)
     slowest = (
         model.compute_s * max(rng.lognormvariate(0, JITTER) for _ in range(nodes)) for _ in range(STEPS)
     )
     # The forward pass takes a third of the step, and produces no gradients to send.
-    return statistics.mean(max(compute, compute / 3 + transfer) for compute in slowest)
+    return statistics.mean(max(compute, compute / (3 if overlap else 1) + transfer) for compute in slowest)
 
 
-def simulated_step_time(
-    gossamer: str, model: Model, network: Network, nodes: int, method: dict[str, Any]
-) -> float:
-    """Returns the mean step time in seconds of a simulated run."""
-    config = method | {
+def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: int, method: Method) -> float:
+    """Returns the mean step time in seconds of a simulated run without an exact start."""
+    # The host prepares one chunk while another travels, so the slower of the two limits the rate. A hop has at
+    # most a byte per parameter.
+    gbit_per_s = min(network.gbit_per_s, 8e-9 * model.parameters / model.host_s)
+    compute_s = model.compute_s + method.hops_per_step * model.kernel_s
+    config = method.settings | {
         "base": str(TASK),
         # A smaller model could not be split into enough chunks to emulate streaming.
         "trainer": {"hidden": [64], "steps": STEPS, "batch_size": 1},
@@ -68,9 +96,9 @@ def simulated_step_time(
         "timeouts": {"stall": "10 min"},
     }
     cluster = {
-        "nic_bandwidth": f"{network.gbit_per_s} Gbit/s",
+        "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
-        "compute": {"lognormal": f"{model.compute_s} s", "sigma": JITTER},
+        "compute": {"lognormal": f"{compute_s} s", "sigma": JITTER},
         "emulated_model": {"parameters": model.parameters},
     }
     with tempfile.TemporaryDirectory() as directory:
@@ -100,10 +128,14 @@ def main() -> None:
     for (size, model), (name, network), nodes in itertools.product(
         MODELS.items(), NETWORKS.items(), args.nodes
     ):
-        times = [ddp_step_time(model, network, nodes, element_bytes) for element_bytes in (4, 2)]
-        times += [simulated_step_time(args.gossamer, model, network, nodes, m) for m in METHODS.values()]
+        times = [all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
+        exact = all_reduce_step_time(model, network, nodes, 4, overlap=False)
+        for method in METHODS.values():
+            share = method.exact_steps / RUN_STEPS
+            later = simulated_step_time(args.gossamer, model, network, nodes, method)
+            times.append(share * exact + (1 - share) * later)
         print(
-            f"| {size} | {name} | {nodes:,} |", " | ".join(f"{time:.2f}" for time in times), "|", flush=True
+            f"| {size} | {name} | {nodes:,} |", " | ".join(f"{time:.3f}" for time in times), "|", flush=True
         )
 
 

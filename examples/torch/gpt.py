@@ -18,21 +18,21 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-CONTEXT, WIDTH, HEADS, LAYERS = 64, 128, 4, 4
+CONTEXT, HEADS = 64, 4
 
 
 class Block(nn.Module):
-    def __init__(self):
+    def __init__(self, width):
         super().__init__()
-        self.norm1, self.norm2 = nn.LayerNorm(WIDTH, bias=False), nn.LayerNorm(WIDTH, bias=False)
-        self.qkv, self.proj = nn.Linear(WIDTH, 3 * WIDTH, bias=False), nn.Linear(WIDTH, WIDTH, bias=False)
-        self.up = nn.Linear(WIDTH, 4 * WIDTH, bias=False)
-        self.down = nn.Linear(4 * WIDTH, WIDTH, bias=False)
+        self.norm1, self.norm2 = nn.LayerNorm(width, bias=False), nn.LayerNorm(width, bias=False)
+        self.qkv, self.proj = nn.Linear(width, 3 * width, bias=False), nn.Linear(width, width, bias=False)
+        self.up = nn.Linear(width, 4 * width, bias=False)
+        self.down = nn.Linear(4 * width, width, bias=False)
 
     def forward(self, x):
         queries, keys, values = (
             part.unflatten(-1, (HEADS, -1)).transpose(1, 2)
-            for part in self.qkv(self.norm1(x)).split(WIDTH, dim=-1)
+            for part in self.qkv(self.norm1(x)).chunk(3, dim=-1)
         )
         attention = functional.scaled_dot_product_attention(queries, keys, values, is_causal=True)
         x = x + self.proj(attention.transpose(1, 2).flatten(2))
@@ -40,16 +40,16 @@ class Block(nn.Module):
 
 
 class GPT(nn.Module):
-    def __init__(self, vocab):
+    def __init__(self, vocab, width=128, layers=4):
         super().__init__()
-        self.token, self.position = nn.Embedding(vocab, WIDTH), nn.Embedding(CONTEXT, WIDTH)
-        self.blocks = nn.Sequential(*(Block() for _ in range(LAYERS)))
-        self.norm, self.out = nn.LayerNorm(WIDTH, bias=False), nn.Linear(WIDTH, vocab, bias=False)
+        self.token, self.position = nn.Embedding(vocab, width), nn.Embedding(CONTEXT, width)
+        self.blocks = nn.Sequential(*(Block(width) for _ in range(layers)))
+        self.norm, self.out = nn.LayerNorm(width, bias=False), nn.Linear(width, vocab, bias=False)
         self.out.weight = self.token.weight  # tied
         for name, parameter in self.named_parameters():
             if parameter.dim() == 2:
                 last = name.endswith(("proj.weight", "down.weight"))
-                nn.init.normal_(parameter, std=0.02 / math.sqrt(2 * LAYERS) if last else 0.02)
+                nn.init.normal_(parameter, std=0.02 / math.sqrt(2 * layers) if last else 0.02)
 
     def forward(self, ids, targets):
         x = self.token(ids) + self.position.weight[: ids.shape[1]]

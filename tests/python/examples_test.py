@@ -1,7 +1,6 @@
 """Runs the PyTorch examples, with fewer steps or less data where needed."""
 
 import gzip
-import json
 import os
 import re
 import subprocess
@@ -62,13 +61,6 @@ def test_fashion():
 def test_gpt():
     first, *_, last = numbers(r"loss ([\d.]+)", run("gpt.py", "--steps", "10", "--every", "10", peers=2))
     assert last < first - 0.2, (first, last)
-
-
-def test_convergence_benchmark():
-    script = EXAMPLES.parents[1] / "benchmarks" / "convergence.py"
-    args = "transformer --peers 2 --seeds 1 --steps 40 --lrs 0.01".split()
-    result = json.loads(subprocess.check_output([sys.executable, script, *args]))
-    assert result["losses"][0] < 3.6 and abs(result["loss_gap"]) < 0.15 and result["relative_bytes"] < 0.6
 
 
 @pytest.mark.long

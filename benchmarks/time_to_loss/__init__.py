@@ -1,1 +1,0 @@
-"""Compares Gossamer with DDP and its alternatives; see docs/benchmark.md."""

@@ -1,0 +1,137 @@
+"""Tests the benchmark against DDP, and uses it to check the default and the presets."""
+
+import dataclasses
+import math
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+import gossamer
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT))
+
+from benchmarks.training import report  # noqa: E402
+from benchmarks.training.__main__ import Benchmark, tune  # noqa: E402
+from benchmarks.training.methods import EXACT_STEPS, METHODS  # noqa: E402
+from benchmarks.training.quality import Case, train  # noqa: E402
+
+needs_text = pytest.mark.skipif(
+    not Path(os.environ.get("GOSSAMER_DATA", "."), "tinyshakespeare.txt").exists(),
+    reason="needs $GOSSAMER_DATA/tinyshakespeare.txt",
+)
+
+
+def benchmark(*arguments):
+    """Returns the log, and the rows of each table by the first word of its title and by method."""
+    command = [sys.executable, "-m", "benchmarks.training", *arguments]
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    if result.returncode == 77:
+        pytest.skip(result.stdout)
+    assert result.returncode == 0, result.stderr
+    blocks, tables = [block for block in result.stdout.strip().split("\n\n") if block], {}
+    for title, table in zip(blocks[::2], blocks[1::2]):
+        header, _, *lines = (line.strip("| ").split(" | ") for line in table.splitlines())
+        rows = [dict(zip(header, line, strict=True)) for line in lines]
+        tables[title.split()[0]] = {row["Method"]: row for row in rows}
+    return result.stderr, tables
+
+
+def test_tuning_brackets_optimum():
+    assert sorted(tune(lambda lr: abs(lr - 4), 1)) == [1, 2, 4, 8]
+    assert sorted(tune(lambda lr: abs(lr - 2) if lr < 3 else math.nan, 4)) == [1, 2, 4, 8]
+    with pytest.raises(RuntimeError, match="at the edge"):
+        tune(lambda lr: -lr, 1)
+
+
+def test_tuning_rejects_a_rate_that_only_suits_the_first_seed(tmp_path):
+    losses = {0.5: [3, 3], 1: [2, 2], 2: [1.9, 2.5]}
+    runs = Benchmark(tmp_path, seeds=2)
+    runs.curve = lambda method, case, lr, seed: [(1, losses[lr][seed - 1])]
+    assert runs.best_lr("ddp", Case("transformer", 2, 1, lr=1)) == 1
+
+
+@pytest.mark.parametrize(("target", "steps"), [(5, 10), (3.5, 12.5), (1, 30), (0.5, None)])
+def test_steps_to_target(target, steps):
+    assert report.steps_to_target([(10, 4), (20, 2), (30, 1)], target) == steps
+
+
+@pytest.mark.parametrize(
+    ("method", "steps", "seconds"), [("default", 40, 120), ("default", 150, 350), ("ddp", 150, 300)]
+)
+def test_time_counts_the_exact_start(method, steps, seconds):
+    step_times = {"default": 1, "ddp": 2, "exact-start": 3}
+    timings = {name: {"net": [{"seconds": value}]} for name, value in step_times.items()}
+    assert report.elapsed(timings, method, "net", steps) == seconds
+
+
+@pytest.mark.parametrize("method", ["default", "choco-sgd", "ad-psgd"])
+def test_presets_have_the_exact_start_that_the_benchmark_counts(method):
+    def config():
+        with gossamer.join(torch.nn.Linear(2, 2), **METHODS[method].settings) as gossip:
+            return gossip.config
+
+    assert f"exact_steps: {EXACT_STEPS}\n" in gossamer.simulate(config, 2).peers.value[0]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("method", ["ddp", "powersgd"])
+def test_linear_methods_equal_one_process(method, monkeypatch):
+    case = Case("transformer", 2, EXACT_STEPS + 10, lr=0.003)
+    alone = train(method, case, case.lr, 1, {})
+    monkeypatch.setitem(METHODS, method, dataclasses.replace(METHODS[method], linear=False))
+    assert train(method, case, case.lr, 1, {})[-1][1] == pytest.approx(alone[-1][1], abs=2e-4)
+
+
+@pytest.mark.full
+def test_benchmark_runs_and_resumes(tmp_path):
+    arguments = "--methods default --peers 2 --seeds 1 --steps 12 --compute-ms 1 --parameters 200000".split()
+    arguments = ["time-to-loss", tmp_path, *arguments, "--scenarios", "50 ms", "--timed-steps", "8"]
+    _, tables = benchmark(*arguments)
+    ddp, default = (tables["Milliseconds"][name] for name in ("DDP", "Gossamer default"))
+    assert float(ddp["Bytes per parameter"]) > 3.5 and 0.8 < float(default["Bytes per parameter"]) < 1.4
+    assert float(ddp["50 ms"]) > 40  # a lower bound, which load cannot break
+    ddp, default = (tables["Seconds"][name] for name in ("DDP", "Gossamer default"))
+    assert float(default["Final loss"]) == pytest.approx(float(ddp["Final loss"]), abs=0.002)
+    assert "Gossamer default" in (tmp_path / "time-to-loss.svg").read_text()
+    log, cached = benchmark(*arguments)
+    assert cached == tables and "running" not in log
+
+
+@pytest.fixture(scope="module")
+def output(tmp_path_factory):
+    """Lets the tests share their baselines."""
+    return tmp_path_factory.mktemp("benchmark")
+
+
+@needs_text
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize(
+    ("method", "case", "limit"),
+    [
+        ("default", "transformer-4", 0.02),
+        ("default", "transformer-8", 0.02),
+        ("default", "transformer-16", 0.02),
+        ("default", "gpt", 0.03),
+        ("default", "trainer", 0.03),
+        *((method, "transformer-8", report.MARGIN) for method in ["choco-sgd", "ad-psgd", "diloco"]),
+    ],
+)
+def test_loss_is_close_to_ddp(output, method, case, limit):
+    _, tables = benchmark("quality", output, "--methods", method, "--cases", case)
+    losses = [float(tables["Final"][METHODS[name].label]["Loss"]) for name in ("ddp", method)]
+    assert losses[1] <= losses[0] + limit
+
+
+@pytest.mark.long
+def test_traffic(tmp_path):
+    arguments = ["--methods", "default", "diloco", "--scenarios", "5 Gbit/s", "--timed-steps", "96"]
+    rows = benchmark("step-time", tmp_path, *arguments)[1]["Milliseconds"]
+    traffic = {name: float(row["Bytes per parameter"]) for name, row in rows.items()}
+    assert traffic["Gossamer default"] <= 2.2
+    assert traffic["DDP"] / traffic["Gossamer DiLoCo"] >= 50

@@ -33,9 +33,9 @@ GOSSAMER_HD inline std::uint32_t rejected_bits(Code code) {
 }
 
 // Returns the largest valid scale. Encoders never exceed it, and scaling any code by it stays finite: decoded
-// magnitudes are below 2^17 for fp16, at most 480 for e4m3, and at most 2^15 or 2^7 for integers.
+// magnitudes are below 2^17 for fp16, at most 480 for e4m3 and at most 128 for integers.
 GOSSAMER_HD inline float largest_scale(Code code) {
-  return code == Code::f16 || code == Code::dither16 ? 0x1p110f : code == Code::e4m3 ? 0x1p112f : kTooLarge;
+  return code == Code::f16 ? 0x1p110f : code == Code::e4m3 ? 0x1p112f : kTooLarge;
 }
 
 // Returns false for negative, NaN and oversized scales.
@@ -85,8 +85,7 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& quantizer, float measure)
     case Code::dither16: {
       // The smallest power of two that is at least measure / 127. Similar values thus share a grid.
       const std::uint32_t exponent = ((float_bits(measure) + 0x1ffffu) >> 23) - 6u;
-      return {float_of((quantizer.code == Code::dither8 ? exponent : exponent - 8u) << 23),
-              float_of((254u + 16u - exponent) << 23)};
+      return {float_of(exponent << 23), float_of((254u + 16u - exponent) << 23)};
     }
     case Code::sign: return {measure, 1.0f};
     case Code::natural:  // the next power of two above the measure
@@ -215,7 +214,8 @@ GOSSAMER_HD inline float decode_element(Code format, std::uint32_t code, float s
     case Code::f16: return from_half(code) * scale;
     case Code::bf16: return float_of(code << 16);
     case Code::e4m3: return from_e4m3(code) * scale;
-    case Code::dither16: return static_cast<float>(static_cast<std::int32_t>(code << 16) >> 16) * scale;
+    case Code::dither16:
+      return static_cast<float>(static_cast<std::int32_t>(code << 16) >> 16) * 0x1p-8f * scale;
     case Code::dither8:
     case Code::nearest8:
     case Code::stochastic8: return static_cast<float>(static_cast<std::int32_t>(code << 24) >> 24) * scale;

@@ -149,7 +149,7 @@ HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
   } else if constexpr (kCode == Code::dither16) {
     const hn::Rebind<std::int16_t, F> s16;
     const VI c = hn::PromoteTo(I(), hn::LoadU(s16, reinterpret_cast<const std::int16_t*>(bytes + 2 * i)));
-    return hn::Mul(hn::ConvertTo(F(), c), scale);
+    return hn::Mul(hn::Mul(hn::ConvertTo(F(), c), hn::Set(F(), 0x1p-8f)), scale);
   } else if constexpr (kCode == Code::e4m3) {
     const VU c = hn::PromoteTo(U(), hn::LoadU(d8, bytes + i));
     const VU m = hn::ShiftLeft<20>(hn::And(c, set(0x7f)));

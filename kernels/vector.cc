@@ -1,7 +1,6 @@
 #include "kernels/vector.h"
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <limits>
 #include <vector>
@@ -9,7 +8,6 @@
 #include "base/check.h"
 #include "kernels/codes.h"
 #include "kernels/device/vector.h"
-#include "kernels/draws.h"
 #include "kernels/parallel.h"
 #include "kernels/reduce.h"
 
@@ -272,40 +270,6 @@ bool all_finite(std::span<const float> x) {
 bool all_finite(Stream& stream, std::span<const float> x) {
   if (DeviceStream* const device = device_of(stream)) return all_finite(*device, x).value_or(false);
   return all_finite(x);
-}
-
-// Processes x in rows of out.size() elements, each cyclically shifted by a random number of buckets.
-void sketch(std::span<const float> x, std::uint64_t seed, std::span<double> out) {
-  GOSSAMER_CHECK(!out.empty() && out.size() <= kSketchBucketsMax, "the sketch size must be in [1, 32768]");
-  constexpr std::size_t kWord = 32;  // one random sign bit per element
-  constexpr auto kBits = [] {
-    std::array<std::uint32_t, kWord> bits{};
-    for (std::size_t i = 0; i < kWord; ++i) bits[i] = 1u << i;
-    return bits;
-  }();
-  const CodecDraws draws(seed);
-  const std::size_t buckets = out.size();
-  std::vector<double> shifted(2 * buckets + kWord);
-  std::uint64_t call = 0;
-  Philox4 words{};
-  std::array<float, kWord> last{};
-  for (std::size_t row = 0; row < x.size(); row += buckets) {
-    const std::size_t shift = draws.words(DrawUse::sketch, 0, call++)[0] % buckets;
-    const std::size_t end = std::min(row + buckets, x.size());
-    for (std::size_t begin = row, word = 0; begin < end; begin += kWord, ++word) {
-      if (word % words.size() == 0) words = draws.words(DrawUse::sketch, 0, call++);
-      const std::uint32_t signs = words[word % words.size()];
-      const float* from = x.data() + begin;
-      if (end - begin < kWord) {
-        last = {};
-        std::copy(from, x.data() + end, last.begin());
-        from = last.data();
-      }
-      double* const to = shifted.data() + shift + (begin - row);
-      for (std::size_t i = 0; i < kWord; ++i) to[i] += (signs & kBits[i]) != 0 ? -from[i] : from[i];
-    }
-  }
-  for (std::size_t i = 0; i < buckets; ++i) out[i] = shifted[i] + shifted[i + buckets];
 }
 
 }  // namespace gossamer

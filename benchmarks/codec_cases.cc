@@ -4,10 +4,6 @@
 #include <cmath>
 #include <utility>
 
-#include "benchmarks/common.h"
-#include "benchmarks/kernels_measure.h"
-#include "kernels/vector.h"
-
 namespace gossamer {
 
 std::vector<NamedCodec> measured_codecs() {
@@ -95,7 +91,6 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
                    .payload_passes = random ? 4.0 : 1.0};
   if (!vectors.scratch.empty() && !sparse && !factors) {
     choco.baseline = "difference, encode, add decoded";
-    choco.baseline_threaded = true;
     choco.run_baseline = [=, &stream]() -> Result<> {
       const WeightedVector terms[] = {{1, target()}, {-1, vectors.y}};
       weighted_sum(stream, terms, vectors.scratch);
@@ -106,15 +101,35 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
   cases->push_back(std::move(choco));
 }
 
-void KernelRow::set_times(const std::vector<double>& kernel, const std::vector<double>& limits,
-                          double limit_bytes) {
-  std::vector<double> ratios;
-  for (std::size_t i = 0; i < kernel.size(); ++i)
-    ratios.push_back(bytes / kernel[i] / (limit_bytes / limits[i]));
-  seconds = bench::median(kernel);
-  best_seconds = *std::ranges::min_element(kernel);
-  limit_bytes_per_second = limit_bytes / bench::median(limits);
-  ratio = bench::median(ratios);
+Result<KernelRow> measure_case(const KernelCase& entry, const KernelCase& limit, std::size_t elements,
+                               std::size_t repetitions, const KernelTimer& time) {
+  if (entry.prepare) GOSSAMER_TRY(entry.prepare());
+  GOSSAMER_TRY(entry.run());  // warms up, and determines the payload size
+  const double bytes = entry.bytes_of(elements);
+  std::vector<double> times, limits, ratios, speedups;
+  for (std::size_t r = 0; r < repetitions; ++r) {
+    GOSSAMER_TRY_ASSIGN(const double limit_seconds, time(limit.run));
+    GOSSAMER_TRY_ASSIGN(const double seconds, time(entry.run));
+    times.push_back(seconds);
+    limits.push_back(limit.bytes_of(elements) / limit_seconds);
+    ratios.push_back(bytes / seconds / limits.back());
+    if (!entry.run_baseline) continue;
+    GOSSAMER_TRY_ASSIGN(const double baseline_seconds, time(entry.run_baseline));
+    speedups.push_back(baseline_seconds / seconds);
+  }
+  const auto median = [](std::vector<double>& values) {
+    std::ranges::sort(values);
+    return values.empty() ? 0 : values[values.size() / 2];
+  };
+  return KernelRow{.name = entry.name,
+                   .elements = elements,
+                   .seconds = median(times),
+                   .bytes = bytes,
+                   .limit = limit.name,
+                   .baseline = entry.baseline,
+                   .limit_bytes_per_second = median(limits),
+                   .ratio = median(ratios),
+                   .speedup = median(speedups)};
 }
 
 void fill_normal(std::span<float> x, std::uint64_t seed) {

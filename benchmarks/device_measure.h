@@ -1,7 +1,6 @@
 // Benchmarks each codec and fused kernel on a device, relative to a device-to-device copy.
 //
-// Times include kernel launches and synchronization. Each repetition times the copy and then the kernel, and
-// the ratio is the median over these pairs. Bytes are counted as in kernels_measure.h.
+// Times include kernel launches and synchronization.
 #pragma once
 
 #include <functional>
@@ -9,7 +8,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "benchmarks/kernels_measure.h"
+#include "benchmarks/codec_cases.h"
 #include "kernels/device/stream.h"
 
 namespace gossamer {
@@ -22,8 +21,7 @@ struct DeviceBench {
   std::function<void(const std::string& name, std::size_t elements, const Error& cause)> failed = {};
 };
 
-// Calls `row` after each measurement, with `threads` set to 0 and `limit` set to "device copy". Errors: any
-// device error.
+// Calls `row` after each measurement. Errors: any device error.
 Result<> measure_device(DeviceStream& stream, const DeviceBench& bench,
                         const std::function<void(const KernelRow&)>& row);
 

@@ -22,12 +22,6 @@ foreach name, file : {
     protocol: 'gtest', env: e2e_env, depends: gossamer_exe, timeout: 180, suite: name in e2e_default ? 'e2e' : ['e2e', 'full'])
 endforeach
 
-bench_env = e2e_env
-bench_env.set('COMMAND_UNDER_TEST', gossamer_bench_exe.full_path())
-test('e2e-bench', executable('bench_test', 'bench_test.cc', link_with: e2e_command,
-  cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(fake_cuda_driver.full_path()), dependencies: [json_dep.as_system(), base_dep, gtest_dep]),
-  protocol: 'gtest', env: bench_env, depends: [gossamer_bench_exe, fake_cuda_driver], timeout: 180, suite: 'e2e')
-
 # Links gossip for the algorithm registry.
 every_algorithm_test = executable('every_algorithm_test', 'every_algorithm_test.cc', link_with: e2e_command,
   dependencies: [json_dep.as_system(), gossip_dep, xxhash_dep, base_dep, gtest_dep])

@@ -310,46 +310,6 @@ def kill_one(wire):
     return f"the other peers exited {time.monotonic() - start:.1f} s later"
 
 
-def bench():
-    log = "bench"
-    text = run_checked(
-        settings["bench"],
-        "transport",
-        "--transports",
-        "ucx-rc,libfabric-verbs",
-        "--sizes",
-        "65536,4194304",
-        "--latency-sizes",
-        "8",
-        "--links",
-        "2",
-        "--repeat",
-        "1",
-        "--round-trips",
-        "100",
-        "--volume",
-        "8388608",
-        "--json",
-        log=log,
-        deadline=minutes(5),
-    )
-    report = json.loads(text[text.index("\n{") + 1 :])
-    measured = sorted((row["transport"], row["what"], row["size"], row["links"]) for row in report["rows"])
-    wanted = sorted(
-        (transport, *row)
-        for transport in ("ucx-rc", "libfabric-verbs")
-        for row in [("latency", 8, 1), ("wake", 0, 1), ("idle", 0, 1), ("idle", 0, 2)]
-        + [("bandwidth", size, links) for size in (65536, 4194304) for links in (1, 2)]
-    )
-    if measured != wanted or report["not_measured"]:
-        raise Failed(f"some measurements are missing\n{text[-3000:]}")
-    for row in report["rows"]:
-        others = ", ".join(f"{name} {other['median']:.3g}" for name, other in row.get("others", {}).items())
-        print(
-            f"  {row['transport']} {row['what']} {row['size']} B, {row['links']} links: {row['median']:.3g} {row['unit']}; {others}"
-        )
-
-
 def main():
     with open(f"{OUT}/settings.json") as file:
         settings.update(json.load(file))
@@ -379,8 +339,6 @@ def main():
         case("a peer is killed", wire, kill_one, wire)
     for binary in settings["suites"] if wanted("conformance") else ():
         suite(binary)
-    if wanted("bench"):
-        case("gossamer-bench transport", "ucx-rc and libfabric-verbs", bench)
     try:
         run_checked("dmesg", log="dmesg")
     except Failed as failure:

@@ -7,7 +7,6 @@ Runs these stages over UCX rc and libfabric verbs:
     training     four peers train on digits; the result must be bitwise identical to TCP
     killed       a peer is killed, and the others must report it
     conformance  the RDMA variants of each GoogleTest suite
-    bench        a short `gossamer-bench transport`
     device       prints device information and runs ibv_rc_pingpong
 
 Installs missing packages with `tools/setup vm`, caches the kernel in build/vm, and writes logs to --out.
@@ -29,7 +28,7 @@ from machine import EXITED, Kernel, Machine, Unavailable
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
-STAGES = ["device", "stress", "training", "killed", "conformance", "bench"]
+STAGES = ["device", "stress", "training", "killed", "conformance"]
 EMULATION_SLOWDOWN = 8  # how much slower an emulated machine is
 MIN_RUN_SECONDS = 120  # reserved for the tests when waiting for the boot
 
@@ -79,7 +78,6 @@ def boot_and_watch(options, out, report):
         "filter": options.filter,
         "epochs": options.epochs,
         "gossamer": os.path.abspath(options.gossamer),
-        "bench": os.path.abspath(options.bench),
         "fabric_process": os.path.abspath(options.fabric_process),
         "suites": [os.path.abspath(suite) for suite in options.suites],
     }
@@ -142,7 +140,6 @@ def main():
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("gossamer")
-    parser.add_argument("bench")
     parser.add_argument("fabric_process")
     parser.add_argument("suites", nargs="*")
     parser.add_argument(

@@ -1,0 +1,39 @@
+"""Runs the component benchmarks with small inputs."""
+
+import json
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch  # noqa: F401 (imported once instead of in every fork)
+
+import gossamer
+
+BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+
+
+def run_script(name, *arguments):
+    sys.argv = [name, *arguments]
+    runpy.run_path(str(BENCHMARKS / name), run_name="__main__")
+
+
+def test_exchange(capsys):
+    gossamer.launch(run_script, 4, "exchange.py", "--parameters", "1000", "--rounds", "2")
+    output = capsys.readouterr().out
+    assert "1.00 x Gossamer" in output and "Gloo all-reduce" in output
+
+
+def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
+    command = [build_dir / "benchmarks/gossamer-bench", "kernels", "--elements", "10000", "--repeat", "1"]
+    output = subprocess.check_output([*command, "--threads", "2", "--json"], text=True)
+    rows = {row["name"]: row for row in map(json.loads, output.splitlines())}
+    mix = rows["mix of 3"]
+    assert mix["bytes"] == 4 * 4 * 10000
+    assert mix["ratio"] == pytest.approx(mix["bytes"] / mix["seconds"] / mix["limit_bytes_per_second"])
+    assert rows["encode top-k 1 %"]["speedup"] > 0
+
+    gossamer.launch(run_script, 1, "torch_kernels.py", "--elements", "10000")
+    names = {line[:40].strip() for line in capsys.readouterr().out.splitlines() if line.endswith(" ms")}
+    assert len(names) == 5 and names <= set(rows)

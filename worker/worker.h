@@ -161,8 +161,8 @@ class Worker final : private ModelState {
   // Adds `extension` to timeouts.hang for this process, and returns the previous extension.
   Duration extend_hang_timeout(Duration extension) { return hang_extension_.exchange(extension); }
 
-  // Adds a scalar to the next metrics record. "test_loss" and "accuracy" keep their last value; "loss" and
-  // all other names are averaged over the record's interval. NaN is ignored.
+  // Records a scalar at the last step. "loss", and a name that is logged in all or at least 32 steps of an
+  // interval, are averaged over it; "test_loss" and "accuracy" then keep their last value. NaN is ignored.
   void log(std::string_view name, double value) { reporter_->log(name, value); }
 
   // Collective. See Session::flush() and Session::reset_algorithm().

@@ -124,7 +124,8 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
     }
   }
   std::map<std::uint64_t, std::vector<const IntervalRecord*>> found;
-  for (const IntervalRecord& row : records_) found[row.step].push_back(&row);
+  for (const IntervalRecord& row : records_)
+    if (!row.logged_only) found[row.step].push_back(&row);
   for (const auto& [step, rows] : found) completed_.push_back(mean_of(rows));
   GOSSAMER_TRY_ASSIGN(incidents_, read_incidents(out_));
   DrawOptions drawing;
@@ -150,7 +151,7 @@ Result<> MetricsAggregator::add_record(PeerId from, std::string_view bytes) {
   if (run_.synchronization.mode == Synchronization::async) {
     if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
     reported_[from] = step;
-    add_async_record(from, std::move(record));
+    row.logged_only ? write(row) : add_async_record(from, std::move(record));
     return {};
   }
   if (completed_until_ && step <= *completed_until_) return {};  // the step is already written
@@ -219,6 +220,7 @@ void MetricsAggregator::write(IntervalRecord& row) {
       log_.error("{}", written.error().message);
     }
   records_.push_back(row);
+  if (row.logged_only && !std::isnan(row.accuracy)) accuracies_[row.peer] = row.accuracy;
 }
 
 // Asynchronous peers are at different steps, so each record is compared with the latest ones of the others.
@@ -245,8 +247,12 @@ void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
 // Computes the consensus distance and writes the rows of a step that all peers have reported.
 void MetricsAggregator::complete_step(std::uint64_t step) {
   auto& records = steps_[step];
-  if (replica_status_) replica_status_ = check_replicas(run_, records);
   completed_until_ = std::max(completed_until_.value_or(0), step);
+  for (auto& [peer, record] : records)
+    if (record.record.logged_only) write(record.record);
+  std::erase_if(records, [](const auto& entry) { return entry.second.record.logged_only; });
+  if (records.empty()) return (void)steps_.erase(step);
+  if (replica_status_) replica_status_ = check_replicas(run_, records);
   const double distance = distance_of_sketches(records);
   std::vector<const IntervalRecord*> rows;
   for (auto& [peer, record] : records) {
@@ -260,7 +266,15 @@ void MetricsAggregator::complete_step(std::uint64_t step) {
   steps_.erase(step);
 }
 
-std::vector<Status> MetricsAggregator::intervals() { return std::exchange(completed_, {}); }
+std::vector<Status> MetricsAggregator::intervals() {
+  if (!completed_.empty() && !accuracies_.empty()) {
+    const double share = 1 / static_cast<double>(accuracies_.size());
+    completed_.back().accuracy = 0;
+    for (const auto& [peer, value] : std::exchange(accuracies_, {}))
+      completed_.back().accuracy += value * share;
+  }
+  return std::exchange(completed_, {});
+}
 
 bool MetricsAggregator::complete() const {
   for (PeerId peer = 0; peer < peers_; ++peer)

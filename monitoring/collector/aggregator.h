@@ -98,6 +98,7 @@ class MetricsAggregator {
   std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report
   std::vector<Incident> incidents_;
   std::vector<Status> completed_;
+  std::map<PeerId, double> accuracies_;  // logged in the middle of an interval; shown at its end
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;
   bool write_failed_ = false;

@@ -85,7 +85,7 @@ RunSummary partial_summary(const std::string& run_yaml, const std::vector<Interv
       peer.accuracy = row.accuracy;
       peer.loss = row.test_loss;
     }
-    if (row.step < peer.steps) continue;
+    if (row.step < peer.steps || row.logged_only) continue;
     peer.peer = row.peer;
     peer.steps = row.step;
     peer.rounds = row.round;

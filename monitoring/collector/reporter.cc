@@ -22,6 +22,10 @@ constexpr std::uint64_t kIntervalsPerDoubling = 32;  // if the run length is unk
 // Long runs start with shorter intervals to give early feedback.
 constexpr std::uint64_t kFirstInterval = 10, kFirstIntervalsPerDoubling = 8;
 constexpr std::size_t kRowsKept = 1000;
+// A scalar that is logged in this many steps of an interval is averaged, which bounds the number of records.
+constexpr std::uint64_t kMaxLoggedSteps = 32;
+
+bool is_evaluation(std::string_view name) { return name == "test_loss" || name == "accuracy"; }
 
 std::optional<Incident::Kind> incident_kind(Event::Kind kind) {
   switch (kind) {
@@ -102,7 +106,7 @@ void Reporter::detach() {
 
 void Reporter::started(std::uint64_t step) {
   started_ = clock_.now();
-  steps_ = interval_step_ = step;
+  steps_ = interval_step_ = sent_step_ = step;
   counted_from_ = session_->joining() ? 0 : step;
 }
 
@@ -119,15 +123,14 @@ void Reporter::log(std::string_view name, double value) {
     interval_loss_ += value;
     ++losses_;
     if (status_reports_) status_reports_->count_step(value);
-  } else if (name == "test_loss") {
-    evaluation_.loss = value;
-  } else if (name == "accuracy") {
-    evaluation_.accuracy = value;
-  } else {
-    auto& [sum, count] = scalars_[std::string(name)];
-    sum += value;
-    ++count;
+    return;
   }
+  auto& by_step = logged_[std::string(name)];
+  const bool full = by_step.size() > kMaxLoggedSteps;
+  Mean& mean = full ? by_step.rbegin()->second : by_step[steps_];
+  mean = is_evaluation(name) ? Mean{value, 1} : Mean{mean.sum + value, mean.count + 1};
+  if (setup_.defer_records && session_ && !full && !row_ && !logged_rows_.contains(steps_))
+    logged_rows_[steps_] = counters(steps_);
 }
 
 bool Reporter::due(std::uint64_t step) const {
@@ -144,52 +147,78 @@ double Reporter::epoch(std::uint64_t step) const {
   return setup_.length.steps_per_epoch > 0 ? static_cast<double>(step) / setup_.length.steps_per_epoch : 0;
 }
 
+IntervalRecord Reporter::counters(std::uint64_t step) const {
+  const SessionStats stats = this->stats();
+  return {
+      .peer = session_->rank(),
+      .step = step,
+      .round = stats.rounds,
+      .epoch = epoch(step),
+      .seconds = elapsed(),
+      .learning_rate = kUnknown,
+      .samples_per_s = kUnknown,
+      .bytes_sent = stats.bytes_sent + others_.bytes_sent,
+      .bytes_received = stats.bytes_received + others_.bytes_received,
+      .correction_norm = stats.rounds ? std::hypot(stats.correction_norm, others_.correction_norm) : kUnknown,
+      .staleness = stats.staleness};
+}
+
 void Reporter::record(std::uint64_t step, double learning_rate) {
-  messages::Record& message = row_.emplace();  // replaces an unsent record of the same step
-  IntervalRecord& row = message.record;
-  row.peer = session_->rank();
-  row.step = step;
-  row.epoch = epoch(step);
-  row.seconds = elapsed();
+  IntervalRecord& row = row_.emplace().record;  // replaces an unsent record of the same step
+  row = counters(step);
   row.learning_rate = learning_rate;
   const double elapsed = row.seconds - interval_seconds_;
   const auto samples = static_cast<double>((row.step - interval_step_) * setup_.batch_size);
-  row.samples_per_s = elapsed > 0 && setup_.batch_size > 0 ? samples / elapsed : kUnknown;
-  const SessionStats stats = this->stats();
-  row.round = stats.rounds;
-  row.correction_norm = stats.rounds ? std::hypot(stats.correction_norm, others_.correction_norm) : kUnknown;
-  row.staleness = stats.staleness;
-  row.bytes_sent = stats.bytes_sent + others_.bytes_sent;
-  row.bytes_received = stats.bytes_received + others_.bytes_received;
+  if (elapsed > 0 && setup_.batch_size > 0) row.samples_per_s = samples / elapsed;
   interval_step_ = row.step;
   interval_seconds_ = row.seconds;
   if (!setup_.defer_records) send_row();
 }
 
+// Moves each logged value to the record of its step. A scalar of every step is averaged into `row` instead.
+void Reporter::distribute_logged(IntervalRecord& row) {
+  const std::uint64_t length = row.step - std::exchange(sent_step_, row.step);
+  for (auto& [name, by_step] : std::exchange(logged_, {})) {
+    const auto first = setup_.defer_records ? by_step.upper_bound(row.step - length) : by_step.begin();
+    const auto steps = static_cast<std::uint64_t>(std::distance(first, by_step.end()));
+    const bool averaged = !setup_.defer_records || steps >= std::min(length, kMaxLoggedSteps);
+    Mean total;
+    for (auto at = first; averaged && at != by_step.end(); at = by_step.erase(at))
+      total =
+          is_evaluation(name) ? at->second : Mean{total.sum + at->second.sum, total.count + at->second.count};
+    if (total.count > 0) by_step[row.step] = total;
+    for (const auto& [step, mean] : by_step) {
+      const auto own = logged_rows_.find(step);
+      IntervalRecord& to = step < row.step && own != logged_rows_.end() ? own->second : row;
+      (name == "test_loss"  ? to.test_loss
+       : name == "accuracy" ? to.accuracy
+                            : to.scalars[name]) = mean.sum / mean.count;
+      to.logged_only = &to != &row;
+    }
+  }
+}
+
 void Reporter::send_row() {
   if (!row_) return;
-  IntervalRecord& row = row_->record;
-  row.loss = losses_ ? interval_loss_ / static_cast<double>(losses_) : kUnknown;
-  row.test_loss = evaluation_.loss;
-  row.accuracy = evaluation_.accuracy;
-  for (const auto& [name, total] : std::exchange(scalars_, {}))
-    row.scalars[name] = total.first / static_cast<double>(total.second);
+  row_->record.loss = losses_ ? interval_loss_ / static_cast<double>(losses_) : kUnknown;
   interval_loss_ = 0;
   losses_ = 0;
-  evaluation_ = {kUnknown, kUnknown};
-  if (row_->sketch.empty())
-    awaiting_sketch_.push_back(std::move(*row_));
-  else
-    send_record(*row_);
-  row_.reset();
+  distribute_logged(row_->record);
+  for (auto& [step, row] : std::exchange(logged_rows_, {}))
+    if (row.logged_only) queued_.push_back({std::move(row)});
+  queued_.push_back(*std::exchange(row_, std::nullopt));
+  send_ready();
+}
+
+void Reporter::send_ready() {
+  for (; !queued_.empty() && (queued_.front().record.logged_only || !queued_.front().sketch.empty());
+       queued_.pop_front())
+    send_record(queued_.front());
 }
 
 void Reporter::add_sketch(std::vector<double> sketch) {
-  messages::Record& message = awaiting_sketch_.empty() ? row_.value() : awaiting_sketch_.front();
-  message.sketch = std::move(sketch);
-  if (awaiting_sketch_.empty()) return;
-  send_record(message);
-  awaiting_sketch_.pop_front();
+  (queued_.empty() ? row_.value() : queued_.front()).sketch = std::move(sketch);
+  send_ready();
 }
 
 void Reporter::send_record(const messages::Record& record) {

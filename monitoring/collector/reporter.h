@@ -41,7 +41,7 @@ struct ReporterSetup {
   std::string out;             // an existing output directory; empty to write no files
 
   // If set, each record is sent at the next step instead of immediately, so that it includes the log() calls
-  // that the training loop makes in between.
+  // that the training loop makes in between. Values of other steps then get records of their own.
   bool defer_records = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;  // optional; runs once `out` is locked
   bool show_progress = false;  // the aggregator prints a status line and a final table
@@ -88,7 +88,7 @@ class Reporter final : public SessionObserver {
 
   // Counts a step. `loss` may be NaN. `computed` is the compute time, which excludes session calls.
   void count_step(double loss, Duration computed);
-  // Adds a scalar to the next record; see Worker::log().
+  // Records a scalar; see Worker::log().
   void log(std::string_view name, double value);
   // Whether a record is due after `step` steps. Equal on all peers.
   bool due(std::uint64_t step) const;
@@ -140,7 +140,10 @@ class Reporter final : public SessionObserver {
   void add_incident(Incident incident);
   Result<> exchange_incidents();
   void show_progress();
+  IntervalRecord counters(std::uint64_t step) const;
+  void distribute_logged(IntervalRecord& row);
   void send_row();
+  void send_ready();
   void send_record(const messages::Record& record);
   void show();
   Result<> write_run_results(const FinalResults& results);
@@ -177,10 +180,14 @@ class Reporter final : public SessionObserver {
   std::uint64_t interval_step_ = 0;
   double interval_seconds_ = 0, interval_loss_ = 0;
   std::uint64_t losses_ = 0;  // number of terms in interval_loss_
-  Evaluation evaluation_{kUnknown, kUnknown};
-  std::map<std::string, std::pair<double, std::uint64_t>> scalars_;  // sum and count per name
-  std::optional<messages::Record> row_;                              // the record that has not been sent yet
-  std::deque<messages::Record> awaiting_sketch_;  // earlier records whose sketch the GPU is computing
+  struct Mean {
+    double sum = 0, count = 0;
+  };
+  std::map<std::string, std::map<std::uint64_t, Mean>> logged_;  // since the last record, by name and step
+  std::map<std::uint64_t, IntervalRecord> logged_rows_;          // the counters at those steps
+  std::uint64_t sent_step_ = 0;                                  // where the current interval starts
+  std::optional<messages::Record> row_;                          // the record that has not been sent yet
+  std::deque<messages::Record> queued_;  // earlier records; the GPU is computing the first one's sketch
 
   std::optional<StatusReports> status_reports_;
 

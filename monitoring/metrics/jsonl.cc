@@ -57,7 +57,7 @@ std::string to_json_line(const IntervalRecord& record) {
   if (!record.scalars.empty())
     line += ",\"scalars\":" +
             nlohmann::json(record.scalars).dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
-  return line + "}";
+  return line + (record.logged_only ? ",\"logged_only\":true}" : "}");
 }
 
 Result<IntervalRecord> parse_record(std::string_view line) {
@@ -65,6 +65,7 @@ Result<IntervalRecord> parse_record(std::string_view line) {
   IntervalRecord record;
   ObjectReader reader(object);
   IntervalRecord::each_member(record, reader);
+  reader("logged_only", record.logged_only);
   if (const auto* staleness = reader.object("staleness")) {
     for (const auto& [key, value] : staleness->items()) {
       GOSSAMER_TRY_ASSIGN(const PeerId peer, parse_peer(key));

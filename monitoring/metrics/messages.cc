@@ -78,6 +78,7 @@ Result<Record> unpack_record(std::string_view bytes) {
   get_counts(reader, to.record.staleness);
   for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
     to.sketch.push_back(reader.get<double>());
+  to.record.logged_only = to.sketch.empty();
   while (reader.left() > 0) {
     const std::string name = reader.text();
     to.record.scalars[name] = reader.get<double>();

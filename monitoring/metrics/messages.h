@@ -22,7 +22,8 @@ inline constexpr std::string_view kDirectory = "outdir";     // from the aggrega
 
 struct Record {
   IntervalRecord record;
-  std::vector<double> sketch;  // count-sketch of the model at record.step, for the consensus distance
+  // Count-sketch of the model at record.step, for the consensus distance. Empty if record.logged_only.
+  std::vector<double> sketch;
 };
 
 std::string pack(const Record& record);

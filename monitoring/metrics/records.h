@@ -33,7 +33,8 @@ struct IntervalRecord {
   // sqrt(mean_i |x_i - average|^2), estimated from sketches
   double consensus_distance = kUnknown;
   std::map<PeerId, std::uint64_t> staleness;   // by sending neighbour: rounds since its last payload
-  std::map<std::string, double> scalars = {};  // logged by the training loop; means over the interval
+  std::map<std::string, double> scalars = {};  // logged by the training loop
+  bool logged_only = false;                    // holds values that were logged in the middle of an interval
 
   // Calls `use(key, member)` for each numeric member, in file order.
   template <class Record, class Use>

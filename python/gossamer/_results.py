@@ -222,6 +222,7 @@ def _read_text(file: Path) -> str:
 def _read_rows(file: Path, reserved: set[str]) -> Iterator[dict[str, Any]]:
     for line in _read_text(file).split("\n")[:-1]:  # a live run may be writing the last line
         row = json.loads(line, object_hook=_nulls_to_nan)
+        row.pop("logged_only", None)
         for name, value in row.pop("scalars", {}).items():
             row[f"{name}_logged" if name in row or name in reserved else name] = value
         yield row

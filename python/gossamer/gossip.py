@@ -611,8 +611,8 @@ class Gossip:
         Args:
             loss: The training loss. Log it consistently either before or after ``optimizer.step()``.
             **scalars: Any other values for the last step. The report plots ``test_loss`` and ``accuracy``.
-                Steps between two records (see ``report.interval_steps``) count towards the later one, which
-                keeps the last value of these two and the mean of the others.
+                Like the loss, a value that is logged in all or at least 32 steps of a reporting interval
+                (``report.interval_steps``) is recorded once, as its mean or, for these two, its last value.
         """
         if loss is not None:
             self._losses.add(loss)

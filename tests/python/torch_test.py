@@ -322,6 +322,31 @@ def test_logged_values_belong_to_their_step(tmp_path, before_step):
     assert list(rows.accuracy) == [-1, 0.2, -1, -1, 0.5]
 
 
+@pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd"])
+def test_values_between_records_keep_their_steps(tmp_path, algorithm):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, algorithm, out=tmp_path, report={"interval_steps": 40}) as gossip:
+            gossip.log(test_loss=9)
+            for step in range(1, 86):
+                train(model, optimizer, 1)
+                gossip.log(loss=step, always=step, often=step if step != 50 else None)
+                if step in (3, 4, 40, 75) and rank() == 1:
+                    gossip.log(accuracy=step, rare=-step)
+
+    gossamer.launch(run, 2)
+    first, second = (rows.set_index("step") for _, rows in gossamer.results(tmp_path).metrics.groupby("peer"))
+    assert list(first.index) == [0, 40, 80, 85] and list(second.index) == [0, 3, 4, 40, 75, 80, 85]
+    assert second.test_loss.dropna().to_dict() == {0: 9}
+    for column in second.accuracy, -second.rare:
+        assert column.dropna().to_dict() == {3: 3, 4: 4, 40: 40, 75: 75}
+    for column in second.loss, second.always:
+        assert column.dropna().to_dict() == {40: 20.5, 80: 60.5, 85: 83}
+    assert second.often[80] == pytest.approx((40 * 60.5 - 50) / 39)
+    assert second.seconds.is_monotonic_increasing and second.bytes_sent.is_monotonic_increasing
+
+
 def test_collectives():
     def run():
         model = mlp()

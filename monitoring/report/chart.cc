@@ -98,8 +98,7 @@ void append_line(std::string& out, const ChartLine& line, const Box& box, bool l
 }
 
 // Downsamples the band to `points` points, keeping the minimum and maximum of each stride.
-void append_band(std::string& out, const Line& low, const Line& high, const Box& box, std::size_t points,
-                 const std::string& attributes) {
+void append_band(std::string& out, const Line& low, const Line& high, const Box& box, std::size_t points) {
   const std::size_t size = low.size();
   const std::size_t stride = points == 0 ? 1 : std::max<std::size_t>(1, (size + points - 1) / points);
   std::string lower_path, back;
@@ -113,7 +112,8 @@ void append_band(std::string& out, const Line& low, const Line& high, const Box&
     lower_path += (lower_path.empty() ? "M" : " ") + box.point(minimum);
     back.insert(0, " " + box.point(maximum));
   }
-  fmt::format_to(std::back_inserter(out), "<path {} d=\"{}{}Z\"/>", attributes, lower_path, back);
+  fmt::format_to(std::back_inserter(out), "<path class=\"a\" data-band=\"{}\" d=\"{}{}Z\"/>", kBandName,
+                 lower_path, back);
 }
 
 std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, std::size_t points) {
@@ -121,8 +121,7 @@ std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, s
   const auto include = [&](const Line& line) {
     for (const Point& p : line) xs.include(p.x), ys.include(p.y);
   };
-  for (const ChartLine& line : plot.lines)
-    for (const Line* each : {&line.line, &line.low, &line.high}) include(*each);
+  for (const ChartLine& line : plot.lines) include(line.line);
   include(plot.low);
   include(plot.high);
   if (!ys.any)
@@ -151,20 +150,9 @@ std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, s
       "<svg class=\"s\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\" width=\"100%\" "
       "height=\"100%\">";
   const Box box{x, y};
-  if (!plot.low.empty())
-    append_band(out, plot.low, plot.high, box, points,
-                fmt::format("class=\"a\" data-band=\"{}\"", kBandName));
-  for (const ChartLine& line : plot.lines)
-    if (!line.low.empty())
-      append_band(out, line.low, line.high, box, points,
-                  fmt::format("class=\"a\" style=\"fill:var(--c{})\"", line.colour % kColours));
+  if (!plot.low.empty()) append_band(out, plot.low, plot.high, box, points);
   for (const ChartLine& line : plot.lines) append_line(out, line, box, chart.log, points);
   return out + "</svg></svg></div>";
-}
-
-std::string caption(const std::string& title, const std::string& explanation) {
-  return fmt::format("<figcaption><b>{}</b> <span>{}</span></figcaption>", escape_html(title),
-                     escape_html(explanation));
 }
 
 }  // namespace
@@ -175,56 +163,12 @@ std::string colour_class(int colour) {
 }
 
 std::string chart_figure(const Chart& chart, std::size_t points) {
-  std::string out = "<figure class=\"chart\">" + caption(chart.title, chart.explanation);
+  std::string out = fmt::format("<figure class=\"chart\"><figcaption><b>{}</b> <span>{}</span></figcaption>",
+                                escape_html(chart.title), escape_html(chart.explanation));
   for (std::size_t i = 0; i < chart.plots.size(); ++i)
     out += draw(chart, chart.plots[i], kXAxisStyles[i], points);
   if (!chart.note.empty()) out += fmt::format("<p class=\"note\">{}</p>", escape_html(chart.note));
   return out + "</figure>\n";
-}
-
-std::string cost_figure(const std::vector<CostPoint>& dots) {
-  const std::string title = "Accuracy vs. communication";
-  std::string out = "<figure class=\"chart\">" + caption(title, "averaged model");
-  std::vector<const CostPoint*> shown;
-  Range bytes, accuracy;
-  for (const CostPoint& dot : dots) {
-    if (!std::isfinite(dot.accuracy) || !std::isfinite(dot.bytes) || dot.bytes <= 0) continue;
-    shown.push_back(&dot);
-    bytes.include(dot.bytes);
-    accuracy.include(dot.accuracy);
-  }
-  if (shown.empty()) return out + "<p class=\"none\">No data.</p></figure>\n";
-  // Pad the axes so that the outermost points are not on the border.
-  const bool log = bytes.high / bytes.low > 5;
-  const double padding = log ? std::pow(bytes.high / bytes.low, 0.08) : 1;
-  const Axis x = make_axis(log ? bytes.low / padding : 0, log ? bytes.high * padding : bytes.high * 1.05,
-                           Unit::bytes, log, AxisLimits::exact);
-  const double y_padding = (accuracy.high - accuracy.low) * 0.1;
-  const Axis y = make_axis(accuracy.low - y_padding, accuracy.high + y_padding, Unit::fraction, false,
-                           AxisLimits::round);
-  out += "<div class=\"plot\"><svg role=\"img\" width=\"100%\" height=\"100%\" aria-label=\"" + title + "\">";
-  append_axes(out, x, "bytes sent per peer", y);
-
-  // Place the labels from top to bottom, moving each down if it would overlap the previous one.
-  std::sort(shown.begin(), shown.end(),
-            [](const CostPoint* a, const CostPoint* b) { return a->accuracy > b->accuracy; });
-  constexpr double kNameHeight = 7;  // percent of the plot
-  constexpr std::size_t kMaxLabels = 10;
-  double lowest = -kNameHeight;
-  const auto to = std::back_inserter(out);
-  for (const CostPoint* dot : shown) {
-    const double at_x = x.position(dot->bytes) * 100, at_y = (1 - y.position(dot->accuracy)) * 100;
-    fmt::format_to(
-        to, "<circle class=\"{}\" cx=\"{:.2f}%\" cy=\"{:.2f}%\" r=\"6\"><title>{}: {}, {}</title></circle>",
-        colour_class(dot->colour), at_x, at_y, escape_html(dot->name), format_percent(dot->accuracy),
-        format_bytes(dot->bytes));
-    if (shown.size() > kMaxLabels) continue;
-    lowest = std::max(at_y, lowest + kNameHeight);
-    const bool left = at_x > 55;
-    fmt::format_to(to, "<text class=\"tn{}\" x=\"{:.2f}%\" dx=\"{}\" y=\"{:.2f}%\" dy=\".35em\">{}</text>",
-                   left ? " e" : "", at_x, left ? -11 : 11, lowest, escape_html(clip(dot->name, 24)));
-  }
-  return out + "</svg></div></figure>\n";
 }
 
 }  // namespace gossamer

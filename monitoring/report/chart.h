@@ -24,7 +24,6 @@ struct ChartLine {
   std::string name;
   int colour = kMeanColour;  // values from kColours up reuse the colours with dashes
   Line line;
-  Line low = {}, high = {};  // optional band; both edges have the same x values
 };
 
 // The data for one x axis.
@@ -46,15 +45,6 @@ struct Chart {
 
 // Returns a <figure> element. Each line is downsampled to at most `points` points.
 std::string chart_figure(const Chart& chart, std::size_t points);
-
-// One run in the scatter plot of accuracy against bytes sent.
-struct CostPoint {
-  std::string name;
-  int colour = 0;
-  double bytes = 0;
-  double accuracy = 0;
-};
-std::string cost_figure(const std::vector<CostPoint>& dots);
 
 // Returns the CSS classes for a line or swatch of this colour.
 std::string colour_class(int colour);

@@ -1,10 +1,8 @@
 #include "monitoring/report/html.h"
 
 #include <axis_bar.html.h>
-#include <comparison_table.html.h>
 #include <fmt/format.h>
-#include <incident_table.html.h>
-#include <peer_table.html.h>
+#include <openssl/evp.h>
 #include <report.css.h>
 #include <report.html.h>
 #include <report.js.h>
@@ -55,8 +53,45 @@ constexpr std::array<MetricStyle, 3> kMetricStyles = {
 
 std::string name_of(const std::string& name) { return escape_html(clip(name, kMaxNameLength)); }
 
-// Escapes a table cell. The placeholder "-" becomes an en dash.
-std::string cell(std::string text) { return text == "-" ? "\u2013" : escape_html(text); }
+// A cell and the heading of its column.
+struct TableCell {
+  std::string_view heading;
+  std::string html;  // "-" if the value is unknown
+  std::string_view css_class = "";
+};
+
+TableCell text_cell(std::string_view heading, std::string_view text, std::size_t max_length = 40) {
+  return {heading, escape_html(clip(text, max_length)), "t"};
+}
+
+// REQUIRES: there is at least one row, and all have the same headings.
+std::string html_table(const std::vector<std::vector<TableCell>>& rows, std::string_view css_class = "") {
+  const auto attribute = [](std::string_view name) {
+    return name.empty() ? "" : fmt::format(" class=\"{}\"", name);
+  };
+  std::string out = fmt::format("<div class=\"scroll\"><table{}><thead><tr>", attribute(css_class));
+  for (const TableCell& cell : rows.front())
+    out += fmt::format("<th{}>{}</th>", attribute(cell.css_class.starts_with('t') ? "t" : ""), cell.heading);
+  out += "</tr></thead><tbody>";
+  for (const auto& row : rows) {
+    out += "<tr>";
+    for (const TableCell& cell : row)
+      out += fmt::format("<td{}>{}</td>", attribute(cell.css_class), cell.html == "-" ? "\u2013" : cell.html);
+    out += "</tr>\n";
+  }
+  return out + "</tbody></table></div>";
+}
+
+// A bar with two segments, whose lengths are fractions of the whole.
+std::string meter(double first, double second = 0) {
+  const auto percent = [](double part) { return std::isfinite(part) ? 100 * std::clamp(part, 0.0, 1.0) : 0; };
+  return fmt::format(
+      "<span class=\"meter\"><i class=\"bc\" style=\"width:{:.1f}%\"></i><i class=\"bw\" "
+      "style=\"width:{:.1f}%\"></i></span>",
+      percent(first), std::min(percent(second), 100 - percent(first)));
+}
+
+std::string note(const std::string& html) { return "<p class=\"note\">" + html + "</p>\n"; }
 
 double ratio(const RunSummary& run) {
   return run.all_reduce_bytes_per_peer > 0 ? run.bytes_sent_per_peer / run.all_reduce_bytes_per_peer
@@ -87,8 +122,7 @@ std::string tiles(const ReportRun& run) {
   std::string out = "<div class=\"tiles\">";
   const auto tile = [&](const std::string& value, const std::string& description) {
     if (value == "-") return;
-    out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", cell(value),
-                       escape_html(description));
+    out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", value, escape_html(description));
   };
   const std::string model =
       s.hub ? fmt::format("the parameter server (peer {})", *s.hub) : "the averaged model";
@@ -145,6 +179,7 @@ void widen(Chart& chart, const std::vector<IntervalRecord>& records) {
 std::string loss_note(const std::vector<IntervalRecord>& records) {
   std::map<PeerId, const IntervalRecord*> last;
   for (const IntervalRecord& record : records) {
+    if (record.logged_only) continue;
     const IntervalRecord*& latest = last[record.peer];
     if (latest == nullptr || record.step >= latest->step) latest = &record;
   }
@@ -155,15 +190,9 @@ std::string loss_note(const std::vector<IntervalRecord>& records) {
 }
 
 std::string base64(std::string_view from) {
-  constexpr std::string_view kAlphabet = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-  std::string out;
-  for (std::size_t i = 0; i < from.size(); i += 3) {
-    std::uint32_t group = 0;
-    for (std::size_t k = 0; k < 3; ++k)
-      group = group << 8 | (i + k < from.size() ? static_cast<unsigned char>(from[i + k]) : 0u);
-    for (std::size_t k = 0; k < 4; ++k)
-      out += i + k > from.size() ? '=' : kAlphabet[group >> (18 - 6 * k) & 63];
-  }
+  std::string out((from.size() + 2) / 3 * 4, '\0');
+  ::EVP_EncodeBlock(reinterpret_cast<unsigned char*>(out.data()),
+                    reinterpret_cast<const unsigned char*>(from.data()), static_cast<int>(from.size()));
   return out;
 }
 
@@ -254,33 +283,30 @@ std::vector<const PeerSummary*> chosen_peers(const std::vector<PeerSummary>& pee
 std::string peer_table(const ReportRun& run, const Detail& detail) {
   if (run.summary.peers.empty()) return "<p class=\"none\">The summary lists no peers.</p>";
   const auto peers = chosen_peers(run.summary.peers, detail.peer_rows);
-  std::string out;
-  const auto to = std::back_inserter(out);
-  for (const PeerSummary* p : peers) {
-    const double total = p->wall_s;
-    const auto share = [&](double part) {
-      return total > 0 && std::isfinite(part) ? std::clamp(part / total, 0.0, 1.0) : 0.0;
-    };
-    const double compute = share(p->compute_s), wait = std::min(share(p->wait_s), 1 - compute);
-    fmt::format_to(
-        to,
-        "<tr><td class=\"t\">{}</td><td "
-        "class=\"t\">{}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td><td>{}</td>"
-        "<td>{}</td><td>{}</td><td>{}<span class=\"meter\"><i class=\"bc\" style=\"width:{:.1f}%\"></i>"
-        "<i class=\"bw\" style=\"width:{:.1f}%\"></i></span></td><td>{}</td><td>{}</td></tr>\n",
-        p->peer, escape_html(clip(p->host, 40)), cell(p->samples > 0 ? std::to_string(p->samples) : "-"),
-        p->steps, p->rounds, cell(format_number(p->loss)), cell(format_percent(p->accuracy)),
-        format_bytes(static_cast<double>(p->bytes_sent)),
-        format_bytes(static_cast<double>(p->bytes_received)), cell(format_duration(p->wall_s)), compute * 100,
-        wait * 100, cell(format_duration(p->compute_s)), cell(format_duration(p->wait_s)));
-  }
-  out = fmt::format(fmt::runtime(assets::kPeerTableHtml), fmt::arg("rows", out));
+  std::vector<std::vector<TableCell>> rows;
+  for (const PeerSummary* p : peers)
+    rows.push_back(
+        {text_cell("peer", std::to_string(p->peer)),
+         text_cell("host", p->host),
+         {"samples", p->samples > 0 ? std::to_string(p->samples) : "-"},
+         {"steps", std::to_string(p->steps)},
+         {"rounds", std::to_string(p->rounds)},
+         {"loss", format_number(p->loss)},
+         {"accuracy", format_percent(p->accuracy)},
+         {"sent", format_bytes(static_cast<double>(p->bytes_sent))},
+         {"received", format_bytes(static_cast<double>(p->bytes_received))},
+         {"wall time", format_duration(p->wall_s) + meter(p->compute_s / p->wall_s, p->wait_s / p->wall_s)},
+         {"computing", format_duration(p->compute_s)},
+         {"waiting", format_duration(p->wait_s)}});
+  std::string out = note(
+                        "Wall time:<span class=\"key bc\"></span>computing<span class=\"key "
+                        "bw\"></span>waiting for neighbours") +
+                    html_table(rows);
   if (peers.size() < run.summary.peers.size())
-    fmt::format_to(
-        to,
-        "<p class=\"note\">Showing {} of {} peers: the least accurate and those that waited longest. "
-        "See summary.json for all peers.</p>",
-        peers.size(), run.summary.peers.size());
+    out +=
+        note(fmt::format("Showing {} of {} peers: the least accurate and those that waited longest. "
+                         "See summary.json for all peers.",
+                         peers.size(), run.summary.peers.size()));
   return out;
 }
 
@@ -291,15 +317,16 @@ std::string incident_table(std::vector<Incident> incidents, const Detail& detail
                 [](const Incident& incident) { return incident.kind == Incident::Kind::checkpoint; });
   if (incidents.empty()) return "";
   const std::size_t shown = std::min(incidents.size(), detail.peer_rows);
-  std::string rows;
+  std::vector<std::vector<TableCell>> rows;
   for (const Incident& incident : std::span(incidents).last(shown))
-    rows += fmt::format("<tr><td>{}</td><td>{}</td><td class=\"t\">{}</td><td class=\"t\">{}</td></tr>\n",
-                        format_duration(incident.seconds), incident.step, incident.kind_name(),
-                        escape_html(clip(incident.text, kMaxTextLength)));
-  std::string out = fmt::format(fmt::runtime(assets::kIncidentTableHtml), fmt::arg("rows", rows));
+    rows.push_back({{"time", format_duration(incident.seconds)},
+                    {"step", std::to_string(incident.step)},
+                    text_cell("kind", incident.kind_name()),
+                    text_cell("description", incident.text, kMaxTextLength)});
+  std::string out = "<h3>Incidents</h3>" + html_table(rows, "incidents");
   if (shown < incidents.size())
-    out += fmt::format("<p class=\"note\">Showing the last {} of {} incidents. See {} for all of them.</p>",
-                       shown, incidents.size(), kIncidentFile);
+    out += note(fmt::format("Showing the last {} of {} incidents. See {} for all of them.", shown,
+                            incidents.size(), kIncidentFile));
   return out;
 }
 
@@ -324,42 +351,43 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
     if (std::isfinite(accuracy)) best_accuracy = std::max(best_accuracy.value_or(accuracy), accuracy);
     if (std::isfinite(bytes)) fewest_bytes = std::min(fewest_bytes.value_or(bytes), bytes);
   }
-  std::string out;
-  const auto to = std::back_inserter(out);
+  std::vector<std::vector<TableCell>> rows;
   for (std::size_t i = 0; i < std::min(runs.size(), detail.rows); ++i) {
     const RunSummary& s = runs[i].summary;
-    const double part = ratio(s);
     // Only the runs that the charts show have a colour.
     const std::string swatch =
         i < kCompareLines ? fmt::format("<i class=\"sw\" style=\"background:var(--c{})\"></i>", i % kColours)
                           : "";
-    fmt::format_to(to,
-                   "<tr><td class=\"t name\" title=\"{0}\">{1}{0}{8}</td>"
-                   "<td{2}>{3}</td><td>{4}</td><td{5}>{6}</td><td>{7}</td>",
-                   name_of(runs[i].name), swatch,
-                   best_accuracy == s.mean_model_accuracy ? " class=\"best\"" : "",
-                   cell(format_percent(s.mean_model_accuracy)), cell(format_number(s.mean_model_loss)),
-                   fewest_bytes == s.bytes_sent_per_peer ? " class=\"best\"" : "",
-                   cell(format_bytes(s.bytes_sent_per_peer)),
-                   cell(s.all_reduce_bytes_per_peer > 0 ? format_bytes(s.all_reduce_bytes_per_peer) : "-"),
-                   s.ended ? "" : ", unfinished");
-    fmt::format_to(
-        to,
-        "<td>{}<span class=\"meter\"><i class=\"bc\" "
-        "style=\"width:{:.1f}%\"></i></span></td><td>{}</td><td>{}</td>"
-        "<td>{}</td><td>{}</td><td class=\"t\">{}</td><td class=\"t\">{}</td><td class=\"t\">{}</td></tr>\n",
-        cell(format_percent(part)), std::isfinite(part) ? std::clamp(part, 0.0, 1.0) * 100 : 0,
-        cell(format_duration(s.wall_s)), cell(s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"),
-        cell(format_number(s.consensus_distance, 3)), s.peers.size(), escape_html(clip(s.algorithm, 40)),
-        escape_html(clip(s.topology, 40)), escape_html(clip(s.codec, 40)));
+    rows.push_back(
+        {{"run",
+          fmt::format("<span title=\"{0}\">{1}{0}{2}</span>", name_of(runs[i].name), swatch,
+                      s.ended ? "" : ", unfinished"),
+          "t name"},
+         {"accuracy", format_percent(s.mean_model_accuracy),
+          best_accuracy == s.mean_model_accuracy ? "best" : ""},
+         {"loss", format_number(s.mean_model_loss)},
+         {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
+          fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},
+         {"all-reduce", s.all_reduce_bytes_per_peer > 0 ? format_bytes(s.all_reduce_bytes_per_peer) : "-"},
+         {"ratio", format_percent(ratio(s)) + meter(ratio(s))},
+         {"wall time", format_duration(s.wall_s)},
+         {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
+         {"consensus", format_number(s.consensus_distance, 3)},
+         {"peers", std::to_string(s.peers.size())},
+         text_cell("algorithm", s.algorithm),
+         text_cell("topology", s.topology),
+         text_cell("compression", s.codec)});
   }
-  out = fmt::format(fmt::runtime(assets::kComparisonTableHtml), fmt::arg("rows", out));
+  std::string out = html_table(rows) +
+                    note(
+                        "all-reduce: bytes per peer for one ring all-reduce of the float32 model per step. "
+                        "ratio: actual bytes per peer relative to that baseline.");
   if (runs.size() > detail.rows)
-    fmt::format_to(to, "<p class=\"note\">Showing the first {} of {} runs.</p>\n", detail.rows, runs.size());
+    out += note(fmt::format("Showing the first {} of {} runs.", detail.rows, runs.size()));
   return out;
 }
 
-// Charts that compare the runs: the mean of each run's peers, and accuracy against bytes.
+// Charts that compare the runs, each represented by the mean of its peers.
 std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& detail) {
   const std::size_t shown = std::min(runs.size(), kCompareLines);
   std::vector<LegendEntry> entries;
@@ -381,15 +409,9 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
       }
     figures += chart_figure(chart, detail.points);
   }
-  std::vector<CostPoint> dots;
-  for (std::size_t r = 0; r < shown; ++r)
-    dots.push_back({entries[r].name, entries[r].colour, runs[r].summary.bytes_sent_per_peer,
-                    runs[r].summary.mean_model_accuracy});
-  figures += cost_figure(dots);
   std::string out =
       "<section class=\"cmp\">" + axis_bar(entries) + "<div class=\"charts\">" + figures + "</div>";
-  if (shown < runs.size())
-    out += fmt::format("<p class=\"note\">The charts show the first {} runs.</p>", shown);
+  if (shown < runs.size()) out += note(fmt::format("The charts show the first {} runs.", shown));
   return out + "</section>\n";
 }
 
@@ -414,10 +436,11 @@ std::string page(const ReportInput& input, const Detail& detail) {
           "<p class=\"note\">Showing the first {} of {} runs. Select fewer runs to see all details.</p>",
           detail.runs, input.runs.size());
   }
-  return html_page(title,
-                   single ? subtitle(input.runs[0].summary)
-                          : fmt::format("<p class=\"sub\">{} runs</p>", input.runs.size()),
-                   out);
+  return fmt::format(
+      fmt::runtime(assets::kReportHtml), fmt::arg("title", escape_html(title)),
+      fmt::arg("subtitle", single ? subtitle(input.runs[0].summary)
+                                  : fmt::format("<p class=\"sub\">{} runs</p>", input.runs.size())),
+      fmt::arg("main", out), fmt::arg("style", assets::kReportCss), fmt::arg("script", assets::kReportJs));
 }
 
 }  // namespace
@@ -436,12 +459,6 @@ std::string axis_bar(const std::vector<LegendEntry>& entries) {
     fmt::format_to(to, "</svg>{}</li>", name);
   }
   return fmt::format(fmt::runtime(assets::kAxisBarHtml), fmt::arg("legend", out));
-}
-
-std::string html_page(const std::string& title, const std::string& subtitle, const std::string& main) {
-  return fmt::format(fmt::runtime(assets::kReportHtml), fmt::arg("title", escape_html(title)),
-                     fmt::arg("subtitle", subtitle), fmt::arg("main", main),
-                     fmt::arg("style", assets::kReportCss), fmt::arg("script", assets::kReportJs));
 }
 
 std::string report_html(const ReportInput& input) {

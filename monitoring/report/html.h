@@ -31,7 +31,6 @@ struct ReportInput {
 
 std::string report_html(const ReportInput& input);
 
-// Building blocks for other pages in the same style.
 struct LegendEntry {
   std::string name;
   int colour = 0;  // as in ChartLine
@@ -39,7 +38,5 @@ struct LegendEntry {
 };
 // Returns the x-axis selector and the legend for the charts that follow.
 std::string axis_bar(const std::vector<LegendEntry>& entries);
-// Returns a complete page. `subtitle` and `main` are HTML; `title` is plain text.
-std::string html_page(const std::string& title, const std::string& subtitle, const std::string& main);
 
 }  // namespace gossamer

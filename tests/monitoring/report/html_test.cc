@@ -97,7 +97,6 @@ TEST(Report, ComparesRuns) {
   EXPECT_THAT(page, HasSubstr("<h2>Comparison</h2>"));
   EXPECT_THAT(page, HasSubstr("<td class=\"best\">10.0 kB</td>"));
   EXPECT_THAT(page, HasSubstr("1.00 %<span class=\"meter\">"));
-  EXPECT_THAT(page, HasSubstr("Accuracy vs. communication"));
   EXPECT_EQ(count(page, "data-name=\"sparse\" d="), 9u);
   EXPECT_EQ(count(page, "<details class=\"run\">"), 2u);
 }

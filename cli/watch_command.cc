@@ -30,7 +30,6 @@ namespace {
 
 using Json = nlohmann::json;
 
-constexpr Duration kConnectTimeout = std::chrono::seconds(5);
 // Long enough for the peers to detect a dead metrics aggregator and replace it.
 constexpr Duration kTimeout = std::chrono::seconds(30);
 constexpr std::size_t kEventsShown = 4;
@@ -72,7 +71,7 @@ std::string format_result(const std::string& text, double loss, double accuracy,
 // The state of a run, built from the dashboard's event stream.
 class RunState {
  public:
-  void take(const EventClient::Event& event) {
+  void take(const ServerEvent& event) {
     if (event.name == "run") run_ = Json::parse(event.data);
     if (event.name == "log") log_ = Json::parse(event.data);
     if (event.name == "now") now_ = Json::parse(event.data);
@@ -249,18 +248,18 @@ Result<std::string> dashboard_address_of(const std::string& target) {
           dashboard->host, port, dashboard->address));
 }
 
-// Connects to a dashboard. If it requires an access token, appends the token to the URL in `page`.
-Result<EventClient> connect(const std::string& address, std::string* page) {
-  auto client = EventClient::open(address, "", kConnectTimeout);
-  if (client || client.error().code != Errc::version) return client;
+// Calls read_events(). If the dashboard requires an access token, appends it to the URL in `page`.
+Result<> follow(const std::string& address, std::string* page,
+                const std::function<bool(const ServerEvent&)>& handle) {
+  auto read = read_events(address, "", kTimeout, handle);
+  if (read || read.error().code != Errc::version) return read;
   GOSSAMER_TRY_ASSIGN(const std::string token, dashboard_token());
   *page += "?token=" + token;
-  auto known = EventClient::open(address, token, kConnectTimeout);
-  if (!known && known.error().code == Errc::version)
-    return fail(
-        Errc::version,
-        fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
-  return known;
+  read = read_events(address, token, kTimeout, handle);
+  if (read || read.error().code != Errc::version) return read;
+  return fail(
+      Errc::version,
+      fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
 }
 
 Result<int> watch(const std::string& target) {
@@ -279,28 +278,24 @@ Result<int> watch(const std::string& target) {
     }
     GOSSAMER_TRY_ASSIGN(const std::string address, dashboard_address_of(target));
     std::string page = "http://" + address + "/";
-    auto client = connect(address, &page);
-    if (!client && client.error().code != Errc::peer_gone) return Failure(client.error());
-    if (client && !terminal && page != printed_url) {
-      fmt::print("{}\n", printed_url = page);
-      std::fflush(stdout);
-    }
-    while (client) {
-      if (stdout_closed()) return 0;
-      const auto event = client->next(kTimeout);
-      if (!event) break;
+    const Result<> client = follow(address, &page, [&](const ServerEvent& event) {
+      if (stdout_closed()) return false;
       last_event = clock.now();
-      if (!*event) continue;
-      run.take(**event);
-      if (!run.known() || (*event)->name != "now") continue;
+      run.take(event);
+      if (!run.known() || event.name != "now") return true;
       if (terminal) {
         screen.show(run, page);
       } else {
+        if (page != printed_url) fmt::print("{}\n", printed_url = page);
         for (const std::string& line : run.new_log_lines()) fmt::print("{}\n", line);
         status.update(run.status(), clock.now());
         std::fflush(stdout);
       }
-      if (!run.ended()) continue;
+      return !run.ended();
+    });
+    if (!client && client.error().code != Errc::peer_gone) return Failure(client.error());
+    if (stdout_closed()) return 0;
+    if (run.ended()) {
       fmt::print("{}\n", run.end());
       return run.succeeded() ? 0 : exit_code(Errc::peer_gone);
     }

@@ -139,32 +139,28 @@ TEST_F(HttpServerTest, LimitsConnections) {
 
 TEST_F(HttpServerTest, DeliversEventsInOrder) {
   serve();
-  auto client = EventClient::open(server_->address(), "", kTestTimeout);
-  ASSERT_TRUE(client) << client.error().message;
-  auto first = client->next(kTestTimeout);
-  ASSERT_TRUE(first && *first);
-  EXPECT_EQ((*first)->name, "fixed");
-  EXPECT_EQ((*first)->data, "two\nlines");
+  std::vector<ServerEvent> events;
+  const auto read = read_events(server_->address(), "", kTestTimeout, [&](const ServerEvent& event) {
+    events.push_back(event);
+    if (events.size() == 21) server_.reset();
+    return true;
+  });
+  ASSERT_TRUE(read) << read.error().message;
+  ASSERT_GE(events.size(), 21u);
+  EXPECT_EQ(events[0].name, "fixed");
+  EXPECT_EQ(events[0].data, "two\nlines");
   int last = 0;
-  for (int i = 0; i < 20; ++i) {
-    const auto event = client->next(kTestTimeout);
-    ASSERT_TRUE(event && *event);
-    EXPECT_EQ((*event)->name, "count") << "unchanged data must be sent only once";
-    EXPECT_GT(std::stoi((*event)->data), last);
-    last = std::stoi((*event)->data);
-  }
-  server_.reset();
-  for (;;) {
-    const auto event = client->next(kTestTimeout);
-    if (!event) break;
-    if (*event) last = std::stoi((*event)->data);
+  for (const ServerEvent& event : std::span(events).subspan(1)) {
+    EXPECT_EQ(event.name, "count") << "unchanged data must be sent only once";
+    EXPECT_GT(std::stoi(event.data), last);
+    last = std::stoi(event.data);
   }
   EXPECT_EQ(last, site_.refreshes) << "the final event must be delivered";
 }
 
 TEST_F(HttpServerTest, StopsRefreshingWithoutSubscribers) {
   serve();
-  { const auto client = EventClient::open(server_->address(), "", kTestTimeout); }
+  ASSERT_TRUE(read_events(server_->address(), "", kTestTimeout, [](const ServerEvent&) { return false; }));
   fetch(get("/secret", "localhost"));  // by now the server has seen the disconnect
   const int before = site_.refreshes;
   std::this_thread::sleep_for(std::chrono::milliseconds(200));
@@ -175,9 +171,10 @@ TEST_F(HttpServerTest, SlowClientDoesNotBlockOthers) {
   serve();
   Tcp::socket slow = connected();
   boost::asio::write(slow, boost::asio::buffer(get("/events", "localhost")));
-  auto client = EventClient::open(server_->address(), "", kTestTimeout);
-  ASSERT_TRUE(client);
-  for (int i = 0; i < 5; ++i) ASSERT_TRUE(client->next(kTestTimeout));
+  int events = 0;
+  ASSERT_TRUE(
+      read_events(server_->address(), "", kTestTimeout, [&](const ServerEvent&) { return ++events < 5; }));
+  EXPECT_EQ(events, 5);
   server_.reset();  // must not wait for the slow client
 }
 

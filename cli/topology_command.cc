@@ -21,7 +21,6 @@
 #include "runtime/config/presets.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/draw.h"
-#include "topologies/analysis/export.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 
@@ -243,51 +242,12 @@ Command draw() {
       .run = [d] { return end(draw(*d)); }};
 }
 
-struct Export {
-  std::string file, out;
-  std::size_t rounds = 0;
-};
-
-Result<> export_file(const Export& e) {
-  GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load(e.file));
-  GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
-  constexpr std::size_t kAperiodicRounds = 100;
-  const std::size_t period = topology->period() ? topology->period() : kAperiodicRounds;
-  const std::size_t rounds = e.rounds ? e.rounds : period;
-  if (e.out.ends_with(".npy")) {
-    GOSSAMER_TRY_ASSIGN(const std::string matrices, to_npy(*topology, rounds));
-    return write(e.out, matrices);
-  }
-  if (!e.out.ends_with(".json"))
-    return fail(Errc::invalid_argument, fmt::format("--out {}: unsupported extension; use .npy for "
-                                                    "numpy.load() or .json for networkx.node_link_graph()",
-                                                    e.out));
-  std::vector<std::string> names;
-  for (const auto& member : spec.members) names.push_back(member.name);
-  return write(e.out, to_node_link(*topology, rounds, names));
-}
-
-Command export_command() {
-  const auto e = std::make_shared<Export>();
-  return {.name = "export",
-          .help = "Write the mixing matrices for numpy (.npy) or the edges for networkx (.json)",
-          .arguments = {{"FILE", &e->file, kFile, "", true},
-                        {"-o,--out", &e->out, "Output file; the extension selects the format", "FILE", true},
-                        {.name = "--rounds",
-                         .value = &e->rounds,
-                         .help = "Number of rounds; default one period, or 100 for aperiodic schedules",
-                         .type = "N",
-                         .min = 1,
-                         .max = 1e6}},
-          .run = [e] { return end(export_file(*e)); }};
-}
-
 }  // namespace
 
 Command topology_command() {
   return {.name = "topology",
-          .help = "Make, check, draw, export and design topologies",
-          .commands = {make(), check(), draw(), export_command(), topology_design_command()}};
+          .help = "Make, check, draw and design topologies",
+          .commands = {make(), check(), draw(), topology_design_command()}};
 }
 
 }  // namespace gossamer

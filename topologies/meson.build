@@ -5,7 +5,7 @@ topologies_lib = static_library('gossamer_topologies',
   'one_peer.cc', 'random_graphs.cc', 'random_schedules.cc', 'repair.cc', 'spectrum.cc',
   'topology_file.cc',
   'analysis/check.cc', 'analysis/check_report.cc', 'analysis/design.cc', 'analysis/draw.cc', 'analysis/draw_layout.cc',
-  'analysis/export.cc', 'analysis/prediction.cc', embed.process('assets/convert_graph.py', 'assets/topology.css'),
+  'analysis/prediction.cc', embed.process('assets/convert_graph.py', 'assets/topology.css'),
   include_directories: root_inc,
   dependencies: [base_dep, fmt_dep, eigen_dep.as_system(), json_dep.as_system(), boost_dep, dependency('dl')],
   # Almost all of this code runs once at start-up, and -O3 triples its compile time.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import functools
 import hashlib
-import io
 import json
 import os
 import sys
@@ -17,7 +16,7 @@ import numpy
 from numpy.typing import NDArray
 
 from . import _core
-from ._validate import to_json
+from ._validate import load_network, to_json, typed
 from .errors import ConfigError
 
 if TYPE_CHECKING:
@@ -61,7 +60,7 @@ class Topology:
         self._label = ""
         if "file" in section:
             self._label = Path(section["file"]).stem
-            section = _core.Topology(_to_json(section)).config()
+            section = _section_of(_core.Topology(_to_json(section)))
         size = section.get("peers", peers)
         size = len(size) if isinstance(size, list) else size
         if peers is not None and size != peers:
@@ -81,7 +80,7 @@ class Topology:
     def _config(self) -> dict[str, Any]:
         section: dict[str, Any] = json.loads(self._section)
         if self._is_sized:
-            section = self._native.config()
+            section = _section_of(self._native)
             # A run resizes a single graph to its number of peers, but rejects a schedule of another size.
             if "graph" in section:
                 section["schedule"] = [section.pop("graph")]
@@ -107,7 +106,11 @@ class Topology:
         """
         if rounds is None and self.period == 0:
             raise ConfigError(f"{self} never repeats; pass the number of rounds")
-        return numpy.load(io.BytesIO(self._native.to_npy(self.period if rounds is None else rounds)))
+        matrices = numpy.zeros((self.period if rounds is None else rounds, self.peers, self.peers))
+        for index, matrix in enumerate(matrices):
+            senders, receivers, weights = zip(*self._native.edges(index))
+            matrix[receivers, senders] = weights
+        return matrices
 
     def check(self, *, parameters: int | None = None, eta: float | None = None) -> dict[str, Any]:
         """Analyses the structure, mixing rate and traffic, like ``gossamer topology check --json``.
@@ -136,9 +139,7 @@ class Topology:
         """
         if not model_bytes >= 0:
             raise ConfigError(f"model_bytes must not be negative, got {model_bytes}")
-        if isinstance(network, Mapping):
-            return self._native.round_time(_core.Network.parse(_to_json(network)), model_bytes)
-        return self._native.round_time(_core.Network.load(os.fspath(network)), model_bytes)
+        return self._native.round_time(load_network(network), model_bytes)
 
     def to_networkx(self, round: int = 0) -> networkx.Graph:
         """Returns the graph of one round, with the ranks as nodes and the edge attribute ``weight``.
@@ -148,11 +149,14 @@ class Topology:
         """
         import networkx
 
-        data = json.loads(self._native.to_node_link(round))
-        graph = (networkx.DiGraph if data["directed"] else networkx.Graph)()
+        edges = {(u, v): weight for u, v, weight in self._native.edges(round)}
+        directed = any(edges.get((v, u)) != weight for (u, v), weight in edges.items())
+        row_sums = numpy.bincount([v for _, v in edges], list(edges.values()))
+        graph = (networkx.DiGraph if directed else networkx.Graph)(name=str(self))
         graph.add_nodes_from(range(self.peers))
+        # Importers infer a missing self weight from the row sum, which is wrong for a push-sum matrix.
         graph.add_weighted_edges_from(
-            (edge["source"], edge["target"], edge["weight"]) for edge in data["edges"]
+            (u, v, weight) for (u, v), weight in edges.items() if u != v or abs(row_sums[v] - 1) > 1e-9
         )
         return graph
 
@@ -172,9 +176,12 @@ class Topology:
             case ".yaml" | ".yml":
                 path.write_text(self._native.to_yaml(), encoding="utf-8")
             case ".npy" if self.period > 0:
-                path.write_bytes(self._native.to_npy(self.period))
+                with path.open("wb") as file:
+                    numpy.save(file, self.matrices())
             case ".json" if self.period == 1:
-                path.write_text(self._native.to_node_link(0), encoding="utf-8")
+                import networkx
+
+                path.write_text(json.dumps(networkx.node_link_data(self.to_networkx(), edges="edges")))
             case ".svg":
                 path.write_text(self._native.draw(), encoding="utf-8")
             case _:
@@ -269,6 +276,10 @@ def topology_label(topology: Any) -> str:
 
 # Simulated peers share a process, and build the same graph at about the same time.
 _parse = functools.lru_cache(maxsize=8)(_core.Topology)
+
+
+def _section_of(native: _core.Topology) -> dict[str, Any]:
+    return typed(_core.parse_yaml(native.to_yaml(), "topology"), text_keys=("name", "host"))
 
 
 def _to_json(section: Mapping[str, Any]) -> str:

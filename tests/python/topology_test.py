@@ -32,8 +32,7 @@ def cli(*args, status=0, **env):
 
 def load(path):
     """Returns the mixing matrices of a topology file, with shape (rounds, peers, peers)."""
-    cli("export", path, "-o", path.with_suffix(".npy"))
-    return np.load(path.with_suffix(".npy"))
+    return Topology(path).matrices()
 
 
 def write(topology, directory, suffix="yaml"):
@@ -138,7 +137,7 @@ def test_float32_matrix_becomes_exactly_stochastic(tmp_path, matrix, axes):
 
 
 def test_exact_matrix_survives_json_export(tmp_path):
-    cli("export", write(PUSH_SUM, tmp_path), "-o", tmp_path / "exported.json")
+    Topology(write(PUSH_SUM, tmp_path)).save(tmp_path / "exported.json")
     assert (load(tmp_path / "exported.json")[0] == PUSH_SUM).all()
 
 

@@ -1,6 +1,4 @@
 // Binds the simulator for training scripts, and the reader of output directories.
-#include <nanobind/stl/shared_ptr.h>
-
 #include "monitoring/collector/output_dir.h"
 #include "monitoring/metrics/summary.h"
 #include "python/binding.h"
@@ -84,19 +82,23 @@ void bind_simulation(nb::module_& module) {
            [](std::shared_ptr<ScriptProcess> self, Options& options) { options.host = std::move(self); })
       .def("run", run_process);
 
+  nb::class_<NetworkModel>(module, "Network")
+      .def_static("load",
+                  [](const Source& network, const Source& faults) {
+                    return NetworkModel{
+                        value_or_raise(network.first ? sim::load_network(network.second)
+                                                     : sim::parse_network(network.second, "network")),
+                        value_or_raise(faults.first ? sim::load_faults(faults.second)
+                                                    : sim::parse_faults(faults.second, "faults"))};
+                  })
+      .def_prop_ro("random", [](const NetworkModel& self) { return self.options.random(); });
+
   nb::class_<ScriptSimulation>(module, "Simulation")
-      .def_static(
-          "create",
-          [](std::size_t peers, const Source& network, const Source& faults) {
-            return call_runtime([&]() -> Result<std::shared_ptr<ScriptSimulation>> {
-              GOSSAMER_TRY_ASSIGN(auto model, network.first ? sim::load_network(network.second)
-                                                            : sim::parse_network(network.second, "network"));
-              GOSSAMER_TRY_ASSIGN(auto plan, faults.first ? sim::load_faults(faults.second)
-                                                          : sim::parse_faults(faults.second, "faults"));
-              GOSSAMER_TRY(sim::validate(model, plan, peers));
-              return ScriptSimulation::create(peers, std::move(model), std::move(plan));
-            });
-          })
+      .def_static("create",
+                  [](std::size_t peers, const NetworkModel& network) {
+                    value_or_raise(sim::validate(network.options, network.faults, peers));
+                    return ScriptSimulation::create(peers, network.options, network.faults);
+                  })
       .def("run",
            [](ScriptSimulation& self, const nb::callable& start_thread, nb::callable activate) {
              const ProcessSwitcher switcher(self, std::move(activate));

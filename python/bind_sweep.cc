@@ -17,11 +17,6 @@ namespace {
 using Sets = std::vector<std::pair<std::string, std::string>>;
 using Row = std::map<std::string, double>;
 
-template <class T>
-T value_or_raise(Result<T> result) {
-  return call_runtime([&] { return std::move(result); });
-}
-
 nb::object yaml_to_python(const YamlValue& value) {
   if (value.is_scalar()) return nb::cast(value.text());
   if (value.is_list()) {
@@ -48,11 +43,6 @@ auto read_yaml(const std::string& text, const std::string& origin, const Read& r
 struct TrialConfig {
   RunConfig run;
   Split data = {};  // optional
-};
-
-struct TrialNetwork {
-  sim::NetworkOptions options;
-  sim::FaultPlan faults;
 };
 
 Result<TrialConfig> load_trial_config(const std::string& base,
@@ -153,7 +143,7 @@ std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
 }
 
 Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfig& config,
-                                                                const TrialNetwork& network,
+                                                                const NetworkModel& network,
                                                                 std::size_t points, bool evaluate,
                                                                 const std::string& out) {
   sim::SimulationSetup setup{.run = config.run,
@@ -190,7 +180,7 @@ void bind_trial_config(nb::module_& module) {
   type.def("with_data", [](const Config& self, const std::string& contents) {
     return Config{self.run, value_or_raise(cached_data(self.run, contents))};
   });
-  type.def("simulate", [](const Config& self, const TrialNetwork& network, std::size_t points, bool evaluate,
+  type.def("simulate", [](const Config& self, const NetworkModel& network, std::size_t points, bool evaluate,
                           const std::string& out) {
     return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out); });
   });
@@ -225,13 +215,6 @@ void bind_trial_config(nb::module_& module) {
 
 void bind_sweep(nb::module_& module) {
   bind_trial_config(module);
-  nb::class_<TrialNetwork>(module, "TrialNetwork")
-      .def_static("parse",
-                  [](const std::string& network, const std::string& directory, const std::string& faults) {
-                    return TrialNetwork{value_or_raise(sim::parse_network(network, "network", directory)),
-                                        value_or_raise(sim::parse_faults(faults, "faults"))};
-                  })
-      .def_prop_ro("random", [](const TrialNetwork& self) { return self.options.random(); });
   module.def("config_keys", &run_config_keys);
   module.def("shorthand_key", &shorthand_key);
   module.def("check_values", [](const std::string& origin, const Sets& sets) {

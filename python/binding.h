@@ -8,6 +8,7 @@
 #include <nanobind/stl/map.h>
 #include <nanobind/stl/optional.h>
 #include <nanobind/stl/pair.h>
+#include <nanobind/stl/shared_ptr.h>
 #include <nanobind/stl/string.h>
 #include <nanobind/stl/string_view.h>
 #include <nanobind/stl/tuple.h>
@@ -21,6 +22,7 @@
 
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
+#include "simulator/network_options.h"
 #include "trainer/lr_scale.h"
 #include "worker/script.h"
 
@@ -50,6 +52,13 @@ inline void (*on_enter_python)() = nullptr;
   const nb::object exception = nb::module_::import_("gossamer.errors").attr("from_core")(error.code, message);
   PyErr_SetObject(exception.type().ptr(), exception.ptr());
   throw nb::python_error();
+}
+
+// For calls that keep the GIL, because they never wait for other peers.
+template <class T>
+T value_or_raise(Result<T> result) {
+  if (!result) raise_error(result.error());
+  if constexpr (!std::is_void_v<T>) return *std::move(result);
 }
 
 // Runs `function` without the GIL. Returns the value of its Result or raises the error.
@@ -302,6 +311,12 @@ class PythonWorker {
 };
 
 using Self = PythonWorker&;
+
+// The contents of a network file and a faults file.
+struct NetworkModel {
+  sim::NetworkOptions options;
+  sim::FaultPlan faults;
+};
 
 void bind_topology(nb::module_& module);
 void bind_neighbours(nb::module_& module, nb::class_<PythonWorker>& type);

@@ -88,8 +88,7 @@ class Simulation:
     steps: int
     seconds: float
     @staticmethod
-    def create(peers: int, network: tuple[bool, str], faults: tuple[bool, str], /) -> Simulation:
-        """``network`` and ``faults`` are (True, path) or (False, YAML text)."""
+    def create(peers: int, network: Network, /) -> Simulation: ...
     def run(
         self, start_thread: Callable[[SimulatedProcess], None], activate: Callable[[int], None], /
     ) -> None:
@@ -111,11 +110,6 @@ def parse_seconds(text: str, origin: str, /) -> float: ...
 def format_bytes(count: float, /) -> str: ...
 def format_duration(seconds: float, /) -> str: ...
 def student_t_quantile(degrees_of_freedom: float, probability: float, /) -> float: ...
-
-class TrialNetwork:
-    random: bool
-    @staticmethod
-    def parse(network: str, directory: str, faults: str, /) -> TrialNetwork: ...
 
 class TrialConfig:
     """The config of one run of a sweep. ``steps``, ``epochs`` and ``seconds`` are the trainer's length."""
@@ -147,7 +141,7 @@ class TrialConfig:
     def with_data(self, contents: str, /) -> TrialConfig:
         """Returns a copy that holds the dataset, which is cached by a hash of the files' ``contents``."""
     def simulate(
-        self, network: TrialNetwork, points: int, evaluate: bool, out: str, /
+        self, network: Network, points: int, evaluate: bool, out: str, /
     ) -> tuple[list[dict[str, float]], str]:
         """Runs the built-in trainer. Returns its curve, and its error or an empty string."""
 
@@ -155,20 +149,18 @@ class StopPolicy:
     def should_exit_now(self, signal: int, /) -> bool: ...
 
 class Network:
+    random: bool
     @staticmethod
-    def load(path: str, /) -> Network: ...
-    @staticmethod
-    def parse(yaml: str, /) -> Network: ...
+    def load(network: tuple[bool, str], faults: tuple[bool, str], /) -> Network:
+        """Each argument is (True, path) or (False, YAML text)."""
 
 class Topology:
     peers: int
     period: int
     def __init__(self, yaml: str, /) -> None: ...
     def to_yaml(self) -> str: ...
-    def config(self) -> dict[str, Any]:
-        """Returns the contents of to_yaml()."""
-    def to_npy(self, rounds: int, /) -> bytes: ...
-    def to_node_link(self, round: int, /) -> str: ...
+    def edges(self, round: int, /) -> list[tuple[int, int, float]]:
+        """Returns (sender, receiver, weight) for each edge and self weight."""
     def draw(self) -> str: ...
     def check(self, parameters: int | None, eta: float | None) -> str:
         """Returns the report as JSON."""

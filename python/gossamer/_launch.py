@@ -55,10 +55,8 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
     reject_in_simulation("launch()", "pass the training function to simulate() directly")
     if peers < 1:
         raise ConfigError(f"peers must be at least 1, got {peers}")
-    if torch := sys.modules.get("torch"):
-        torch.optim.SGD([torch.zeros(1)], lr=1)  # triggers slow imports once instead of in every child
-    sys.stdout.flush()
-    sys.stderr.flush()
+    prepare_to_fork()
+
     pids: list[int] = []
     outcomes: dict[int, _Outcome] = {}
     with reserve_port() as rendezvous, reserve_port() as store, selectors.DefaultSelector() as pipes:
@@ -95,6 +93,17 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
         if outcome.failed:
             raise Error(f"peer {rank} exited without a result (exit code {exit_codes[rank]})")
     return [outcomes[rank].value for rank in range(peers)]
+
+
+def prepare_to_fork() -> None:
+    if torch := sys.modules.get("torch"):
+        torch.optim.SGD([torch.zeros(1)], lr=1)  # triggers slow imports once instead of in every child
+    sys.stdout.flush()
+    sys.stderr.flush()
+
+
+def die_with_parent(number: int = signal.SIGKILL) -> None:
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
 
 
 def reserve_port() -> socket.socket:
@@ -138,7 +147,7 @@ def _run_child(
     status = 1
     try:
         os.setpgid(0, 0)
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)  # do not outlive a killed notebook kernel
+        die_with_parent()  # do not outlive a killed notebook kernel
         os.environ.update(environment)
         for name in "RANK", "LOCAL_RANK":
             os.environ[name] = os.environ[f"GOSSAMER_{name}"] = str(rank)

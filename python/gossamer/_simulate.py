@@ -24,7 +24,7 @@ from typing import Any, NoReturn, TextIO
 from . import _core, _rng
 from ._peer import Peer, StrPath, close_at_exit, reject_in_simulation
 from ._results import LABELS_FILE, Results, read_run, require_pandas
-from ._validate import to_json
+from ._validate import load_network
 from .errors import ConfigError, Error, PeerLostError, to_core
 
 _DEFAULT_SEED = 1  # that of the config key `seed`
@@ -104,7 +104,7 @@ def simulate(
         settings["seed"] = labels["seed"] = seed = int(seed)
     if out is None:
         settings["report.save_models"] = False
-    core = _core.Simulation.create(peers, _source(network), _source(faults))
+    core = _core.Simulation.create(peers, load_network(network, faults))
     if progress is None:
         progress = sys.stderr.isatty() or "ipykernel" in sys.modules
     with tempfile.TemporaryDirectory() if out is None else contextlib.nullcontext(out) as path:
@@ -411,12 +411,6 @@ def _user_location(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     own = [frame for frame in frames if not frame.filename.startswith((package, *libraries))] or frames
     return f"{own[-1].filename}:{own[-1].lineno}: {own[-1].line}"
-
-
-def _source(value: StrPath | Mapping[str, Any] | None) -> tuple[bool, str]:
-    if isinstance(value, str | os.PathLike):
-        return True, os.fspath(value)
-    return False, json.dumps(dict(value or {}), default=to_json)
 
 
 def _labels(arguments: dict[str, Any]) -> dict[str, Any]:

@@ -1,10 +1,13 @@
 """Checks and serializes dictionaries of options."""
 
 import difflib
+import json
 import os
+import re
 from collections.abc import Collection, Iterable, Set
 from typing import Any
 
+from . import _core
 from .errors import ConfigError
 
 
@@ -42,3 +45,25 @@ def to_json(value: Any) -> Any:
     raise ConfigError(
         f"a {type(value).__name__} is not a valid setting; use strings, numbers, lists and dicts"
     )
+
+
+def typed(value: Any, text_keys: Collection[str] = ()) -> Any:
+    """Converts the numbers and booleans in the result of ``parse_yaml()``, except under ``text_keys``."""
+    if isinstance(value, dict):
+        return {key: item if key in text_keys else typed(item, text_keys) for key, item in value.items()}
+    if isinstance(value, list):
+        return [typed(item, text_keys) for item in value]
+    if isinstance(value, str) and re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", value):
+        return int(value) if value.lstrip("+-").isdigit() else float(value)
+    return {"true": True, "false": False}.get(value, value)
+
+
+def load_network(network: Any, faults: Any = None) -> _core.Network:
+    """Reads the settings of the simulator. Each is a path, a mapping or None."""
+
+    def source(value: Any) -> tuple[bool, str]:
+        if isinstance(value, str | os.PathLike):
+            return True, os.fspath(value)
+        return False, json.dumps(dict(value or {}), default=to_json)
+
+    return _core.Network.load(source(network), source(faults))

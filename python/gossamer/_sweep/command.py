@@ -19,10 +19,10 @@ from .. import _core, plot
 from .._curves import PROGRESS
 from .._statistics import Runs, label, read_target
 from .._table import Table, summary
-from .._validate import check_names
+from .._validate import check_names, typed
 from ..errors import ConfigError, Error
 from .driver import Sweep, log
-from .grid import read_yaml, typed
+from .grid import read_yaml
 
 _FIGURES: dict[str, Callable[..., Any]] = {"lines": plot.lines, "dots": plot.dots, "scatter": plot.scatter}
 _PAGE = """<!doctype html>

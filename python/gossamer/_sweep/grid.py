@@ -15,7 +15,7 @@ from typing import Any
 from .. import _core
 from .._curves import COLUMNS
 from .._topology import Topology, to_config, topology_label
-from .._validate import check_names, suggest
+from .._validate import check_names, suggest, typed
 from ..errors import ConfigError
 
 # Maps config keys, "network", "faults" and PARAMETER + name to values.
@@ -35,17 +35,6 @@ def read_yaml(path: str | os.PathLike[str]) -> Any:
         return _core.parse_yaml(Path(path).read_text(), os.fspath(path))
     except (OSError, UnicodeError) as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
-
-
-def typed(value: Any) -> Any:
-    """Converts the numbers and booleans in the result of ``read_yaml()``."""
-    if isinstance(value, dict):
-        return {key: typed(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [typed(item) for item in value]
-    if isinstance(value, str) and re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", value):
-        return int(value) if value.lstrip("+-").isdigit() else float(value)
-    return {"true": True, "false": False}.get(value, value)
 
 
 def as_list(values: Any, origin: str) -> list[Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import dataclasses
 import json
 import multiprocessing.connection
@@ -19,9 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from .. import _core
+from .._launch import die_with_parent
 from ..errors import ConfigError, Error
-
-_PR_SET_PDEATHSIG = 1
 
 
 @dataclasses.dataclass
@@ -44,10 +42,6 @@ class Trial:
     before_fork: Callable[[], Any] = lambda: None
     reuse: bool = True  # whether the result of an earlier sweep can be trusted
     keep_failure: bool = False  # whether a failure would only repeat itself
-
-
-def die_with_parent(number: int = signal.SIGKILL) -> None:
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
 
 
 class Runner:

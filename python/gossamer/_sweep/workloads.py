@@ -23,14 +23,15 @@ import numpy
 
 from .. import _core
 from .._curves import curves
+from .._launch import die_with_parent, prepare_to_fork
 from .._peer import Peer
 from .._results import results
 from .._simulate import simulate
-from .._validate import to_json
+from .._validate import load_network, to_json
 from ..errors import ConfigError, Error
 from .fingerprint import UnknownCodeError, fingerprint, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
-from .runner import Outcome, Runner, Trial, die_with_parent
+from .runner import Outcome, Runner, Trial
 
 # The random streams of a run, and the config key of each one's seed.
 STREAMS = {
@@ -338,9 +339,7 @@ class Function(Workload):
     def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
         settings = {key: value for key, value in cell.settings().items() if not key.startswith(PARAMETER)}
         settings.setdefault("report.save_models", False)  # the averaged model is still saved
-        settings.setdefault(
-            "report.interval_steps", 1
-        )  # a longer interval would move and merge logged values
+        settings.setdefault("report.interval_steps", 1)  # a longer one would average logged values
         peers, topology = settings.pop("topology.peers", None), settings.get("topology")
         if has_peers(topology) and peers is None:
             peers = _load_topology({"topology": topology}).peers
@@ -371,7 +370,7 @@ class Function(Workload):
             values = simulate(function, peers, seed=cell.seed, out=out, progress=False, **settings).values
             return _read_run(out, values)
 
-        return Trial(_label(cell), key, run, before_fork=_import_torch_internals, reuse=reuse)
+        return Trial(_label(cell), key, run, before_fork=_import_torch, reuse=reuse)
 
 
 def check_values(cell: Cell) -> None:
@@ -382,18 +381,8 @@ def check_values(cell: Cell) -> None:
         )
 
 
-def read_network(settings: Settings) -> _core.TrialNetwork:
-    """Parses ``network`` and ``faults``, each of which is a mapping or a path."""
-    network, faults = (settings.get(key) or {} for key in SIMULATOR_KEYS)
-    directory = "" if isinstance(network, Mapping) else os.path.dirname(network)
-    try:
-        text = [
-            json.dumps(value, default=to_json) if isinstance(value, Mapping) else Path(value).read_text()
-            for value in (network, faults)
-        ]
-        return _core.TrialNetwork.parse(text[0], directory, text[1])
-    except OSError as error:
-        raise ConfigError(f"cannot read a network or faults file: {error}") from None
+def read_network(settings: Settings) -> _core.Network:
+    return load_network(*map(settings.get, SIMULATOR_KEYS))
 
 
 def _label(cell: Cell) -> str:
@@ -494,10 +483,7 @@ def _mean_values(values: Sequence[Any]) -> dict[str, float]:
     return {name: float(numpy.mean(column)) for name, column in columns.items()}
 
 
-@functools.cache
-def _import_torch_internals() -> None:
-    """Triggers slow imports once instead of in every child."""
+def _import_torch() -> None:
     if importlib.util.find_spec("torch"):
-        import torch
-
-        torch.optim.SGD([torch.zeros(1)], lr=1)
+        importlib.import_module("torch")
+    prepare_to_fork()

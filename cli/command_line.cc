@@ -91,8 +91,7 @@ void add(CLI::App* app, const Argument& argument) {
     const bool positional = !argument.name.starts_with("-");
     if (std::visit([](auto* value) { return is_vector(value); }, argument.value)) {
       option->expected(1, CLI::detail::expected_max_vector_size);
-      option->allow_extra_args(argument.list || positional);
-      if (argument.list) option->delimiter(',');
+      option->allow_extra_args(positional);
     }
     option->type_name(argument.type.empty() && !positional ? "TEXT" : argument.type);
     option->required(argument.required);

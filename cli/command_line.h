@@ -22,7 +22,7 @@ namespace gossamer {
 struct Argument {
   std::string name;  // "--json", "-o,--out", "FILE"
   std::variant<bool*, std::string*, std::size_t*, double*, std::optional<std::size_t>*,
-               std::vector<std::string>*, std::vector<std::size_t>*, std::vector<double>*,
+               std::vector<std::string>*,
                std::vector<std::pair<std::string, std::string>>*>  // pairs are parsed from KEY=VALUE
       value;
   std::string help;       // empty hides the argument
@@ -30,9 +30,6 @@ struct Argument {
   bool required = false;
   double min = 0, max = std::numeric_limits<double>::infinity();  // valid range for numbers
   std::vector<std::string> choices = {};                          // allowed values; empty allows any
-  // Lets a multi-valued option accept "--sizes 8,64" and "--sizes 8 64". Otherwise the option must be
-  // repeated.
-  bool list = false;
   std::string needs = "", excludes = "";  // name of a required or conflicting argument
 };
 

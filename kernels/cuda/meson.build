@@ -1,5 +1,5 @@
 # The kernels of ../device are embedded as machine code, and as PTX, which the driver compiles for other GPUs.
-cuda_sources = files('cuda_stream.cc', 'memory_pool.cc', 'ptx.cc', 'torch_allocator.cc')
+cuda_sources = files('cuda_stream.cc', 'memory_pool.cc', 'nvtx.cc', 'ptx.cc', 'torch_allocator.cc')
 cuda_args = []
 if cuda_found
   # Each architecture takes several seconds to assemble, so test builds have only one.
@@ -10,5 +10,5 @@ if cuda_found
   cuda_sources += embed.process(kernels_ptx)
   cuda_args += ['-DGOSSAMER_HAVE_CUDA', '-Wno-overlength-strings']
 endif
-cuda_lib = static_library('gossamer_cuda', cuda_sources, cpp_args: cuda_args, dependencies: kernels_dep)
+cuda_lib = static_library('gossamer_cuda', cuda_sources, cpp_args: cuda_args, dependencies: [kernels_dep, cuda_headers])
 cuda_dep = declare_dependency(link_with: cuda_lib, dependencies: kernels_dep)

@@ -10,6 +10,7 @@
 #include "base/check.h"
 #include "base/relax.h"
 #include "gossip/transfers.h"
+#include "kernels/cuda/nvtx.h"
 #include "kernels/device/stream.h"
 
 namespace gossamer {
@@ -151,6 +152,7 @@ void EngineDriver::run() {
         await_stream_->wait_idle();
         continue;
       }
+      const NvtxRange range("background_exchange");
       const Progress progress(engine_);
       const auto result = engine_.step();
       if (!result) error_ = result.error();

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <set>
 
+#include "kernels/cuda/nvtx.h"
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/algorithm_state.h"
@@ -25,7 +26,9 @@ namespace {
 // Orders the session's device work after the caller's earlier work, and before the caller's later work.
 class StreamGuard {
  public:
-  StreamGuard(DataPlane& data, const Vector& vector) : data_(data), stream_(vector.stream) {
+  // A profiler shows the guard's lifetime under the name of the calling method.
+  StreamGuard(DataPlane& data, const Vector& vector, const char* call = __builtin_FUNCTION())
+      : range_(call), data_(data), stream_(vector.stream) {
     if (data_.stream().kind() == MemoryKind::host) return;
     const auto guard = data_.lock();
     static_cast<DeviceStream&>(data_.stream()).wait_for_stream(stream_);
@@ -39,6 +42,7 @@ class StreamGuard {
   StreamGuard& operator=(const StreamGuard&) = delete;
 
  private:
+  const NvtxRange range_;
   DataPlane& data_;
   void* stream_;
 };
@@ -131,7 +135,7 @@ class PeerSession final : public Session {
     std::optional<StreamGuard> stream;
     if (!overlaps_on_device() || next_step_exchanges()) {
       if (overlaps_on_device()) GOSSAMER_TRY(exchange_.wait_until_ready());
-      stream.emplace(data_, model);
+      stream.emplace(data_, model, "exchange");
       GOSSAMER_TRY(data_.check_update(model.view(), 0, false));
     } else {
       GOSSAMER_TRY(data_.check_local_step(model));

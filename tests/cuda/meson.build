@@ -21,7 +21,7 @@ fake_cuda_dep = declare_dependency(dependencies: fake_kernels_dep, link_with: st
   cpp_args: '-DFAKE_CUDA_DRIVER="@0@"'.format(libcuda.full_path()), dependencies: transports_dep))
 
 # releases_test.py runs the Direct* cases with UCX builds that support CUDA.
-cuda_test = executable('cuda_test', 'driver_api_test.cc', 'ptx_test.cc', 'stream_test.cc', 'worker_test.cc',
+cuda_test = executable('cuda_test', 'driver_api_test.cc', 'nvtx_test.cc', 'ptx_test.cc', 'stream_test.cc', 'worker_test.cc',
   link_with: ptx_lib, dependencies: [fake_cuda_dep, cuda_headers, runtime_dep, gtest_dep])
 cuda_test_env = through_fabrics
 cuda_test_env.prepend('LD_LIBRARY_PATH', fake_cuda_dir)

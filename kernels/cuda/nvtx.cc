@@ -1,0 +1,23 @@
+#include "kernels/cuda/nvtx.h"
+
+#include <cstdio>
+
+#ifdef GOSSAMER_HAVE_CUDA
+#include <nvtx3/nvToolsExt.h>  // header-only; a profiler injects the implementation
+#endif
+
+namespace gossamer {
+
+#ifdef GOSSAMER_HAVE_CUDA
+NvtxRange::NvtxRange(const char* name) {
+  char text[64];
+  std::snprintf(text, sizeof text, "gossamer::%s", name);
+  nvtxRangePushA(text);
+}
+NvtxRange::~NvtxRange() { nvtxRangePop(); }
+#else
+NvtxRange::NvtxRange(const char*) {}
+NvtxRange::~NvtxRange() = default;
+#endif
+
+}  // namespace gossamer

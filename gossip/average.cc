@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 #include <algorithm>
+#include <numeric>
 #include <utility>
 
 #include "base/check.h"
@@ -26,6 +27,24 @@ std::span<const T> elements(const Arrival& arrival) {
 
 }  // namespace
 
+Average::Links Average::links_of(std::span<const PeerId> members, std::size_t position) {
+  const std::size_t n = members.size();
+  if (n <= kMaxRingPeers) return {{members[(position + n - 1) % n]}, {members[(position + 1) % n]}};
+  Links links;
+  for (const std::size_t child : {2 * position + 1, 2 * position + 2})
+    if (child < n) links.below.push_back(members[child]);
+  if (position > 0) links.above.push_back(members[(position - 1) / 2]);
+  return links;
+}
+
+std::vector<PeerId> Average::neighbours(PeerId self, std::size_t peers) {
+  std::vector<PeerId> members(peers);
+  std::iota(members.begin(), members.end(), PeerId{0});
+  auto [all, above] = links_of(members, self);
+  for (const PeerId peer : above) all.push_back(peer);
+  return all;
+}
+
 void Average::begin(const View& view, std::span<const float> vector, std::span<float> mean,
                     std::optional<Round> number, Summation summation) {
   GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
@@ -35,34 +54,102 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   vector_ = vector;
   mean_ = mean;
   summation_ = summation;
-  ring_.clear();
+  std::vector<PeerId> members;
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
-    if (peer == self_) position_ = ring_.size();
-    if (view.has(peer)) ring_.push_back(peer);
+    if (peer == self_) position_ = members.size();
+    if (view.has(peer)) members.push_back(peer);
   }
-  if (ring_.size() == 1) {
+  members_ = members.size();
+  if (members_ == 1) {
     if (vector.data() != mean.data()) copy(stream_, vector, mean);
     return;
   }
+  links_ = links_of(members, position_);
   const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) / sum_size();
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
-  const std::size_t stripe_max = slice_max * ring_.size();
-  stripes_ = (vector.size() + stripe_max - 1) / stripe_max;
-  // Small slices need a deeper pipeline to keep the same number of bytes in flight.
-  const std::size_t depth = std::max<std::size_t>(
-      2, std::min<std::size_t>(transport_.window(), kBytesInFlight / (slice_max * sum_size())));
-  pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, depth);
-  stripes_ = (stripes_ + pipeline_depth_ - 1) / pipeline_depth_ * pipeline_depth_;
-  messages_ = stripes_ * phases();
-  sent_ = used_ = 0;
+  for (const PeerId peer : links_.below) sources_[peer] = {};
+  members_ <= kMaxRingPeers ? plan_ring(slice_max) : plan_tree(slice_max);
   timeout_ = kRequestAfter;
   request_due_ = clock_.now();
   outcome_.reset();
 }
 
+void Average::plan_ring(std::size_t slice_max) {
+  const std::size_t stripe_max = slice_max * members_;
+  stripes_ = (vector_.size() + stripe_max - 1) / stripe_max;
+  // Small slices need a deeper pipeline to keep the same number of bytes in flight.
+  const std::size_t depth = std::max<std::size_t>(
+      2, std::min<std::size_t>(transport_.window(), kBytesInFlight / (slice_max * sum_size())));
+  pipeline_depth_ = std::clamp<std::size_t>(stripes_, 1, depth);
+  stripes_ = (stripes_ + pipeline_depth_ - 1) / pipeline_depth_ * pipeline_depth_;
+  messages_ = stripes_ * ring_phases();
+  flows_.push_back({&Average::ring_hop, 2 * (messages_ + pipeline_depth_ - 1)});
+}
+
+// Each message is the slice that was received pipeline_depth_ messages earlier, except in phase 0, where it
+// carries the local values. Even hops start such a message, and odd hops process a received one.
+Average::Hop Average::ring_hop(std::uint64_t index) const {
+  const std::size_t n = members_;
+  const bool receives = index % 2 == 1;
+  if (receives && index / 2 + 1 < pipeline_depth_) return {};
+  const std::uint64_t message = receives ? index / 2 + 1 - pipeline_depth_ : index / 2;
+  const std::uint64_t together = pipeline_depth_ * ring_phases();
+  const std::size_t phase = message % together / pipeline_depth_ + receives;  // of the result
+  if (message >= messages_ || (!receives && phase > 0)) return {};
+
+  const std::size_t stripe = message / together * pipeline_depth_ + message % pipeline_depth_;
+  // The vector has one segment per member, and a stripe has a slice of each. The segment determines the order
+  // of summation, which therefore does not depend on the payload size.
+  const std::size_t segment = (position_ + 2 * n - phase) % n, begin = vector_.size() * segment / n;
+  const std::size_t size = vector_.size() * (segment + 1) / n - begin, first = size * stripe / stripes_;
+  return {.action = phase + 1 < n    ? Hop::Action::add
+                    : phase + 1 == n ? Hop::Action::add_and_divide
+                                     : Hop::Action::copy,
+          .begin = begin + first,
+          .count = size * (stripe + 1) / stripes_ - first,
+          .from = std::span(links_.below).first(receives),
+          .to = std::span(links_.above).first(phase < ring_phases()),
+          .received_phase = static_cast<Phase>(phase - 1),
+          .sent_phase = static_cast<Phase>(phase)};
+}
+
+// The levels of the tree work at the same time only if there are more slices than levels.
+void Average::plan_tree(std::size_t slice_max) {
+  constexpr std::size_t kSlices = 64, kSliceMin = 8192;
+  const std::size_t slice = std::min(slice_max, std::max(kSliceMin, vector_.size() / kSlices));
+  messages_ = stripes_ = (vector_.size() + slice - 1) / slice;
+  pipeline_depth_ = 1;
+  flows_.push_back({&Average::hop_up, messages_});
+  for (const PeerId parent : links_.above) {
+    flows_.push_back({&Average::hop_down, messages_});
+    sources_[parent] = {};
+  }
+}
+
+Average::Hop Average::hop_up(std::uint64_t slice) const {
+  const std::size_t begin = vector_.size() * slice / stripes_;
+  const bool is_root = links_.above.empty();
+  return {.action = is_root ? Hop::Action::add_and_divide : Hop::Action::add,
+          .begin = begin,
+          .count = vector_.size() * (slice + 1) / stripes_ - begin,
+          .from = links_.below,
+          .to = is_root ? links_.below : links_.above,
+          .sent_phase = is_root};
+}
+
+Average::Hop Average::hop_down(std::uint64_t slice) const {
+  const Hop up = hop_up(slice);
+  return {Hop::Action::copy, up.begin, up.count, links_.above, links_.below, 1, 1};
+}
+
 std::vector<PeerId> Average::waiting_for() const {
-  if (outcome_) return {};
-  return {used_ + arrivals_.size() < messages_ ? previous() : next()};
+  std::vector<PeerId> peers;
+  for (const auto& [peer, source] : sources_)
+    if (source.received < messages_ && source.arrivals.empty()) peers.push_back(peer);
+  if (!peers.empty()) return peers;
+  for (const Flow& flow : flows_)
+    if (!flow.unsent.empty()) peers.push_back(flow.unsent.front().to.front());
+  return peers;
 }
 
 void Average::members_changed() {
@@ -70,25 +157,13 @@ void Average::members_changed() {
 }
 
 void Average::end(Errc outcome) {
-  for (const Arrival& arrival : arrivals_) transport_.release(arrival);
-  for (const SendBuffer& buffer : outgoing_) transport_.return_buffer(buffer);
-  arrivals_.clear();
-  outgoing_.clear();
+  for (const auto& [peer, source] : sources_)
+    for (const Arrival& arrival : source.arrivals) transport_.release(arrival);
+  for (const Flow& flow : flows_)
+    for (const Payload& payload : flow.unsent) transport_.return_buffer(payload.buffer);
+  sources_.clear();
+  flows_.clear();
   outcome_ = outcome;
-}
-
-// Returns the slice that the member at `position` sends in the given message. Phase 0 carries its local
-// values, and phase p forwards the slice received in phase p - 1.
-Average::Slice Average::slice(std::size_t position, std::uint64_t message) const {
-  const std::size_t n = ring_.size();
-  const std::uint64_t together = pipeline_depth_ * phases();
-  const std::size_t phase = message % together / pipeline_depth_;
-  const std::size_t stripe = message / together * pipeline_depth_ + message % pipeline_depth_;
-  const std::size_t begin = vector_.size() * stripe / stripes_;
-  const std::size_t size = vector_.size() * (stripe + 1) / stripes_ - begin;
-  const std::size_t number = (position + 2 * n - phase) % n;
-  const std::size_t first = size * number / n;
-  return {static_cast<Phase>(phase), begin + first, size * (number + 1) / n - first};
 }
 
 void Average::take(const Request& request) {
@@ -103,8 +178,9 @@ Result<> Average::take(const Arrival& arrival) {
                                            arrival.from, arrival.header.bucket));
   if (outcome_ || call < call_) {  // belongs to an aborted call
     transport_.release(arrival);
-  } else if (arrival.from == previous() && used_ + arrivals_.size() < messages_) {
-    arrivals_.push_back(arrival);
+  } else if (const auto source = sources_.find(arrival.from);
+             source != sources_.end() && source->second.received++ < messages_) {
+    source->second.arrivals.push_back(arrival);
   } else {
     return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
   }
@@ -113,119 +189,124 @@ Result<> Average::take(const Arrival& arrival) {
 
 Result<> Average::advance() {
   if (outcome_) return {};
-  Result<> moved;
-  for (std::uint64_t before = ~std::uint64_t{0}; moved && before != sent_ + used_;) {
-    before = sent_ + used_;
-    moved = receive();
-    if (moved) moved = send();
-  }
+  Result<> moved = request();
+  for (Flow& flow : flows_)
+    if (moved) moved = advance(flow);
   if (!moved && moved.error().code == Errc::peer_gone) {
     end(Errc::peer_gone);
     return {};
   }
-  if (moved && sent_ == messages_ && used_ == messages_) end(Errc::ok);
+  const auto is_done = [](const Flow& flow) { return flow.done == flow.hops && flow.unsent.empty(); };
+  if (moved && std::ranges::all_of(flows_, is_done)) end(Errc::ok);
   return moved;
 }
 
-Result<> Average::receive() {
-  if (used_ + arrivals_.size() < messages_) {
-    GOSSAMER_TRY(transport_.open(previous(), true));
-    request();
+// Repeats the request to each source until its first slice arrives.
+Result<> Average::request() {
+  const bool is_due = clock_.now() >= request_due_;
+  for (const auto& [peer, source] : sources_) {
+    if (source.received == messages_) continue;
+    GOSSAMER_TRY(transport_.open(peer, true));
+    if (is_due && source.received == 0)
+      transport_.request({.peer = peer, .bucket = bucket_, .view = call_.view, .round = call_.number});
   }
-  // Processing message k only after sending message k limits outgoing_ to pipeline_depth_ buffers.
-  while (!arrivals_.empty() && used_ < sent_) {
-    GOSSAMER_TRY_ASSIGN(const bool done, use(arrivals_.front()));
-    if (!done) break;
-    transport_.release(arrivals_.front());
-    arrivals_.pop_front();
-    ++used_;
-  }
+  if (!is_due) return {};
+  request_due_ = clock_.now() + timeout_;
+  timeout_ = std::min(2 * timeout_, kRequestAfterMax);
   return {};
 }
 
-// Repeats the request to the predecessor until the first slice arrives.
-void Average::request() {
-  if (used_ > 0 || !arrivals_.empty() || clock_.now() < request_due_) return;
-  transport_.request({.peer = previous(), .bucket = bucket_, .view = call_.view, .round = call_.number});
-  request_due_ = clock_.now() + timeout_;
-  timeout_ = std::min(2 * timeout_, kRequestAfterMax);
+Result<> Average::advance(Flow& flow) {
+  for (;; ++flow.done) {
+    GOSSAMER_TRY(send(flow));
+    if (flow.done == flow.hops) return {};
+    GOSSAMER_TRY_ASSIGN(const bool ran, run((this->*flow.hop)(flow.done), flow));
+    if (!ran) return {};
+  }
 }
 
-// Reduces a received slice, stores the mean if it is final, and queues the result for the successor. Returns
-// false if no send buffer is free.
-Result<bool> Average::use(const Arrival& arrival) {
-  const std::size_t n = ring_.size();
-  const auto [phase, begin, count] = slice((position_ + n - 1) % n, used_);
-  const bool sum = phase + 1u < n;
-  if (arrival.header.phase != phase || arrival.header.count != count ||
-      arrival.bytes.size() != count * (sum ? sum_size() : sizeof(float)))
-    return fail(
-        Errc::corrupt,
-        fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size",
-                    arrival.from));
-  const bool continues = phase + 1u < phases();
-  if (continues) {
+// Returns false if the hop has to wait for a payload or for a send buffer.
+Result<bool> Average::run(const Hop& hop, Flow& flow) {
+  if (hop.action == Hop::Action::none) return true;
+  const bool copies = hop.action == Hop::Action::copy;
+  for (const PeerId peer : hop.from) {
+    if (sources_[peer].arrivals.empty()) return false;
+    const Arrival& arrival = sources_[peer].arrivals.front();
+    if (arrival.header.phase != hop.received_phase || arrival.header.count != hop.count ||
+        arrival.bytes.size() != hop.count * (copies ? sizeof(float) : sum_size()))
+      return fail(
+          Errc::corrupt,
+          fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size",
+                      peer));
+  }
+  const bool sends_sum = hop.action == Hop::Action::add;
+  if (!hop.to.empty()) {
+    if (flow.unsent.size() >= pipeline_depth_) return false;
     const auto leased = transport_.lease();
     if (!leased && leased.error().code == Errc::would_block) return false;
     if (!leased) return Failure(leased.error());
-    outgoing_.push_back(*leased);
+    flow.unsent.push_back({*leased,
+                           {.view = call_.view,
+                            .phase = hop.sent_phase,
+                            .round = call_.number,
+                            .count = hop.count,
+                            .used = hop.count * (sends_sum ? sum_size() : sizeof(float)),
+                            .bucket = bucket_},
+                           {hop.to.begin(), hop.to.end()}});
   }
-  const std::span<const float> own = vector_.subspan(begin, count);
-  const std::span<float> mean = mean_.subspan(begin, count);
-  if (sum && summation_ == Summation::fp32) {
-    const auto with_own = elements<float>(outgoing_.back(), count);
-    const WeightedVector terms[] = {{1, own}, {1, elements<float>(arrival)}};
-    weighted_sum(stream_, terms, with_own);
-    const WeightedVector total{1.f / static_cast<float>(n), with_own};
-    if (phase + 2u == n) weighted_sum(stream_, {&total, 1}, mean);
-  } else if (sum) {
-    const auto with_own = elements<double>(outgoing_.back(), count);
-    widen(stream_, elements<double>(arrival), own, with_own);
-    if (phase + 2u == n) narrow(stream_, 1 / static_cast<double>(n), with_own, mean);
-  } else {
-    copy(stream_, elements<float>(arrival), mean);
-  }
-  if (phase + 2u >= n && continues) copy(stream_, mean, elements<float>(outgoing_.back(), count));
+  const std::span<float> mean = mean_.subspan(hop.begin, hop.count);
+  if (copies)
+    copy(stream_, elements<float>(sources_[hop.from.front()].arrivals.front()), mean);
+  else
+    add(hop, flow.unsent.back().buffer);
+  if (!sends_sum && !hop.to.empty())
+    copy(stream_, mean, elements<float>(flow.unsent.back().buffer, hop.count));
   GOSSAMER_TRY(stream_.finish());
+  for (const PeerId peer : hop.from) {
+    transport_.release(sources_[peer].arrivals.front());
+    sources_[peer].arrivals.pop_front();
+  }
   return true;
 }
 
-Result<> Average::send() {
-  if (sent_ == messages_) return {};
-  GOSSAMER_TRY(transport_.open(next(), false));
-  if (const auto asked = requests_.find(next()); asked == requests_.end() || asked->second != call_)
-    return {};
-  for (; sent_ < messages_ && transport_.has_credit(next()); ++sent_) {
-    const auto [phase, begin, count] = slice(position_, sent_);
-    if (phase == 0) {
-      const auto leased = transport_.lease();
-      if (!leased && leased.error().code == Errc::would_block) return {};
-      if (!leased) return Failure(leased.error());
-      outgoing_.push_front(*leased);
-      if (summation_ == Summation::fp32)
-        copy(stream_, vector_.subspan(begin, count), elements<float>(*leased, count));
-      else
-        widen(stream_, {}, vector_.subspan(begin, count), elements<double>(*leased, count));
-      GOSSAMER_TRY(stream_.finish());
+// Adds the local values to the received sums. Also stores the mean if the result is the total.
+void Average::add(const Hop& hop, const SendBuffer& sum) {
+  const std::span<const float> own = vector_.subspan(hop.begin, hop.count);
+  const std::span<float> mean = mean_.subspan(hop.begin, hop.count);
+  const bool divides = hop.action == Hop::Action::add_and_divide;
+  if (summation_ == Summation::fp32) {
+    const float weight = divides ? 1 / static_cast<float>(members_) : 1;
+    std::vector<WeightedVector> terms = {{weight, own}};
+    for (const PeerId peer : hop.from)
+      terms.push_back({weight, elements<float>(sources_[peer].arrivals.front())});
+    return weighted_sum(stream_, terms, divides ? mean : elements<float>(sum, hop.count));
+  }
+  const std::span<double> total = elements<double>(sum, hop.count);
+  if (hop.from.empty()) widen(stream_, {}, own, total);
+  for (const PeerId peer : hop.from)
+    widen(stream_, elements<double>(sources_[peer].arrivals.front()),
+          peer == hop.from.front() ? own : std::span<const float>(), total);
+  if (divides) narrow(stream_, 1 / static_cast<double>(members_), total, mean);
+}
+
+Result<> Average::send(Flow& flow) {
+  for (; !flow.unsent.empty(); flow.unsent.pop_front()) {
+    auto& [buffer, header, receivers] = flow.unsent.front();
+    for (const PeerId to : std::vector(receivers)) {
+      GOSSAMER_TRY(transport_.open(to, false));
+      if (requests_[to] != call_ || !transport_.has_credit(to)) continue;
+      std::erase(receivers, to);
+      transport_.send(buffer, header, {&to, 1}, receivers.empty());
     }
-    if (outgoing_.empty()) return {};
-    PayloadHeader header;
-    header.view = call_.view;
-    header.phase = phase;
-    header.round = call_.number;
-    header.count = count;
-    header.used = count * (phase + 1u < ring_.size() ? sum_size() : sizeof(float));
-    header.bucket = bucket_;
-    const PeerId to[] = {next()};
-    transport_.send(outgoing_.front(), header, to, true);
-    outgoing_.pop_front();
+    if (!receivers.empty()) break;
   }
   return {};
 }
 
 Time Average::next_deadline() const {
-  if (outcome_ || used_ > 0 || !arrivals_.empty()) return Time{std::numeric_limits<std::int64_t>::max()};
-  return request_due_;
+  const bool requests =
+      std::ranges::any_of(sources_, [](const auto& entry) { return entry.second.received == 0; });
+  return requests ? request_due_ : Time{std::numeric_limits<std::int64_t>::max()};
 }
 
 }  // namespace gossamer

@@ -1,10 +1,11 @@
-// Exact average of the vectors of all members, computed by a pipelined ring all-reduce in rank order.
+// Exact average of the vectors of all members, computed by a pipelined all-reduce in rank order.
 //
-// The vector is split into slices. Each slice travels around the ring twice: first as a partial sum,
-// then as the fp32 mean. Only the slices in flight need extra memory.
+// The vector is split into slices. Each slice travels first as a partial sum, then as the fp32 mean: twice
+// around a ring, or up and down a binary tree if there are more than kMaxRingPeers members. Only the slices
+// in flight need extra memory, and unlike halving-doubling, the tree needs at most three mailboxes.
 //
-// A call is identified by its view and its sequence number within the view. A member sends only after its
-// successor has requested that call, so slices never occupy receive buffers that a round needs.
+// A call is identified by its view and its sequence number within the view. A member sends only after the
+// receiver has requested that call, so slices never occupy receive buffers that a round needs.
 //
 // Not thread-safe.
 #pragma once
@@ -30,11 +31,17 @@ namespace gossamer {
 // sends a third less, and is what an all-reduce of gradients does.
 enum class Summation : std::uint8_t { fp64, fp32 };
 
+// A ring sends the fewest bytes, but takes 2 (n - 1) hops. Larger groups use patterns with O(log n) hops.
+inline constexpr std::size_t kMaxRingPeers = 32;
+
 class Average {
  public:
   // `bucket` is the ID used in payload headers. All references must outlive this object.
   Average(PeerId self, std::uint32_t bucket, const Clock& clock, Transport& transport, Stream& stream)
       : self_(self), bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
+
+  // The peers with which `self` exchanges slices if all `peers` are members.
+  static std::vector<PeerId> neighbours(PeerId self, std::size_t peers);
 
   // See Engine::average() and Engine::average_status().
   void begin(const View& view, std::span<const float> vector, std::span<float> mean,
@@ -57,20 +64,48 @@ class Average {
     Round number = 0;  // starts at 1 in each view
     friend auto operator<=>(const Call&, const Call&) = default;
   };
-  struct Slice {
-    Phase phase = 0;
-    std::size_t begin = 0, count = 0;
+  // In a ring, the previous member is `below` and the next one `above`. In a tree, the children and the
+  // parent.
+  struct Links {
+    std::vector<PeerId> below, above;
+  };
+  // The work of this member on one slice: it combines the payloads of `from`, and sends the result to `to`.
+  struct Hop {
+    enum class Action : std::uint8_t { none, add, add_and_divide, copy };
+    Action action = Action::none;
+    std::size_t begin = 0, count = 0;  // elements
+    std::span<const PeerId> from = {}, to = {};
+    Phase received_phase = 0, sent_phase = 0;
+  };
+  struct Payload {
+    SendBuffer buffer;
+    PayloadHeader header;
+    std::vector<PeerId> to;  // those that have not been served
+  };
+  // Hops that run in order. A ring has one flow. A tree has one for each direction.
+  struct Flow {
+    Hop (Average::*hop)(std::uint64_t index) const;
+    std::uint64_t hops = 0, done = 0;
+    std::deque<Payload> unsent = {};
+  };
+  struct Source {
+    std::uint64_t received = 0;
+    std::deque<Arrival> arrivals;  // received but not yet processed
   };
 
-  PeerId next() const { return ring_[(position_ + 1) % ring_.size()]; }
-  PeerId previous() const { return ring_[(position_ + ring_.size() - 1) % ring_.size()]; }
-  std::size_t phases() const { return 2 * (ring_.size() - 1); }
+  static Links links_of(std::span<const PeerId> members, std::size_t position);
   std::size_t sum_size() const { return summation_ == Summation::fp64 ? sizeof(double) : sizeof(float); }
-  Slice slice(std::size_t position, std::uint64_t message) const;
-  Result<> receive();
-  Result<> send();
-  Result<bool> use(const Arrival& arrival);
-  void request();
+  std::size_t ring_phases() const { return 2 * (members_ - 1); }
+  void plan_ring(std::size_t slice_max);
+  void plan_tree(std::size_t slice_max);
+  Hop ring_hop(std::uint64_t index) const;
+  Hop hop_up(std::uint64_t slice) const;
+  Hop hop_down(std::uint64_t slice) const;
+  Result<> request();
+  Result<> advance(Flow& flow);
+  Result<bool> run(const Hop& hop, Flow& flow);
+  void add(const Hop& hop, const SendBuffer& sum);
+  Result<> send(Flow& flow);
   void end(Errc outcome);
 
   PeerId self_;
@@ -84,15 +119,14 @@ class Average {
   std::span<const float> vector_;
   std::span<float> mean_;
   Summation summation_ = Summation::fp64;
-  std::vector<PeerId> ring_;
-  std::size_t position_ = 0;           // this peer's index in ring_
-  std::size_t pipeline_depth_ = 1;     // stripes in flight, to overlap transfer and summation
-  std::size_t stripes_ = 0;            // each stripe has one slice per member
-  std::uint64_t messages_ = 0;         // messages to send, and to receive, in this call
-  std::uint64_t sent_ = 0, used_ = 0;  // messages sent and processed so far
-  std::deque<Arrival> arrivals_;       // received but not yet processed
-  std::deque<SendBuffer> outgoing_;    // processed but not yet forwarded
-  std::map<PeerId, Call> requests_;    // the latest call that each peer has requested
+  std::size_t members_ = 0, position_ = 0;  // their number, and this peer's index among them
+  Links links_;
+  std::size_t pipeline_depth_ = 1;  // limits Flow::unsent
+  std::size_t stripes_ = 0;         // in a ring, each stripe has one slice per member
+  std::uint64_t messages_ = 0;      // to each receiver, and from each source
+  std::vector<Flow> flows_;
+  std::map<PeerId, Source> sources_;
+  std::map<PeerId, Call> requests_;  // the latest call that each peer has requested
   Duration timeout_{};
   Time request_due_;
 };

@@ -132,10 +132,14 @@ void blend(Stream& stream, double a, std::span<const float> x, double b, std::sp
 
 void widen(Stream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out) {
   if (DeviceStream* const device = device_of(stream)) return widen(*device, x, y, out);
-  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && y.size() == out.size(), "vector sizes must match");
+  GOSSAMER_CHECK(
+      x.empty() ? y.size() == out.size() : x.size() == out.size() && (y.empty() || y.size() == out.size()),
+      "vector sizes must match");
   elementwise(stream, out.size(), [&](std::size_t begin, std::size_t end) {
     if (x.empty()) {
       for (std::size_t i = begin; i < end; ++i) out[i] = y[i];
+    } else if (y.empty()) {
+      for (std::size_t i = begin; i < end; ++i) out[i] += x[i];
     } else {
       for (std::size_t i = begin; i < end; ++i) out[i] = x[i] + y[i];
     }

@@ -49,7 +49,7 @@ void add_difference(Stream& stream, float a, float w, std::span<const float> x, 
 void blend(Stream& stream, double a, std::span<const float> x, double b, std::span<const float> y,
            double divisor, std::span<float> out);
 
-// out = x + y in fp64, or y if x is empty. `out` may be x.
+// out = x + y in fp64. An empty x stands for zeros, and an empty y for `out`. `out` may be x.
 void widen(Stream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out);
 
 // x = x - period * round((x - near) / period): the value congruent to x modulo `period` that is closest to

@@ -1,21 +1,20 @@
-// Ring all-reduce (Patarasuk and Yuan 2009).
+// All-reduce as a reduce-scatter followed by an all-gather, in which a peer sends 2 (n-1)/n of the vector.
+// Each slice is finalized by one peer, so the result is bitwise identical on all peers.
 //
-// The vector is split into n slices. A reduce-scatter of n-1 phases is followed by an all-gather of n-1
-// phases, so every peer sends 2 (n-1)/n of the vector. Each slice is finalized by one peer, so the result is
-// bitwise identical on all peers.
-//
-// Slices are defined on the whole vector, so the order of summation does not depend on chunking. A chunk
-// takes part only in the phases of the slices that it intersects.
+// A ring (Patarasuk and Yuan 2009) takes 2 (n-1) phases. Recursive halving and doubling (Thakur, Rabenseifner
+// and Gropp, IJHPCA 2005) takes 2 log2 n. In neither does the order of summation depend on chunking.
 //
 // With fp16 or bf16, gradients are divided by n first and partial sums are rounded at each hop, as in DDP's
 // compression hooks. Non-finite values propagate to all peers, which gradient scalers rely on.
 //
-// Coarser codecs would accumulate too much error around a ring, so they use direct_all_reduce.h.
+// Coarser codecs would accumulate too much error over the hops, so they use direct_all_reduce.h.
 #include <fmt/format.h>
 
+#include <bit>
 #include <limits>
 
 #include "gossip/algorithms.h"
+#include "gossip/average.h"
 #include "gossip/direct_all_reduce.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
@@ -23,63 +22,172 @@
 namespace gossamer {
 namespace {
 
-class RingAllReduce final : public Mixer {
+// What one peer does in one phase. Ranges count the elements of its chunk.
+struct ReduceStep {
+  struct Range {
+    std::size_t begin = 0, end = 0;
+
+    template <class Float>
+    std::span<Float> of(std::span<Float> chunk) const {
+      return chunk.subspan(begin, end - begin);
+    }
+  };
+  std::size_t phase = 0;
+  std::optional<PeerId> to = {}, from = {};
+  Range sent = {}, received = {};
+  bool reduces = false;      // the payloads are partial sums
+  bool sends_own = false;    // `sent` has no partial sum yet
+  bool adds_to_own = false;  // `received` has none yet
+  bool finalizes = false;    // `sent` is a total that this peer has computed
+};
+
+struct ReduceSchedule {
+  std::vector<ReduceStep> steps;
+  std::size_t max_count = 0;  // elements of the largest payload of any peer
+};
+
+// The n slices are defined on the whole vector, and a chunk takes part only in the phases of those that it
+// intersects. An unsplit vector also sends its empty slices, because fused buckets must go through the same
+// phases.
+ReduceSchedule ring_schedule(const MixerSetup& setup) {
+  const std::size_t n = setup.peers, size = setup.layout->size(), full_size = setup.layout->full_size();
+  const std::size_t offset = setup.layout->origin().offset;
+  const auto boundary = [&](std::size_t i) {
+    return std::clamp(full_size * i / n, offset, offset + size) - offset;
+  };
+  const auto slice = [&](std::size_t phase) {
+    const std::size_t index = (setup.self + 2 * n - phase) % n;
+    return ReduceStep::Range{boundary(index), boundary(index + 1)};
+  };
+  ReduceSchedule schedule{.max_count = std::min(size, (full_size + n - 1) / n)};
+  for (std::size_t phase = 0; phase < 2 * (n - 1); ++phase) {
+    ReduceStep step{.phase = phase,
+                    .sent = slice(phase),
+                    .received = slice(phase + 1),
+                    .reduces = phase + 1 < n,
+                    .sends_own = phase == 0,
+                    .adds_to_own = true,
+                    .finalizes = phase + 1 == n};
+    if (size == full_size || step.sent.begin < step.sent.end)
+      step.to = static_cast<PeerId>((setup.self + 1) % n);
+    if (size == full_size || step.received.begin < step.received.end)
+      step.from = static_cast<PeerId>((setup.self + n - 1) % n);
+    if (step.to || step.from) schedule.steps.push_back(step);
+  }
+  return schedule;
+}
+
+// In each phase, a peer sends half of its range to a partner and adds the partner's values of the other half.
+// The partners' distance is m/2, m/4, ..., 1, and then the finished ranges go back the same way. m is the
+// largest power of two up to n. Each further peer sends its chunk to one of the first m, and gets the result.
+ReduceSchedule halving_schedule(const MixerSetup& setup) {
+  const std::size_t m = std::bit_floor(setup.peers), size = setup.layout->size(), self = setup.self;
+  // A range must consist of whole tiles for a codec to encode it in the same way in every phase.
+  const std::size_t unit = setup.compressor && setup.compressor->codec() != CodecId::none ? kTile : 1;
+  const std::size_t units = (size + unit - 1) / unit;
+  const auto range = [&](std::size_t peer, std::size_t width) {
+    const auto boundary = [&](std::size_t i) { return std::min(size, units * i / m * unit); };
+    return ReduceStep::Range{boundary(peer / width * width), boundary(peer / width * width + width)};
+  };
+  const ReduceStep::Range all{0, size};
+  const auto twin = static_cast<PeerId>(self ^ m);
+  const std::size_t folds = m < setup.peers, last = 2 * static_cast<std::size_t>(std::countr_zero(m)) + 1;
+
+  ReduceSchedule schedule{.max_count = folds ? size : std::min(size, (units + 1) / 2 * unit)};
+  std::vector<ReduceStep>& steps = schedule.steps;
+  if (self >= m) {
+    steps = {{.phase = 0, .to = twin, .sent = all, .reduces = true, .sends_own = true},
+             {.phase = last, .from = twin, .received = all}};
+    return schedule;
+  }
+  if (twin < setup.peers)
+    steps.push_back({.from = twin, .received = all, .reduces = true, .adds_to_own = true});
+  std::size_t phase = folds;
+  for (std::size_t width = m / 2; width >= 1; width /= 2) {
+    const auto partner = static_cast<PeerId>(self ^ width);
+    const bool first = steps.empty();
+    steps.push_back({.phase = phase++,
+                     .to = partner,
+                     .from = partner,
+                     .sent = range(partner, width),
+                     .received = range(self, width),
+                     .reduces = true,
+                     .sends_own = first,
+                     .adds_to_own = first});
+  }
+  for (std::size_t width = 1; width < m; width *= 2) {
+    const auto partner = static_cast<PeerId>(self ^ width);
+    steps.push_back({.phase = phase++,
+                     .to = partner,
+                     .from = partner,
+                     .sent = range(self, width),
+                     .received = range(partner, width),
+                     .finalizes = width == 1});
+  }
+  if (twin < setup.peers) steps.push_back({.phase = last, .to = twin, .sent = all});
+  return schedule;
+}
+
+class ScheduledAllReduce final : public Mixer {
  public:
   // Without a compressor, payloads are fp32.
-  explicit RingAllReduce(const MixerSetup& setup)
+  ScheduledAllReduce(const MixerSetup& setup, std::string_view name, ReduceSchedule schedule)
       : setup_(setup),
+        name_(name),
+        schedule_(std::move(schedule)),
         codec_(setup.compressor ? setup.compressor->codec() : CodecId::none),
         sum_(setup.scratch()) {}
 
-  std::string_view name() const override { return "all-reduce"; }
+  std::string_view name() const override { return name_; }
   MixerTraits traits() const override { return {.exchanges = Exchanges::gradient, .uses_graph = false}; }
   std::size_t payload_capacity() const override {
-    const std::size_t count =
-        std::min(setup_.layout->size(), (setup_.layout->full_size() + peers() - 1) / peers());
+    const std::size_t count = schedule_.max_count;
     return exact() ? count * sizeof(float) : setup_.compressor->capacity(Layout::flat(count));
   }
 
   Plan begin(Stream&, const RoundInfo&, std::span<const float> snapshot) override {
     local_ = snapshot;
-    phase_ = 0;
+    next_ = 0;
     return plan();
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
-    if (slice(local_, what.phase).empty()) return Encoded{0, codec_, 0};
+    const ReduceStep& step = schedule_.steps[what.id];
+    if (step.sent.begin == step.sent.end) return Encoded{0, codec_, 0};
     if (exact()) {
-      const auto values = slice(what.phase == 0 ? local_ : sum_.span(), what.phase);
+      const auto values = step.sent.of(step.sends_own ? local_ : sum_.span());
       copy(stream, values, {reinterpret_cast<float*>(out.data()), values.size()});
       return Encoded{values.size_bytes(), codec_, values.size()};
     }
-    const std::span<float> sum = slice(sum_.span(), what.phase);
-    if (what.phase == 0) divide(stream, slice(local_, 0), sum);
+    const std::span<float> sum = step.sent.of(sum_.span());
+    if (step.sends_own) divide(stream, step.sent.of(local_), sum);
     const auto used = setup_.compressor->encode(stream, sum, Layout::flat(sum.size()), 0, out);
     if (!used && used.error().code != Errc::diverged) return Failure(used.error());
     // The peer that finalizes a slice must use the same rounded values as the others.
-    if (what.phase == peers() - 1)
-      GOSSAMER_TRY(decode(stream, out.first(used.value_or(0)), DecodeTo::assign, sum));
+    if (step.finalizes) GOSSAMER_TRY(decode(stream, out.first(used.value_or(0)), DecodeTo::assign, sum));
     return Encoded{used.value_or(0), codec_, sum.size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     const Arrival& arrival = arrivals.front();
-    const bool reduces = ++phase_ < peers();
-    const std::span<float> sum = slice(sum_.span(), phase_);
+    const ReduceStep& step = schedule_.steps[next_++];
+    const std::span<float> sum = step.received.of(sum_.span());
+    const std::span<const float> own = step.adds_to_own ? step.received.of(local_) : sum;
     GOSSAMER_TRY(check_payload(arrival, codec_, sum.size()));
     if (sum.empty()) return plan();
     if (!exact()) {
-      if (reduces) divide(stream, slice(local_, phase_), sum);
-      GOSSAMER_TRY(decode(stream, arrival.bytes.range(), reduces ? DecodeTo::add : DecodeTo::assign, sum));
+      if (step.reduces && step.adds_to_own) divide(stream, own, sum);
+      GOSSAMER_TRY(
+          decode(stream, arrival.bytes.range(), step.reduces ? DecodeTo::add : DecodeTo::assign, sum));
       return plan();
     }
     if (arrival.bytes.size() != sum.size_bytes())
       return fail(Errc::corrupt, fmt::format("peer {} sent a slice of {} bytes, expected {}", arrival.from,
                                              arrival.bytes.size(), sum.size_bytes()));
     const std::span received(reinterpret_cast<const float*>(arrival.bytes.address()), sum.size());
-    const WeightedVector terms[] = {{1, slice(local_, phase_)}, {1, received}};
-    if (reduces)
+    const WeightedVector terms[] = {{1, own}, {1, received}};
+    if (step.reduces)
       weighted_sum(stream, terms, sum);
     else
       copy(stream, received, sum);
@@ -100,29 +208,15 @@ class RingAllReduce final : public Mixer {
   std::size_t peers() const { return setup_.peers; }
   bool exact() const { return codec_ == CodecId::none; }
 
-  // The elements of `chunk` that this peer sends in `phase`, having received them in the previous phase.
-  template <class Float>
-  std::span<Float> slice(std::span<Float> chunk, std::size_t phase) const {
-    const std::size_t index = (setup_.self + 2 * peers() - phase) % peers();
-    const std::size_t offset = setup_.layout->origin().offset;
-    const auto boundary = [&](std::size_t i) {
-      return std::clamp(setup_.layout->full_size() * i / peers(), offset, offset + chunk.size()) - offset;
-    };
-    return chunk.subspan(boundary(index), boundary(index + 1) - boundary(index));
-  }
-
-  // Advances to the next phase in which this chunk receives something. An unsplit vector also sends its
-  // empty slices, because fused buckets must go through the same phases.
+  // Advances to the next step that receives something.
   Plan plan() {
-    const auto next = static_cast<PeerId>((setup_.self + 1) % peers());
-    const auto previous = static_cast<PeerId>((setup_.self + peers() - 1) % peers());
-    const bool unsplit = local_.size() == setup_.layout->full_size();
-    const auto sends = [&](std::size_t phase) { return unsplit || !slice(local_, phase).empty(); };
     Plan plan;
-    for (; phase_ < 2 * (peers() - 1); ++phase_) {
-      if (sends(phase_)) plan.send.push_back({.phase = phase_, .to = {next}});
-      if (!sends(phase_ + 1u)) continue;
-      plan.await.push_back({previous, phase_});
+    for (; next_ < schedule_.steps.size(); ++next_) {
+      const ReduceStep& step = schedule_.steps[next_];
+      const auto phase = static_cast<Phase>(step.phase);
+      if (step.to) plan.send.push_back({.id = next_, .phase = phase, .to = {*step.to}});
+      if (!step.from) continue;
+      plan.await.push_back({*step.from, phase});
       break;
     }
     return plan;
@@ -147,10 +241,12 @@ class RingAllReduce final : public Mixer {
   }
 
   MixerSetup setup_;
+  std::string_view name_;
+  const ReduceSchedule schedule_;
   CodecId codec_;
   std::span<const float> local_;
   Scratch sum_;
-  Phase phase_ = 0;
+  std::uint32_t next_ = 0;  // the step in progress
 };
 
 class QuantizedAllReduce final : public Mixer {
@@ -183,8 +279,10 @@ class QuantizedAllReduce final : public Mixer {
 };
 
 TrafficPlan all_reduce_traffic(const MixerSetup& setup) {
-  return {.pattern =
-              is_lossy(setup.compression.codec) ? TrafficPlan::Pattern::direct : TrafficPlan::Pattern::ring};
+  using enum TrafficPlan::Pattern;
+  return {.pattern = is_lossy(setup.compression.codec) ? direct
+                     : setup.peers <= kMaxRingPeers    ? ring
+                                                       : hypercube};
 }
 
 Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
@@ -192,10 +290,12 @@ Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
     GOSSAMER_TRY(DirectAllReduce::check(setup));
     return std::make_unique<QuantizedAllReduce>(setup);
   }
-  if (setup.peers > 16384)
-    return fail(Errc::invalid_argument,
-                "ring all-reduce supports at most 16384 peers; use a gossip algorithm");
-  return std::make_unique<RingAllReduce>(setup);
+  return std::make_unique<ScheduledAllReduce>(
+      setup, "all-reduce", setup.peers <= kMaxRingPeers ? ring_schedule(setup) : halving_schedule(setup));
+}
+
+Result<std::unique_ptr<Mixer>> make_halving_doubling(const MixerSetup& setup) {
+  return std::make_unique<ScheduledAllReduce>(setup, "all-reduce-halving-doubling", halving_schedule(setup));
 }
 
 }  // namespace
@@ -216,6 +316,20 @@ Algorithm all_reduce_algorithm() {
           .preset = {.family = "complete"},
           .traffic = all_reduce_traffic,
           .make = make_all_reduce};
+}
+
+Algorithm halving_doubling_algorithm() {
+  return {
+      .name = "all-reduce-halving-doubling",
+      .summary = "All-reduce by recursive halving and doubling in 2 log2 n phases; n must be a power of two.",
+      .source = "Thakur, Rabenseifner and Gropp 2005",
+      .exchanges = Exchanges::gradient,
+      .shape = Shape::power_of_two,
+      .fp32_only = true,
+      .uses_graph = false,
+      .preset = {.family = "complete"},
+      .traffic = [](const MixerSetup&) { return TrafficPlan{.pattern = TrafficPlan::Pattern::hypercube}; },
+      .make = make_halving_doubling};
 }
 
 }  // namespace gossamer

@@ -118,9 +118,12 @@ void blend(DeviceStream& stream, double a, std::span<const float> x, double b, s
 }
 
 void widen(DeviceStream& stream, std::span<const double> x, std::span<const float> y, std::span<double> out) {
-  GOSSAMER_CHECK((x.empty() || x.size() == out.size()) && y.size() == out.size(), "vector sizes must match");
+  GOSSAMER_CHECK(
+      x.empty() ? y.size() == out.size() : x.size() == out.size() && (y.empty() || y.size() == out.size()),
+      "vector sizes must match");
   if (!out.empty())
-    stream.launch(device::Widen{x.empty() ? nullptr : x.data(), y.data(), out.data(), out.size()});
+    stream.launch(device::Widen{x.empty() ? nullptr : x.data(), y.empty() ? nullptr : y.data(), out.data(),
+                                out.size()});
 }
 
 void wrap_modulo(DeviceStream& stream, float period, std::span<const float> near, std::span<float> x) {

@@ -116,7 +116,7 @@ struct Widen {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     elementwise(warp, index, count, [&](std::uint64_t i) {
-      const double local = static_cast<double>(y[i]);
+      const double local = y == nullptr ? out[i] : static_cast<double>(y[i]);
       out[i] = x == nullptr ? local : x[i] + local;
     });
   }

@@ -6,6 +6,7 @@
 #include <numeric>
 
 #include "gossip/algorithms.h"
+#include "gossip/average.h"
 #include "gossip/direct_all_reduce.h"
 #include "runtime/config/composition.h"
 #include "topologies/topology_spec.h"
@@ -61,13 +62,19 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
       budget_(buffer_budget(options, model_bytes_)),
       traffic_(traffic(options, topology)),
       direct_(traffic_.pattern == TrafficPlan::Pattern::direct),
-      uses_ring_(traffic_.pattern == TrafficPlan::Pattern::ring || options.synchronization.average_every > 0),
-      only_ring_(traffic_.pattern == TrafficPlan::Pattern::ring ||
-                 options.synchronization.average_every == 1) {
+      only_averages_(traffic_.pattern == TrafficPlan::Pattern::ring ||
+                     traffic_.pattern == TrafficPlan::Pattern::hypercube ||
+                     options.synchronization.average_every == 1) {
+  if (only_averages_ || options.synchronization.average_every > 0) {
+    const std::size_t peers = topology.peer_count();
+    uses_ring_ = peers <= kMaxRingPeers && traffic_.pattern != TrafficPlan::Pattern::hypercube;
+    if (!uses_ring_) partners_ = static_cast<std::uint32_t>(std::bit_width(peers - 1));
+  }
+  only_ring_ = only_averages_ && uses_ring_;
   if (const Algorithm* const algorithm = find_algorithm(options.algorithm)) {
     asynchronous_ = algorithm->asynchronous;
-    senders_vary_ =
-        topology.period() != 1 && algorithm->exchanges == Exchanges::model && !asynchronous_ && !only_ring_;
+    senders_vary_ = topology.period() != 1 && algorithm->exchanges == Exchanges::model && !asynchronous_ &&
+                    !only_averages_;
     streams_ = can_stream(options, *algorithm);
   }
   // Every peer computes the plan, so large graphs are sampled. For a tiny model the degree is irrelevant.
@@ -86,10 +93,8 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
 
 std::size_t BufferPlan::count_senders(PeerId rank) const {
   const std::size_t others = topology_.peer_count() - 1;
-  if (only_ring_) return 1;
+  if (only_averages_) return uses_ring_ ? 1 : 0;
   if (direct_ || traffic_.pattern == TrafficPlan::Pattern::all_gather) return others;
-  if (traffic_.pattern == TrafficPlan::Pattern::hypercube)
-    return static_cast<std::size_t>(std::bit_width(others));
   if (asynchronous_) return potential_neighbours(topology_, rank).size();
   std::size_t senders = 0;
   for (Round round = 0; round < (senders_vary_ ? kSampledRounds : 1); ++round)
@@ -148,7 +153,8 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
     limits.active_chunks = window / 2;
   } else if (streams_) {
     // One sender gets at most a quarter of the budget, because its send buffers mirror the window.
-    window = std::clamp<std::size_t>(slots / std::max<std::size_t>(mailboxes_needed(), 4), 2, window);
+    window =
+        std::clamp<std::size_t>(slots / std::max<std::size_t>(mailboxes_needed() + partners_, 4), 2, window);
     if (window < 2 * per_round) limits.active_chunks = window;
     // Each active chunk circles the ring twice, and all of them can pile up at one slow peer.
     if (uses_ring_)
@@ -165,7 +171,7 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes) const {
     limits.active_chunks = std::min(limits.active_chunks, std::max<std::size_t>(fit, 2));
     if (!uses_ring_ && !direct_) window = std::min(window, fit);
   }
-  if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed(), slots / window);
+  if (senders_vary_) limits.mailboxes = std::max(mailboxes_needed() + partners_, slots / window);
   limits.window = static_cast<std::uint32_t>(window);
   // The window of one receiver may still be in flight when that of the next one fills.
   limits.send_buffers = window * (direct_ ? senders_ : is_split || traffic_.hops > 1 ? 2 : 1);
@@ -181,8 +187,8 @@ bool BufferPlan::in_place() const {
 }
 
 std::size_t BufferPlan::mailboxes(const BufferLimits& limits, PeerId rank) const {
-  if (!senders_vary_) return count_senders(rank);
-  return std::min(limits.mailboxes, potential_neighbours(topology_, rank).size());
+  if (!senders_vary_) return count_senders(rank) + partners_;
+  return std::min(limits.mailboxes, potential_neighbours(topology_, rank).size() + partners_);
 }
 
 std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compressor& codec) const {
@@ -197,7 +203,9 @@ std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compresso
       const std::size_t slice =
           std::min(chunk.layout.size(), chunk.layout.full_size() / topology_.peer_count());
       if (uses_ring_) payload = std::max(payload, slice * sizeof(float));
-      if (!only_ring_) payload = std::max(payload, algorithm.payload_vectors * codec.capacity(chunk.layout));
+      if (partners_ > 0) payload = std::max(payload, chunk.layout.size() * sizeof(float));
+      if (!only_averages_)
+        payload = std::max(payload, algorithm.payload_vectors * codec.capacity(chunk.layout));
     }
   return payload;
 }
@@ -227,7 +235,7 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
   // The chunk being mixed needs up to three more. Those of a whole bucket are too large to round up.
-  const bool sums_in_flight = algorithm->exchanges == Exchanges::gradient || only_ring_;
+  const bool sums_in_flight = algorithm->exchanges == Exchanges::gradient || only_averages_;
   std::vector<std::size_t> all(is_split || traffic_.converts_state ? 3
                                : direct_                           ? 2
                                                                    : !sums_in_flight,

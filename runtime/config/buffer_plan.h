@@ -76,14 +76,16 @@ class BufferPlan {
   std::size_t model_bytes_;
   std::size_t budget_;  // bytes
   TrafficPlan traffic_;
-  bool direct_;     // all rounds are a DirectAllReduce
-  bool uses_ring_;  // some rounds are a ring all-reduce
-  bool only_ring_;  // all rounds are a ring all-reduce
+  bool direct_;             // all rounds are a DirectAllReduce
+  bool only_averages_;      // all rounds are a ring or halving-doubling all-reduce
+  bool uses_ring_ = false;  // some rounds are a ring all-reduce
+  bool only_ring_ = false;  // all rounds are
   bool asynchronous_ = false;
-  bool senders_vary_ = false;  // the set of senders changes from round to round
-  bool streams_ = false;       // buckets may be split, and windows may be shorter than a round
-  PeerId busiest_ = 0;         // the sampled peer with the most senders
-  std::size_t senders_ = 1;    // number of peers that send to busiest_ concurrently
+  bool senders_vary_ = false;   // the set of senders changes from round to round
+  bool streams_ = false;        // buckets may be split, and windows may be shorter than a round
+  PeerId busiest_ = 0;          // the sampled peer with the most senders
+  std::uint32_t partners_ = 0;  // the senders of a halving-doubling all-reduce, which senders_ omits
+  std::size_t senders_ = 1;     // number of peers that send to busiest_ concurrently
   std::vector<std::vector<Bucket>> chunks_;
   std::size_t chunk_count_ = 0;
 };

@@ -147,7 +147,8 @@ Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) 
   }
 }
 
-// Runs this peer's link of the chain. Returns whether this peer has all data.
+// Runs this peer's link of the chain, which is a binary tree in heap order if it is long. Returns whether
+// this peer has all data.
 Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain) {
   const auto self = std::ranges::find(chain, peers_.rank());
   if (self == chain.end()) return true;
@@ -155,13 +156,18 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
   Transfers& transfers = data_.engine().transfers();
   std::optional<PeerId> source;
   std::vector<PeerId> neighbours;
-  if (self != chain.begin()) neighbours.push_back(source.emplace(self[-1]));
-  if (self + 1 != chain.end()) neighbours.push_back(self[1]);
+  const std::size_t position = static_cast<std::size_t>(self - chain.begin());
+  const std::size_t fanout = chain.size() <= kMaxRingPeers ? 1 : 2;
+  if (position > 0) neighbours.push_back(source.emplace(chain[(position - 1) / fanout]));
+  for (std::size_t child = fanout * position + 1; child <= fanout * (position + 1) && child < chain.size();
+       ++child)
+    neighbours.push_back(chain[child]);
 
   auto guard = data_.lock();
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
   if (source) transfers.receive(*source, tag, [&](std::size_t) { return buffers; });
-  if (self + 1 != chain.end()) transfers.send(self[1], tag, buffers, source);
+  for (const PeerId peer : neighbours)
+    if (peer != source) transfers.send(peer, tag, buffers, source);
   // All peers learn of a failure anywhere in the chain, so the attempt ends on all of them.
   const View participants = peers_.participants();
   GOSSAMER_TRY(wait_for_transfers(std::move(guard), neighbours, [&] {
@@ -297,8 +303,7 @@ Result<> Collectives::average_on_ring(std::span<const float> input, std::span<fl
     if (failed.empty()) return {};
   }
   auto guard = data_.lock();
-  for (const std::size_t distance : {std::size_t{1}, peers_.size() - 1})
-    GOSSAMER_TRY(connect(static_cast<PeerId>((peers_.rank() + distance) % peers_.size())));
+  for (const PeerId peer : Average::neighbours(peers_.rank(), peers_.size())) GOSSAMER_TRY(connect(peer));
   data_.engine().average(input, mean, summation);
   GOSSAMER_TRY_ASSIGN(const bool succeeded, wait_for_average(std::move(guard)));
   if (succeeded) return {};

@@ -1,8 +1,8 @@
 // Collective operations over all peers, or over the current members of an elastic run.
 //
 // Each collective on bytes starts with a round trip to a coordinator on the control plane, which checks that
-// all peers are in the same call. Bulk data is then relayed along a chain on the data transport, so every
-// peer sends it at most once and needs no extra memory. Averages use the engine's ring.
+// all peers are in the same call. Bulk data is then relayed on the data transport without extra memory:
+// along a chain, or a binary tree if there are many receivers. Averages use the engine (gossip/average.h).
 #pragma once
 
 #include <functional>

@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <cmath>
 #include <random>
 #include <set>
 #include <string>
@@ -83,6 +84,66 @@ TEST_P(AverageOf, IsExactOnAllPeers) {
 INSTANTIATE_TEST_SUITE_P(OneToNine, AverageOf, ::testing::Range<std::size_t>(1, 10),
                          ::testing::PrintToStringParamName());
 
+TEST(Average, LargeGroupsAreExactWithEitherPrecision) {
+  for (const std::size_t n : {2, 4, 32, 33, 64}) {
+    const auto topology = graph(n == 2 ? "complete" : "ring", n);
+    EngineGroup group(*topology, {.dimension = 40, .window = static_cast<std::uint32_t>(1 + n % 2)});
+    for (const Summation sums : {Summation::fp64, Summation::fp32})
+      for (const std::size_t size : {0, 1, 333}) {
+        if (n == 33 && sums == Summation::fp32) continue;  // dividing by a power of two is exact
+        Vectors vectors = numbers(n, size, size);
+        if (sums == Summation::fp32)
+          for (auto& vector : vectors)
+            std::ranges::transform(vector, vector.begin(), [](float x) { return std::round(x); });
+        const std::vector<float> expected = mean(vectors, all(group));
+        for (PeerId peer = 0; peer < n; ++peer)
+          group[peer].engine->average(vectors[peer], vectors[peer], sums);
+        drive(group, all(group), size);
+        for (PeerId peer = 0; peer < n; ++peer) {
+          ASSERT_EQ(group[peer].engine->average_status(), Errc::ok) << n << " peers, " << size << " numbers";
+          EXPECT_EQ(vectors[peer], expected) << n << " peers, " << size << " numbers";
+        }
+      }
+  }
+}
+
+TEST(Average, Fp32SumsDoNotDependOnPayloadSize) {
+  const auto means = [](std::size_t n, std::size_t payload) {
+    const auto topology = graph("ring", n);
+    EngineGroup group(*topology, {.dimension = payload});
+    Vectors vectors = numbers(n, 500);
+    for (PeerId peer = 0; peer < n; ++peer) {
+      for (float& value : vectors[peer]) value /= 3;  // so that the sums are rounded
+      group[peer].engine->average(vectors[peer], vectors[peer], Summation::fp32);
+    }
+    drive(group, all(group));
+    return vectors;
+  };
+  for (const std::size_t n : {5, 33}) EXPECT_TRUE(means(n, 20) == means(n, 1000)) << n << " peers";
+}
+
+// The peers are stepped in descending order, so a payload for a higher rank advances by one hop per sweep.
+TEST(Average, TakesLogarithmicallyManyHops) {
+  const auto sweeps = [](std::size_t n) {
+    const auto topology = graph("ring", n);
+    EngineGroup group(*topology, {.dimension = 64});
+    Vectors vectors = numbers(n, 8);
+    for (PeerId peer = 0; peer < n; ++peer) group[peer].engine->average(vectors[peer], vectors[peer]);
+    int count = 0;
+    for (bool done = false; !done && count < 1000; ++count) {
+      done = true;
+      for (PeerId peer = static_cast<PeerId>(n); peer-- > 0;) {
+        EXPECT_TRUE(group[peer].engine->step());
+        done &= group[peer].engine->average_status() == Errc::ok;
+      }
+      group.clock().advance(std::chrono::milliseconds(10));
+    }
+    return count;
+  };
+  EXPECT_GE(sweeps(32), 2 * 30);
+  EXPECT_LE(sweeps(128), 2 * 7 + 6);
+}
+
 TEST(Average, WorksInPlace) {
   const auto topology = graph("ring", 7);
   EngineGroup group(*topology, {.dimension = 100});
@@ -161,22 +222,23 @@ TEST(Average, ServesAsyncRequestsMeanwhile) {
 }
 
 // The survivors call average() again in the next view, while slices of the first call are still in flight.
-TEST(Average, CanBeRetriedAfterFailure) {
-  const auto topology = graph("ring", 5);
+void expect_retry_after_failure(std::size_t n, int max_turns, int stride) {
+  const auto topology = graph("ring", n);
   std::set<std::size_t> success_counts;
-  for (int turns = 0; turns < 1500; turns += 50) {
+  for (int turns = 0; turns < max_turns; turns += stride) {
     EngineGroup group(*topology, {.dimension = 64, .elastic = true});
-    const Vectors vectors = numbers(5, 1000);
-    Vectors means(5, std::vector<float>(1000));
-    for (PeerId peer = 0; peer < 5; ++peer) group[peer].engine->average(vectors[peer], means[peer]);
+    const Vectors vectors = numbers(n, 1000);
+    Vectors means(n, std::vector<float>(1000));
+    for (PeerId peer = 0; peer < n; ++peer) group[peer].engine->average(vectors[peer], means[peer]);
     drive(group, all(group), 7, turns);
     const PeerId dead = 2;
     group[dead].engine.reset();
     group[dead].node.transport.reset();
     group[dead].node.fabric.reset();
-    const std::set<PeerId> others{0, 1, 3, 4};
+    std::set<PeerId> others = all(group);
+    others.erase(dead);
     drive(group, others, 8, 2000);
-    View view = View::first(5);
+    View view = View::first(n);
     view.number = 1;
     view.incarnations[dead] = 0;
     std::size_t succeeded = 0;
@@ -189,7 +251,7 @@ TEST(Average, CanBeRetriedAfterFailure) {
       ASSERT_TRUE(engine.average_status());
       if (engine.average_status() == Errc::ok) {
         ++succeeded;
-        EXPECT_EQ(means[peer], mean(vectors, {0, 1, 2, 3, 4}));
+        EXPECT_EQ(means[peer], mean(vectors, all(group)));
       } else {
         EXPECT_EQ(engine.average_status(), Errc::peer_gone);
       }
@@ -205,7 +267,12 @@ TEST(Average, CanBeRetriedAfterFailure) {
     }
   }
   EXPECT_TRUE(success_counts.contains(0)) << "no failure occurred during the average";
-  EXPECT_TRUE(success_counts.contains(4)) << "no failure occurred after the average";
+  EXPECT_TRUE(success_counts.contains(n - 1)) << "no failure occurred after the average";
+}
+
+TEST(Average, CanBeRetriedAfterFailure) {
+  expect_retry_after_failure(5, 1500, 50);
+  expect_retry_after_failure(34, 15000, 1500);
 }
 
 TEST(Average, RejectsSizeMismatch) {

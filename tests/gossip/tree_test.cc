@@ -184,6 +184,22 @@ TEST(HalvingDoubling, RequiresPowerOfTwo) {
             std::string::npos);
 }
 
+TEST(HalvingDoubling, ServesAnyLargeAllReduce) {
+  for (const std::size_t n : {33, 47, 64})
+    for (const CodecId codec : {CodecId::none, CodecId::fp16, CodecId::bf16}) {
+      SCOPED_TRACE(::testing::Message() << n << " peers, codec " << static_cast<int>(codec));
+      const auto complete = graph("complete", n);
+      Network network(*complete,
+                      {.algorithm = "all-reduce", .compression = {.codec = codec}, .dimension = 1500});
+      network.randomise(3);
+      const auto mean = network.mean();
+      ASSERT_TRUE(network.round());
+      const double tolerance = codec == CodecId::none ? 2e-6 : codec == CodecId::fp16 ? 2e-3 : 2e-2;
+      for (std::size_t i = 0; i < mean.size(); ++i) ASSERT_NEAR(network.model(0)[i], mean[i], tolerance);
+      for (PeerId p = 1; p < n; ++p) ASSERT_EQ(network.model(p), network.model(0));
+    }
+}
+
 TEST(HalvingDoubling, SendsAsMuchAsTheRing) {
   const std::size_t n = 8, d = 8000;
   const auto complete = graph("complete", n);

@@ -78,6 +78,10 @@ std::string check_elementwise(DeviceStream& stream) {
   widen(stream, wide_device.span(), y_device.span(), wide_device.span());
   widen(host, {}, x, wide);
   widen(host, wide, y, wide);
+  const std::vector<double> more(wide.size(), 0.1);
+  const OnDevice<double> more_device(stream, more, 0);
+  widen(stream, more_device.span(), {}, wide_device.span());
+  widen(host, more, {}, wide);
   narrow(stream, 1. / 3, wide_device.span(), z_device.span()).value();
   narrow(host, 1. / 3, wide, z);
   if (auto found = difference("widen", z_device.to_host(), z); !found.empty()) return found;

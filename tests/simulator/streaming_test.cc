@@ -69,6 +69,35 @@ TEST(Streaming, OverlapAndOuterOptimizerAreBitwiseIdentical) {
     }
 }
 
+TEST(Streaming, LargeAllReducesAreBitwiseIdentical) {
+  for (const std::size_t peers : {33, 64})
+    for (const char* algorithm : {"all-reduce", "d-psgd"}) {
+      SCOPED_TRACE(::testing::Message() << algorithm << ", " << peers << " peers");
+      const bool gossips = algorithm == std::string("d-psgd");
+      RunConfig run =
+          small_run(algorithm, gossips ? "one-peer-exponential" : "complete", peers, gossips ? 3 : 1);
+      run.trainer.task.dimension = 100;
+      run.synchronization.average_every = gossips ? 2 : 0;
+      expect_independent_of_chunks(run, 16);
+    }
+}
+
+TEST(Streaming, AveragesDoNotShrinkTheChunksOfLargeRuns) {
+  const Layout model = Layout::flat(125'000'000);
+  for (const std::size_t peers : {33, 1000, 1024}) {
+    RunConfig gossip = small_run("d-psgd", "one-peer-exponential", peers), periodic = gossip;
+    periodic.synchronization.average_every = 100;
+    const auto topology = make_topology(gossip.topology).value();
+    const std::size_t chunks = BufferPlan(gossip, *topology, model).chunks(0).size();
+    for (const RunConfig& run : {periodic, small_run("all-reduce", "one-peer-exponential", peers)}) {
+      const BufferPlan plan(run, *topology, model);
+      EXPECT_EQ(plan.chunks(0).size(), chunks) << run.algorithm << ", " << peers << " peers";
+      EXPECT_GT(plan.chunks(0).front().layout.size() * sizeof(float), 1u << 20);
+      EXPECT_LE(plan.estimate().value().total(), model.size() * sizeof(float) / 2);
+    }
+  }
+}
+
 TEST(Streaming, RegisteredMemoryIsIndependentOfPeerCount) {
   constexpr std::size_t kSize = 4096;
   for (const char* family : {"random-matching", "complete"})

@@ -189,6 +189,23 @@ TEST(Collectives, ElasticBroadcastSurvivesRelayFailure) {
   for (const PeerId rank : {0, 2}) EXPECT_TRUE(results[rank]) << results[rank].error().message;
 }
 
+TEST(Collectives, LargeRunsUseTrees) {
+  ExchangeOptions exchange = exchange_of("d-psgd", "ring", 34);
+  exchange.timeouts.heartbeat = exchange.timeouts.stall =
+      std::chrono::minutes(5);  // the peers share few cores
+  must_run(exchange, 1000, [](Session& session) -> Result<> {
+    std::vector<float> model(1000, static_cast<float>(session.rank() + 1));
+    testing_support::ModelAt state{std::span(model)};
+    GOSSAMER_TRY(session.start(state));  // broadcasts rank 0's model
+    EXPECT_TRUE(model == std::vector<float>(1000, 1));
+    std::vector<float> ranks(3000, static_cast<float>(session.rank()));
+    GOSSAMER_TRY(session.average(std::span(ranks), std::span(ranks)));
+    EXPECT_TRUE(ranks == std::vector<float>(3000, 16.5));
+    GOSSAMER_TRY(session.finish(std::span(model), 0));
+    return session.leave();
+  });
+}
+
 }  // namespace
 
 }  // namespace gossamer

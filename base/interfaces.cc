@@ -133,6 +133,10 @@ std::vector<std::string> interfaces_of(std::string_view selector) {
 }
 
 Result<> check_interface(const std::string& selector) {
+  if (const std::size_t comma = selector.find(','); comma != std::string::npos) {
+    GOSSAMER_TRY(check_interface(selector.substr(0, comma)));
+    return check_interface(selector.substr(comma + 1));
+  }
   const std::string device = selector.substr(0, selector.find(':'));  // mlx5_0:1 is port 1 of mlx5_0
   std::error_code ignored;
   if (selector.empty() || !host_of(selector).empty()) return {};

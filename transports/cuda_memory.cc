@@ -1,4 +1,6 @@
 // Implements DeviceMemory with the CUDA driver API.
+#include <unistd.h>
+
 #include <algorithm>
 #include <bit>
 #include <map>
@@ -6,6 +8,7 @@
 #include <string>
 
 #include "base/cuda_driver.h"
+#include "base/dynamic_library.h"
 #include "transports/device_memory.h"
 
 namespace gossamer {
@@ -13,7 +16,9 @@ namespace {
 
 class CudaMemory final : public DeviceMemory, public std::enable_shared_from_this<CudaMemory> {
  public:
-  explicit CudaMemory(const cuda::PrimaryContext& context) : context_(context) {
+  CudaMemory(const cuda::PrimaryContext& context, const std::string& driver) : context_(context) {
+    if (const auto library = DynamicLibrary::open({driver}))
+      export_range_ = library->find<ExportRange>("cuMemGetHandleForAddressRange");
     const int ordering = context.attribute(cuda::kWritesOrdering);
     flushes_ = ordering >= 0 && ordering < cuda::kOrderedForOwner;
   }
@@ -89,10 +94,27 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
                           "flushing GPUDirect RDMA writes", Errc::io);
   }
 
+  Dmabuf export_dmabuf(MemoryView memory) override {
+    constexpr int kDmabufHandle = 1;
+    const auto page = static_cast<std::size_t>(::sysconf(_SC_PAGESIZE));
+    const std::size_t offset = reinterpret_cast<std::uintptr_t>(memory.data) % page;
+    const std::size_t size = (offset + memory.size + page - 1) / page * page;
+    const cuda::ContextScope scope(context_);
+    int file = -1;
+    if (!export_range_ ||
+        export_range_(&file, memory.data - offset, size, kDmabufHandle, 0) != cuda::kSuccess)
+      return {};
+    return {FileDescriptor(file), offset};
+  }
+
  private:
+  using ExportRange = cuda::Status(void* handle, void* memory, std::size_t size, int type,
+                                   unsigned long long flags);
+
   const cuda::PrimaryContext context_;
   const cuda::Api& api_ = context_.api();
   cuda::StreamHandle stream_ = nullptr;
+  ExportRange* export_range_ = nullptr;  // optional
   bool flushes_ = false;
   std::mutex mutex_;
   std::multimap<std::size_t, void*> staging_pool_;  // free buffers by size
@@ -102,7 +124,7 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
 
 Result<std::shared_ptr<DeviceMemory>> make_cuda_memory(const CudaMemoryOptions& options) {
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(options.device, options.driver));
-  auto memory = std::make_shared<CudaMemory>(context);
+  auto memory = std::make_shared<CudaMemory>(context, options.driver);
   GOSSAMER_TRY(memory->open());
   return memory;
 }

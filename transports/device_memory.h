@@ -10,6 +10,7 @@
 #include <memory>
 #include <string>
 
+#include "base/file_descriptor.h"
 #include "base/memory.h"
 #include "base/result.h"
 
@@ -44,15 +45,29 @@ class DeviceMemory {
 
   // Makes completed RDMA writes visible to subsequent device work. Errors: io.
   virtual Result<> flush_remote_writes() = 0;
+
+  // Exports the pages that contain `memory` as a dma-buf, which adapters can register without a vendor's
+  // kernel module. `file` is invalid if the driver cannot export them.
+  struct Dmabuf {
+    FileDescriptor file;
+    std::size_t offset = 0;  // of `memory` in the file
+  };
+  virtual Dmabuf export_dmabuf(MemoryView /*memory*/) { return {}; }
 };
 
 // How bytes move between device memory and the network.
 enum class DevicePath : std::uint8_t {
-  // The network library accesses device memory directly. Creating the fabric fails if it cannot.
+  // The network library accesses device memory directly. If it cannot, creating the fabric fails, or
+  // Link::open() on a connection that does not allow it.
   direct,
   // Copied through host memory at both ends. Works with every fabric, at the cost of two more copies.
   staged,
+  // Direct on the connections that allow it, and staged on the others. Fabric::routes() reports which.
+  automatic,
 };
+
+// The FabricRoute::staging_cause of DevicePath::staged.
+inline constexpr const char* kStagedBySetting = "transport.gpu_memory is staged";
 
 // Fabric option that selects a device.
 struct Device {
@@ -60,6 +75,7 @@ struct Device {
   DevicePath path = DevicePath::direct;
 
   bool is_direct() const { return memory && path == DevicePath::direct; }
+  bool allows_direct() const { return memory && path != DevicePath::staged; }
 };
 
 // Selects a direct device for the duration of a call into a network library. UCX and libfabric use the
@@ -67,7 +83,7 @@ struct Device {
 class DeviceScope {
  public:
   explicit DeviceScope(const Device& device)
-      : memory_(device.is_direct() && device.memory->push_context() ? device.memory.get() : nullptr) {}
+      : memory_(device.allows_direct() && device.memory->push_context() ? device.memory.get() : nullptr) {}
   ~DeviceScope() {
     if (memory_ != nullptr) memory_->pop_context();
   }

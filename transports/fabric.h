@@ -99,7 +99,7 @@ class Link {
   virtual ~Link() = default;
 
   // Opens one of the peer's regions for puts. Errors: corrupt if the peer's fabric did not create the key;
-  // peer_gone.
+  // unsupported if DevicePath::direct is required but impossible on this link; peer_gone.
   virtual Result<std::unique_ptr<Target>> open(const RemoteRegion& region) = 0;
 
   // Maps, read-only, host memory that the peer obtained from allocate(). Errors: unsupported if it cannot be
@@ -228,8 +228,8 @@ class Fabric {
   // Prepares for sleeping on wait_fd(). Returns false if events are pending; call poll() first.
   virtual bool arm() = 0;
 
-  // The distinct routes of the connections that have carried puts, in sorted order. Empty for fabrics that do
-  // not leave the process.
+  // The distinct routes of the links on which a Target has been opened, in sorted order. Empty for fabrics
+  // that do not leave the process.
   virtual std::vector<FabricRoute> routes() const { return {}; }
 };
 

@@ -1,12 +1,13 @@
 #include "transports/gpu_affinity.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <filesystem>
 #include <fstream>
-#include <map>
 #include <memory>
+#include <tuple>
 #include <type_traits>
 
 #include "base/dynamic_library.h"
@@ -35,6 +36,67 @@ const char* nic_location(hwloc_obj_t common, hwloc_obj_t below) {
 
 #define GOSSAMER_HWLOC(name) hwloc->find<decltype(::name)>(#name)
 #endif
+
+struct RdmaPort {
+  std::string adapter, name;  // "mlx5_0" and "mlx5_0:1"
+  bool active = false, infiniband = false;
+};
+
+// In natural order, so that mlx5_2 precedes mlx5_10.
+std::vector<RdmaPort> rdma_ports(const std::string& sysfs) {
+  const auto read = [](const std::filesystem::path& file) {
+    std::string line;
+    std::getline(std::ifstream(file), line);
+    return line;
+  };
+  std::vector<RdmaPort> ports;
+  std::error_code ignored;
+  for (const auto& device : std::filesystem::directory_iterator(sysfs, ignored))
+    for (const auto& port : std::filesystem::directory_iterator(device.path() / "ports", ignored)) {
+      const std::string adapter = device.path().filename();
+      ports.push_back({adapter, adapter + ':' + port.path().filename().string(),
+                       read(port.path() / "state").ends_with("ACTIVE"),
+                       read(port.path() / "link_layer") == "InfiniBand"});
+    }
+  std::ranges::sort(ports, {}, [](const RdmaPort& port) { return std::tuple(port.name.size(), port.name); });
+  return ports;
+}
+
+bool is_allowed(const RdmaPort& port, const std::string& allowed) {
+  if (allowed.empty() || allowed == "all") return true;
+  const bool negated = allowed.starts_with('^');
+  const std::string list = ',' + allowed.substr(negated ? 1 : 0) + ',';
+  const auto lists = [&](const std::string& name) {
+    return list.find(',' + name + ',') != std::string::npos;
+  };
+  return (lists(port.name) || lists(port.adapter)) != negated;
+}
+
+// The ports that are closest to one GPU, and the GPUs that have the same ones.
+struct PortGroup {
+  std::vector<std::string> ports;
+  std::size_t gpus = 0, position = 0;
+};
+
+// Returns an empty group if the topology is unknown.
+PortGroup closest_group(const AdapterRequest& request, const std::vector<RdmaPort>& ports) {
+  const auto is_listed = [&](const std::string& nic) {
+    return std::ranges::count(ports, nic, &RdmaPort::adapter) > 0;
+  };
+  const std::vector<Gpu> gpus = gpus_on_bus(request.lstopo_xml, is_listed).value_or(std::vector<Gpu>());
+  const auto own = std::ranges::find(gpus, request.gpu_bus, &Gpu::bus);
+  PortGroup group;
+  if (own == gpus.end()) return group;
+  for (const std::string& nic : own->nics)
+    for (const RdmaPort& port : ports)
+      if (port.adapter == nic) group.ports.push_back(port.name);
+  for (const Gpu& gpu : gpus) {
+    if (gpu.nics != own->nics) continue;
+    ++group.gpus;
+    if (gpu.bus < own->bus) ++group.position;
+  }
+  return group;
+}
 
 }  // namespace
 
@@ -88,30 +150,49 @@ std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml, const
 std::optional<std::vector<Gpu>> gpus_on_bus(const std::string&, const NicFilter&) { return std::nullopt; }
 #endif
 
-std::vector<std::string> closest_rdma_ports(const std::string& bus, const std::string& lstopo_xml,
-                                            const std::string& sysfs) {
-  const auto read = [](const std::filesystem::path& file) {
-    std::string line;
-    std::getline(std::ifstream(file), line);
-    return line;
-  };
-  std::multimap<std::string, std::string> infiniband, ethernet;  // active ports by device
+AdapterChoice choose_adapters(const AdapterRequest& request) {
+  std::vector<RdmaPort> all = rdma_ports(request.sysfs), usable = all;
+  std::erase_if(usable,
+                [&](const RdmaPort& port) { return !port.active || !is_allowed(port, request.allowed); });
+  if (usable.empty()) return {};
+  // On a host that has both, the Ethernet ports usually serve storage or management.
+  const bool infiniband = std::ranges::any_of(usable, &RdmaPort::infiniband);
+  for (auto* ports : {&all, &usable})
+    std::erase_if(*ports, [&](const RdmaPort& port) { return port.infiniband != infiniband; });
+
+  const PortGroup group = closest_group(request, usable);
+  if (group.ports.empty()) {
+    const std::string& port = usable[request.local_rank % usable.size()].name;
+    if (usable.size() == 1) return {{port}};
+    return {{port},
+            fmt::format("cannot tell which RDMA adapters are closest to GPU {}, so it uses {}; install hwloc "
+                        "(libhwloc15), and make /sys/bus/pci visible in containers",
+                        request.gpu_bus, port)};
+  }
+  const std::size_t first = group.position * group.ports.size() / group.gpus;
+  const std::size_t end = std::max(first + 1, (group.position + 1) * group.ports.size() / group.gpus);
+  AdapterChoice choice{{group.ports.data() + first, group.ports.data() + end}};
+
+  std::vector<std::string> lost = closest_group(request, all).ports;
+  const std::size_t kept =
+      std::erase_if(lost, [&](const std::string& port) { return std::ranges::count(group.ports, port) > 0; });
+  // An unused second port next to a working one costs nothing.
+  if (!lost.empty() && (kept == 0 || group.ports.size() < group.gpus))
+    choice.warning = fmt::format(
+        "GPU {} uses {}, which is {}, because {} is down or not selected; check `ibstat`, "
+        "transport.interface "
+        "and UCX_NET_DEVICES",
+        request.gpu_bus, fmt::join(choice.ports, ", "),
+        kept == 0 ? "not its closest adapter" : "one of fewer adapters than GPUs", fmt::join(lost, ", "));
+  return choice;
+}
+
+bool has_efa(const std::string& sysfs) {
   std::error_code ignored;
   for (const auto& device : std::filesystem::directory_iterator(sysfs, ignored))
-    for (const auto& port : std::filesystem::directory_iterator(device.path() / "ports", ignored))
-      if (read(port.path() / "state").ends_with("ACTIVE"))
-        (read(port.path() / "link_layer") == "InfiniBand" ? infiniband : ethernet)
-            .emplace(device.path().filename(), port.path().filename());
-  // On a host that has both, the Ethernet ports usually serve storage or management.
-  const auto& active = infiniband.empty() ? ethernet : infiniband;
-  if (active.empty()) return {};
-
-  std::vector<std::string> ports;
-  const auto is_active = [&](const std::string& nic) { return active.contains(nic); };
-  for (const Gpu& gpu : gpus_on_bus(lstopo_xml, is_active).value_or(std::vector<Gpu>()))
-    for (const auto& [nic, port] : active)
-      if (gpu.bus == bus && std::ranges::count(gpu.nics, nic) > 0) ports.push_back(nic + ":" + port);
-  return ports;
+    if (std::filesystem::read_symlink(device.path() / "device/driver", ignored).filename() == "efa")
+      return true;
+  return false;
 }
 
 }  // namespace gossamer

@@ -21,9 +21,28 @@ using NicFilter = std::function<bool(const std::string& name)>;
 // of a saved machine topology, or empty for this machine. Returns nullopt if hwloc is unavailable.
 std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml = "", const NicFilter& usable = {});
 
-// Returns the active RDMA ports, such as "mlx5_3:1", that are closest to the GPU with this PCI address. Empty
-// if there are none or the topology is unknown.
-std::vector<std::string> closest_rdma_ports(const std::string& bus, const std::string& lstopo_xml = "",
-                                            const std::string& sysfs = "/sys/class/infiniband");
+inline constexpr const char* kRdmaSysfs = "/sys/class/infiniband";
+
+struct AdapterRequest {
+  std::string gpu_bus;  // PCI address, which unlike a CUDA index does not depend on the visible devices
+  // The adapters ("mlx5_0") or ports ("mlx5_0:1") to choose from, in the syntax of UCX_NET_DEVICES. If empty,
+  // all of them.
+  std::string allowed;
+  std::size_t local_rank = 0;  // spreads the processes of a host if its topology is unknown
+  std::string lstopo_xml;      // see gpus_on_bus()
+  std::string sysfs = kRdmaSysfs;
+};
+
+struct AdapterChoice {
+  std::vector<std::string> ports;  // such as "mlx5_3:1"; empty if no allowed RDMA port is active
+  std::string warning;             // why this choice is slower than the hardware allows, if it is
+};
+
+// Chooses the active RDMA ports that are closest to a GPU. GPUs that have the same closest ports divide them
+// in the order of their PCI addresses, so the processes of a host agree without communicating.
+AdapterChoice choose_adapters(const AdapterRequest& request);
+
+// True if this host has an AWS Elastic Fabric Adapter.
+bool has_efa(const std::string& sysfs = kRdmaSysfs);
 
 }  // namespace gossamer

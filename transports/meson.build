@@ -4,7 +4,8 @@ transports_sources = ['channel.cc', 'channel_notifications.cc', 'cuda_memory.cc'
   'channel_reconnect.cc', 'tcp/tcp.cc']
 transports_backend_deps = []
 if ucx_dep.found()
-  transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_library.cc', 'ucx/ucx_messages.cc', 'ucx/ucx_wire.cc']
+  transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_library.cc', 'ucx/ucx_messages.cc', 'ucx/ucx_wire.cc',
+    'ucx/ucx_writes.cc']
   transports_backend_deps += ucx_dep
 else
   transports_sources += 'ucx/ucx_stub.cc'

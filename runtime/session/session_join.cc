@@ -3,6 +3,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <array>
 #include <cstdlib>
 #include <set>
 #include <thread>
@@ -19,6 +20,7 @@
 #include "runtime/session/session.h"
 #include "runtime/session/watchdog.h"
 #include "runtime/session/world.h"
+#include "transports/common/wire.h"
 #include "transports/factory/transports.h"
 #include "transports/gpu_affinity.h"
 
@@ -139,57 +141,48 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
   return fields;
 }
 
-// Unless the user has selected a network, prefers the RDMA adapters that are closest to the GPU.
+// Narrows the RDMA adapters that the user allows down to this GPU's share of the closest ones.
 Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& fabric, Log& log) {
-  const bool is_selected =
-      !fabric.ucx.interface.empty() || std::getenv("UCX_NET_DEVICES") || std::getenv("FI_VERBS_IFACE");
-  if (is_selected || (fabric.kind != "ucx" && fabric.kind != "libfabric")) return make_fabric(fabric);
+  const bool is_ucx = fabric.kind == "ucx";
+  if (!is_ucx && (fabric.kind != "libfabric" || std::getenv("FI_VERBS_IFACE") || std::getenv("FI_EFA_IFACE")))
+    return make_fabric(fabric);
+  const char* const variable = is_ucx ? std::getenv("UCX_NET_DEVICES") : nullptr;
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(gpu));
-  if (const auto ports = closest_rdma_ports(context.pci_bus_id()); !ports.empty()) {
-    FabricOptions near = fabric;
-    near.ucx.interface = fmt::format("{}", fmt::join(ports, ","));
-    // libfabric uses a single adapter, so GPUs that share several are spread over them.
-    const std::string& port = ports[static_cast<std::size_t>(gpu) % ports.size()];
-    near.ofi.interface = port.substr(0, port.find(':'));
-    log.debug("transport: GPU {} is closest to {}", gpu, near.ucx.interface);
-    if (auto made = make_fabric(near); made && (*made)->tcp_fallback_cause().empty()) return made;
+  AdapterChoice choice = choose_adapters(
+      {.gpu_bus = context.pci_bus_id(),
+       .allowed = fabric.ucx.interface.empty() && variable ? variable : fabric.ucx.interface,
+       .local_rank = local_rank(process_environment()).value_or(static_cast<std::size_t>(gpu))});
+  if (choice.ports.empty()) return make_fabric(fabric);
+  FabricOptions near = fabric;
+  near.ucx.interface = fmt::format("{}", fmt::join(choice.ports, ","));
+  std::vector<std::string> adapters;
+  for (const std::string& port : choice.ports)
+    if (adapters.size() < wire::kRailsMax) adapters.push_back(port.substr(0, port.find(':')));
+  near.ofi.interface = fmt::format("{}", fmt::join(adapters, ","));
+  auto made = make_fabric(near);
+  if (const std::string cause = made ? (*made)->tcp_fallback_cause() : made.error().message; !cause.empty()) {
+    made = make_fabric(fabric);
+    if (!made || !(*made)->tcp_fallback_cause().empty()) return made;  // see log_transport_choice()
+    choice.warning = fmt::format("GPU {} cannot use its closest adapters ({}), so {} chooses others: {}",
+                                 context.pci_bus_id(), near.ucx.interface, fabric.kind, cause);
   }
-  return make_fabric(fabric);
+  if (!choice.warning.empty()) log.warn("{}", choice.warning);
+  return made;
 }
 
-// For device vectors, prefers sending directly from device memory and falls back to staging.
-Result<std::unique_ptr<Fabric>> make_fabric_for(const TransportOptions& transport, FabricOptions fabric,
-                                                Device device, bool verbose, Log& log) {
-  if (!device.memory) return make_fabric(fabric);
-  const auto make = [&](DevicePath path) {
-    device.path = path;
-    fabric.tcp.device = fabric.ucx.device = fabric.ofi.device = fabric.loopback.device = device;
-    return make_fabric_near(device.memory->device(), fabric, log);
-  };
-  const auto report_path = [&](std::string_view what) {
-    if (verbose)
-      log.info("{}: payloads {}", device.memory->name(), what);
-    else
-      log.debug("{}: payloads {}", device.memory->name(), what);
-  };
-  if (transport.gpu_memory == "staged") {
-    report_path("are staged through host memory (transport.gpu_memory)");
-    return make(DevicePath::staged);
-  }
-  auto made = make(DevicePath::direct);
-  if (made) report_path("are sent directly from device memory");
-  if (made || transport.gpu_memory == "direct") return made;
-  // Omit the remedy at the end of the message; `gossamer doctor` prints it.
-  const std::string& error = made.error().message;
-  report_path(fmt::format("are staged through host memory, because {}", error.substr(0, error.find(": "))));
-  return make(DevicePath::staged);
+// The backends that can use RDMA, best first. EFA's own library is libfabric.
+std::array<const char*, 2> rdma_backends() {
+  return has_efa() ? std::array{"libfabric", "ucx"} : std::array{"ucx", "libfabric"};
 }
 
-// Resolves `auto` to tcp, unless another option applies only to UCX.
-std::string backend_of(const TransportOptions& transport) {
+// Resolves `auto` to tcp, unless another option needs a network library.
+std::string backend_of(const SessionOptions& options) {
+  const TransportOptions& transport = options.exchange.transport;
   if (transport.backend != "auto") return transport.backend;
-  const bool names_device = !transport.interface.empty() && host_of(transport.interface).empty();
-  return names_device || !transport.ucx_tls.empty() || transport.gpu_memory == "direct" ? "ucx" : "tcp";
+  if (!transport.ucx_tls.empty()) return "ucx";
+  if (!transport.interface.empty() && host_of(transport.interface).empty()) return rdma_backends().front();
+  if (transport.gpu_memory != "direct") return "tcp";
+  return single_host_address(options).empty() ? rdma_backends().front() : "ucx";  // for CUDA IPC
 }
 
 // Returns the backend that `auto` prefers to tcp, or an empty string. If RDMA is unusable, sets the reason in
@@ -200,7 +193,7 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
     return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
   if (rdma_devices().empty() || !options.exchange.control_advertise.empty()) return {};
   std::string causes;
-  for (const char* backend : {"ucx", "libfabric"}) {
+  for (const char* backend : rdma_backends()) {
     FabricOptions candidate = fabric;
     candidate.kind = backend;
     const auto made = make_fabric(candidate);
@@ -243,19 +236,20 @@ Result<TcpOptions> tcp_options(const ControlOptions& control, const std::string&
 Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const Device& device,
                      SessionWorld& world) {
   const DeviceScope scope(device);  // probing a backend also initializes its CUDA support
-  const auto make = [&](const std::string& backend, bool verbose) {
+  const auto make = [&](const std::string& backend) {
     FabricOptions selected = fabric;
     selected.kind = backend;
-    return make_fabric_for(options.exchange.transport, std::move(selected), device,
-                           verbose && options.rank.value_or(0) == 0, log_of(options));
+    selected.tcp.device = selected.ucx.device = selected.ofi.device = selected.loopback.device = device;
+    return device.memory ? make_fabric_near(device.memory->device(), selected, log_of(options))
+                         : make_fabric(selected);
   };
   if (const std::string preferred = preferred_backend(options, fabric); !preferred.empty()) {
     // The members of an elastic run change, so its backend cannot depend on them.
     const bool elastic = options.exchange.membership.mode == MembershipMode::elastic;
-    GOSSAMER_TRY_ASSIGN((elastic ? world.fabric : world.preferred_fabric), make(preferred, true));
+    GOSSAMER_TRY_ASSIGN((elastic ? world.fabric : world.preferred_fabric), make(preferred));
   }
   if (!world.fabric) {
-    GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.kind, !world.preferred_fabric));
+    GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.kind));
   }
   log_of(options).debug("transport: {}",
                         (world.preferred_fabric ? world.preferred_fabric : world.fabric)->description());
@@ -298,8 +292,10 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     GOSSAMER_TRY_ASSIGN(
         stream, make_cuda_stream(*options.device, {.allocator = options.allocator, .high_priority = true}));
     GOSSAMER_TRY_ASSIGN(device.memory, make_cuda_memory({.device = *options.device}));
+    if (exchange.transport.gpu_memory != "direct")
+      device.path = exchange.transport.gpu_memory == "staged" ? DevicePath::staged : DevicePath::automatic;
   }
-  FabricOptions fabric{.kind = backend_of(exchange.transport),
+  FabricOptions fabric{.kind = backend_of(options),
                        .ucx = {.tls = tls, .interface = interface},
                        .ofi = {.provider = exchange.transport.provider, .interface = interface},
                        .loopback = {},

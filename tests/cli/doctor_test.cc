@@ -48,28 +48,6 @@ TEST_F(DoctorGpus, FindsNicOnSamePciSwitch) {
               ElementsAre("mlx5_0", "mlx5_3", "mlx5_4", "mlx5_5", "mlx5_6", "mlx5_9", "mlx5_10", "mlx5_11"));
 }
 
-TEST_F(DoctorGpus, SelectsClosestActiveInfinibandPort) {
-  std::string sysfs = ::testing::TempDir() + "infiniband-XXXXXX";
-  ASSERT_NE(::mkdtemp(sysfs.data()), nullptr);
-  const auto set_port = [&](const std::string& nic, const char* state, const char* layer) {
-    const std::string port = sysfs + "/" + nic + "/ports/1";
-    std::filesystem::create_directories(port);
-    std::ofstream(port + "/state") << state << '\n';
-    std::ofstream(port + "/link_layer") << layer << '\n';
-  };
-  const std::string bus = machine("dgx-h100").at(1).bus;
-  const std::string xml = std::string(std::getenv("SOURCE_ROOT")) + "/tests/cli/machines/dgx-h100.xml";
-  EXPECT_THAT(closest_rdma_ports(bus, xml, sysfs), IsEmpty());
-  for (const char* nic : {"mlx5_0", "mlx5_3", "mlx5_11"}) set_port(nic, "4: ACTIVE", "InfiniBand");
-  EXPECT_THAT(closest_rdma_ports(bus, xml, sysfs), ElementsAre("mlx5_3:1"));
-  // mlx5_0 is on the same socket, and mlx5_11 is not.
-  set_port("mlx5_3", "1: DOWN", "InfiniBand");
-  EXPECT_THAT(closest_rdma_ports(bus, xml, sysfs), ElementsAre("mlx5_0:1"));
-  set_port("mlx5_3", "4: ACTIVE", "Ethernet");
-  EXPECT_THAT(closest_rdma_ports(bus, xml, sysfs), ElementsAre("mlx5_0:1"));
-  std::filesystem::remove_all(sysfs);
-}
-
 TEST_F(DoctorGpus, WarnsAboutNicOnOtherSocket) {
   const std::vector<Gpu> gpus = machine("sl390s");
   ASSERT_EQ(gpus.size(), 3u);

@@ -24,24 +24,28 @@ def install(name: str, version: str) -> Path:
 
 
 @pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
-@pytest.mark.parametrize(
-    ("variables", "cases"),
-    [({}, "Direct*"), ({"UCX_PROTO_ENABLE": "y"}, "DirectTransports.*:DirectTraining.*/defaults")],
-    ids=["default", "v2-protocols"],
-)
-def test_ucx_cuda_modules(build_dir, version, variables, cases):
+def test_ucx_cuda_modules(build_dir, version):
     programs = build_dir / "tests" / "cuda"
     libraries = f"{programs}:{install('libucx-cu12', version)}/libucx/lib"
-    environment = {**os.environ, **variables, "LD_LIBRARY_PATH": libraries}
-    command = [programs / "cuda_test", f"--gtest_filter={cases}"]
+    environment = {**os.environ, "LD_LIBRARY_PATH": libraries}
+    command = [programs / "cuda_test", "--gtest_filter=Direct*"]
     result = subprocess.run(command, env=environment, text=True, capture_output=True)
     assert result.returncode == 0 and " OK ] Direct" in result.stdout, result.stdout + result.stderr
 
 
 @pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
-def test_ucx_survives_reset_during_handshake(build_dir, version):
+@pytest.mark.parametrize(
+    ("program", "cases"),
+    [
+        ("channel_test", "*DuringHandshake/ucx_tcp"),
+        ("fabric_test", "*/ucx_tcp_writes*-*Long*:*64MiB*"),
+        ("fabric_peers_test", "*/ucx_tcp_writes*-*LosesNoWakeUps*"),
+    ],
+    ids=["reset", "writes", "writes-to-leaving-peers"],
+)
+def test_ucx_over_tcp(build_dir, version, program, cases):
     environment = {**os.environ, "LD_LIBRARY_PATH": f"{install('libucx-cu12', version)}/libucx/lib"}
-    command = [build_dir / "tests/transports/channel_test", "--gtest_filter=*DuringHandshake/ucx_tcp"]
+    command = [build_dir / "tests/transports" / program, f"--gtest_filter={cases}"]
     result = subprocess.run(command, env=environment, text=True, capture_output=True)
     assert result.returncode == 0 and " OK ] " in result.stdout, result.stdout + result.stderr
 

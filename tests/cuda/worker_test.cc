@@ -212,9 +212,26 @@ TEST(DirectTransports, NegatedListKeepsCudaIpc) {
     EXPECT_GT(peer.steady(&Counters::ipc_copies), 0u);
 }
 
-TEST(DirectTransports, WorksWithoutIpc) {
-  for (const Outcome& peer : check_job({.settings = {{"transport.ucx_tls", "tcp,cuda_copy"}}}, "direct"))
+// UCX would accept device memory here, and copy it in 8 KiB pieces.
+TEST(DirectTransports, StagesWithoutSuitableLane) {
+  const Job job{.settings = {{"transport.ucx_tls", "tcp,cuda_copy"}, {"algorithm", "d-psgd"}}};
+  for (const Outcome& peer : check_job(job, "auto")) {
     EXPECT_EQ(peer.at_exit.ipc_copies, 0u);
+    EXPECT_LE(peer.steady(&Counters::host_copies), (kSteps + 1) * 10);
+  }
+}
+
+TEST(DirectTransports, FailsWithoutSuitableLane) {
+  const auto join = [] {
+    const ScriptOptions options{
+        .arguments = {{"transport.ucx_tls", "tcp,cuda_copy"}, {"transport.gpu_memory", "direct"}},
+        .launch = {.rank = 0, .peers = 1},
+        .device = 1};
+    const Result<> joined = join_script(*configure_script(options).value(), options, Layout::flat(kFloats));
+    if (!joined) fmt::print(stderr, "{}\n", joined.error().message);
+    ::_exit(joined ? 0 : 1);
+  };
+  EXPECT_EXIT(join(), ::testing::ExitedWithCode(1), "none of the UCX transports .* can access device memory");
 }
 
 class StagedTraining : public ::testing::TestWithParam<Job> {};

@@ -97,6 +97,13 @@ def run_stress(prefixes: list[list[str]], *command: str) -> str:
         sink.close()
 
 
+def check_user_namespaces(fabric_process: str) -> None:
+    """Rootless containers give each task its own user namespace."""
+    prefix = ["unshare", "--user", "--map-root-user"]
+    result = run_stress([prefix, prefix], fabric_process, "ucx", "posix,cma,self", "")
+    assert result.startswith("ok "), result
+
+
 def is_training(rank0_log: str) -> bool:
     """With --verbose, rank 0 logs its transport at start-up and again after the first round."""
     return rank0_log.count(" transport: ") >= 2
@@ -154,6 +161,7 @@ def main() -> int:
     if reason := missing():
         print(f"skipped: {reason}")
         return 77
+    check_user_namespaces(sys.argv[2])
     for backend in BACKENDS:
         network = Network(4, MEGABITS, prefix="gsf")
         try:

@@ -62,6 +62,10 @@ Backend ucx(std::string name, UcxOptions options, bool sees_connect_failures) {
                   sees_connect_failures, options.device.memory};
   if (const auto probe = make_ucx(options); !probe && probe.error().code == Errc::unsupported) {
     backend.missing = probe.error().message;
+  } else if (options.writes_over_tcp && ucx_version().starts_with("1.13.")) {
+    backend.missing =
+        "UCX 1.13 aborts if a TCP peer leaves during a flush; tests/cuda/releases_test.py runs this backend "
+        "with later versions";
   }
   return backend;
 }
@@ -92,15 +96,15 @@ std::vector<Backend> probe_host_backends() {
       tcp("tcp", {.use_shared_memory = false}),
       tcp("tcp_mapped", {}),
       ucx("ucx_tcp", {.tls = "tcp,self", .interface = "lo"}, true),
-      // Forces the rendezvous protocol for large puts, which is otherwise used only over RDMA.
-      ucx("ucx_tcp_rendezvous", {.tls = "tcp,self", .interface = "lo", .settings = {{"RNDV_THRESH", "8K"}}},
-          true),
+      // The protocol for large puts that is otherwise used only over RDMA.
+      ucx("ucx_tcp_writes", {.tls = "tcp,self", .interface = "lo", .writes_over_tcp = true}, true),
       ucx("ucx_shared_memory", {.tls = "posix,sysv,self"}, false),
       // Simulates local peers that cannot map each other's memory.
       ucx("ucx_shared_memory_by_messages", {.tls = "posix,sysv,self", .use_shared_memory = false}, false),
       ucx("ucx_rc", {.tls = "rc_v,self", .wire_up_timeout = std::chrono::seconds(2) * kTimeoutScale}, true),
       ucx("ucx_ud", {.tls = "ud_v,self"}, true),
       ofi("libfabric_tcp", {.provider = "tcp", .interface = "lo", .use_shared_memory = false}),
+      ofi("libfabric_tcp_rails", {.provider = "tcp", .interface = "lo,lo", .use_shared_memory = false}),
       ofi("libfabric_tcp_mapped", {.provider = "tcp", .interface = "lo"}),
       ofi("libfabric_shm", {.provider = "shm"}),
       ofi("libfabric_shm_not_mapped", {.provider = "shm", .use_shared_memory = false}),
@@ -118,14 +122,17 @@ std::vector<Backend> probe_device_backends() {
     return backend;
   };
   const Device direct{real ? *real : nullptr, DevicePath::direct};
+  const Device automatic{direct.memory, DevicePath::automatic};
   return {
       {"loopback", [staged] { return std::make_unique<LoopbackWorld>(staged); }, "", true, fake},
       {"faulty_without_faults", [staged] { return std::make_unique<FaultlessWorld>(staged); }, "", true,
        fake},
       tcp("tcp_staged", {.device = staged}),
       ucx("ucx_tcp_staged", {.tls = "tcp,self", .interface = "lo", .device = staged}, true),
-      ucx("ucx_tcp_rendezvous_staged",
-          {.tls = "tcp,self", .interface = "lo", .settings = {{"RNDV_THRESH", "8K"}}, .device = staged},
+      ucx("ucx_tcp_writes_staged",
+          {.tls = "tcp,self", .interface = "lo", .writes_over_tcp = true, .device = staged}, true),
+      ucx("ucx_rc_staged",
+          {.tls = "rc_v,self", .device = staged, .wire_up_timeout = std::chrono::seconds(2) * kTimeoutScale},
           true),
       ucx("ucx_shared_memory_staged", {.tls = "posix,sysv,self", .device = staged}, false),
       ofi("libfabric_tcp_staged",
@@ -135,9 +142,10 @@ std::vector<Backend> probe_device_backends() {
           {.provider = "verbs;ofi_rxm", .use_shared_memory = false, .device = staged}),
       with_gpu({"loopback_GPU", [direct] { return std::make_unique<LoopbackWorld>(direct); }, "", true,
                 direct.memory}),
-      with_gpu(ucx("ucx_tcp_GPU", {.tls = "tcp,cuda_copy,self", .interface = "lo", .device = direct}, true)),
-      with_gpu(ucx("ucx_shared_memory_GPU", {.tls = "posix,sysv,cuda_copy,cuda_ipc,self", .device = direct},
-                   false)),
+      with_gpu(
+          ucx("ucx_tcp_GPU", {.tls = "tcp,cuda_copy,self", .interface = "lo", .device = automatic}, true)),
+      with_gpu(ucx("ucx_shared_memory_GPU",
+                   {.tls = "posix,sysv,cuda_copy,cuda_ipc,self", .device = automatic}, false)),
       with_gpu(ucx("ucx_rc_GPU", {.tls = "rc,cuda_copy,self", .device = direct}, true)),
       with_gpu(ofi("libfabric_GPU", {.use_shared_memory = false, .device = direct})),
   };

@@ -84,9 +84,7 @@ TEST_P(ChannelResets, SurvivesResetDuringHandshake) {
 
 std::vector<Backend> socket_backends() {
   std::vector<Backend> backends = all_backends();
-  std::erase_if(backends, [](const Backend& backend) {
-    return !backend.name.ends_with("tcp") && !backend.name.ends_with("tcp_rendezvous");
-  });
+  std::erase_if(backends, [](const Backend& backend) { return !backend.name.ends_with("tcp"); });
   return backends;
 }
 INSTANTIATE_TEST_SUITE_P(Over, ChannelResets, ::testing::ValuesIn(socket_backends()),

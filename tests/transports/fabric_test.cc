@@ -289,6 +289,27 @@ TEST_P(FabricConformance, ReportsTcpFallback) {
   EXPECT_EQ(!cause.empty(), without_rdma) << cause;
 }
 
+TEST_P(FabricConformance, ReportsRoute) {
+  Side sender = make_side(), receiver = make_side();
+  const auto sink = allocate(receiver, 100);
+  const auto link = connect(sender, receiver);
+  EXPECT_TRUE(sender.fabric->routes().empty());
+  const auto target = open(*link, sink->remote());
+  const std::vector<FabricRoute> routes = sender.fabric->routes();
+  const auto is = [](const char* part) { return GetParam().name.find(part) != std::string::npos; };
+  ASSERT_EQ(routes.size(), is("loopback") || is("faulty") ? 0u : 1u);
+  for (const FabricRoute& route : routes) {
+    SCOPED_TRACE(describe(route));
+    EXPECT_EQ(route.transport == "shared memory", target->mapped());
+    if (target->mapped() || is("GPU")) continue;
+    EXPECT_EQ(route.transport.starts_with("tcp"), is("tcp"));
+    EXPECT_EQ(route.adapters.size(), is("rails") ? 2u : is("shm") || is("shared_memory") ? 0u : 1u);
+    EXPECT_EQ(route.one_sided, is("writes") || is("_rc") || is("libfabric_tcp") || is("verbs"));
+    EXPECT_FALSE(route.direct);
+    EXPECT_EQ(route.staging_cause, is("staged") ? kStagedBySetting : "");
+  }
+}
+
 TEST_P(FabricConformance, RejectsInvalidAddresses) {
   Side side = make_side();
   for (const std::string address :

@@ -16,6 +16,7 @@ class ForwardingFabric : public Fabric {
 
   std::string_view name() const override { return inner_->name(); }
   std::string description() const override { return inner_->description(); }
+  std::vector<FabricRoute> routes() const override { return inner_->routes(); }
   FabricLimits limits() const override { return inner_->limits(); }
   Traffic traffic() const override { return inner_->traffic(); }
   DeviceMemory* device() const override { return inner_->device(); }

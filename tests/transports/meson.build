@@ -9,6 +9,9 @@ test('shared-memory', executable('shared_memory_test', 'common/shared_memory_tes
 test('ring', executable('ring_test', 'common/ring_test.cc', 'common/shm_transport_test.cc', dependencies: [transports_dep, gtest_dep]),
   protocol: 'gtest', timeout: 120)
 test('wire', executable('wire_test', 'common/wire_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
+test('gpu-affinity', executable('gpu_affinity_test', 'gpu_affinity_test.cc',
+  cpp_args: '-DDGX_H100="@0@"'.format(meson.project_source_root() / 'tests/cli/machines/dgx-h100.xml'),
+  dependencies: [transports_dep, gtest_dep, gmock_dep]), protocol: 'gtest')
 test('tcp', executable('tcp_test', 'tcp/tcp_test.cc', dependencies: [transports_dep, gtest_dep]), protocol: 'gtest')
 fabric_test = executable('fabric_test', 'fabric_test.cc', 'fabric_device_test.cc', 'fabric_map_test.cc', 'faulty_test.cc',
   link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
@@ -39,7 +42,11 @@ if ucx_dep.found()
   subdir('ucx')
 endif
 if libfabric_dep.found()
-  test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', dependencies: [libfabric_dep, transports_dep, gtest_dep]), protocol: 'gtest', env: through_fabrics)
+  fake_efa = shared_library('fabric', 'libfabric/fake_efa.cc', soversion: '1', include_directories: root_inc,
+    cpp_args: '-DREAL_LIBFABRIC="@0@"'.format(dependency('libfabric').get_variable('libdir') / 'libfabric.so.1'),
+    dependencies: libfabric_dep)
+  test('libfabric', executable('ofi_test', 'libfabric/ofi_test.cc', cpp_args: '-DFAKE_EFA="@0@"'.format(fake_efa.full_path()),
+    dependencies: [libfabric_dep, transports_dep, gtest_dep, gmock_dep]), protocol: 'gtest', env: through_fabrics, depends: fake_efa)
 endif
 channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_pool_test.cc', 'channel_hostile_test.cc',
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', 'channel_reconnect_test.cc',

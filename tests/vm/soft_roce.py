@@ -149,7 +149,9 @@ def main():
         help="comma-separated stages: " + ", ".join(STAGES),
     )
     parser.add_argument(
-        "--filter", default="*verbs*:*/ucx_rc:*/ucx_ud:*/rc-*/FabricLong.*", help="GoogleTest filter"
+        "--filter",
+        default="*verbs*:*/ucx_rc:*/ucx_rc_staged:*/ucx_ud:*/rc-*/FabricLong.*",
+        help="GoogleTest filter",
     )
     parser.add_argument("--epochs", type=int, default=2, help="training epochs")
     parser.add_argument("--out", default=os.path.join(ROOT, "build/vm/out"))

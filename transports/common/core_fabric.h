@@ -124,13 +124,19 @@ class CoreFabric final : public Fabric {
       if (down()) return gone();
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
       if (shm_link_ && key.memory.size != 0)
-        if (SharedMemory mapped = shared_.shm->map(key); !mapped.bytes().empty())
+        if (SharedMemory mapped = shared_.shm->map(key); !mapped.bytes().empty()) {
+          shared_.core->routes().insert({.transport = "shared memory"});
           return std::make_unique<CoreTarget>(*this, key, std::move(mapped), std::nullopt);
+        }
       if (!library_) {
         const DeviceScope scope = shared_.core->select_device();
         GOSSAMER_TRY_ASSIGN(library_, shared_.core->connect(address_, id()));
       }
       if (library_->down) return gone();
+      const FabricRoute route = shared_.core->route(*library_->endpoint);
+      if (shared_.core->options().device.is_direct() && !route.direct)
+        return cannot_be_direct(route.staging_cause);
+      shared_.core->routes().insert(route);
       return std::make_unique<CoreTarget>(*this, key, SharedMemory(),
                                           shared_.core->open_remote(*library_, key));
     }
@@ -231,6 +237,9 @@ class CoreFabric final : public Fabric {
     if (!shm_->device_error().empty()) text += " (last device error: " + shm_->device_error() + ")";
     if (!shm_->mapping_error().empty()) text += " (last mapping error: " + shm_->mapping_error() + ")";
     return text;
+  }
+  std::vector<FabricRoute> routes() const override {
+    return {core_->routes().begin(), core_->routes().end()};
   }
   std::string last_error() const override { return core_->last_error(); }
   std::string tcp_fallback_cause() const override {

@@ -3,7 +3,9 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <deque>
 #include <memory>
+#include <set>
 #include <string>
 #include <unordered_map>
 #include <utility>
@@ -23,6 +25,16 @@ inline constexpr std::size_t kNotificationsInFlightMax = 256;
 // Interval, in polls, between checks for exited processes when the caller never sleeps.
 inline constexpr unsigned kPollsPerProcessCheck = 256;
 
+// Number of destroyed regions with pinned pages that stay registered; see CoreState::keep_registered().
+inline constexpr std::size_t kRetiredPinned = 8;
+
+// The error for DevicePath::direct. `cause` is a FabricRoute::staging_cause.
+inline Failure cannot_be_direct(const std::string& cause) {
+  return fail(Errc::unsupported, "cannot transfer payloads directly from device memory, because " + cause +
+                                     "; set transport.gpu_memory to auto or staged to copy them through host "
+                                     "memory");
+}
+
 // The local end of a link. Links to the same fabric share one Endpoint (connection).
 template <class Endpoint>
 struct LinkTo {
@@ -35,6 +47,10 @@ struct LinkTo {
 };
 
 // Registered memory. The backends add what their library needs.
+//
+// Device memory that the network cannot access gets a shadow: a region of the same size in pinned host
+// memory. The sender copies a put into the shadow of its source and writes it to the shadow of the target,
+// from which the receiver copies it to the device.
 struct RegionMemory {
   RegionMemory() = default;
   RegionMemory(const RegionMemory&) = delete;
@@ -47,6 +63,7 @@ struct RegionMemory {
   MemoryView memory;
   std::shared_ptr<DeviceMemory> device;  // null for host memory
   SharedMemory shared;                   // backs `memory` on the host
+  std::shared_ptr<std::byte[]> pinned;   // backs `memory` in a shadow
   std::size_t pending_puts = 0;          // puts from this region that poll() has not reported as complete
 };
 
@@ -102,6 +119,7 @@ class CoreState {
   bool uses_shared_memory() const { return machine_ != 0 && options_.use_shared_memory; }
   std::uint64_t nonce() const { return nonce_; }
   const Traffic& traffic() const { return traffic_; }
+  std::set<FabricRoute>& routes() { return routes_; }
   // Hold the result during every call into the library.
   DeviceScope select_device() const { return DeviceScope(options_.device); }
   int wait_fd() const { return waiter_.fd(); }
@@ -118,7 +136,9 @@ class CoreState {
   }
 
  protected:
-  explicit CoreState(Options options) : options_(std::move(options)) {}
+  explicit CoreState(Options options) : options_(std::move(options)) {
+    if (options_.device.memory && !options_.device.allows_direct()) staging_cause_ = kStagedBySetting;
+  }
 
   // Allocates a region that is not yet registered with the library.
   Result<std::shared_ptr<Region>> new_region(std::size_t size, MemoryKind kind) {
@@ -135,6 +155,39 @@ class CoreState {
       region->memory.data = region->shared.bytes().data();
     }
     return region;
+  }
+
+  // Allocates the shadow of a device region. It is not yet registered with the library.
+  static std::shared_ptr<Region> new_shadow(const Region& region) {
+    auto shadow = std::make_shared<Region>();
+    shadow->pinned = region.device->staging_buffer(region.memory.size);
+    shadow->memory = {shadow->pinned.get(), region.memory.size};
+    return shadow;
+  }
+
+  // Returns the region that a message addresses, or null if it is unknown or the range is not inside it.
+  Region* target_of(const wire::Header& header) const {
+    const auto found = regions_.find(header.region);
+    if (found == regions_.end()) return nullptr;
+    const std::size_t size = found->second->memory.size;
+    return header.offset <= size && header.size <= size - header.offset ? found->second.get() : nullptr;
+  }
+
+  // Makes `size` bytes at `offset` visible to the device after a peer has written them to `region`, or to its
+  // `shadow` if that is not null. On failure, returns false and sets device_error_.
+  bool finish_write(const Region& region, const Region* shadow, std::size_t offset, std::size_t size) {
+    if (!region.device) return true;
+    const Result<> done =
+        shadow ? region.device->copy(shadow->memory.data + offset, region.memory.data + offset, size)
+               : region.device->flush_remote_writes();
+    if (!done) device_error_ = done.error().message;
+    return done.has_value();
+  }
+
+  // Keeps the last `count` destroyed regions registered, so that a peer's late writes are harmless.
+  void keep_registered(std::shared_ptr<Region> region, std::size_t count) {
+    retired_.push_back(std::move(region));
+    if (retired_.size() > count) retired_.pop_front();
   }
 
   // Creates a link over `endpoint`. The link starts as down if `endpoint` is null or has failed.
@@ -166,7 +219,7 @@ class CoreState {
     const Device& device = options_.device;
     if (!device.memory) return {};
     return "; device memory on " + device.memory->name() +
-           (device.is_direct() ? " (direct)" : " (staged through host memory)") +
+           (staging_cause_.empty() ? "" : " (staged through host memory)") +
            (device_error_.empty() ? "" : " (last device error: " + device_error_ + ")");
   }
 
@@ -179,6 +232,9 @@ class CoreState {
   std::unordered_map<std::uint64_t, std::shared_ptr<Region>> regions_;      // by id
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> endpoints_;  // by nonce
   std::unordered_map<std::uint32_t, std::shared_ptr<LinkState>> links_;     // by id
+  std::deque<std::shared_ptr<Region>> retired_;                             // see keep_registered()
+  std::set<FabricRoute> routes_;
+  std::string staging_cause_;  // why no connection can access device memory; empty if some may
   PendingEvents<LinkState, Region> pending_;
   FragmentWriter fragment_writer_;
   Traffic traffic_;

@@ -6,6 +6,7 @@
 #include <unistd.h>
 #include <xxhash.h>
 
+#include <algorithm>
 #include <array>
 #include <cerrno>
 #include <cstdlib>
@@ -37,6 +38,11 @@ bool verify_checksum(Reader& reader, std::string_view bytes) {
   const auto checksum = reader.get<std::uint64_t>();
   return reader.ok() && reader.left() == 0 &&
          checksum == XXH3_64bits(bytes.data(), bytes.size() - sizeof checksum);
+}
+
+std::size_t packed_size(const RegionKey& key) {
+  return offsetof(RegionKey, rma_keys) +
+         std::clamp<std::uint64_t>(key.rails, 1, kRailsMax) * sizeof(std::uint64_t);
 }
 
 }  // namespace
@@ -86,16 +92,18 @@ Result<> check_reachable(const Address& address, std::string_view own) {
 
 std::string pack(const RegionKey& key) {
   Writer writer;
-  writer.bytes(std::as_bytes(std::span(&key, 1)));
+  writer.bytes(std::as_bytes(std::span(&key, 1)).first(packed_size(key)));
   return append_checksum(std::move(writer));
 }
 
 std::optional<RegionKey> unpack_region_key(std::string_view bytes) {
   Reader reader(bytes);
-  const auto from = reader.bytes(sizeof(RegionKey));
-  if (!verify_checksum(reader, bytes)) return std::nullopt;
   RegionKey key;
-  std::memcpy(&key, from.data(), sizeof key);
+  const std::size_t size = bytes.size() - sizeof(std::uint64_t);
+  if (bytes.size() < packed_size(key) || size > sizeof key) return std::nullopt;
+  std::memcpy(static_cast<void*>(&key), reader.bytes(size).data(), size);
+  if (!verify_checksum(reader, bytes) || key.rails > kRailsMax || size != packed_size(key))
+    return std::nullopt;
   return key;
 }
 

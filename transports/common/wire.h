@@ -7,6 +7,7 @@
 // detect accidental corruption but do not authenticate them.
 #pragma once
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <optional>
@@ -32,6 +33,9 @@ enum class Kind : std::uint16_t {
   bye = 5,           // the sender is being destroyed
   written = 6,       // a notification; the sender has already written its `size` bytes into the region
   fragment = 7,      // part of a put; more fragments or the final `put` follow
+  key_request = 8,   // asks for the key of `region`; `sequence` has bit 0 set for device memory
+  key = 9,           // the reply: its body is the key, `offset` the address, and `size` 1 for a shadow
+  staged = 10,       // like `written`, but the bytes are in the region's shadow; see RegionMemory
 };
 
 struct Header {
@@ -78,16 +82,19 @@ Result<Address> unpack(std::string_view bytes);
 // invalid_argument for a loopback address on another host.
 Result<> check_reachable(const Address& address, std::string_view own);
 
+// Maximum number of adapters that one fabric stripes its writes over.
+inline constexpr std::size_t kRailsMax = 8;
+
 struct RegionKey {
   std::uint64_t nonce = 0;
   std::uint64_t region = 0;
   std::uint64_t address = 0;  // compared with the RemoteRegion that carries the key
   std::uint64_t size = 0;
-  // Parameters for one-sided writes. `rma` is 0 if the region only accepts messages.
-  std::uint64_t rma = 0;
-  std::uint64_t rma_key = 0;
+  // Parameters for libfabric's one-sided writes. `rails` is 0 if the region only accepts messages.
+  std::uint64_t rails = 0;
   std::uint64_t rma_base = 0;
   SharedHandle memory;  // for peers that map the region; size 0 if it cannot be mapped
+  std::array<std::uint64_t, kRailsMax> rma_keys{};  // must be last; the unused ones are not sent
 };
 static_assert(std::has_unique_object_representations_v<RegionKey>, "wire structs must have no padding");
 

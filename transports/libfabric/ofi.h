@@ -5,7 +5,8 @@
 //   message is sent immediately if the provider orders sends after writes (FI_ORDER_SAW), and otherwise after
 //   the write is delivered.
 // - A small put is a single message with inline data.
-// - On providers without one-sided writes, and into staged device memory, a put is fragmented into messages.
+// - Staged device memory is written from and to pinned host memory.
+// - On providers without one-sided writes, a put is fragmented into messages.
 // - Peers on the same host bypass libfabric; see transports/common/shm_transport.h.
 //
 // A successful Completion means that the source may be reused, not that the peer has seen the notification.
@@ -15,8 +16,8 @@
 // numbers, and a gap takes the link down. Destroying a fabric notifies its peers, so their links go down
 // immediately.
 //
-// Each fabric owns one domain and one reliable-datagram endpoint. A process may use several fabrics on
-// different threads.
+// Each fabric owns one domain and one reliable-datagram endpoint per adapter (rail). Messages use the first
+// rail, and writes are striped over all of them. A process may use several fabrics on different threads.
 #pragma once
 
 #include <cstddef>
@@ -32,7 +33,8 @@ namespace gossamer {
 struct OfiOptions {
   // "tcp", "net", "shm", "verbs;ofi_rxm", "efa", ... If empty, libfabric chooses.
   std::string provider;
-  // Selects the network by interface, libfabric domain, subnet or address. Defaults to the
+  // Selects the network by interface, adapter, libfabric domain, subnet or address. A comma-separated list
+  // opens one rail per entry, up to 8; rail i must be able to reach rail i of every peer. Defaults to the
   // provider's first network that is not a loopback, if there is one.
   std::string interface;
 
@@ -40,9 +42,8 @@ struct OfiOptions {
   std::size_t puts_in_flight_max = 64;
   // If false, peers on the same host also communicate through libfabric.
   bool use_shared_memory = true;
-  // The device for allocate_device(). With DevicePath::direct, a provider is chosen that supports its memory
-  // (FI_HMEM), and large puts are one-sided writes from device to device. If there is no such provider,
-  // make_ofi() fails.
+  // The device for allocate_device(). It is accessed directly if the provider supports its memory (FI_HMEM)
+  // on every rail. Otherwise, with DevicePath::direct, make_ofi() fails.
   Device device;
   // Number of poll() calls after which the puts of a lost peer or destroyed link complete with peer_gone.
   std::size_t abandon_polls = 100;

@@ -23,7 +23,7 @@ constexpr std::size_t kBodyMax = 8 << 10;  // below the providers' eager thresho
 constexpr std::size_t kNameMax = 512;
 // Number of destroyed regions that stay registered, so that late writes are harmless. A rejected write would
 // affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
-constexpr std::size_t kRetired = 256, kRetiredPinned = 8;
+constexpr std::size_t kRetired = 256;
 constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;  // bound the flush at shutdown
 constexpr long kSleepMinNs = 50'000;                    // initial sleep; doubles while idle
 constexpr long kSleepMaxNs = 10'000'000;
@@ -31,69 +31,103 @@ constexpr unsigned kEmptyWakesMax = 64, kShortSleepsMax = 256;
 constexpr long kSleepMaxUnwatchedNs = 5'000'000;
 constexpr long kSleepMaxPollingNs = 1'000'000;  // for providers that must be polled
 
+// These are missing from the headers of libfabric 1.17.
+constexpr int kCudaApiPermitted = 10;                      // FI_OPT_CUDA_API_PERMITTED
+constexpr std::uint64_t kDmabuf = std::uint64_t{1} << 40;  // FI_MR_DMABUF
+struct DmabufRange {                                       // fi_mr_dmabuf
+  int file;
+  std::uint64_t offset;
+  std::size_t size;
+  void* base;
+};
+
 }  // namespace
 
-Core::Core(OfiOptions options, Provider selected)
-    : CoreState(std::move(options)), provider_(std::move(selected)), domain_(std::make_shared<Domain>()) {}
+Core::Core(OfiOptions options, Provider selected, const std::string& staging_cause)
+    : CoreState(std::move(options)), provider_(std::move(selected)) {
+  if (!staging_cause.empty()) staging_cause_ = staging_cause;
+}
 
 Core::~Core() { shutdown(); }
 
 Result<std::shared_ptr<Core>> Core::make(const OfiOptions& options) {
-  GOSSAMER_TRY_ASSIGN(Provider selected, select_provider(options));
-  std::shared_ptr<Core> core(new Core(options, std::move(selected)));
-  GOSSAMER_TRY(core->open());
-  return core;
+  const auto open = [&](Result<Provider> selected,
+                        const std::string& cause) -> Result<std::shared_ptr<Core>> {
+    GOSSAMER_TRY(selected);
+    std::shared_ptr<Core> core(new Core(options, std::move(*selected), cause));
+    GOSSAMER_TRY(core->open());
+    return core;
+  };
+  GOSSAMER_TRY_ASSIGN(Provider for_host, select_provider(options, false));
+  if (!options.device.allows_direct()) return open(std::move(for_host), "");
+  // Another provider with device support, such as shm, would not reach the same peers.
+  OfiOptions same = options;
+  same.provider = for_host.name();
+  auto direct = open(select_provider(same, true), "");
+  if (direct) return direct;
+  if (options.device.is_direct()) return cannot_be_direct(direct.error().message);
+  return open(std::move(for_host), direct.error().message);
 }
 
-Result<> Core::open() {
-  fi_info* info = provider_.info.get();
-  const std::string provider = info->fabric_attr->prov_name;
-  const auto open_error = [&](const char* what, long error) {
-    return fail(Errc::unsupported,
-                format_error("libfabric provider " + provider + " failed in " + what, error));
+Result<> Core::open_rail(fi_info& info, Rail& rail) {
+  const auto check = [&](const char* what, int error) -> Result<> {
+    if (error == 0) return {};
+    return fail(Errc::unsupported, format_error("libfabric provider " + provider_.name() + " failed in " +
+                                                    what + " on " + adapter_of(info),
+                                                error));
   };
-  const auto own = [](auto& owned, auto* raw) { owned.reset(raw); };
   fid_fabric* fabric = nullptr;
-  if (const int error = fi_fabric(info->fabric_attr, &fabric, nullptr); error != 0)
-    return open_error("fi_fabric", error);
-  own(domain_->fabric, fabric);
+  GOSSAMER_TRY(check("fi_fabric", fi_fabric(info.fabric_attr, &fabric, nullptr)));
+  rail.domain->fabric.reset(fabric);
   fid_domain* domain = nullptr;
-  if (const int error = fi_domain(fabric, info, &domain, nullptr); error != 0)
-    return open_error("fi_domain", error);
-  own(domain_->domain, domain);
+  GOSSAMER_TRY(check("fi_domain", fi_domain(fabric, &info, &domain, nullptr)));
+  rail.domain->domain.reset(domain);
   fid_av* addresses = nullptr;
   fi_av_attr table{};
-  table.type = info->domain_attr->av_type == FI_AV_MAP ? FI_AV_MAP : FI_AV_TABLE;
-  if (const int error = fi_av_open(domain, &table, &addresses, nullptr); error != 0)
-    return open_error("fi_av_open", error);
-  own(addresses_, addresses);
-  GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
-  GOSSAMER_TRY(open_queue());
+  table.type = info.domain_attr->av_type == FI_AV_MAP ? FI_AV_MAP : FI_AV_TABLE;
+  GOSSAMER_TRY(check("fi_av_open", fi_av_open(domain, &table, &addresses, nullptr)));
+  rail.addresses.reset(addresses);
+  GOSSAMER_TRY(open_queue(rail));
 
   fid_ep* endpoint = nullptr;
-  if (const int error = fi_endpoint(domain, info, &endpoint, nullptr); error != 0)
-    return open_error("fi_endpoint", error);
-  own(endpoint_, endpoint);
-  if (const int error = fi_ep_bind(endpoint, &addresses->fid, 0); error != 0)
-    return open_error("fi_ep_bind (address vector)", error);
-  if (const int error = fi_ep_bind(endpoint, &completions_->fid, FI_TRANSMIT | FI_RECV); error != 0)
-    return open_error("fi_ep_bind (completion queue)", error);
+  GOSSAMER_TRY(check("fi_endpoint", fi_endpoint(domain, &info, &endpoint, nullptr)));
+  rail.endpoint.reset(endpoint);
+  GOSSAMER_TRY(check("fi_ep_bind (address vector)", fi_ep_bind(endpoint, &addresses->fid, 0)));
+  GOSSAMER_TRY(check("fi_ep_bind (completion queue)",
+                     fi_ep_bind(endpoint, &rail.completions->fid, FI_TRANSMIT | FI_RECV)));
+  // Without GPUDirect RDMA, EFA accepts device memory and copies it with blocking CUDA calls. Forbidding
+  // those calls fails in that case.
+  if (const bool permitted = false;
+      accesses_device() && provider_.name() == "efa" && api_version() >= FI_VERSION(1, 18) &&
+      fi_setopt(&endpoint->fid, FI_OPT_ENDPOINT, kCudaApiPermitted, &permitted, sizeof permitted) != 0)
+    return fail(Errc::unsupported, "the EFA adapter " + adapter_of(info) + " has no GPUDirect RDMA access");
   const auto query_name = [&]() -> Result<std::string> {
     std::array<char, kNameMax> name{};
     std::size_t size = name.size();
-    if (const int error = fi_getname(&endpoint->fid, name.data(), &size); error != 0 || size > name.size())
-      return open_error("fi_getname", error);
-    return std::string(name.data(), size);
+    GOSSAMER_TRY(check("fi_getname", fi_getname(&endpoint->fid, name.data(), &size)));
+    return std::string(name.data(), std::min(size, name.size()));
   };
   // An shm address contains the PID, so an existing file with this name was left by a killed process with the
   // same PID. libfabric would mistake it for a live endpoint.
   if (provider_.local_only)
     if (const auto name = query_name()) remove_stale_shm_file(*name);
-  if (const int error = fi_enable(endpoint); error != 0)
+  if (const Result<> enabled = check("fi_enable", fi_enable(endpoint)); !enabled)
     return fail(Errc::unsupported,
-                format_error("libfabric provider " + provider + " cannot enable an endpoint", error) +
+                enabled.error().message +
                     "; check ulimit -l and ulimit -n, and set FI_UNIVERSE_SIZE=16 for Soft-RoCE");
-  GOSSAMER_TRY_ASSIGN(own_name_, query_name());
+  GOSSAMER_TRY_ASSIGN(rail.name, query_name());
+  return {};
+}
+
+Result<> Core::open() {
+  const fi_info* const info = &provider_.info();
+  const std::string provider = provider_.name();
+  GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
+  for (const Info& rail : provider_.rails) GOSSAMER_TRY(open_rail(*rail, rails_.emplace_back()));
+  if (!can_wait_) {
+    GOSSAMER_TRY_ASSIGN(bell_, Doorbell::make());
+    GOSSAMER_TRY(waiter_.watch(bell_->fd()));
+  }
 
   // Messages up to the provider's inject size complete immediately, so use it as the limit if it leaves room
   // for data.
@@ -114,13 +148,14 @@ Result<> Core::open() {
   if (info->addr_format == FI_SOCKADDR_IN || info->addr_format == FI_SOCKADDR_IN6 ||
       info->addr_format == FI_SOCKADDR) {
     sockaddr_storage where{};
-    std::memcpy(&where, own_name_.data(), std::min(own_name_.size(), sizeof where));
+    const std::string& name = rails_.front().name;
+    std::memcpy(&where, name.data(), std::min(name.size(), sizeof where));
     const NetworkAddress network = network_address(reinterpret_cast<const sockaddr*>(&where));
     own_network_ = network.text;
     provider_.loopback = network.loopback;
   }
+  if (accesses_device()) GOSSAMER_TRY(check_device_support());
   GOSSAMER_TRY(post_all_receives());
-  if (options_.device.is_direct()) GOSSAMER_TRY(check_device_support());
   nonce_ = wire::new_nonce();
   machine_ = wire::this_machine();
   open_ = true;
@@ -129,66 +164,68 @@ Result<> Core::open() {
 
 // Opens the completion queue, with a descriptor that reports arrivals if the provider has one. Otherwise
 // local peers ring a doorbell, and arm() uses short sleeps.
-Result<> Core::open_queue() {
+Result<> Core::open_queue(Rail& rail) {
   fi_cq_attr attributes{};
   attributes.format = FI_CQ_FORMAT_MSG;
-  attributes.size = provider_.info->tx_attr->size + std::max(provider_.info->rx_attr->size, kReceives);
+  attributes.size = provider_.info().tx_attr->size + std::max(provider_.info().rx_attr->size, kReceives);
   attributes.wait_obj = FI_WAIT_FD;
   fid_cq* queue = nullptr;
-  int error = fi_cq_open(domain_->domain.get(), &attributes, &queue, nullptr);
-  can_wait_ = error == 0;
-  if (!can_wait_) {
-    attributes.wait_obj = FI_WAIT_NONE;
-    error = fi_cq_open(domain_->domain.get(), &attributes, &queue, nullptr);
-  }
-  if (error != 0)
+  can_wait_ = can_wait_ && fi_cq_open(rail.domain->domain.get(), &attributes, &queue, nullptr) == 0;
+  attributes.wait_obj = FI_WAIT_NONE;
+  if (const int error = can_wait_ ? 0 : fi_cq_open(rail.domain->domain.get(), &attributes, &queue, nullptr))
     return fail(Errc::unsupported, format_error("libfabric cannot open a completion queue", error));
-  completions_.reset(queue);
-  if (can_wait_) {
-    if (const int failed = fi_control(&queue->fid, FI_GETWAIT, &queue_fd_); failed != 0 || queue_fd_ < 0)
-      return fail(Errc::unsupported, format_error("libfabric cannot provide a wait descriptor", failed));
-    return waiter_.watch(queue_fd_);
-  }
-  GOSSAMER_TRY_ASSIGN(bell_, Doorbell::make());
-  return waiter_.watch(bell_->fd());
+  rail.completions.reset(queue);
+  if (!can_wait_) return {};
+  if (const int failed = fi_control(&queue->fid, FI_GETWAIT, &rail.queue_fd);
+      failed != 0 || rail.queue_fd < 0)
+    return fail(Errc::unsupported, format_error("libfabric cannot provide a wait descriptor", failed));
+  return waiter_.watch(rail.queue_fd);
 }
 
 Result<> Core::post_all_receives() {
-  const std::size_t count = std::min(kReceives, std::max<std::size_t>(provider_.info->rx_attr->size, 1));
+  const std::size_t count = std::min(kReceives, std::max<std::size_t>(provider_.info().rx_attr->size, 1));
   const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
   receive_memory_.reset(new std::byte[count * size]);
   GOSSAMER_TRY_ASSIGN(receive_memory_registered_,
-                      register_memory({receive_memory_.get(), count * size}, FI_RECV));
+                      register_memory(rails_.front(), {receive_memory_.get(), count * size}, FI_RECV));
   for (std::size_t i = 0; i < count; ++i) {
     Operation& operation = *receives_.emplace_back(std::make_unique<Operation>());
     operation.bytes = receive_memory_.get() + i * size;
-    operation.descriptor =
-        receive_memory_registered_ ? fi_mr_desc(receive_memory_registered_.get()) : nullptr;
+    operation.descriptor = receive_memory_registered_.descriptor();
     if (!post_receive(operation)) unposted_.push_back(&operation);
   }
   return {};
 }
 
-// Registers memory with the provider. Returns null for local-only access that needs no registration.
-Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t access) {
-  const int mode = provider_.info->domain_attr->mr_mode;
+// Registers memory with the provider, unless it is for local access that needs no registration.
+Result<Registration> Core::register_memory(Rail& rail, MemoryView memory, std::uint64_t access) {
+  const int mode = provider_.info().domain_attr->mr_mode;
   const bool on_device = memory.kind != MemoryKind::host;
-  if ((access & FI_REMOTE_WRITE) == 0 && (mode & FI_MR_LOCAL) == 0 && !on_device) return Owned<fid_mr>();
+  if ((access & FI_REMOTE_WRITE) == 0 && (mode & FI_MR_LOCAL) == 0 && !on_device) return Registration();
   fid_mr* registered = nullptr;
-  const iovec bytes{memory.data, memory.size};
-  fi_mr_attr attributes{};
-  attributes.mr_iov = &bytes;
-  attributes.iov_count = 1;
-  attributes.access = access;
-  attributes.requested_key = next_region_++;
-  if (on_device) {
-    attributes.iface = FI_HMEM_CUDA;
-    attributes.device.cuda = options_.device.memory->device();
-  }
-  int error = fi_mr_regattr(domain_->domain.get(), &attributes, 0, &registered);
-  Owned<fid_mr> owned(registered);
+  const auto attempt = [&](const void* range, std::uint64_t flags) {
+    Extended<fi_mr_attr> attributes;
+    attributes.fields.mr_iov = static_cast<const iovec*>(range);
+    attributes.fields.iov_count = 1;
+    attributes.fields.access = access;
+    attributes.fields.requested_key = next_region_++;
+    if (on_device) {
+      attributes.fields.iface = FI_HMEM_CUDA;
+      attributes.fields.device.cuda = options_.device.memory->device();
+    }
+    return fi_mr_regattr(rail.domain->domain.get(), &attributes.fields, flags, &registered);
+  };
+  int error = -FI_ENOSYS;
+  if (on_device && api_version() >= FI_VERSION(1, 20))
+    if (const auto exported = options_.device.memory->export_dmabuf(memory); exported.file) {
+      const DmabufRange range{exported.file.number(), exported.offset, memory.size,
+                              memory.data - exported.offset};
+      error = attempt(&range, kDmabuf);
+    }
+  if (const iovec bytes{memory.data, memory.size}; error != 0) error = attempt(&bytes, 0);
+  Registration owned{rail.domain, Owned<fid_mr>(error == 0 ? registered : nullptr)};
   if (error == 0 && (mode & FI_MR_ENDPOINT) != 0) {
-    error = fi_mr_bind(registered, &endpoint_->fid, 0);
+    error = fi_mr_bind(registered, &rail.endpoint->fid, 0);
     if (error == 0) error = fi_mr_enable(registered);
   }
   if (error == 0) return owned;
@@ -198,61 +235,74 @@ Result<Owned<fid_mr>> Core::register_memory(MemoryView memory, std::uint64_t acc
                             "; check free memory and the locked-memory limit (ulimit -l)");
 }
 
+Result<> Core::register_region(RegionState& region) {
+  const std::uint64_t access = FI_SEND | FI_WRITE | (provider_.writes ? FI_REMOTE_WRITE : 0);
+  for (Rail& rail : rails_) {
+    GOSSAMER_TRY_ASSIGN(region.registered.emplace_back(), register_memory(rail, region.memory, access));
+  }
+  return {};
+}
+
 // Registers some device memory as a test: a provider may claim support (FI_HMEM) although this libfabric was
 // not built for this kind of device.
 Result<> Core::check_device_support() {
-  DeviceMemory& device = *options_.device.memory;
   constexpr std::size_t kSize = 4096;
-  GOSSAMER_TRY_ASSIGN(std::byte* const memory, device.allocate(kSize));
-  const auto registered =
-      register_memory({memory, kSize, MemoryKind::cuda}, FI_SEND | FI_WRITE | FI_REMOTE_WRITE);
-  device.release(memory);
-  if (registered) return {};
-  return fail(Errc::unsupported, registered.error().message + "; this libfabric does not support " +
-                                     device.name() +
-                                     "; install a build configured --with-cuda (and load nvidia-peermem for "
-                                     "InfiniBand), or set transport.gpu_memory to staged");
+  GOSSAMER_TRY_ASSIGN(const auto probe, new_region(kSize, MemoryKind::cuda));
+  if (register_region(*probe)) return {};
+  return fail(Errc::unsupported, "libfabric provider " + provider_.name() +
+                                     " cannot register device memory (that needs a libfabric configured "
+                                     "--with-cuda, and dma-buf or nvidia-peermem)");
 }
 
 Result<std::shared_ptr<RegionState>> Core::allocate(std::size_t size, MemoryKind kind) {
   if (!open_) return fail(Errc::peer_gone, "this fabric has been shut down");
   GOSSAMER_TRY_ASSIGN(auto region, new_region(size, kind));
-  region->domain = domain_;
-  const bool direct = !region->device || options_.device.is_direct();
-  region->writable = provider_.writes && direct;
-  if (region->memory.size > 0 && direct) {
-    GOSSAMER_TRY_ASSIGN(
-        region->registered,
-        register_memory(region->memory, FI_SEND | FI_WRITE | (region->writable ? FI_REMOTE_WRITE : 0)));
-  }
+  if (size > 0 && region->device && !accesses_device() && provider_.writes)
+    region->shadow = new_shadow(*region);
+  if (size > 0 && (!region->exposed().device || accesses_device()))
+    GOSSAMER_TRY(register_region(region->exposed()));
   regions_.emplace(region->id, region);
   return region;
 }
 
 void Core::retire(const std::shared_ptr<RegionState>& region) {
   regions_.erase(region->id);
-  if (!open_ || !region->writable) return;
-  const bool pinned = (provider_.info->domain_attr->mr_mode & FI_MR_ALLOCATED) != 0 || region->device;
+  if (!open_ || !provider_.writes) return;
+  const bool pinned = (provider_.info().domain_attr->mr_mode & FI_MR_ALLOCATED) != 0 || region->device;
   // Free the pages now unless the provider pins them. Zero-copy readers keep their own mappings.
   if (!pinned) region->shared.stop_sharing();
-  retired_.push_back(region);
-  if (retired_.size() > (pinned ? kRetiredPinned : kRetired)) retired_.pop_front();
+  keep_registered(region->shadow ? region->shadow : region, pinned ? kRetiredPinned : kRetired);
 }
 
 wire::RegionKey Core::key(const RegionState& region) const {
   wire::RegionKey key = CoreState::key(region);
-  if (region.writable && region.registered) {
-    key.rma = 1;
-    key.rma_key = fi_mr_key(region.registered.get());
-    if ((provider_.info->domain_attr->mr_mode & FI_MR_VIRT_ADDR) != 0) key.rma_base = key.address;
-  }
+  if (!provider_.writes) return key;
+  for (const Registration& rail : region.exposed().registered)
+    key.rma_keys[key.rails++] = fi_mr_key(rail.region.get());
+  if ((provider_.info().domain_attr->mr_mode & FI_MR_VIRT_ADDR) != 0)
+    key.rma_base = reinterpret_cast<std::uintptr_t>(region.exposed().memory.data);
   return key;
+}
+
+FabricRoute Core::route(const Endpoint& endpoint) const {
+  FabricRoute route{.transport = provider_.name(),
+                    .one_sided = provider_.writes && endpoint.accepts_writes,
+                    .staging_cause = staging_cause_};
+  for (std::size_t i = 0; !provider_.local_only && i < endpoint.addresses.size(); ++i)
+    route.adapters.push_back(adapter_of(*provider_.rails[i]));
+  route.direct = accesses_device() && route.one_sided && endpoint.accesses_device;
+  if (accesses_device() && !route.direct)
+    route.staging_cause = "the peer's libfabric cannot access its device memory";
+  return route;
 }
 
 std::string Core::address(std::string shm_address) const {
   if (!open_) return {};
   Writer endpoint;
-  endpoint.text(own_name_);
+  endpoint.text(rails_.front().name);
+  endpoint.put(static_cast<std::uint8_t>(rails_.size()));
+  for (const Rail& rail : std::span(rails_).subspan(1)) endpoint.text(rail.name);
+  endpoint.put<std::uint8_t>(accesses_device());
   endpoint.put<std::uint8_t>(bell_.has_value());
   if (bell_) {
     const DoorbellHandle handle = bell_->handle();
@@ -269,13 +319,13 @@ std::string Core::address(std::string shm_address) const {
 }
 
 std::string Core::tcp_fallback_cause() const {
-  return explain_socket_provider(provider_.info->fabric_attr->prov_name, ofi_providers());
+  return explain_socket_provider(provider_.name(), ofi_providers());
 }
 
 std::string Core::description() const {
-  const fi_info& info = *provider_.info;
-  std::string text =
-      protocol_id_ + ", domain " + (info.domain_attr->name != nullptr ? info.domain_attr->name : "?");
+  std::string text = protocol_id_;
+  for (const Info& rail : provider_.rails)
+    text += std::string(", domain ") + (rail->domain_attr->name != nullptr ? rail->domain_attr->name : "?");
   if (!own_network_.empty())
     text += "; advertises " + own_network_ + (provider_.loopback ? " (loopback: this host only)" : "");
   text += provider_.writes ? "; large puts use one-sided writes, with the notification sent "
@@ -301,7 +351,7 @@ void Core::poll(FabricEvents* events) {
     sleep_ns_ = 0;
     empty_wakes_ = 0;
     watch_queue_fd(true);
-  } else if (slept && can_wait_) {
+  } else if (slept) {
     ++empty_wakes_;
   }
   if (slept || ++polls_ % kPollsPerProcessCheck == 0) check_processes();
@@ -319,17 +369,19 @@ bool Core::arm() {
       return false;
     }
   } else {
-    fid* queue = &completions_->fid;
-    if (fi_trywait(domain_->fabric.get(), &queue, 1) != FI_SUCCESS) return false;
+    for (const Rail& rail : rails_)
+      if (fid* queue = &rail.completions->fid; fi_trywait(rail.domain->fabric.get(), &queue, 1) != FI_SUCCESS)
+        return false;
   }
   // Some descriptors stay readable with nothing to read (the net provider in libfabric 1.17). Replace such a
   // descriptor with short sleeps until the next event. Delay the backoff, because a large transfer also
   // causes many empty wake-ups.
-  const bool unwatched = empty_wakes_ >= kEmptyWakesMax;
+  const bool unwatched = can_wait_ && empty_wakes_ >= kEmptyWakesMax;
   if (unwatched) watch_queue_fd(false);
   const bool must_poll = !can_wait_ && !provider_.local_only;
   const bool timed_sleep = unwatched || must_poll || has_blocked_work();
-  const bool grows = !unwatched || empty_wakes_ >= kEmptyWakesMax + kShortSleepsMax;
+  // A network without a descriptor is polled at the shortest interval for as long as a round is active.
+  const bool grows = !(unwatched || must_poll) || empty_wakes_ >= kEmptyWakesMax + kShortSleepsMax;
   const long longest = unwatched ? kSleepMaxUnwatchedNs : must_poll ? kSleepMaxPollingNs : kSleepMaxNs;
   if (timed_sleep) sleep_ns_ = std::clamp(grows ? 2 * sleep_ns_ : kSleepMinNs, kSleepMinNs, longest);
   waiter_.wake_after(timed_sleep ? sleep_ns_ : 0);
@@ -340,10 +392,9 @@ bool Core::arm() {
 void Core::watch_queue_fd(bool watched) {
   if (!can_wait_ || watched != ignores_queue_fd_) return;
   ignores_queue_fd_ = !watched;
-  if (!watched) {
-    waiter_.unwatch(queue_fd_);
-  } else if (!waiter_.watch(queue_fd_)) {
-    ignores_queue_fd_ = true;  // keep using short sleeps
+  for (const Rail& rail : rails_) {
+    waiter_.unwatch(rail.queue_fd);
+    if (watched && !waiter_.watch(rail.queue_fd)) ignores_queue_fd_ = true;  // keep using short sleeps
   }
 }
 
@@ -368,19 +419,18 @@ void Core::shutdown() {
   }
   open_ = false;
   const auto deregister = [&] {
-    for (const auto& [id, region] : regions_) region->registered.reset();
-    for (const auto& region : retired_) region->registered.reset();
+    for (const auto& [id, region] : regions_) region->exposed().registered.clear();
+    for (const auto& region : retired_) region->registered.clear();
     for (const auto& outgoing : outgoing_)
-      if (outgoing->source) outgoing->source->registered.reset();
-    receive_memory_registered_.reset();
-    for (Slab& slab : slabs_) slab.registered.reset();
+      if (outgoing->source) outgoing->source->exposed().registered.clear();
+    receive_memory_registered_.region.reset();
+    for (Slab& slab : slabs_) slab.registered.region.reset();
   };
   // Registrations that are bound to the endpoint are closed before it, all others after it.
-  if ((provider_.info->domain_attr->mr_mode & FI_MR_ENDPOINT) != 0) deregister();
-  endpoint_.reset();
+  if ((provider_.info().domain_attr->mr_mode & FI_MR_ENDPOINT) != 0) deregister();
+  for (Rail& rail : rails_) rail.endpoint.reset();
   deregister();
-  completions_.reset();
-  addresses_.reset();
+  rails_.clear();
 
   for (const auto& [id, link] : links_) link->down = true;
   pending_.discard_completions();

@@ -8,6 +8,7 @@
 #include <rdma/fi_domain.h>
 #include <rdma/fi_endpoint.h>
 
+#include <array>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
@@ -34,19 +35,39 @@ struct Domain {
   Owned<fid_domain> domain;
 };
 
-struct RegionState : RegionMemory {
-  std::shared_ptr<Domain> domain;
-  Owned<fid_mr> registered;
-  bool writable = false;  // peers may use one-sided writes
+// The objects of one adapter.
+struct Rail {
+  std::shared_ptr<Domain> domain = std::make_shared<Domain>();
+  Owned<fid_av> addresses;
+  Owned<fid_cq> completions;
+  Owned<fid_ep> endpoint;
+  int queue_fd = -1;  // reports completions, if the provider has such a descriptor
+  std::string name;   // libfabric's address of the endpoint
+};
 
-  void* descriptor() const { return registered ? fi_mr_desc(registered.get()) : nullptr; }
+// The registration of a buffer on one rail. `region` is null if the provider needs none.
+struct Registration {
+  std::shared_ptr<Domain> domain;
+  Owned<fid_mr> region;
+
+  void* descriptor() const { return region ? fi_mr_desc(region.get()) : nullptr; }
+};
+
+struct RegionState : RegionMemory {
+  std::vector<Registration> registered;  // by rail; empty if the provider does not access this memory
+  std::shared_ptr<RegionState> shadow;   // set for staged device memory if the provider has writes
+
+  // The memory that one-sided writes read and write.
+  RegionState& exposed() { return shadow ? *shadow : *this; }
+  const RegionState& exposed() const { return shadow ? *shadow : *this; }
 };
 
 // A region on a peer.
 struct RemoteState {
   std::uint64_t region = 0;
-  bool writable = false;
-  std::uint64_t key = 0, base = 0;
+  std::size_t rails = 0;  // on which it can be written
+  std::uint64_t base = 0;
+  std::array<std::uint64_t, wire::kRailsMax> keys{};
 };
 
 struct Outgoing;
@@ -54,10 +75,12 @@ struct Outgoing;
 // The connection to one other fabric; links to the same fabric share it.
 struct Endpoint {
   std::uint64_t nonce = 0;
-  std::string name;  // the peer's address in libfabric
-  fi_addr_t address = FI_ADDR_UNSPEC;
+  std::string name;                  // the address of the peer's first rail in libfabric
+  std::vector<fi_addr_t> addresses;  // of the rails that both sides have
+  std::size_t next_rail = 0;
   bool is_local = false;
   bool accepts_writes = true;
+  bool accesses_device = false;        // the peer does not stage its device memory
   std::optional<RemoteDoorbell> bell;  // set if the provider cannot wake a sleeping peer
   bool failed = false;
   std::uint64_t first_sequence = 0;      // greater than all numbers used by earlier connections
@@ -88,12 +111,12 @@ struct Outgoing {
   std::shared_ptr<RegionState> source;
   std::uint64_t token = 0;
 
-  // Data to send before the message, as one-sided writes to `remote_key` or as fragments.
+  // Data to send before the message, as one-sided writes to `remote` or as fragments.
   const std::byte* data = nullptr;
   std::size_t size = 0, posted = 0;
   std::shared_ptr<std::byte[]> staged;  // a host copy of `data`, if the bytes come from a device
   bool by_writes = false;
-  std::uint64_t remote_address = 0, remote_key = 0;
+  RemoteState remote;
   Outgoing* parent = nullptr;  // the put that this fragment belongs to
 
   std::size_t in_flight = 0;  // incomplete operations and fragments
@@ -124,6 +147,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   Result<std::shared_ptr<LinkState>> connect(const wire::Address& address, std::uint32_t id);
   void forget(const std::shared_ptr<LinkState>& link);
   RemoteState open_remote(const LinkState& link, const wire::RegionKey& key);
+  FabricRoute route(const Endpoint& endpoint) const;
 
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
            const RemoteState* remote);
@@ -157,13 +181,16 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
     std::size_t polls_left = 0;
   };
 
-  Core(OfiOptions options, Provider selected);
+  Core(OfiOptions options, Provider selected, const std::string& staging_cause);
+  bool accesses_device() const { return options_.device.memory && staging_cause_.empty(); }
 
   // ofi_core.cc
   Result<> open();
-  Result<> open_queue();
+  Result<> open_rail(fi_info& info, Rail& rail);
+  Result<> open_queue(Rail& rail);
   Result<> post_all_receives();
-  Result<Owned<fid_mr>> register_memory(MemoryView memory, std::uint64_t access);
+  Result<Registration> register_memory(Rail& rail, MemoryView memory, std::uint64_t access);
+  Result<> register_region(RegionState& region);
   Result<> check_device_support();
   bool has_blocked_work() const;
   void watch_queue_fd(bool watched);
@@ -178,12 +205,12 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   // ofi_messages.cc
   int progress();
+  int progress(fid_cq* queue);
   void on_completion(Operation& operation, bool succeeded);
   void received(Operation& operation, std::size_t size);
   void deliver(const wire::Header& header, std::span<const std::byte> notification,
                std::span<const std::byte> body);
   bool post_receive(Operation& operation);
-  bool in_bounds(const wire::Header& header, std::uint64_t size) const;
   void reject(const wire::Header& header);
   bool load_data(Outgoing& outgoing, const Put& put);
 
@@ -206,20 +233,15 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   Provider provider_;
   std::string protocol_id_;
-  std::shared_ptr<Domain> domain_;
-  Owned<fid_av> addresses_;
-  Owned<fid_cq> completions_;
-  Owned<fid_ep> endpoint_;
-  Owned<fid_mr> receive_memory_registered_;
+  std::vector<Rail> rails_;
+  Registration receive_memory_registered_;
   bool open_ = false;
-  bool can_wait_ = false;  // the completion queue has a descriptor
-  int queue_fd_ = -1;
+  bool can_wait_ = true;           // the completion queues have descriptors
   unsigned empty_wakes_ = 0;       // wake-ups in a row without an event, see arm()
-  bool ignores_queue_fd_ = false;  // queue_fd_ is not watched, see arm()
+  bool ignores_queue_fd_ = false;  // the descriptors are not watched, see arm()
   std::optional<Doorbell> bell_;   // set if the completion queue has no descriptor
   std::uint64_t connections_ = 0;  // number of endpoints opened so far
   long sleep_ns_ = 0;
-  std::string own_name_;       // libfabric's address of the endpoint
   std::string own_network_;    // the endpoint's IP address
   std::string connect_error_;  // the last error from connecting to a local peer
   std::size_t body_max_ = 0;   // maximum inline data per message, in bytes
@@ -230,7 +252,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::vector<Operation*> unposted_;
   struct Slab {
     std::unique_ptr<std::byte[]> memory;
-    Owned<fid_mr> registered;
+    Registration registered;
   };
   std::vector<Slab> slabs_;
   std::vector<std::unique_ptr<Outgoing>> outgoing_;  // all messages; those not in spare_ are in use
@@ -243,7 +265,6 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::size_t in_flight_ = 0;  // incomplete operations, excluding receives
   std::size_t abandoned_ = 0;  // the subset of in_flight_ that was abandoned
 
-  std::deque<std::shared_ptr<RegionState>> retired_;  // destroyed regions that late writes may still reach
   std::unordered_map<std::uint64_t, std::shared_ptr<Endpoint>> lost_;  // endpoints that have failed, by nonce
   std::vector<Closing> closing_;
   // The shm addresses of peers that are reached without libfabric, by nonce.

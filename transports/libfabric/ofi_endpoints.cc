@@ -27,15 +27,20 @@ Result<std::shared_ptr<LinkState>> Core::connect(const wire::Address& address, s
 std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   const auto* text = reinterpret_cast<const std::byte*>(address.endpoint.data());
   Reader reader(std::span(text, address.endpoint.size()));
-  std::string name = reader.text();
+  std::vector<std::string> names = {reader.text()};
+  for (const auto rails = reader.get<std::uint8_t>(); names.size() < rails;) names.push_back(reader.text());
+  const bool peer_accesses_device = reader.get<std::uint8_t>() != 0;
   DoorbellHandle bell;
   const bool has_doorbell = reader.get<std::uint8_t>() != 0;
   if (has_doorbell) reader.array(std::span(&bell, 1));
   // The provider does not validate addresses, and assumes that binary ones are as long as its own.
-  const bool is_text = provider_.info->addr_format == FI_ADDR_STR;
-  if (!reader.ok() || name.empty() || (is_text ? name.back() != '\0' : name.size() != own_name_.size()))
-    return nullptr;
+  const auto is_valid = [&](const std::string& name) {
+    return provider_.info().addr_format == FI_ADDR_STR ? name.ends_with('\0')
+                                                       : name.size() == rails_.front().name.size();
+  };
+  if (!reader.ok() || !std::ranges::all_of(names, is_valid)) return nullptr;
   auto endpoint = std::make_shared<Endpoint>();
+  endpoint->accesses_device = peer_accesses_device;
   endpoint->nonce = address.nonce;
   endpoint->first_sequence = endpoint->sent = connections_++ << 40;
   endpoint->is_local = machine_ != 0 && address.machine == machine_;
@@ -51,8 +56,11 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   // libfabric's shm (1.17) may write to memory that a peer in the same process has already freed. Send such
   // peers messages only; the doorbell shows when they are closed.
   endpoint->accepts_writes = !provider_.local_only || address.process != wire::this_process();
-  if (fi_av_insert(addresses_.get(), name.data(), 1, &endpoint->address, 0, nullptr) != 1) return nullptr;
-  endpoint->name = std::move(name);
+  endpoint->addresses.resize(std::min(names.size(), rails_.size()));
+  for (std::size_t i = 0; i < endpoint->addresses.size(); ++i)
+    if (fi_av_insert(rails_[i].addresses.get(), names[i].data(), 1, &endpoint->addresses[i], 0, nullptr) != 1)
+      return nullptr;
+  endpoint->name = std::move(names.front());
   endpoints_.emplace(address.nonce, endpoint);
   lost_.erase(address.nonce);
   const std::string own = this->address();  // the body of the hello
@@ -69,7 +77,9 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
 }
 
 RemoteState Core::open_remote(const LinkState& link, const wire::RegionKey& key) {
-  return {key.region, key.rma != 0 && link.endpoint->accepts_writes, key.rma_key, key.rma_base};
+  const Endpoint& endpoint = *link.endpoint;
+  const std::size_t rails = endpoint.accepts_writes ? endpoint.addresses.size() : 0;
+  return {key.region, std::min<std::size_t>(key.rails, rails), key.rma_base, key.rma_keys};
 }
 
 void Core::receive_hello(const wire::Header& header, std::span<const std::byte> body) {

@@ -4,17 +4,27 @@
 #include <rdma/fi_errno.h>
 
 #include <cstdint>
+#include <cstdlib>
 #include <cstring>
 
 #include "base/dynamic_library.h"
+#include "transports/gpu_affinity.h"
 
 namespace {
+
+const gossamer::Result<gossamer::DynamicLibrary>& libfabric() {
+  static const auto library = [] {
+    // On older kernels EFA otherwise aborts a process that forks, as PyTorch's data loaders do.
+    if (gossamer::has_efa()) ::setenv("FI_EFA_FORK_SAFE", "1", 0);
+    return gossamer::DynamicLibrary::open({"libfabric.so.1"});
+  }();
+  return library;
+}
 
 // Returns a libfabric function, or null if libfabric is not installed.
 template <class Function>
 Function* in_libfabric(const char* name) {
-  static const auto library = gossamer::DynamicLibrary::open({"libfabric.so.1"});
-  return library ? library->find<Function>(name) : nullptr;
+  return libfabric() ? libfabric()->find<Function>(name) : nullptr;
 }
 
 }  // namespace

@@ -17,7 +17,8 @@ constexpr std::size_t kSlabMessages = 16;
 constexpr std::size_t kFragmentsMax = 64;  // in flight across all puts
 // Bounds the completion queue reads per poll(), so that poll() always returns.
 constexpr int kProgressMax = 64;
-constexpr std::size_t kCompletions = 16;  // completions in one read
+constexpr std::size_t kCompletions = 16;       // completions in one read
+constexpr std::size_t kStripeMin = 128 << 10;  // smaller writes do not fill an adapter
 
 }  // namespace
 
@@ -27,8 +28,8 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
                         std::span<const std::byte> notification) {
   if (spare_.empty()) {
     const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
-    Slab slab{std::unique_ptr<std::byte[]>(new std::byte[kSlabMessages * size]), nullptr};
-    auto registered = register_memory({slab.memory.get(), kSlabMessages * size}, FI_SEND);
+    Slab slab{std::unique_ptr<std::byte[]>(new std::byte[kSlabMessages * size]), {}};
+    auto registered = register_memory(rails_.front(), {slab.memory.get(), kSlabMessages * size}, FI_SEND);
     if (!registered) {
       registration_error_ = registered.error().message;
       return nullptr;
@@ -39,7 +40,7 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
       outgoing->message.type = Operation::Type::message;
       outgoing->message.owner = outgoing;
       outgoing->message.bytes = slab.memory.get() + i * size;
-      outgoing->message.descriptor = slab.registered ? fi_mr_desc(slab.registered.get()) : nullptr;
+      outgoing->message.descriptor = slab.registered.descriptor();
       spare_.push_back(outgoing);
     }
     slabs_.push_back(std::move(slab));
@@ -73,9 +74,9 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
                const std::shared_ptr<RegionState>& source, const RemoteState* remote) {
   if (link->down || !open_) return Errc::peer_gone;
   if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
-  const bool small = put.size <= body_max_;
-  const bool direct = !source || !source->device || options_.device.is_direct();
-  const bool by_writes = !small && provider_.writes && remote->writable && direct;
+  // A message would need blocking copies from and to the device.
+  const bool direct = put.size > 0 && source->device && accesses_device();
+  const bool by_writes = (direct || put.size > body_max_) && provider_.writes && remote->rails > 0;
   Outgoing* outgoing = prepare(link->endpoint,
                                {.kind = by_writes ? wire::Kind::written : wire::Kind::put,
                                 .region = remote != nullptr ? remote->region : 0,
@@ -91,10 +92,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
     recycle(outgoing);
     return Errc::io;
   }
-  if (by_writes) {
-    outgoing->remote_address = remote->base + put.target_offset;
-    outgoing->remote_key = remote->key;
-  }
+  if (by_writes) outgoing->remote = *remote;
   ++link->puts;
   if (source) ++source->pending_puts;
   traffic_.count(put);
@@ -113,10 +111,12 @@ bool Core::load_data(Outgoing& outgoing, const Put& put) {
   }
   outgoing.data = data;
   outgoing.size = put.size;
-  if (device == nullptr || outgoing.by_writes) return true;
-  outgoing.staged = device->staging_buffer(put.size);
-  outgoing.data = outgoing.staged.get();
-  return copy_bytes(device, data, outgoing.staged.get(), put.size, &device_error_);
+  if (device == nullptr || (outgoing.by_writes && accesses_device())) return true;
+  if (!outgoing.by_writes) outgoing.staged = device->staging_buffer(put.size);
+  std::byte* const staged =
+      outgoing.by_writes ? outgoing.source->shadow->memory.data + put.source_offset : outgoing.staged.get();
+  outgoing.data = staged;
+  return copy_bytes(device, data, staged, put.size, &device_error_);
 }
 
 Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
@@ -199,28 +199,33 @@ Core::Step Core::record_post(ssize_t returned, Outgoing& outgoing) {
 }
 
 Core::Step Core::post_writes(Outgoing& outgoing) {
+  Endpoint& endpoint = *outgoing.endpoint;
+  const RemoteState& remote = outgoing.remote;
+  const std::size_t stripe = std::min(std::max((outgoing.size - 1) / remote.rails + 1, kStripeMin), chunk_);
   while (outgoing.posted < outgoing.size) {
     if (spare_writes_.empty()) {
       spare_writes_.push_back(writes_.emplace_back(std::make_unique<Operation>()).get());
       spare_writes_.back()->type = Operation::Type::write;
     }
     Operation& write = *spare_writes_.back();
-    const std::size_t size = std::min(outgoing.size - outgoing.posted, chunk_);
+    const std::size_t size = std::min(outgoing.size - outgoing.posted, stripe);
+    const std::size_t rail = endpoint.next_rail % remote.rails;
     iovec from{const_cast<std::byte*>(outgoing.data) + outgoing.posted, size};
-    fi_rma_iov to{outgoing.remote_address + outgoing.posted, size, outgoing.remote_key};
-    void* descriptor = outgoing.source->descriptor();
+    fi_rma_iov to{remote.base + outgoing.header.offset + outgoing.posted, size, remote.keys[rail]};
+    void* descriptor = outgoing.source->exposed().registered[rail].descriptor();
     fi_msg_rma message{};
     message.msg_iov = &from;
     message.desc = &descriptor;
     message.iov_count = 1;
-    message.addr = outgoing.endpoint->address;
+    message.addr = endpoint.addresses[rail];
     message.rma_iov = &to;
     message.rma_iov_count = 1;
     message.context = &write.context;
     const std::uint64_t flags = FI_COMPLETION | (provider_.ordered ? 0 : FI_DELIVERY_COMPLETE);
-    const Step step = record_post(fi_writemsg(endpoint_.get(), &message, flags), outgoing);
+    const Step step = record_post(fi_writemsg(rails_[rail].endpoint.get(), &message, flags), outgoing);
     if (step != Step::posted) return step;
     write.owner = &outgoing;
+    ++endpoint.next_rail;
     spare_writes_.pop_back();
     outgoing.posted += size;
   }
@@ -264,8 +269,8 @@ Core::Step Core::post_message(Outgoing& outgoing) {
   outgoing.header.sequence = endpoint.sent + 1;
   std::memcpy(outgoing.message.bytes, &outgoing.header, sizeof outgoing.header);
   const Step step =
-      record_post(fi_send(endpoint_.get(), outgoing.message.bytes, outgoing.message_size,
-                          outgoing.message.descriptor, endpoint.address, &outgoing.message.context),
+      record_post(fi_send(rails_.front().endpoint.get(), outgoing.message.bytes, outgoing.message_size,
+                          outgoing.message.descriptor, endpoint.addresses.front(), &outgoing.message.context),
                   outgoing);
   if (step != Step::posted) return step;
   if (outgoing.header.kind != wire::Kind::rejected) endpoint.sent = outgoing.header.sequence;
@@ -316,19 +321,27 @@ void Core::on_completion(Operation& operation, bool succeeded) {
 // --- Receiving.
 
 bool Core::post_receive(Operation& operation) {
-  return fi_recv(endpoint_.get(), operation.bytes, sizeof(wire::Header) + kNotificationSizeMax + body_max_,
-                 operation.descriptor, FI_ADDR_UNSPEC, &operation.context) == 0;
+  return fi_recv(rails_.front().endpoint.get(), operation.bytes,
+                 sizeof(wire::Header) + kNotificationSizeMax + body_max_, operation.descriptor,
+                 FI_ADDR_UNSPEC, &operation.context) == 0;
 }
 
 // Handles completions and returns their number.
 int Core::progress() {
   int count = 0;
+  for (const Rail& rail : rails_) count += progress(rail.completions.get());
+  return count;
+}
+
+int Core::progress(fid_cq* queue) {
+  int count = 0;
   for (int round = 0; round < kProgressMax; ++round) {
     std::array<fi_cq_msg_entry, kCompletions> entries;
-    const ssize_t read = fi_cq_read(completions_.get(), entries.data(), entries.size());
+    const ssize_t read = fi_cq_read(queue, entries.data(), entries.size());
     if (read == -FI_EAVAIL) {
-      fi_cq_err_entry error{};
-      if (fi_cq_readerr(completions_.get(), &error, 0) != 1) break;
+      Extended<fi_cq_err_entry> entry;
+      fi_cq_err_entry& error = entry.fields;
+      if (fi_cq_readerr(queue, &error, 0) != 1) break;
       ++count;
       if (error.op_context == nullptr) continue;
       auto& operation = *static_cast<Operation*>(error.op_context);
@@ -395,34 +408,23 @@ void Core::received(Operation& operation, std::size_t size) {
   deliver(header, notification, body);
 }
 
-bool Core::in_bounds(const wire::Header& header, std::uint64_t size) const {
-  const auto region = regions_.find(header.region);
-  return region != regions_.end() && header.offset <= region->second->memory.size &&
-         size <= region->second->memory.size - header.offset;
-}
-
 void Core::deliver(const wire::Header& header, std::span<const std::byte> notification,
                    std::span<const std::byte> body) {
   switch (header.kind) {
     case wire::Kind::bye: return fail_endpoint(header.from, options_.abandon_polls);
     case wire::Kind::notification: break;
     case wire::Kind::written:
-      if (!in_bounds(header, header.size)) return reject(header);
-      if (DeviceMemory* const device = regions_.at(header.region)->device.get(); device != nullptr) {
-        if (const auto settled = device->flush_remote_writes(); !settled) {
-          device_error_ = settled.error().message;
-          return reject(header);
-        }
-      }
+      if (const RegionState* const region = target_of(header);
+          region == nullptr || !finish_write(*region, region->shadow.get(), header.offset, header.size))
+        return reject(header);
       break;
     case wire::Kind::put:
     case wire::Kind::fragment:
       if (!body.empty()) {
-        if (!in_bounds(header, body.size())) return reject(header);
-        const RegionState& region = *regions_.at(header.region);
-        if (!fragment_writer_.write(header.from, region.device.get(), body,
-                                    region.memory.data + header.offset, header.kind == wire::Kind::put,
-                                    &device_error_))
+        const RegionState* const region = target_of(header);
+        if (region == nullptr || !fragment_writer_.write(header.from, region->device.get(), body,
+                                                         region->memory.data + header.offset,
+                                                         header.kind == wire::Kind::put, &device_error_))
           return reject(header);
       }
       if (header.kind == wire::Kind::fragment) {

@@ -11,15 +11,16 @@
 #include <cstdlib>
 #include <cstring>
 #include <set>
+#include <sstream>
 #include <utility>
 #include <vector>
 
 #include "base/interfaces.h"
+#include "transports/common/wire.h"
 
 namespace gossamer::ofi {
 namespace {
 
-constexpr std::uint32_t kVersion = FI_VERSION(1, 17);
 // Messages of one sender arrive in the order in which they were sent. The backend depends on this.
 constexpr std::uint64_t kMessagesInOrder = FI_ORDER_SAS;
 constexpr std::uint64_t kMessagesBehindWrites = FI_ORDER_SAS | FI_ORDER_SAW;
@@ -50,7 +51,7 @@ Info query_providers(const std::string& provider, const Features& features) {
   // fi_freeinfo() frees the copied name.
   if (!provider.empty()) hints->fabric_attr->prov_name = ::strdup(provider.c_str());
   fi_info* found = nullptr;
-  if (fi_getinfo(kVersion, nullptr, nullptr, 0, hints.get(), &found) != 0) return nullptr;
+  if (fi_getinfo(api_version(), nullptr, nullptr, 0, hints.get(), &found) != 0) return nullptr;
   return Info(found);
 }
 
@@ -70,10 +71,7 @@ NetworkAddress network_of(const fi_info& info) {
 bool matches_network(const fi_info& info, const std::string& wanted,
                      const std::vector<NetworkAddress>& interfaces) {
   NetworkAddress address = network_of(info);
-  if (address_matches(wanted, address)) return true;
-  if (info.nic != nullptr && info.nic->device_attr != nullptr && info.nic->device_attr->name != nullptr &&
-      wanted == info.nic->device_attr->name)
-    return true;
+  if (address_matches(wanted, address) || wanted == adapter_of(info)) return true;
   return std::ranges::any_of(interfaces, [&](const NetworkAddress& one) {
     return !address.text.empty() && one.text == address.text && one.interface == wanted;
   });
@@ -106,13 +104,40 @@ std::set<std::string> names_of(const fi_info* all) {
   return names;
 }
 
+std::string core_name(const std::string& provider) {
+  return provider.substr(0, provider.find_first_of("; "));
+}
+
+bool uses_sockets(const std::string& provider) {
+  return std::set<std::string>{"tcp", "net", "sockets", "udp"}.contains(core_name(provider));
+}
+
+// Returns one entry per network in `wanted`, or nothing if one is missing.
+std::vector<Info> pick_rails(const fi_info* all, const std::vector<std::string>& wanted) {
+  std::vector<Info> rails;
+  for (const std::string& network : wanted) {
+    const fi_info* const best = pick(all, network);
+    if (best == nullptr || !rails.emplace_back(fi_dupinfo(best))) return {};
+    rails.back()->tx_attr->op_flags = 0;  // set for each operation instead
+  }
+  return rails;
+}
+
 }  // namespace
 
+std::uint32_t api_version() {
+  return std::clamp<std::uint32_t>(fi_version(), FI_VERSION(1, 17), FI_VERSION(1, 20));
+}
+
+std::string adapter_of(const fi_info& info) {
+  if (info.nic != nullptr && info.nic->device_attr != nullptr && info.nic->device_attr->name != nullptr)
+    return info.nic->device_attr->name;
+  return info.domain_attr->name != nullptr ? info.domain_attr->name : "?";
+}
+
 std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available) {
-  const auto core_name = [](const std::string& name) { return name.substr(0, name.find_first_of("; ")); };
-  const std::set<std::string> sockets = {"tcp", "net", "sockets", "udp"};
   const std::set<std::string> rdma = {"verbs", "efa", "cxi", "psm2", "opx"};
-  if (!sockets.contains(core_name(selected))) return {};
+  if (!uses_sockets(selected)) return {};
   for (const std::string& provider : available)
     if (rdma.contains(core_name(provider)))
       return fmt::format(
@@ -129,43 +154,49 @@ std::string format_error(const std::string& what, long error) {
          std::to_string(std::labs(error)) + ")";
 }
 
-Result<Provider> select_provider(const OfiOptions& options) {
+Result<Provider> select_provider(const OfiOptions& options, bool direct) {
   if (fi_version() == 0)
     return fail(Errc::unsupported,
                 "cannot load libfabric.so.1; install libfabric1 (Debian, Ubuntu) or libfabric (Fedora, RHEL, "
                 "conda-forge), or add its directory to LD_LIBRARY_PATH");
+  std::vector<std::string> networks;
+  std::istringstream entries(options.interface + ',');
+  for (std::string entry; std::getline(entries, entry, ',');) networks.push_back(entry);
+  if (networks.size() > wire::kRailsMax)
+    return fail(Errc::invalid_argument, fmt::format("a process can use at most {} adapters, but "
+                                                    "transport.interface lists {}",
+                                                    wire::kRailsMax, networks.size()));
   bool any = false;
-  std::set<std::string> without_device;
   for (Features features : kFeatureSets) {
-    if (options.device.is_direct()) {
-      if (without_device.empty())
-        without_device = names_of(query_providers(options.provider, features).get());
-      if (!features.writes) break;  // without one-sided writes, device memory would have to be copied
-      features.device = true;
-    }
-    const Info all = query_providers(options.provider, features);
+    // There is no order between rails. Several rails and direct access are useless without writes.
+    if (networks.size() > 1 && features.ordered) continue;
+    if ((networks.size() > 1 || direct) && !features.writes) break;
+    features.device = direct;
+    Info all = query_providers(options.provider, features);
     any = any || all;
-    const fi_info* best = pick(all.get(), options.interface);
-    if (best == nullptr) continue;
-    Provider selected;
-    selected.info = Info(fi_dupinfo(best));
-    if (!selected.info) return fail(Errc::io, "fi_dupinfo failed: out of memory");
-    selected.info->tx_attr->op_flags = 0;  // set for each operation instead
-    selected.writes = features.writes;
-    selected.ordered = features.ordered;
-    const Info remote = query_providers(best->fabric_attr->prov_name,
-                                        {features.writes, features.ordered, features.device, FI_REMOTE_COMM});
-    selected.local_only = !remote;
-    selected.loopback = network_of(*best).loopback;
+    const fi_info* const first = pick(all.get(), networks.front());
+    if (first == nullptr) continue;
+    const std::string name = first->fabric_attr->prov_name;
+    if (direct && uses_sockets(name)) continue;  // they only copy the bytes through the host themselves
+    all = query_providers(name, features);
+    features.extra_capabilities = FI_REMOTE_COMM;
+    const Info remote = query_providers(name, features);
+    // Asked for remote communication only, EFA turns off its shared-memory path. That path has no wait
+    // descriptor, and local peers do not need it.
+    Provider selected{.rails = pick_rails(name == "efa" && remote ? remote.get() : all.get(), networks),
+                      .writes = features.writes,
+                      .ordered = features.ordered,
+                      .local_only = !remote};
+    if (selected.rails.empty()) continue;
+    selected.loopback = network_of(selected.info()).loopback;
     return selected;
   }
   const std::string no_provider = "libfabric " + ofi_version() + " has no provider" +
                                   (options.provider.empty() ? "" : " `" + options.provider + "`");
-  if (!any && !without_device.empty())
-    return fail(Errc::unsupported, no_provider + " that supports device memory (FI_HMEM): found only " +
-                                       fmt::format("{}", fmt::join(without_device, ", ")) +
-                                       "; install a libfabric configured --with-cuda with the verbs, efa or "
-                                       "cxi provider, or set transport.gpu_memory to staged");
+  if (direct)
+    return fail(Errc::unsupported, no_provider +
+                                       " that can access device memory (that needs a libfabric configured "
+                                       "--with-cuda, and verbs, efa or cxi with dma-buf or nvidia-peermem)");
   const std::string available =
       "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
   if (any)

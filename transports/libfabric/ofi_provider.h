@@ -3,6 +3,7 @@
 
 #include <rdma/fabric.h>
 
+#include <array>
 #include <memory>
 #include <string>
 #include <vector>
@@ -24,16 +25,33 @@ struct CloseFid {
 template <class Fid>
 using Owned = std::unique_ptr<Fid, CloseFid<Fid>>;
 
+// The API version to request: that of the loaded library, up to the newest whose structures are known here.
+// It changes behaviour. Below 1.18, EFA does not use its device's RDMA, and dma-buf needs 1.20.
+std::uint32_t api_version();
+
+// A zeroed libfabric structure with room for the fields of newer API versions than that of the headers.
+template <class T>
+struct Extended {
+  T fields{};
+  std::array<std::byte, 64> newer{};
+};
+
 struct Provider {
-  Info info;
+  std::vector<Info> rails;
+  const fi_info& info() const { return *rails.front(); }
+  std::string name() const { return info().fabric_attr->prov_name; }
   bool writes = false;   // the provider has one-sided writes
   bool ordered = false;  // a message arrives after all writes that were posted before it
   bool local_only = false;
   bool loopback = false;  // its address is valid on this host only
 };
 
-// Errors: as for make_ofi().
-Result<Provider> select_provider(const OfiOptions& options);
+// Selects a provider that can access device memory if `direct` is set. Errors: as for make_ofi(); with
+// `direct`, the message of an unsupported error is a FabricRoute::staging_cause.
+Result<Provider> select_provider(const OfiOptions& options, bool direct);
+
+// The adapter of a rail, such as "mlx5_0", or else the name of its domain.
+std::string adapter_of(const fi_info& info);
 
 // Implements Fabric::tcp_fallback_cause() for the `selected` provider. `available` is ofi_providers().
 std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available);

@@ -33,6 +33,7 @@ struct Endpoint {
   std::uint64_t connection = 0;
   std::size_t links = 0;
   bool failed = false;
+  std::vector<std::string> adapters = {};
 };
 
 // The part of the fabric that runs on the caller's thread; see core_fabric.h.
@@ -46,6 +47,8 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
   explicit Core(TcpOptions options) : CoreState(std::move(options)) {}
 
   Result<> start() {
+    if (options_.device.allows_direct()) staging_cause_ = "the tcp backend cannot access device memory";
+    if (options_.device.is_direct()) return cannot_be_direct(staging_cause_);
     nonce_ = wire::new_nonce();
     machine_ = wire::this_machine();
     GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
@@ -68,6 +71,9 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
   }
   void retire(const std::shared_ptr<RegionState>& region) { state_.remove_region(region->id); }
   RemoteState open_remote(const LinkState&, const wire::RegionKey& key) { return {key.region}; }
+  FabricRoute route(const Endpoint& endpoint) const {
+    return {.transport = "tcp", .adapters = endpoint.adapters, .staging_cause = staging_cause_};
+  }
 
   Result<std::shared_ptr<LinkState>> connect(const wire::Address& address, std::uint32_t id) {
     if (!io_) return fail(Errc::peer_gone, "this fabric has been shut down");
@@ -76,7 +82,9 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
       endpoint = std::make_shared<Endpoint>(Endpoint{address.nonce, ++connections_});
       const SocketAddress remote = SocketAddress::unpack(address.endpoint);
       io_->connect(endpoint->connection, remote.host, remote.port, address.nonce);
-      if (!source_ || source_->loopback) source_ = source_for(remote.host);
+      const std::optional<NetworkAddress> source = source_for(remote.host);
+      if (source) endpoint->adapters = {source->interface};
+      if (!source_ || source_->loopback) source_ = source;
     }
     ++endpoint->links;
     return new_link(id, endpoint);
@@ -206,10 +214,6 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
 namespace gossamer {
 
 Result<std::unique_ptr<Fabric>> make_tcp(const TcpOptions& options) {
-  if (options.device.is_direct())
-    return fail(Errc::unsupported,
-                "the tcp backend cannot access GPU memory: set transport.gpu_memory to staged, or "
-                "transport.backend to ucx");
   auto core = std::make_shared<tcp::Core>(options);
   GOSSAMER_TRY(core->start());
   return CoreFabric<tcp::Core>::make(std::move(core));

@@ -44,17 +44,32 @@ std::uint64_t memory_types(ucp_context_h context) {
   return (known ? attributes.memory_types : 0) | UCS_BIT(UCS_MEMORY_TYPE_HOST);
 }
 
-Result<> check_cuda_support(ucp_context_h context, const std::string& tls) {
+std::string explain_missing_cuda(ucp_context_h context, const std::string& tls) {
   if (supports_cuda(context)) return {};
   const std::string what = "UCX " + ucx_version() + " does not support CUDA memory";
   if (ucx_supports_cuda("all"))
-    return fail(Errc::unsupported, what + " with transports '" + tls +
-                                       "': allow cuda_copy and cuda_ipc in transport.ucx_tls or UCX_TLS");
-  return fail(Errc::unsupported,
-              what +
-                  " on this host: install a UCX built --with-cuda (ucx from conda-forge, or the package "
-                  "ucx-cuda) and "
-                  "check the driver with nvidia-smi, or set transport.gpu_memory to staged");
+    return what + " with transports '" + tls +
+           "' (allow cuda_copy and cuda_ipc in transport.ucx_tls or UCX_TLS)";
+  return what +
+         " on this host (install a UCX built --with-cuda, such as conda-forge's or the package ucx-cuda)";
+}
+
+bool can_unpack(const std::string& component, std::string_view key) {
+  uct_component_h* components = nullptr;
+  unsigned count = 0;
+  if (api().uct_query_components(&components, &count) != UCS_OK) return false;
+  const bool unpacked = std::any_of(components, components + count, [&](uct_component_h one) {
+    uct_component_attr_t attributes{};
+    attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_NAME;
+    uct_rkey_bundle_t bundle{};
+    if (api().uct_component_query(one, &attributes) != UCS_OK || component != attributes.name ||
+        api().uct_rkey_unpack(one, key.data(), &bundle) != UCS_OK)
+      return false;
+    (void)api().uct_rkey_release(one, &bundle);
+    return true;
+  });
+  api().uct_release_component_list(components);
+  return unpacked;
 }
 
 }  // namespace ucx

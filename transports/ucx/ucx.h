@@ -1,8 +1,9 @@
 // The UCX backend: InfiniBand, RoCE, shared memory and TCP.
 //
-// Between hosts, a put is an active message whose header identifies the target and carries the notification.
-// Small puts are sent eagerly. With RDMA, large puts use the rendezvous protocol and are written directly to
-// the target. Puts arrive only while the receiver polls.
+// Over RDMA and CUDA IPC, a large put is a one-sided write (ucp_put_nbx) and a flush, followed by an active
+// message with the notification. The sender asks for the target's key before its first write. Small puts, and
+// all puts on lanes where UCX would only emulate writes, are active messages. Notifications arrive only while
+// the receiver polls.
 //
 // If the transports include shared memory, peers on the same host bypass UCX; see
 // transports/common/shm_transport.h.
@@ -39,7 +40,7 @@ struct UcxOptions {
   // Selects the network by interface, subnet or address ("eth0", "10.1.0.0/16"). Any other value is a
   // comma-separated list of devices ("mlx5_0:1"). If empty, uses UCX_NET_DEVICES or all devices.
   std::string interface;
-  // Additional UCX settings without the UCX_ prefix, for example {"RNDV_THRESH", "64K"}. They override the
+  // Additional UCX settings without the UCX_ prefix, for example {"IB_SL", "3"}. They override the
   // environment.
   std::vector<std::pair<std::string, std::string>> settings;
 
@@ -48,8 +49,10 @@ struct UcxOptions {
   std::size_t puts_in_flight_max = 64;
   // If false, peers on the same host also communicate through UCX.
   bool use_shared_memory = true;
-  // The device for allocate_device(). With DevicePath::direct, UCX accesses its memory itself (cuda_copy,
-  // cuda_ipc, GPUDirect). make_ucx() fails if this UCX or the chosen transports do not support that.
+  // If true, large puts are writes over TCP as well. Lets tests run that protocol without RDMA.
+  bool writes_over_tcp = false;
+  // The device for allocate_device(). A connection is direct if one of its lanes can write from this device
+  // to the peer's (cuda_ipc, GPUDirect RDMA), which needs UCX 1.16 or newer.
   Device device;
   // Timeout for establishing an RDMA connection, after which its links go down.
   std::chrono::milliseconds wire_up_timeout = std::chrono::seconds(30);
@@ -66,8 +69,8 @@ struct UcxOptions {
 // Errors: unsupported, with installation instructions.
 Result<std::string> load_ucx();
 
-// Errors: unsupported if UCX is unavailable or finds no usable transport; invalid_argument if UCX rejects a
-// setting.
+// Errors: unsupported if UCX is unavailable or finds no usable transport or cannot open a selected device;
+// invalid_argument if UCX rejects a setting.
 Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options = {});
 
 // For example "1.13.1"; empty if UCX is unavailable.

@@ -2,18 +2,21 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <net/if.h>
 #include <poll.h>
+#include <sys/ioctl.h>
 #include <sys/statvfs.h>
 #include <sys/timerfd.h>
 
 #include <algorithm>
 #include <cstdlib>
 #include <cstring>
+#include <fstream>
 #include <set>
-#include <sstream>
 #include <utility>
 
 #include "base/interfaces.h"
+#include "base/serial.h"
 
 namespace gossamer::ucx {
 namespace {
@@ -26,7 +29,7 @@ constexpr int kFlushRounds = 200;  // up to 1 ms each; bounds the flush at shutd
 constexpr int kQuiesceRounds = 20;
 // Sleep duration while messages are queued; doubles while idle.
 constexpr long kBlockedSleepMinNs = 100'000;
-constexpr long kBlockedSleepMaxNs = 10'000'000;
+constexpr long kBlockedSleepMaxNs = 10'000'000, kPollingSleepMaxNs = 1'000'000;
 
 std::string status_text(ucs_status_t status) {
   const std::string details = recent_errors();
@@ -51,18 +54,22 @@ std::string setting(const std::string& config, std::string_view name) {
   return config.substr(from, config.find('\n', from) - from);
 }
 
-// True if the transports that UCX has chosen reach another process. For "rc,self" on a host without an RDMA
-// device, UCX silently takes only self. UCX prints "#      resource 1  :  md 1  dev 1  flags -- tcp/lo".
-bool reaches_others(ucp_context_h context) {
-  const std::string info = capture_output([&](FILE* to) { api().ucp_context_print_info(context, to); });
-  bool any = false;
-  for (std::size_t at = info.find(" resource "); at != std::string::npos;
-       at = info.find(" resource ", at + 1)) {
-    const std::string line = info.substr(at, info.find('\n', at) - at);
-    if (line.find(" self/") == std::string::npos && line.find("/cuda") == std::string::npos) return true;
-    any = true;
-  }
-  return !any;  // no resource found: another version of UCX may print another format
+// True in a rootless container, where each task may have its own user namespace.
+bool in_user_namespace() {
+  std::uint64_t inside = 0, outside = 0, count = 0;
+  return std::ifstream("/proc/self/uid_map") >> inside >> outside >> count && count != 0xffffffff;
+}
+
+// UCX ignores an interface without a carrier, and one that has just been set up may need a moment to get it.
+void await_carrier(const std::string& interface) {
+  constexpr int kAttempts = 100, kIntervalMs = 50;
+  const FileDescriptor socket(::socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0));
+  ifreq request{};
+  interface.copy(request.ifr_name, IFNAMSIZ - 1);
+  for (int i = 0; i < kAttempts && ::ioctl(socket.number(), SIOCGIFFLAGS, &request) == 0 &&
+                  (request.ifr_flags & (IFF_UP | IFF_RUNNING)) == IFF_UP;
+       ++i)
+    (void)::poll(nullptr, 0, kIntervalMs);
 }
 
 }  // namespace
@@ -71,7 +78,20 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   GOSSAMER_TRY(load_ucx());
   clear_errors();
   std::shared_ptr<Core> core(new Core(options));
+  GOSSAMER_TRY(core->open_context());
+  const std::vector<Lane> resources = parse_resources(
+      capture_output([&](FILE* to) { api().ucp_context_print_info(core->context_->handle, to); }));
+  core->uses_rdma_ = std::ranges::any_of(resources, &Lane::is_rdma);
+  GOSSAMER_TRY(core->check_devices(resources));
+  if (options.device.allows_direct()) GOSSAMER_TRY(core->probe_device(resources));
+  GOSSAMER_TRY(core->open_worker());
+  clear_errors();
+  core->nonce_ = wire::new_nonce();
+  if (core->shared_memory_) core->machine_ = wire::this_machine();
+  return core;
+}
 
+Result<> Core::open_context() {
   ucp_config_t* raw_config = nullptr;
   if (const ucs_status_t status = api().ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
     return fail(Errc::invalid_argument, "invalid UCX_* environment variable: " + status_text(status));
@@ -79,18 +99,21 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
   // first name; 1.22 rejects it and needs the second.
   for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)api().ucp_config_modify(config.get(), name, "y");
-  // The v1 protocols, the default before UCX 1.16, can send the hello inline; see Endpoint.
-  if (std::getenv("UCX_PROTO_ENABLE") == nullptr)
-    (void)api().ucp_config_modify(config.get(), "PROTO_ENABLE", "n");
+  // UCX opens a peer's segments through /proc/PID/fd, which another user namespace may not. Its names for
+  // this setting differ as above. Named segments are not the default because a killed process leaves them
+  // behind.
+  if (in_user_namespace() && std::getenv("UCX_POSIX_USE_PROC_LINK") == nullptr)
+    for (const char* name : {"USE_PROC_LINK", "POSIX_USE_PROC_LINK"})
+      (void)api().ucp_config_modify(config.get(), name, "n");
   // System V segments are writable by the user's group, which could then modify a peer's memory.
   if (std::getenv("UCX_TLS") == nullptr) (void)api().ucp_config_modify(config.get(), "TLS", "^sysv");
-  std::vector<std::pair<std::string, std::string>> settings = options.settings;
-  if (!options.tls.empty()) settings.emplace_back("TLS", options.tls);
-  if (!options.interface.empty()) {
-    const std::vector<std::string> interfaces = interfaces_of(options.interface);
+  std::vector<std::pair<std::string, std::string>> settings = options_.settings;
+  if (!options_.tls.empty()) settings.emplace_back("TLS", options_.tls);
+  if (!options_.interface.empty()) {
+    const std::vector<std::string> interfaces = interfaces_of(options_.interface);
     if (interfaces.empty())
       return fail(Errc::invalid_argument,
-                  "no network interface has an address in `" + options.interface +
+                  "no network interface has an address in `" + options_.interface +
                       "` (transport.interface); list the interfaces with `ip -brief address`");
     settings.emplace_back("NET_DEVICES", fmt::format("{}", fmt::join(interfaces, ",")));
   }
@@ -105,91 +128,138 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   (void)api().ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
   const std::string effective = capture_output(
       [&](FILE* to) { api().ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
-  core->tls_ = setting(effective, "TLS");
-  if (options.device.is_direct()) {
-    core->tls_ = with_cuda(core->tls_);
-    (void)api().ucp_config_modify(config.get(), "TLS", core->tls_.c_str());
+  tls_ = setting(effective, "TLS");
+  if (options_.device.allows_direct()) {
+    tls_ = with_cuda(tls_);
+    (void)api().ucp_config_modify(config.get(), "TLS", tls_.c_str());
   }
   // wire_up_timeout replaces the UCX timeout; see Endpoint.
-  if (may_wire_up(core->tls_) &&
+  if (may_wire_up(tls_) &&
       std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
     (void)api().ucp_config_modify(config.get(), "UD_TIMEOUT", kNever);
-  // Over TCP, a rendezvous handshake queues behind data flowing in the opposite direction, which serializes
-  // two peers that send to each other. A round took 1.07 s with rendezvous and 0.83 s without (see
-  // docs/measurements.md).
-  const std::string rendezvous = setting(effective, "RNDV_THRESH");
-  // These are the default values in UCX 1.13 and 1.22.
-  const bool is_default = rendezvous == "auto" || rendezvous == "intra:auto,inter:auto";
-  core->fragment_puts_ =
-      rendezvous == "inf" || (is_default && !may_use_rdma(core->tls_) && !options.device.is_direct());
-  // Only a rendezvous uses CUDA IPC or GPUDirect. Eager messages are copied through the host in 8 KiB pieces.
-  if (is_default && options.device.is_direct())
-    (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "16k");
-  if (core->fragment_puts_) (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
-  core->devices_ = setting(effective, "NET_DEVICES");
-  core->shared_memory_ = allows_shared_memory(core->tls_);
-  core->loopback_only_ = are_loopback(core->devices_);
+  // With peer failure detection, UCX would use only those lanes for bulk data on which it can cancel a
+  // rendezvous. That excludes CUDA IPC and several adapters.
+  (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
+  devices_ = setting(effective, "NET_DEVICES");
+  shared_memory_ = allows_shared_memory(tls_);
+  loopback_only_ = are_loopback(devices_);
+  old_protocols_ = setting(effective, "PROTO_ENABLE") == "n";
+  const std::vector<std::string> selected = expected_devices(devices_, tls_);
+  for (const std::string& device : selected) await_carrier(device);
+  // The default is one lane per write, but UCX opens two for a 400 Gbit/s adapter.
+  if (std::getenv("UCX_MAX_RMA_RAILS") == nullptr)
+    (void)api().ucp_config_modify(config.get(), "MAX_RMA_RAILS",
+                                  std::to_string(std::max<std::size_t>(selected.size(), 2)).c_str());
+  const bool may_write = may_use_rdma(tls_) || options_.device.allows_direct() || options_.writes_over_tcp;
+  // Version numbers with two digits after the point compare like strings.
+  if (may_write && old_protocols_ && protocol_id() >= "UCX 1.16")
+    return fail(Errc::invalid_argument, "UCX " + ucx_version() +
+                                            " needs its current protocols for one-sided transfers; unset "
+                                            "UCX_PROTO_ENABLE");
 
   ucp_params_t params{};
   params.field_mask = UCP_PARAM_FIELD_FEATURES;
   params.features = UCP_FEATURE_AM | UCP_FEATURE_WAKEUP;
+  if (may_write) params.features |= UCP_FEATURE_RMA;
   ucp_context_h context = nullptr;
   if (const ucs_status_t status =
           api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &context);
       status != UCS_OK)
-    return fail(Errc::unsupported, "cannot initialize UCX with transports '" + core->tls_ + "' on devices '" +
-                                       core->devices_ + "': " + status_text(status) +
+    return fail(Errc::unsupported, "cannot initialize UCX with transports '" + tls_ + "' on devices '" +
+                                       devices_ + "': " + status_text(status) +
                                        "; list the available transports with `ucx_info -d`");
-  core->context_ = std::make_shared<Context>(context);
-  if (core->tls_ != "self" && !reaches_others(context))
-    return fail(Errc::unsupported, "UCX cannot reach other processes with transports '" + core->tls_ +
-                                       "' on devices '" + core->devices_ +
-                                       "'; list the available transports with `ucx_info -d` (rc, ud and dc "
-                                       "need an RDMA device and rdma-core)");
-  core->sends_inline_ =
-      setting(effective, "PROTO_ENABLE") == "n" && memory_types(context) == UCS_BIT(UCS_MEMORY_TYPE_HOST);
-  if (options.device.is_direct()) GOSSAMER_TRY(check_cuda_support(context, core->tls_));
+  context_ = std::make_shared<Context>(context);
+  sends_inline_ = old_protocols_ && memory_types(context) == UCS_BIT(UCS_MEMORY_TYPE_HOST);
+  return {};
+}
 
+// UCX skips the devices and transports that it cannot use, even if only `self` remains.
+Result<> Core::check_devices(const std::vector<Lane>& resources) const {
+  std::vector<std::string> missing = expected_devices(devices_, tls_);
+  const std::size_t opened = std::erase_if(missing, [&](const std::string& device) {
+    return std::ranges::count(resources, device, &Lane::device) > 0;
+  });
+  // A site sets one UCX_NET_DEVICES for all of its hosts, so any entry of that list is enough.
+  if (!missing.empty() && (opened == 0 || !options_.interface.empty()))
+    return fail(
+        Errc::unsupported,
+        fmt::format("UCX cannot open {} ({}) with transports '{}'; check that the link is up and that "
+                    "`ucx_info -d` lists it",
+                    fmt::join(missing, ", "),
+                    options_.interface.empty() ? "UCX_NET_DEVICES" : "transport.interface", tls_));
+  const auto reaches_others = [](const Lane& resource) {
+    return resource.transport != "self" && resource.device != "cuda";
+  };
+  if (tls_ == "self" || std::ranges::any_of(resources, reaches_others)) return {};
+  return fail(Errc::unsupported,
+              "UCX cannot reach other processes with transports '" + tls_ + "' on devices '" + devices_ +
+                  "'; list the available transports with `ucx_info -d` (rc, ud and dc need "
+                  "an RDMA device and rdma-core)");
+}
+
+// Sets probe_ if some connection could be direct, and staging_cause_ otherwise.
+Result<> Core::probe_device(const std::vector<Lane>& resources) {
+  constexpr std::size_t kProbeSize = 4096;
+  staging_cause_ = explain_missing_cuda(context_->handle, tls_);
+  if (staging_cause_.empty() && old_protocols_)
+    staging_cause_ = "UCX " + ucx_version() + " cannot write device memory (install 1.16 or newer)";
+  if (staging_cause_.empty()) {
+    GOSSAMER_TRY_ASSIGN(auto probe, new_region(kProbeSize, MemoryKind::cuda));
+    const Result<> mapped = map(*probe);
+    const std::string key = mapped ? packed_key(*probe) : "";
+    const DomainKeys domains = parse_key(key).value_or(DomainKeys());
+    const auto accesses_device = [&](const Lane& resource) {
+      return (resource.is_rdma() || resource.transport == "cuda_ipc") && domains.contains(resource.domain);
+    };
+    if (std::ranges::any_of(resources, accesses_device)) {
+      probe_ = std::move(probe);
+      device_key_ = key;
+      return {};
+    }
+    staging_cause_ = mapped ? "none of the UCX transports '" + tls_ +
+                                  "' can access device memory (that needs cuda_ipc, or RDMA with dma-buf or "
+                                  "nvidia-peermem)"
+                            : mapped.error().message;
+  }
+  if (options_.device.is_direct()) return cannot_be_direct(staging_cause_);
+  return {};
+}
+
+Result<> Core::open_worker() {
   ucp_worker_params_t worker_params{};
   worker_params.field_mask = UCP_WORKER_PARAM_FIELD_THREAD_MODE;
   // The trainer and engine threads both use the worker, but never concurrently.
   worker_params.thread_mode = UCS_THREAD_MODE_SERIALIZED;
-  if (const ucs_status_t status = api().ucp_worker_create(context, &worker_params, &core->worker_);
+  if (const ucs_status_t status = api().ucp_worker_create(context_->handle, &worker_params, &worker_);
       status != UCS_OK)
-    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + core->tls_ +
+    return fail(Errc::unsupported, "cannot create a UCX worker for transports '" + tls_ +
                                        "': " + status_text(status) + shared_memory_hint());
   ucp_worker_attr_t attributes{};
   attributes.field_mask = UCP_WORKER_ATTR_FIELD_MAX_AM_HEADER;
-  if (const ucs_status_t status = api().ucp_worker_query(core->worker_, &attributes); status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_worker_query(worker_, &attributes); status != UCS_OK)
     return fail(Errc::internal, "cannot query the UCX worker: " + status_text(status));
   if (attributes.max_am_header < sizeof(Header) + kNotificationSizeMax)
-    return fail(Errc::unsupported, "UCX transports '" + core->tls_ + "' limit message headers to " +
+    return fail(Errc::unsupported, "UCX transports '" + tls_ + "' limit message headers to " +
                                        std::to_string(attributes.max_am_header) + " bytes, but " +
                                        std::to_string(sizeof(Header) + kNotificationSizeMax) +
                                        " are required; change transport.ucx_tls");
-  if (const ucs_status_t status = api().ucp_worker_get_efd(core->worker_, &core->worker_fd_);
-      status != UCS_OK)
+  if (const ucs_status_t status = api().ucp_worker_get_efd(worker_, &worker_fd_); status != UCS_OK)
     return fail(Errc::unsupported,
-                "UCX transports '" + core->tls_ + "' do not support wake-up events: " + status_text(status));
-  GOSSAMER_TRY_ASSIGN(core->waiter_, Waiter::make());
-  GOSSAMER_TRY(core->waiter_.watch(core->worker_fd_));
-  core->rdma_timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
-  GOSSAMER_TRY(core->waiter_.watch(core->rdma_timer_.number()));
+                "UCX transports '" + tls_ + "' do not support wake-up events: " + status_text(status));
+  GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
+  GOSSAMER_TRY(waiter_.watch(worker_fd_));
+  rdma_timer_ = FileDescriptor(::timerfd_create(CLOCK_MONOTONIC, TFD_NONBLOCK | TFD_CLOEXEC));
+  GOSSAMER_TRY(waiter_.watch(rdma_timer_.number()));
 
   ucp_am_handler_param_t handler{};
   handler.field_mask =
       UCP_AM_HANDLER_PARAM_FIELD_ID | UCP_AM_HANDLER_PARAM_FIELD_CB | UCP_AM_HANDLER_PARAM_FIELD_ARG;
   handler.id = kMessageId;
   handler.cb = &Core::on_message;
-  handler.arg = core.get();
-  if (const ucs_status_t status = api().ucp_worker_set_am_recv_handler(core->worker_, &handler);
-      status != UCS_OK)
+  handler.arg = this;
+  if (const ucs_status_t status = api().ucp_worker_set_am_recv_handler(worker_, &handler); status != UCS_OK)
     return fail(Errc::unsupported, "cannot register the UCX active-message handler: " + status_text(status));
-
-  clear_errors();
-  core->nonce_ = wire::new_nonce();
-  if (core->shared_memory_) core->machine_ = wire::this_machine();
-  return core;
+  return {};
 }
 
 Core::~Core() { shutdown(); }
@@ -198,79 +268,70 @@ std::string Core::address(std::string shm_address) const {
   ucp_address_t* worker = nullptr;
   std::size_t size = 0;
   if (worker_ == nullptr || api().ucp_worker_get_address(worker_, &worker, &size) != UCS_OK) return {};
-  const std::string bytes(reinterpret_cast<const char*>(worker), size);
+  Writer endpoint;
+  endpoint.text({reinterpret_cast<const char*>(worker), size});
+  endpoint.text(device_key_);
   api().ucp_worker_release_address(worker_, worker);
   return pack(Address{.nonce = nonce_,
                       .machine = machine_,
                       .network = loopback_only_ ? wire::this_network() : 0,
                       .process = machine_ != 0 ? wire::this_process() : wire::Process{},
                       .protocol_id = protocol_id(),
-                      .endpoint = bytes,
+                      .endpoint = endpoint.string(),
                       .shm_address = std::move(shm_address)});
 }
 
 // Summarizes the transports in use, for example " over rc_mlx5/mlx5_0:1, tcp/eth0".
 std::string Core::transport_summary() const {
   std::set<std::string> lane_names;
-  for (const auto& [nonce, endpoint] : endpoints_) {
-    std::istringstream tokens(endpoint->direct ? "" : lanes(endpoint->handle));
-    for (std::string token; tokens >> token;)
-      if (token.find('/') != std::string::npos) lane_names.insert(token.substr(0, token.rfind('.')));
-  }
+  for (const auto& [nonce, endpoint] : endpoints_)
+    if (!endpoint->direct)
+      for (const Lane& lane : endpoint->lanes) lane_names.insert(lane.transport + '/' + lane.device);
   return lane_names.empty() ? "" : fmt::format(" over {}", fmt::join(lane_names, ", "));
 }
 
 std::string Core::tcp_fallback_cause() const {
-  const std::string enabled =
-      capture_output([&](FILE* to) { api().ucp_context_print_info(context_->handle, to); });
-  if (!mentions_rdma_transport(enabled))
-    return explain_missing_rdma(ucx_resources(), *load_ucx(), tls_, devices_);
-  for (const auto& [nonce, endpoint] : endpoints_) {
-    const std::string used = endpoint->direct ? "" : lanes(endpoint->handle);
-    if (used.find(" tcp/") != std::string::npos && !mentions_rdma_transport(used))
+  if (!uses_rdma_) return explain_missing_rdma(ucx_resources(), *load_ucx(), tls_, devices_);
+  for (const auto& [nonce, endpoint] : endpoints_)
+    if (endpoint->route.transport == "tcp" && endpoint->detects_failures)
       return "UCX found no RDMA route to at least one peer; run `gossamer doctor` on every host";
-  }
   return {};
 }
 
 std::string Core::description() const {
-  std::string text = "UCX " + ucx_version() + transport_summary() + "; transports " + tls_ + ", devices " +
-                     devices_ + (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " +
-                     advertised(devices_) + "; puts use active messages" + device_text();
-  for (const auto& [nonce, endpoint] : endpoints_) {
-    text += (endpoint->detects_failures ? "; lanes (with failure detection):"
-                                        : "; lanes (without failure detection):") +
-            lanes(endpoint->handle);
-    break;  // one endpoint as an example
-  }
-  return text;
+  return "UCX " + ucx_version() + transport_summary() + "; transports " + tls_ + ", devices " + devices_ +
+         (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " + advertised(devices_) +
+         device_text();
+}
+
+Result<> Core::map(RegionState& region) {
+  region.context = context_;
+  ucp_mem_map_params_t params{};
+  params.field_mask =
+      UCP_MEM_MAP_PARAM_FIELD_ADDRESS | UCP_MEM_MAP_PARAM_FIELD_LENGTH | UCP_MEM_MAP_PARAM_FIELD_MEMORY_TYPE;
+  params.address = region.memory.data;
+  params.length = region.memory.size;
+  params.memory_type = region.device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST;
+  const ucs_status_t status = api().ucp_mem_map(context_->handle, &params, &region.handle);
+  if (status == UCS_OK) return {};
+  region.handle = nullptr;
+  return fail(Errc::io, "UCX cannot register " + std::to_string(params.length) + " bytes" +
+                            (region.device ? " of device memory: " : ": ") + status_text(status) +
+                            "; check free memory and the locked-memory limit (ulimit -l)");
 }
 
 Result<std::shared_ptr<RegionState>> Core::allocate(std::size_t size, MemoryKind kind) {
   GOSSAMER_TRY_ASSIGN(auto region, new_region(size, kind));
-  region->context = context_;
-  if (region->memory.size > 0 && (!region->device || options_.device.is_direct())) {
-    ucp_mem_map_params_t params{};
-    params.field_mask = UCP_MEM_MAP_PARAM_FIELD_ADDRESS | UCP_MEM_MAP_PARAM_FIELD_LENGTH |
-                        UCP_MEM_MAP_PARAM_FIELD_MEMORY_TYPE;
-    params.address = region->memory.data;
-    params.length = region->memory.size;
-    params.memory_type = region->device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST;
-    if (const ucs_status_t status = api().ucp_mem_map(context_->handle, &params, &region->handle);
-        status != UCS_OK) {
-      region->handle = nullptr;
-      return fail(Errc::io, "UCX cannot register " + std::to_string(size) + " bytes" +
-                                (region->device ? " of device memory: " : ": ") + status_text(status) +
-                                "; check free memory and the locked-memory limit (ulimit -l)");
-    }
-  }
+  if (size > 0 && (!region->device || probe_)) GOSSAMER_TRY(map(*region));
   regions_.emplace(region->id, region);
   return region;
 }
 
 void Core::retire(const std::shared_ptr<RegionState>& region) {
-  region->retired = true;
   regions_.erase(region->id);
+  // UCX caches registrations, so the key of host memory that is reused could stay valid.
+  const std::shared_ptr<RegionState>& on_host = region->device ? region->shadow : region;
+  if (worker_ != nullptr && on_host && on_host->exposed) keep_registered(on_host, kRetiredPinned);
 }
 
 void Core::forget(const std::shared_ptr<LinkState>& link) {
@@ -303,6 +364,7 @@ void Core::fail_endpoint(std::uint64_t nonce) {
   if (endpoint->needs_handshake && !endpoint->hello_sent) --unsent_hellos_;
   if (endpoint->wires_up) remove_rdma_endpoint();
   fail_held(*endpoint, nullptr);
+  endpoint->keys.clear();
   if (!endpoint->detects_failures) abort([&](const LinkState& link) { return link.endpoint == endpoint; });
 }
 
@@ -375,8 +437,10 @@ bool Core::arm() {
   if (api().ucp_worker_arm(worker_) != UCS_OK) return false;
   // Over shared memory, UCX's descriptor does not report that a full queue has room again, because the
   // receiver does not know that the sender sleeps. While messages wait, sleeps are therefore short.
-  const bool blocked = waiting_for_room_ > 0 || unsent_hellos_ > 0;
-  if (blocked) blocked_sleep_ns_ = std::clamp(2 * blocked_sleep_ns_, kBlockedSleepMinNs, kBlockedSleepMaxNs);
+  // Not every transport reports the completion of a write either.
+  const bool blocked = waiting_for_room_ > 0 || unsent_hellos_ > 0 || writes_ > 0 || must_poll_;
+  const long longest = must_poll_ ? kPollingSleepMaxNs : kBlockedSleepMaxNs;
+  if (blocked) blocked_sleep_ns_ = std::clamp(2 * blocked_sleep_ns_, kBlockedSleepMinNs, longest);
   waiter_.wake_after(blocked ? blocked_sleep_ns_ : 0);
   slept_ = true;
   return true;
@@ -406,9 +470,9 @@ bool Core::any_wiring() const {
 
 void Core::shutdown() {
   if (worker_ == nullptr) return;
-  // Handle pending bye messages and wait for connections that are still opening. A very recent hello from a
-  // local peer may be missed, because UCX polls an unconnected interface only after its async thread wakes.
-  // That peer detects the shutdown when this process exits.
+  // Handle pending bye messages, and wait for writes and for connections that are still opening. A very
+  // recent hello from a local peer may be missed, because UCX polls an unconnected interface only after its
+  // async thread wakes. That peer detects the shutdown when this process exits.
   (void)progress_until(kFlushRounds, [&] {
     sweep_failures();
     advance_connections();
@@ -446,6 +510,7 @@ void Core::shutdown() {
   if (quiescent) {
     // Destroy the worker immediately. If UCX made more progress, it would answer wire-up requests on new
     // endpoints, and these replies would wait for a connection (see Endpoint).
+    release_keys();
     api().ucp_worker_destroy(worker_);
   } else {
     // UCX holds messages for a peer that is dead or does not receive. Destroying a worker that holds a
@@ -455,6 +520,7 @@ void Core::shutdown() {
     for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0;
          ++i) {  // let pending endpoint closes finish
     }
+    release_keys();
     context_->abandoned = true;
   }
   worker_ = nullptr;
@@ -464,7 +530,8 @@ void Core::shutdown() {
   pending_.discard_completions();
   outgoing_.clear();
   spare_.clear();
-  incoming_.clear();
+  retired_.clear();
+  probe_.reset();
   links_.clear();
   closing_.clear();
   endpoints_.clear();

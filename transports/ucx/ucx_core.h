@@ -11,6 +11,7 @@
 #include <cstdint>
 #include <cstdio>
 #include <cstdlib>
+#include <map>
 #include <memory>
 #include <string>
 #include <unordered_map>
@@ -62,8 +63,10 @@ struct Outgoing;
 
 // Returns the bit mask of the memory types that the context supports.
 std::uint64_t memory_types(ucp_context_h context);
-// Checks that the context supports CUDA memory. Errors: unsupported.
-Result<> check_cuda_support(ucp_context_h context, const std::string& tls);
+// Returns why the context does not support CUDA memory, or an empty string if it does.
+std::string explain_missing_cuda(ucp_context_h context, const std::string& tls);
+// See RouteFacts::can_unpack.
+bool can_unpack(const std::string& component, std::string_view key);
 
 struct RegionState : RegionMemory {
   ~RegionState() {
@@ -72,7 +75,22 @@ struct RegionState : RegionMemory {
 
   std::shared_ptr<Context> context;
   ucp_mem_h handle = nullptr;
-  bool retired = false;  // its Region was destroyed
+  std::shared_ptr<RegionState> shadow;  // allocated by the first staged write
+  bool exposed = false;                 // a peer has its key
+};
+
+// The key of a peer's region, unpacked for one endpoint. It must be destroyed before the worker.
+struct RemoteKey {
+  RemoteKey() = default;
+  RemoteKey(const RemoteKey&) = delete;
+  RemoteKey& operator=(const RemoteKey&) = delete;
+  ~RemoteKey() {
+    if (handle != nullptr) api().ucp_rkey_destroy(handle);
+  }
+
+  ucp_rkey_h handle = nullptr;  // null until the peer has replied
+  std::uint64_t address = 0;
+  Kind notification = Kind::written;  // Kind::staged for the key of a shadow
 };
 
 // The bits of Header::sequence from this one up hold Endpoint::generation. The lower bits number a fragmented
@@ -136,6 +154,13 @@ struct Endpoint {
   bool used = false;                  // messages were sent or are held
   std::vector<Held> held;
 
+  std::vector<Lane> lanes;
+  FabricRoute route;
+  bool writes_host_memory = false;  // large puts from host memory or a shadow are one-sided
+  // By region, and by whether the writes come directly from device memory.
+  std::map<std::pair<std::uint64_t, bool>, std::shared_ptr<RemoteKey>> keys;
+  std::vector<Outgoing*> awaiting_keys;
+
   bool is_open() const { return !needs_handshake || (hello_sent && (hello_received || !detects_failures)); }
   // True if UCX promptly fails all sends to a dead peer. Over RDMA it waits for the NIC to report the
   // failure.
@@ -162,13 +187,16 @@ struct Outgoing {
     std::array<std::byte, kNotificationSizeMax> notification;
   } message;
   Kind kind() const { return message.header.kind; }
-  bool is_put() const { return kind() == Kind::put; }
-  // Over TCP, a large put is sent as fragments followed by a final message with the tail, and completes when
+  bool is_put() const { return kind() == Kind::put || kind() == Kind::written || kind() == Kind::staged; }
+  // For a one-sided put, the message is sent when the write and the flush are complete.
+  std::shared_ptr<RemoteKey> key;
+  const RegionState* written_from = nullptr;  // the source or its shadow
+  std::size_t source_offset = 0;
+  // Otherwise a large put is sent as fragments followed by a final message with the tail, and completes when
   // all of them do. For a fragment, `parent` is the put that it belongs to.
   Outgoing* parent = nullptr;
-  std::size_t in_flight = 0;  // incomplete messages of a fragmented put
+  std::size_t in_flight = 0;  // incomplete messages of a fragmented put, or requests of a write
   Errc status = Errc::ok;
-  ucs_memory_type_t memory_type = UCS_MEMORY_TYPE_HOST;  // location of the data
   std::shared_ptr<std::byte[]> staged;  // a host copy of the bytes, if they come from a device
   std::shared_ptr<bool> is_in_flight;   // cleared on completion
   bool waits_for_room = false;          // counted in waiting_for_room_
@@ -191,6 +219,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   Result<std::shared_ptr<LinkState>> connect(const Address& address, std::uint32_t id);
   void forget(const std::shared_ptr<LinkState>& link);
   RemoteState open_remote(const LinkState&, const RegionKey& key) { return {key.region}; }
+  const FabricRoute& route(const Endpoint& endpoint) const { return endpoint.route; }
 
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
            const RemoteState* remote);
@@ -201,7 +230,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
     return !endpoints_.empty() || !failed_.empty() || !closing_.empty() || !requests_.empty() ||
-           !incoming_.empty() || !pending_.empty();
+           writes_ > 0 || !pending_.empty();
   }
   // Called when a peer is connected through ShmTransport instead of UCX.
   void on_shm_connect(const wire::Address&) {}
@@ -219,17 +248,6 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   std::string tcp_fallback_cause() const;
 
  private:
-  // A large incoming put that UCX is receiving with the rendezvous protocol.
-  struct Incoming {
-    Core* core = nullptr;
-    std::shared_ptr<RegionState> region;
-    // Used if the target is device memory that UCX cannot access.
-    std::shared_ptr<std::byte[]> bounce;
-    std::uint64_t offset = 0, size = 0;
-    std::uint64_t sender = 0;
-    Notification notification;
-  };
-
   // Counts the fragments received for a peer's latest fragmented put.
   struct ReceivedFragments {
     std::uint64_t put = 0, fragments = 0;
@@ -242,10 +260,26 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   explicit Core(UcxOptions options) : CoreState(std::move(options)) {}
 
+  Result<> open_context();
+  Result<> check_devices(const std::vector<Lane>& resources) const;
+  Result<> probe_device(const std::vector<Lane>& resources);
+  Result<> open_worker();
+  Result<> map(RegionState& region);
+
+  // ucx_writes.cc
+  static std::string packed_key(const RegionState& region);
+  RegionState* shadow_of(RegionState& region);
+  Errc write(Outgoing* outgoing, const Put& put, bool direct);
+  void answer_key_request(const Header& header, const ucp_am_recv_param_t& param);
+  void receive_key(const Header& header, std::string_view packed);
+  void start_write(Outgoing* outgoing);
+  static void on_written(void* request, ucs_status_t status, void* user_data);
+  void written(Outgoing* outgoing, ucs_status_t status);
+  void release_keys();
+
   static ucs_status_t on_message(void* arg, const void* message, std::size_t message_size, void* data,
                                  std::size_t size, const ucp_am_recv_param_t* param);
   static void on_sent(void* request, ucs_status_t status, void* user_data);
-  static void on_received(void* request, ucs_status_t status, std::size_t size, void* user_data);
   static void on_error(void* arg, ucp_ep_h endpoint, ucs_status_t status);
 
   ucs_status_t receive_put(const Header& header, std::span<const std::byte> notification, void* data,
@@ -257,11 +291,10 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   void check_rdma_endpoints();
   void remove_rdma_endpoint();
   ucs_status_t reject(const Header& header, const ucp_am_recv_param_t& param);
-  void received(Incoming& incoming, ucs_status_t status);
   void deliver(std::span<const std::byte> notification, std::uint64_t put_size);
 
   Outgoing* prepare(Header header, std::span<const std::byte> notification);
-  const std::byte* device_source(Outgoing* outgoing, const std::byte* data, std::size_t size);
+  Errc send_data(Outgoing* outgoing, const Put& put);
   Errc send_fragments(Outgoing* parent, const std::byte* data, std::size_t fragment);
   Errc send(Outgoing* outgoing, Endpoint& endpoint, const void* data, std::size_t size);
   Errc send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std::size_t size, bool direct);
@@ -270,10 +303,9 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   void sent(Outgoing* outgoing, Errc status);
   void recycle(Outgoing* outgoing);
 
-  static std::string lanes(ucp_ep_h endpoint);
   std::string transport_summary() const;
   std::shared_ptr<Endpoint> open_endpoint(const Address& address, std::uint64_t answers = 0);
-  bool create_endpoint(const Address& address, Endpoint* endpoint, bool detects_failures);
+  bool create_endpoint(const std::string& worker, Endpoint* endpoint, bool detects_failures);
   void send_hello(Endpoint& endpoint);
   void advance_connections();
   void send_held(Endpoint& endpoint);
@@ -296,10 +328,16 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   int worker_fd_ = -1;  // owned by the worker
   long blocked_sleep_ns_ = 0;
   bool shared_memory_ = false;
-  bool fragment_puts_ = false;  // fragments large puts instead of using rendezvous
+  bool old_protocols_ = false;  // see RouteFacts
+  bool uses_rdma_ = false;      // the context has an RDMA transport
+  bool must_poll_ = false;      // a lane has no event descriptor
   bool sends_inline_ = false;   // UCX can complete small messages immediately
   bool loopback_only_ = false;  // its addresses are valid on this host only
   std::string tls_, devices_;
+  // A small device region, if UCX can access device memory. Its key is part of the fabric's address, so that
+  // a peer knows on connecting which of its lanes can write to this device.
+  std::shared_ptr<RegionState> probe_;
+  std::string device_key_;
 
   std::vector<std::shared_ptr<Endpoint>> failed_;  // waiting to be closed
   struct ReceivedHello {
@@ -326,7 +364,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   std::vector<std::unique_ptr<Outgoing>> outgoing_;  // all messages; those not in spare_ are in flight
   std::vector<Outgoing*> spare_;
-  std::unordered_map<Incoming*, std::unique_ptr<Incoming>> incoming_;
+  std::size_t writes_ = 0;  // puts whose write or flush is in flight
 
   std::size_t waiting_for_room_ = 0;  // messages that wait for room in a local peer's queue
 };

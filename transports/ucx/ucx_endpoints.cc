@@ -6,6 +6,7 @@
 #include <cstring>
 #include <utility>
 
+#include "base/serial.h"
 #include "transports/ucx/ucx_core.h"
 
 namespace gossamer::ucx {
@@ -14,32 +15,12 @@ namespace {
 constexpr unsigned kDirectAttempts = 100;  // attempts to send the hello to a local peer inline
 constexpr unsigned kTicks = 8;             // timer ticks per wire_up_timeout
 
-bool has_any(const std::string& lanes, std::initializer_list<std::string_view> transports) {
-  return std::ranges::any_of(transports,
-                             [&](std::string_view one) { return lanes.find(one) != std::string::npos; });
-}
-
 }  // namespace
 
-// The UCX lanes of an endpoint, as text: " tcp/lo.0 (am am_bw#0)". UCX prints "#  lane[0]:  1:tcp/lo.0 md[1]
-// -> md[1]/tcp/sysdev[255] am am_bw#0".
-std::string Core::lanes(ucp_ep_h endpoint) {
-  const std::string info = capture_output([&](FILE* to) { api().ucp_ep_print_info(endpoint, to); });
-  std::string text;
-  for (std::size_t at = info.find("lane["); at != std::string::npos; at = info.find("lane[", at + 1)) {
-    const std::string line = info.substr(at, info.find('\n', at) - at);
-    const std::size_t colon = line.find(':', line.find(':') + 1), last = line.rfind(']');
-    if (colon == std::string::npos || last == std::string::npos) continue;
-    text += ' ' + line.substr(colon + 1, line.find(' ', colon) - colon - 1) + " (" +
-            line.substr(std::min(last + 2, line.size())) + ")";
-  }
-  return text;
-}
-
-bool Core::create_endpoint(const Address& address, Endpoint* endpoint, bool detects_failures) {
+bool Core::create_endpoint(const std::string& worker, Endpoint* endpoint, bool detects_failures) {
   ucp_ep_params_t params{};
   params.field_mask = UCP_EP_PARAM_FIELD_REMOTE_ADDRESS | UCP_EP_PARAM_FIELD_ERR_HANDLING_MODE;
-  params.address = reinterpret_cast<const ucp_address_t*>(address.endpoint.data());
+  params.address = reinterpret_cast<const ucp_address_t*>(worker.data());
   params.err_mode = detects_failures ? UCP_ERR_HANDLING_MODE_PEER : UCP_ERR_HANDLING_MODE_NONE;
   if (detects_failures) {
     params.field_mask |= UCP_EP_PARAM_FIELD_ERR_HANDLER;
@@ -61,6 +42,9 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
 }
 
 std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address, std::uint64_t answers) {
+  Reader reader(address.endpoint);
+  const std::string worker = reader.text(), remote_device_key = reader.text();
+  if (!reader.ok() || worker.empty()) return nullptr;
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->core = this;
   endpoint->nonce = address.nonce;
@@ -71,14 +55,32 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address, std::uint6
   const bool is_local = machine_ != 0 && address.machine == machine_;
   // UCX does not detect a dead peer over shared memory, so watch its process instead.
   if (is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
-  if (!create_endpoint(address, endpoint.get(), !is_local) &&
-      (is_local || !create_endpoint(address, endpoint.get(), false)))
+  if (!create_endpoint(worker, endpoint.get(), !is_local) &&
+      (is_local || !create_endpoint(worker, endpoint.get(), false)))
     return nullptr;
   endpoints_.emplace(address.nonce, endpoint);
   endpoint->direct = is_local && sends_inline_;
-  const std::string lane_names = is_local ? std::string() : lanes(endpoint->handle);
-  const bool over_tcp = has_any(lane_names, {" tcp/"});
-  endpoint->wires_up = !over_tcp && endpoint->detects_failures && has_any(lane_names, {" rc_", " dc_"});
+  endpoint->lanes =
+      parse_lanes(capture_output([&](FILE* to) { api().ucp_ep_print_info(endpoint->handle, to); }));
+  RouteFacts facts{.lanes = endpoint->lanes,
+                   .is_local = is_local,
+                   .old_protocols = old_protocols_,
+                   .writes_over_tcp = options_.writes_over_tcp,
+                   .staging_cause = staging_cause_,
+                   .can_unpack = can_unpack};
+  endpoint->writes_host_memory = choose_route(facts).one_sided;
+  facts.device_key = device_key_;
+  facts.remote_device_key = remote_device_key;
+  endpoint->route = choose_route(facts);
+  const auto sends_over = [&](const char* transport) {
+    return !is_local && std::ranges::any_of(endpoint->lanes, [&](const Lane& lane) {
+      return lane.sends && lane.transport == transport;
+    });
+  };
+  must_poll_ |= sends_over("srd");
+  const bool over_tcp = sends_over("tcp");
+  endpoint->wires_up = !over_tcp && endpoint->detects_failures &&
+                       std::ranges::any_of(endpoint->lanes, &Lane::is_connected_rdma);
   endpoint->needs_handshake = is_local || over_tcp || endpoint->wires_up;
   if (endpoint->wires_up) add_rdma_endpoint();
   if (endpoint->needs_handshake) {
@@ -209,7 +211,9 @@ void Core::remove_rdma_endpoint() {
 }
 
 bool Core::all_sent() const {
-  return std::ranges::all_of(endpoints_, [](const auto& one) { return one.second->held.empty(); });
+  return writes_ == 0 && std::ranges::all_of(endpoints_, [](const auto& one) {
+           return one.second->held.empty() && one.second->awaiting_keys.empty();
+         });
 }
 
 void Core::send_held(Endpoint& endpoint) {
@@ -231,12 +235,14 @@ void Core::send_held(Endpoint& endpoint) {
 
 // Reports the held messages as peer_gone: the puts of one link, or all messages if `link` is null.
 void Core::fail_held(Endpoint& endpoint, const LinkState* link) {
-  std::erase_if(endpoint.held, [&](const Held& held) {
-    if (link != nullptr && (held.outgoing->link.get() != link || held.outgoing->kind() == Kind::notification))
+  const auto fails = [&](Outgoing* outgoing) {
+    if (link != nullptr && (outgoing->link.get() != link || outgoing->kind() == Kind::notification))
       return false;
-    sent(held.outgoing, Errc::peer_gone);
+    sent(outgoing, Errc::peer_gone);
     return true;
-  });
+  };
+  std::erase_if(endpoint.held, [&](const Held& held) { return fails(held.outgoing); });
+  std::erase_if(endpoint.awaiting_keys, fails);
 }
 
 }  // namespace gossamer::ucx

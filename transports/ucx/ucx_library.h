@@ -9,7 +9,6 @@
 namespace gossamer::ucx {
 
 #define GOSSAMER_UCX_FUNCTIONS(FUNCTION)   \
-  FUNCTION(ucp_am_recv_data_nbx)           \
   FUNCTION(ucp_am_send_nbx)                \
   FUNCTION(ucp_cleanup)                    \
   FUNCTION(ucp_config_modify)              \
@@ -22,12 +21,17 @@ namespace gossamer::ucx {
   FUNCTION(ucp_ep_create)                  \
   FUNCTION(ucp_ep_flush_nbx)               \
   FUNCTION(ucp_ep_print_info)              \
+  FUNCTION(ucp_ep_rkey_unpack)             \
   FUNCTION(ucp_get_version_string)         \
   FUNCTION(ucp_init_version)               \
   FUNCTION(ucp_mem_map)                    \
   FUNCTION(ucp_mem_unmap)                  \
+  FUNCTION(ucp_put_nbx)                    \
   FUNCTION(ucp_request_check_status)       \
   FUNCTION(ucp_request_free)               \
+  FUNCTION(ucp_rkey_buffer_release)        \
+  FUNCTION(ucp_rkey_destroy)               \
+  FUNCTION(ucp_rkey_pack)                  \
   FUNCTION(ucp_worker_arm)                 \
   FUNCTION(ucp_worker_create)              \
   FUNCTION(ucp_worker_destroy)             \
@@ -46,7 +50,9 @@ namespace gossamer::ucx {
   FUNCTION(uct_md_query_tl_resources)      \
   FUNCTION(uct_query_components)           \
   FUNCTION(uct_release_component_list)     \
-  FUNCTION(uct_release_tl_resource_list)
+  FUNCTION(uct_release_tl_resource_list)   \
+  FUNCTION(uct_rkey_release)               \
+  FUNCTION(uct_rkey_unpack)
 
 struct Api {
 #define GOSSAMER_DECLARE(name) decltype(&::name) name = nullptr;

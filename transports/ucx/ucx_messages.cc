@@ -14,6 +14,8 @@ namespace {
 // unless UCX_TCP_RX_SEG_SIZE is set.
 constexpr std::size_t kFragmentSize = (64 << 10) - 1024;
 static_assert(sizeof(Header) + kNotificationSizeMax + 256 <= 1024);
+// A write needs a round trip before its notification, so smaller puts from host memory are messages.
+constexpr std::size_t kWriteSizeMin = 16 << 10;
 
 }  // namespace
 
@@ -36,7 +38,7 @@ void Core::recycle(Outgoing* outgoing) {
   outgoing->source.reset();
   outgoing->abandoned = false;
   outgoing->parent = nullptr;
-  outgoing->memory_type = UCS_MEMORY_TYPE_HOST;
+  outgoing->key.reset();
   outgoing->staged.reset();
   if (const auto flag = std::exchange(outgoing->is_in_flight, nullptr)) *flag = false;
   outgoing->in_flight = 0;
@@ -67,9 +69,9 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
                           UCP_OP_ATTR_FIELD_MEMORY_TYPE;
     params.cb.send = &Core::on_sent;
     params.user_data = outgoing;
-    params.memory_type = outgoing->memory_type;
+    params.memory_type = UCS_MEMORY_TYPE_HOST;
     // Lets the receiver reject the message even if it has no link to this fabric.
-    params.flags = UCP_AM_SEND_FLAG_REPLY;
+    params.flags = UCP_AM_SEND_FLAG_REPLY | UCP_AM_SEND_FLAG_EAGER;
   }
   void* request =
       api().ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
@@ -112,22 +114,9 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   outgoing->token = put.token;
   ++link->puts;
   if (source) ++source->pending_puts;
-  const std::byte* data = put.size > 0 ? source->memory.data + put.source_offset : nullptr;
-  Errc status = Errc::ok;
-  if (data != nullptr && source->device) {
-    data = device_source(outgoing, data, put.size);
-    if (data == nullptr) status = Errc::io;
-  }
-  if (status != Errc::ok) {
-    // The device copy failed; the cleanup is below.
-  } else if (fragment_puts_ && put.size > kFragmentSize) {
-    // UCX reassembles multi-segment messages in a temporary buffer, whereas a single segment is copied
-    // directly while it is still in the cache. A put has at most 2^16 fragments.
-    const std::size_t fragment = std::max(kFragmentSize, put.size / 60'000);
-    status = send_fragments(outgoing, data, fragment);
-  } else {
-    status = send(outgoing, *link->endpoint, data, put.size);
-  }
+  const bool direct = put.size > 0 && source->device && link->endpoint->route.direct;
+  const bool one_sided = direct || (put.size >= kWriteSizeMin && link->endpoint->writes_host_memory);
+  const Errc status = one_sided ? write(outgoing, put, direct) : send_data(outgoing, put);
   if (status != Errc::ok) {
     --link->puts;
     if (source) --source->pending_puts;
@@ -139,17 +128,18 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   return Errc::ok;
 }
 
-// Returns the address for UCX to read: the device memory itself, or a staged host copy. Returns null if the
-// copy fails.
-const std::byte* Core::device_source(Outgoing* outgoing, const std::byte* data, std::size_t size) {
-  if (options_.device.is_direct()) {
-    outgoing->memory_type = UCS_MEMORY_TYPE_CUDA;
-    return data;
+// Sends a put as messages. Unless it returns ok, nothing was sent.
+Errc Core::send_data(Outgoing* outgoing, const Put& put) {
+  const std::byte* data = put.size > 0 ? outgoing->source->memory.data + put.source_offset : nullptr;
+  if (DeviceMemory* const device = data != nullptr ? outgoing->source->device.get() : nullptr) {
+    outgoing->staged = device->staging_buffer(put.size);
+    if (!copy_bytes(device, data, outgoing->staged.get(), put.size, &device_error_)) return Errc::io;
+    data = outgoing->staged.get();
   }
-  outgoing->staged = options_.device.memory->staging_buffer(size);
-  const bool copied =
-      copy_bytes(options_.device.memory.get(), data, outgoing->staged.get(), size, &device_error_);
-  return copied ? outgoing->staged.get() : nullptr;
+  if (put.size <= kFragmentSize) return send(outgoing, *outgoing->link->endpoint, data, put.size);
+  // UCX reassembles multi-segment messages in a temporary buffer, whereas a single segment is copied directly
+  // while it is still in the cache. A put has at most 2^16 fragments.
+  return send_fragments(outgoing, data, std::max(kFragmentSize, put.size / 60'000));
 }
 
 // Returns ok if at least one fragment was posted; a Completion then follows, even if the link fails. Any
@@ -169,7 +159,6 @@ Errc Core::send_fragments(Outgoing* parent, const std::byte* data, std::size_t f
     Outgoing* outgoing = prepare(header, {});
     outgoing->link = link;
     outgoing->parent = parent;
-    outgoing->memory_type = parent->memory_type;
     ++parent->in_flight;
     const Errc status = send(outgoing, *link->endpoint, data + at, fragment);
     if (status == Errc::ok) continue;
@@ -248,9 +237,9 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   const std::span notification(static_cast<const std::byte*>(message) + sizeof header,
                                message_size - sizeof header);
   if (header.magic != wire::kMagic || header.notification_size != notification.size() ||
-      notification.size() > kNotificationSizeMax ||
+      notification.size() > kNotificationSizeMax || (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0 ||
       (header.kind != Kind::put && header.kind != Kind::fragment && header.kind != Kind::hello &&
-       size != 0)) {
+       header.kind != Kind::key && size != 0)) {
     ++core.rejected_;
     return UCS_OK;
   }
@@ -260,6 +249,10 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   }
   try {
     if (header.to != core.nonce_) return core.reject(header, *param);
+    if (header.kind == Kind::key) {  // valid on every connection
+      core.receive_key(header, {static_cast<const char*>(data), size});
+      return UCS_OK;
+    }
     // A delayed put from a connection that the sender has replaced could overwrite memory that was reused.
     const std::uint64_t generation = header.sequence >> kGenerationShift;
     std::uint64_t& newest = core.generations_[header.from].newest_remote;
@@ -268,9 +261,21 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
     switch (header.kind) {
       case Kind::put:
       case Kind::fragment: return core.receive_put(header, notification, data, size, *param);
+      case Kind::written:
+      case Kind::staged: {
+        const RegionState* const region = core.target_of(header);
+        const RegionState* const shadow =
+            region && header.kind == Kind::staged ? region->shadow.get() : nullptr;
+        if (!region || (header.kind == Kind::staged && !shadow) ||
+            !core.finish_write(*region, shadow, header.offset, header.size))
+          return core.reject(header, *param);
+        core.deliver(notification, header.size);
+        return UCS_OK;
+      }
+      case Kind::key_request: core.answer_key_request(header, *param); return UCS_OK;
       case Kind::notification: core.deliver(notification, 0); return UCS_OK;
       case Kind::hello:
-        if (size > 0 && header.size <= size && (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0)
+        if (size > 0 && header.size <= size)
           core.received_hellos_.push_back({header.from, generation, header.region,
                                            std::string(static_cast<const char*>(data), header.size)});
         return UCS_OK;
@@ -280,7 +285,7 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
                       [&](const ReceivedHello& hello) { return hello.from == header.from; });
         core.fail_endpoint(header.from);
         return UCS_OK;
-      case Kind::written:  // used only by libfabric and ShmTransport
+      case Kind::key:
       case Kind::rejected: break;
     }
   } catch (const std::bad_alloc&) {
@@ -308,54 +313,17 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
     deliver(notification, 0);
     return UCS_OK;
   }
-  const auto found = regions_.find(header.region);
-  if (found == regions_.end()) return reject(header, param);
-  const std::shared_ptr<RegionState>& region = found->second;
-  if (header.offset > region->memory.size || size > region->memory.size - header.offset)
+  const RegionState* const region = target_of(header);
+  if (region == nullptr ||
+      !fragment_writer_.write(header.from, region->device.get(), {static_cast<const std::byte*>(data), size},
+                              region->memory.data + header.offset, header.kind == Kind::put, &device_error_))
     return reject(header, param);
-  std::byte* to = region->memory.data + header.offset;
-  if ((param.recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0) {
-    if (!fragment_writer_.write(header.from, region->device.get(),
-                                {static_cast<const std::byte*>(data), size}, to, header.kind == Kind::put,
-                                &device_error_))
-      return reject(header, param);
-    if (header.kind == Kind::fragment) {
-      receive_fragment(header);
-    } else {
-      deliver(notification, size);
-    }
-    return UCS_OK;
+  if (header.kind == Kind::fragment) {
+    receive_fragment(header);
+  } else {
+    deliver(notification, size);
   }
-  if (header.kind == Kind::fragment) return reject(header, param);  // fragments are always sent eagerly
-
-  auto owned = std::make_unique<Incoming>();
-  Incoming* incoming = owned.get();
-  incoming->core = this;
-  incoming->region = region;
-  incoming->offset = header.offset;
-  incoming->size = size;
-  incoming->sender = header.from;
-  incoming->notification = Notification(notification);
-  const bool to_device = region->device && options_.device.is_direct();
-  if (region->device && !to_device) {
-    incoming->bounce = region->device->staging_buffer(size);
-    to = incoming->bounce.get();
-  }
-  incoming_.emplace(incoming, std::move(owned));
-  ucp_request_param_t params{};
-  params.op_attr_mask =
-      UCP_OP_ATTR_FIELD_CALLBACK | UCP_OP_ATTR_FIELD_USER_DATA | UCP_OP_ATTR_FIELD_MEMORY_TYPE;
-  params.cb.recv_am = &Core::on_received;
-  params.user_data = incoming;
-  params.memory_type = to_device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST;
-  void* request = api().ucp_am_recv_data_nbx(worker_, data, to, size, &params);
-  if (UCS_PTR_IS_ERR(request)) {
-    incoming_.erase(incoming);
-    (void)reject(header, param);
-  } else if (request == nullptr) {
-    received(*incoming, UCS_OK);
-  }
-  return UCS_INPROGRESS;  // UCX owns the descriptor after ucp_am_recv_data_nbx()
+  return UCS_OK;
 }
 
 void Core::receive_fragment(const Header& header) {
@@ -372,33 +340,6 @@ bool Core::has_all_fragments(const Header& header) const {
   const auto count = received_fragments_.find(header.from);
   return count != received_fragments_.end() &&
          (count->second.put | count->second.fragments) == header.sequence;
-}
-
-void Core::on_received(void* request, ucs_status_t status, std::size_t, void* user_data) {
-  auto* incoming = static_cast<Incoming*>(user_data);
-  incoming->core->received(*incoming, status);
-  api().ucp_request_free(request);
-}
-
-void Core::received(Incoming& incoming, ucs_status_t status) {
-  const RegionState& region = *incoming.region;
-  bool written = status == UCS_OK && !region.retired;
-  if (written && incoming.bounce) {
-    written = copy_bytes(region.device.get(), incoming.bounce.get(), region.memory.data + incoming.offset,
-                         incoming.size, &device_error_);
-  } else if (written && region.device) {
-    const auto settled = region.device->flush_remote_writes();
-    if (!settled) device_error_ = settled.error().message;
-    written = settled.has_value();
-  }
-  if (written) {
-    deliver(incoming.notification.bytes(), incoming.size);
-  } else {
-    // The sender considers the put delivered, so take its link down.
-    ++rejected_;
-    rejections_.push_back({incoming.sender, nonce_});
-  }
-  incoming_.erase(&incoming);
 }
 
 }  // namespace gossamer::ucx

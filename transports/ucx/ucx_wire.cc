@@ -3,10 +3,13 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cstdio>
 #include <filesystem>
 #include <initializer_list>
+#include <sstream>
 
 #include "base/interfaces.h"
+#include "base/serial.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer::ucx {
@@ -39,6 +42,108 @@ bool allows_connected_rdma(std::string_view tls) {
 
 }  // namespace
 
+bool Lane::is_rdma() const { return mentions_rdma_transport(transport); }
+
+// "#      resource 1  :  md 1  dev 1  flags -- tcp/lo"
+std::vector<Lane> parse_resources(const std::string& text) {
+  std::vector<Lane> resources;
+  std::istringstream lines(text);
+  for (std::string line; std::getline(lines, line);) {
+    char transport[64], device[64];
+    unsigned domain = 0;
+    if (std::sscanf(line.c_str(), "# resource %*u : md %u dev %*u flags %*s %63[^/]/%63s", &domain, transport,
+                    device) == 3)
+      resources.push_back({transport, device, domain});
+  }
+  return resources;
+}
+
+// "#  lane[0]:  1:tcp/lo.0 md[1]  -> md[1]/tcp/sysdev[255] rma_bw#0 am". The number after the device is a
+// path.
+std::vector<Lane> parse_lanes(const std::string& text) {
+  std::vector<Lane> lanes;
+  std::istringstream lines(text);
+  for (std::string line; std::getline(lines, line);) {
+    char transport[64], device[64], component[64];
+    unsigned domain = 0, remote_domain = 0;
+    if (std::sscanf(line.c_str(), "# lane[%*u]: %*u:%63[^/]/%63s md[%u] -> md[%u]/%63[^/]", transport, device,
+                    &domain, &remote_domain, component) != 5)
+      continue;
+    const std::string path = device;
+    lanes.push_back({transport, path.substr(0, path.rfind('.')), domain, remote_domain, component,
+                     line.find(" rma_bw#") != std::string::npos,
+                     (line + ' ').find(" am ") != std::string::npos});
+  }
+  return lanes;
+}
+
+std::optional<DomainKeys> parse_key(std::string_view packed) {
+  Reader reader(packed);
+  const auto domains = reader.get<std::uint64_t>();
+  (void)reader.get<std::uint8_t>();  // the memory type
+  DomainKeys keys;
+  for (unsigned domain = 0; domain < 64; ++domain) {
+    if ((domains >> domain & 1) == 0) continue;
+    const auto bytes = reader.bytes(reader.get<std::uint8_t>());
+    keys[domain] = {reinterpret_cast<const char*>(bytes.data()), bytes.size()};
+  }
+  return reader.ok() ? std::optional(keys) : std::nullopt;
+}
+
+FabricRoute choose_route(const RouteFacts& facts) {
+  FabricRoute route{.staging_cause = facts.staging_cause};
+  // Selects the first transport that has a suitable lane, with all of its suitable lanes.
+  const auto select = [&](const auto& is_suitable) {
+    for (const Lane& lane : facts.lanes) {
+      if ((!route.transport.empty() && lane.transport != route.transport) || !is_suitable(lane)) continue;
+      route.transport = lane.transport;
+      if ((lane.is_rdma() || lane.transport == "tcp") && std::ranges::count(route.adapters, lane.device) == 0)
+        route.adapters.push_back(lane.device);
+    }
+    return !route.transport.empty();
+  };
+  const DomainKeys own = parse_key(facts.device_key).value_or(DomainKeys());
+  const DomainKeys remote = parse_key(facts.remote_device_key).value_or(DomainKeys());
+  const auto joins_devices = [&](const Lane& lane) {
+    return lane.writes && own.contains(lane.domain) && remote.contains(lane.remote_domain) &&
+           facts.can_unpack(lane.component, remote.at(lane.remote_domain));
+  };
+  const auto writes_to_host = [&](const Lane& lane) {
+    if (lane.transport == "tcp") return facts.writes_over_tcp;
+    return (lane.is_rdma() && lane.writes) || (lane.is_connected_rdma() && facts.old_protocols);
+  };
+  route.direct =
+      select([&](const Lane& lane) { return lane.transport == "cuda_ipc" && joins_devices(lane); }) ||
+      select([&](const Lane& lane) { return lane.is_rdma() && joins_devices(lane); });
+  route.one_sided = route.direct || (!facts.is_local && select(writes_to_host));
+  if (!route.one_sided) select([](const Lane& lane) { return lane.sends; });
+  if (route.direct || facts.device_key.empty()) return route;
+  if (facts.remote_device_key.empty()) {
+    route.staging_cause = "the peer's UCX cannot access its device memory";
+  } else if (facts.is_local) {
+    route.staging_cause =
+        "CUDA IPC cannot reach the peer's GPU (it needs peer-to-peer access, and each task must see both "
+        "GPUs)";
+  } else if (route.one_sided) {
+    route.staging_cause =
+        "the adapters cannot register device memory (GPUDirect RDMA needs dma-buf or nvidia-peermem on both "
+        "hosts)";
+  } else {
+    route.staging_cause = "UCX connects over " + route.transport + ", which cannot access device memory";
+  }
+  return route;
+}
+
+std::vector<std::string> expected_devices(std::string_view devices, std::string_view tls) {
+  std::vector<std::string> expected;
+  if (devices == "all" || devices.starts_with('^')) return expected;
+  std::istringstream entries{std::string(devices)};
+  for (std::string device; std::getline(entries, device, ',');)
+    if (device.find(':') == std::string::npos ? selects(tls, {"tcp"}) : may_use_rdma(tls))
+      expected.push_back(device);
+  return expected;
+}
+
 std::string with_cuda(std::string_view tls) {
   const bool decided = tls.starts_with('^') || selects(tls, {"cuda_copy", "cuda"});
   return std::string(tls) + (decided ? "" : ",cuda_copy,cuda_ipc");
@@ -53,7 +158,7 @@ bool allows_shared_memory(std::string_view tls) {
 bool may_use_rdma(std::string_view tls) {
   std::error_code error;
   return (allows_connected_rdma(tls) || selects(tls, {"ud_verbs", "ud_v", "ud", "ib"}) ||
-          selects(tls, {"ud_mlx5", "ud_x", "ud", "ib"})) &&
+          selects(tls, {"ud_mlx5", "ud_x", "ud", "ib"}) || selects(tls, {"srd", "ib"})) &&
          !std::filesystem::is_empty("/sys/class/infiniband", error) && !error;
 }
 

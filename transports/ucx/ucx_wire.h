@@ -1,8 +1,12 @@
 // UCX-specific additions to transports/common/wire.h. Internal.
 #pragma once
 
+#include <functional>
+#include <map>
+#include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "transports/common/wire.h"
 #include "transports/ucx/ucx.h"
@@ -20,6 +24,50 @@ inline constexpr unsigned kMessageId = 17;
 // The value of Address::protocol_id, for example "UCX 1.13". It includes the version because the worker
 // address format changes between releases.
 std::string protocol_id();
+
+// A transport on one device: a resource of a context, or a lane of an endpoint.
+struct Lane {
+  std::string transport, device;  // "rc_mlx5" and "mlx5_0:1"
+  unsigned domain = 0;            // index of the memory domain
+  // The remaining fields are set only for the lanes of an endpoint.
+  unsigned remote_domain = 0;
+  std::string component;  // of the memory domain: "ib", "cuda_ipc", ...
+  bool writes = false;    // UCX has selected it for large one-sided operations
+  bool sends = false;     // it carries the active messages
+
+  bool is_rdma() const;
+  bool is_connected_rdma() const { return transport.starts_with("rc_") || transport.starts_with("dc_"); }
+};
+
+// Parse the output of ucp_context_print_info() and ucp_ep_print_info(). UCX's query functions do not report
+// memory domains or the purpose of a lane.
+std::vector<Lane> parse_resources(const std::string& text);
+std::vector<Lane> parse_lanes(const std::string& text);
+
+// The parts of a key from ucp_rkey_pack(), by the memory domain that has registered the memory. The format is
+// part of UCX's wire protocol. Returns nullopt if the key is truncated.
+using DomainKeys = std::map<unsigned, std::string_view>;
+std::optional<DomainKeys> parse_key(std::string_view packed);
+
+// The inputs of choose_route().
+struct RouteFacts {
+  std::vector<Lane> lanes;
+  bool is_local = false;         // the peer is on this host
+  bool old_protocols = false;    // those before UCX 1.16, which write on every connected RDMA lane
+  bool writes_over_tcp = false;  // see UcxOptions
+  std::string staging_cause;     // see CoreState
+  // Keys of device memory on both sides; empty for a side that stages it or has no device.
+  std::string device_key, remote_device_key;
+  // True if this process can use one of the peer's DomainKeys. For CUDA IPC, that needs peer-to-peer access.
+  std::function<bool(const std::string& component, std::string_view key)> can_unpack;
+};
+
+// Decides how puts travel on an endpoint. UCX accepts every put, but without a suitable lane it copies the
+// data through the host in 8 KiB messages, and synchronizes the device for each of them.
+FabricRoute choose_route(const RouteFacts& facts);
+
+// The entries of `devices`, a value of UCX_NET_DEVICES, on which `tls` allows a transport.
+std::vector<std::string> expected_devices(std::string_view devices, std::string_view tls);
 
 // True if connections may need a wire-up over an RDMA device (rc, dc) with this value of UCX_TLS.
 bool may_wire_up(std::string_view tls);

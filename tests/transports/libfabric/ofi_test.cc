@@ -1,6 +1,8 @@
 // Tests specific to the libfabric backend.
 #include "transports/libfabric/ofi.h"
 
+#include <dlfcn.h>
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -10,6 +12,7 @@
 #include <string>
 
 #include "tests/transports/fabric_harness.h"
+#include "tests/transports/libfabric/fake_efa.h"
 #include "transports/libfabric/ofi_provider.h"
 
 namespace gossamer::testing {
@@ -63,6 +66,104 @@ TEST(OfiShm, RemovesStaleFilesAfterPidReuse) {
     EXPECT_TRUE(wait_until({&a, &b}, [&] { return b.events.notifications.size() == 1; }));
   }
   EXPECT_EQ(own_segments().size(), 1u) << "an endpoint that is closed leaves no file";
+}
+
+// Loaded before the first test, so that it takes the place of libfabric.so.1.
+FakeEfa& efa = *reinterpret_cast<decltype(&fake_efa)>(::dlsym(::dlopen(FAKE_EFA, RTLD_NOW), "fake_efa"))();
+
+// Host memory that poses as a device, so that the provider behind the fake EFA can access it.
+struct CountingDevice final : DeviceMemory {
+  int device() const override { return 0; }
+  std::string name() const override { return "counting device"; }
+  Result<std::byte*> allocate(std::size_t size) override { return new std::byte[size](); }
+  void release(std::byte* memory) override { delete[] memory; }
+  Result<> copy(const std::byte* from, std::byte* to, std::size_t size) override {
+    ++copies;
+    std::memcpy(to, from, size);
+    return {};
+  }
+  Result<> flush_remote_writes() override {
+    ++flushes;
+    return {};
+  }
+  Dmabuf export_dmabuf(MemoryView memory) override {
+    return {FileDescriptor(exports ? ::dup(STDERR_FILENO) : -1),
+            reinterpret_cast<std::uintptr_t>(memory.data) % 4096};
+  }
+
+  bool exports = true;
+  int copies = 0, flushes = 0;
+};
+
+class Efa : public ::testing::Test {
+ protected:
+  static constexpr std::size_t kSize = 4 << 20;
+
+  void SetUp() override { efa = {}; }
+
+  Result<std::unique_ptr<Fabric>> make(DevicePath path, const char* adapters = "rdmap0,rdmap1") {
+    return make_ofi(
+        {.provider = "efa", .interface = adapters, .use_shared_memory = false, .device = {device_, path}});
+  }
+  // Puts kSize bytes from one device region into another, and returns the route.
+  std::string transfer(DevicePath path, const char* receiving_adapters = "rdmap0,rdmap1") {
+    Side sender{make(path).value(), {}}, receiver{make(path, receiving_adapters).value(), {}};
+    const auto source = sender.fabric->allocate_device(kSize).value();
+    const auto sink = receiver.fabric->allocate_device(kSize).value();
+    const auto link = sender.fabric->connect(receiver.fabric->address()).value();
+    const auto target = link->open(sink->remote()).value();
+    fill({source->memory().data, kSize}, 1);
+    EXPECT_EQ(link->put({.source = source.get(), .size = kSize, .target = target.get()}), Errc::ok);
+    EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return !receiver.events.notifications.empty(); }));
+    EXPECT_EQ(first_difference({sink->memory().data, kSize}, 1), kSize);
+    EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return !sender.events.completions.empty(); }));
+    EXPECT_LE(efa.messages, 3u) << "two hellos and the notification";
+    EXPECT_THAT(sender.fabric->description(), ::testing::HasSubstr("waits on the provider's descriptor"));
+    return describe(sender.fabric->routes().at(0));
+  }
+
+  const std::shared_ptr<CountingDevice> device_ = std::make_shared<CountingDevice>();
+};
+
+TEST_F(Efa, StripesDeviceMemoryOverAdapters) {
+  efa.has_peermem = false;
+  EXPECT_EQ(transfer(DevicePath::direct),
+            "efa on rdmap0+rdmap1, one-sided writes, directly from device memory");
+  EXPECT_THAT(efa.bytes_written, ::testing::Each(kSize / 2));
+  EXPECT_TRUE(efa.uses_device_rdma);
+  EXPECT_FALSE(efa.cuda_api_permitted);
+  EXPECT_GT(efa.dmabuf_registrations, 0u);
+  EXPECT_EQ(device_->copies, 0);
+  EXPECT_EQ(device_->flushes, 1);
+}
+
+TEST_F(Efa, UsesPeermemAndCommonAdapters) {
+  device_->exports = false;
+  EXPECT_EQ(transfer(DevicePath::automatic, "rdmap1"),
+            "efa on rdmap0, one-sided writes, directly from device memory");
+  EXPECT_THAT(efa.bytes_written, ::testing::ElementsAre(kSize, 0));
+}
+
+TEST_F(Efa, StagesWholePutsWithoutGpuDirect) {
+  efa.has_gpudirect = false;
+  EXPECT_THAT(transfer(DevicePath::automatic), ::testing::EndsWith("rdmap0 has no GPUDirect RDMA access"));
+  EXPECT_THAT(efa.bytes_written, ::testing::Each(kSize / 2));
+  EXPECT_EQ(device_->copies, 2);
+  EXPECT_THAT(make(DevicePath::direct).error().message, ::testing::HasSubstr("no GPUDirect RDMA access"));
+}
+
+TEST_F(Efa, DirectFailsIfPeerStages) {
+  const auto sender = make(DevicePath::direct).value(), receiver = make(DevicePath::staged).value();
+  const auto sink = receiver->allocate_device(kSize).value();
+  const auto target = sender->connect(receiver->address()).value()->open(sink->remote());
+  ASSERT_FALSE(target);
+  EXPECT_THAT(target.error().message, ::testing::HasSubstr("the peer's libfabric cannot access"));
+}
+
+TEST_F(Efa, RejectsMissingAdapter) {
+  const auto fabric = make(DevicePath::staged, "rdmap0,rdmap7");
+  ASSERT_FALSE(fabric);
+  EXPECT_EQ(fabric.error().code, Errc::invalid_argument);
 }
 
 }  // namespace

@@ -1,6 +1,7 @@
 // Tests specific to the UCX backend.
 #include "transports/ucx/ucx.h"
 
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <functional>
@@ -114,9 +115,9 @@ TEST(Ucx, FallsBackToMessagesOnInvalidSize) {
   pair.exchange(region);
 }
 
-// Each put needs a rendezvous, which waits until the receiver polls.
-TEST(Ucx, DeliversManyRendezvousPuts) {
-  Pair pair({.tls = "posix,sysv,self", .use_shared_memory = false});
+// All puts wait for the target's key, which the receiver sends only when it polls.
+TEST(Ucx, DeliversManyWrites) {
+  Pair pair({.tls = "tcp,self", .interface = "lo", .writes_over_tcp = true});
   auto target = std::move(*pair.link->open(pair.sink->remote()));
   fill(pair.source->memory().bytes(), 1);
   const std::size_t puts = pair.sender.fabric->limits().puts_in_flight_max;
@@ -141,6 +142,62 @@ TEST(Ucx, RejectsSelfOnlyTransports) {
   ASSERT_FALSE(fabric);
   EXPECT_EQ(fabric.error().code, Errc::unsupported);
   EXPECT_NE(fabric.error().message.find("nosuchdevice0"), std::string::npos) << fabric.error().message;
+}
+
+// Shared memory alone would let UCX start, and the run would fail only when it connects to another host.
+TEST(Ucx, RejectsDeviceThatItCannotOpen) {
+  const auto fabric = make_ucx({.tls = "tcp,posix,self", .interface = "lo,nosuchdevice0"});
+  ASSERT_FALSE(fabric);
+  EXPECT_THAT(fabric.error().message,
+              ::testing::StartsWith("UCX cannot open nosuchdevice0 (transport.interface)"));
+  EXPECT_TRUE(make_ucx({.tls = "posix,self", .interface = "lo"}));
+}
+
+// A packed key with one byte for each of these memory domains.
+std::string key_for(std::initializer_list<unsigned> domains) {
+  std::string key(9, '\0');
+  for (const unsigned domain : domains) {
+    key[domain / 8] = static_cast<char>(key[domain / 8] | 1 << domain % 8);
+    key += "\1k";
+  }
+  return key;
+}
+
+TEST(Ucx, RejectsTruncatedKeys) {
+  const std::string key = key_for({1, 9});
+  EXPECT_EQ(ucx::parse_key(key), (ucx::DomainKeys{{1, "k"}, {9, "k"}}));
+  for (std::size_t size = 0; size < key.size(); ++size) EXPECT_FALSE(ucx::parse_key(key.substr(0, size)));
+}
+
+TEST(Ucx, DecidesDirectFromLanesAndRegistrations) {
+  const auto route = [](const std::string& lanes, const std::string& own, const std::string& remote,
+                        bool is_local = false, bool has_peer_access = true) {
+    return describe(ucx::choose_route({.lanes = ucx::parse_lanes(lanes),
+                                       .is_local = is_local,
+                                       .device_key = own,
+                                       .remote_device_key = remote,
+                                       .can_unpack = [&](const auto&, auto) { return has_peer_access; }}));
+  };
+  const std::string infiniband =
+      "#   lane[0]:  4:rc_mlx5/mlx5_3:1.0 md[2]     -> md[9]/ib/sysdev[3] seg 8256 rma_bw#0 am am_bw#0\n"
+      "#   lane[1]:  4:rc_mlx5/mlx5_3:1.1 md[2]     -> md[9]/ib/sysdev[3] seg 8256 rma_bw#1\n";
+  const std::string tcp = "#   lane[0]:  1:tcp/eth0.7.0 md[1]   -> md[1]/tcp/sysdev[255] rma_bw#0 am\n";
+  const std::string local =
+      "#   lane[0]:  1:posix/memory.0 md[1]   -> md[1]/posix/sysdev[255] am\n"
+      "#   lane[1]:  3:cuda_ipc/cuda.0 md[4]  -> md[4]/cuda_ipc/sysdev[255] rma_bw#0\n";
+  const std::string ipc = key_for({4}), own = key_for({2, 4}), remote = key_for({4, 9});
+  using ::testing::StartsWith;
+  EXPECT_EQ(route(infiniband, "", ""), "rc_mlx5 on mlx5_3:1, one-sided writes");
+  EXPECT_EQ(route(infiniband, own, remote),
+            "rc_mlx5 on mlx5_3:1, one-sided writes, directly from device memory");
+  const std::string staged = "rc_mlx5 on mlx5_3:1, one-sided writes, staged through host memory because the ";
+  EXPECT_THAT(route(infiniband, ipc, remote), StartsWith(staged + "adapters cannot register"));
+  EXPECT_THAT(route(infiniband, own, ipc), StartsWith(staged + "adapters cannot register"));
+  EXPECT_THAT(route(infiniband, own, ""), StartsWith(staged + "peer's UCX"));
+  EXPECT_THAT(route(tcp, key_for({1}), key_for({1})), StartsWith("tcp on eth0.7, staged"));
+  EXPECT_EQ(route(local, ipc, ipc, true), "cuda_ipc, one-sided writes, directly from device memory");
+  EXPECT_THAT(route(local, ipc, ipc, true, false),
+              StartsWith("posix, staged through host memory because CUDA IPC"));
 }
 
 TEST(Ucx, ExplainsMissingRdma) {

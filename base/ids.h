@@ -8,6 +8,9 @@ namespace gossamer {
 // Rank of a peer, in [0, peers).
 using PeerId = std::uint32_t;
 
+// As the receiver of a control message: all other peers. See Control::send().
+inline constexpr PeerId kAllPeers = ~PeerId{0};
+
 // Index of a communication round. A peer in round r exchanges payloads with round r of its neighbours.
 using Round = std::uint64_t;
 

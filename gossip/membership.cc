@@ -10,7 +10,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x56535347;  // "GSSV"
-constexpr std::uint16_t kVersion = 5;
+constexpr std::uint16_t kVersion = 6;
 enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5 };
 
 Writer begin(Kind kind) {
@@ -89,7 +89,6 @@ void Membership::died(PeerId peer, Incarnation incarnation) {
     setup_.alive[peer] = 0;
     std::erase_if(early_, [&](const Message& message) { return message.to == peer; });
   }
-  if (proposer_ == peer) forward_view();
 }
 
 void Membership::returned(PeerId peer, Incarnation incarnation) {
@@ -104,21 +103,20 @@ void Membership::returned(PeerId peer, Incarnation incarnation) {
 void Membership::learn(PeerId peer, Incarnation incarnation) {
   if (setup_.alive.at(peer) >= incarnation || ended_[peer] >= incarnation) return;
   setup_.alive[peer] = incarnation;
-  if (join_requested_ && !member_) send_join_request(peer);
+  if (join_requested_ && !member_) send_join_request();
 }
 
 void Membership::request_join() {
   GOSSAMER_CHECK(!member_, "request_join() called by a member");
   join_requested_ = true;
-  // Any peer may become the next proposer.
-  for (PeerId peer = 0; peer < setup_.alive.size(); ++peer)
-    if (peer != setup_.self && alive(peer)) send_join_request(peer);
+  send_join_request();
 }
 
-void Membership::send_join_request(PeerId to) {
+// Any peer may become the next proposer.
+void Membership::send_join_request() {
   Writer writer = begin(Kind::apply);
   writer.put(setup_.incarnation);
-  send(to, writer);
+  messages_.push_back({kAllPeers, {writer.view().begin(), writer.view().end()}});
 }
 
 bool Membership::close() {
@@ -159,8 +157,8 @@ std::vector<Incarnation> Membership::desired() const {
 }
 
 void Membership::advance(Round next_round) {
-  if (!member_) enter();
   if (!member_ || error_) return;
+  report_view();
   reply_to_deferred_prepare(next_round);
   if (!proposes()) {
     proposal_.reset();
@@ -257,23 +255,50 @@ void Membership::install(const View& view, const Ballot& ballot) {
   }
   before_ = view_.incarnations;
   installed(view, ballot);
-  Writer writer = begin(Kind::invite);
-  put_ballot(writer, ballot);
-  put(writer, view);
-  writer.array(std::span<const Incarnation>(before_));
-  for (PeerId peer = 0; peer < view.incarnations.size(); ++peer)
-    if (view.has(peer) && !view.has(peer, before_[peer])) send(peer, writer);
   proposer_ = proposer(ballot);
-  if (!survives(*proposer_)) forward_view();
+  report_view();
 }
 
-// Forwards the view to all members, because its proposer may have failed while broadcasting it.
-void Membership::forward_view() {
-  proposer_.reset();
+Writer Membership::install_message() const {
   Writer writer = begin(Kind::install);
   put_ballot(writer, chosen_);
   put(writer, view_);
-  send_to_members(writer);
+  return writer;
+}
+
+// The next proposer needs to know who has the view if it must invite peers, and needs the view itself if the
+// previous proposer may have failed while sending it.
+void Membership::report_view() {
+  if (!uninvited_ && (!proposer_ || survives(*proposer_))) return;
+  const PeerId to = next_proposer().value_or(setup_.self);
+  if (to != setup_.self) {
+    if (std::exchange(reported_to_, to) != to) send(to, install_message());
+  } else if (uninvited_) {
+    invite();
+  }
+}
+
+// A majority of the old members, or all live ones, must have the view first. Otherwise this peer could fail
+// right after the invitation, and the others might never install that view.
+void Membership::invite() {
+  std::size_t old_members = 0, votes = 0;
+  bool all_live = true;
+  for (PeerId peer = 0; peer < before_.size(); ++peer) {
+    if (!view_.has(peer, before_[peer])) continue;
+    const auto report = reports_.find(peer);
+    const bool voted = peer == setup_.self || (report != reports_.end() && report->second == view_);
+    ++old_members;
+    votes += voted;
+    all_live = all_live && (voted || !survives(peer));
+  }
+  if (2 * votes <= old_members && !all_live) return;
+  uninvited_ = false;
+  Writer writer = begin(Kind::invite);
+  put_ballot(writer, chosen_);
+  put(writer, view_);
+  writer.array(std::span<const Incarnation>(before_));
+  for (PeerId peer = 0; peer < before_.size(); ++peer)
+    if (peer != setup_.self && survives(peer) && !view_.has(peer, before_[peer])) send(peer, writer);
 }
 
 void Membership::installed(const View& view, const Ballot& ballot) {
@@ -284,34 +309,15 @@ void Membership::installed(const View& view, const Ballot& ballot) {
   member_ = true;
   proposal_.reset();
   proposer_.reset();
+  reported_to_.reset();
+  std::erase_if(reports_, [&](const auto& report) { return report.second.number < view.number; });
+  uninvited_ = false;
+  for (PeerId peer = 0; peer < before_.size(); ++peer)
+    uninvited_ |= view.has(peer) && !view.has(peer, before_[peer]);
   // The members of a view were alive when it was proposed, even if the control plane has not reported them
   // here yet.
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer)
     if (view.has(peer)) learn(peer, view.incarnations[peer]);
-}
-
-// A joining peer needs invitations from a majority of the old members, or from all live ones. A single member
-// could fail right after inviting it, and the others might never install that view.
-void Membership::enter() {
-  for (const auto& [by, invitation] : invitations_) {
-    const View& view = invitation.view;
-    if (!view.has(setup_.self, setup_.incarnation)) continue;
-    std::size_t members_before = 0, living = 0, votes = 0, living_votes = 0;
-    for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
-      if (!view.has(peer, invitation.before[peer])) continue;
-      const bool is_alive = setup_.alive[peer] == view.incarnations[peer];
-      const auto vote = invitations_.find(peer);
-      const bool voted = vote != invitations_.end() && vote->second.view == view;
-      ++members_before;
-      living += is_alive;
-      votes += voted;
-      living_votes += is_alive && voted;
-    }
-    if (2 * votes <= members_before && (living == 0 || living_votes < living)) continue;
-    before_ = invitation.before;
-    installed(View(view), Ballot(invitation.ballot));
-    return;
-  }
 }
 
 // Replies to a prepare that arrived before its base view.
@@ -355,9 +361,9 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
     std::vector<Incarnation> before(setup_.alive.size());
     reader.array(std::span<Incarnation>(before));
     if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
-    Invitation& newest = invitations_[from];
-    if (newest.view.number <= view.number)
-      newest = {ballot, view, std::move(before)};  // a later incarnation may repeat the view number
+    if (member_ || view.number <= view_.number || !view.has(setup_.self, setup_.incarnation)) return {};
+    before_ = std::move(before);
+    installed(view, ballot);
     return {};
   }
   const auto ballot = get_ballot<Ballot>(reader);
@@ -392,7 +398,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
         if (!asked) return {};
         // A member has installed this view, so all members must install it before the next one.
         install(view, promised_);
-        forward_view();
+        send_to_members(install_message());
         proposal_.reset();
         return {};
       }
@@ -403,7 +409,10 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
       }
       return {};
     }
-    case Kind::install: install(view, ballot); return {};
+    case Kind::install:
+      reports_[from] = view;
+      install(view, ballot);
+      return {};
   }
   return fail(Errc::corrupt, fmt::format("peer {} sent a membership message of unknown kind {}", from,
                                          static_cast<int>(kind)));

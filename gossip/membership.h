@@ -9,13 +9,14 @@
 //   - Phase 1: The proposer sends prepare(ballot) to all surviving members. Each stops starting rounds and
 //     replies with promise(ballot, next round, view).
 //   - Phase 2: Once all have promised, the proposer sends install(view). The view starts at the largest
-//     promised round. Earlier rounds finish in the old view, without the edges to departed members. Each old
-//     member invites the joining peers, which enter once a majority of the old members, or all live ones,
-//     have invited them.
+//     promised round. Earlier rounds finish in the old view, without the edges to departed members. If the
+//     view has joining peers, members report it back. The proposer invites those peers once a majority of the
+//     old members, or all live ones, have done so.
 //
-// If a proposer fails, every member that received its view forwards it, so that all agree on the next
-// proposer. That proposer needs a promise from every live member. It therefore learns of any view that one of
-// them installed, and forwards it before proposing its own.
+// If a proposer fails, every member that received its view reports it to the next proposer, whose prepare
+// carries it to the others. A proposer needs a promise from every live member. It therefore learns of any
+// view that one of them installed, and forwards it before proposing its own. Only proposers address all
+// members, so the other peers need few connections.
 //
 // A member that has promised a ballot rejects views from earlier ballots; otherwise a delayed message from a
 // failed proposer could install a superseded view. If the peer that it promised fails, the member proposes,
@@ -82,7 +83,7 @@ class Membership {
   void set_step(std::uint64_t step) { step_ = std::max(step_, step); }
 
   struct Message {
-    PeerId to = 0;
+    PeerId to = 0;  // kAllPeers for a request to join
     std::vector<std::byte> bytes;
   };
   // Returns outgoing messages. They require reliable, ordered delivery while both peers are alive.
@@ -134,14 +135,15 @@ class Membership {
   void promise(PeerId to, const Ballot& ballot, Round next_round);
   void count_promises();
   void install(const View& view, const Ballot& ballot);
-  void enter();
+  void report_view();
+  void invite();
   void reply_to_deferred_prepare(Round next_round);
   void installed(const View& view, const Ballot& ballot);
-  void forward_view();
+  Writer install_message() const;
   void learn(PeerId peer, Incarnation incarnation);
   void send_to_members(const Writer& writer);
   void send(PeerId to, const Writer& writer);
-  void send_join_request(PeerId to);
+  void send_join_request();
 
   MembershipSetup setup_;
   bool member_;
@@ -152,20 +154,17 @@ class Membership {
   Ballot promised_;
   std::uint64_t step_ = 0;  // the largest step count of any member that this peer knows of
   std::uint32_t attempts_ = 0;
-  std::uint32_t rejected_ = 0;      // latest view rejected for an outdated ballot
-  std::optional<PeerId> proposer_;  // proposer of view_, while the view may need forwarding
+  std::uint32_t rejected_ = 0;         // latest view rejected for an outdated ballot
+  std::optional<PeerId> proposer_;     // proposer of view_, unless this peer joined in that view
+  std::optional<PeerId> reported_to_;  // the latest proposer to which view_ was reported
+  bool uninvited_ = false;             // view_ has joining peers, which this peer has not invited
+  std::map<PeerId, View> reports_;     // the latest view that each peer is known to have installed
   std::optional<Proposal> proposal_;
   std::vector<Incarnation> ended_;          // latest dead incarnation of each rank
   std::vector<Incarnation> join_requests_;  // latest incarnation of each rank that has asked to join
   std::map<PeerId, Incarnation> left_;      // latest incarnation that announced its departure
   // State of a joining peer.
   bool join_requested_ = false;
-  struct Invitation {
-    Ballot ballot;  // of the view
-    View view;
-    std::vector<Incarnation> before;  // the members of the previous view
-  };
-  std::map<PeerId, Invitation> invitations_;  // latest invitation from each sender
   std::optional<std::pair<PeerId, Ballot>>
       deferred_prepare_;  // latest prepare that arrived before its base view
   std::vector<Message> messages_;

@@ -219,6 +219,17 @@ void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
 }
 
 bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string bytes) {
+  if (to == kAllPeers) {
+    for (PeerId other = 0; other < now_.size(); ++other)
+      if (other != from) transmit(from, other, topic, bytes);
+    return true;
+  }
+  if (!transmit(from, to, std::move(topic), std::move(bytes))) return false;
+  if (to != from) peer_states_[from].connected.insert(to), peer_states_[to].connected.insert(from);
+  return true;
+}
+
+bool SimControlBus::transmit(PeerId from, PeerId to, std::string topic, std::string bytes) {
   const State known = peer_states_[from].known[to];
   if (!known.alive || !now_[from].alive) return false;
   const Incarnation incarnation = now_[from].incarnation;

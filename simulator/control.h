@@ -68,6 +68,9 @@ class SimControlBus {
 
   // Returns false if the sender knows that the receiver is gone.
   bool send(PeerId from, PeerId to, std::string topic, std::string bytes);
+  // The number of ranks to or from which `peer` has had a direct message, each of which needs a connection.
+  // Broadcasts and membership changes do not count, because they use the overlay.
+  std::size_t connections(PeerId peer) const { return peer_states_[peer].connected.size(); }
 
   // Call these in the order declared.
   std::vector<Death> take_deaths(PeerId peer);
@@ -102,6 +105,7 @@ class SimControlBus {
     std::vector<MembershipUpdate> updates;
     std::deque<Envelope> messages;
     std::vector<PeerId> departed;
+    std::set<PeerId> connected;  // over all incarnations
   };
   struct Wire {  // one direction of one pair, for one incarnation of the sender
     explicit Wire(Random stream) : random(stream) {}
@@ -111,6 +115,7 @@ class SimControlBus {
     std::optional<std::uint64_t> cut;  // messages from this number on never arrive
   };
 
+  bool transmit(PeerId from, PeerId to, std::string topic, std::string bytes);
   Wire& wire(PeerId from, Incarnation incarnation, PeerId to);
   Wire& update_wire(PeerId about, PeerId to);
   Time arrival(Wire& wire, Duration after);

@@ -463,6 +463,7 @@ Result<SimulationOutcome> Simulation::collect_results() {
   Round rounds = 0;
   for (auto& peer : peers_) {
     PeerOutcome& one = peer->outcome;
+    one.control_connections = bus_->connections(peer->id);
     if (const Session* session = peer->training->session()) {
       const bool here = whole && !one.crashed && !one.error;
       for (std::size_t chunk = 0; here && chunk < checkers_.size(); ++chunk)

@@ -63,8 +63,9 @@ struct PeerOutcome {
   bool crashed = false;          // crashed and did not rejoin
   Incarnation incarnations = 1;  // the other fields describe the last incarnation
   Round cut_short = 0;
-  std::uint64_t dropped = 0;  // payloads that came too late (synchronization.backup_workers)
-  bool evicted = false;       // after a heartbeat timeout
+  std::uint64_t dropped = 0;            // payloads that came too late (synchronization.backup_workers)
+  bool evicted = false;                 // after a heartbeat timeout
+  std::size_t control_connections = 0;  // ranks with which any incarnation exchanged direct messages
   std::optional<Error> error;
 };
 

@@ -165,8 +165,7 @@ Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step, const Che
   if (stop_requested_ || take_scheduled(step, schedule)) {
     requested_at_ = step;
     const std::string request = fmt::format("{}{}", step, stop_requested_ ? kStoppingSuffix : "");
-    for (const PeerId peer : members())
-      if (peer != session_.rank()) GOSSAMER_TRY(session_.send(peer, kRequestTopic, request));
+    GOSSAMER_TRY(session_.send(kAllPeers, kRequestTopic, request));
   }
   return requested_at_ || (schedule.every_steps > 0 && step % schedule.every_steps == 0);
 }

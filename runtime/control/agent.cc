@@ -17,7 +17,7 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
       links_(options_.key, warnings_, options_.data_port.get()),
       listener_(io, options_.peers, links_, warnings_, *this),
       rendezvous_(io, options_, listener_, links_, warnings_, log),
-      members_(*this),
+      members_(options_.elastic, *this),
       reporter_(members_, mailbox, send_window, log),
       connections_(io, options_, members_, links_, log, *this),
       detector_(options_, members_, connections_, log),
@@ -44,7 +44,8 @@ void ControlAgent::schedule_tick() {
   tick_timer_.expires_after(options_.heartbeat_interval);
   tick_timer_.async_wait([this](error_code error) {
     if (error || members_.phase() == MemberTable::Phase::stopped) return;
-    listener_.tick();
+    // During the rendezvous, a slow handshake more likely means overload, which a retry would make worse.
+    if (members_.phase() != MemberTable::Phase::joining) listener_.tick();
     warnings_.flush();
     rendezvous_.tick();
     rejoin_.tick();
@@ -116,6 +117,7 @@ void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
 
 void ControlAgent::on_departure(const wire::Departure& departure) {
   reporter_.report_departure(departure);
+  detector_.forget(departure.rank());
   messages_.drop_undeliverable(departure.rank());
   connections_.close(departure);
 }
@@ -131,12 +133,18 @@ void ControlAgent::on_arrival(PeerId rank) {
   reporter_.report_arrival(rank);
 }
 
+// Deferred, because the rest of the current frame may show that the next neighbour has departed too, or that
+// a waiting peer was admitted elsewhere. The changes are also forwarded in fewer frames.
 void ControlAgent::on_membership_changed() {
-  connections_.broadcast_changes();
-  detector_.update_targets();
-  shutdown_.progress();
-  // Deferred, because the rest of the current frame may show that a waiting peer was admitted elsewhere.
-  boost::asio::post(io_, [this] { rejoin_.process_waiting(); });
+  if (std::exchange(change_pending_, true)) return;
+  boost::asio::post(io_, [this] {
+    change_pending_ = false;
+    if (!members_.in_run()) return;
+    connections_.broadcast_changes();
+    detector_.update_targets();
+    shutdown_.progress();
+    rejoin_.process_waiting();
+  });
 }
 
 void ControlAgent::on_evicted(const std::string& reason) {

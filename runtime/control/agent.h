@@ -39,6 +39,9 @@ class ControlAgent final : private Listener::Observer,
   void join(std::string transport_address, std::function<void(Result<Roster>)> done);
   void decline(const std::string& reason, Callback done);
   void leave(wire::Departure::Kind kind, Duration timeout, Callback done);
+  void broadcast(std::string topic, std::string bytes) {
+    members_.broadcast(std::move(topic), std::move(bytes));
+  }
   MessageChannel& messages() { return messages_; }
 
  private:
@@ -50,6 +53,7 @@ class ControlAgent final : private Listener::Observer,
   void on_departure(const wire::Departure& departure) override;
   void on_unseen_departure(const wire::Departure& departure) override;
   void on_arrival(PeerId rank) override;
+  void on_broadcast(const wire::Broadcast& broadcast) override { reporter_.report_broadcast(broadcast); }
   void on_membership_changed() override;
   void on_evicted(const std::string& reason) override;
 
@@ -71,6 +75,7 @@ class ControlAgent final : private Listener::Observer,
   boost::asio::io_context& io_;
   const ControlOptions options_;
   Timer tick_timer_;
+  bool change_pending_ = false;  // on_membership_changed() has posted its work
 
   // Each component refers only to those above it.
   RateLimitedWarnings warnings_;

@@ -246,6 +246,14 @@ Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
     return fail(Errc::invalid_argument, "the control message exceeds the limit of 4 GiB");
   const std::size_t cost = control::cost_of(bytes.size());
   const std::lock_guard lock(impl_->send_mutex_);
+  if (to == kAllPeers) {
+    if (bytes.size() > kBroadcastLimit)
+      return fail(Errc::invalid_argument, "a message to all peers exceeds the limit of 64 KiB");
+    GOSSAMER_TRY(impl_->send_window_.acquire(static_cast<PeerId>(impl_->self_), 0));  // fails outside a run
+    boost::asio::post(impl_->io_, [&agent = impl_->agent_, topic = std::string(topic),
+                                   bytes = std::move(bytes)] { agent.broadcast(topic, bytes); });
+    return {};
+  }
   GOSSAMER_TRY_ASSIGN(const Incarnation incarnation, impl_->send_window_.acquire(to, cost));
   if (to == impl_->self_) {
     impl_->send_window_.release(to, incarnation, cost);

@@ -1,9 +1,8 @@
 // The control plane: rendezvous, point-to-point messages and failure detection for the peers of a run.
 //
 // Each peer has one Control, owned by its Session. The Control listens on a TCP port, joins the run through
-// the address of any other peer, and exchanges transport addresses. Each peer then sends heartbeats to a
-// fixed number of successors in rank order, so the cost per peer is independent of the world size. See
-// docs/control-plane.md.
+// the address of any other peer, and exchanges transport addresses. Heartbeats, membership changes and
+// broadcasts then use an overlay with O(log N) connections per peer. See docs/control-plane.md.
 //
 // Incarnations: every rank starts as incarnation 1. In an elastic run, a rank that died or left can be
 // restarted, and rejoins as the next incarnation.
@@ -130,6 +129,9 @@ struct Roster {
 // An empty message with this topic reports that the connection to `from` broke and has been restored.
 inline constexpr std::string_view kReconnectedTopic = "reconnected";
 
+// The maximum size of a message to kAllPeers, in bytes.
+inline constexpr std::size_t kBroadcastLimit = std::size_t{64} << 10;
+
 struct Message {
   PeerId from = 0;
   std::string topic;
@@ -209,7 +211,12 @@ class Control final : public ControlPlane {
   // is delivered or the join timeout expires. ControlOptions::run_hash may be 0 if it is unknown.
   void decline(std::string reason, const std::function<bool()>& interrupted = {});
 
-  // Queues a message of up to 4 GiB with a topic of up to 255 bytes. A peer may send to itself.
+  // Queues a message of up to 4 GiB with a topic of up to 255 bytes. A peer may send to itself. The
+  // first message to a peer opens a connection, so only a coordinator should address every peer in turn.
+  //
+  // A message to kAllPeers is flooded over the overlay instead. It reaches the live peers that the sender
+  // knows of, at most once and before its graceful departure. It is not ordered with direct messages, and a
+  // later broadcast with the same sender and topic may replace it.
   //
   // Errors:
   // - would_block: the queue for that peer has reached `send_limit`. Nothing was queued.

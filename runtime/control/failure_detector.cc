@@ -14,32 +14,41 @@ FailureDetector::FailureDetector(const ControlOptions& options, MemberTable& mem
       log_(log),
       last_activity_(options.peers) {}
 
-void FailureDetector::update_targets() {
-  std::erase_if(targets_, [&](PeerId rank) { return !members_.alive(rank); });
-  if (!members_.active()) return;  // a leaving peer takes on no new targets
-  for (const PeerId rank : members_.successors()) {
-    if (!targets_.insert(rank).second) continue;
-    record_activity(rank);
-    connections_.open(rank);
-  }
+// Returns false if the peer is a target already.
+bool FailureDetector::add_target(PeerId rank) {
+  if (!targets_.insert(rank).second) return false;
+  record_activity(rank);
+  connections_.open(rank);
+  return true;
 }
 
-void FailureDetector::monitor_all_if_isolated(Instant now) {
-  const std::set<PeerId> successors = members_.successors();
-  Instant latest{};
-  for (const PeerId rank : successors) latest = std::max(latest, last_activity_[rank]);
-  if (now - latest < timeout_ / 2) {
-    // Additional targets stay until they respond.
-    std::erase_if(targets_, [&](PeerId rank) {
-      return !successors.contains(rank) && now - last_activity_[rank] < timeout_ / 2;
-    });
+void FailureDetector::update_targets() {
+  if (!members_.active()) return;  // a leaving peer takes on no new targets
+  for (const PeerId rank : members_.successors()) add_target(rank);
+}
+
+void FailureDetector::review_targets(Instant now) {
+  // The overlay is no longer repaired, so it may have no other peer that monitors the coordinator.
+  if (members_.run_is_ending()) {
+    for (PeerId rank = 0; rank < members_.size(); ++rank)
+      if (members_.alive(rank) && connections_.outbound(rank)) add_target(rank);
     return;
   }
-  for (PeerId rank = 0; rank < members_.size(); ++rank) {
-    if (rank == members_.self() || !members_.alive(rank) || !targets_.insert(rank).second) continue;
-    connections_.open(rank);
-    last_activity_[rank] = now - timeout_ / 2;  // expires together with the successors
-  }
+  // One long link per interval keeps their handshakes from competing with the start of the run.
+  for (const PeerId rank : members_.far_successors())
+    if (add_target(rank)) break;
+
+  const std::set<PeerId> neighbours = members_.neighbours();
+  const auto is_silent = [&](PeerId rank) { return now - last_activity_[rank] >= timeout_ / 2; };
+  std::erase_if(targets_, [&](PeerId rank) { return !neighbours.contains(rank) && !is_silent(rank); });
+  // A silent predecessor may only be unaware of this peer.
+  for (const PeerId rank : neighbours)
+    if (connections_.inbound(rank) && is_silent(rank)) probe(rank, now);
+}
+
+// Gives a peer that is not a target half of the timeout to respond.
+void FailureDetector::probe(PeerId rank, Instant now) {
+  if (add_target(rank)) last_activity_[rank] = now - timeout_ / 2;
 }
 
 void FailureDetector::tick() {
@@ -51,17 +60,27 @@ void FailureDetector::tick() {
     std::ranges::fill(last_activity_, now);
   }
   if (!members_.in_run()) return;
-  if (members_.active()) monitor_all_if_isolated(now);
+  if (members_.active()) review_targets(now);
 
   wire::Frame ping;
   ping.mutable_ping()->set_count(++pings_);
   for (const PeerId rank : targets_)
     if (ControlLink* link = connections_.outbound(rank)) link->send(ping);
 
+  std::size_t probes = 0;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
     const bool monitored = targets_.contains(rank) || connections_.connecting(rank);
-    if (monitored && now - last_activity_[rank] > timeout_)
-      declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
+    if (!monitored || now - last_activity_[rank] <= timeout_) continue;
+    declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
+    probes += 2;
+  }
+  update_targets();  // the new successors get the whole timeout
+  // The probes double as long as they fail, so a peer that is cut off finds that out in O(log N) timeouts.
+  for (std::size_t distance = 1; probes > 0 && members_.active() && distance < members_.size(); ++distance) {
+    const auto rank = static_cast<PeerId>((members_.self() + distance) % members_.size());
+    if (!members_.alive(rank)) continue;
+    --probes;
+    probe(rank, now);
   }
 }
 

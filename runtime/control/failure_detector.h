@@ -1,10 +1,10 @@
 // Heartbeat failure detection.
 //
-// Each peer pings its successors on the ring of ranks. A successor, or a peer to which a connection is being
-// opened, is declared dead if it sends nothing for the heartbeat timeout.
+// Each peer pings its successors in the overlay, and expects pings from its predecessors. Such a peer, or one
+// to which a connection is being opened, is declared dead if it sends nothing for the heartbeat timeout.
 //
-// A peer whose successors are all silent pings every peer. A network partition is then detected within one
-// timeout. Otherwise, if it ended half detected, the two sides would evict each other's members.
+// Because of the long links, the larger side of a network partition detects the other side within one
+// timeout. If the partition ended half detected, the two sides would evict each other's members.
 #pragma once
 
 #include <set>
@@ -20,7 +20,8 @@ class FailureDetector {
                   Log& log);
 
   void record_activity(PeerId rank) { last_activity_[rank] = steady_now(); }
-  // Connects to the current successors. Call after every membership change.
+  void forget(PeerId rank) { targets_.erase(rank); }
+  // Connects to the nearest successors. Call after every membership change.
   void update_targets();
   // Sends heartbeats and checks timeouts. Call once per heartbeat interval.
   void tick();
@@ -28,7 +29,9 @@ class FailureDetector {
   void declare_dead(PeerId rank, wire::Departure::Kind kind);
 
  private:
-  void monitor_all_if_isolated(Instant now);
+  bool add_target(PeerId rank);
+  void review_targets(Instant now);
+  void probe(PeerId rank, Instant now);
 
   const Duration interval_;
   const Duration timeout_;

@@ -2,8 +2,8 @@
 //
 //   1. Wait until all sent messages are acknowledged.
 //   2. Send the leave message on all connections and to all neighbours, which forward it.
-//   3. Wait until each recipient has closed its connection. If a neighbour leaves at the same time, notify
-//      the next one, which could otherwise find this peer's port closed and report a crash.
+//   3. Wait until each recipient has closed its connection. If a neighbour quits an elastic run at the same
+//      time, notify its replacement, which could otherwise find this peer's port closed and report a crash.
 #pragma once
 
 #include <functional>

@@ -105,6 +105,7 @@ void ControlLink::encrypt(SocketStream::Encrypted::handshake_type side) {
     if (error)
       return self->close(SocketStream::key_mismatch(error) ? CloseReason::key_mismatch : CloseReason::reset);
     self->start_io();
+    if (self->queue_.empty() && !self->finishing_) self->handler_->on_idle(*self);
   });
 }
 
@@ -220,6 +221,13 @@ void ControlLink::send(const wire::Frame& frame, std::shared_ptr<const std::stri
   GOSSAMER_CHECK(size <= kChunkSize && offset + size <= buffer->size(),
                  "a chunk must lie within its message");
   queue_.push_back({encode(frame, size), std::move(buffer), offset, size});
+  if (queue_.size() == 1 && open_) write();
+}
+
+void ControlLink::send(std::shared_ptr<const std::string> encoded) {
+  if (handler_ == nullptr || finishing_) return;
+  const std::size_t size = encoded->size();
+  queue_.push_back({{}, std::move(encoded), 0, size});
   if (queue_.size() == 1 && open_) write();
 }
 

@@ -56,7 +56,7 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
     virtual void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) = 0;
     virtual void on_malformed(ControlLink& link, const std::string& reason) = 0;
     virtual void on_closed(ControlLink& link, CloseReason reason) = 0;
-    // The write queue became empty.
+    // The write queue became empty, or is empty after the TLS handshake.
     virtual void on_idle(ControlLink&) {}
 
    protected:
@@ -84,6 +84,8 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
   // Sends `frame` with `size` bytes of `buffer`, starting at `offset`, as its payload.
   void send(const wire::Frame& frame, std::shared_ptr<const std::string> buffer, std::size_t offset,
             std::size_t size);
+  // Sends the result of encode(), which several links can share.
+  void send(std::shared_ptr<const std::string> encoded);
   bool writing() const { return !queue_.empty(); }
 
   // Flushes queued frames, shuts down the write side and waits up to `timeout` for the remote side to close.
@@ -103,6 +105,7 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
   bool inbound() const { return direction_ == Direction::inbound; }
 
   std::optional<PeerId> peer;  // set by the handler once the remote process is a member of the run
+  std::uint64_t log_sent = 0;  // the last entry of the membership log that was sent on this connection
 
  private:
   struct Outgoing {

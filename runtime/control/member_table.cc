@@ -2,11 +2,11 @@
 
 #include <fmt/format.h>
 
+#include "runtime/control/overlay.h"
+
 namespace gossamer::control {
 
 namespace {
-
-constexpr std::size_t kNeighboursPerSide = 3;
 
 MemberTable::Status status_after(const wire::Departure& departure) {
   return is_graceful(departure.kind()) ? MemberTable::Status::left : MemberTable::Status::dead;
@@ -47,6 +47,8 @@ void MemberTable::initialize(const wire::Roster& roster, PeerId self) {
     if (change.has_departure()) {
       status_[change.departure().rank()] = status_after(change.departure());
       log_.add(change.departure());
+    } else if (change.has_broadcast()) {
+      log_.add(change.broadcast());  // not delivered, because it predates this peer
     } else {
       log_.add(change.arrival());
       if (change.arrival().member().instance() == local().instance()) local_arrival_ = change.arrival();
@@ -60,18 +62,40 @@ void MemberTable::evict_self(const std::string& reason) {
   observer_.on_evicted(reason);
 }
 
+PeerId MemberTable::rank_at(std::size_t distance, bool ascending) const {
+  return static_cast<PeerId>((self_ + (ascending ? distance : size() - distance)) % size());
+}
+
+bool MemberTable::ends_run(PeerId rank) const {
+  return status_[rank] == Status::left &&
+         (!elastic_ || log_.departure(rank)->kind() == wire::Departure::LEFT);
+}
+
+// When the run ends, departed neighbours are not replaced. Their replacements would be leaving too.
 std::set<PeerId> MemberTable::nearest_alive(bool ascending) const {
   std::set<PeerId> ranks;
-  for (std::size_t step = 1; step < size() && ranks.size() < kNeighboursPerSide; ++step) {
-    const auto rank = static_cast<PeerId>((self_ + (ascending ? step : size() - step)) % size());
+  for (std::size_t distance = 1, found = 0; distance < size() && found < kNeighboursPerSide; ++distance) {
+    const PeerId rank = rank_at(distance, ascending);
     if (alive(rank)) ranks.insert(rank);
+    found += alive(rank) || ends_run(rank);
   }
   return ranks;
 }
 
+// These are never replaced, because all links into a range of departed ranks would move to a single peer.
+std::set<PeerId> MemberTable::far_alive(bool ascending) const {
+  std::set<PeerId> ranks;
+  for (const std::size_t distance : long_links(size()))
+    if (const PeerId rank = rank_at(distance, ascending); alive(rank)) ranks.insert(rank);
+  return ranks;
+}
+
 std::set<PeerId> MemberTable::neighbours() const {
-  std::set<PeerId> ranks = nearest_alive(true);
-  ranks.merge(nearest_alive(false));
+  std::set<PeerId> ranks;
+  for (const bool ascending : {true, false}) {
+    ranks.merge(nearest_alive(ascending));
+    ranks.merge(far_alive(ascending));
+  }
   return ranks;
 }
 
@@ -123,6 +147,26 @@ void MemberTable::apply(const wire::Arrival& arrival) {
   add(arrival);
 }
 
+void MemberTable::apply(const wire::Broadcast& broadcast) {
+  const PeerId rank = broadcast.rank();
+  if (!in_run() || rank >= size() || rank == self_ || !alive(rank)) return;
+  if (broadcast.incarnation() != members_[rank].incarnation() || !log_.add(broadcast)) return;
+  observer_.on_broadcast(broadcast);
+  observer_.on_membership_changed();
+}
+
+void MemberTable::broadcast(std::string topic, std::string content) {
+  if (!active()) return;
+  wire::Broadcast broadcast;
+  broadcast.set_rank(self_);
+  broadcast.set_incarnation(local().incarnation());
+  broadcast.set_number(++broadcasts_);
+  broadcast.set_topic(std::move(topic));
+  broadcast.set_content(std::move(content));
+  log_.add(broadcast);
+  observer_.on_membership_changed();
+}
+
 wire::Departure MemberTable::make_departure(PeerId rank, wire::Departure::Kind kind) const {
   wire::Departure departure;
   departure.set_rank(rank);
@@ -145,17 +189,17 @@ void MemberTable::remove(PeerId rank, wire::Departure departure) {
   departure.set_incarnation(members_[rank].incarnation());
   status_[rank] = status_after(departure);
   log_.add(departure);
+  run_is_ending_ |= ends_run(rank);
   observer_.on_departure(departure);
   observer_.on_membership_changed();
 }
 
-void MemberTable::add(const wire::Arrival& arrival, const std::function<void()>& attach) {
+void MemberTable::add(const wire::Arrival& arrival) {
   const PeerId rank = arrival.member().rank();
   members_[rank] = arrival.member();
   status_[rank] = Status::alive;
   log_.add(arrival);
   observer_.on_arrival(rank);
-  if (attach) attach();
   observer_.on_membership_changed();
 }
 

@@ -4,7 +4,6 @@
 // Changes can therefore be applied in any order and more than once. The table performs no I/O.
 #pragma once
 
-#include <functional>
 #include <optional>
 #include <set>
 #include <string>
@@ -34,7 +33,8 @@ class MemberTable {
     // An incarnation departed whose arrival this peer never saw.
     virtual void on_unseen_departure(const wire::Departure& departure) = 0;
     virtual void on_arrival(PeerId rank) = 0;
-    // Follows each of the three events above.
+    virtual void on_broadcast(const wire::Broadcast& broadcast) = 0;
+    // The log has grown. Follows each of the events above.
     virtual void on_membership_changed() = 0;
     virtual void on_evicted(const std::string& reason) = 0;
 
@@ -42,7 +42,7 @@ class MemberTable {
     ~Observer() = default;
   };
 
-  explicit MemberTable(Observer& observer) : observer_(observer) {}
+  MemberTable(bool elastic, Observer& observer) : elastic_(elastic), observer_(observer) {}
 
   // Enters the active phase. REQUIRES: `roster` has been validated.
   void initialize(const wire::Roster& roster, PeerId self);
@@ -65,28 +65,38 @@ class MemberTable {
   // Set if the local peer joined a run in progress.
   const std::optional<wire::Arrival>& local_arrival() const { return local_arrival_; }
 
-  // The nearest live peers on the ring of ranks: those after this peer, and those on both sides.
+  // The live peers in the overlay (overlay.h): the nearest ones after this peer, those to which its long
+  // links lead, and the peers of both kinds in both directions.
   std::set<PeerId> successors() const { return nearest_alive(true); }
+  std::set<PeerId> far_successors() const { return far_alive(true); }
   std::set<PeerId> neighbours() const;
+  // Whether a departure has shown that all other peers are about to leave as well.
+  bool run_is_ending() const { return run_is_ending_; }
   // Returns the rank that admits rejoining peers: the lowest live rank not known to be leaving.
   std::optional<PeerId> leader() const;
 
   // Merges a change into the table. Stale and invalid changes are ignored.
   void apply(const wire::Departure& departure);
   void apply(const wire::Arrival& arrival);
+  void apply(const wire::Broadcast& broadcast);
   // Records a failure that this peer detected. Does nothing if the rank has already departed.
   void declare_dead(PeerId rank, wire::Departure::Kind kind, Duration silent = {});
-  // Adds a new incarnation of a departed rank. `attach` runs between on_arrival() and
-  // on_membership_changed(), so that the caller can install a connection before the change is broadcast.
-  void add(const wire::Arrival& arrival, const std::function<void()>& attach = {});
+  // Adds a new incarnation of a departed rank.
+  void add(const wire::Arrival& arrival);
+  // Appends a message from the local peer to the log.
+  void broadcast(std::string topic, std::string content);
   // Appends the local peer's own departure to the log.
   void log_local_departure(wire::Departure::Kind kind) { log_.add(make_departure(self_, kind)); }
 
  private:
+  PeerId rank_at(std::size_t distance, bool ascending) const;
   std::set<PeerId> nearest_alive(bool ascending) const;
+  std::set<PeerId> far_alive(bool ascending) const;
+  bool ends_run(PeerId rank) const;
   wire::Departure make_departure(PeerId rank, wire::Departure::Kind kind) const;
   void remove(PeerId rank, wire::Departure departure);
 
+  const bool elastic_;
   Observer& observer_;
   Phase phase_ = Phase::joining;
   std::uint64_t run_id_ = 0;
@@ -94,6 +104,8 @@ class MemberTable {
   std::vector<wire::Member> members_;
   std::vector<Status> status_;
   MembershipLog log_;
+  std::uint64_t broadcasts_ = 0;  // sent by the local peer
+  bool run_is_ending_ = false;
   std::optional<wire::Arrival> local_arrival_;
 };
 

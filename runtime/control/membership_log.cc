@@ -7,17 +7,27 @@ namespace gossamer::control {
 void MembershipLog::add(const wire::Departure& departure) {
   wire::MembershipChange change;
   *change.mutable_departure() = departure;
-  put(departure.rank(), std::move(change));
+  put(latest_[departure.rank()], std::move(change));
 }
 
 void MembershipLog::add(const wire::Arrival& arrival) {
   wire::MembershipChange change;
   *change.mutable_arrival() = arrival;
-  put(arrival.member().rank(), std::move(change));
+  const PeerId rank = arrival.member().rank();
+  put(latest_[rank], std::move(change));
+  for (const auto& [topic, sequence] : std::exchange(broadcasts_[rank], {})) changes_.erase(sequence);
 }
 
-void MembershipLog::put(PeerId rank, wire::MembershipChange change) {
-  std::uint64_t& latest = latest_[rank];
+bool MembershipLog::add(const wire::Broadcast& broadcast) {
+  std::uint64_t& latest = broadcasts_[broadcast.rank()][broadcast.topic()];
+  if (latest != 0 && changes_.at(latest).broadcast().number() >= broadcast.number()) return false;
+  wire::MembershipChange change;
+  *change.mutable_broadcast() = broadcast;
+  put(latest, std::move(change));
+  return true;
+}
+
+void MembershipLog::put(std::uint64_t& latest, wire::MembershipChange change) {
   changes_.erase(latest);
   latest = ++last_;
   changes_.emplace(latest, std::move(change));

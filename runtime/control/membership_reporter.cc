@@ -102,6 +102,10 @@ void MembershipReporter::report_arrival(PeerId rank) {
   mailbox_.add(make_entry(rank));
 }
 
+void MembershipReporter::report_broadcast(const wire::Broadcast& broadcast) {
+  mailbox_.add(Message{broadcast.rank(), broadcast.topic(), broadcast.content()}, broadcast.incarnation());
+}
+
 void MembershipReporter::report_leaving() {
   send_window_.close_all({Errc::peer_gone, "this peer is leaving"});
 }

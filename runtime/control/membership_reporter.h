@@ -18,6 +18,7 @@ class MembershipReporter {
   void report_departure(const wire::Departure& departure);
   void report_unseen_departure(const wire::Departure& departure);
   void report_arrival(PeerId rank);
+  void report_broadcast(const wire::Broadcast& broadcast);
 
   // Events of the local peer. Each makes further sends fail.
   void report_leaving();

@@ -10,7 +10,7 @@ using boost::system::error_code;
 
 namespace {
 
-// A single change may exceed this, because it includes a transport address.
+// A single change may exceed this, because it includes a transport address or a broadcast.
 constexpr std::size_t kChangeBytesPerFrame = std::size_t{64} << 10;
 constexpr auto kReconnectDelay = std::chrono::milliseconds(50);
 // A peer that refuses connections is declared dead only after this delay, because its leave message may
@@ -41,6 +41,7 @@ bool PeerConnections::is_current(PeerId rank, Incarnation incarnation) const {
 
 void PeerConnections::open(PeerId rank) {
   if (peers_[rank].state != State::closed || !members_.alive(rank) || rank == members_.self()) return;
+  log_.debug("control: connecting to rank {}", rank);
   peers_[rank].state = State::connecting;
   observer_.on_activity(rank);
   connect(rank);
@@ -95,10 +96,8 @@ void PeerConnections::send_hello(PeerId rank) {
   hello.set_to_instance(members_[rank].instance());
   hello.set_to_incarnation(members_[rank].incarnation());
   if (members_.local_arrival()) *hello.mutable_arrival() = *members_.local_arrival();
-  Peer& peer = peers_[rank];
-  peer.outbound->send(frame);
-  send_changes(*peer.outbound, 0);
-  peer.sent_sequence = members_.log().last();
+  peers_[rank].outbound->send(frame);
+  send_changes(*peers_[rank].outbound);
 }
 
 // Verifies the identities at both ends. Rejects the connection and returns false if either is wrong.
@@ -143,7 +142,7 @@ void PeerConnections::accept(ControlLink& link, const wire::Hello& hello) {
   if (!check_hello(link, hello)) return;
   const PeerId rank = hello.rank();
   // The leave message goes first, because this process may exit before anything else is written.
-  if (leave_) send_changes(link, leave_->sequence);
+  if (leave_) send_changes(link);
   // The sender connected to deliver its leave message, which a third peer has already forwarded.
   if (!members_.alive(rank))
     return send_rejection(link, wire::Rejection::STARTED, fmt::format("rank {} has left", rank));
@@ -153,21 +152,26 @@ void PeerConnections::accept(ControlLink& link, const wire::Hello& hello) {
   if (peer.inbound) links_.abort(peer.inbound);  // only the sender has noticed that it broke
   peer.inbound_attempt = hello.attempt();
 
-  adopt(rank, link.shared_from_this());
+  attach(rank, link.shared_from_this());
   observer_.on_activity(rank);
   wire::Frame frame;
   frame.mutable_hello_ack()->set_incarnation(members_.local().incarnation());
   frame.mutable_hello_ack()->set_received(observer_.received_from(rank));
   link.send(frame);
-  send_changes(link, 0);
+  send_changes(link);
   if (leave_) finish_for_leave(link);
 }
 
 void PeerConnections::adopt(PeerId rank, const LinkPtr& link) {
+  attach(rank, link);
+  link->log_sent = members_.log().last();
+  link->resume();
+}
+
+void PeerConnections::attach(PeerId rank, const LinkPtr& link) {
   link->peer = rank;
   links_.set_handler(link, this);
   Peer& peer = peers_[rank];
-  peer.sent_sequence = members_.log().last();
   if (link->inbound()) {
     peer.inbound = link;
   } else {
@@ -187,6 +191,7 @@ Result<> PeerConnections::dispatch(ControlLink& link, const wire::Frame& frame, 
     for (const wire::MembershipChange& change : frame.changes().changes()) {
       if (change.has_departure()) members_.apply(change.departure());
       if (change.has_arrival() && elastic_) members_.apply(change.arrival());
+      if (change.has_broadcast()) members_.apply(change.broadcast());
     }
     return {};
   }
@@ -222,11 +227,10 @@ Result<> PeerConnections::on_hello_ack(PeerId rank, const wire::HelloAck& ack) {
   peer.suspect = false;
   peer.refused_since.reset();
   peer.state = State::ready;
-  update_peer(rank);
+  // This repeats a leave message that went out on the inbound connection. The peer might see this connection
+  // close first, which would look like a crash.
+  send_changes(*peer.outbound);
   if (leave_) {
-    // Repeat the leave message even if it went out on the inbound connection. The peer might see this
-    // connection close first, which would look like a crash.
-    send_changes(*peer.outbound, leave_->sequence);
     finish_for_leave(*peer.outbound);
   } else {
     observer_.on_writable(rank);
@@ -281,10 +285,11 @@ void PeerConnections::on_idle(ControlLink& link) {
   if (!link.inbound()) observer_.on_writable(*link.peer);
 }
 
-void PeerConnections::send_changes(ControlLink& link, std::uint64_t after) {
+void PeerConnections::send_changes(ControlLink& link) {
   wire::Frame frame;
   std::size_t frame_bytes = 0;
-  members_.log().since(after, [&](const wire::MembershipChange& change) {
+  const std::uint64_t sent = std::exchange(link.log_sent, members_.log().last());
+  members_.log().since(sent, [&](const wire::MembershipChange& change) {
     const std::size_t bytes = change.ByteSizeLong();
     if (frame_bytes > 0 && frame_bytes + bytes > kChangeBytesPerFrame) {
       link.send(frame);
@@ -298,14 +303,8 @@ void PeerConnections::send_changes(ControlLink& link, std::uint64_t after) {
 }
 
 void PeerConnections::update_peer(PeerId rank) {
-  Peer& peer = peers_[rank];
-  if (peer.sent_sequence == members_.log().last()) return;
-  for (ControlLink* link : {outbound(rank), inbound(rank)}) {
-    if (link == nullptr || link->finishing()) continue;
-    send_changes(*link, peer.sent_sequence);
-    peer.sent_sequence = members_.log().last();
-    return;
-  }
+  for (ControlLink* link : {outbound(rank), inbound(rank)})
+    if (link != nullptr && !link->finishing()) return send_changes(*link);
   open(rank);  // a new connection starts with the full log
 }
 
@@ -315,17 +314,17 @@ void PeerConnections::broadcast_changes() {
 }
 
 void PeerConnections::finish_for_leave(ControlLink& link) {
-  link.finish(leave_->deadline - steady_now(), ControlLink::Incoming::delivered);
+  link.finish(*leave_ - steady_now(), ControlLink::Incoming::delivered);
 }
 
 void PeerConnections::announce_leave(wire::Departure::Kind kind, Instant deadline) {
   if (!leave_) {
-    leave_ = Leave{members_.log().last(), deadline};
+    leave_ = deadline;
     members_.log_local_departure(kind);
     for (PeerId rank = 0; rank < peers_.size(); ++rank) {
       for (ControlLink* link : {inbound(rank), outbound(rank)}) {
         if (link == nullptr || link->finishing()) continue;
-        send_changes(*link, peers_[rank].sent_sequence);
+        send_changes(*link);
         finish_for_leave(*link);
         peers_[rank].leave_announced = true;
       }

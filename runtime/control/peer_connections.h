@@ -3,7 +3,8 @@
 // A peer opens an outbound connection when it has something to send, and replies come back on the same
 // connection. Two peers thus share at most two connections and never negotiate who connects. A connection
 // belongs to one incarnation at each end. It starts with the full membership log; later changes go to the
-// neighbours on the ring of ranks, which forward them.
+// neighbours in the overlay, which forward them. Each connection carries the log without gaps, so a peer's
+// broadcasts arrive before its departure on every path.
 //
 // The side that opened a connection reopens it if it breaks. The peer is dead if it then refuses to connect.
 #pragma once
@@ -78,12 +79,7 @@ class PeerConnections final : private ControlLink::Handler {
     std::uint64_t outbound_attempt = 0, inbound_attempt = 0;  // see Hello::attempt
     std::optional<Instant> refused_since;
     std::unique_ptr<Timer> retry_timer;
-    std::uint64_t sent_sequence = 0;  // last membership log entry sent to this peer
     bool leave_announced = false;
-  };
-  struct Leave {
-    std::uint64_t sequence;  // last membership log entry before the leave message
-    Instant deadline;
   };
 
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
@@ -92,6 +88,7 @@ class PeerConnections final : private ControlLink::Handler {
   void on_idle(ControlLink& link) override;
 
   bool is_current(PeerId rank, Incarnation incarnation) const;
+  void attach(PeerId rank, const LinkPtr& link);
   void connect(PeerId rank);
   void retry(PeerId rank, const std::string& reason, bool refused);
   void send_hello(PeerId rank);
@@ -99,7 +96,7 @@ class PeerConnections final : private ControlLink::Handler {
   Result<> dispatch(ControlLink& link, const wire::Frame& frame, const std::string& payload);
   Result<> on_hello_ack(PeerId rank, const wire::HelloAck& ack);
   void on_rejection(ControlLink& link, const wire::Rejection& rejection);
-  void send_changes(ControlLink& link, std::uint64_t after);
+  void send_changes(ControlLink& link);
   void update_peer(PeerId rank);
   void finish_for_leave(ControlLink& link);
 
@@ -111,7 +108,7 @@ class PeerConnections final : private ControlLink::Handler {
   Log& log_;
   Observer& observer_;
   std::vector<Peer> peers_;
-  std::optional<Leave> leave_;
+  std::optional<Instant> leave_;  // the deadline, once the leave message is in the log
 };
 
 }  // namespace gossamer::control

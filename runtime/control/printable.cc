@@ -58,6 +58,7 @@ void make_printable(wire::Frame& frame) {
       }
       return clean(frame.mutable_join()->mutable_software_version());
     case wire::Frame::kRedirect: return clean(frame.mutable_redirect()->mutable_address());
+    case wire::Frame::kRosterSource: return clean(frame.mutable_roster_source()->mutable_address());
     case wire::Frame::kRejection: return clean(frame.mutable_rejection()->mutable_reason());
     case wire::Frame::kWaiting: return clean(frame.mutable_waiting()->mutable_status());
     case wire::Frame::kInvitation: return clean(frame.mutable_invitation()->mutable_address());

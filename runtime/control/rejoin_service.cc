@@ -98,7 +98,8 @@ bool RejoinService::try_admit(const Request& request) {
   *arrival.mutable_member() = make_member(join, *vacant, members_[*vacant].incarnation() + 1, *address);
   if (const wire::Departure* previous = members_.log().departure(*vacant))
     *arrival.mutable_previous() = *previous;
-  members_.add(arrival, [&] { send_roster(*vacant, request.link); });
+  members_.add(arrival);
+  send_roster(*vacant, request.link);
   return true;
 }
 

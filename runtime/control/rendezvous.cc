@@ -186,6 +186,15 @@ bool Rendezvous::handle(ControlLink& link, const wire::Frame& frame) {
     on_invitation(frame.invitation());
     return true;
   }
+  if (frame.has_roster_request()) {
+    if (state_ == State::client) {
+      listener_.defer(link, frame);
+    } else {
+      if (roster_ && frame.roster_request().run() == run_) link.send(roster_);
+      link.finish(options_.join_timeout);
+    }
+    return true;
+  }
   // Another member can learn about this peer before this peer has received its roster.
   if (frame.has_hello() && state_ == State::client && frame.hello().to_instance() == request_.instance()) {
     listener_.defer(link, frame);
@@ -279,6 +288,7 @@ void Rendezvous::finish(Result<RendezvousResult> result) {
   timer_.cancel();
   client_.stop();
   coordinator_.stop();
+  if (result) run_ = result->roster.run(), roster_ = result->encoded;
   // Reject deferred connections before reporting a failure, after which the process may exit.
   if (!result) listener_.replay_deferred();
   std::exchange(done_, nullptr)(std::move(result));

@@ -68,6 +68,8 @@ class Rendezvous {
   RendezvousCallback done_;  // set while the rendezvous is in progress
   Timer timer_;
   Instant next_log_;
+  std::uint64_t run_ = 0;
+  std::shared_ptr<const std::string> roster_;  // RendezvousResult::encoded
 };
 
 }  // namespace gossamer::control

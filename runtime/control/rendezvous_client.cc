@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "runtime/control/member_table.h"
+#include "runtime/control/rendezvous_state.h"
 
 namespace gossamer::control {
 
@@ -96,13 +97,18 @@ void RendezvousClient::start(wire::Join request, Target target) {
 }
 
 void RendezvousClient::stop() {
+  disconnect(link_);
+  disconnect(coordinator_link_);
+}
+
+// Also cancels all pending operations.
+void RendezvousClient::disconnect(LinkPtr& link) {
   ++generation_;
   timer_.cancel();
   resolver_.cancel();
-  if (const LinkPtr link = std::exchange(link_, nullptr)) {
-    links_.set_handler(link, nullptr);
-    link->finish(kCloseTimeout);
-  }
+  if (!link) return;
+  links_.set_handler(link, nullptr);
+  std::exchange(link, nullptr)->finish(kCloseTimeout);
 }
 
 void RendezvousClient::set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses) {
@@ -118,11 +124,14 @@ void RendezvousClient::begin_attempt() {
   std::vector<HostPort> addresses{target_.address};
   addresses.insert(addresses.end(), fallbacks_.begin(), fallbacks_.end());
   addresses.insert(addresses.end(), configured_.begin(), configured_.end());
-  contact(addresses[attempts_++ % addresses.size()]);
+  const bool expects_stranger = target_.port_in_use && !options_.first_on_host;
+  contact(addresses[attempts_++ % addresses.size()], addresses.size() == 1 && !expects_stranger);
 }
 
-void RendezvousClient::contact(HostPort address) {
-  stop();
+void RendezvousClient::contact(HostPort address, bool last_resort) {
+  disconnect(link_);
+  last_resort_ = last_resort;
+  request_sent_ = false;
   contacted_ = format_host_port(address.host, address.port);
   vacated_.erase(contacted_);
   expect_reply(kReplyTimeout);
@@ -148,17 +157,30 @@ void RendezvousClient::connect(const std::vector<Tcp::endpoint>& endpoints) {
           return retry("cannot connect to " + contacted_ + ": " + error.message(),
                        error == boost::asio::error::connection_refused);
         link_ = links_.add(std::move(*socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
-        request_.set_time_ns(Duration(std::chrono::system_clock::now().time_since_epoch()).count());
-        wire::Frame frame;
-        *frame.mutable_join() = request_;
-        link_->send(frame);
+        ++generation_;  // disarms the timeout for connecting
+        if (!last_resort_) expect_reply(kReplyTimeout * (1 << std::min(abandoned_, 16)));
+        if (link_->open()) on_idle(*link_);
       });
+}
+
+// The request follows the TLS handshake, so that waiting for a slow coordinator does not look like clock
+// skew.
+void RendezvousClient::on_idle(ControlLink& link) {
+  if (std::exchange(request_sent_, true)) return;
+  request_.set_time_ns(Duration(std::chrono::system_clock::now().time_since_epoch()).count());
+  wire::Frame frame;
+  if (coordinator_link_)
+    frame.mutable_roster_request()->set_run(run_);
+  else
+    *frame.mutable_join() = request_;
+  link.send(frame);
 }
 
 void RendezvousClient::expect_reply(Duration timeout) {
   timer_.expires_after(timeout);
   timer_.async_wait([this, generation = generation_, timeout](error_code error) {
     if (error || generation != generation_) return;
+    abandoned_ += link_ != nullptr;
     if (link_) links_.abort(std::exchange(link_, nullptr));
     retry(fmt::format("no response from {} within {:.1f} s", contacted_, seconds(timeout)));
   });
@@ -172,6 +194,10 @@ bool RendezvousClient::run_is_gone() const {
 }
 
 void RendezvousClient::retry(const std::string& reason, bool no_member) {
+  if (coordinator_link_ && coordinator_) {
+    log_.debug("control: {}; requesting the roster from the coordinator", reason);
+    return contact(*std::exchange(coordinator_, std::nullopt), true);
+  }
   stop();
   if (no_member) vacated_.insert(contacted_);
   if (run_is_gone()) return report_failure({Errc::peer_gone, "no other member is still training"});
@@ -192,7 +218,9 @@ void RendezvousClient::retry(const std::string& reason, bool no_member) {
         {Errc::finished, "the run ended while this peer was waiting to rejoin: " + status_});
 
   const int factor = 1 << std::min<std::size_t>(consecutive_failures_++, 5);
-  timer_.expires_after(std::min(kMaxBackoff, kMinBackoff * factor));
+  // The jitter spreads out peers that a launcher has started at the same moment.
+  const Duration backoff = std::min(kMaxBackoff, kMinBackoff * factor);
+  timer_.expires_after(backoff / 2 + backoff * static_cast<int>(random_id() % 1001) / 1000);
   timer_.async_wait([this, generation = generation_](error_code error) {
     if (!error && generation == generation_) begin_attempt();
   });
@@ -203,7 +231,8 @@ void RendezvousClient::on_frame(ControlLink& link, wire::Frame& frame, std::stri
     case wire::Frame::kRedirect: return on_redirect(frame.redirect());
     case wire::Frame::kRejection: return on_rejection(link, frame.rejection());
     case wire::Frame::kWaiting: return on_waiting(frame.waiting());
-    case wire::Frame::kRoster: return on_roster(frame.roster());
+    case wire::Frame::kRosterSource: return on_roster_source(frame.roster_source());
+    case wire::Frame::kRoster: return on_roster(frame);
     default: return on_malformed(link, "unexpected reply to a join request");
   }
 }
@@ -242,6 +271,7 @@ void RendezvousClient::on_waiting(const wire::Waiting& waiting) {
   ++generation_;  // disarms the reply timeout
   accepted_ = true;
   consecutive_failures_ = 0;
+  abandoned_ = 0;
   status_ = waiting.status();
   rejoining_ = waiting.started();
   if (!rejoining_) return;
@@ -250,10 +280,29 @@ void RendezvousClient::on_waiting(const wire::Waiting& waiting) {
   expect_reply(options_.heartbeat_timeout);
 }
 
-void RendezvousClient::on_roster(const wire::Roster& roster) {
+void RendezvousClient::on_roster_source(const wire::RosterSource& source) {
+  auto address = parse_host_port(source.address());
+  if (!address || coordinator_link_) return on_malformed(*link_, "invalid source of the roster");
+  accepted_ = true;
+  status_ = "all peers have joined, but the roster has not arrived";
+  run_ = source.run();
+  coordinator_ = HostPort{unmap_v4(link_->remote().address()).to_string(), link_->remote().port()};
+  // Later frames from the coordinator are meant for a member of the run.
+  coordinator_link_ = std::exchange(link_, nullptr);
+  coordinator_link_->pause();
+  links_.set_handler(coordinator_link_, nullptr);
+  contact(std::move(*address));
+}
+
+void RendezvousClient::on_roster(const wire::Frame& frame) {
+  const wire::Roster& roster = frame.roster();
   const auto self = validate_roster(roster, request_);
   if (!self) return report_failure(self.error());
-  done_(RendezvousResult{roster, *self, {{roster.coordinator(), std::exchange(link_, nullptr)}}});
+  const LinkPtr link = std::exchange(coordinator_link_ ? coordinator_link_ : link_, nullptr);
+  done_(RendezvousResult{roster,
+                         *self,
+                         {{roster.coordinator(), link}},
+                         roster.started() ? nullptr : std::make_shared<const std::string>(encode(frame))});
 }
 
 void RendezvousClient::on_malformed(ControlLink& link, const std::string& reason) {

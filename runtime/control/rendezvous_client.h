@@ -6,9 +6,13 @@
 //
 // A restarted peer finds the leader of a run in progress in the same way. If the leader does not respond, the
 // client tries the fallback addresses from earlier replies and from ControlOptions.
+//
+// A coordinator may be arbitrarily slow, and an abandoned handshake wastes its time. A client therefore keeps
+// an established connection unless it has another address to try, and then doubles its timeout each time.
 #pragma once
 
 #include <functional>
+#include <optional>
 #include <set>
 #include <string>
 #include <vector>
@@ -46,9 +50,12 @@ class RendezvousClient final : private ControlLink::Handler {
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
   void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
+  void on_idle(ControlLink& link) override;
 
   void begin_attempt();
-  void contact(HostPort address);
+  // With `last_resort`, an established connection has no timeout.
+  void contact(HostPort address, bool last_resort = false);
+  void disconnect(LinkPtr& link);
   void connect(const std::vector<Tcp::endpoint>& endpoints);
   void expect_reply(Duration timeout);
   // `no_member` is true if the contacted host responded, but has no member at that address.
@@ -57,7 +64,8 @@ class RendezvousClient final : private ControlLink::Handler {
   void on_redirect(const wire::Redirect& redirect);
   void on_rejection(const ControlLink& link, const wire::Rejection& rejection);
   void on_waiting(const wire::Waiting& waiting);
-  void on_roster(const wire::Roster& roster);
+  void on_roster_source(const wire::RosterSource& source);
+  void on_roster(const wire::Frame& frame);
   bool is_port_conflict(Errc code) const;
   void report_failure(Error error);
 
@@ -79,10 +87,18 @@ class RendezvousClient final : private ControlLink::Handler {
   std::uint64_t generation_ = 0;  // incremented to invalidate pending callbacks
   std::string contacted_;         // host:port
   LinkPtr link_;
+  bool last_resort_ = false;
+  bool request_sent_ = false;
+
+  // Set while the roster is requested from another member.
+  LinkPtr coordinator_link_;             // paused
+  std::optional<HostPort> coordinator_;  // unless it has been asked for the roster too
+  std::uint64_t run_ = 0;
 
   std::set<std::uint64_t> redirected_by_;  // instance IDs seen in this attempt
   std::size_t attempts_ = 0;               // rotates through the target and the fallbacks
   std::size_t consecutive_failures_ = 0;
+  int abandoned_ = 0;  // established connections that timed out since the last Waiting reply
   std::string last_failure_;
 
   // From the latest Waiting reply.

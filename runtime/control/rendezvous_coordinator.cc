@@ -48,11 +48,11 @@ void RendezvousCoordinator::on_join(ControlLink& link, const wire::Join& join) {
   if (!join.failure().empty()) return on_startup_failure(link, join);
 
   add_client(link, join);
-  log_.debug("control: {} joined from {}; {}", describe(join), link.remote_name(),
-             state_->complete() ? "all peers have joined" : status());
-  if (state_->complete()) return complete();
+  joined_since_tick_ = true;
   wire::Frame frame;
-  frame.mutable_waiting()->set_status(status());
+  frame.mutable_waiting()->set_status(state_->complete() ? "all peers have joined" : status());
+  log_.debug("control: {} joined from {}; {}", describe(join), link.remote_name(), frame.waiting().status());
+  if (state_->complete()) return complete();
   link.send(frame);
 }
 
@@ -69,7 +69,6 @@ void RendezvousCoordinator::reject(ControlLink& link, const wire::Join& join,
                     {Errc::version, describe(join) + " is incompatible with the run: " + rejection.reason()});
   }
   send_rejection(link, rejection.code(), rejection.reason());
-  broadcast_status();
 }
 
 void RendezvousCoordinator::on_startup_failure(ControlLink& link, const wire::Join& join) {
@@ -81,7 +80,6 @@ void RendezvousCoordinator::on_startup_failure(ControlLink& link, const wire::Jo
   state_->record_rejection(join.has_rank() ? std::optional(join.rank()) : std::nullopt, describe(join),
                            "failed before it joined: " + join.failure());
   send_rejection(link, wire::Rejection::FAILED, "the other peers are waiting for a replacement");
-  broadcast_status();
 }
 
 void RendezvousCoordinator::on_key_mismatch(const ControlLink& link) {
@@ -114,9 +112,12 @@ void RendezvousCoordinator::tick() {
   complete();
 }
 
+// Waits for a pause in the arrivals, so that a slow coordinator spends its time on them.
 void RendezvousCoordinator::broadcast_status() {
+  if (std::exchange(joined_since_tick_, false) || status() == sent_status_) return;
+  sent_status_ = status();
   wire::Frame frame;
-  frame.mutable_waiting()->set_status(status());
+  frame.mutable_waiting()->set_status(sent_status_);
   for (const auto& [instance, link] : clients_) link->send(frame);
 }
 
@@ -134,11 +135,22 @@ void RendezvousCoordinator::complete() {
   if (!roster) return fail_all(wire::Rejection::UNREACHABLE, roster.error());
   wire::Frame frame;
   *frame.mutable_roster() = *roster;
-  RendezvousResult result{*roster, roster->coordinator(), {}};
+  RendezvousResult result{
+      *roster, roster->coordinator(), {}, std::make_shared<const std::string>(encode(frame))};
+  constexpr std::size_t kChildren = 16;
+  std::vector<const wire::Member*> tree;  // the clients, in breadth-first order
   for (const wire::Member& member : roster->members()) {
     const auto client = clients_.extract(member.instance());
     if (!client) continue;
-    client.mapped()->send(frame);
+    if (tree.size() < kChildren) {
+      client.mapped()->send(result.encoded);
+    } else {
+      const wire::Member& parent = *tree[tree.size() / kChildren - 1];
+      frame.mutable_roster_source()->set_run(roster->run());
+      frame.mutable_roster_source()->set_address(format_host_port(parent.address(), parent.control_port()));
+      client.mapped()->send(frame);
+    }
+    tree.push_back(&member);
     result.links[member.rank()] = client.mapped();
   }
   done_(std::move(result));
@@ -178,7 +190,6 @@ void RendezvousCoordinator::on_closed(ControlLink& link, ControlLink::CloseReaso
   clients_.erase(client);
   if (failure_) return progress();
   log_.info("control: {} disconnected during the rendezvous; {}", link.remote_name(), status());
-  broadcast_status();
 }
 
 }  // namespace gossamer::control

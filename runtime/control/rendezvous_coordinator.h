@@ -1,4 +1,6 @@
 // The server side of the rendezvous: collects a Join from every peer, then sends the roster or an error.
+//
+// The roster grows with the world size, so it is encoded once and distributed along a tree.
 #pragma once
 
 #include <map>
@@ -33,7 +35,7 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   void on_key_mismatch(const ControlLink& link);
   void on_timeout();
   std::string status() const { return state_->status(); }
-  // Starts an elastic run without the missing peers if it is due, and otherwise repeats the status.
+  // Starts an elastic run without the missing peers if it is due, and otherwise updates the status.
   void tick();
   // Sends a Redirect frame to all waiting peers and disconnects them.
   void redirect_all(const wire::Frame& redirect);
@@ -70,6 +72,8 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   std::map<std::uint64_t, LinkPtr> clients_;  // by instance ID
   std::optional<PendingFailure> failure_;
   std::optional<Instant> min_peers_since_;
+  bool joined_since_tick_ = false;
+  std::string sent_status_;              // the latest status that all clients have received
   std::set<std::string> checked_hosts_;  // hosts whose clock skew has been checked
 };
 

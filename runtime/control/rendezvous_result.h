@@ -13,7 +13,8 @@ namespace gossamer::control {
 struct RendezvousResult {
   wire::Roster roster;
   PeerId self = 0;
-  std::map<PeerId, LinkPtr> links;  // the connections that carried the roster, by remote rank
+  std::map<PeerId, LinkPtr> links;  // the connections between the coordinator and its clients, by remote rank
+  std::shared_ptr<const std::string> encoded;  // the roster's frame, for the peers that request it here
 };
 
 using RendezvousCallback = std::function<void(Result<RendezvousResult>)>;

@@ -1,7 +1,7 @@
 // Turns mismatched collective calls into errors instead of deadlocks.
 //
-// A peer that stalls in a collective announces the call. A blocked peer that has skipped this call, or is in
-// a different one, then fails. No messages are sent unless a call stalls.
+// A peer that stalls in a collective announces the call to the peers that it waits for. A blocked peer that
+// has skipped this call, or is in a different one, then fails. No messages are sent unless a call stalls.
 //
 // The graphs of a topology function and the neighbours of send_receive() are chosen without a collective, so
 // they are compared in the background (choice_checker.h).

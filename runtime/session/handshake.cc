@@ -2,9 +2,11 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <set>
 
 #include "base/serial.h"
+#include "runtime/control/overlay.h"
 #include "transports/tcp/tcp.h"
 
 namespace gossamer {
@@ -58,12 +60,22 @@ Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log
   if (!world.checks_connectivity || roster.started) return {};
   const Roster::Entry& self = roster.peers[roster.self];
   std::set<std::string> hosts;
+  std::vector<const Roster::Entry*> leaders;  // the first peer of each host
+  for (const Roster::Entry& peer : roster.peers)
+    if (peer.alive && hosts.insert(peer.host).second) leaders.push_back(&peer);
+  const auto own = static_cast<std::size_t>(std::ranges::find(leaders, &self) - leaders.begin());
+  if (own == leaders.size()) return {};
+  // Probes the neighbours in an overlay of the hosts, because all pairs would take N^2 connections.
+  const std::vector<std::size_t> long_links = control::long_links(leaders.size());
   std::vector<Destination> destinations;
-  for (const Roster::Entry& peer : roster.peers) {
-    if (!peer.alive || !hosts.insert(peer.host).second) continue;
-    if (peer.host == self.host && peer.rank != self.rank) return {};
+  for (std::size_t other = 0; other < leaders.size(); ++other) {
+    const std::size_t ahead = (other + leaders.size() - own) % leaders.size();
+    const std::size_t distance = std::min(ahead, leaders.size() - ahead);
+    if (other == own ||
+        (distance > control::kNeighboursPerSide && std::ranges::count(long_links, distance) == 0))
+      continue;
+    const Roster::Entry& peer = *leaders[other];
     GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
-    if (peer.rank == self.rank) continue;
     destinations.push_back({fmt::format("peer {} ({})", peer.rank, peer.host),
                             handshake.host.empty() ? peer.address : handshake.host,
                             handshake.probe_port == 0 ? peer.control_port : handshake.probe_port});

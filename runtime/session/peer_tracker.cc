@@ -335,8 +335,8 @@ void PeerTracker::abort(const Error& error) {
   const bool own_fault = !lost_peer && error.code != Errc::interrupted && error.code != Errc::timed_out &&
                          error.code != Errc::evicted;
   if (lost_peer ? !failure_reported_ && !is_elastic() : error.code != Errc::aborted)
-    for (PeerId peer = 0; peer < size(); ++peer)
-      if (peer != rank()) messenger_.send(peer, own_fault ? kFailedTopic : kAbortedTopic, error.message);
+    messenger_.send(kAllPeers, own_fault ? kFailedTopic : kAbortedTopic,
+                    error.message.substr(0, kBroadcastLimit));
   (void)world_.control->abort(std::chrono::seconds(2)).has_value();
 }
 

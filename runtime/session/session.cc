@@ -384,7 +384,7 @@ class PeerSession final : public Session {
 
   // The slash separates application topics from the session's own.
   Result<> send(PeerId to, std::string_view topic, std::string bytes) override {
-    GOSSAMER_TRY(check_rank(to));
+    if (to != kAllPeers) GOSSAMER_TRY(check_rank(to));
     if (topic == kTrainingTopic) message_bytes_sent_ += bytes.size();
     messenger_.send(to, fmt::format("/{}", topic), std::move(bytes));
     return {};

@@ -328,6 +328,7 @@ class Session {
   virtual Result<> load(Reader& from) = 0;
 
   // Sends an application message. In an elastic run, messages to failed peers are dropped.
+  // `to` may be kAllPeers; see Control::send() for the guarantees of a broadcast.
   virtual Result<> send(PeerId to, std::string_view topic, std::string bytes) = 0;
   // Returns the pending messages of a topic with their senders.
   virtual std::vector<std::pair<PeerId, std::string>> receive(std::string_view topic) = 0;

@@ -3,6 +3,8 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
+
 namespace gossamer {
 
 Result<> WaitLoop::progress(std::unique_lock<std::mutex> guard) {
@@ -49,9 +51,14 @@ void WaitLoop::report_stall(Duration waited) {
     peers_.notify({Event::Kind::stalled, missing.front(),
                    fmt::format("round {} has waited for peer{} {} for {:.0f} s", round,
                                missing.size() > 1 ? "s" : "", fmt::join(missing, ", "), seconds(waited))});
+  // Only the coordinator of collectives has a connection to every participant.
   const View participants = peers_.participants();
+  PeerId coordinator = 0;
+  while (coordinator < peers_.rank() && !participants.has(coordinator)) ++coordinator;
   for (PeerId peer = 0; peer < peers_.size(); ++peer)
-    if (peer != peers_.rank() && participants.has(peer)) calls_.announce(peer);
+    if (peer != peers_.rank() && participants.has(peer) &&
+        (coordinator == peers_.rank() || coordinator == peer || std::ranges::count(missing, peer) > 0))
+      calls_.announce(peer);
 }
 
 }  // namespace gossamer

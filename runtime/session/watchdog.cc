@@ -77,21 +77,23 @@ void Watchdog::run() {
       continue;
     }
     const bool replied = !control_.receive(kReply, Duration::zero()).empty();
-    const bool alone = !send_probes();
-    // A fixed run whose other peers are gone has failed, and must not keep its resources forever.
-    if (replied || (alone && !elastic_)) idle += interval;
+    // A run that has failed must not keep its resources forever.
+    if (!send_probes() || replied) idle += interval;
     if (idle >= timeout_ + extension) report_and_exit(idle);
   }
 }
 
-// Returns false if no other peer is alive.
+// Returns false if a fixed run has lost a peer.
 bool Watchdog::send_probes() {
   std::size_t probed = 0;
   for (std::size_t offset = 1; offset < peers_ && probed < kProbedPeers; ++offset) {
     const auto sent = control_.send(static_cast<PeerId>((rank_ + offset) % peers_), kProbe, "");
-    probed += sent || sent.error().code == Errc::would_block;
+    if (sent || sent.error().code == Errc::would_block)
+      ++probed;
+    else if (!elastic_)
+      return false;
   }
-  return probed > 0;
+  return true;
 }
 
 void Watchdog::report_and_exit(Duration idle) {
@@ -100,8 +102,7 @@ void Watchdog::report_and_exit(Duration idle) {
       seconds(idle));
   const std::string stack =
       options_.stack_trace ? options_.stack_trace() : native_stack_trace(training_thread_);
-  for (PeerId peer = 0; peer < peers_; ++peer)
-    if (peer != rank_) (void)control_.send(peer, kHung, summary + "\n" + stack).has_value();
+  (void)control_.send(kAllPeers, kHung, (summary + "\n" + stack).substr(0, kBroadcastLimit)).has_value();
   // Leave before logging, because a blocked standard error may be the cause of the hang.
   (void)control_.abort(std::chrono::seconds(2)).has_value();
   log_.error("{}", stack);

@@ -46,8 +46,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   for (PeerId self = 0; self < kPeers; ++self) number[self] = peers[self].view().number;
   const auto check_outputs = [&](PeerId self) {
     for (auto& message : peers[self].take_messages()) {
-      require(message.to < kPeers && message.to != self);
-      if (in_flight.size() < 64) in_flight.push_back({self, message.to, std::move(message.bytes)});
+      require(message.to == kAllPeers || (message.to < kPeers && message.to != self));
+      for (PeerId to = 0; to < kPeers && in_flight.size() < 64; ++to)
+        if (message.to == to || (message.to == kAllPeers && to != self))
+          in_flight.push_back({self, to, message.bytes});
     }
     for (const View& view : peers[self].take_views()) {
       require(view.number > number[self]);

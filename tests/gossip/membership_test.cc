@@ -150,8 +150,10 @@ class Cluster {
 
   void collect(PeerId id) {
     Peer& peer = peers_.at(id);
-    for (auto& message : peer.membership->take_messages())
-      if (peers_.contains(message.to)) wires_[{id, message.to}].push_back(std::move(message.bytes));
+    for (const auto& message : peer.membership->take_messages())
+      for (const auto& [to, receiver] : peers_)
+        if (message.to == to || (message.to == kAllPeers && to != id))
+          wires_[{id, to}].push_back(message.bytes);
     for (const View& view : peer.membership->take_views()) {
       installed_.push_back({id, incarnations_[id], view});
       // Views that only dead peers have installed do not count.
@@ -278,40 +280,40 @@ TEST(Membership, MalformedMessagesAreRejected) {
   EXPECT_TRUE(membership.receive(1, good, 0));
 }
 
-// A view may include a new incarnation before the control plane has reported its address. Messages to that
-// incarnation must be held until then.
-TEST(Membership, InvitationWaitsForAddress) {
+// A joining peer is invited only once enough members have the view. The next proposer may have to do that
+// before the control plane has reported the peer's address, and must then hold the invitation.
+TEST(Membership, InvitationWaitsForMembersAndAddress) {
   Membership zero({.self = 0, .incarnation = 1, .alive = {1, 1, 1}}),
       one({.self = 1, .incarnation = 1, .alive = {1, 1, 1}});
   Membership two({.self = 2, .incarnation = 2, .alive = {1, 1, 2}, .member = false});
+  // Expects exactly one message.
   const auto carry = [](Membership& from, PeerId self, Membership& to, PeerId receiver) {
-    int carried = 0;
-    for (const auto& message : from.take_messages())
-      if (message.to == receiver) {
-        EXPECT_TRUE(to.receive(self, message.bytes, 5));
-        ++carried;
-      }
-    return carried;
+    const auto messages = from.take_messages();
+    ASSERT_EQ(messages.size(), 1u);
+    EXPECT_EQ(messages[0].to, receiver);
+    EXPECT_TRUE(to.receive(self, messages[0].bytes, 5));
   };
   zero.died(2, 1);
   zero.advance(5);
   for (int change = 0; change < 2; ++change) {
-    EXPECT_EQ(carry(zero, 0, one, 1), 1);  // prepare
-    EXPECT_EQ(carry(one, 1, zero, 0), 1);  // promise
-    EXPECT_EQ(carry(zero, 0, one, 1), 1);  // install
+    carry(zero, 0, one, 1);  // prepare
+    carry(one, 1, zero, 0);  // promise
+    carry(zero, 0, one, 1);  // install, and no invitation: only one of two old members has the view
     if (change == 1) break;
     zero.returned(2, 2);
     two.request_join();
-    EXPECT_EQ(carry(two, 2, zero, 0), 1);
+    carry(two, 2, zero, kAllPeers);
   }
   EXPECT_EQ(one.view().incarnations, (std::vector<Incarnation>{1, 1, 2}));
+  carry(one, 1, zero, 0);
+  EXPECT_EQ(zero.take_messages().size(), 1u);  // this invitation is lost
+  one.died(0, 1);
+  one.advance(5);
   EXPECT_TRUE(one.take_messages().empty());
   one.died(2, 1);
   one.returned(2, 2);
-  EXPECT_EQ(carry(one, 1, two, 2), 1);
-  EXPECT_EQ(two.view().incarnations,
-            (std::vector<Incarnation>{0, 0, 0}));  // only one of two old members has invited it
-  EXPECT_TRUE(two.take_views().empty());
+  for (const auto& message : one.take_messages()) EXPECT_TRUE(two.receive(1, message.bytes, 5));
+  EXPECT_EQ(two.view(), one.view());
 }
 
 // Peer 1 learns of the proposer's failure and takes over. Only then do the old proposer's last messages
@@ -345,14 +347,11 @@ TEST(Membership, SurvivesLatePrepareFromDeadProposer) {
   peers[0].returned(4, 2);
   Membership joining({.self = 4, .incarnation = 2, .alive = {1, 1, 1, 1, 2}, .member = false});
   joining.request_join();
-  for (auto& message : joining.take_messages())
-    if (message.to == 0) {
-      EXPECT_TRUE(peers[0].receive(4, message.bytes, 7));
-    }
+  for (auto& message : joining.take_messages()) EXPECT_TRUE(peers[0].receive(4, message.bytes, 7));
   collect(0);
   for (const PeerId notified : {1u, 2u, 3u}) dies(0, notified);
   for (const PeerId other : {2u, 3u})
-    carry(other, 1);  // they forward the view, but peer 1 has promised a later ballot
+    carry(other, 1);  // they report the view, but peer 1 has promised a later ballot
   EXPECT_EQ(peers[1].view().number, 0u);
   carry(0, 1);
   for (int i = 0; i < 4; ++i)

@@ -5,8 +5,8 @@
 // disabled, so that it does not mask bugs that the others would expose. Newly registered algorithms are
 // included automatically.
 //
-// Every run must terminate with finite results and no checker violations. Synchronous runs must be bitwise
-// identical to a fault-free run.
+// Every run must terminate with finite results and no checker violations. Only coordinators may have more
+// than O(log N) control connections. Synchronous runs must be bitwise identical to a fault-free run.
 //
 // For algorithms that support elastic membership, half of the runs include crashes and rejoins. Fewer than
 // half of the peers are down at any time. A reduced view can still lose its quorum during a view change, so
@@ -20,6 +20,7 @@
 
 #include <fmt/format.h>
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <cstdio>
 #include <cstdlib>
@@ -365,6 +366,17 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
                      [](const sim::PeerOutcome& peer) { return peer.crashed || peer.error; });
 }
 
+// The coordinators are rank 0 and its backup, and one more for each fault that may replace one of them.
+void expect_few_connections(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
+  const sim::FaultPlan& faults = setup.faults;
+  std::size_t coordinators = 2 + faults.crashes.size() + faults.pauses.size() + faults.late_starts.size();
+  for (const sim::PartitionFault& cut : faults.partitions) coordinators += cut.control ? 2 : 0;
+  const std::size_t bound = 2 * std::bit_width(outcome.peers.size());
+  const auto exceeds = [&](const sim::PeerOutcome& peer) { return peer.control_connections > bound; };
+  EXPECT_LE(static_cast<std::size_t>(std::ranges::count_if(outcome.peers, exceeds)), coordinators)
+      << describe(setup, outcome);
+}
+
 struct Tally {
   std::uint64_t simulated = 0, elastic = 0, views = 0, returns = 0, lost = 0;
   std::uint64_t grown = 0, partitioned = 0;  // runs that completed
@@ -378,6 +390,7 @@ void one(std::uint64_t seed, Tally* tally) {
   if (!request().write.empty()) write(*setup, request().write);
   const auto outcome = sim::simulate(*setup);
   ASSERT_TRUE(outcome) << "seed " << seed << ": " << outcome.error().message;
+  expect_few_connections(*setup, *outcome);
   ++tally->simulated;
   tally->resets += outcome->network.resets;
   ++tally->algorithms[setup->run.algorithm];
@@ -434,6 +447,44 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
              tally.views, tally.returns, tally.lost);
   fmt::print("{} runs completed with late starts and {} with a full partition\n", tally.grown,
              tally.partitioned);
+}
+
+// The random runs are too small to tell O(log N) from O(N) clearly.
+TEST(Swarm, LargeRunsKeepFewConnections) {
+  using std::chrono::seconds;
+  const std::map<std::string, sim::FaultPlan> plans = {
+      {"a stall in start()", {.pauses = {{.peer = 0, .length = seconds(8)}}}},
+      {"the proposer of a view crashes",
+       {.crashes = {{.peer = 20, .at = milliseconds(50), .restart_after = milliseconds(100)},
+                    {.peer = 0, .at = milliseconds(300), .restart_after = milliseconds(100)}}}},
+      {"a minority is cut off and rejoins",
+       {.partitions = {{.from = milliseconds(50),
+                        .until = milliseconds(300),
+                        .peers = {8, 9, 10, 11, 12, 13, 14, 15},
+                        .control = true}}}}};
+  for (const auto& [name, faults] : plans) {
+    SCOPED_TRACE(name);
+    sim::SimulationSetup setup{.faults = faults, .progress_bound = std::chrono::minutes(20)};
+    setup.run.algorithm = "d-psgd";
+    setup.run.topology = family_spec("ring", 48);
+    setup.run.trainer.task = {.kind = "quadratic", .dimension = 4};
+    setup.run.trainer.batch_size = 1;
+    setup.run.trainer.steps = 60;
+    setup.run.trainer.optimizer.learning_rate = 0.02;
+    setup.network.compute = {.base = milliseconds(10)};
+    if (faults.pauses.empty()) {
+      setup.run.membership.mode = MembershipMode::elastic;
+      setup.run.timeouts.heartbeat_interval = milliseconds(20);
+      setup.run.timeouts.heartbeat = milliseconds(100);
+    }
+    const auto outcome = sim::simulate(setup);
+    ASSERT_TRUE(outcome) << outcome.error().message;
+    EXPECT_TRUE(outcome->good()) << describe(setup, *outcome);
+    if (faults.pauses.empty()) {
+      EXPECT_GE(outcome->view, 2u);
+    }
+    expect_few_connections(setup, *outcome);
+  }
 }
 
 }  // namespace

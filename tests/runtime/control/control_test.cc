@@ -398,6 +398,71 @@ TEST(Deaths, DetectsConcurrentAdjacentFailures) {
   }
 }
 
+// 32 peers have 11 neighbours each in the overlay, and 31 in a complete graph.
+constexpr PeerId kManyPeers = 32;
+constexpr std::size_t kMaxConnections = kManyPeers * 11;
+
+std::size_t connections_opened(const Peers& run) { return run.log.count("connecting to rank"); }
+
+TEST(Overlay, ExitOpensNoFurtherConnections) {
+  for (const bool is_elastic : {false, true}) {
+    Peers run(kManyPeers, [&](ControlOptions& options) { options.elastic = is_elastic; });
+    run.leave();
+    EXPECT_LE(connections_opened(run), kMaxConnections);
+    for (PeerId rank = 0; rank < kManyPeers; ++rank) EXPECT_TRUE(run[rank].deaths().empty());
+  }
+}
+
+// As in a fixed run, every peer aborts as soon as it has the reason.
+TEST(Overlay, BroadcastPrecedesAbortOnEveryPeer) {
+  Peers run(kManyPeers);
+  in_parallel(kManyPeers, [&](std::size_t i) {
+    if (i == 13) {
+      EXPECT_TRUE(run[i].send(kAllPeers, "failed", "diverged"));
+    } else {
+      EXPECT_TRUE(eventually([&] { return run[i].has_events(); }));
+      const auto messages = run[i].receive("failed", 0s);
+      ASSERT_EQ(messages.size(), 1u) << i;
+      EXPECT_EQ(messages[0].from, 13u);
+      EXPECT_EQ(messages[0].bytes, "diverged");
+    }
+    EXPECT_TRUE(run[i].abort(kTestTimeout));
+    EXPECT_TRUE(run[i].deaths().empty()) << i;
+  });
+  EXPECT_LE(connections_opened(run), kMaxConnections);
+}
+
+TEST(Overlay, BroadcastsOfAllPeersSurviveCrashes) {
+  Peers run(kManyPeers, elastic);
+  const auto crashes = [](std::size_t rank) { return rank % 16 < 4; };  // cuts the ring twice
+  in_parallel(kManyPeers, [&](std::size_t i) {
+    if (crashes(i)) return run.kill(static_cast<PeerId>(i));
+    EXPECT_TRUE(run[i].send(kAllPeers, "note", std::to_string(i)));
+    std::set<PeerId> senders;
+    EXPECT_TRUE(eventually([&] {
+      for (const Message& message : run[i].receive("note", 0s)) {
+        EXPECT_EQ(message.bytes, std::to_string(message.from));
+        EXPECT_TRUE(senders.insert(message.from).second);
+      }
+      return senders.size() == 23;
+    })) << i;
+  });
+  EXPECT_LE(connections_opened(run), kMaxConnections);
+  EXPECT_EQ(run[4].send(kAllPeers, "note", std::string(kBroadcastLimit + 1, 'x')).error().code,
+            Errc::invalid_argument);
+
+  // A new incarnation receives no earlier broadcasts, and its own start at number 1 again.
+  run.kill(5);
+  ASSERT_TRUE(run.restart(5, 4));
+  ASSERT_TRUE(run[5].send(kAllPeers, "note", "again"));
+  EXPECT_TRUE(eventually([&] {
+    run[30].deaths();
+    run[30].rejoined();
+    return !run[30].receive("note", 0s).empty();
+  }));
+  EXPECT_TRUE(run[5].receive("note", 0s).empty());
+}
+
 TEST(Wake, DescriptorTracksPendingEvents) {
   Peers run(3);
   pollfd waiting{run[0].wake_fd(), POLLIN, 0};

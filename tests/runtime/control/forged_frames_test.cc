@@ -1,4 +1,6 @@
 // Tests with hand-crafted frames: duplicate incarnations, and reordered or invalid membership changes.
+#include <boost/asio/io_context.hpp>
+
 #include "runtime/control/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
@@ -75,6 +77,46 @@ class FakePeer {
  private:
   const int port_ = ::socket(AF_INET, SOCK_STREAM, 0);
 };
+
+// Rank 1 should pass the roster on to ranks 17 and 18, but never replies.
+TEST(RosterTree, FallsBackToCoordinator) {
+  constexpr PeerId kPeers = 19;
+  TestLog log;
+  std::vector<std::unique_ptr<Control>> controls(kPeers);
+  for (PeerId rank = 0; rank < kPeers; ++rank) {
+    ControlOptions options = test_options(kPeers, rank, rank == 0 ? "" : controls[0]->address());
+    options.elastic = true;
+    options.heartbeat_timeout = kNever;
+    if (rank != 1) controls[rank] = Control::start(options, log).value();
+  }
+  std::optional<FakePeer> silent;
+  in_parallel(kPeers, [&](std::size_t i) {
+    if (i == 1) return static_cast<void>(silent.emplace(controls[0]->address(), 1, kPeers));
+    const auto roster = controls[i]->join("");
+    ASSERT_TRUE(roster) << roster.error().message;
+    EXPECT_EQ(roster->self, i);
+  });
+  EXPECT_EQ(log.count("requesting the roster from the coordinator"), 2u);
+  ASSERT_TRUE(controls[18]->send(0, "note", ""));
+  EXPECT_EQ(controls[0]->receive("note", kTestTimeout).size(), 1u);
+}
+
+// Reconnecting would only lengthen the queue of an overloaded coordinator.
+TEST(SlowCoordinator, KeepsItsClientsUntilJoinTimeout) {
+  boost::asio::io_context io;
+  boost::asio::ip::tcp::acceptor acceptor(io, {boost::asio::ip::address_v4::loopback(), 0});
+  ControlOptions options =
+      test_options(2, 1, "127.0.0.1:" + std::to_string(acceptor.local_endpoint().port()));
+  options.join_timeout = 4s;  // longer than the timeout for connecting
+  Log log = Log::silent();
+  const auto roster = Control::start(options, log).value()->join("");
+  ASSERT_FALSE(roster);
+  EXPECT_EQ(roster.error().code, Errc::timed_out);
+  acceptor.non_blocking(true);
+  int connections = 0;
+  for (boost::system::error_code error; acceptor.accept(error).is_open();) ++connections;
+  EXPECT_EQ(connections, 1);
+}
 
 class ForgedFrames : public testing::Test {
  protected:

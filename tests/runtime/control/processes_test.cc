@@ -60,6 +60,16 @@ TEST(Suspended, IsEvictedAfterHeartbeatTimeout) {
   all_leave(processes, {0, 1, 3, 4});
 }
 
+// Ranks 5 to 7 and 9 to 11 are not neighbours of rank 0.
+TEST(Suspended, AllAreFoundByLastPeer) {
+  Processes processes(16, [](ControlOptions& options) { options.heartbeat_timeout = 2s; });
+  all_start(processes);
+  for (const PeerId rank : all_but(16, 0)) processes.signal(rank, SIGSTOP);
+  for (int deaths = 0; deaths < 15; ++deaths)
+    EXPECT_NE(processes.line(0).find(" heartbeat timeout"), std::string::npos);
+  all_leave(processes, {0});
+}
+
 TEST(Suspended, SurvivesShortPause) {
   Processes processes(3, short_timeout);
   all_start(processes);

@@ -9,6 +9,7 @@
 
 #include "base/clock.h"
 #include "benchmarks/device_measure.h"
+#include "benchmarks/rendezvous.h"
 #include "cli/command_line.h"
 #include "kernels/cuda/cuda.h"
 #include "kernels/parallel.h"
@@ -133,6 +134,8 @@ int main(int argc, char** argv) {
         });
         return done ? 0 : reject("gossamer-bench", done.error());
       }};
-  return run_program({.name = "gossamer-bench", .help = "Benchmarks for developers", .commands = {kernels}},
+  return run_program({.name = "gossamer-bench",
+                      .help = "Benchmarks for developers",
+                      .commands = {kernels, rendezvous_command()}},
                      argc, argv);
 }

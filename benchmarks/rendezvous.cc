@@ -7,6 +7,7 @@
 #include <cstdio>
 #include <ctime>
 #include <future>
+#include <set>
 
 #include "runtime/control/control.h"
 #include "runtime/control/link_pool.h"
@@ -26,14 +27,17 @@ double cpu_seconds(clockid_t clock) {
 }
 
 struct JoiningClients final : ControlLink::Handler {
-  void on_frame(ControlLink&, wire::Frame& frame, std::string&) override {
+  void on_frame(ControlLink& link, wire::Frame& frame, std::string&) override {
     if (frame.has_rejection()) error = frame.rejection().reason();
-    joined += frame.has_roster() || frame.has_roster_source();
+    if (frame.has_roster() || frame.has_roster_source()) joined.insert(&link);
   }
   void on_malformed(ControlLink&, const std::string& reason) override { error = reason; }
-  void on_closed(ControlLink&, ControlLink::CloseReason) override { error = "a connection was closed"; }
+  // The clients do not listen, so the coordinator disconnects them once the run has started.
+  void on_closed(ControlLink& link, ControlLink::CloseReason) override {
+    if (!joined.contains(&link)) error = "a connection was closed";
+  }
 
-  std::size_t joined = 0;
+  std::set<const ControlLink*> joined;
   std::string error;
 };
 
@@ -77,7 +81,7 @@ Result<double> measure_rendezvous(std::size_t clients) {
     links.add(std::move(socket), ControlLink::Direction::outbound, &replies, control::kRosterBodyLimit)
         ->send(frame);
   }
-  while (replies.joined < clients && replies.error.empty()) io.run_one();
+  while (replies.joined.size() < clients && replies.error.empty()) io.run_one();
   const double used = other_threads() - start;
   (void)coordinator->abort(Duration::zero()).has_value();
   links.abort_all();

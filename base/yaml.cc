@@ -148,8 +148,9 @@ double YamlValue::number(NumberRange range) const {
   if (from == nullptr) return 0;
   double value = 0;
   if (node_->quoted || !parse_all(*from, &value) || !std::isfinite(value))
-    fail(fmt::format("{} is not a number; the value must be {}", yaml_detail::describe(*node_),
-                     format_range(range)));
+    fail(fmt::format("{} is not a number; {}", yaml_detail::describe(*node_),
+                     from->find('/') == from->npos ? "the value must be " + format_range(range)
+                                                   : "write a fraction as a decimal, such as 0.333333333"));
   else if (!range.contains(value))
     fail(fmt::format("{} is out of range; it must be {}", *from, format_range(range)));
   else

@@ -132,6 +132,8 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"ratio: 1.5", "run.yaml:1:8: ratio: 1.5 is out of range; it must be in (0, 1]"},
         Bad{"ratio: nan", "run.yaml:1:8: ratio: `nan` is not a number; the value must be in (0, 1]"},
         Bad{"rate: .inf", "run.yaml:1:7: rate: `.inf` is not a number; the value must be greater than 0"},
+        Bad{"rate: 1/3",
+            "run.yaml:1:7: rate: `1/3` is not a number; write a fraction as a decimal, such as 0.333333333"},
         Bad{"rate: 0.1x", "run.yaml:1:7: rate: `0.1x` is not a number; the value must be greater than 0"},
         Bad{"flag: yes", "run.yaml:1:7: flag: `yes` is not a boolean; use true or false"},
         Bad{"wait: 10",

@@ -52,6 +52,8 @@ Result<SwitchEntry> parse_entry(const std::string& line, const std::string& loca
           location, fmt::format("unexpected `{}`; use SwitchName=, BlockName=, Nodes= or Switches=", field));
     }
   }
+  // Generators keep a block without nodes for a rack that is absent, so that the others keep their positions.
+  if (entry.block && entry.nodes.empty() && entry.children.empty()) return SwitchEntry{};
   if (entry.name.empty() != (entry.nodes.empty() && entry.children.empty()))
     return invalid_at(location, "a switch needs SwitchName= and either Nodes= or Switches=");
   // scontrol also lists the nodes below upper-level switches.

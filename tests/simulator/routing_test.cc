@@ -120,8 +120,10 @@ TEST_F(SlurmNetwork, AssignsRanksInNodeListOrder) {
   for (const std::size_t peers : {5, 6, 7}) EXPECT_EQ(validate(*network, {}, peers).has_value(), peers == 6);
 }
 
-TEST_F(SlurmNetwork, IgnoresAggregatedBlocks) {
+TEST_F(SlurmNetwork, IgnoresAggregatedAndEmptyBlocks) {
   const auto blocks = parse_slurm_topology(
+      "BlockName=absent\n"
+      "BlockName=\n"
       "BlockName=a BlockIndex=0 Nodes=n[1-2] BlockSize=2\n"
       "BlockName=b BlockIndex=1 Nodes=n[3-4] BlockSize=2\n"
       "AggregatedBlock=a,b BlockIndex=2 Nodes=n[1-4] BlockSize=4\n",

@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <unistd.h>
 
 #include <cerrno>
@@ -33,8 +34,11 @@ Result<Key> read_key(const std::string& file) {
   const FileDescriptor fd(::open(file.c_str(), O_RDONLY | O_CLOEXEC));
   struct stat info {};
   if (!fd || ::fstat(fd.number(), &info) != 0) return system_failure("cannot read key file", file, errno);
-  // A mounted container secret may be owned by root and readable by this user's group.
-  const mode_t others = info.st_uid == ::geteuid() ? S_IRWXG | S_IRWXO : S_IRWXO;
+  // A container secret may be readable by this user's group. It then belongs to root, or is on a read-only
+  // mount if this user is root too, as with fsGroup in Kubernetes.
+  struct statvfs mount {};
+  const bool read_only = ::fstatvfs(fd.number(), &mount) == 0 && (mount.f_flag & ST_RDONLY) != 0;
+  const mode_t others = info.st_uid == ::geteuid() && !read_only ? S_IRWXG | S_IRWXO : S_IRWXO;
   if ((info.st_mode & others) != 0)
     return fail(Errc::invalid_argument, "other users have access to key file " + file + ": run `chmod 600 " +
                                             file +

@@ -15,6 +15,7 @@
 #include "monitoring/dashboard/watch.h"
 #include "runtime/checkpoint/manifest.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/placement.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/session/session.h"
@@ -249,12 +250,8 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   if (process.launch.peers < process.run.membership.max_peers)
     process.run.membership.initial_peers = std::exchange(process.launch.peers, process.run.topology.peers);
   if (process.run.topology.peers * per_node != process.launch.peers)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("the topology has {} peers{}, but the world size is {} (from {}); start a matching "
-                    "number of processes, or set topology.peers",
-                    process.run.topology.peers, per_node > 1 ? fmt::format(" of {} processes", per_node) : "",
-                    process.launch.peers, process.launch.source));
+    return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source,
+                            per_node);
   process.resume = arguments.resume || process.launch.requeued;
   const std::string previous_out =
       arguments.out.empty() ? fmt::format("out/{}-{}", process.run.name, process.launch.job) : arguments.out;

@@ -1,7 +1,9 @@
 #include "runtime/config/launch_info.h"
 
+#include <fcntl.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <charconv>
@@ -13,6 +15,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/file_descriptor.h"
 #include "base/interfaces.h"
 #include "base/nearest.h"
 #include "runtime/config/options.h"
@@ -29,8 +32,8 @@ struct LauncherVariables {
   std::string_view peers;
   std::string_view on_host;  // local world size
 };
-// Slurm comes last, because mpirun or torchrun may run inside a Slurm job. It is detected by the step's task
-// count, because the batch script, which is not a peer, has all the other variables too.
+// In order of precedence; see innermost_launcher(). Slurm is detected by the step's task count, because the
+// batch script, which is not a peer, has all the other variables too.
 constexpr LauncherVariables kLaunchers[] = {
     {"Open MPI", "OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE"},
     {"PMI", "PMI_RANK", "PMI_SIZE", "MPI_LOCALNRANKS"},
@@ -51,6 +54,76 @@ std::size_t port_of(std::string_view job) { return port_of(std::hash<std::string
 bool is_slurm(const LauncherVariables& launcher, const Environment& environment) {
   return launcher.name == "Slurm" || (launcher.name == "PMI" && environment.contains("PMI_JOBID") &&
                                       environment.contains("SLURM_STEP_NUM_TASKS"));
+}
+
+// Whether this process is a command in the shell of `srun --pty bash`, whose other tasks do not run it. The
+// tasks of a step that is started from that shell inherit SLURM_PTY_PORT, but have no terminal. A program
+// that `srun --pty` starts itself is in the task's process group, whereas a shell gives each command its own.
+bool in_interactive_slurm_shell(const Environment& environment) {
+  if (!environment.contains("SLURM_PTY_PORT") || value_of(environment, "SLURM_PROCID") != "0") return false;
+  std::size_t task = 0;
+  if (!parse(value_of(environment, "SLURM_TASK_PID"), &task)) return true;
+  const FileDescriptor terminal(::open("/dev/tty", O_RDONLY | O_CLOEXEC));
+  return terminal && static_cast<std::size_t>(::getpgrp()) != task;
+}
+
+// Whether torchrun runs inside `gossamer run`, which would otherwise have set torchrun's variables itself.
+bool torchrun_inside_gossamer(const Environment& environment) {
+  const std::string_view run = value_of(environment, "TORCHELASTIC_RUN_ID");
+  return !run.empty() && !run.starts_with("gossamer-") && environment.contains("GOSSAMER_LOCAL_RANK") &&
+         environment.contains("GOSSAMER_PEERS") &&
+         (value_of(environment, "RANK") != value_of(environment, "GOSSAMER_RANK") ||
+          value_of(environment, "WORLD_SIZE") != value_of(environment, "GOSSAMER_PEERS"));
+}
+
+// Removes the variables that describe an ancestor of this process rather than the process itself.
+Environment without_outer_positions(Environment environment) {
+  if (in_interactive_slurm_shell(environment)) {
+    environment.erase("SLURM_STEP_NUM_TASKS");
+    if (environment.contains("PMI_JOBID")) environment.erase("PMI_SIZE");
+  }
+  if (torchrun_inside_gossamer(environment))
+    for (const char* name : {"RANK", "PEERS", "RENDEZVOUS", "LOCAL_RANK", "LOCAL_WORLD_SIZE"})
+      environment.erase(fmt::format("GOSSAMER_{}", name));
+  return environment;
+}
+
+// Returns the launcher that started this process, or null. torchrun runs inside any other launcher, and
+// mpirun inside Slurm. Other programs and users set RANK and WORLD_SIZE too, so without torchrun's run ID
+// they count only if they agree with the other launcher or subdivide its processes. Otherwise fails.
+Result<const LauncherVariables*> innermost_launcher(const Environment& environment) {
+  std::vector<const LauncherVariables*> present;
+  for (const LauncherVariables& launcher : kLaunchers) {
+    // Both must be set, because a login shell may have some of a launcher's variables.
+    if (value_of(environment, launcher.rank).empty() || value_of(environment, launcher.peers).empty())
+      continue;
+    if (launcher.name == "torchrun" && environment.contains("TORCHELASTIC_RUN_ID")) return &launcher;
+    present.push_back(&launcher);
+  }
+  if (present.empty()) return nullptr;
+  const auto position = [&](const LauncherVariables* launcher) {
+    std::pair<std::size_t, std::size_t> peers_and_rank;
+    parse(value_of(environment, launcher->peers), &peers_and_rank.first);
+    parse(value_of(environment, launcher->rank), &peers_and_rank.second);
+    return peers_and_rank;
+  };
+  const auto describe = [&](const LauncherVariables* launcher) {
+    return fmt::format("{}={} and {}={}", launcher->rank, value_of(environment, launcher->rank),
+                       launcher->peers, value_of(environment, launcher->peers));
+  };
+  const LauncherVariables* inner = present.front();
+  for (const LauncherVariables* other : present) {
+    if (position(other) == position(inner)) continue;
+    const bool larger = position(inner).first > position(other).first;
+    if (is_slurm(*other, environment) && (inner->name != "torchrun" || larger)) continue;
+    if (other->name != "torchrun" || position(other).first <= position(inner).first)
+      return fail(Errc::invalid_argument,
+                  fmt::format("the environment variables {} conflict with {}; unset the pair that does not "
+                              "describe this process, or set GOSSAMER_RANK and GOSSAMER_PEERS",
+                              describe(inner), describe(other)));
+    inner = other;
+  }
+  return inner;
 }
 
 void read_slurm_environment(const Environment& environment, LaunchInfo& info) {
@@ -329,8 +402,9 @@ LaunchDefaults launch_defaults(const ExchangeOptions& run) {
       .members = run.topology.members, .may_grow = run.membership.max_peers > 0, .port = run.control_port};
 }
 
-Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& environment,
+Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& inherited,
                                       const LaunchDefaults& defaults) {
+  const Environment environment = without_outer_positions(inherited);
   LaunchInfo info;
   std::optional<std::size_t> rank = flags.rank, peers = flags.peers;
   info.rendezvous = flags.rendezvous;
@@ -356,11 +430,10 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
   if (info.rendezvous.empty()) info.rendezvous = value_of(environment, "GOSSAMER_RENDEZVOUS");
   const bool chose_rank = rank.has_value(), chose_rendezvous = !info.rendezvous.empty();
 
-  const auto launcher = std::ranges::find_if(kLaunchers, [&](const LauncherVariables& candidate) {
-    // Both must be set, because a login shell may have some of a launcher's variables.
-    return !value_of(environment, candidate.rank).empty() && !value_of(environment, candidate.peers).empty();
-  });
-  if (launcher != std::end(kLaunchers)) {
+  const auto innermost = innermost_launcher(environment);
+  if (!innermost && !(rank && peers)) return Failure(innermost.error());
+  const LauncherVariables* const launcher = innermost.value_or(nullptr);
+  if (launcher != nullptr) {
     const std::string_view name = is_slurm(*launcher, environment) ? "Slurm" : launcher->name;
     GOSSAMER_TRY(from_variable(&rank, launcher->rank, name));
     GOSSAMER_TRY(from_variable(&peers, launcher->peers, name));
@@ -368,12 +441,13 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
   // A rendezvous without a rank is an error, not a single-peer run.
   if (defaults.alone && defaults.members.empty() && !rank && !peers && info.rendezvous.empty())
     return LaunchInfo{.source = "alone"};
-  if (launcher != std::end(kLaunchers)) {
+  if (launcher != nullptr) {
     read_launcher_environment(*launcher, environment, info);
     // A peer with an explicit rank gets no launch ID, so that it can replace a peer of another launch.
+    // The agents of one torchrun job may have been started by different MPI jobs.
+    const std::string_view job = info.source == "torchrun" ? "" : value_of(environment, "PMIX_NAMESPACE");
     if (info.source != "flags" && info.source != "environment")
-      info.launch = fmt::format("{} {}", info.source,
-                                info.job.empty() ? value_of(environment, "PMIX_NAMESPACE") : info.job);
+      info.launch = fmt::format("{} {}", info.source, info.job.empty() ? job : info.job);
   }
 
   if (!peers) peers = defaults.peers;
@@ -396,9 +470,7 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
     return fail(Errc::invalid_argument,
                 fmt::format("invalid number of peers {}; expected 1 to 1000000", *peers));
   if (listed > 0 && (*peers > listed || (*peers < listed && !defaults.may_grow)))
-    return fail(Errc::invalid_argument,
-                fmt::format("the topology needs {} processes, but the world size is {} (from {}); start {}",
-                            listed, *peers, info.source, listed));
+    return wrong_peer_count(defaults.members.size(), *peers, info.source, defaults.processes_per_peer);
   if (*rank >= *peers)
     return fail(Errc::invalid_argument, fmt::format("rank {} is out of range for {} peers; expected 0 to {}",
                                                     *rank, *peers, *peers - 1));
@@ -424,7 +496,7 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
 }
 
 std::optional<std::size_t> local_rank(const Environment& environment) {
-  const auto local = local_position(environment);
+  const auto local = local_position(without_outer_positions(environment));
   return local ? std::optional(local->rank) : std::nullopt;
 }
 

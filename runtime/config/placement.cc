@@ -45,6 +45,17 @@ std::vector<PeerId> peers_on_this_host(std::span<const PeerSpec> peers, const En
   return ranks;
 }
 
+Failure wrong_peer_count(std::size_t nodes, std::size_t processes, std::string_view origin,
+                         std::size_t processes_per_node) {
+  const bool groups = processes_per_node > 1;
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("the topology has {} nodes{}, but the run has {} {}{}; start {}, or change the topology",
+                  nodes, groups ? fmt::format(" of {} processes", processes_per_node) : "", processes,
+                  groups ? "processes" : "peers", origin.empty() ? "" : fmt::format(" (from {})", origin),
+                  nodes * processes_per_node));
+}
+
 std::uint16_t assigned_port(const TopologySpec& topology, PeerId rank) {
   return rank < topology.members.size() ? topology.members[rank].port : std::uint16_t{0};
 }

@@ -23,6 +23,11 @@ std::string without_user(const std::string& host);
 // local address match.
 std::vector<PeerId> peers_on_this_host(std::span<const PeerSpec> peers, const Environment& environment);
 
+// The error for a run of `processes` processes whose topology has another number of nodes. `origin` says who
+// started them, if that is known.
+Failure wrong_peer_count(std::size_t nodes, std::size_t processes, std::string_view origin = "",
+                         std::size_t processes_per_node = 1);
+
 // Returns the port that the topology assigns to `rank`, or 0.
 std::uint16_t assigned_port(const TopologySpec& topology, PeerId rank);
 

@@ -15,6 +15,7 @@
 #include "base/yaml.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/option_list.h"
+#include "runtime/config/placement.h"
 #include "runtime/config/presets.h"
 #include "runtime/config/shorthands.h"
 #include "topologies/family.h"
@@ -183,11 +184,9 @@ Result<> check_graph_size(const YamlDocument& document, std::size_t launched) {
   if (!peers.present() || !schedule.present() || schedule.layer() != peers.layer() ||
       value_at(document.root(), "membership.max_peers").present())
     return {};
-  const std::string nodes = peers.is_list() ? std::to_string(peers.items().size()) : peers.text();
-  if (nodes == std::to_string(launched)) return {};
-  return fail(Errc::invalid_argument,
-              fmt::format("the topology has {} nodes, but the run has {} peers; use one node per peer", nodes,
-                          launched));
+  const std::size_t nodes = peers.is_list() ? peers.items().size() : peers.count();
+  if (nodes == launched) return {};
+  return wrong_peer_count(nodes, launched);
 }
 
 // Sizes the topology for membership.max_peers. Returns the peer count that it replaces, or 0.
@@ -407,11 +406,7 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
   RunConfig run = read(document, paths, overrides);
   GOSSAMER_TRY(document.finish());
   if (lists_peers && *overrides.peers != run.topology.peers) {
-    if (run.membership.max_peers == 0)
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("{0} peers were requested, but the topology lists {1}; start {1} peers, or list {0}",
-                      *overrides.peers, run.topology.peers));
+    if (run.membership.max_peers == 0) return wrong_peer_count(run.topology.peers, *overrides.peers);
     run.membership.initial_peers = *overrides.peers;
   }
   if (run.name.empty()) run.name = std::filesystem::path(origin).stem().string();

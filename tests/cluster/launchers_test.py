@@ -113,6 +113,37 @@ def test_concurrent_srun_steps():
     assert_reference_model(f"out/run-{job}.1")
 
 
+@pytest.mark.parametrize("outer", ["srun -N 2 -n 2", "mpirun --allow-run-as-root -n 1"])
+def test_torchrun_inside_another_launcher(outer):
+    require(("mpirun", "openmpi-bin"))
+    name = outer.split()[0]
+    layout = {
+        "srun": "--nnodes 2 --nproc-per-node 2 --rdzv-backend c10d --rdzv-endpoint n1:29400",
+        "mpirun": "--standalone --nproc-per-node 4",
+    }[name]
+    torchrun = sys.executable, "-m", "torch.distributed.run", *layout.split(), "--no-python"
+    wait_for(start(*outer.split(), *torchrun, *peer(f"inside-{name}"), **slurm().env))
+    assert_reference_model(f"inside-{name}")
+
+
+def test_interactive_slurm_shell():
+    """A command in the shell runs alone, but the tasks of a step that it starts form one run."""
+    require(("script", "bsdutils"))
+    (cluster().directory / "count.py").write_text(
+        "import gossamer, numpy\n"
+        "model = numpy.zeros(3, 'float32')\n"
+        "with gossamer.Session(model, out=None) as session:\n"
+        "    print(f'run of {session.world_size}', flush=True)\n"
+        "    session.finish(model)\n"
+    )
+    (cluster().directory / "typed").write_text(
+        f"{sys.executable} count.py\nsrun --overlap -n 2 {sys.executable} count.py < /dev/null\nexit\n"
+    )
+    shell = "srun -N 1 -n 2 --pty bash --norc"
+    output = wait_for(start("sh", "-c", f"script -qec '{shell}' /dev/null < typed", **slurm().env))
+    assert re.findall(r"run of (\d)", output) == ["1", "2", "2"], output
+
+
 def test_config_mismatch_fails_all_tasks():
     output = wait_for(
         start(

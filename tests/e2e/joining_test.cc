@@ -297,7 +297,7 @@ TEST_F(Joining, RejectsWorldSizeMismatch) {
   const ProcessResult result = gossamer({"peer", file_, "--rank", "0", "--rendezvous", "127.0.0.1:1"},
                                         scratch_, {{"GOSSAMER_PEERS", "3"}});
   EXPECT_EQ(result.code, 2) << result.err;
-  EXPECT_NE(result.err.find("the topology has 4 peers, but the world size is 3"), std::string::npos)
+  EXPECT_NE(result.err.find("the topology has 4 nodes, but the run has 3 peers"), std::string::npos)
       << result.err;
 }
 

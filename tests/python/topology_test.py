@@ -254,7 +254,7 @@ class TestTopology:
         def run():
             model = np.zeros(1, np.float32)
             for other_size in Topology("path", 4), Topology({"peers": ["a", "b"], "family": "path"}):
-                with pytest.raises(gossamer.ConfigError, match="but the (run has 3 peers|world size is 3)"):
+                with pytest.raises(gossamer.ConfigError, match="has [24] nodes, but the run has 3 peers"):
                     gossamer.Session(model, topology=other_size, out=None)
             with gossamer.Session(model, topology=Topology("path", weights="lazy"), out=None) as session:
                 model += session.rank

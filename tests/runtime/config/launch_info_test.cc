@@ -1,6 +1,7 @@
 #include "runtime/config/launch_info.h"
 
 #include <gtest/gtest.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <set>
@@ -59,6 +60,63 @@ TEST(LaunchInfo, PrefersMpirunInsideSlurm) {
   EXPECT_EQ(info->peers, 4u);
   EXPECT_EQ(info->rendezvous, "head:29500");
   EXPECT_EQ(info->source, "Open MPI");
+}
+
+// Returns "rank/peers from source", or the error. Each element of `layers` overrides the previous ones.
+std::string nested(const std::vector<Environment>& layers) {
+  Environment environment;
+  for (const Environment& layer : layers)
+    for (const auto& [name, value] : layer) environment[name] = value;
+  environment.insert({{"MASTER_ADDR", "head"}, {"MASTER_PORT", "29500"}});
+  const auto info = detect_launch_info({}, environment, {.alone = true});
+  if (!info) return info.error().message;
+  return std::to_string(info->rank) + "/" + std::to_string(info->peers) + " from " + info->source;
+}
+
+const Environment kSrun = {{"SLURM_PROCID", "1"},
+                           {"SLURM_STEP_NUM_TASKS", "2"},
+                           {"SLURM_JOB_ID", "7"},
+                           {"SLURM_STEP_ID", "0"},
+                           {"SLURM_STEP_NODELIST", "n[1-2]"}},
+                  kMpirun = {{"OMPI_COMM_WORLD_RANK", "1"}, {"OMPI_COMM_WORLD_SIZE", "2"}},
+                  kHydra = {{"PMI_RANK", "1"}, {"PMI_SIZE", "2"}};
+
+Environment ranked(const char* rank, const char* size) { return {{"RANK", rank}, {"WORLD_SIZE", size}}; }
+
+TEST(LaunchInfo, TorchrunWinsInsideAnyLauncher) {
+  const Environment torchrun = {{"TORCHELASTIC_RUN_ID", "none"}},
+                    gossamer = {
+                        {"GOSSAMER_RANK", "1"}, {"GOSSAMER_PEERS", "2"}, {"GOSSAMER_LOCAL_RANK", "0"}};
+  for (const Environment& outer : {kSrun, kMpirun, kHydra, gossamer}) {
+    EXPECT_EQ(nested({outer, torchrun, ranked("5", "8")}), "5/8 from torchrun") << outer.begin()->first;
+    EXPECT_EQ(nested({outer, torchrun, ranked("0", "2")}), "0/2 from torchrun") << outer.begin()->first;
+  }
+  EXPECT_EQ(nested({torchrun, gossamer, ranked("1", "2")}), "1/2 from environment") << "gossamer.launch()";
+}
+
+TEST(LaunchInfo, RejectsConflictingVariables) {
+  for (const Environment& outer : {kSrun, kMpirun, kHydra}) {
+    EXPECT_TRUE(nested({outer, ranked("1", "2")}).starts_with("1/2 from "));
+    EXPECT_EQ(nested({outer, ranked("5", "8")}), "5/8 from torchrun") << "each task started four workers";
+    for (const Environment& stale : {ranked("0", "2"), ranked("0", "1")}) {
+      EXPECT_NE(nested({outer, stale}).find(" conflict with "), std::string::npos) << nested({outer, stale});
+      EXPECT_EQ(nested({outer,
+                        stale,
+                        {{"GOSSAMER_RANK", "2"}, {"GOSSAMER_PEERS", "3"}, {"GOSSAMER_RENDEZVOUS", "a:1"}}}),
+                "2/3 from environment");
+    }
+  }
+  EXPECT_NE(nested({kMpirun, {{"PMI_RANK", "0"}, {"PMI_SIZE", "4"}}}).find(" conflict with "),
+            std::string::npos);
+}
+
+TEST(LaunchInfo, RunsAloneInInteractiveSlurmShell) {
+  const Environment shell = {{"SLURM_PROCID", "0"}, {"SLURM_PTY_PORT", "40000"}};
+  EXPECT_EQ(nested({kSrun, shell}), "0/1 from alone");
+  EXPECT_EQ(nested({kSrun, shell, {{"PMI_RANK", "0"}, {"PMI_SIZE", "2"}, {"PMI_JOBID", "7.0"}}}),
+            "0/1 from alone");
+  EXPECT_EQ(nested({kSrun, shell, kMpirun}), "1/2 from Open MPI");
+  EXPECT_EQ(nested({kSrun, shell, {{"SLURM_TASK_PID", std::to_string(::getpgrp())}}}), "0/2 from Slurm");
 }
 
 TEST(LaunchInfo, SingleHostUsesLoopback) {
@@ -231,8 +289,9 @@ TEST(Placement, LauncherTasksFindTheirEntryByHost) {
 }
 
 TEST(Placement, RejectsConflictingLauncher) {
-  EXPECT_EQ(placed(slurm_task(0, 3)),
-            "the topology needs 4 processes, but the world size is 6 (from Slurm); start 4");
+  EXPECT_EQ(
+      placed(slurm_task(0, 3)),
+      "the topology has 4 nodes, but the run has 6 peers (from Slurm); start 4, or change the topology");
   Environment task = slurm_task(0);
   task["SLURM_STEP_TASKS_PER_NODE"] = "3,1";
   EXPECT_NE(placed(task).find("where the topology places 2; use `srun --distribution=arbitrary "

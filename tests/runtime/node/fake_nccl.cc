@@ -3,8 +3,6 @@
 // An operation runs in stream order and waits for all ranks. Mismatched operations, which would hang or
 // corrupt data on a GPU, return an error. Host pointers, concurrent calls and blocking communicators are
 // rejected. Like real NCCL, it does not detect a dead rank: the others wait until they abort.
-#include "tests/runtime/node/fake_nccl.h"
-
 #include <fcntl.h>
 #include <sys/mman.h>
 #include <unistd.h>
@@ -14,11 +12,11 @@
 #include <cstdio>
 #include <cstdlib>
 #include <cstring>
-#include <memory>
 #include <string>
 #include <vector>
 
 #include "runtime/node/nccl.h"
+#include "tests/cuda/fake_driver.h"
 
 namespace nccl = gossamer::nccl;
 
@@ -53,7 +51,8 @@ constexpr int kSystemError = 2, kInvalidArgument = 4, kInvalidUsage = 5;
 constexpr int kRanksMax = 16;
 constexpr std::size_t kChunk = 1 << 12;  // floats per rank and iteration
 
-const FakeNcclDevice* device = nullptr;
+using gossamer::testing::fake_cuda::fake_cuda_enqueue;
+using gossamer::testing::fake_cuda::fake_cuda_owns;
 
 enum Kind : long { kAllReduce, kAllGather, kBroadcast };
 struct Call {
@@ -99,8 +98,7 @@ struct Job {
 };
 
 // Emulates the collective's kernel.
-void run(void* data) {
-  const std::unique_ptr<Job> job(static_cast<Job*>(data));
+void run(const Job* job) {
   Communicator& self = *job->communicator;
   Shared& all = *self.all;
   const Call& call = job->call;
@@ -114,20 +112,20 @@ void run(void* data) {
   for (std::size_t at = 0; at < call.count; at += kChunk) {
     const std::size_t count = std::min(kChunk, call.count - at), size = count * sizeof(float);
     if (call.kind != kBroadcast || call.root == self.rank)
-      device->copy(job->from + at, all.data[self.rank], size);
+      std::memcpy(all.data[self.rank], job->from + at, size);
     if (!self.barrier()) return;
     if (call.kind == kAllGather) {
       for (int rank = 0; rank < self.ranks; ++rank)
-        device->copy(all.data[rank], job->to + static_cast<std::size_t>(rank) * call.count + at, size);
+        std::memcpy(job->to + static_cast<std::size_t>(rank) * call.count + at, all.data[rank], size);
     } else if (call.kind == kBroadcast) {
-      device->copy(all.data[call.root], job->to + at, size);
+      std::memcpy(job->to + at, all.data[call.root], size);
     } else {
       for (std::size_t i = 0; i < count; ++i) {
         sum[i] = 0;
         for (int rank = 0; rank < self.ranks; ++rank) sum[i] += all.data[rank][i];
         sum[i] /= static_cast<float>(self.ranks);
       }
-      device->copy(sum.data(), job->to + at, size);
+      std::memcpy(job->to + at, sum.data(), size);
     }
     if (!self.barrier()) return;
   }
@@ -141,14 +139,13 @@ int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std:
   const std::size_t size = count * sizeof(float), ranks = static_cast<std::size_t>(self->ranks);
   int result = self->state;
   if (result == nccl::kSuccess &&
-      (!device->owns(from, size) || !device->owns(to, kind == kAllGather ? ranks * size : size)))
+      (!fake_cuda_owns(from, size) || !fake_cuda_owns(to, kind == kAllGather ? ranks * size : size)))
     result = kInvalidArgument;
   if (result == nccl::kSuccess)
-    device->enqueue(stream, run,
-                    new Job{self,
-                            {++self->calls, kind, root, count},
-                            static_cast<const float*>(from),
-                            static_cast<float*>(to)});
+    fake_cuda_enqueue(stream, [job = Job{self,
+                                         {++self->calls, kind, root, count},
+                                         static_cast<const float*>(from),
+                                         static_cast<float*>(to)}] { run(&job); });
   self->inside = 0;
   return result;
 }
@@ -159,10 +156,6 @@ int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std:
 #define FUNCTION(symbol, result, name, parameters)                                                 \
   extern "C" __attribute__((visibility("default"), used)) result name parameters __asm__(#symbol); \
   result name parameters
-
-extern "C" __attribute__((visibility("default"))) void fake_nccl_use(const FakeNcclDevice* one) {
-  device = one;
-}
 
 FUNCTION(ncclGetVersion, int, fake_version, (int* version)) {
   const char* const chosen = std::getenv("FAKE_NCCL_VERSION");
@@ -187,7 +180,7 @@ FUNCTION(ncclGetUniqueId, int, fake_id, (nccl::UniqueId * id)) {
 FUNCTION(ncclCommInitRankConfig, int, fake_init,
          (void** made, int ranks, nccl::UniqueId id, int rank, nccl::Config* config)) {
   if (config == nullptr || config->magic != 0xcafebeef || config->size < 24 || config->blocking != 0 ||
-      rank < 0 || rank >= ranks || ranks > kRanksMax || device == nullptr)
+      rank < 0 || rank >= ranks || ranks > kRanksMax)
     return kInvalidArgument;
   const int file = ::shm_open(id.bytes, O_RDWR | O_CREAT, 0600);
   if (file < 0 || ::ftruncate(file, sizeof(Shared)) != 0) return kSystemError;

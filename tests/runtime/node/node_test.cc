@@ -22,7 +22,6 @@
 #include "runtime/node/node_group.h"
 #include "runtime/session/session.h"
 #include "tests/cuda/fake_cuda.h"
-#include "tests/runtime/node/fake_nccl.h"
 #include "tests/runtime/session/sessions.h"
 
 namespace gossamer {
@@ -71,23 +70,10 @@ std::string unique_name() {
 
 // Loads NCCL in advance, as PyTorch does.
 void load_fake_nccl() {
-  static const FakeNcclDevice device{
-      .enqueue = [](void* stream, void (*work)(void*),
-                    void* data) { testing::fake_cuda::enqueue(stream, [=] { work(data); }); },
-      .owns = testing::fake_cuda::owns,
-      .copy =
-          [](const void* from, void* to, std::size_t size) {
-            const auto copied = testing::fake_cuda::device()->copy(static_cast<const std::byte*>(from),
-                                                                   static_cast<std::byte*>(to), size);
-            GOSSAMER_CHECK(copied.has_value(), "copy is outside device memory");
-          },
-  };
   void* const library = ::dlopen("libnccl.so.2", RTLD_NOW | RTLD_LOCAL);
   GOSSAMER_CHECK(library != nullptr, "the fake NCCL is not built: ninja tests/runtime/node/libnccl.so.2");
-  auto* const use = reinterpret_cast<decltype(&fake_nccl_use)>(::dlsym(library, "fake_nccl_use"));
-  GOSSAMER_CHECK(use != nullptr,
+  GOSSAMER_CHECK(::dlsym(library, "fake_cuda_owns") != nullptr,
                  "this is the real NCCL; set LD_LIBRARY_PATH as tests/runtime/node/meson.build does");
-  use(&device);
 }
 
 // One process of a node, with a vector on its device.

@@ -6,6 +6,7 @@
 namespace gossamer {
 
 Command algorithms_command();
+Command doctor_command();
 Command report_command();
 Command simulate_command();
 Command sweep_command();

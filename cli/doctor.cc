@@ -5,18 +5,22 @@
 #include <sys/resource.h>
 #include <sys/statvfs.h>
 #include <sys/utsname.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cstdio>
+#include <filesystem>
+#include <fstream>
 #include <map>
 #include <nlohmann/json.hpp>
+#include <set>
 
 #include "base/file.h"
 #include "base/interfaces.h"
 #include "base/version.h"
 #include "cli/run_command.h"
 #include "runtime/config/launch_info.h"
-#include "runtime/control/preflight.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 namespace {
@@ -51,15 +55,16 @@ Finding find_cores() {
   return finding;
 }
 
-Finding find_locked_memory() {
+// A run raises the soft limit, so only the hard one matters.
+Finding find_locked_memory(bool has_rdma) {
   rlimit limit{};
   ::getrlimit(RLIMIT_MEMLOCK, &limit);
-  if (limit.rlim_cur == RLIM_INFINITY) return {.name = "memlock", .detail = "unlimited"};
-  if (limit.rlim_cur >= 1 << 30) return {.name = "memlock", .detail = format_size(limit.rlim_cur)};
+  if (limit.rlim_max == RLIM_INFINITY) return {.name = "memlock", .detail = "unlimited"};
+  if (limit.rlim_max >= 1 << 30) return {.name = "memlock", .detail = format_size(limit.rlim_max)};
   return {
       .name = "memlock",
-      .state = State::missing,
-      .detail = format_size(limit.rlim_cur),
+      .state = has_rdma ? State::problem : State::missing,
+      .detail = format_size(limit.rlim_max),
       .remedy =
           "RDMA needs locked memory: run `ulimit -l unlimited`, or set memlock in /etc/security/limits.conf"};
 }
@@ -120,44 +125,128 @@ Finding find_build() {
   return finding;
 }
 
+// Returns the first line of a sysfs file, without the number in a value such as "4: ACTIVE".
+std::string sysfs_value(const std::filesystem::path& file) {
+  std::string line;
+  std::getline(std::ifstream(file), line);
+  const std::size_t colon = line.find(": ");
+  return colon == line.npos ? line : line.substr(colon + 2);
+}
+
+// Working ports are of no use unless UCX or libfabric can drive them.
+void check_rdma_libraries(Finding& rdma) {
+  std::vector<std::string> causes;
+  for (const char* backend : {"ucx", "libfabric"}) {
+    const auto fabric = make_fabric({.kind = backend});
+    causes.push_back(fabric ? (*fabric)->tcp_fallback_cause() : fabric.error().message);
+    if (causes.back().empty()) return;
+  }
+  rdma.state = State::problem;
+  rdma.remedy = fmt::format("no library can use them: {}", fmt::join(causes, "; "));
+}
+
 }  // namespace
 
-Finding find_rdma() {
-  const std::vector<std::string> devices = rdma_devices();
-  if (devices.empty())
-    return {.name = "RDMA devices",
-            .state = State::missing,
-            .detail = "0",
-            .remedy =
-                "for InfiniBand or RoCE, install rdma-core and the adapter's driver; in a container, pass "
-                "/dev/infiniband"};
-  return {.name = "RDMA devices", .detail = std::to_string(devices.size()), .items = devices};
+Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, const std::string& devices) {
+  namespace fs = std::filesystem;
+  Finding finding{.name = "RDMA ports"};
+  std::set<std::string> down;  // adapters without an active port
+  std::size_t active = 0;
+  bool accessible = false;
+  std::error_code ignored;
+  for (const auto& adapter : fs::directory_iterator(classes + "/infiniband", ignored)) {
+    const std::string name = adapter.path().filename();
+    const std::size_t before = active;
+    for (const auto& port : fs::directory_iterator(adapter.path() / "ports", ignored)) {
+      const std::string state = sysfs_value(port.path() / "state");
+      active += state == "ACTIVE";
+      std::vector<std::string> parts = {
+          name + ":" + port.path().filename().string(), state, sysfs_value(port.path() / "link_layer"),
+          sysfs_value(port.path() / "rate"), sysfs_value(adapter.path() / "fw_ver")};
+      if (!parts.back().empty()) parts.back().insert(0, "firmware ");
+      std::erase(parts, "");
+      finding.items.push_back(fmt::format("{}", fmt::join(parts, ", ")));
+    }
+    if (active == before) down.insert(name);
+  }
+  for (const auto& node : fs::directory_iterator(devices + "/infiniband", ignored))
+    accessible |= node.path().filename().string().starts_with("uverbs") &&
+                  ::access(node.path().c_str(), R_OK | W_OK) == 0;
+  // Slingshot adapters have no ports in sysfs.
+  for (const auto& adapter : fs::directory_iterator(classes + "/cxi", ignored)) {
+    finding.items.push_back(adapter.path().filename());
+    accessible |= ::access((devices / adapter.path().filename()).c_str(), R_OK | W_OK) == 0;
+    ++active;
+  }
+  std::ranges::sort(finding.items);
+  finding.detail = fmt::format("{} of {} active", active, finding.items.size());
+  const auto cut_off = std::ranges::find_if(gpus, [&](const Gpu& gpu) {
+    return !gpu.nics.empty() &&
+           std::ranges::all_of(gpu.nics, [&](const auto& nic) { return down.contains(nic); });
+  });
+  finding.state = State::problem;
+  if (finding.items.empty()) {
+    finding.state = State::missing;
+    finding.detail = "0";
+    finding.remedy =
+        "for InfiniBand or RoCE, install rdma-core and the adapter's driver; in a container, pass "
+        "/dev/infiniband";
+  } else if (active == 0) {
+    finding.remedy =
+        "runs would fall back to TCP; check the cables, and the subnet manager if a port is in INIT";
+  } else if (!accessible) {
+    finding.remedy =
+        "cannot open /dev/infiniband/uverbs*; load ib_uverbs, or pass /dev/infiniband to the container";
+  } else if (cut_off != gpus.end()) {
+    finding.remedy = fmt::format("{} is down, so the GPU at {} must use a more distant NIC; check the cable",
+                                 fmt::join(cut_off->nics, " and "), cut_off->bus);
+  } else {
+    finding.state = State::found;
+  }
+  return finding;
 }
 
 Diagnosis diagnose() {
-  Diagnosis diagnosis;
-  std::vector<Gpu> gpus;
-  const Finding driver = find_cuda_driver(&gpus);
-  diagnosis.findings = {
-      find_build(),
-      find_kernel(),
-      find_cores(),
-      find_locked_memory(),
-      find_open_files(),
-      find_shared_memory(),
-      find_interfaces(),
-      find_rdma(),
-      find_tcp(),
-      find_ucx(),
-      find_libfabric(),
-      driver,
-      describe_gpus(std::move(gpus), gpus_on_bus(), local_rank(process_environment()).value_or(0)),
-      find_cuda_toolkit(),
-      find_nccl()};
-  diagnosis.ready = std::any_of(
-      diagnosis.findings.begin(), diagnosis.findings.end(),
-      [](const Finding& finding) { return finding.name == "TCP" && finding.state == State::found; });
+  const Environment environment = process_environment();
+  std::vector<Gpu> visible;
+  const Finding driver = find_cuda_driver(&visible);
+  const auto on_bus = gpus_on_bus();
+  std::vector<Gpu> in_use = on_bus.value_or(std::vector<Gpu>());
+  std::erase_if(in_use, [&](const Gpu& gpu) { return std::ranges::count(visible, gpu.bus, &Gpu::bus) == 0; });
+  Finding rdma = find_rdma(in_use);
+  if (rdma.state == State::found) check_rdma_libraries(rdma);
+  Finding gpus = describe_gpus(visible, on_bus, local_rank(environment).value_or(0));
+  if (const auto hidden = environment.find("CUDA_VISIBLE_DEVICES");
+      hidden != environment.end() && hidden->second.empty())
+    gpus.state = State::missing;  // on purpose
+  Diagnosis diagnosis{{find_build(), find_kernel(), find_cores(), find_locked_memory(!rdma.items.empty()),
+                       find_open_files(), find_shared_memory(), find_interfaces(), rdma, find_tcp(),
+                       find_ucx(), find_libfabric(), driver, gpus, find_cuda_toolkit(), find_nccl()}};
+  diagnosis.ready = std::ranges::count(diagnosis.findings, State::problem, &Finding::state) == 0;
   return diagnosis;
+}
+
+Environment network_variables(const Environment& environment) {
+  constexpr std::string_view kPrefixes[] = {"NCCL_",
+                                            "UCX_",
+                                            "FI_",
+                                            "CUDA_",
+                                            "GOSSAMER_TRANSPORT",
+                                            "GOSSAMER_CONTROL",
+                                            "SLURM_STEP_",
+                                            "SLURM_GPUS",
+                                            "SLURM_CPU_BIND",
+                                            "OMPI_COMM_WORLD_",
+                                            "LD_LIBRARY_PATH"};
+  constexpr std::string_view kSecrets[] = {"_KEY", "TOKEN", "SECRET", "PASS", "AUTH", "CRED"};
+  Environment selected = environment;
+  std::erase_if(selected, [&](const auto& variable) {
+    const std::string& name = variable.first;
+    return std::ranges::none_of(kPrefixes,
+                                [&](std::string_view prefix) { return name.starts_with(prefix); }) ||
+           std::ranges::any_of(kSecrets, [&](std::string_view word) { return name.find(word) != name.npos; });
+  });
+  return selected;
 }
 
 std::string to_text(const Diagnosis& diagnosis) {
@@ -176,7 +265,7 @@ std::string to_text(const Diagnosis& diagnosis) {
   }
   text += diagnosis.ready
               ? "\nReady: peers on this machine can reach each other.\n"
-              : "\nNot ready: no usable transport on this machine; see the entries marked `problem`.\n";
+              : "\nNot ready: training would fail or be slow; see the entries marked `problem`.\n";
   return text;
 }
 

@@ -8,12 +8,11 @@
 #include <utility>
 #include <vector>
 
+#include "base/environment.h"
 #include "base/result.h"
 #include "transports/gpu_affinity.h"
 
 namespace gossamer {
-
-struct LaunchRequest;
 
 struct Finding {
   enum class State {
@@ -30,13 +29,17 @@ struct Finding {
 
 struct Diagnosis {
   std::vector<Finding> findings;
-  bool ready = false;  // at least one transport works between local processes
+  bool ready = false;  // no finding is a problem
 };
 
 // Runs all checks. Loads the examined libraries into this process, but starts no subprocess.
 Diagnosis diagnose();
 
-Finding find_rdma();
+// Lists the state and rate of each port. It is a problem if there are ports but none works, or if all NICs
+// that are closest to one of `gpus` are down. The paths are those of Linux, except in tests.
+Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes = "/sys/class",
+                  const std::string& devices = "/dev");
+
 // Checks that load libraries (doctor_libraries.cc).
 Finding find_tcp();
 Finding find_ucx();
@@ -49,14 +52,8 @@ Finding find_nccl();
 Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<Gpu>>& on_bus,
                       std::size_t local_rank);
 
-// `gossamer doctor --hosts`: checks for problems that would prevent or slow down a run on `hosts`. Prints one
-// row per host and one line per problem. Returns the exit code.
-int examine_hosts(const std::string& hosts, const std::vector<std::pair<std::string, std::string>>& settings);
-
-// The remote side of examine_hosts(); both return a JSON reply. `control` is the control plane address (empty
-// selects one), and `port` is a free port.
-std::string examine_host(const LaunchRequest& request, std::string control, std::uint16_t port);
-Result<std::string> reach_hosts(const LaunchRequest& request);
+// Returns the variables that configure the network, the GPUs or the launcher, without any that may be secret.
+Environment network_variables(const Environment& environment);
 
 std::string to_text(const Diagnosis& diagnosis);
 std::string to_json(const Diagnosis& diagnosis);  // ends with a newline

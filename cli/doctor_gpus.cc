@@ -17,6 +17,7 @@ Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<
     finding.detail = "0";
     finding.remedy = "training uses the CPU; for GPUs, see `CUDA driver`";
     if (!on_bus || on_bus->empty()) return finding;
+    finding.state = Finding::State::problem;
     finding.detail = fmt::format("{} on the PCI bus, none usable by this process", on_bus->size());
     finding.remedy =
         "install the NVIDIA driver; start containers with --gpus all; check CUDA_VISIBLE_DEVICES";

@@ -12,6 +12,7 @@
 
 #include "base/dynamic_library.h"
 #include "base/file.h"
+#include "kernels/cuda/cuda.h"
 #include "transports/device_memory.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/tcp/tcp.h"
@@ -127,6 +128,8 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
     std::ranges::transform(bus, bus, [](unsigned char c) { return static_cast<char>(std::tolower(c)); });
     gpus->push_back({.name = name, .bus = bus, .nics = {}, .nic_location = {}});
   }
+  if (const auto stream = make_cuda_stream(0); !stream)
+    return {.name = "CUDA driver", .state = State::problem, .detail = cuda, .remedy = stream.error().message};
   return {.name = "CUDA driver", .detail = cuda};
 }
 

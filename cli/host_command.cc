@@ -11,7 +11,6 @@
 #include "base/file_descriptor.h"
 #include "base/interfaces.h"
 #include "base/reserved_port.h"
-#include "cli/doctor.h"
 #include "cli/hosts.h"
 #include "cli/run_command.h"
 #include "monitoring/collector/output_dir.h"
@@ -87,16 +86,13 @@ Result<int> handle_request() {
                 fmt::format("directory {} does not exist; launch from a directory that exists on all hosts",
                             request.directory));
   if (request.kind == LaunchRequest::Kind::launch) return launch_local_peers(request);
-  std::string reply;
-  if (request.kind == LaunchRequest::Kind::reach) {
-    GOSSAMER_TRY_ASSIGN(reply, reach_hosts(request));
-  } else {
-    GOSSAMER_TRY_ASSIGN(const ProbeReply probed, probe(request));
-    reply = request.kind == LaunchRequest::Kind::examine
-                ? examine_host(request, probed.address, probed.rendezvous_port)
-                : format_probe_reply(probed);
+  if (request.kind == LaunchRequest::Kind::count_gpus) {
+    for (const auto& [name, value] : request.environment) ::setenv(name.c_str(), value.c_str(), 1);
+    fmt::print("{}\n", cuda_devices().value_or(std::vector<CudaDevice>()).size());
+    return 0;
   }
-  fmt::print("{}\n", reply);
+  GOSSAMER_TRY_ASSIGN(const ProbeReply probed, probe(request));
+  fmt::print("{}\n", format_probe_reply(probed));
   return 0;
 }
 

@@ -279,9 +279,7 @@ std::vector<Result<std::string>> query_hosts(const std::vector<Host>& hosts, Lau
   request.directory = std::filesystem::current_path(error);
   std::vector<LaunchRequest> requests;
   for (const Host& host : hosts) {
-    request.self = requests.size();
     request.by_ssh = !is_this_host(host.name);
-    request.host = host.name;
     requests.push_back(request);
   }
   LaunchOptions options = connections(hosts, requests);

@@ -8,7 +8,6 @@
 #include "base/version.h"
 #include "cli/command_line.h"
 #include "cli/commands.h"
-#include "cli/doctor.h"
 #include "cli/run_command.h"
 #include "runtime/config/option_list.h"
 #include "runtime/launcher/exit_code.h"
@@ -59,31 +58,6 @@ Command peer() {
       .run = [flags] { return peer_command(*flags, run_peer); }};
 }
 
-Command doctor() {
-  struct Flags {
-    bool json = false;
-    std::string hosts;
-    std::vector<std::pair<std::string, std::string>> sets;
-  };
-  const auto flags = std::make_shared<Flags>();
-  return {
-      .name = "doctor",
-      .help = "Check this build and machine for missing dependencies",
-      .arguments = {{"--hosts", &flags->hosts, "Check whether a run can start on these hosts", "N1,N2|FILE"},
-                    {.name = "--set",
-                     .value = &flags->sets,
-                     .help = "Config value to check with, e.g. transport.interface=eth1",
-                     .type = "KEY=VALUE",
-                     .needs = "--hosts"},
-                    {.name = "--json", .value = &flags->json, .help = "Print JSON", .excludes = "--hosts"}},
-      .run = [flags] {
-        if (!flags->hosts.empty()) return examine_hosts(flags->hosts, flags->sets);
-        const Diagnosis diagnosis = diagnose();
-        fmt::print("{}", flags->json ? to_json(diagnosis) : to_text(diagnosis));
-        return diagnosis.ready ? 0 : exit_code(Errc::unsupported);
-      }};
-}
-
 Command keys() {
   return {.name = "keys", .help = "List all config keys", .run = [] {
             for (const KeyGroup group : {KeyGroup::general, KeyGroup::algorithms, KeyGroup::trainer})
@@ -108,7 +82,7 @@ int main(int argc, char** argv) {
                     report_command(),
                     algorithms_command(),
                     keys(),
-                    doctor(),
+                    doctor_command(),
                     {.name = "simulate", .help = "Simulate a run in virtual time", .program = tools},
                     sweep_command(),
                     {.name = "host", .help = "", .run = host_command}},

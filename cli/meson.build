@@ -17,8 +17,9 @@ if cuda_found
 endif
 cli_args += '-DGOSSAMER_BUILT_WITH=' + ','.join(built_with)
 commands_lib = static_library('gossamer_commands',
-  'algorithms_command.cc', 'command_line.cc', 'doctor.cc', 'doctor_gpus.cc', 'doctor_hosts.cc', 'doctor_libraries.cc', 'host_command.cc', 'hosts.cc',
+  'algorithms_command.cc', 'command_line.cc', 'doctor.cc', 'doctor_gpus.cc', 'doctor_libraries.cc', 'host_command.cc', 'hosts.cc', 'link_tester.cc',
   'peer.cc', 'report_command.cc', 'run_command.cc', 'start_command.cc', 'sweep_command.cc', 'topology_command.cc', 'topology_design.cc', 'watch_command.cc',
+  'doctor_command.cc', 'fabric_check.cc', 'fabric_report.cc',
   include_directories: root_inc, cpp_args: cli_args,
   dependencies: [runtime_dep, network_options_dep, doctor_deps, cli11_dep.as_system(), json_dep.as_system(), fmt_dep, threads_dep],
   override_options: unity + ['optimization=1'])

@@ -118,19 +118,6 @@ Result<ProbeListener> ProbeListener::open(const std::string& address, std::uint1
               "cannot listen on " + (parse_error ? "this machine" : address) + ": " + std::strerror(error));
 }
 
-void ProbeListener::wait_for(std::size_t connections, Duration timeout) const {
-  const auto until = std::chrono::steady_clock::now() + timeout;
-  pollfd polled{socket_.number(), POLLIN, 0};
-  while (connections > 0) {
-    const auto left =
-        std::chrono::ceil<std::chrono::milliseconds>(until - std::chrono::steady_clock::now()).count();
-    if (left <= 0) return;
-    if (::poll(&polled, 1, static_cast<int>(left)) <= 0) continue;
-    if (const FileDescriptor connection(::accept(socket_.number(), nullptr, nullptr)); connection)
-      --connections;
-  }
-}
-
 std::vector<std::string> unreachable(const std::vector<Destination>& destinations, const std::string& from,
                                      Duration timeout) {
   std::vector<std::string> problems;

@@ -1,6 +1,6 @@
 // Checks that run before training. Each returns a human-readable problem description, or an empty result.
 //
-// Session::join() runs all of them. `gossamer doctor --hosts` runs the network and clock checks.
+// Session::join() runs all of them.
 #pragma once
 
 #include <chrono>
@@ -21,9 +21,6 @@ class ProbeListener {
   ProbeListener() = default;
   // Binds the local `address`, or all interfaces if it is empty. Port 0 selects a free port.
   static Result<ProbeListener> open(const std::string& address, std::uint16_t port = 0);
-
-  // Blocks until the given number of connections has arrived or the timeout expires.
-  void wait_for(std::size_t connections, Duration timeout) const;
 
   std::uint16_t port() const { return port_; }  // 0 if not listening
 

@@ -13,13 +13,11 @@
 
 namespace gossamer {
 
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(Destination, name, address, port)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(TorchrunJob, world_size, node_rank, num_nodes, master_addr, master_port)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(ProbeReply, address, rendezvous_port, master_port, machine_id)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, kind, directory, environment, key, self, by_ssh, network,
-                                   data_network, key_file, addresses, run_config, executable, name, arguments,
-                                   variables, ranks, host, user_program, elastic, restarts, restart_after_s,
-                                   stop_timeout_s, torchrun)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, kind, directory, environment, key, by_ssh, network,
+                                   run_config, executable, name, arguments, variables, ranks, host,
+                                   user_program, elastic, restarts, restart_after_s, stop_timeout_s, torchrun)
 
 namespace {
 

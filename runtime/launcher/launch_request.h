@@ -11,25 +11,18 @@
 #include "base/environment.h"
 #include "base/file_descriptor.h"
 #include "base/result.h"
-#include "runtime/control/preflight.h"
 #include "runtime/launcher/launch.h"
 
 namespace gossamer {
 
 struct LaunchRequest {
-  enum class Kind : std::uint8_t { probe, examine, reach, launch };
+  enum class Kind : std::uint8_t { probe, count_gpus, launch };
   Kind kind = Kind::probe;
   std::string directory;
   Environment environment;
   std::string key;
-  std::size_t self = 0;  // index of the receiving host
-  bool by_ssh = false;   // the receiver is a remote host
-
-  // Used by Kind::probe (before a run) and Kind::examine (`gossamer doctor`).
-  std::string network;                              // control network; defaults to the one that ssh uses
-  std::string data_network;                         // empty allows any network
-  std::string key_file;                             // path of the shared key
-  std::vector<std::vector<Destination>> addresses;  // Kind::reach: addresses to test, by [host][network]
+  bool by_ssh = false;  // the receiver is a remote host
+  std::string network;  // Kind::probe: the control network; defaults to the one that ssh uses
 
   // Used by Kind::launch; see LaunchOptions.
   std::string run_config;  // YAML for the built-in trainer

@@ -341,16 +341,21 @@ SessionOptions session_options_for(const LaunchInfo& launch) {
           .fallback_addresses = launch.fallback_addresses};
 }
 
-Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout) {
+Result<SessionWorld> open_world(const SessionOptions& options, const Layout& layout) {
   GOSSAMER_TRY_ASSIGN(Key key, key_for(options));  // decline() needs the key as well
   auto world = make_world(options, layout, std::move(key));
   if (!world) {
     const auto interrupted = [&] { return options.observer && options.observer->interrupted(); };
-    decline(options, world.error(), interrupted);
+    Session::decline(options, world.error(), interrupted);
     return Failure(world.error());
   }
   if (options.exchange.check_memory) world->memory_limits = host_memory_limits();
-  return join(std::move(options), std::move(layout), std::move(*world));
+  return world;
+}
+
+Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout) {
+  GOSSAMER_TRY_ASSIGN(SessionWorld world, open_world(options, layout));
+  return join(std::move(options), std::move(layout), std::move(world));
 }
 
 void Session::decline(const SessionOptions& options, const Error& error,

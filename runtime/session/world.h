@@ -45,4 +45,10 @@ struct SessionWorld {
   std::shared_ptr<Watchdog> watchdog = {};  // uses `control`; null in simulations
 };
 
+struct SessionOptions;
+
+// Creates the real dependencies for Session::join(), without waiting for other peers. Reports a failure to
+// them with Session::decline().
+Result<SessionWorld> open_world(const SessionOptions& options, const Layout& layout);
+
 }  // namespace gossamer

@@ -1,15 +1,19 @@
-// Tests the GPU report of `gossamer doctor` on saved machine topologies (see machines/README.md).
+// Tests `gossamer doctor` on saved machine topologies (see machines/README.md) and invented measurements.
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <cstdlib>
 #include <filesystem>
 #include <fstream>
+#include <numeric>
 #include <string>
 #include <vector>
 
 #include "cli/doctor.h"
+#include "cli/fabric_report.h"
 #include "runtime/config/launch_info.h"
+#include "simulator/network_options.h"
+#include "tests/base/temp_dir.h"
 
 namespace gossamer {
 namespace {
@@ -80,7 +84,7 @@ TEST_F(DoctorGpus, SelectsGpuByLocalRank) {
 
 TEST_F(DoctorGpus, ReportsMissingDriver) {
   const Finding finding = describe_gpus({}, machine("one-gpu"), 0);
-  EXPECT_EQ(finding.state, Finding::State::missing);
+  EXPECT_EQ(finding.state, Finding::State::problem);
   EXPECT_THAT(finding.detail, HasSubstr("1 on the PCI bus"));
   EXPECT_THAT(finding.items, ElementsAre("0000:82:00.0, with eth0 on its socket"));
   EXPECT_THAT(finding.remedy, HasSubstr("NVIDIA driver"));
@@ -91,6 +95,85 @@ TEST(DoctorWithoutHwloc, SuggestsInstallingHwloc) {
   const Finding finding = describe_gpus({{"H100", "0000:1b:00.0", {}, {}}}, std::nullopt, 0);
   EXPECT_THAT(finding.items, ElementsAre("GPU 0, H100, at 0000:1b:00.0"));
   EXPECT_THAT(finding.remedy, HasSubstr("libhwloc-dev"));
+}
+
+TEST(DoctorRdma, RejectsUnusablePorts) {
+  const test::TempDir directory;
+  const std::string root = directory.path();
+  const auto write = [&](const std::string& file, const char* text) {
+    std::filesystem::create_directories(std::filesystem::path(root + file).parent_path());
+    std::ofstream(root + file) << text << '\n';
+  };
+  const auto find = [&](std::vector<Gpu> gpus = {}) {
+    return find_rdma(gpus, root + "/class", root + "/dev");
+  };
+  EXPECT_EQ(find().state, Finding::State::missing);
+  write("/class/infiniband/mlx5_0/ports/1/state", "2: INIT");
+  EXPECT_THAT(find().remedy, HasSubstr("subnet manager"));
+  write("/class/infiniband/mlx5_1/ports/1/state", "4: ACTIVE");
+  write("/class/infiniband/mlx5_1/ports/1/rate", "400 Gb/sec (4X NDR)");
+  EXPECT_THAT(find().remedy, HasSubstr("uverbs"));
+  write("/dev/infiniband/uverbs1", "");
+  EXPECT_EQ(find({{.nics = {"mlx5_0", "mlx5_1"}}}).state, Finding::State::found);
+  EXPECT_THAT(find().items, ElementsAre("mlx5_0:1, INIT", "mlx5_1:1, ACTIVE, 400 Gb/sec (4X NDR)"));
+  EXPECT_EQ(find({{.nics = {"mlx5_0"}}}).state, Finding::State::problem);
+}
+
+// Returns a healthy cluster with 50 GB/s per link.
+FabricReport cluster_of(std::size_t hosts, std::size_t gpus) {
+  FabricReport report{.expected_bandwidth = 50e9};
+  for (std::size_t rank = 0; rank < hosts * gpus; ++rank)
+    report.ranks.push_back(
+        {.host = "n" + std::to_string(rank / gpus), .all_reduce = rank % gpus ? 0 : 400e9});
+  assign_rails(report.ranks);
+  report.links = plan_links(report.ranks);
+  for (LinkReport& link : report.links) link.latency = 2e-6, link.bandwidth = 50e9;
+  return report;
+}
+
+TEST(DoctorFabric, TestsEachRailInLogarithmicSteps) {
+  const FabricReport report = cluster_of(1024, 8);
+  std::vector<std::size_t> all(report.links.size());
+  std::iota(all.begin(), all.end(), 0);
+  const auto steps = schedule_links(report.links, all);
+  ASSERT_EQ(steps.size(), 10u);
+  for (const auto& step : steps) EXPECT_EQ(step.size(), 8192u);
+  for (const LinkReport& link : report.links) ASSERT_EQ(link.from % 8, link.to % 8);
+  EXPECT_EQ(plan_links(report.ranks, {{0, 8}, {0, 24}}).size(), all.size() + 1) << "one edge is new";
+}
+
+TEST(DoctorFabric, TestsEveryRankOfUnequalHosts) {
+  std::vector<RankReport> ranks = {{"a"}, {"a"}, {"a"}, {"b"}};
+  assign_rails(ranks);
+  EXPECT_EQ(plan_links(ranks).size(), 6u);
+}
+
+TEST(DoctorFabric, NamesFaultsAmongManyNodes) {
+  FabricReport report = cluster_of(1024, 8);
+  for (LinkReport& link : report.links) {
+    if (link.from == 803 || link.to == 803) link.bandwidth = 25e9;
+    if (link.from == 4000 || link.to == 4000 || (link.from == 8 && link.to == 16))
+      link.bandwidth = 0, link.error = "timeout";
+    if (link.from == 1 && link.to == 65) link.bandwidth = 10e9;
+  }
+  report.ranks[56].all_reduce = 40e9;
+  add_problems(report);
+  using ::testing::StartsWith;
+  EXPECT_THAT(
+      report.problems,
+      ElementsAre(StartsWith("slow node: n100 (rank 803, rail 3) sends 200 Gbit/s"),
+                  StartsWith("broken node: n500 (rank 4000, rail 0)"),
+                  StartsWith("broken link: between n1 (rank 8, rail 0) and n2 (rank 16, rail 0)"),
+                  StartsWith("slow link: from n0 (rank 1, rail 1) to n8 (rank 65, rail 1): 80 Gbit/s"),
+                  StartsWith("slow node: the NCCL all-reduce on n7 ")));
+
+  const auto network = sim::parse_network(to_network_file(report).value(), "measured");
+  ASSERT_TRUE(network) << network.error().message;
+  EXPECT_FALSE(network->routed);
+  EXPECT_EQ(network->nic_bandwidth, 8 * 50e9);
+  EXPECT_EQ(network->racks.at(network->rack_of(100)).uplink, 8 * 25e9);
+  EXPECT_EQ(network->link(0, 8).bandwidth, 8 * 10e9);
+  EXPECT_EQ(network->link(2, 1).bandwidth, 125);
 }
 
 }  // namespace

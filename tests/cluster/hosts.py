@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -169,6 +170,20 @@ class Cluster:
         """Disconnects a host from the given networks (default: all), or reconnects it with state='up'."""
         for network in networks or range(self.networks):
             run("ip", "-n", f"{PREFIX}-hub", "link", "set", f"port{host}-{network}", state)
+
+    @contextmanager
+    def throttled(self, megabits, **exceptions):
+        """Limits what each host sends, so that measured bandwidths do not depend on the load of this machine."""
+        require(("tc", "iproute2"))
+        devices = [(host.name, f"eth{i}") for host in self.hosts for i in range(self.networks)]
+        for name, device in devices:
+            limit = f"tbf rate {exceptions.get(name, megabits)}mbit burst 16kb limit 4mb"
+            run("tc", "-n", f"{PREFIX}-{name}", "qdisc", "add", "dev", device, "root", *limit.split())
+        try:
+            yield
+        finally:
+            for name, device in devices:
+                run("tc", "-n", f"{PREFIX}-{name}", "qdisc", "del", "dev", device, "root")
 
     def close(self):
         for host in self.hosts:

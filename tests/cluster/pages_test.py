@@ -46,6 +46,7 @@ def prepare():
     directory = cluster().directory
     (directory / "run.yaml").write_text(RUN.replace("peers: 4", "peers: 8"))
     (directory / "train.py").write_text(TRAIN)
+    (directory / "examples").symlink_to(ROOT / "examples")
     return {
         "PATH": f"{Path(GOSSAMER).parent}:{os.environ['PATH']}",
         "GOSSAMER_SSH": ssh().command,
@@ -87,8 +88,9 @@ def run(title, **env):
     return output
 
 
-def test_requirements():
-    run("Requirements")
+def test_cluster_check():
+    with cluster().throttled(40):
+        run("Check the cluster", **slurm().env)
 
 
 def test_topology_file():
@@ -188,7 +190,6 @@ def test_scancel_does_not_requeue():
 
 def test_infiniband_example():
     directory = cluster().directory
-    (directory / "examples").symlink_to(ROOT / "examples")
     [[_, command, _]] = blocks("Slurm with InfiniBand")
     command = command.replace("'n[1-8]'", "'n[1-2]' --nodes=2 --ntasks-per-node=4 --parsable")
 
@@ -205,6 +206,25 @@ def test_infiniband_example():
     if not list(Path("/sys/class/infiniband").glob("*")):
         _, log = submit()
         assert "JobState=FAILED" in log and "Restarts=0" in log, log
+
+
+def test_fsdp_example():
+    """Runs two nodes of two processes each, without GPUs."""
+    directory = cluster().directory
+    (directory / "pair.yaml").write_text("peers: 2\nedges: [[0, 1]]\n")
+    script = (ROOT / "examples/slurm/fsdp.sbatch").read_text()
+    (directory / "fsdp.sbatch").write_text(script.replace("#SBATCH --gpus-per-node=8\n", ""))
+    [[_, command, _]] = blocks("Slurm with eight GPUs per node")
+    command = command.replace(
+        "'n[1-8]' examples/slurm/", "'n[1-2]' --nodes=2 --ntasks-per-node=2 --parsable "
+    )
+    command = command.strip() + " --topology pair.yaml --steps 30 --width 32 --layers 1"
+    with cluster().throttled(40):
+        job = wait_for(start("sh", "-c", command, **slurm().env, **prepare())).strip()
+        wait_until(lambda: not slurm().run("squeue", "--noheader", "-j", job), "the job to exit", 200)
+    log = slurm().run("scontrol", "show", "job", job) + (directory / f"slurm-{job}.out").read_text()
+    assert "JobState=COMPLETED" in log and "Ready: no problems found." in log, log
+    assert float(re.search(r"2 nodes, 4 processes: loss (\S+)", log)[1]) < 1, "guessing gives ln 64 = 4.2"
 
 
 def test_sweep_job_array():
@@ -241,9 +261,11 @@ def test_kubernetes():
     [[_, text, _]] = blocks("Kubernetes")
     command = [arg.strip(' "') for arg in re.search(r"command: \[(.*)\]", text)[1].split(",")]
     key = cluster().directory / "secret"
-    subprocess.run(f"umask 077; openssl rand -hex 32 > {shlex.quote(str(key))}", shell=True, check=True)
+    subprocess.run(f"openssl rand -hex 32 > {shlex.quote(str(key))}", shell=True, check=True)
+    key.chmod(0o440)  # what fsGroup makes of the Secret's mode
+    mount = "unshare", "--mount", "sh", "-c", 'mount --bind -o ro "$0" "$0" && exec "$@"', key
     pods = [
-        start(*command, host=rank % 3, GOSSAMER_RANK=rank, GOSSAMER_KEY_FILE=key, **prepare())
+        start(*mount, *command, host=rank % 3, GOSSAMER_RANK=rank, GOSSAMER_KEY_FILE=key, **prepare())
         for rank in range(4)
     ]
     with (cluster().directory / "hosts").open("a") as names:

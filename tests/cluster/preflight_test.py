@@ -113,13 +113,15 @@ def test_selects_fastest_network():
         )
     try:
         codes, outputs = peers("fastest")
-        output = wait_for(start(GOSSAMER, "doctor", "--hosts", "n1,n2,n3", GOSSAMER_SSH=ssh().command))
+        with cluster().throttled(40):
+            command = GOSSAMER, "doctor", "--fabric", "--hosts", "n1,n2,n3"
+            output = wait_for(start(*command, GOSSAMER_SSH=ssh().command))
     finally:
         for i, host in enumerate(hosts):
             host.run("bash", "-ec", f"ip link del br0; ip addr add 10.80.0.{i + 1}/24 dev eth0")
     assert codes == [0] * 6, outputs
     assert "tcp/eth1" in "".join(transport_lines(outputs[0])), outputs[0]
-    assert re.search(r"\nn3 +10.80.0.3 \(br0\) +10.81.0.3 \(eth1\) ", output), output
+    assert re.search(r"\nn3 .*eth1", output), output
 
 
 def test_reports_unreachable_hosts():

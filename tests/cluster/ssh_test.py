@@ -1,8 +1,7 @@
-"""Tests `gossamer run --hosts` and `gossamer doctor --hosts` over ssh."""
+"""Tests `gossamer run --hosts` over ssh."""
 
 import contextlib
 import re
-import shutil
 from pathlib import Path
 
 import pytest
@@ -429,45 +428,3 @@ def test_rejects_unusable_host():
     other.chmod(0o755)
     with mounted(other, program):
         assert_rejected("n1:1,n3:1", "n3: ", "install the same version on all hosts", status=9)
-
-
-def doctor(hosts, *extra, status=0, **env):
-    return wait_for(
-        start(GOSSAMER, "doctor", "--hosts", hosts, *extra, GOSSAMER_SSH=ssh().command, **env), status
-    )
-
-
-def test_doctor():
-    output = doctor("n1,n2,n3")
-    assert re.search(r"\nn3 +10.80.0.3 \(eth0\) +10.80.0.3 \(eth0\) +none\n", output), output
-    assert output.endswith("\nReady: a run on these hosts can start.\n"), output
-    output = doctor("n2,n3", "--set", "transport.interface=eth1")
-    assert re.search(r"\nn2 +10.80.0.2 \(eth0\) +10.81.0.2 \(eth1\) ", output), output
-
-
-def test_doctor_lists_all_problems():
-    key, none = cluster().directory / "key", cluster().directory / "no key"
-    key.write_text("0123456789abcdef" * 4 + "\n")
-    none.write_text("")
-    key.chmod(0o600)
-    none.chmod(0o600)
-    # The third host has a low open-file limit and a skewed clock.
-    program, copy, wrapper = Path(GOSSAMER), cluster().directory / "copy", cluster().directory / "wrapper"
-    shutil.copy(program, copy)
-    wrapper.write_text(f'#!/bin/bash\nulimit -n 100\n{copy} "$@" | sed "s/.time.:[0-9]*/\\"time\\":100/"\n')
-    wrapper.chmod(0o755)
-    cluster().hosts[1].run("ip", "route", "add", "prohibit", "10.81.0.3")
-    with mounted(none, key), mounted(wrapper, program):
-        output = doctor("n1,n2,n3,n4", "--set", "transport.interface=eth1", status=7, GOSSAMER_KEY_FILE=key)
-    cluster().hosts[1].run("ip", "route", "del", "prohibit", "10.81.0.3")
-    problems = output.split("\n\n")[1].splitlines()
-    assert len(problems) == 6, output
-    for item in (
-        "cannot reach n4 (",
-        f"n3: {key} is not a valid key file",
-        "n2 cannot reach n3 at 10.81.0.3: ",
-        "n3 cannot reach n2 at 10.81.0.2: ",
-        "n3: open files: 100",
-        "the clock of n3 is 1",
-    ):
-        assert any(line.startswith(item) for line in problems), f"no line begins with {item}:\n{output}"

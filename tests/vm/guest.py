@@ -273,6 +273,35 @@ def train(method, wire, results):
     return f"loss {mean['loss']:.6f}, accuracy {mean['accuracy']:.4f}, {report['wall_s']:.1f} s, {sent / 1e6:.1f} MB sent in total"
 
 
+def doctor(wire):
+    """Two ranks with different host names check the link between them."""
+    log = f"doctor-{wire}"
+    sets = (
+        f"transport={TRANSPORTS[wire][0]}",
+        f"timeouts.heartbeat={minutes(0.5)} s",
+        f"timeouts.join={minutes(1)} s",
+    )
+    script = (
+        "hostname n$0 && ulimit -l unlimited && "
+        'GOSSAMER_RANK=$0 GOSSAMER_PEERS=2 GOSSAMER_RENDEZVOUS=127.0.0.1:29413 exec "$@"'
+    )
+    command = [settings["gossamer"], "doctor", "--fabric", "--collect", f"{OUT}/{log}.json"]
+    command += [word for one in sets for word in ("--set", one)]
+    before = packets()
+    with ProcessGroup() as group:
+        ranks = [
+            group.start(f"{log}-{rank}", "unshare", "--ipc", "--uts", "sh", "-c", script, str(rank), *command)
+            for rank in range(2)
+        ]
+        codes = [process.wait(timeout=minutes(4)) for process in ranks]
+    report = read_log(f"{log}-0")
+    if any(codes) or "rxe0:1, ACTIVE" not in report or not re.search(r"^n1 .*bit/s .*rxe0", report, re.M):
+        raise Failed(f"the ranks exited with {codes}\n{report[-3000:]}\n{read_log(f'{log}-1')[-2000:]}")
+    if (packets() - before) * 4096 < 4 * 65536:
+        raise Failed(f"the bursts did not go over the device: it sent {packets() - before} packets")
+    return report
+
+
 def kill_one(wire):
     import fabrics
 
@@ -335,6 +364,8 @@ def main():
         results = {}
         for wire in TRANSPORTS:
             case(f"{method} of {PEERS} peers", wire, train, method, wire, results)
+    for wire in OVER_RDMA if wanted("doctor") else ():
+        case("gossamer doctor --fabric", wire, doctor, wire)
     for wire in OVER_RDMA if wanted("killed") else ():
         case("a peer is killed", wire, kill_one, wire)
     for binary in settings["suites"] if wanted("conformance") else ():

@@ -5,6 +5,7 @@ Runs these stages over UCX rc and libfabric verbs:
 
     stress       two processes exchange puts of varying sizes and verify every byte
     training     four peers train on digits; the result must be bitwise identical to TCP
+    doctor       `gossamer doctor --fabric` must find no problem
     killed       a peer is killed, and the others must report it
     conformance  the RDMA variants of each GoogleTest suite
     device       prints device information and runs ibv_rc_pingpong
@@ -28,7 +29,7 @@ from machine import EXITED, Kernel, Machine, Unavailable
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
-STAGES = ["device", "stress", "training", "killed", "conformance"]
+STAGES = ["device", "stress", "training", "doctor", "killed", "conformance"]
 EMULATION_SLOWDOWN = 8  # how much slower an emulated machine is
 MIN_RUN_SECONDS = 120  # reserved for the tests when waiting for the boot
 

@@ -1,0 +1,239 @@
+// `gossamer doctor`. With --fabric, this process is one of the ranks if a launcher has started it, and
+// otherwise starts them.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <limits>
+#include <nlohmann/json.hpp>
+
+#include "base/file.h"
+#include "cli/commands.h"
+#include "cli/doctor.h"
+#include "cli/fabric_check.h"
+#include "cli/hosts.h"
+#include "cli/run_command.h"
+#include "monitoring/collector/output_dir.h"
+#include "monitoring/metrics/incidents.h"
+#include "runtime/config/placement.h"
+#include "runtime/launcher/exit_code.h"
+
+namespace gossamer {
+namespace {
+
+struct DoctorFlags {
+  bool json = false, fabric = false;
+  std::string file, hosts, network, collect, run;
+  Overrides overrides{.external_loop = true};
+};
+
+bool affects_fabric(std::string_view key) {
+  return (key.starts_with("transport") && key != "transport.zero_copy") || key.starts_with("control") ||
+         key == "timeouts.join" || key == "timeouts.heartbeat";
+}
+
+// Returns the variables that set the topology or a key that affects the check.
+Environment fabric_variables(const Environment& environment) {
+  Environment selected;
+  for (const std::string& key : environment_keys())
+    if (const auto found = environment.find(env_var_name(key));
+        found != environment.end() && (affects_fabric(key) || key.starts_with("topology")))
+      selected.insert(*found);
+  return selected;
+}
+
+Result<RunConfig> load_fabric_config(DoctorFlags flags, const Environment& environment) {
+  for (const auto& [key, value] : flags.overrides.sets)
+    if (!affects_fabric(key))
+      return fail(Errc::invalid_argument, fmt::format("--set {} has no effect on the check; remove it", key));
+  GOSSAMER_TRY(recognize_topology_file(&flags.file, &flags.overrides));
+  flags.overrides.environment = fabric_variables(environment);
+  auto run = flags.file.empty() ? parse_run_config("", "", flags.overrides)
+                                : load_run_config(flags.file, flags.overrides);
+  if (run && run->transport.backend == "loopback")
+    return fail(Errc::invalid_argument,
+                "the loopback transport uses no network; set transport.backend to auto");
+  return run;
+}
+
+// Whether the topology names its peers or edges. A family fits any number of ranks.
+bool is_explicit(const TopologySpec& topology) {
+  return !topology.members.empty() ||
+         std::ranges::any_of(topology.schedule, [](const GraphSpec& graph) { return !graph.edges.empty(); });
+}
+
+// Returns the number of GPUs of each host, or of this one if there are none. choose_rendezvous() reports
+// hosts that do not reply.
+std::vector<std::size_t> count_gpus(const std::vector<Host>& hosts, const Environment& environment) {
+  LaunchRequest request{.kind = LaunchRequest::Kind::count_gpus};
+  if (const auto visible = environment.find("CUDA_VISIBLE_DEVICES"); visible != environment.end())
+    request.environment.insert(*visible);
+  std::vector<std::size_t> counts;
+  for (const auto& reply : query_hosts(hosts.empty() ? std::vector<Host>{{"localhost"}} : hosts, request))
+    counts.push_back(std::strtoull(reply.value_or("0").c_str(), nullptr, 10));
+  return counts;
+}
+
+// Fills in `hosts`, which stays empty for this machine, and returns the number of ranks.
+Result<std::size_t> place_ranks(const DoctorFlags& flags, const RunConfig& run,
+                                const Environment& environment, std::vector<Host>* hosts) {
+  std::optional<std::size_t> requested;
+  if (!flags.hosts.empty()) {
+    GOSSAMER_TRY_ASSIGN(*hosts, parse_hosts(flags.hosts, &requested));
+  }
+  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, hosts));
+  if (requested) return *requested;
+  const bool has_nodes = is_explicit(run.topology);
+  if (!hosts->empty()) distribute_peers(*hosts, has_nodes ? run.topology.peers : hosts->size());
+  const std::vector<std::size_t> gpus = count_gpus(*hosts, environment);
+  if (!has_nodes) {
+    std::size_t ranks = 0;
+    for (std::size_t i = 0; i < gpus.size(); ++i) {
+      ranks += std::max<std::size_t>(gpus[i], 1);
+      if (!hosts->empty()) (*hosts)[i].peers = std::max<std::size_t>(gpus[i], 1);
+    }
+    return ranks;
+  }
+  // The nodes of a host share its GPUs. A node with a port is a single process.
+  std::size_t each = std::numeric_limits<std::size_t>::max();
+  for (std::size_t i = 0; i < gpus.size(); ++i)
+    each = std::min(each, gpus[i] / (hosts->empty() ? run.topology.peers : (*hosts)[i].peers));
+  if (each == 0 || std::ranges::any_of(run.topology.members, &PeerSpec::port)) each = 1;
+  for (Host& host : *hosts) host.peers *= each;
+  if (places_peers(run.topology)) {
+    hosts->clear();
+    GOSSAMER_TRY(take_hosts_from_topology(run, each, environment, hosts));
+  }
+  return each * run.topology.peers;
+}
+
+Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const Environment& environment) {
+  std::vector<Host> hosts;
+  GOSSAMER_TRY_ASSIGN(const std::size_t ranks, place_ranks(flags, run, environment, &hosts));
+  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous, choose_rendezvous(hosts, run));
+  std::vector<std::string> arguments = {"doctor", "--fabric"};
+  if (!flags.file.empty()) arguments.push_back(flags.file);
+  for (const auto& [flag, value] : {std::pair("--topology", flags.overrides.topology),
+                                    {"--network", flags.network},
+                                    {"--collect", flags.collect},
+                                    {"--run", flags.run}})
+    if (!value.empty()) arguments.insert(arguments.end(), {flag, value});
+  for (const auto& [key, value] : flags.overrides.sets)
+    arguments.insert(arguments.end(), {"--set", key + "=" + value});
+  LaunchOptions options;
+  options.arguments.assign(ranks, arguments);
+  options.environment = {fmt::format("GOSSAMER_PEERS={}", ranks),
+                         "GOSSAMER_RENDEZVOUS=" + rendezvous.address()};
+  for (const auto& [name, value] : fabric_variables(environment))
+    options.environment.push_back(name + "=" + value);
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on(hosts, options, environment));
+  if (!report.message.empty() && report.exit_code != exit_code(Errc::unsupported))
+    fmt::print(stderr, "gossamer: {}\n", report.message);
+  return report.exit_code;
+}
+
+// Adds the run's config, summary and incidents. They contain no key, data or weights.
+Result<> write_collected(const DoctorFlags& flags, const std::string& details) {
+  auto all = nlohmann::json::parse(details);
+  if (!flags.run.empty()) {
+    GOSSAMER_TRY_ASSIGN(all["run"][kRunConfig], read_file(flags.run + "/" + kRunConfig));
+    for (const char* name : {kSummaryFile, kIncidentFile})
+      if (const auto text = read_file(flags.run + "/" + name)) all["run"][name] = *text;
+  }
+  const std::string text = all.dump(1, ' ', false, nlohmann::json::error_handler_t::replace) + "\n";
+  return write_file_atomically(flags.collect, text);
+}
+
+Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t each,
+                     const Environment& environment) {
+  LaunchDefaults defaults = launch_defaults(run);
+  defaults.processes_per_peer = each;
+  defaults.may_grow = false;
+  GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info({}, environment, defaults));
+  if (is_explicit(run.topology) && launch.peers != each * run.topology.peers)
+    return wrong_peer_count(run.topology.peers, launch.peers, launch.source);
+  GOSSAMER_TRY(find_rendezvous(launch, environment, run.control_interface, run.timeouts.join, {}));
+
+  ExchangeOptions exchange;
+  exchange.topology = family_spec("ring", launch.peers);
+  exchange.transport = run.transport;
+  exchange.control_interface = run.control_interface;
+  exchange.control_port = run.control_port;
+  exchange.control_advertise = run.control_advertise;
+  exchange.timeouts = run.timeouts;
+  if (each == 1) exchange.topology.members = run.topology.members;
+  std::vector<std::pair<PeerId, PeerId>> edges;
+  for (const GraphSpec& graph : run.topology.schedule)
+    for (const EdgeSpec& edge : graph.edges)
+      for (std::size_t rail = 0; rail < each; ++rail) {
+        const auto from = static_cast<PeerId>(edge.from * each + rail),
+                   to = static_cast<PeerId>(edge.to * each + rail);
+        edges.emplace_back(from, to);
+        if (!graph.directed) edges.emplace_back(to, from);
+      }
+  GOSSAMER_TRY_ASSIGN(const FabricResult result, check_fabric(launch, exchange, edges));
+  if (launch.rank != 0) return 0;
+  fmt::print("{}", to_text(result.report));
+  std::fflush(stdout);
+  if (!flags.collect.empty()) GOSSAMER_TRY(write_collected(flags, result.details));
+  if (!flags.network.empty()) {
+    GOSSAMER_TRY_ASSIGN(const std::string network, to_network_file(result.report));
+    GOSSAMER_TRY(write_file_atomically(flags.network, network));
+  }
+  return result.report.problems.empty() ? 0 : exit_code(Errc::unsupported);
+}
+
+Result<int> examine_fabric(const DoctorFlags& flags) {
+  const Environment environment = process_environment();
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_fabric_config(flags, environment));
+  const auto launch = detect_launch_info({}, environment, {.alone = true});
+  if (launch && (launch->source == "alone" || (launch->peers == 1 && !flags.hosts.empty())))
+    return start_ranks(flags, run, environment);
+  if (!flags.hosts.empty())
+    return fail(Errc::invalid_argument, "a launcher has already started the ranks; remove --hosts");
+  // Only the number of processes matters here. The topology may supply the rendezvous and the rank's name.
+  const std::size_t ranks =
+      detect_launch_info({.rank = 0, .rendezvous = "localhost:1"}, environment, {.peers = 1})
+          .value_or(LaunchInfo())
+          .peers;
+  const std::size_t each =
+      is_explicit(run.topology) ? std::max<std::size_t>(ranks / run.topology.peers, 1) : 1;
+  return run_rank(flags, run, each, environment);
+}
+
+}  // namespace
+
+Command doctor_command() {
+  const auto flags = std::make_shared<DoctorFlags>();
+  std::vector<Argument> arguments = {
+      {"--fabric", &flags->fabric, "Measure the network with one rank per GPU, e.g. under srun"},
+      {"FILE", &flags->file, "Config file or topology file to check with"},
+      {"--hosts", &flags->hosts, "Start the ranks over ssh; default: one per GPU of each host",
+       "N1,N2:4|FILE"},
+      {"--topology", &flags->overrides.topology, "Topology file whose hosts and edges to check", "FILE"},
+      {"--set", &flags->overrides.sets, "Config value to check with, e.g. transport.interface=eth1",
+       "KEY=VALUE"},
+      {"--network", &flags->network, "Write a network file for `topology design`", "FILE"},
+      {"--collect", &flags->collect, "Write everything that a bug report needs, as JSON", "FILE"}};
+  for (Argument& argument : std::span(arguments).subspan(1)) argument.needs = "--fabric";
+  arguments.push_back({.name = "--run",
+                       .value = &flags->run,
+                       .help = "Also collect the config, summary and incidents of this output directory",
+                       .type = "DIR",
+                       .needs = "--collect"});
+  arguments.push_back(
+      {.name = "--json", .value = &flags->json, .help = "Print JSON", .excludes = "--fabric"});
+  return {.name = "doctor",
+          .help = "Check this machine, or the network of a cluster",
+          .arguments = std::move(arguments),
+          .run = [flags] {
+            if (flags->fabric) {
+              const auto code = examine_fabric(*flags);
+              return code ? *code : reject("gossamer doctor", code.error());
+            }
+            const Diagnosis diagnosis = diagnose();
+            fmt::print("{}", flags->json ? to_json(diagnosis) : to_text(diagnosis));
+            return diagnosis.ready ? 0 : exit_code(Errc::unsupported);
+          }};
+}
+
+}  // namespace gossamer

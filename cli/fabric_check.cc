@@ -1,0 +1,464 @@
+#include "cli/fabric_check.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <csignal>
+#include <nlohmann/json.hpp>
+#include <numeric>
+
+#include "base/file.h"
+#include "base/version.h"
+#include "cli/doctor.h"
+#include "cli/link_tester.h"
+#include "kernels/buffer.h"
+#include "kernels/cuda/cuda.h"
+#include "runtime/control/addresses.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/launch_request.h"
+#include "runtime/launcher/stop_signals.h"
+#include "runtime/node/nccl.h"
+#include "runtime/node/node_group.h"
+#include "runtime/session/handshake.h"
+#include "runtime/session/session.h"
+#include "transports/route.h"
+
+namespace gossamer {
+
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(RankReport, host, rail, gpu, route, ports, all_reduce)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LinkReport, from, to, latency, bandwidth, error)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(FabricReport, ranks, links, expected_bandwidth, problems, notes)
+
+namespace {
+
+using Json = nlohmann::json;
+
+constexpr std::string_view kDoctorTopic = "doctor";
+
+std::string dump_json(const Json& message, int indent = -1) {
+  return message.dump(indent, ' ', false, Json::error_handler_t::replace);
+}
+
+// Calls into a GPU or network driver have no timeout, so only a signal can end them.
+void exit_if_stuck_for(Duration limit) {
+  ::signal(SIGALRM, [](int) {
+    constexpr std::string_view kText = "gossamer doctor: this rank is stuck in a driver call; check dmesg\n";
+    [[maybe_unused]] const auto written = ::write(STDERR_FILENO, kText.data(), kText.size());
+    ::_exit(exit_code(Errc::timed_out));
+  });
+  ::alarm(static_cast<unsigned>(seconds(limit)) + 1);
+}
+
+// Returns the plain diagnosis of this host, and what else a bug report needs.
+Json describe_host() {
+  const Diagnosis diagnosis = diagnose();
+  Json host = {{"diagnosis", Json::parse(to_json(diagnosis))},
+               {"environment", network_variables(process_environment())},
+               {"problems", Json::array()}};
+  for (const Finding& finding : diagnosis.findings) {
+    if (finding.name == "RDMA ports") host["ports"] = finding.items;
+    if (finding.state == Finding::State::problem)
+      host["problems"].push_back(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
+  }
+  for (const char* file :
+       {"/proc/driver/nvidia/version", "/sys/module/nvidia_peermem/version", "/sys/module/mlx5_core/version",
+        "/sys/module/efa/version", "/sys/class/dmi/id/product_name", "/etc/os-release"})
+    if (const auto text = read_file(file, 1 << 16)) host["files"][file] = *text;
+  return host;
+}
+
+// Averages a vector over the GPUs of this host, and returns the bus bandwidth as nccl-tests defines it.
+Result<double> time_all_reduce(NodePosition position, int device, DeviceStream& stream) {
+  constexpr std::size_t kElements = std::size_t{16} << 20;
+  constexpr int kAttempts = 4;
+  const auto size = static_cast<double>(position.size);
+  std::vector<float> values(kElements, static_cast<float>(position.rank));
+  GOSSAMER_TRY_ASSIGN(const auto members, NodeMembers::join(std::move(position)));
+  GOSSAMER_TRY_ASSIGN(const auto group, make_nccl_group(*members, device));
+  Buffer<float> vector(&stream, kElements);
+  from_host<float>(&stream, values, vector.span());
+  GOSSAMER_TRY(stream.finish());
+  const SteadyClock clock;
+  Duration shortest = Duration::max();
+  for (int attempt = 0; attempt < kAttempts; ++attempt) {
+    const Time start = clock.now();
+    stream.call([&](void* handle) { return group->average(vector.span(), handle); });
+    GOSSAMER_TRY(stream.finish());
+    shortest = std::min(shortest, clock.now() - start);
+    GOSSAMER_TRY(group->check());
+  }
+  const OnHost<float> result(&stream, vector.span());
+  const bool correct = std::ranges::all_of(
+      result.span(), [&](float value) { return std::abs(value - (size - 1) / 2) < 1e-3; });
+  GOSSAMER_TRY(members->all_gather(""));  // no process leaves while another one still uses the group
+  if (!correct) return fail(Errc::corrupt, "the result is wrong");
+  return 2 * (size - 1) / size * sizeof(float) * kElements / seconds(shortest);
+}
+
+// Executes the commands of rank 0.
+class FabricAgent {
+ public:
+  FabricAgent(const SessionOptions& options, SessionWorld world, Roster roster, std::string log_file,
+              const std::atomic<bool>& stop)
+      : options_(options),
+        world_(std::move(world)),
+        roster_(std::move(roster)),
+        log_file_(std::move(log_file)),
+        stop_(stop) {}
+
+  const Roster& roster() const { return roster_; }
+  bool stopped() const { return stop_; }
+
+  // On ranks other than 0. Returns when rank 0 has finished.
+  Result<> follow() {
+    for (;;) {
+      std::vector<Message> commands;
+      bool lost = false;
+      const auto has_command = [&] {
+        for (const Death& death : world_.control->deaths()) lost |= death.rank == 0;
+        commands = world_.control->receive();
+        std::erase_if(commands, [](const Message& message) { return message.topic != kDoctorTopic; });
+        return lost || !commands.empty() || !world_.control->membership_status();
+      };
+      wait(has_command, 2 * step_timeout());
+      if (stop_) return fail(Errc::interrupted, "asked to stop");
+      if (commands.empty())
+        return fail(Errc::peer_gone, fmt::format("lost contact with rank 0 on {}", roster_.peers[0].host));
+      for (const Message& message : commands) {
+        const Json command = Json::parse(message.bytes);
+        if (command["do"] == "leave") return {};
+        send(0, execute(command));
+      }
+    }
+  }
+
+  // On rank 0. Runs one command per rank and returns the replies. That of a lost rank is an empty object.
+  std::vector<Json> run_step(const std::vector<Json>& commands) {
+    std::vector<Json> replies(commands.size(), Json::object());
+    if (stop_) return replies;
+    std::set<PeerId> pending;
+    for (PeerId rank = 1; rank < commands.size(); ++rank)
+      if (!lost_.contains(rank) && pending.insert(rank).second) send(rank, commands[rank]);
+    replies[0] = execute(commands[0]);
+    const auto complete = [&] {
+      for (const Message& message : world_.control->receive())
+        if (message.topic == kDoctorTopic && pending.erase(message.from) > 0)
+          replies[message.from] = Json::parse(message.bytes);
+      for (const Death& death : world_.control->deaths()) {
+        lost_.emplace(death.rank, "exited");
+        pending.erase(death.rank);
+      }
+      return pending.empty();
+    };
+    wait(complete, step_timeout());
+    if (stop_) return replies;
+    for (const PeerId rank : pending)
+      lost_.emplace(rank, fmt::format("did not reply within {:g} s", seconds(step_timeout())));
+    return replies;
+  }
+
+  // The ranks that stopped replying, and how.
+  const std::map<PeerId, std::string>& lost() const { return lost_; }
+
+  void leave() {
+    for (PeerId rank = 1; roster_.self == 0 && rank < roster_.peers.size(); ++rank)
+      send(rank, {{"do", "leave"}});
+    // Times out if a link is broken, which has been reported.
+    (void)world_.control->leave(std::chrono::seconds(3)).has_value();
+  }
+
+ private:
+  Duration step_timeout() const {
+    return options_.exchange.timeouts.join + options_.exchange.timeouts.heartbeat;
+  }
+
+  void wait(const std::function<bool()>& done, Duration timeout) {
+    exit_if_stuck_for(timeout + step_timeout());
+    tester_.serve([&] { return done() || stop_; }, world_.clock->now() + timeout, world_.control->wake_fd());
+  }
+
+  // A message that cannot be sent shows up as a missing reply.
+  void send(PeerId to, const Json& message) {
+    (void)world_.control->send(to, kDoctorTopic, dump_json(message)).has_value();
+  }
+
+  Json execute(const Json& command) {
+    // Longer than rank 0 waits, so that it reports this rank before a launcher stops the job.
+    exit_if_stuck_for(2 * step_timeout());
+    const std::string action = command["do"];
+    if (action == "describe") return describe_rank();
+    if (action == "summarize") return summarize();
+    Result<double> value = 0;
+    if (action == "latency" || action == "bandwidth") value = test_link(command);
+    if (action == "all-reduce")
+      value = catch_out_of_memory([&] {
+        return time_all_reduce({.name = command["name"],
+                                .rank = command["rank"],
+                                .size = command["size"],
+                                .timeout = options_.exchange.timeouts.heartbeat},
+                               *options_.device, static_cast<DeviceStream&>(*world_.stream));
+      });
+    return value ? Json{{"value", *value}} : Json{{"error", value.error().message}};
+  }
+
+  Json describe_rank() {
+    const std::string& host = roster_.peers[roster_.self].host;
+    const bool first = std::ranges::find(roster_.peers, host, &Roster::Entry::host)->rank == roster_.self;
+    Json reply = first ? describe_host() : Json::object();
+    if (const auto reached = check_connectivity(world_, roster_, options_.log); !reached)
+      reply["problems"].push_back(reached.error().message);
+    if (!options_.device) return reply;
+    if (const auto gpu = cuda::PrimaryContext::open(*options_.device)) reply["gpu"] = gpu->pci_bus_id();
+    reply["visible_gpus"] = cuda_devices().value_or(std::vector<CudaDevice>()).size();
+    if (const auto library = nccl::load(); !library) reply["no_nccl"] = library.error().message;
+    return reply;
+  }
+
+  Result<double> test_link(const Json& command) {
+    const auto rank = [&](const char* key) {
+      return command.contains(key) ? std::optional(command[key].get<PeerId>()) : std::nullopt;
+    };
+    const std::optional<PeerId> to = rank("to");
+    GOSSAMER_TRY(tester_.connect(to, rank("from")));
+    if (!to) return 0;
+    return command["do"] == "latency" ? tester_.latency(*to) : tester_.bandwidth(*to, command["latency"]);
+  }
+
+  Json summarize() const {
+    const Fabric& fabric = *world_.fabric;
+    const std::string description = fabric.description();
+    Json reply = {{"fabric", description}, {"log", read_file(log_file_).value_or("")}};
+    const auto is_remote = [&](const Roster::Entry& peer) {
+      return peer.host != roster_.peers[roster_.self].host;
+    };
+    const bool expects_rdma = !rdma_devices().empty() && options_.exchange.transport.backend != "tcp" &&
+                              std::ranges::any_of(roster_.peers, is_remote);
+    std::vector<std::string> routes;
+    for (const FabricRoute& route : fabric.routes()) {
+      routes.push_back(describe(route));
+      if (expects_rdma && options_.device && !route.direct &&
+          options_.exchange.transport.gpu_memory == "auto")
+        reply["problems"] = {
+            fmt::format("no GPUDirect RDMA: {}; to accept that, set transport.gpu_memory to staged",
+                        route.staging_cause)};
+    }
+    if (const std::string cause = fabric.tcp_fallback_cause(); expects_rdma && !cause.empty())
+      reply["problems"] = {"uses TCP although it has RDMA devices: " + cause};
+    reply["route"] = routes.empty() ? description.substr(0, description.find("; "))
+                                    : fmt::format("{}", fmt::join(routes, "; "));
+    return reply;
+  }
+
+  const SessionOptions& options_;
+  const SessionWorld world_;
+  const Roster roster_;
+  const std::string log_file_;
+  const std::atomic<bool>& stop_;
+  LinkTester tester_{world_, roster_, options_.exchange};
+  std::map<PeerId, std::string> lost_;
+};
+
+// Runs on rank 0 and decides what the agents do.
+class FabricSurvey {
+ public:
+  explicit FabricSurvey(FabricAgent& agent) : agent_(agent) {
+    for (const Roster::Entry& peer : agent.roster().peers) report_.ranks.push_back({.host = peer.host});
+    assign_rails(report_.ranks);
+  }
+
+  FabricResult run(const std::vector<std::pair<PeerId, PeerId>>& required) {
+    details_.assign(report_.ranks.size(), Json::object());
+    ask_all("describe");
+    report_.links = plan_links(report_.ranks, required);
+    test_links();
+    test_all_reduces();
+    ask_all("summarize");
+    for (PeerId i = 0; i < details_.size(); ++i) {
+      RankReport& rank = report_.ranks[i];
+      rank.gpu = details_[i].value("gpu", "");
+      rank.route = details_[i].value("route", "-");
+      rank.ports = details_[i].value("ports", rank.ports);
+    }
+    for (const auto& [rank, how] : agent_.lost())
+      add_problem(fmt::format("broken node: rank {} on {} {}; see its output and dmesg", rank,
+                              report_.ranks[rank].host, how));
+    if (agent_.stopped()) add_problem("the check was stopped by a signal before it had finished");
+    if (report_.ranks.size() == 1)
+      report_.notes.push_back("no link was tested; start several ranks with srun, mpirun or --hosts");
+    add_problems(report_);
+    return to_result(report_, details_);
+  }
+
+  static FabricResult to_result(const FabricReport& report, const std::vector<Json>& details) {
+    Json all = report;
+    all["version"] = gossamer_version();
+    all["details"] = details;
+    return {report, dump_json(all)};
+  }
+
+ private:
+  std::vector<Json> to_all(const char* action) const {
+    return std::vector<Json>(report_.ranks.size(), Json{{"do", action}});
+  }
+
+  // The ranks of a host often find the same problem.
+  void add_problem(const std::string& problem) {
+    if (known_problems_.insert(problem).second) report_.problems.push_back(problem);
+  }
+
+  void ask_all(const char* action) {
+    const std::vector<Json> replies = agent_.run_step(to_all(action));
+    for (PeerId rank = 0; rank < replies.size(); ++rank) {
+      details_[rank].update(replies[rank]);
+      for (const std::string problem : replies[rank].value("problems", Json::array()))
+        add_problem(report_.ranks[rank].host + ": " + problem);
+    }
+  }
+
+  // Keeps the best result of each link.
+  void measure(const char* action, double LinkReport::*result, const std::vector<std::size_t>& selected) {
+    for (std::vector<std::size_t> step : schedule_links(report_.links, selected)) {
+      // A transfer needs both directions, so a second timeout would add nothing.
+      std::erase_if(step, [&](std::size_t index) {
+        LinkReport& link = report_.links[index];
+        if (const auto known = broken_.find(std::minmax(link.from, link.to)); known != broken_.end())
+          link.error = known->second;
+        return !link.error.empty() || is_lost(link);
+      });
+      std::vector<Json> commands = to_all(action);
+      for (const std::size_t index : step) {
+        const LinkReport& link = report_.links[index];
+        commands[link.from].update({{"to", link.to}, {"latency", link.latency}});
+        commands[link.to]["from"] = link.from;
+      }
+      const std::vector<Json> replies = agent_.run_step(commands);
+      for (const std::size_t index : step) {
+        LinkReport& link = report_.links[index];
+        link.*result = std::max(link.*result, replies[link.from].value("value", 0.0));
+        link.error = replies[link.from].value("error", "");
+        if (!link.error.empty()) broken_.emplace(std::minmax(link.from, link.to), link.error);
+      }
+    }
+  }
+
+  bool is_lost(const LinkReport& link) const {
+    return agent_.lost().contains(link.from) || agent_.lost().contains(link.to);
+  }
+
+  void test_links() {
+    constexpr int kRetries = 2;
+    std::vector<std::size_t> selected(report_.links.size());
+    std::iota(selected.begin(), selected.end(), std::size_t{0});
+    measure("latency", &LinkReport::latency, selected);
+    measure("bandwidth", &LinkReport::bandwidth, selected);
+    report_.expected_bandwidth = typical_bandwidth(report_.links);
+    // A link may have been slow only because it shared a switch, an adapter or a core with other tests.
+    for (int retry = 0; retry < kRetries; ++retry) {
+      std::erase_if(selected, [&](std::size_t index) {
+        return !is_slow(report_.links[index].bandwidth, report_.expected_bandwidth);
+      });
+      measure("bandwidth", &LinkReport::bandwidth, selected);
+    }
+    std::erase_if(report_.links, [&](const LinkReport& link) { return is_lost(link); });
+  }
+
+  // Returns why NCCL cannot be tested on these ranks of one host, or an empty string.
+  std::string all_reduce_obstacle(const std::vector<PeerId>& ranks) const {
+    std::set<std::string> gpus;
+    for (const PeerId rank : ranks) {
+      if (details_[rank].contains("no_nccl")) return details_[rank]["no_nccl"];
+      if (!details_[rank].contains("gpu") || agent_.lost().contains(rank) ||
+          !gpus.insert(details_[rank]["gpu"].get<std::string>()).second)
+        return "it needs one working rank per GPU";
+    }
+    return "";
+  }
+
+  void test_all_reduces() {
+    std::map<std::string, std::vector<PeerId>> hosts;
+    for (PeerId rank = 0; rank < report_.ranks.size(); ++rank)
+      hosts[report_.ranks[rank].host].push_back(rank);
+    std::map<std::string, std::vector<std::string>> notes;  // the hosts to which each one applies
+    std::vector<Json> commands = to_all("nothing");
+    for (const auto& [host, ranks] : hosts) {
+      const std::size_t gpus = details_[ranks[0]].value("visible_gpus", std::size_t{0});
+      if (gpus > ranks.size()) notes["some GPUs were not tested; start one rank per GPU"].push_back(host);
+      if (gpus == 0 || ranks.size() == 1) continue;
+      if (const std::string obstacle = all_reduce_obstacle(ranks); !obstacle.empty()) {
+        notes["NCCL was not tested: " + obstacle].push_back(host);
+        continue;
+      }
+      const std::string name =
+          fmt::format("gossamer doctor {} {}", ranks[0], agent_.roster().peers[ranks[0]].pid);
+      for (std::size_t i = 0; i < ranks.size(); ++i)
+        commands[ranks[i]] = {{"do", "all-reduce"}, {"name", name}, {"rank", i}, {"size", ranks.size()}};
+    }
+    for (const auto& [note, affected] : notes)
+      report_.notes.push_back(fmt::format("{}: {}", fmt::join(affected, ", "), note));
+    const std::vector<Json> replies = agent_.run_step(commands);
+    for (const auto& [host, ranks] : hosts) {
+      report_.ranks[ranks[0]].all_reduce = replies[ranks[0]].value("value", 0.0);
+      for (const PeerId rank : ranks)
+        if (const std::string error = replies[rank].value("error", ""); !error.empty())
+          add_problem(fmt::format(
+              "broken node: the NCCL all-reduce on {} failed: {}; repeat with NCCL_DEBUG=INFO", host, error));
+    }
+  }
+
+  FabricAgent& agent_;
+  FabricReport report_;
+  std::vector<Json> details_;  // by rank
+  std::set<std::string> known_problems_;
+  std::map<std::pair<PeerId, PeerId>, std::string> broken_;  // errors by lower and higher rank
+};
+
+}  // namespace
+
+Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchange,
+                                  const std::vector<std::pair<PeerId, PeerId>>& required) {
+  const StopSignals signals;  // a launcher stops all ranks if one fails, but rank 0 must still report it
+  GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(process_environment()));
+  GOSSAMER_TRY_ASSIGN(const FileInMemory log_file, FileInMemory::make(""));
+  Log log(fmt::format("peer {}", launch.rank), level);
+  log.add_file_sink(log_file.path());
+  SessionOptions options = session_options_for(launch);
+  options.exchange = exchange;
+  options.log = &log;
+  if (const auto gpus = cuda_devices())
+    options.device =
+        static_cast<int>((launch.local_rank_known ? launch.local_rank : launch.rank) % gpus->size());
+  // With heartbeats, both ends of a broken link would declare each other dead. Rank 0 has its own deadlines.
+  SessionOptions patient = options;
+  patient.exchange.timeouts.heartbeat = std::chrono::hours(24);
+
+  const auto join = [&]() -> Result<std::unique_ptr<FabricAgent>> {
+    exit_if_stuck_for(3 * exchange.timeouts.join + std::chrono::minutes(1));
+    GOSSAMER_TRY_ASSIGN(SessionWorld world, open_world(patient, Layout::flat(std::size_t{4} << 20)));
+    GOSSAMER_TRY_ASSIGN(Roster roster, world.control->join(make_session_handshake(world),
+                                                           [&] { return signals.stop().load(); }));
+    GOSSAMER_TRY(select_fabric(world, roster, &log));
+    return std::make_unique<FabricAgent>(options, std::move(world), std::move(roster), log_file.path(),
+                                         signals.stop());
+  };
+  const auto agent = join();
+  if (!agent && launch.rank != 0) return Failure(agent.error());
+  if (!agent) {
+    Json host = describe_host();
+    host["log"] = read_file(log_file.path()).value_or("");
+    FabricReport report{.problems = {"the ranks cannot join: " + agent.error().message}};
+    for (const std::string problem : host["problems"])
+      report.problems.push_back(control::machine_name() + ": " + problem);
+    return FabricSurvey::to_result(report, {host});
+  }
+  FabricResult result;
+  if (launch.rank == 0)
+    result = FabricSurvey(**agent).run(required);
+  else
+    GOSSAMER_TRY((*agent)->follow());
+  (*agent)->leave();
+  return result;
+}
+
+}  // namespace gossamer

@@ -1,0 +1,63 @@
+// What `gossamer doctor --fabric` measures, and what it concludes from the measurements.
+#pragma once
+
+#include <cstddef>
+#include <string>
+#include <utility>
+#include <vector>
+
+#include "base/ids.h"
+#include "base/result.h"
+
+namespace gossamer {
+
+struct RankReport {
+  std::string host;
+  std::size_t rail = 0;            // see assign_rails()
+  std::string gpu;                 // name and PCI address; empty for host memory
+  std::string route;               // the transport, adapters and transfer mode of its connections
+  std::vector<std::string> ports;  // state and rate of the host's RDMA ports; only on its first rank
+  double all_reduce = 0;           // bus bandwidth within the host in bytes per second; likewise
+};
+
+// One direction of a link.
+struct LinkReport {
+  PeerId from = 0, to = 0;
+  double latency = 0;    // seconds
+  double bandwidth = 0;  // bytes per second; 0 if it was not measured
+  std::string error;     // empty unless the link is broken
+};
+
+struct FabricReport {
+  std::vector<RankReport> ranks;
+  std::vector<LinkReport> links;
+  double expected_bandwidth = 0;  // see typical_bandwidth()
+  std::vector<std::string> problems, notes;
+};
+
+// Puts the n-th rank of each host on rail n. A rank that would be alone on its rail joins the previous one.
+void assign_rails(std::vector<RankReport>& ranks);
+
+// Returns the links to test: on a rail of up to 16 ranks all of them, and otherwise those of the exponential
+// graph, which are log2 N per rank. Adds `required`. Omits links within a host, unless there is only one.
+std::vector<LinkReport> plan_links(const std::vector<RankReport>& ranks,
+                                   const std::vector<std::pair<PeerId, PeerId>>& required = {});
+
+// Divides `selected`, which are indices into `links`, into steps in which no rank sends or receives twice.
+std::vector<std::vector<std::size_t>> schedule_links(const std::vector<LinkReport>& links,
+                                                     const std::vector<std::size_t>& selected);
+
+// Returns the upper quartile, which remains typical even if one of three hosts is slow.
+double typical_bandwidth(const std::vector<LinkReport>& links);
+bool is_slow(double bandwidth, double expected);
+
+// Appends slow and broken ranks, links and all-reduces to `report.problems`. A rank is at fault if it has
+// several links in one direction and all of them are bad. Its links are then not listed.
+void add_problems(FabricReport& report);
+
+std::string to_text(const FabricReport& report);
+// Returns a network file for `topology design` and `simulate`, in which each host is one peer. Fails if no
+// link between hosts works.
+Result<std::string> to_network_file(const FabricReport& report);
+
+}  // namespace gossamer

@@ -1,0 +1,185 @@
+#include "cli/link_tester.h"
+
+#include <fmt/format.h>
+#include <poll.h>
+
+#include <algorithm>
+#include <limits>
+
+#include "base/random.h"
+#include "runtime/session/handshake.h"
+#include "transports/device_memory.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kTestPayloadSize = std::size_t{1} << 20;
+
+// Values of PayloadHeader::kind. A burst ends with a payload whose contents follow from the seed in
+// PayloadHeader::count. The reply repeats the seed.
+enum TestPayload : std::uint16_t { kFiller, kEndOfBurst, kIntact, kCorrupt };
+
+std::vector<std::byte> test_pattern(const PayloadHeader& header) {
+  std::vector<std::uint64_t> words((header.used + 7) / 8);
+  for (std::size_t i = 0; i < words.size(); ++i) words[i] = (header.count + i) * 0x9e3779b97f4a7c15;
+  const auto bytes = std::as_bytes(std::span(words)).first(header.used);
+  return {bytes.begin(), bytes.end()};
+}
+
+bool matches_pattern(const Arrival& arrival) {
+  std::vector<std::byte> received(arrival.header.used);
+  std::string error;
+  return received.empty() || (copy_bytes(arrival.bytes.device(), arrival.bytes.address(), received.data(),
+                                         received.size(), &error) &&
+                              received == test_pattern(arrival.header));
+}
+
+}  // namespace
+
+LinkTester::LinkTester(const SessionWorld& world, const Roster& roster, const ExchangeOptions& options)
+    : world_(world),
+      roster_(roster),
+      options_(options),
+      transport_({.self = roster.self,
+                  .peers = roster.peers.size(),
+                  .payload_size_max = kTestPayloadSize,
+                  .window = 8,
+                  .mailboxes_max = 3,
+                  .zero_copy_min_bytes = kZeroCopyDisabled,  // would move no data for unread payloads
+                  .reconnect_timeout = options.timeouts.heartbeat,
+                  .checksum = options.transport.checksum,
+                  .memory = world.stream ? world.stream->kind() : MemoryKind::host},
+                 *world.fabric, *world.clock) {}
+
+Result<> LinkTester::connect(std::optional<PeerId> to, std::optional<PeerId> from) {
+  std::set<PeerId> partners;
+  for (const auto& partner : {to, from})
+    if (partner) partners.insert(*partner);
+  transport_.set_active_senders(partners);
+  for (const PeerId partner : partners) {
+    const auto open = [&]() -> Result<> {
+      const Roster::Entry& entry = roster_.peers[partner];
+      GOSSAMER_TRY_ASSIGN(std::string address, fabric_address_of(entry, *world_.fabric));
+      GOSSAMER_TRY(transport_.set_peer(partner, std::move(address), entry.incarnation));
+      return transport_.open(partner, true);
+    };
+    if (const auto opened = open(); !opened) faults_.emplace(partner, opened.error());
+  }
+  if (to && faults_.contains(*to)) return Failure(faults_.at(*to));
+  return {};
+}
+
+Result<double> LinkTester::latency(PeerId to) {
+  constexpr int kAttempts = 20;
+  GOSSAMER_TRY(time_burst(to, 0));  // waits for the connection
+  double shortest = std::numeric_limits<double>::infinity(), total = 0;
+  for (int attempt = 0; attempt < kAttempts && total < 1; ++attempt) {
+    GOSSAMER_TRY_ASSIGN(const double trip, time_burst(to, 0));
+    shortest = std::min(shortest, trip);
+    total += trip;
+  }
+  return shortest / 2;
+}
+
+// Bursts grow until they last long enough, so that the test takes about equally long on every network.
+Result<double> LinkTester::bandwidth(PeerId to, double latency) {
+  const double long_enough = std::max(0.1, 16 * latency);
+  double bytes = 64 << 10, best = 0;
+  for (int samples = 0; samples < 2;) {
+    GOSSAMER_TRY_ASSIGN(const double elapsed, time_burst(to, static_cast<std::size_t>(bytes)));
+    if (elapsed < long_enough) {
+      bytes *= std::min(1.5 * long_enough / elapsed, 8.0);
+      samples = 0;  // any earlier one was a delay, not the speed of the link
+      continue;
+    }
+    best = std::max(samples++ > 0 ? best : 0, bytes / (elapsed - 2 * latency));
+  }
+  return best;
+}
+
+// Returns the seconds from the first payload until the reply.
+Result<double> LinkTester::time_burst(PeerId to, std::size_t bytes) {
+  const std::uint64_t seed = mix_seed(roster_.self, ++bursts_);
+  const Time start = world_.clock->now();
+  bool sent = false;
+  const auto advance = [&] {
+    while (!sent && !faults_.contains(to)) {
+      // The remainder goes first, so that the verified payload is a full one.
+      const std::size_t size = bytes == 0 ? 0 : (bytes - 1) % kTestPayloadSize + 1;
+      const auto accepted =
+          try_send(to, {.kind = size == bytes ? kEndOfBurst : kFiller, .count = seed, .used = size});
+      if (!accepted) faults_.emplace(to, accepted.error());
+      if (!accepted.value_or(false)) break;
+      sent = (bytes -= size) == 0;
+    }
+    return faults_.contains(to) || (replies_.contains(to) && replies_.at(to).count == seed);
+  };
+  if (!serve(advance, start + options_.timeouts.heartbeat)) {
+    const std::string cause = world_.fabric->last_error();
+    faults_[to] = {Errc::timed_out,
+                   fmt::format("no reply within {:g} s{}", seconds(options_.timeouts.heartbeat),
+                               cause.empty() ? "" : " (" + cause + ")")};
+  } else if (!faults_.contains(to) && replies_.at(to).kind == kCorrupt) {
+    faults_[to] = {Errc::corrupt, "the received data differs from the data that was sent"};
+  }
+  if (!faults_.contains(to)) return seconds(world_.clock->now() - start);
+  transport_.drop_peer(to);
+  return Failure(faults_.at(to));
+}
+
+// Returns false if the payload must wait for credit or for a buffer.
+Result<bool> LinkTester::try_send(PeerId to, const PayloadHeader& header) {
+  if (!transport_.has_credit(to)) return false;
+  const auto buffer = transport_.lease();
+  if (!buffer && buffer.error().code == Errc::would_block) return false;
+  GOSSAMER_TRY(buffer);
+  if (header.kind == kEndOfBurst && header.used > 0) {
+    std::string error;
+    if (!copy_bytes(buffer->bytes.device(), test_pattern(header).data(), buffer->bytes.address(), header.used,
+                    &error)) {
+      transport_.return_buffer(*buffer);
+      return fail(Errc::io, error);
+    }
+  }
+  transport_.send(*buffer, header, {&to, 1}, true);
+  return true;
+}
+
+// Returns whether anything happened.
+bool LinkTester::poll() {
+  TransportEvents events;
+  transport_.poll(&events);
+  for (const Arrival& arrival : events.arrivals) {
+    const PayloadHeader& header = arrival.header;
+    if (header.kind == kEndOfBurst)
+      replies_due_[arrival.from] = {.kind = matches_pattern(arrival) ? kIntact : kCorrupt,
+                                    .count = header.count};
+    else if (header.kind != kFiller)
+      replies_[arrival.from] = header;
+    transport_.release(arrival);
+  }
+  std::erase_if(replies_due_,
+                [&](const auto& reply) { return try_send(reply.first, reply.second).value_or(true); });
+  for (const Fault& fault : events.faults) faults_.emplace(fault.peer, fault.error);
+  for (const PeerId peer : events.gone)
+    faults_.emplace(peer, Error{Errc::peer_gone, "the connection failed: " + world_.fabric->last_error()});
+  return !events.arrivals.empty() || !events.deliveries.empty();
+}
+
+bool LinkTester::serve(const std::function<bool()>& done, Time deadline, int wake_fd) {
+  constexpr Duration kLongestSleep = std::chrono::milliseconds(100);
+  for (Time active = world_.clock->now();;) {
+    const bool progress = poll();
+    if (done()) return true;
+    const Time now = world_.clock->now();
+    if (now >= deadline) return false;
+    if (progress) active = now;
+    if (progress || now - active < options_.transport.spin || !world_.fabric->arm()) continue;
+    const Duration left = std::min(transport_.next_deadline(), now + kLongestSleep) - now;
+    const auto milliseconds = std::chrono::ceil<std::chrono::milliseconds>(left).count();
+    pollfd descriptors[] = {{world_.fabric->wait_fd(), POLLIN, 0}, {wake_fd, POLLIN, 0}};
+    ::poll(descriptors, 2, std::max(1, static_cast<int>(milliseconds)));
+  }
+}
+
+}  // namespace gossamer

@@ -1,0 +1,47 @@
+// Times and verifies transfers between two ranks, on the channel that training uses. Unlike a Session, it
+// survives the failure of a link.
+#pragma once
+
+#include <functional>
+#include <map>
+#include <optional>
+#include <string>
+
+#include "runtime/config/options.h"
+#include "runtime/session/world.h"
+#include "transports/channel.h"
+
+namespace gossamer {
+
+class LinkTester {
+ public:
+  // The references must outlive this object. A transfer fails after `options.timeouts.heartbeat`.
+  LinkTester(const SessionWorld& world, const Roster& roster, const ExchangeOptions& options);
+
+  // Connects to the rank that this one tests, and to the rank that tests this one. Both are optional.
+  Result<> connect(std::optional<PeerId> to, std::optional<PeerId> from);
+
+  // Returns half of the shortest round trip, in seconds. Errors: timed_out; corrupt; those of the fabric.
+  Result<double> latency(PeerId to);
+  // Returns bytes per second. The receiver verifies the last payload of each burst. Errors: see latency().
+  Result<double> bandwidth(PeerId to, double latency);
+
+  // Answers the tests of other ranks until `done` returns true. Returns false if `deadline` comes first.
+  // `done` is called whenever the fabric or the descriptor `wake_fd` has news.
+  bool serve(const std::function<bool()>& done, Time deadline, int wake_fd = -1);
+
+ private:
+  Result<double> time_burst(PeerId to, std::size_t bytes);
+  Result<bool> try_send(PeerId to, const PayloadHeader& header);
+  bool poll();
+
+  const SessionWorld& world_;
+  const Roster& roster_;
+  const ExchangeOptions& options_;
+  Transport transport_;
+  std::uint64_t bursts_ = 0;
+  std::map<PeerId, PayloadHeader> replies_due_, replies_;
+  std::map<PeerId, Error> faults_;
+};
+
+}  // namespace gossamer

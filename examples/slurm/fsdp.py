@@ -1,0 +1,57 @@
+"""Shards a Transformer over the GPUs of each node with FSDP2, and gossips between the nodes.
+
+Submit it with fsdp.sbatch. It also runs without GPUs. The task, adding one to each token,
+needs no dataset.
+"""
+
+import argparse
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
+
+import gossamer
+
+VOCABULARY = 64
+
+parser = argparse.ArgumentParser(description=__doc__)
+parser.add_argument(
+    "--topology", default=str(Path(__file__).with_name("topology.yaml")), help="one peer per node"
+)
+parser.add_argument("--checkpoints", default="checkpoints", help="directory on a shared file system")
+parser.add_argument("--steps", type=int, default=1000)
+parser.add_argument("--width", type=int, default=1024)
+parser.add_argument("--layers", type=int, default=12)
+args = parser.parse_args()
+
+node = gossamer.node_group()
+device = torch.device("cuda", dist.get_rank(node)) if torch.cuda.is_available() else torch.device("cpu")
+if device.type == "cuda":
+    torch.cuda.set_device(device)
+
+torch.manual_seed(0)  # the processes of a node must shard the same model
+layers = [
+    nn.TransformerEncoderLayer(args.width, 8, 4 * args.width, batch_first=True) for _ in range(args.layers)
+]
+model = nn.Sequential(nn.Embedding(VOCABULARY, args.width), *layers, nn.Linear(args.width, VOCABULARY))
+mesh = DeviceMesh.from_group(node, device.type)
+for module in *layers, model:
+    fully_shard(module, mesh=mesh)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.3 / args.width)
+
+with gossamer.join(model, optimizer, topology=args.topology, node_group=node) as gossip:
+    torch.manual_seed(gossip.rank)
+    gossip.resume(args.checkpoints)
+    for step in gossip.steps(args.steps):
+        tokens = torch.randint(VOCABULARY, (8, 32), device=device)
+        loss = nn.functional.cross_entropy(model(tokens).transpose(1, 2), (tokens + 1) % VOCABULARY)
+        optimizer.zero_grad()
+        loss.backward()
+        optimizer.step()
+        gossip.log(loss)
+        if gossip.rank == 0 and step == args.steps - 1:
+            print(f"{gossip.num_nodes} nodes, {gossip.world_size} processes: loss {loss.item():.3f}")
+dist.destroy_process_group()

@@ -1,0 +1,23 @@
+#!/bin/bash
+# Checks the fabric, then trains on eight nodes with eight GPUs each. Submit it from the repository root:
+#   sbatch --nodelist='n[1-8]' examples/slurm/fsdp.sbatch [ARGUMENTS OF fsdp.py...]
+#SBATCH --job-name=gossamer-fsdp
+#SBATCH --nodes=8 --ntasks-per-node=8
+# Unlike --gpus-per-task, this lets each task see all GPUs of its node, which NCCL needs for NVLink.
+#SBATCH --gpus-per-node=8
+#SBATCH --exclusive --time=08:00:00
+#SBATCH --signal=USR1@300
+#SBATCH --requeue --open-mode=append
+# RDMA pins memory, so do not inherit the login node's locked-memory limit.
+#SBATCH --propagate=NONE
+
+srun gossamer doctor --fabric --collect "doctor-$SLURM_JOB_ID.json" || exit
+
+# The topology assumes that the nodes follow the order of the node list.
+srun --distribution=block python examples/slurm/fsdp.py --checkpoints "checkpoints-$SLURM_JOB_ID" "$@"
+status=$?
+case $status in
+  5 | 6 | 130 | 137 | 138)  # stopped by a signal, or a process or node failed
+    if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
+esac
+exit $status

@@ -120,7 +120,7 @@ Command topology_design_command() {
             .type = "N",
             .required = true,
             .min = 2,
-            .max = 320},
+            .max = 2048},
            {"--parameters", &d->parameters,
             "Model size, which determines the payload size; default: `emulated_model` in the network file, "
             "or 1000000",

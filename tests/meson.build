@@ -39,6 +39,7 @@ if build_binding
   pytest_suites += {'frameworks': {'args': ['frameworks']}}
   pytest_suites += {'network-faults': {'args': ['network/faults_test.py'], 'suite': ['full', 'network']}}
   pytest_suites += {'network-flood': {'args': ['network/faults_test.py', '-m', 'long'], 'suite': ['long', 'network']}}
+  pytest_suites += {'design-large': {'args': ['cli/topology_file_test.py', '-m', 'long'], 'suite': ['long', 'cli']}}
   foreach name : ['cluster', 'docs', 'packaging']
     pytest_suites += {name: {'args': [name], 'suite': ['full', name]}}
   endforeach

@@ -71,9 +71,9 @@ def test_hosts_in_config_are_used(command):
     [
         ("run remote.yaml --hosts n1,n2", {}, "--hosts conflicts"),
         ("run remote.yaml --hosts n1,n2 -- true", {}, "--hosts conflicts"),
-        ("run remote.yaml --peers 3", {}, "3 peers were requested"),
-        ("run remote.yaml --peers 3 -- true", {}, "3 peers were requested"),
-        ("run config.yaml --set topology={peers:\t[a,b],family:\tring} --peers 3", {}, "lists 2"),
+        ("run remote.yaml --peers 3", {}, "but the run has 3 peers"),
+        ("run remote.yaml --peers 3 -- true", {}, "but the run has 3 peers"),
+        ("run config.yaml --set topology={peers:\t[a,b],family:\tring} --peers 3", {}, "has 2 nodes"),
         ("run remote.yaml --topology remote.yaml", {}, "both remote.yaml and remote.yaml"),
         ("run remote.yaml --set topology.file=other.yaml", {}, "conflicts with the topology file"),
         ("run remote.yaml --set topology.family=ring", {}, "cannot be combined"),
@@ -159,3 +159,17 @@ def test_disconnected_components_train_separately():
     numpy.testing.assert_allclose(models[0], models[1], atol=1e-5)
     numpy.testing.assert_allclose(models[2], models[3], atol=1e-5)
     assert min(numpy.abs(models[a] - models[b]).max() for a, b in [(0, 2), (0, 4), (2, 4)]) > 1e-3
+
+
+@pytest.mark.long
+def test_designs_for_1024_nodes():
+    Path("topology.conf").write_text("".join(f"BlockName=b{i} Nodes=r{i}n[1-32]\n" for i in range(32)))
+    Path("network.yaml").write_text(
+        "nic_bandwidth: 400 Gbit/s\nslurm: {file: topology.conf, uplink: 1600 Gbit/s}\n"
+        "emulated_model: {parameters: 1 G, compute: 300 ms}\n"
+    )
+    found = json.loads(gossamer(*"topology design --network network.yaml --peers 1024 --json".split()).stdout)
+    # A directed ring sends 4 GB per node and round, and crosses each uplink once.
+    [ring] = [candidate for candidate in found if candidate["name"] == "ring, directed"]
+    assert ring["seconds_per_round"] == pytest.approx(0.3 + 4e9 / 50e9, rel=1e-3)
+    assert "inside" in found[0]["name"], "the uplinks are oversubscribed 8:1"

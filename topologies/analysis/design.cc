@@ -21,7 +21,8 @@ namespace {
 // Max-plus recurrence that maps the peers' start times in one round to those in the next.
 class Recurrence {
  public:
-  Recurrence(const NetworkTimes& times, const MixingMatrix& w) {
+  // Adds this round's busy time of each link, NIC and uplink, per direction, to `busy`.
+  Recurrence(const NetworkTimes& times, const MixingMatrix& w, std::vector<double>& busy) {
     const std::size_t n = times.peers;
     std::vector<double> sends(n, 0), receives(n, 0), load(times.shared.size(), 0);
     const auto each = [&](const auto& visit) {
@@ -34,15 +35,18 @@ class Recurrence {
       for (const std::size_t hop : times.route[from * n + to]) load[hop] += times.shared[hop];
     });
     for (PeerId i = 0; i < n; ++i) waits_.push_back({i, i, times.compute[i]});
-    busy_.resize(n * n);
-    for (const auto* payloads : {&sends, &receives})
-      for (PeerId i = 0; i < n; ++i) busy_.push_back((*payloads)[i] * times.nic);
-    busy_.insert(busy_.end(), load.begin(), load.end());
+    const std::size_t links = n * n;
+    busy.resize(links + 2 * n + load.size());
+    for (PeerId i = 0; i < n; ++i) {
+      busy[links + i] += sends[i] * times.nic;
+      busy[links + n + i] += receives[i] * times.nic;
+    }
+    for (std::size_t hop = 0; hop < load.size(); ++hop) busy[links + 2 * n + hop] += load[hop];
     each([&](PeerId from, PeerId to) {
-      busy_[from * n + to] = times.link[from * n + to];
-      double busy = std::max(std::max(sends[from], receives[to]) * times.nic, times.link[from * n + to]);
-      for (const std::size_t hop : times.route[from * n + to]) busy = std::max(busy, load[hop]);
-      waits_.push_back({from, to, times.compute[from] + times.latency[from * n + to] + busy});
+      busy[from * n + to] += times.link[from * n + to];
+      double sending = std::max(std::max(sends[from], receives[to]) * times.nic, times.link[from * n + to]);
+      for (const std::size_t hop : times.route[from * n + to]) sending = std::max(sending, load[hop]);
+      waits_.push_back({from, to, times.compute[from] + times.latency[from * n + to] + sending});
     });
   }
   void apply(std::vector<double>* begin) const {
@@ -50,8 +54,6 @@ class Recurrence {
     for (const Wait& wait : waits_) next[wait.to] = std::max(next[wait.to], (*begin)[wait.from] + wait.time);
     *begin = std::move(next);
   }
-  // Returns the busy time in this round of each link, NIC and uplink, per direction.
-  const std::vector<double>& busy() const { return busy_; }
 
  private:
   struct Wait {
@@ -59,7 +61,6 @@ class Recurrence {
     double time;
   };
   std::vector<Wait> waits_;
-  std::vector<double> busy_;
 };
 
 }  // namespace
@@ -68,19 +69,27 @@ class Recurrence {
 // ends at a peer is the time at which that peer starts step k.
 double round_time(const NetworkTimes& times, std::span<const MixingMatrix> rounds) {
   std::vector<Recurrence> recurrences;
-  for (const MixingMatrix& w : rounds) recurrences.emplace_back(times, w);
+  std::vector<double> busy;
+  for (const MixingMatrix& w : rounds) recurrences.emplace_back(times, w, busy);
+  // Shared resources bound the throughput even when no peer waits for another.
+  double longest = std::ranges::max(busy);
   const std::size_t n = times.peers;
   std::vector<std::vector<double>> begin{std::vector<double>(n, 0)};
-  for (std::size_t k = 0; k < n; ++k) {
+  for (std::size_t k = 1; k <= n; ++k) {
     begin.push_back(begin.back());
     for (const Recurrence& round : recurrences) round.apply(&begin.back());
-  }
-  // Shared resources bound the throughput even when no peer waits for another.
-  double longest = 0;
-  for (std::size_t i = 0; i < recurrences.front().busy().size(); ++i) {
-    double busy = 0;
-    for (const Recurrence& round : recurrences) busy += round.busy()[i];
-    longest = std::max(longest, busy);
+    // The cycle mean lies between the slowest and the fastest peer's pace over any number of steps. These
+    // bounds usually meet long before step n.
+    for (std::size_t steps = 1; steps <= std::min<std::size_t>(k, 2); ++steps) {
+      double low = std::numeric_limits<double>::infinity(), high = 0;
+      for (std::size_t peer = 0; peer < n; ++peer) {
+        const double pace = (begin[k][peer] - begin[k - steps][peer]) / static_cast<double>(steps);
+        low = std::min(low, pace);
+        high = std::max(high, pace);
+      }
+      low = std::max(low, longest);
+      if (high <= low * (1 + 1e-12)) return low / static_cast<double>(rounds.size());
+    }
   }
   for (std::size_t peer = 0; peer < n; ++peer) {
     double min_mean = std::numeric_limits<double>::infinity();
@@ -95,7 +104,8 @@ namespace {
 
 using Peers = std::vector<PeerId>;
 
-constexpr std::size_t kWindow = 64;  // rounds sampled from an aperiodic schedule
+constexpr std::size_t kMaxExactPeers = 64;  // larger searches estimate the noise of their candidates
+constexpr std::size_t kWindow = 64;         // rounds sampled from an aperiodic schedule
 
 std::vector<MixingMatrix> all_rounds(const Topology& topology) {
   std::vector<MixingMatrix> rounds;
@@ -105,11 +115,11 @@ std::vector<MixingMatrix> all_rounds(const Topology& topology) {
 }
 
 // Builds a travelling-salesman tour with the nearest-neighbour heuristic, then improves it with 2-opt.
-Peers tour_from(const NetworkTimes& times, PeerId start) {
-  Peers path{start}, unvisited(times.peers);
+Peers tour_from(const std::vector<double>& round_trips, std::size_t n, PeerId start) {
+  Peers path{start}, unvisited(n);
   std::iota(unvisited.begin(), unvisited.end(), PeerId{0});
   unvisited.erase(unvisited.begin() + start);
-  const auto cost = [&](PeerId a, PeerId b) { return times.transfer_time(a, b) + times.transfer_time(b, a); };
+  const auto cost = [&](PeerId a, PeerId b) { return round_trips[a * n + b]; };
   while (!unvisited.empty()) {
     const auto next = std::min_element(unvisited.begin(), unvisited.end(), [&](PeerId a, PeerId b) {
       return cost(path.back(), a) < cost(path.back(), b);
@@ -117,7 +127,6 @@ Peers tour_from(const NetworkTimes& times, PeerId start) {
     path.push_back(*next);
     unvisited.erase(next);
   }
-  const std::size_t n = path.size();
   for (bool better = true; better;) {
     better = false;
     for (std::size_t i = 0; i + 2 < n; ++i)
@@ -135,10 +144,14 @@ Peers tour_from(const NetworkTimes& times, PeerId start) {
 // Returns the shortest tour over several starting points, rotated to begin at peer 0.
 Peers tour(const NetworkTimes& times) {
   constexpr std::size_t kStarts = 24;
+  std::vector<double> round_trips;
+  for (PeerId a = 0; a < times.peers; ++a)
+    for (PeerId b = 0; b < times.peers; ++b)
+      round_trips.push_back(times.transfer_time(a, b) + times.transfer_time(b, a));
   Peers best;
   double shortest = std::numeric_limits<double>::infinity();
   for (std::size_t start = 0; start < std::min(times.peers, kStarts); ++start) {
-    Peers path = tour_from(times, static_cast<PeerId>(start));
+    Peers path = tour_from(round_trips, times.peers, static_cast<PeerId>(start));
     double length = 0;
     for (std::size_t i = 0; i < path.size(); ++i)
       length += times.transfer_time(path[i], path[(i + 1) % path.size()]);
@@ -281,7 +294,7 @@ class TopologySearch {
     for (Entry& entry : entries_) {
       Candidate& candidate = entry.candidate;
       const double step = 1 - std::pow(1 - eta, candidate.round_time / fastest);
-      candidate.prediction = predict_mixing(entry.rounds, std::min(step, 0.999));
+      candidate.prediction = predict_mixing(entry.rounds, std::min(step, 0.999), kMaxExactPeers);
       const double keep = (1 - step) * (1 - step);
       candidate.noise = step * step / (1 - keep) / candidate.prediction.effective_neighbours;
       all.push_back(std::move(candidate));

@@ -4,7 +4,6 @@
 #include <cmath>
 
 #include "base/random.h"
-#include "topologies/spectrum.h"
 
 namespace gossamer {
 
@@ -24,13 +23,12 @@ namespace {
 // A batch of zero-sum probe vectors, stored with one row per peer.
 class Probes {
  public:
-  // Up to kMaxDensePeers peers, the probes are the columns of I - J, so squares() equals ||P - J||_F^2. Above
-  // that they are random, and squares() is an unbiased estimate.
-  explicit Probes(std::size_t peers)
-      : count_(peers <= kMaxDensePeers ? peers : std::max<std::size_t>(2, 8192 / peers)) {
+  // If `exact`, the probes are the columns of I - J, so squares() equals ||P - J||_F^2. Otherwise they are
+  // random, and squares() is an unbiased estimate.
+  Probes(std::size_t peers, bool exact) : count_(exact ? peers : std::max<std::size_t>(2, 8192 / peers)) {
     const auto n = static_cast<double>(peers);
-    values_.assign(peers * count_, peers <= kMaxDensePeers ? -1 / n : 0);
-    if (peers <= kMaxDensePeers) {
+    values_.assign(peers * count_, exact ? -1 / n : 0);
+    if (exact) {
       for (std::size_t i = 0; i < peers; ++i) values_[i * count_ + i] += 1;
       return;
     }
@@ -72,7 +70,8 @@ class Probes {
 
 // Noise injected t rounds ago has decayed by (1 - eta)^(t-1) and passed through the product P_t of t
 // matrices. It contributes (1 - eta)^(2(t-1)) ||P_t - J||_F^2 / n to the mean squared distance.
-MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta) {
+MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta,
+                                std::size_t max_exact_peers) {
   const std::size_t peers = rounds.front().self.size();
   const auto n = static_cast<double>(peers);
   const double keep = (1 - eta) * (1 - eta);
@@ -85,7 +84,8 @@ MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta
     result.consensus_factor += std::max(0.0, squares) / (n - 1) / static_cast<double>(rounds.size());
     edges += w.entry.size() + peers;
   }
-  const Probes fresh(peers);
+  const bool exact = peers <= max_exact_peers;
+  const Probes fresh(peers, exact);
   // Average over all starting rounds, or over a subset if that is too expensive.
   const double work = static_cast<double>(edges / rounds.size() * fresh.count()) / (1 - keep) * 20;
   const auto affordable = static_cast<std::size_t>(std::max(1.0, 1e9 / work));
@@ -95,12 +95,15 @@ MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta
   for (std::size_t s = 0; s < starts; ++s) {
     Probes probes = fresh;
     std::size_t round = s * rounds.size() / starts;
+    double own = 0;  // the contribution of this start
     for (double weight = 1; weight > 1e-9; weight *= keep) {
       probes.mix(rounds[round]);
       round = (round + 1) % rounds.size();
       const double share = probes.squares() / n;
       sum += weight * share / static_cast<double>(starts);
-      if (share < 1e-12) break;
+      own += weight * share;
+      // The share never grows, which bounds the rest of the series. An estimate needs only three digits.
+      if (share < 1e-12 || (!exact && weight * share / (1 - keep) < 1e-3 * own)) break;
     }
   }
   result.expected_consensus = std::sqrt(sum);

@@ -8,6 +8,7 @@
 #include <span>
 #include <vector>
 
+#include "topologies/spectrum.h"
 #include "topologies/topology.h"
 
 namespace gossamer {
@@ -46,8 +47,9 @@ struct MixingPrediction {
   double effective_neighbours = 1;
 };
 
-// Treats `rounds` as one period. Above kMaxDensePeers peers, the result is a stochastic estimate with an
+// Treats `rounds` as one period. Above `max_exact_peers` peers, the result is a stochastic estimate with an
 // error of about 1 %. REQUIRES: at least 2 peers, doubly stochastic matrices, and 0 < eta < 1.
-MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta);
+MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta,
+                                std::size_t max_exact_peers = kMaxDensePeers);
 
 }  // namespace gossamer

@@ -1,5 +1,4 @@
-// The protocol between `gossamer run --hosts` or `gossamer doctor --hosts` and the `gossamer host` process
-// that they start on each host.
+// The protocol between `gossamer run --hosts` and the `gossamer host` process that it starts on each host.
 #pragma once
 
 #include <cstdint>

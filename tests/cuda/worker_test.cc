@@ -127,6 +127,8 @@ Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outco
 std::vector<Outcome> run_job(Job job, const std::string& gpu_memory, const Body& body = {}) {
   if (!gpu_memory.empty()) job.settings.emplace_back("transport.gpu_memory", gpu_memory);
   job.settings.emplace_back("report.interval_steps", "1");
+  if (std::ranges::none_of(job.settings, [](const auto& setting) { return setting.first == "algorithm"; }))
+    job.settings.emplace_back("exact_steps", "0");
   const ReservedPort port = reserve_port().value();
   const std::size_t size = job.peers * sizeof(Outcome);
   auto* const shared =

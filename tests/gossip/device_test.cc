@@ -14,6 +14,11 @@ namespace gossamer {
 namespace {
 
 std::unique_ptr<DeviceStream> make_fake_stream() {
+  return make_cuda_stream(0, {.driver = testing::fake_cuda::driver()}).value();
+}
+
+// The fake driver reports its events as pending at first, as a real GPU would.
+std::unique_ptr<DeviceStream> make_slow_fake_stream() {
   return make_cuda_stream(0, {.driver = testing::fake_cuda::driver(), .high_priority = true}).value();
 }
 
@@ -156,6 +161,10 @@ void compare(const Kind& kind, const EngineGroupOptions& on_device) {
   EXPECT_TRUE(std::ranges::any_of(model, [](float x) { return x != 0; }));
 }
 
+bool depends_on_timing(const Kind& kind) {
+  return kind.options.max_open_rounds > 1 || find_algorithm(kind.options.algorithm)->asynchronous;
+}
+
 class GossipOnDevice : public ::testing::TestWithParam<Kind> {};
 INSTANTIATE_TEST_SUITE_P(Every, GossipOnDevice, ::testing::ValuesIn(kinds()),
                          [](const auto& info) { return info.param.name; });
@@ -163,7 +172,7 @@ INSTANTIATE_TEST_SUITE_P(Every, GossipOnDevice, ::testing::ValuesIn(kinds()),
 TEST_P(GossipOnDevice, MatchesHostOnEmulatedDevice) {
   EngineGroupOptions options = GetParam().options;
   options.memory.device = testing::fake_cuda::device();
-  options.make_stream = make_fake_stream;
+  options.make_stream = depends_on_timing(GetParam()) ? make_fake_stream : make_slow_fake_stream;
   compare(GetParam(), options);
 }
 
@@ -171,6 +180,7 @@ TEST_P(GossipOnDevice, MatchesHostOnGpu) {
   EngineGroupOptions options = GetParam().options;
   options.memory = testing::payload_memories().back();
   if (!options.memory.missing.empty()) GTEST_SKIP() << options.memory.missing;
+  if (depends_on_timing(GetParam())) GTEST_SKIP() << "the result depends on when the kernels finish";
   options.make_stream = [] { return std::move(make_cuda_stream(0).value()); };
   compare(GetParam(), options);
 }

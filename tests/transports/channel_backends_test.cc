@@ -44,7 +44,7 @@ class ChannelBackends : public ChannelBackendsFixture {
 };
 
 TEST_P(ChannelBackends, DeliversInOrderInBothDirections) {
-  constexpr std::size_t kSizeMax = 300'000;  // large enough for UCX's rendezvous protocol
+  constexpr std::size_t kSizeMax = 300'000;  // large enough for one-sided writes
   Node nodes[2] = {make(setup(0, kSizeMax)), make(setup(1, kSizeMax))};
   ChannelWorld::introduce_both(nodes[0], nodes[1]);
   for (PeerId id : {0u, 1u}) ASSERT_TRUE(nodes[id].transport->open(1 - id, true));

@@ -1,6 +1,6 @@
 # Tests of base.
 base_test = executable('base_test', 'file_test.cc', 'host_memory_test.cc', 'layout_test.cc', 'random_test.cc', 'reserved_port_test.cc', 'serial_test.cc', 'yaml_test.cc',
-  dependencies: [base_dep, gtest_dep])
+  override_options: unity, dependencies: [base_dep, gtest_dep])
 test('base', base_test, protocol: 'gtest', args: '--gtest_filter=-LargeFile.*')
 test('base-large-file', base_test, protocol: 'gtest', args: '--gtest_filter=LargeFile.*', suite: 'full')
 

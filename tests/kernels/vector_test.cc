@@ -9,7 +9,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kLengths[] = {0, 1, 31, 32, 33, 1000, 4096, 4097, 140000};
+constexpr std::size_t kVectorLengths[] = {0, 1, 31, 32, 33, 1000, 4096, 4097, 140000};
 
 // An independent implementation of the summation order in kernels/reduce.h.
 double in_documented_order(const std::vector<double>& terms) {
@@ -30,7 +30,7 @@ double in_documented_order(const std::vector<double>& terms) {
 }
 
 TEST(Vector, ReductionsUseDocumentedOrder) {
-  for (std::size_t n : kLengths) {
+  for (std::size_t n : kVectorLengths) {
     auto x = normal_vector(n), y = normal_vector(n, 2);
     for (std::size_t i = 0; i < n; ++i) x[i] *= std::pow(10.0f, static_cast<float>(i % 11));
     std::vector<double> products(n), squares(n), distances(n);
@@ -49,7 +49,7 @@ TEST(Vector, ReductionsUseDocumentedOrder) {
 TEST(Vector, CopyAndNarrowReturnTheNorm) {
   ThreadedStream threads(3);
   Stream one;
-  for (std::size_t n : kLengths) {
+  for (std::size_t n : kVectorLengths) {
     const auto x = normal_vector(n), y = normal_vector(n, 2);
     std::vector<double> wide(n);
     std::vector<float> narrowed(n);
@@ -71,7 +71,7 @@ TEST(Vector, MixMatchesUnfusedOperations) {
   const auto codec = make_compressor({}).value();
   ThreadedStream threads(3);
   Stream one;
-  for (std::size_t n : kLengths)
+  for (std::size_t n : kVectorLengths)
     for (std::size_t others : {0u, 1u, 2u, 5u}) {
       const auto x = normal_vector(n);
       std::vector<std::vector<float>> models;
@@ -108,7 +108,7 @@ TEST(Vector, MixMatchesUnfusedOperations) {
 }
 
 TEST(Vector, ElementwiseLoopsRoundOncePerOperation) {
-  for (std::size_t n : kLengths) {
+  for (std::size_t n : kVectorLengths) {
     const auto x = normal_vector(n), y = normal_vector(n, 2);
     auto z = y;
     axpy(0.3f, x, z);

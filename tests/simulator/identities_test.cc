@@ -17,10 +17,11 @@ using testing_support::must_simulate;
 using testing_support::small_run;
 using Models = std::vector<std::vector<float>>;
 
-constexpr std::size_t kPeers = 8;
+constexpr std::size_t kIdentityPeers = 8;
 
-RunConfig run_of(const std::string& algorithm, const std::string& family = "ring", std::uint64_t steps = 20) {
-  return small_run(algorithm, family, kPeers, steps);
+RunConfig identity_run(const std::string& algorithm, const std::string& family = "ring",
+                       std::uint64_t steps = 20) {
+  return small_run(algorithm, family, kIdentityPeers, steps);
 }
 
 Models models(const RunConfig& run) {
@@ -42,9 +43,10 @@ double gap(const Models& a, const Models& b) {
 Models alone(const RunConfig& run) {
   Models all;
   Stream stream;
-  for (PeerId id = 0; id < kPeers; ++id) {
+  for (PeerId id = 0; id < kIdentityPeers; ++id) {
     const auto task =
-        make_task(run.trainer.task, {}, {}, run.trainer.batch_size, id, kPeers, run.seeds.batches).value();
+        make_task(run.trainer.task, {}, {}, run.trainer.batch_size, id, kIdentityPeers, run.seeds.batches)
+            .value();
     AlignedBuffer<float> model(task->layout().size());
     task->initialize(run.seeds.model, model.span());
     const auto optimizer = make_optimizer(run.trainer.optimizer, model.size()).value();
@@ -62,42 +64,42 @@ Models alone(const RunConfig& run) {
 
 // Every algorithm that computes the exact global average is equivalent to large-batch SGD.
 TEST(Identities, ExactAveragingMatchesLargeBatch) {
-  const Models big = models(run_of("all-reduce", "complete"));
-  EXPECT_GT(gap(big, alone(run_of("all-reduce"))), 0.1) << "the test would be vacuous";
-  for (PeerId p = 1; p < kPeers; ++p) EXPECT_EQ(big[p], big[0]);
-  EXPECT_LT(gap(models(run_of("d-psgd", "complete")), big), 1e-5);
-  EXPECT_LT(gap(models(run_of("parameter-server", "star")), big), 1e-5);
-  EXPECT_LT(gap(models(run_of("parameter-server-models", "star")), big), 1e-5);
-  EXPECT_LT(gap(models(run_of("all-reduce-halving-doubling", "complete")), big), 1e-5);
-  EXPECT_LT(gap(models(run_of("sgp", "complete")), big), 1e-5);
+  const Models big = models(identity_run("all-reduce", "complete"));
+  EXPECT_GT(gap(big, alone(identity_run("all-reduce"))), 0.1) << "the test would be vacuous";
+  for (PeerId p = 1; p < kIdentityPeers; ++p) EXPECT_EQ(big[p], big[0]);
+  EXPECT_LT(gap(models(identity_run("d-psgd", "complete")), big), 1e-5);
+  EXPECT_LT(gap(models(identity_run("parameter-server", "star")), big), 1e-5);
+  EXPECT_LT(gap(models(identity_run("parameter-server-models", "star")), big), 1e-5);
+  EXPECT_LT(gap(models(identity_run("all-reduce-halving-doubling", "complete")), big), 1e-5);
+  EXPECT_LT(gap(models(identity_run("sgp", "complete")), big), 1e-5);
 }
 
 TEST(Identities, SpecialCasesMatchDpsgd) {
-  const Models plain = models(run_of("d-psgd"));
-  EXPECT_GT(gap(plain, alone(run_of("d-psgd"))), 0.1);
+  const Models plain = models(identity_run("d-psgd"));
+  EXPECT_GT(gap(plain, alone(identity_run("d-psgd"))), 0.1);
 
-  RunConfig choco = run_of("choco-sgd");  // equal up to the rounding of x - h
+  RunConfig choco = identity_run("choco-sgd");  // equal up to the rounding of x - h
   EXPECT_LT(gap(models(choco), plain), 1e-5);
   choco.mixing.options["verify_replicas"] = true;
   EXPECT_LT(gap(models(choco), plain), 1e-5) << "per-edge replicas";
 
-  RunConfig global = run_of("qg-dsgdm");  // without momentum
+  RunConfig global = identity_run("qg-dsgdm");  // without momentum
   global.mixing.options["momentum"] = 0.0;
   EXPECT_LT(gap(models(global), plain), 1e-5);
 
-  RunConfig clipped = run_of("clipped-gossip");  // without clipping
+  RunConfig clipped = identity_run("clipped-gossip");  // without clipping
   clipped.mixing.options["clip"] = 1e30;
   EXPECT_LT(gap(models(clipped), plain), 1e-5);
 
-  RunConfig squeezed = run_of("deep-squeeze");  // lossless, so the residual is zero
+  RunConfig squeezed = identity_run("deep-squeeze");  // lossless, so the residual is zero
   EXPECT_LT(gap(models(squeezed), plain), 1e-5);
 
-  RunConfig push = run_of("sgp", "one-peer-exponential");  // the weights stay 1
-  EXPECT_LT(gap(models(push), models(run_of("d-psgd", "one-peer-exponential"))), 1e-5);
+  RunConfig push = identity_run("sgp", "one-peer-exponential");  // the weights stay 1
+  EXPECT_LT(gap(models(push), models(identity_run("d-psgd", "one-peer-exponential"))), 1e-5);
 }
 
 TEST(Identities, FirstD2StepMatchesDpsgd) {
-  RunConfig d2 = run_of("d2", "ring", 1), plain = run_of("d-psgd", "ring", 1);
+  RunConfig d2 = identity_run("d2", "ring", 1), plain = identity_run("d-psgd", "ring", 1);
   d2.topology.weights = plain.topology.weights = WeightRule::lazy;
   EXPECT_LT(gap(models(d2), models(plain)), 1e-6);
   d2.trainer.steps = plain.trainer.steps = 3;
@@ -105,16 +107,16 @@ TEST(Identities, FirstD2StepMatchesDpsgd) {
 }
 
 TEST(Identities, ZeroMixingMatchesLocalTraining) {
-  RunConfig choco = run_of("choco-sgd");
+  RunConfig choco = identity_run("choco-sgd");
   choco.mixing.options["step_size"] = 1e-30;
   EXPECT_LT(gap(models(choco), alone(choco)), 1e-6);
-  RunConfig clipped = run_of("clipped-gossip");
+  RunConfig clipped = identity_run("clipped-gossip");
   clipped.mixing.options["clip"] = 0.0;
   EXPECT_LT(gap(models(clipped), alone(clipped)), 1e-6);
 }
 
 sim::SimulationOutcome with_straggler(const std::string& algorithm, double factor, std::uint64_t steps) {
-  sim::SimulationSetup setup{.run = run_of(algorithm, "ring", steps)};
+  sim::SimulationSetup setup{.run = identity_run(algorithm, "ring", steps)};
   if (algorithm == "ad-psgd") setup.run.synchronization.mode = Synchronization::async;
   setup.network.latency = {.base = std::chrono::microseconds(100)};
   setup.network.compute = {.base = std::chrono::milliseconds(10)};
@@ -127,7 +129,7 @@ sim::SimulationOutcome with_straggler(const std::string& algorithm, double facto
 // A round trip takes 40 steps, and a peer takes 1 + max_skips steps per exchange.
 TEST(Straggler, MaxSkipsBoundsStepsPerExchange) {
   for (const std::uint32_t skips : {1u, 8u, 100u}) {
-    sim::SimulationSetup setup{.run = run_of("ad-psgd", "ring", 180)};
+    sim::SimulationSetup setup{.run = identity_run("ad-psgd", "ring", 180)};
     setup.run.synchronization = {.mode = Synchronization::async, .max_skips = skips};
     setup.network.latency = {.base = std::chrono::milliseconds(200)};
     setup.network.compute = {.base = std::chrono::milliseconds(10)};
@@ -144,7 +146,7 @@ TEST(Straggler, DoesNotDelayAdPsgd) {
   const auto even = with_straggler("ad-psgd", 1, 1500), uneven = with_straggler("ad-psgd", 100, 1500),
              in_step = with_straggler("d-psgd", 100, 10);
   EXPECT_GE(uneven.peers[3].finished_s, 1500);
-  for (PeerId peer = 0; peer < kPeers; ++peer) {
+  for (PeerId peer = 0; peer < kIdentityPeers; ++peer) {
     if (peer == 3) continue;
     EXPECT_LT(uneven.peers[peer].finished_s, even.peers[peer].finished_s / 0.9) << "peer " << peer;
     EXPECT_GT(in_step.peers[peer].finished_s, 0.7 * 10)

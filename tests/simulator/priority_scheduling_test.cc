@@ -15,7 +15,7 @@ using testing_support::must_simulate;
 using testing_support::small_run;
 using testing_support::train_over_loopback;
 
-constexpr double kSeparate = 1e-6;  // bucket_mib
+constexpr double kUnfused = 1e-6;  // bucket_mib
 
 class PrioritySchedulingAlgorithms : public testing::TestWithParam<Algorithm> {};
 INSTANTIATE_TEST_SUITE_P(, PrioritySchedulingAlgorithms,
@@ -27,7 +27,7 @@ TEST_P(PrioritySchedulingAlgorithms, IsBitwiseIdentical) {
   if (!layerwise) GTEST_SKIP() << "does not support overlap: layerwise";
   sim::SimulationSetup setup{.run = *layerwise};
   RunConfig& run = setup.run;
-  run.bucket_mib = kSeparate;
+  run.bucket_mib = kUnfused;
   setup.curve_points = 3;
   setup.network.compute = {.base = std::chrono::milliseconds(30)};
   const auto waiting = must_simulate(setup);
@@ -46,7 +46,7 @@ TEST(PriorityScheduling, IsBitwiseIdenticalOnThreads) {
     RunConfig run = small_run(algorithm, "complete", 4);
     run.trainer.task.tensors = 6;
     run.overlap = Overlap::layerwise;
-    run.bucket_mib = kSeparate;
+    run.bucket_mib = kUnfused;
     const auto waiting = train_over_loopback(run);
     run.priority_scheduling = true;
     EXPECT_EQ(train_over_loopback(run), waiting) << algorithm;
@@ -58,7 +58,7 @@ TEST(PriorityScheduling, SupportsLocalSteps) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task.tensors = 6;
   run.overlap = Overlap::layerwise;
-  run.bucket_mib = kSeparate;
+  run.bucket_mib = kUnfused;
   run.synchronization.local_steps = 3;
   const auto waiting = must_simulate({.run = run});
   run.priority_scheduling = true;
@@ -73,7 +73,7 @@ TEST(PriorityScheduling, OverlapsForwardPass) {
   RunConfig run = small_run("d-psgd", "ring", 4);
   run.trainer.task = {.kind = "quadratic", .dimension = 16'000, .tensors = 16};
   run.overlap = Overlap::layerwise;
-  run.bucket_mib = kSeparate;
+  run.bucket_mib = kUnfused;
   run.report.interval_steps = 1000;  // metrics need the complete model
   sim::NetworkOptions network;
   network.latency = {.base = std::chrono::microseconds(100)};

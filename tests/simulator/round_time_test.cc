@@ -14,10 +14,10 @@ namespace {
 using testing_support::must_simulate;
 using testing_support::small_run;
 
-constexpr std::size_t kPeers = 8;
+constexpr std::size_t kTimedPeers = 8;
 
 double computed(const sim::NetworkOptions& network, const Topology& topology) {
-  const NetworkTimes times = sim::network_times(network, kPeers, 0);
+  const NetworkTimes times = sim::network_times(network, kTimedPeers, 0);
   std::vector<MixingMatrix> rounds;
   for (Round r = 0; r < topology.period(); ++r) rounds.push_back(read_matrix(topology, r));
   return round_time(times, rounds);
@@ -26,7 +26,7 @@ double computed(const sim::NetworkOptions& network, const Topology& topology) {
 // Excludes the first rounds, in which peers connect.
 double simulated(const sim::NetworkOptions& network, const std::string& algorithm,
                  const std::string& family) {
-  RunConfig run = small_run(algorithm, family, kPeers, 40);
+  RunConfig run = small_run(algorithm, family, kTimedPeers, 40);
   const double first = must_simulate({.run = run, .network = network}).seconds;
   run.trainer.steps = 160;
   return (must_simulate({.run = run, .network = network}).seconds - first) / 120;
@@ -48,7 +48,7 @@ TEST(RoundTime, MatchesLatencyBoundRuns) {
                                                           {"d-psgd", "one-peer-hypercube"},
                                                           {"sgp", "one-peer-exponential"},
                                                           {"choco-sgd", "torus"}}) {
-      const double wanted = computed(network, **make_topology(family_spec(family, kPeers)));
+      const double wanted = computed(network, **make_topology(family_spec(family, kTimedPeers)));
       EXPECT_NEAR(simulated(network, algorithm, family) / wanted, 1, 0.1)
           << algorithm << " on " << family << (network.racks.empty() ? "" : ", two sites");
     }

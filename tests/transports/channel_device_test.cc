@@ -78,8 +78,8 @@ TEST_P(ChannelDevice, RecoversFromReadError) {
   }
 }
 
-constexpr auto kName = [](const auto& info) { return info.param.name; };
-INSTANTIATE_TEST_SUITE_P(OnDevice, ChannelDevice, ::testing::ValuesIn(device_backends()), kName);
+constexpr auto kBackendName = [](const auto& info) { return info.param.name; };
+INSTANTIATE_TEST_SUITE_P(OnDevice, ChannelDevice, ::testing::ValuesIn(device_backends()), kBackendName);
 
 class ChannelWithoutDevice : public ChannelBackendsFixture {};
 
@@ -101,7 +101,7 @@ TEST_P(ChannelWithoutDevice, RejectsDeviceMemory) {
   }
 }
 
-INSTANTIATE_TEST_SUITE_P(Every, ChannelWithoutDevice, ::testing::ValuesIn(all_backends()), kName);
+INSTANTIATE_TEST_SUITE_P(Every, ChannelWithoutDevice, ::testing::ValuesIn(all_backends()), kBackendName);
 
 class DeviceLoopback : public ::testing::Test {
  protected:

@@ -50,7 +50,7 @@ if libfabric_dep.found()
 endif
 channel_test = executable('channel_test', 'channel_test.cc', 'channel_peer_changes_test.cc', 'channel_pool_test.cc', 'channel_hostile_test.cc',
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_zero_copy_test.cc', 'channel_reconnect_test.cc',
-  link_with: fabric_backends, dependencies: [transports_dep, gtest_dep])
+  link_with: fabric_backends, override_options: unity, dependencies: [transports_dep, gtest_dep])
 test('channel', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,
   args: '--gtest_filter=-*/ChannelBackends.*:OnDevice/*')
 test('channel-backends', channel_test, protocol: 'gtest', env: through_fabrics, timeout: 120, depends: fake_cuda_driver,

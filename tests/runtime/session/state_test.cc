@@ -21,7 +21,7 @@ using testing_support::must_run;
 using testing_support::run_peers;
 
 constexpr std::size_t kFloats = 40;
-constexpr double kLr = 0.05;
+constexpr double kStateLr = 0.05;
 
 struct Saved {
   std::vector<float> model = std::vector<float>(kFloats);
@@ -34,15 +34,15 @@ Result<> train(Session& session, std::vector<float>& model, std::uint64_t first,
   for (std::uint64_t step = first; step < last; ++step) {
     for (std::size_t i = 0; i < kFloats; ++i)
       gradient[i] = model[i] - std::sin(static_cast<float>(7 * session.rank() + 3 * step + i));
-    if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(std::span(gradient), kLr));
-    for (std::size_t i = 0; i < kFloats; ++i) model[i] -= static_cast<float>(kLr) * gradient[i];
-    GOSSAMER_TRY(session.exchange(std::span(model), kLr));
+    if (session.needs_gradients()) GOSSAMER_TRY(session.gradient(std::span(gradient), kStateLr));
+    for (std::size_t i = 0; i < kFloats; ++i) model[i] -= static_cast<float>(kStateLr) * gradient[i];
+    GOSSAMER_TRY(session.exchange(std::span(model), kStateLr));
   }
   return {};
 }
 
 Result<> end(Session& session, std::vector<float>& model) {
-  GOSSAMER_TRY(session.finish(std::span(model), kLr));
+  GOSSAMER_TRY(session.finish(std::span(model), kStateLr));
   return session.leave();
 }
 
@@ -54,7 +54,7 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 7));
     Writer writer;
-    GOSSAMER_TRY(session.save(std::span(model), kLr, writer));
+    GOSSAMER_TRY(session.save(std::span(model), kStateLr, writer));
     saved[session.rank()] = {model, writer.string()};
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
@@ -141,9 +141,9 @@ TEST(Containment, BadWeightReachesNoOtherPeer) {
           Result<> status = train(session, model, 0, 5);
           if (session.rank() == 2) {
             std::vector<float> gradient(kFloats);
-            if (status) status = session.gradient(std::span(gradient), kLr);
+            if (status) status = session.gradient(std::span(gradient), kStateLr);
             model[7] = 1e6f;
-            return status ? session.exchange(std::span(model), kLr) : status;
+            return status ? session.exchange(std::span(model), kStateLr) : status;
           }
           if (status) status = train(session, model, 5, 10);
           if (status) status = end(session, model);
@@ -173,10 +173,10 @@ std::vector<std::vector<float>> train_in_segments(const ExchangeOptions& exchang
     for (std::size_t step = 0; step < 5; ++step) {
       for (std::size_t i = 0; i < kFloats; ++i)
         values[i] += std::sin(static_cast<float>(7 * session.rank() + step + i));
-      GOSSAMER_TRY(session.gradient(vector, kLr));
-      GOSSAMER_TRY(session.exchange(vector, kLr));
+      GOSSAMER_TRY(session.gradient(vector, kStateLr));
+      GOSSAMER_TRY(session.exchange(vector, kStateLr));
     }
-    GOSSAMER_TRY(session.finish(vector, kLr));
+    GOSSAMER_TRY(session.finish(vector, kStateLr));
     return session.leave();
   });
   return models;
@@ -216,7 +216,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 50));
     Writer writer;
-    GOSSAMER_TRY(session.save(std::span(model), kLr, writer));
+    GOSSAMER_TRY(session.save(std::span(model), kStateLr, writer));
     saved[session.rank()] = {model, writer.string()};
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
     if (session.rank() == 0) mean = now;
@@ -228,8 +228,8 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     model = saved[session.rank()].model;
     Reader reader(saved[session.rank()].state);
     GOSSAMER_TRY(session.load(reader));
-    for (int step = 0; step < 50; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kLr));
-    GOSSAMER_TRY(session.finish(std::span(model), kLr));
+    for (int step = 0; step < 50; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kStateLr));
+    GOSSAMER_TRY(session.finish(std::span(model), kStateLr));
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
     for (std::size_t i = 0; i < kFloats; ++i) EXPECT_NEAR(now[i], mean[i], 1e-5);
     return session.leave();
@@ -298,7 +298,7 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
         EXPECT_TRUE(!loaded && loaded.error().message.find("is now '{family: path}'") != std::string::npos);
       }
       GOSSAMER_TRY(train(session, model, 0, 3));
-      GOSSAMER_TRY(session.save(std::span(model), kLr, states[session.rank()]));
+      GOSSAMER_TRY(session.save(std::span(model), kStateLr, states[session.rank()]));
       return end(session, model);
     });
   }
@@ -313,7 +313,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
     for (auto* states : {&early, &late}) {
       GOSSAMER_TRY(train(session, model, 0, 2));
       Writer writer;
-      GOSSAMER_TRY(session.save(std::span(model), kLr, writer));
+      GOSSAMER_TRY(session.save(std::span(model), kStateLr, writer));
       (*states)[session.rank()] = writer.string();
       Reader reader(early[session.rank()]);
       EXPECT_EQ(session.load(reader).error().code, Errc::invalid_argument) << "after the first step";

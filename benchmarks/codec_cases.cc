@@ -12,6 +12,7 @@ std::vector<NamedCodec> measured_codecs() {
           {"fp8", {.codec = CodecId::fp8}},
           {"int8", {.codec = CodecId::int8}},
           {"int4", {.codec = CodecId::int4}},
+          {"dither8", {.codec = CodecId::dither8}},
           {"qsgd 8 bits", {.codec = CodecId::qsgd, .levels = 127}},
           {"qsgd 4 bits", {.codec = CodecId::qsgd, .levels = 7}},
           {"terngrad", {.codec = CodecId::terngrad}},

@@ -358,7 +358,8 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:2:19: transport.spin: does not apply to overlap: delayed; remove it, or set overlap: "
             "none"},
         Bad{QUADRATIC "mixing: {step_size: 0.5}\nalgorithm: diloco",
-            "run.yaml:2:21: mixing.step_size: applies only to diloco with a lossy codec on a graph that is "
+            "run.yaml:2:21: mixing.step_size: applies only to diloco with fp8, int8 or int4 on a graph that "
+            "is "
             "not complete; remove it"},
         Bad{QUADRATIC "topology: {family: star}\nalgorithm: all-reduce",
             "run.yaml:2:20: topology.family: does not apply to algorithm: all-reduce, which averages over "

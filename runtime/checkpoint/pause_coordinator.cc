@@ -91,7 +91,9 @@ Result<> PauseCoordinator::coordinate() {
 Result<std::optional<PauseCoordinator::Pause>> PauseCoordinator::reached(std::uint64_t step) {
   step_ = step;
   GOSSAMER_TRY(poll());
-  if (!pause_ && replied_step_ && step > *replied_step_) {
+  const bool shares_steps = !asynchronous_ || session_.in_exact_start();
+  // An asynchronous peer may have no further step, and the others would pause without it.
+  if (!pause_ && replied_step_ && (step > *replied_step_ || !shares_steps)) {
     Result<> status;
     GOSSAMER_TRY(session_.wait([&] {
       if (status) status = poll();
@@ -99,7 +101,6 @@ Result<std::optional<PauseCoordinator::Pause>> PauseCoordinator::reached(std::ui
     }));
     GOSSAMER_TRY(std::move(status));
   }
-  const bool shares_steps = !asynchronous_ || session_.in_exact_start();
   if (!pause_ || (pause_->step != step && shares_steps)) return std::optional<Pause>();
   return std::exchange(pause_, std::nullopt);
 }

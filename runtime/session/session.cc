@@ -124,7 +124,7 @@ class PeerSession final : public Session {
   Result<> exchange(Vector model, double lr) override {
     GOSSAMER_TRY(require(SessionStage::training, "exchange()"));
     GOSSAMER_TRY(check_vector(model, layout_.size()));
-    if (exact_.active()) return end_exact_step(model);
+    if (exact_.active()) return end_exact_step(model, lr);
     if (needs_gradients() && !std::exchange(has_gradient_, false))
       return fail(Errc::invalid_argument,
                   fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
@@ -600,7 +600,7 @@ class PeerSession final : public Session {
     return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
   }
 
-  Result<> end_exact_step(Vector model) {
+  Result<> end_exact_step(Vector model, double lr) {
     const StreamGuard stream(data_, model);
     data_.set_model(model.view());
     exchanged_ = false;
@@ -608,7 +608,8 @@ class PeerSession final : public Session {
     state_.mark_modified();
     GOSSAMER_TRY(exact_.end_step());
     exchanged_ = true;
-    return {};
+    // An asynchronous peer cannot reply before it has published, and it may now pause while others continue.
+    return !exact_.active() && data_.engine().traits().asynchronous ? exchange_.mix_model(lr) : Result<>();
   }
 
   Result<> end_bucketed_step(VectorView vector) {

@@ -199,7 +199,8 @@ def test_reentrant_checkpointing(settings):
     def script(wrap):
         model = wrap(Checkpointed(*mlp(seed=rank())))
         losses = train(model, sgd(model), 4)
-        assert isinstance(model, DistributedDataParallel) or model.gossip.stats()["rounds"] == 4
+        if isinstance(model, GossipDataParallel):
+            assert model.gossip.stats()["rounds"] == (0 if model.gossip.in_exact_start else 4)
         return model, losses
 
     compare_with_ddp(script, **settings)

@@ -64,16 +64,19 @@ def test_resumes_bitwise_before_at_and_after_the_switch(algorithm, tmp_path):
         assert_identical(launch(run, 3, step), expected)
 
 
-def test_asynchronous_peers_save_at_the_same_step(tmp_path):
+@pytest.mark.parametrize(("exact_steps", "seed"), [(12, 1), (12, 5), (12, 6), (0, 6)])
+def test_asynchronous_peers_save_before_at_and_after_the_switch(exact_steps, seed, tmp_path):
     def run():
-        model = mlp()
-        optimizer = sgd(model)
-        with join(model, optimizer, "ad-psgd", exact_steps=12, checkpoint={"every": "2 steps"}) as gossip:
-            gossip.resume(tmp_path)
-            for step in gossip.steps(20):
-                train(model, optimizer, 1, step)
+        model = numpy.zeros(8, numpy.float32)
+        session = gossamer.Session(model)
+        session.resume(tmp_path)
+        for _ in session.steps(20):
+            session.exchange(model, 0.1)
+        session.finish(model)
 
-    launch(run, 3)
+    network = {"compute": {"lognormal": "2 ms", "sigma": 1}, "latency": {"lognormal": "1 ms", "sigma": 1}}
+    settings = {"exact_steps": exact_steps, "checkpoint": {"every": "2 steps"}, "seed": seed}
+    gossamer.simulate(run, 3, algorithm="ad-psgd", network=network, **settings)
     assert list(tmp_path.glob("*/*.safetensors"))
 
 

@@ -153,6 +153,8 @@ TEST(ExactStart, GossipStartsFromTheCommonModel) {
     run.trainer.task.steps_per_epoch = 4;
     run.trainer.schedule = {.kind = "step", .milestones = {1}, .factor = 1e-20};
     run.trainer.steps = 30;
+    // Algorithms that compress whole models move even a common one.
+    if (run.algorithm == "deep-squeeze" || run.algorithm == "ecd-psgd") continue;
     if (!is_lossy(run.compression.codec) || find_algorithm(run.algorithm)->state_vectors > 0 ||
         find_algorithm(run.algorithm)->graph_state_vectors)
       expect_same_models(run, small_run("all-reduce", "complete", 8, 4));

@@ -357,9 +357,7 @@ void Network::enlarge(double plain, double encoded) {
 std::size_t Network::counted(const Transfer& put) const {
   if (put.size == 0 || (plain_ == 1 && encoded_ == 1)) return put.size;
   const auto header = load_payload_header(put.notification);
-  // Exact averages and transfers name no codec.
-  const bool plain =
-      !header || header->codec == 0 || header->codec == static_cast<std::uint16_t>(CodecId::none);
+  const bool plain = !header || header->codec == static_cast<std::uint16_t>(CodecId::none);
   return static_cast<std::size_t>(std::llround(static_cast<double>(put.size) * (plain ? plain_ : encoded_)));
 }
 

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "base/check.h"
+#include "kernels/compressor.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -246,7 +247,8 @@ Result<bool> Average::run(const Hop& hop, Flow& flow) {
     if (!leased && leased.error().code == Errc::would_block) return false;
     if (!leased) return Failure(leased.error());
     flow.unsent.push_back({*leased,
-                           {.view = call_.view,
+                           {.codec = static_cast<std::uint16_t>(CodecId::none),
+                            .view = call_.view,
                             .phase = hop.sent_phase,
                             .round = call_.number,
                             .count = hop.count,

@@ -27,7 +27,7 @@
 namespace gossamer {
 namespace {
 
-constexpr Phase kPush = 0, kReply = 1;  // also Outgoing::kind
+constexpr Phase kPush = 0, kAnswer = 1;  // also Outgoing::kind
 
 class AsyncParameterServer final : public Mixer {
  public:
@@ -57,14 +57,14 @@ class AsyncParameterServer final : public Mixer {
       take(stream);
     } else {
       plan.send.push_back({.id = 0, .phase = kPush, .kind = kPush, .to = {server_}});
-      plan.await.push_back({server_, kReply});
+      plan.await.push_back({server_, kAnswer});
     }
     return plan;
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing& what,
                          std::span<std::byte> out) override {
-    if (what.kind == kReply) {
+    if (what.kind == kAnswer) {
       requests_.erase(what.to.front());
       return encode_vector(stream, setup_, base_.span(), 0, out, received_.span());
     }
@@ -78,7 +78,7 @@ class AsyncParameterServer final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     const Arrival& arrival = arrivals.front();
     const bool expected = is_server() ? arrival.header.kind == kPush && requests_.insert(arrival.from).second
-                                      : arrival.header.kind == kReply && arrival.from == server_;
+                                      : arrival.header.kind == kAnswer && arrival.from == server_;
     if (!expected)
       return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected payload of kind {}; expected one "
                                              "push per worker, or the server's reply",
@@ -87,7 +87,7 @@ class AsyncParameterServer final : public Mixer {
     Plan plan;
     if (is_server()) {
       take(stream);
-      plan.send.push_back({.id = 0, .phase = kReply, .kind = kReply, .to = {arrival.from}});
+      plan.send.push_back({.id = 0, .phase = kAnswer, .kind = kAnswer, .to = {arrival.from}});
     } else {
       add_difference(stream, 0, 1, received_.span(), base_.span(), move_.span());
       copy(stream, received_.span(), base_.span());

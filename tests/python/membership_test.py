@@ -530,7 +530,7 @@ def run_cli(config, *arguments):
 
 def test_builtin_trainer_reports_native_stack():
     trainer = {"task": "quadratic", "min_step_time": "1 s", "straggler": {"peer": 1, "factor": 1000}}
-    code, log = run_cli({"trainer": trainer, "timeouts": {"hang": "3 s"}}, "--peers", "2")
+    code, log = run_cli({"trainer": trainer, "exact_steps": 0, "timeouts": {"hang": "3 s"}}, "--peers", "2")
     assert code == 6 and "nanosleep" in log, log
 
 

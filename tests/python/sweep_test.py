@@ -358,6 +358,11 @@ def test_byte_budget_gives_compressed_runs_more_steps():
     assert rows.step[1] > 4 * rows.step[0]
 
 
+def test_byte_budget_counts_the_exact_start():
+    rows = finals(built_in(preset="tuned", exact_steps=20, budget={"bytes": "4 MB"}, dimension=2000))
+    assert rows.step[0] > 100 and rows.bytes_sent[0] == pytest.approx(4e6, rel=0.03)
+
+
 # Tuning
 
 

@@ -180,7 +180,7 @@ class SimulatedTrainer(Workload):
         if probe and probe.error:
             return Trial(_label(cell), fingerprint(probe.error), lambda out: probe)
         if probe:
-            config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps)
+            config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, _exact_steps(config))
         if not shortening:
             return self._simulation(_label(cell), config, settings, self._points, keep=True)
         _shorten(config, shortening)
@@ -199,9 +199,10 @@ class SimulatedTrainer(Workload):
             config.set_seed(stream, cell.seed if stream in self.options.vary else 1)
         varies = is_random or config.local_steps > 1 or config.average_every or config.ratio_warmup
         config.steps = max(_VARIABLE_PROBE_STEPS if varies else 0, 3 * _PROBE_ROUNDS * config.local_steps)
-        return self._simulation(
-            f"timing {cell}", config, settings, config.steps if varies else 3, evaluate=False
-        )
+        exact_steps = _exact_steps(config)
+        config.steps += exact_steps
+        points = config.steps if varies or exact_steps else 3
+        return self._simulation(f"timing {cell}", config, settings, points, evaluate=False)
 
     def _simulation(
         self,
@@ -446,22 +447,32 @@ def _shorten(config: _core.TrialConfig, shortening: Shortening) -> None:
     config.seconds = 0 if shortening.steps else config.seconds / shortening.divisor
 
 
-def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int) -> int:
+def _exact_steps(config: _core.TrialConfig) -> int:
+    return int(_core.parse_yaml(config.to_yaml(), "config").get("exact_steps", 0))
+
+
+def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int, exact_steps: int) -> int:
     """Returns the steps that fit the budget. Unless its step limit applies, the run ends with an exchange."""
     limit = budget.steps or math.inf
     for column, amount in ("bytes_sent", budget.bytes), ("seconds", budget.seconds):
         steps, costs = (numpy.array([row[name] for row in probe]) for name in ("step", column))
+        first = max(int(numpy.searchsorted(steps, exact_steps, "right")), 1)  # the start has other costs
         if amount and amount <= costs[-1]:
             limit = min(limit, numpy.interp(amount, costs, steps))
-        elif amount and costs[-1] > costs[1]:  # the first interval includes the start of the run
+        elif amount and costs[-1] > costs[first]:
             limit = min(
-                limit, steps[-1] + (amount - costs[-1]) * (steps[-1] - steps[1]) / (costs[-1] - costs[1])
+                limit,
+                steps[-1] + (amount - costs[-1]) * (steps[-1] - steps[first]) / (costs[-1] - costs[first]),
             )
     if limit == math.inf:
         raise ConfigError(
             "budget: a method sends nothing or takes no time, so it would never end; add `steps`"
         )
-    return budget.steps if limit == budget.steps else max(int(limit) // local_steps, 1) * local_steps
+    if limit == budget.steps or (exact_steps and limit <= exact_steps):
+        return max(int(limit), 1)
+    return max(
+        exact_steps + (int(limit) - exact_steps) // local_steps * local_steps, exact_steps or local_steps
+    )
 
 
 def _read_run(out: Path, values: Sequence[Any] = ()) -> Outcome:

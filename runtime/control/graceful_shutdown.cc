@@ -15,6 +15,11 @@ void GracefulShutdown::start(wire::Departure::Kind kind, Duration timeout, Callb
   timer_.async_wait([this](error_code error) {
     if (!error && done_) on_timeout();
   });
+  // One slow receiver must not leave the neighbours too little time to learn that this is not a crash.
+  const auto halfway = std::make_shared<Timer>(timer_.get_executor(), timeout / 2);
+  halfway->async_wait([this, halfway](error_code) {
+    if (done_ && members_.in_run()) connections_.announce_leave(kind_, timer_.expiry());
+  });
   progress();
 }
 

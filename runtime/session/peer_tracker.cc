@@ -124,7 +124,11 @@ Result<> PeerTracker::poll(bool between_steps) {
 Result<> PeerTracker::handle_events(bool has_events, bool between_steps) {
   std::vector<PeerId> departed;
   if (has_events) {
-    for (const Death& death : world_.control->deaths()) GOSSAMER_TRY(handle_death(death));
+    const std::vector<Death> deaths = world_.control->deaths();
+    // Once a peer has left after the final barrier, a death that is reported with it does not matter.
+    if (position_.stage == SessionStage::leaving)
+      for (const PeerId peer : world_.control->departed()) shutting_down_ |= is_alive(peer);
+    for (const Death& death : deaths) GOSSAMER_TRY(handle_death(death));
     for (const Roster::Entry& peer : world_.control->rejoined()) handle_restart(peer);
     departed = world_.control->departed();
     messenger_.fetch();  // after departed(), to include everything that those peers sent

@@ -423,7 +423,7 @@ class PeerSession final : public Session {
     position_.stage = SessionStage::left;
     if (world_.watchdog) world_.watchdog->stop();
     // All members have finished, so a late confirmation does not fail the run. The control plane logs it.
-    const Result<> left = world_.control->leave(std::chrono::seconds(5));
+    const Result<> left = world_.control->leave(std::chrono::seconds(10));
     return left || left.error().code == Errc::timed_out ? Result<>() : left;
   }
 

@@ -10,6 +10,7 @@ import random
 import statistics
 import subprocess
 import tempfile
+import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -88,41 +89,71 @@ def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: in
     # most a byte per parameter.
     gbit_per_s = min(network.gbit_per_s, 8e-9 * model.parameters / model.host_s)
     compute_s = model.compute_s + method.hops_per_step * model.kernel_s
-    config = method.settings | {
-        "base": str(TASK),
-        # A smaller model could not be split into enough chunks to emulate streaming.
-        "trainer": {"hidden": [64], "steps": STEPS, "batch_size": 1},
-        "report": {"interval_steps": STEPS},
-        "timeouts": {"stall": "10 min"},
-    }
     cluster = {
         "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
         "compute": {"lognormal": f"{compute_s} s", "sigma": JITTER},
         "emulated_model": {"parameters": model.parameters},
     }
-    with tempfile.TemporaryDirectory() as directory:
-        config_path, network_path = Path(directory, "config.yaml"), Path(directory, "network.yaml")
-        config_path.write_text(json.dumps(config))
-        network_path.write_text(json.dumps(cluster))
-        command = [
-            gossamer,
-            "simulate",
-            str(config_path),
-            "--network",
-            str(network_path),
-            "--peers",
-            str(nodes),
-        ]
-        outcome = json.loads(subprocess.check_output([*command, "--no-checks", "--json"]))
-    return float(outcome["virtual_seconds"]) / STEPS
+
+    def duration(steps: int) -> float:
+        config = method.settings | {
+            "base": str(TASK),
+            # A smaller model could not be split into enough chunks to emulate streaming.
+            "trainer": {"hidden": [64], "steps": steps, "batch_size": 1},
+            "report": {"interval_steps": STEPS},
+            "timeouts": {"stall": "10 min"},
+        }
+        with tempfile.TemporaryDirectory() as directory:
+            config_path, network_path = Path(directory, "config.yaml"), Path(directory, "network.yaml")
+            config_path.write_text(json.dumps(config))
+            network_path.write_text(json.dumps(cluster))
+            command = [
+                gossamer,
+                "simulate",
+                str(config_path),
+                f"--network={network_path}",
+                f"--peers={nodes}",
+            ]
+            outcome = json.loads(subprocess.check_output([*command, "--no-checks", "--json"]))
+        return float(outcome["virtual_seconds"])
+
+    # The first step has no delayed hop to wait for.
+    return (duration(1 + STEPS) - duration(1)) / STEPS
+
+
+def measure_host_seconds() -> float:
+    """Returns a peer's CPU time per chunk and hop, with chunks so small that their arithmetic hardly counts."""
+    import numpy as np
+
+    import gossamer
+
+    chunks, chunk_size, hops, rounds = 256, 1024, 2, 50
+
+    def run_peer() -> float:
+        model = np.ones(chunks * chunk_size, np.float32)
+        settings = {"buffer_mib": 32 * 4 * chunk_size / 2**20, "mixing.hops": hops, "overlap": "none"}
+        session = gossamer.Session(model, out=None, exact_steps=0, **settings)
+        times = []
+        for _ in range(rounds):
+            start = time.process_time()
+            session.exchange(model, 0.0)
+            times.append(time.process_time() - start)
+        session.finish(model)
+        return statistics.median(times) / chunks / hops
+
+    return max(gossamer.launch(run_peer, 2))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gossamer", default="gossamer", help="path of the gossamer command")
     parser.add_argument("--nodes", type=int, nargs="+", default=[8, 1024])
+    parser.add_argument("--measure-host", action="store_true", help="only measure the CPU time per chunk")
     args = parser.parse_args()
+    if args.measure_host:
+        print(f"{1e6 * measure_host_seconds():.1f} us per chunk and hop")
+        return
     columns = ["Model", "Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS]
     print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
     for (size, model), (name, network), nodes in itertools.product(
@@ -135,7 +166,10 @@ def main() -> None:
             later = simulated_step_time(args.gossamer, model, network, nodes, method)
             times.append(share * exact + (1 - share) * later)
         print(
-            f"| {size} | {name} | {nodes:,} |", " | ".join(f"{time:.3f}" for time in times), "|", flush=True
+            f"| {size} | {name} | {nodes:,} |",
+            " | ".join(f"{seconds:.3f}" for seconds in times),
+            "|",
+            flush=True,
         )
 
 

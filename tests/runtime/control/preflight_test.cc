@@ -45,7 +45,6 @@ TEST(Preflight, RetriesUntilPortOpens) {
   std::thread early([&] { problems = unreachable({{"n2", "127.0.0.1", port}}, ""); });
   std::this_thread::sleep_for(200ms);  // makes a refused attempt likely; either order must succeed
   const auto probe_listener = ProbeListener::open("", port);
-  if (probe_listener) probe_listener->wait_for(1, kNever);
   early.join();
   ASSERT_TRUE(probe_listener) << probe_listener.error().message;
   EXPECT_EQ(problems, std::vector<std::string>());

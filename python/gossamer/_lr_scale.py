@@ -11,6 +11,7 @@ import math
 import random
 import warnings
 import weakref
+import zlib
 from collections.abc import Iterator
 from typing import Any, Literal
 
@@ -173,7 +174,7 @@ class LrScale:
         positions, flat = self._positions(optimizer, unit), self._comm.flat
         if not positions:
             return ""
-        name, group = _unit_name(optimizer, positions), optimizer.param_groups[unit[0]]
+        name, group = self._unit_name(optimizer, unit), optimizer.param_groups[unit[0]]
         trained = [position for position in positions if flat.parameters[position].requires_grad]
         if name not in self._samplers or self._samplers[name].positions != trained:
             self._samplers[name] = _Sampler(flat, trained)
@@ -188,6 +189,11 @@ class LrScale:
 
     def _positions(self, optimizer: Optimizer, unit: list[int]) -> list[int]:
         return self._comm.flat.positions(p for i in unit for p in optimizer.param_groups[i]["params"])
+
+    def _unit_name(self, optimizer: Optimizer, unit: list[int]) -> str:
+        """Returns a name that survives restarts and ``add_param_group()``. Optimizers may share parameters."""
+        positions = self._positions(optimizer, unit[:1])
+        return f"{type(optimizer).__name__}/{zlib.crc32(str(positions).encode()):08x}"
 
     def _scale_group(self, group: dict[str, Any], traits: Traits, scale: float) -> None:
         scaled = {"lr": group["lr"] * scale}
@@ -226,8 +232,8 @@ class LrScale:
         self._disabled.add(optimizer)
         # A checkpoint would otherwise resume with a multiplier that this optimizer cannot use.
         for unit in _scaling_units(optimizer, traits_of(optimizer)):
-            if positions := self._positions(optimizer, unit):
-                name = _unit_name(optimizer, positions)
+            if self._positions(optimizer, unit):
+                name = self._unit_name(optimizer, unit)
                 self._comm.peer.worker.forget_lr_scale(name)
                 for samples in self._previous, self._current:
                     samples[:] = [sample for sample in samples if sample[0] != name]
@@ -283,11 +289,6 @@ def _scaling_units(optimizer: Optimizer, traits: Traits | None) -> list[list[int
     """Partitions the indices of the parameter groups into sets that share a multiplier."""
     indices = list(range(len(optimizer.param_groups)))
     return [indices] if traits and traits.shared_lr else [[index] for index in indices]
-
-
-def _unit_name(optimizer: Optimizer, positions: list[int]) -> str:
-    """Returns a name that survives restarts and ``add_param_group()``."""
-    return f"{type(optimizer).__name__}/{positions[0]}"
 
 
 def _why_not_scalable(optimizer: Optimizer, traits: Traits | None) -> tuple[str, str] | None:

@@ -92,6 +92,23 @@ def test_does_not_overshoot_with_signal_and_noise(name, signal):
     assert 0.75 < launch(distance_moved, 4, *args, True)[0] / distance_moved(*args, False) < 1.1
 
 
+def test_optimizers_that_share_parameters_have_separate_multipliers():
+    def run():
+        torch.manual_seed(rank())
+        shared, steady, noisy = model = nn.ParameterList(torch.zeros(size) for size in (4, 256, 256))
+        optimizers = [torch.optim.Adam([shared, head], lr=0.01) for head in (steady, noisy)]
+        with join(model, optimizers) as gossip:
+            for _ in gossip.steps(40):
+                shared.grad, steady.grad, noisy.grad = torch.ones(4), -torch.ones(256), torch.randn(256)
+                for optimizer in optimizers:
+                    optimizer.step()
+            return steady.mean().item(), gossip.metrics()["lr_scale"]
+
+    # Equal gradients need no multiplier, and the noise of two peers needs sqrt(2).
+    for result in launch(run, 2):
+        assert result == pytest.approx((40 * 0.01, 2**0.5), rel=0.05)
+
+
 def distance_along_weak_gradient(distributed):
     """Fine-tunes weights that are 1,000 times as large as the learning rate."""
     torch.manual_seed(0)

@@ -71,8 +71,8 @@ def test_hosts_in_config_are_used(command):
     [
         ("run remote.yaml --hosts n1,n2", {}, "--hosts conflicts"),
         ("run remote.yaml --hosts n1,n2 -- true", {}, "--hosts conflicts"),
-        ("run remote.yaml --peers 3", {}, "but the run has 3 peers"),
-        ("run remote.yaml --peers 3 -- true", {}, "but the run has 3 peers"),
+        ("run remote.yaml --peers 3", {}, "3 peers were requested"),
+        ("run remote.yaml --peers 3 -- true", {}, "3 peers were requested"),
         ("run config.yaml --set topology={peers:\t[a,b],family:\tring} --peers 3", {}, "has 2 nodes"),
         ("run remote.yaml --topology remote.yaml", {}, "both remote.yaml and remote.yaml"),
         ("run remote.yaml --set topology.file=other.yaml", {}, "conflicts with the topology file"),

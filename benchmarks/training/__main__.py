@@ -28,6 +28,7 @@ from .quality import CASES, Case, Curve, train
 from .timing import SCENARIOS, Setup, time_steps
 
 MAX_TRIALS = 6
+SEEDS = 3  # tuning always uses all of them, because a rate that suits one seed may diverge on another
 TIME_TO_LOSS_CASE = "transformer-8"
 
 
@@ -54,7 +55,7 @@ class Benchmark:
     """Performs the runs that are not yet in the output directory."""
 
     output: Path
-    seeds: int = 3
+    seeds: int = SEEDS
     settings: dict[str, Any] = dataclasses.field(default_factory=dict)  # for Gossamer's methods
 
     def cached(self, method: str, key: list[Any], run: Callable[[dict[str, Any]], Any]) -> Any:
@@ -85,17 +86,17 @@ class Benchmark:
         def mean_loss(lr: float) -> float:
             first_losses.append(self.curve(method, case, lr, 1)[-1][1])
             leads = first_losses[-1] == min(first_losses)  # only then are the other seeds worth running
-            return self.quality_at(method, case, lr).loss if leads else math.inf
+            return self.quality_at(method, case, lr, SEEDS).loss if leads else math.inf
 
         trials = tune(mean_loss, lr)
         return min(trials, key=trials.__getitem__)
 
     def quality(self, method: str, case: Case) -> report.Quality:
         method = METHODS[method].losses_of or method
-        return self.quality_at(method, case, self.best_lr(method, case))
+        return self.quality_at(method, case, self.best_lr(method, case), self.seeds)
 
-    def quality_at(self, method: str, case: Case, lr: float) -> report.Quality:
-        return report.Quality(lr, [self.curve(method, case, lr, seed + 1) for seed in range(self.seeds)])
+    def quality_at(self, method: str, case: Case, lr: float, seeds: int) -> report.Quality:
+        return report.Quality(lr, [self.curve(method, case, lr, seed + 1) for seed in range(seeds)])
 
     def timing(self, method: str, scenario: str, setup: Setup, repeat: int) -> dict[str, float]:
         key = [scenario, *dataclasses.astuple(setup), repeat]
@@ -143,7 +144,7 @@ def parse_args() -> argparse.Namespace:
         command.add_argument("--methods", nargs="+", choices=METHODS, default=methods, help="besides ddp")
         command.add_argument("--settings", type=json.loads, default={}, help="arguments of join(), as JSON")
     for command in quality, both:
-        command.add_argument("--seeds", type=positive, default=3)
+        command.add_argument("--seeds", type=positive, default=SEEDS)
         command.add_argument("--steps", type=positive, help="overrides the length of a training run")
     for command in step_time, both:
         command.add_argument("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))

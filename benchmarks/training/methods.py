@@ -212,7 +212,6 @@ METHODS = {
     "diloco-gossip": _ours(
         "DiLoCo over gossip",
         {"algorithm": "diloco", "topology": "one-peer-exponential"},
-        tuned=True,
         period=DILOCO_PERIOD,
     ),
 }

@@ -337,7 +337,8 @@ std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument>
   others.push_back({"--set", &overrides.sets,
                     "Override a config value, e.g. --set trainer.epochs=3; may be repeated", "KEY=VALUE"});
   others.push_back({"--peers", &overrides.peers, "Number of peers; overrides topology.peers", "N"});
-  others.push_back({"--transport", &overrides.transport, "Same as --set transport.backend=...", "BACKEND"});
+  if (!overrides.simulated)
+    others.push_back({"--transport", &overrides.transport, "Same as --set transport.backend=...", "BACKEND"});
   return others;
 }
 

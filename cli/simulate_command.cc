@@ -215,7 +215,6 @@ Result<int> simulate(const Flags& flags) {
       return fail(Errc::invalid_argument,
                   fmt::format("{} applies only to training, not to --consensus; remove it", flag));
   Overrides overrides = flags.overrides;
-  overrides.simulated = true;
   if (flags.seed) overrides.sets.emplace_back("seed", std::to_string(*flags.seed));
   std::string file = flags.run;
   GOSSAMER_TRY(recognize_topology_file(&file, &overrides));
@@ -245,6 +244,7 @@ Result<int> simulate(const Flags& flags) {
 
 Command simulate_command() {
   const auto flags = std::make_shared<Flags>();
+  flags->overrides.simulated = true;
   return {.name = "simulate",
           .help = "Simulate a run in virtual time, on one thread, over a modelled network",
           .arguments = with_overrides(

@@ -269,10 +269,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
     read_precision(top.map("compression"), paths, option_for("compression.bits", options));
   check_constraints(top, run);
   if (!unused.empty())
-    run.unused_warning = fmt::format(
-        "not used, because the command or another setting takes precedence: {}; `gossamer keys` says where "
-        "each key applies",
-        fmt::join(unused, ", "));
+    run.unused_warning = fmt::format("this {} does not use: {}; `gossamer keys` says where each key applies",
+                                     run.simulated ? "simulation" : "run", fmt::join(unused, ", "));
   return run;
 }
 

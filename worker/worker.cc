@@ -289,6 +289,8 @@ Result<> Worker::step(double lr, double loss) {
   const Duration compute_time = clock_.now() - step_started_;
   Result<> status = exchange(lr);
   if (status) count_step(loss, compute_time);
+  if (status && steps_ == config_.synchronization.exact_steps && is_root())
+    log_.info("step {}: the exact start has ended; gossip begins", steps_);
   // A bad update also corrupts the optimizer's state.
   if (status && optimizer_average_due()) status = session_->check_model(model());
   if (status && reporter_->due(steps_) && !stopping()) status = record(lr);

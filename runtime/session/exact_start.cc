@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <optional>
 #include <set>
 #include <utility>
 
@@ -25,6 +26,7 @@ enum ExactFlag : std::uint8_t {
   kLocalUpdate = 4,  // the peer's update is not based on averaged gradients
   kFollows = 8,      // the peer copies the model
   kAdmits = 16,      // the peer has finished, but may have admitted a member that it has not heard from
+  kMayDiffer = 32,   // an earlier step had a local update, or preceded a checkpoint
 };
 
 }  // namespace
@@ -62,22 +64,29 @@ Result<ExactStart::Status> ExactStart::agree(std::uint8_t flags, std::uint64_t g
     return fail(Errc::invalid_argument,
                 fmt::format("the peers' gradients have {} and {} elements; use the same model on all peers",
                             status.gradient_size, largest_size));
+  if (averaged_ && (status.flags & kHasGradient) && (status.flags & kEndsStep))
+    return fail(Errc::invalid_argument,
+                fmt::format("the peers ran different numbers of backward passes in step {}, but the first {} "
+                            "steps average each one, as DDP does; run the others under no_sync(), or set "
+                            "exact_steps to 0",
+                            position_.step + 1, steps_));
   return status;
 }
 
 Result<> ExactStart::average_gradient(VectorView gradient) {
   const CallChecker::Scope call(calls_, kExactCall);
   GOSSAMER_TRY_ASSIGN(const Status status, agree(kHasGradient, gradient.size()));
-  const bool complete = !(status.flags & kEndsStep);
-  averaged_ = complete && averaged_.value_or(true);
-  return complete ? average(gradient, false) : Result<>();
+  averaged_ = !(status.flags & kEndsStep);
+  return averaged_ ? average(gradient, false) : Result<>();
 }
 
 Result<> ExactStart::end_step() {
   std::uint8_t flags = kEndsStep;
-  if (!std::exchange(averaged_, std::nullopt).value_or(false)) flags |= kLocalUpdate;
+  if (!averaged_) flags |= kLocalUpdate;
+  if (common_steps_ != position_.step) flags |= kMayDiffer;
   if (peers_.roster().started) flags |= kFollows;
   GOSSAMER_TRY(complete_step(flags));
+  common_steps_ += std::exchange(averaged_, false);
   ++position_.step;
   return active() ? Result<>() : start_gossip();
 }
@@ -85,6 +94,7 @@ Result<> ExactStart::end_step() {
 // A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
 // run therefore stops admitting peers, and then checks once more that all have finished.
 Result<> ExactStart::finish() {
+  averaged_ = false;
   for (bool admits = peers_.is_elastic(); active(); ++position_.step) {
     GOSSAMER_TRY_ASSIGN(const Status status, complete_step(admits ? kFollows | kAdmits : kFollows));
     if (status.flags & kEndsStep) continue;
@@ -118,8 +128,8 @@ Result<> ExactStart::reconcile_models(const Status& status) {
     GOSSAMER_TRY(collectives_.broadcast(model, status.source));
     return peers_.roster().started ? data_.accept_model(data_.model(), true) : Result<>();
   }
-  if (position_.step + 1 < steps_) return {};
-  // Equal gradients do not guarantee equal models, but replicas must start from bitwise identical ones.
+  // The last step always compares, because replicas must start from bitwise identical models.
+  if (!(status.flags & kMayDiffer) && position_.step + 1 < steps_) return {};
   GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model));
   return equal ? Result<>() : average(data_.model(), true);
 }

@@ -4,15 +4,15 @@
 // all have a gradient, they average it in place, so nothing stays allocated between calls. Peers that have
 // finished contribute zeros, as with DDP's join().
 //
-// Gossip lets peers skip updates and take different numbers of backward passes, so these steps must too. A
-// step in which some peer has no averaged gradient ends with the exact average of the models instead. Peers
-// that have finished, or have joined with older state, copy another peer's model after each step.
+// Gossip lets peers skip updates, so these steps must too. A step in which some peer has no gradient ends
+// with the exact average of the models instead. The optimizers' states may differ from then on, so later
+// steps compare the models and average them if necessary. Peers that have finished, or have joined with older
+// state, copy another peer's model after each step.
 //
 // The engine runs no rounds meanwhile. After the last step, its mixers restart from the common model.
 #pragma once
 
 #include <cstdint>
-#include <optional>
 
 #include "runtime/session/collectives.h"
 
@@ -34,7 +34,8 @@ class ExactStart {
   // Whether the current step belongs to the start. The other methods require this.
   bool active() const { return position_.step < steps_; }
 
-  // Replaces the gradient with the mean, unless some peer has already ended the step.
+  // Replaces the gradient with the mean, unless some peer has skipped the step. Fails with invalid_argument
+  // on all peers if one ends the step after fewer gradients, because they may have been paired wrongly.
   Result<> average_gradient(VectorView gradient);
   // Makes DataPlane::model() equal on all peers, if necessary, and counts the step.
   Result<> end_step();
@@ -62,7 +63,8 @@ class ExactStart {
   CallChecker& calls_;
   WaitLoop& wait_;
   Collectives& collectives_;
-  std::optional<bool> averaged_;  // whether this step's gradients were all averaged; empty if it had none
+  bool averaged_ = false;           // this step has averaged a gradient
+  std::uint64_t common_steps_ = 0;  // steps of this session in which this peer applied averaged gradients
 };
 
 }  // namespace gossamer

@@ -96,7 +96,7 @@ def test_finished_peers_contribute_zeros(steps, mode):
     assert_close(launch(run, 3), [float(sum(steps))] * 3, 1e-5)
 
 
-def test_skipped_steps_and_extra_backward_passes_keep_the_models_equal():
+def test_skipped_steps_keep_the_models_equal():
     def run():
         model = scalar_model()
         optimizer = sgd(model, lr=1)
@@ -104,7 +104,7 @@ def test_skipped_steps_and_extra_backward_passes_keep_the_models_equal():
         with join(model, optimizer, exact_steps=9) as gossip:
             for step in gossip.steps(4):
                 optimizer.zero_grad()
-                passes = [(1, 1), (0, 1), (1, 3), (1, 1)][step][rank()]
+                passes = [(1, 1), (0, 1), (0, 3), (2, 2)][step][rank()]
                 for _ in range(passes):
                     (-2 * model.weight).sum().backward()
                 if passes:
@@ -112,8 +112,38 @@ def test_skipped_steps_and_extra_backward_passes_keep_the_models_equal():
                 history.append(model.weight.item())
         return history, model.weight.item()
 
-    # Rank 0's skipped step ends after it has recorded its weight.
-    assert launch(run, 2) == [([2, 2, 7, 9], 9), ([2, 3, 7, 9], 9)]
+    # Rank 0's skipped steps end after it has recorded its weight.
+    assert launch(run, 2) == [([2, 2, 3, 10], 10), ([2, 3, 6, 10], 10)]
+
+
+def test_models_stay_equal_when_optimizer_states_differ(tmp_path):
+    def run():
+        model = mlp()
+        optimizer = adamw(model)
+        with join(model, optimizer, exact_steps=20) as gossip:
+            gossip.resume(tmp_path)
+            for step in gossip.steps(8):
+                if (step, rank()) != (0, 0):
+                    train(model, optimizer, 1, step)
+                if gossip.step == 4:
+                    gossip.save(tmp_path)
+            return flat(model)
+
+    uninterrupted, resumed = launch(run, 2), launch(run, 2)
+    assert_identical([uninterrupted[1], *resumed], uninterrupted[:1] * 3)
+
+
+def test_backward_pass_on_one_peer_is_an_error():
+    """The other peers would apply a part of that gradient."""
+
+    def run():
+        model = mlp()
+        with raises("different numbers of backward passes", "no_sync()"), join(model, exact_steps=5):
+            if rank() == 0:
+                loss_of(model, 9).backward()
+            train(model, sgd(model), 1)
+
+    launch(run, 2)
 
 
 def test_mismatched_collective_is_an_error():

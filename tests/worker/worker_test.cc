@@ -342,9 +342,9 @@ TEST_F(WorkerTest, DetectsDivergedReplicas) {
 
 TEST_F(WorkerTest, LogsNamedScalars) {
   output_dir_ = dir_.path();
-  must_run(kChoco, 2, [](Worker& worker, Script& script) {
+  must_run(kChoco + "report: {interval_steps: 1}", 2, [](Worker& worker, Script& script) {
     for (const double value : {1., 2.}) worker.log("grad \"norm\"", value);
-    return script.train(worker, 2);
+    return script.train(worker, 4);  // only write_results() waits for the last record
   });
   const auto records = read_records(dir_ / record_file_name(1)).value();
   EXPECT_THAT(records.at(0).scalars, testing::ElementsAre(testing::Pair("grad \"norm\"", 1.5)));

@@ -557,6 +557,18 @@ def test_logs_default(capfd):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize(("outlier", "warnings_logged"), [(1, 0), (-1e4, 1)])
+def test_warns_about_outliers(capfd, outlier, warnings_logged):
+    def run():
+        model = nn.Linear(256, 8)
+        model.weight.data[3, 5] = outlier
+        join(model).finish()
+
+    launch(run, 2)
+    assert "".join(capfd.readouterr()).count("'weight' has weights of magnitude") == warnings_logged
+
+
+@pytest.mark.full
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_two_hops_with_uneven_inputs(dtype):
     def run():

@@ -236,7 +236,7 @@ def close_at_exit(error: BaseException | None = None) -> None:
     error = error or getattr(sys, "last_value", None)
     if error is None:
         logger.warning("the script exited without finish(), so the models were not averaged or saved")
-        error = SystemExit("the script exited without finish()")
+        error = SystemExit("the script exited without finish(); call finish() after training")
     peer.abort(error)
 
 

@@ -268,7 +268,7 @@ def train(method, wire, results):
     results[wire] = (mean["loss"], mean["accuracy"], weights)
     if wire != "tcp" and "tcp" in results and results[wire] != results["tcp"]:
         raise Failed(
-            f"loss and accuracy are {results[wire][:2]}, over tcp {results['tcp'][:2]}; sync runs run_checked be bitwise identical"
+            f"loss and accuracy are {results[wire][:2]}, over tcp {results['tcp'][:2]}; synchronous runs must be bitwise identical"
         )
     return f"loss {mean['loss']:.6f}, accuracy {mean['accuracy']:.4f}, {report['wall_s']:.1f} s, {sent / 1e6:.1f} MB sent in total"
 

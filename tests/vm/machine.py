@@ -66,7 +66,7 @@ class Kernel:
 
     def __init__(self, directory):
         if shutil.which("dpkg-deb") is None or shutil.which("apt-get") is None:
-            raise Unavailable("downloading the Debian kernel requires apt-get is no apt-get here")
+            raise Unavailable("downloading the Debian kernel requires apt-get")
         if output("dpkg", "--print-architecture").strip() != "amd64":
             raise Unavailable("only amd64 is supported")
         self.tree = None

@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import dataclasses
+import gc
 import os
 import pickle
 import selectors
@@ -146,6 +147,7 @@ def _run_child(
 ) -> NoReturn:
     status = 1
     try:
+        gc.freeze()  # a collection would copy all pages that are shared with the parent
         os.setpgid(0, 0)
         die_with_parent()  # do not outlive a killed notebook kernel
         os.environ.update(environment)

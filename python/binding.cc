@@ -14,6 +14,7 @@
 #include "runtime/checkpoint/stop_policy.h"
 #include "runtime/config/composition.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/stop_signals.h"
 #include "runtime/node/node_group.h"
 #include "worker/script.h"
 
@@ -89,6 +90,7 @@ void bind_functions(nb::module_& module) {
     });
     return std::tuple(info.rank, info.peers, info.rendezvous);
   });
+  module.def("accept_signal_only_from", &accept_signal_only_from);
   nb::class_<StopPolicy>(module, "StopPolicy")
       .def(nb::init<>())
       .def("should_exit_now", [](StopPolicy& policy, int signal) {

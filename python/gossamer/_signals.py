@@ -4,6 +4,7 @@ import multiprocessing
 import multiprocessing.util
 import os
 import signal
+import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
@@ -18,6 +19,7 @@ class StopSignals:
     """Forwards stop signals to ``request``, and keeps them from killing this process's DataLoader workers.
 
     Schedulers signal every process of a job, but the workers are needed until the checkpoint is saved.
+    Programs that the workers start are not affected.
     """
 
     def __init__(self, request: Callable[[], None]) -> None:
@@ -53,19 +55,32 @@ class StopSignals:
 
 def _protect_worker(_: object) -> None:
     parent = multiprocessing.parent_process()
-    if parent is None or os.environ.pop(_PEER_PID, None) != str(parent.pid):
+    peer_pid = int(os.environ.pop(_PEER_PID, 0))
+    if parent is None or parent.pid != peer_pid:
         return
-    # DataLoader workers install their own handlers, so the signals have to be blocked instead.
-    signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
-    def exit_with_parent() -> None:
-        while parent.is_alive():
-            info = signal.sigtimedwait(STOP_SIGNALS, 1)
-            if info and info.si_pid == parent.pid:  # Process.terminate()
-                break
+    def filter_signals() -> None:
+        for number in STOP_SIGNALS:
+            _core.accept_signal_only_from(peer_pid, number)  # Process.terminate() must still work
+
+    def exit_with_parent() -> None:  # which may have died of a signal that this process ignored
+        parent.join()
         os._exit(0)
 
+    for number in STOP_SIGNALS:
+        if isinstance(signal.getsignal(number), StopSignals):
+            signal.signal(number, signal.SIG_DFL)
+    filter_signals()
     threading.Thread(target=exit_with_parent, daemon=True).start()
+    # A DataLoader worker is about to replace the handler of SIGTERM, and has no hook that runs after that.
+    if loader := sys.modules.get("torch.utils.data._utils.signal_handling"):
+        install = loader._set_worker_signal_handlers
+
+        def install_and_filter() -> None:
+            install()
+            filter_signals()
+
+        vars(loader)["_set_worker_signal_handlers"] = install_and_filter
 
 
 # Workers started through a forkserver inherit the peer's environment, but not its after-fork callbacks.

@@ -30,7 +30,40 @@ void forward_to_signalfd(int signal, siginfo_t*, void* interrupted) {
   ::kill(::getpid(), signal);
 }
 
+struct SignalFilter {
+  pid_t process = 0, owner = 0;  // a fork inherits the handler, but is another process
+  struct sigaction previous {};
+};
+SignalFilter signal_filters[NSIG];
+
+void filter_by_sender(int signal, siginfo_t* info, void* context) {
+  const SignalFilter& filter = signal_filters[signal];
+  if (::getpid() == filter.process && info->si_pid != filter.owner && info->si_pid != filter.process) return;
+  if (filter.previous.sa_handler == SIG_DFL) {
+    ::sigaction(signal, &filter.previous, nullptr);
+    ::raise(signal);
+  } else if (filter.previous.sa_flags & SA_SIGINFO) {
+    filter.previous.sa_sigaction(signal, info, context);
+  } else {
+    filter.previous.sa_handler(signal);
+  }
+}
+
 }  // namespace
+
+void accept_signal_only_from(pid_t owner, int signal) {
+  struct sigaction action {};
+  GOSSAMER_CHECK(::sigaction(signal, nullptr, &action) == 0, "invalid signal number");
+  if (action.sa_handler == SIG_IGN) return;
+  SignalFilter& filter = signal_filters[signal];
+  filter.process = ::getpid();
+  filter.owner = owner;
+  if (action.sa_sigaction == filter_by_sender) return;
+  filter.previous = action;
+  action.sa_sigaction = filter_by_sender;
+  action.sa_flags = SA_SIGINFO | SA_RESTART | (action.sa_flags & SA_NODEFER);
+  ::sigaction(signal, &action, nullptr);
+}
 
 SignalReader::SignalReader() {
   sigemptyset(&handled_);

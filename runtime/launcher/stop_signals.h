@@ -2,6 +2,8 @@
 // time limit.
 #pragma once
 
+#include <sys/types.h>
+
 #include <atomic>
 #include <csignal>
 #include <map>
@@ -59,5 +61,10 @@ class StopSignals {
   FileDescriptor shutdown_event_;
   std::thread watcher_;
 };
+
+// Makes this process ignore `signal` unless `owner` or the process itself sends it. Those signals go to the
+// previous handler. Unlike a blocked or ignored signal, this does not affect child processes. It may be
+// called again after a library has installed its own handler, and does nothing if the signal is ignored.
+void accept_signal_only_from(pid_t owner, int signal);
 
 }  // namespace gossamer

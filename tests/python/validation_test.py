@@ -140,6 +140,46 @@ def test_only_the_peer_terminates_its_workers():
             worker.join(0.1)
 
 
+class Decoders(torch.utils.data.Dataset):
+    """Each item is the exit code of a program that was started and then sent that signal."""
+
+    def __getitem__(self, number):
+        decoder = subprocess.Popen(["sleep", "60"])
+        decoder.send_signal(number)
+        return decoder.wait()
+
+
+def test_workers_can_terminate_their_programs(tmp_path):
+    def run():
+        numbers = [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1]
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup ignores it
+        loader = torch.utils.data.DataLoader(Decoders(), None, sampler=numbers, num_workers=1)
+        with join(mlp()) as gossip:
+            gossip.resume(tmp_path)
+            before_loop = list(loader)
+            for _ in gossip.steps(1):  # installs the peer's handlers
+                assert before_loop == list(loader) == [-number for number in numbers]
+
+    launch(run, 1)
+
+
+def test_worker_keeps_its_own_signal_handler():
+    def serve(pipe):
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
+        pipe.send("ready")
+        while not pipe.poll(0.01):
+            pass
+
+    with join(mlp()):
+        ours, theirs = multiprocessing.Pipe()
+        worker = multiprocessing.get_context("fork").Process(target=serve, args=(theirs,))
+        worker.start()
+        ours.recv()
+        worker.terminate()
+        worker.join()
+    assert worker.exitcode == 7
+
+
 def test_collective_on_one_peer_fails():
     def run():
         model = mlp()

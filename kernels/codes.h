@@ -61,6 +61,9 @@ struct Scaling {
   float factor = 0;  // quantization multiplier: code = round(x * factor)
 };
 
+// Returns the Scaling::factor of a dithered format's level, which is a power of two.
+GOSSAMER_HD inline float dither_factor(float level) { return float_of(((254u + 16u) << 23) - float_bits(level)); }
+
 // Returns zeros if the measure is below kMinScale. For stochastic formats, the factor 1 - 2^-22 prevents the
 // largest element from rounding up beyond level s.
 GOSSAMER_HD inline Scaling scaling_of(const Quantizer& quantizer, float measure) {
@@ -85,13 +88,57 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& quantizer, float measure)
     case Code::dither16: {
       // The smallest power of two that is at least measure / 127. Similar values thus share a grid.
       const std::uint32_t exponent = ((float_bits(measure) + 0x1ffffu) >> 23) - 6u;
-      return {float_of(exponent << 23), float_of((254u + 16u - exponent) << 23)};
+      return {float_of(exponent << 23), dither_factor(float_of(exponent << 23))};
     }
     case Code::sign: return {measure, 1.0f};
     case Code::natural:  // the next power of two above the measure
       return {float_of((((float_bits(measure) >> 23) + 1u) << 23)), 1.0f};
   }
   return {};
+}
+
+// ---- Split tiles of the dithered formats.
+//
+// With one level per tile, an outlier would bury the other weights in rounding noise. A split tile has four
+// levels instead. The low 2 bits of a code select one, and the others count -31 to 31 such levels. The
+// exponent of the scale is that of level 0. Its mantissa, which is otherwise zero, has three 7-bit fields
+// that say how many times levels 1 to 3 are halved from it.
+
+GOSSAMER_HD inline bool is_split(float scale) { return (float_bits(scale) & 0x7fffffu) != 0; }
+
+GOSSAMER_HD inline float split_level(float scale, std::uint32_t index) {
+  const std::uint32_t exponent = float_bits(scale) >> 23, halvings = float_bits(scale) << 7 >> 7 * index & 127u;
+  return float_of(exponent > halvings ? (exponent - halvings) << 23 : 0u);
+}
+
+// Returns the bit pattern of the largest magnitude that a level can represent.
+GOSSAMER_HD inline std::uint32_t split_range(float level) { return float_bits(31.0f * level); }
+
+// Returns the scaling of a tile, which is split if it has more nonzero elements below 4 plain levels than
+// from 4 to 16. Weights of one scale have about a third as many. The callbacks take bit patterns of
+// magnitudes: balance(a, b, c) counts the elements in [a, b) minus those in [b, c), and largest(limit)
+// returns the largest up to `limit`, or 0.
+//
+// Each level fits the largest element that is within 1/8 of the previous level's range. Elements of the first
+// three levels thus span at least 31/8 levels, and the largest elements never suffer from the smallest.
+template <class Balance, class Largest>
+GOSSAMER_HD Scaling dithered_scaling(std::uint32_t max_bits, const Balance& balance, const Largest& largest) {
+  const Scaling plain = scaling_of({.code = Code::dither8}, float_of(max_bits));
+  const std::uint32_t least = float_bits(kMinScale), middle = float_bits(4 * plain.scale);
+  if (middle <= least || balance(least, middle, float_bits(16 * plain.scale)) <= 0) return plain;
+
+  // The exponent of the smallest power of two that is at least 1/31 of a magnitude.
+  const auto exponent_for = [least](std::uint32_t bits) {
+    return (((bits > least ? bits : least) + 0x7ffffu) >> 23) - 4u;
+  };
+  const std::uint32_t top = exponent_for(max_bits);
+  std::uint32_t scale = top << 23;
+  for (std::uint32_t previous = 0; previous < 3; ++previous) {
+    const std::uint32_t limit = split_range(split_level(float_of(scale), previous) * 0.125f);
+    const std::uint32_t halvings = top - exponent_for(largest(limit));
+    scale |= (halvings < 127u ? halvings : 127u) << 7 * previous;
+  }
+  return {float_of(scale), 0.0f};
 }
 
 // ---- Conversions between floats and codes. Magnitudes of `x` are below rejected_bits().
@@ -183,6 +230,23 @@ GOSSAMER_HD inline float from_natural(std::uint32_t code, float scale) {
   return float_of((zero ? 0u : bits - below) | (code & 0x80u) << 24);
 }
 
+// `fraction` is the number of bits that the code has below one level: 0 or 8.
+GOSSAMER_HD inline std::uint32_t to_dithered(float x, const Scaling& scaling, std::uint32_t r16, int fraction) {
+  const auto rounded = [&](float factor) {
+    return static_cast<std::uint32_t>((to_fixed(x * factor) + static_cast<std::int32_t>(r16 >> fraction)) >>
+                                      (16 - fraction));
+  };
+  if (!is_split(scaling.scale)) return rounded(scaling.factor);
+  std::uint32_t index = 0;
+  for (std::uint32_t finer = 1; finer < 4; ++finer)
+    index += magnitude_bits(x) <= split_range(split_level(scaling.scale, finer)) ? 1 : 0;
+  return rounded(dither_factor(split_level(scaling.scale, index))) << 2 | index;
+}
+GOSSAMER_HD inline float from_dithered(std::int32_t code, float scale, float unit) {
+  if (!is_split(scale)) return static_cast<float>(code) * unit * scale;
+  return static_cast<float>(code >> 2) * unit * split_level(scale, static_cast<std::uint32_t>(code) & 3u);
+}
+
 // Encodes x into the low code_bits() bits. `r16` must hold 16 random bits if uses_rng(code).
 GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scaling& scaling,
                                                 std::uint32_t r16) {
@@ -193,11 +257,8 @@ GOSSAMER_HD inline std::uint32_t encode_element(Code code, float x, const Scalin
     case Code::e4m3: return to_e4m3(x * scaling.factor);
     case Code::nearest8: return static_cast<std::uint32_t>(to_nearest(x * scaling.factor)) & 0xffu;
     case Code::nearest4: return static_cast<std::uint32_t>(to_nearest(x * scaling.factor)) & 0xfu;
-    case Code::dither16:
-      return static_cast<std::uint32_t>(to_fixed(x * scaling.factor) + static_cast<std::int32_t>(r16 >> 8)) >>
-                 8 &
-             0xffffu;
-    case Code::dither8:
+    case Code::dither16: return to_dithered(x, scaling, r16, 8) & 0xffffu;
+    case Code::dither8: return to_dithered(x, scaling, r16, 0) & 0xffu;
     case Code::stochastic8: return static_cast<std::uint32_t>(to_stochastic(x * scaling.factor, r16)) & 0xffu;
     case Code::stochastic4: return static_cast<std::uint32_t>(to_stochastic(x * scaling.factor, r16)) & 0xfu;
     case Code::stochastic2: return static_cast<std::uint32_t>(to_stochastic(x * scaling.factor, r16)) & 0x3u;
@@ -214,9 +275,8 @@ GOSSAMER_HD inline float decode_element(Code format, std::uint32_t code, float s
     case Code::f16: return from_half(code) * scale;
     case Code::bf16: return float_of(code << 16);
     case Code::e4m3: return from_e4m3(code) * scale;
-    case Code::dither16:
-      return static_cast<float>(static_cast<std::int32_t>(code << 16) >> 16) * 0x1p-8f * scale;
-    case Code::dither8:
+    case Code::dither16: return from_dithered(static_cast<std::int32_t>(code << 16) >> 16, scale, 0x1p-8f);
+    case Code::dither8: return from_dithered(static_cast<std::int32_t>(code << 24) >> 24, scale, 1.0f);
     case Code::nearest8:
     case Code::stochastic8: return static_cast<float>(static_cast<std::int32_t>(code << 24) >> 24) * scale;
     case Code::nearest4:

@@ -85,9 +85,10 @@ double contraction_of(const TileOptions& options, std::size_t count) {
     }
     // d = |x|_1^2 / (n |x|_2^2), which is 1/n in the worst case (one-hot) and about 2/pi for Gaussian data.
     case Code::sign: return 1 / n - (n == 1 ? 1e-6 : 0);
-    // The variance is at most a quarter of a squared level, and the maximum is at least 63.5 levels.
+    // The variance is at most a quarter of a squared level. The maximum is at least 63.5 levels, and in a
+    // split tile, all elements that matter are at least 31/8 levels.
     case Code::dither8:
-    case Code::dither16: return 1 - n / (127.0 * 127.0);
+    case Code::dither16: return 1 - 1.0 / 60;
     case Code::natural: return 7.0 / 8 - 1e-4;
   }
   return 0;

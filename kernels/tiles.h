@@ -39,7 +39,7 @@ enum class Code : std::uint8_t {
   stochastic2 = 8,
   sign = 9,       // 1 for x < 0; the scale is the mean magnitude
   natural = 10,   // sign and exponent, with stochastic rounding to a power of two
-  dither8 = 11,   // integers -127 .. 127 times a power of two, with unbiased stochastic rounding
+  dither8 = 11,   // integers -127 .. 127 times a power of two, rounded stochastically; see is_split()
   dither16 = 12,  // the same with 8 more bits, for the small tensors of a dither8 payload
 };
 inline constexpr std::size_t kCodes = 13;

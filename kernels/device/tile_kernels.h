@@ -82,11 +82,12 @@ GOSSAMER_HD void for_tiles_of_warp(const Chunks& chunks, std::uint64_t index, co
   }
 }
 
-// Returns the bit pattern of the largest magnitude. NaN compares greater than infinity.
-GOSSAMER_HD inline std::uint32_t largest_bits(const Float8& values) {
+// Returns the bit pattern of the largest magnitude up to `limit`. NaN compares greater than infinity.
+GOSSAMER_HD inline std::uint32_t largest_bits(const Float8& values, std::uint32_t limit = ~0u) {
   std::uint32_t largest = 0;
   GOSSAMER_UNROLL
-  for (int i = 0; i < 8; ++i) largest = larger(largest, magnitude_bits(values.v[i]));
+  for (int i = 0; i < 8; ++i)
+    if (magnitude_bits(values.v[i]) <= limit) largest = larger(largest, magnitude_bits(values.v[i]));
   return largest;
 }
 
@@ -151,10 +152,11 @@ struct EncodeTile {
     Quantizer quantizer;
   };
 
-  // Computes and stores the scale of a tile whose largest magnitude is `max_bits`. Returns false if the tile
-  // cannot be encoded.
-  template <class Warp>
-  GOSSAMER_HD bool scale(Warp& warp, const Location& at, std::uint32_t max_bits, Scaling* scaling) const {
+  // Computes and stores the scale of a tile. `values` has its elements in any order, padded with zeros.
+  // Returns false if the tile cannot be encoded.
+  template <class Warp, class Values>
+  GOSSAMER_HD bool scale(Warp& warp, const Location& at, Values& values, Scaling* scaling) const {
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
     bool fits = max_bits < rejected_bits(kCode);
     if (fits) {
       float measure = at.measure;
@@ -164,7 +166,10 @@ struct EncodeTile {
         if constexpr (is_stochastic(kCode))
           if (at.quantizer.norm == Norm::two) measure = two_norm(warp, at);
       }
-      *scaling = scaling_of(at.quantizer, measure);
+      if constexpr (is_dithered(kCode))
+        *scaling = dithered(warp, values, max_bits);
+      else
+        *scaling = scaling_of(at.quantizer, measure);
       fits = valid_scale(kCode, scaling->scale);
     }
     warp.once([&] {
@@ -174,6 +179,34 @@ struct EncodeTile {
         store_any(scaling->scale, at.scale);
     });
     return fits;
+  }
+
+  template <class Warp, class Values>
+  GOSSAMER_HD static Scaling dithered(Warp& warp, Values& values, std::uint32_t max_bits) {
+    const auto balance = [&](std::uint32_t a, std::uint32_t b, std::uint32_t c) {
+      return warp.sum([&](unsigned lane) {
+        int votes = 0;
+        GOSSAMER_UNROLL
+        for (int i = 0; i < 8; ++i) {
+          const std::uint32_t bits = magnitude_bits(values[lane].v[i]);
+          votes += bits < a || bits >= c ? 0 : bits < b ? 1 : -1;
+        }
+        return votes;
+      });
+    };
+    return dithered_scaling(max_bits, balance, [&](std::uint32_t limit) {
+      return warp.max([&](unsigned lane) { return largest_bits(values[lane], limit); });
+    });
+  }
+
+  // Lane l gets elements l, l + 32, ...
+  template <class Warp, class Values>
+  GOSSAMER_HD void load_strided(Warp& warp, const Location& at, Values& values) const {
+    warp.each([&](unsigned lane) {
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; ++r)
+        values[lane].v[r] = kLanes * r + lane < at.count ? work.v[at.first + kLanes * r + lane] : 0.0f;
+    });
   }
 
   template <class Warp>
@@ -223,9 +256,8 @@ struct EncodeTile {
       for (int i = 0; i < 8; ++i)
         values[lane].v[i] = source_of(work.v.source, values[lane].v, memories[lane].v, i);
     });
-    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
     Scaling scaling;
-    if (!scale(warp, at, max_bits, &scaling)) return;
+    if (!scale(warp, at, values, &scaling)) return;
 
     typename Warp::template PerLane<Code8> codes;
     warp.each([&](unsigned lane) {
@@ -292,13 +324,9 @@ struct EncodeTile {
   template <class Warp>
   GOSSAMER_HD void one_bit_tile(Warp& warp, const Location& at) const {
     typename Warp::template PerLane<Float8> values;
-    warp.each([&](unsigned lane) {
-      GOSSAMER_UNROLL
-      for (unsigned r = 0; r < 8; ++r) values[lane].v[r] = work.v[at.first + kLanes * r + lane];
-    });
-    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
+    load_strided(warp, at, values);
     Scaling scaling;
-    if (!scale(warp, at, max_bits, &scaling)) return;
+    if (!scale(warp, at, values, &scaling)) return;
     GOSSAMER_UNROLL
     for (unsigned r = 0; r < 8; ++r) {
       const std::uint32_t word =
@@ -314,14 +342,10 @@ struct EncodeTile {
   // lane.
   template <class Warp>
   GOSSAMER_HD void partial_tile(Warp& warp, const Location& at, std::uint64_t count) const {
-    const std::uint32_t max_bits = warp.max([&](unsigned lane) {
-      std::uint32_t largest = 0;
-      for (std::uint64_t i = lane; i < count; i += kLanes)
-        largest = larger(largest, magnitude_bits(work.v[at.first + i]));
-      return largest;
-    });
+    typename Warp::template PerLane<Float8> values;
+    load_strided(warp, at, values);
     Scaling scaling;
-    if (!scale(warp, at, max_bits, &scaling)) return;
+    if (!scale(warp, at, values, &scaling)) return;
     const std::size_t stride = tile_stride(kCode, count);
     warp.each([&](unsigned lane) {
       const auto encode = [&](std::size_t i) {

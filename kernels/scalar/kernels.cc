@@ -59,6 +59,25 @@ float measure_of(const Quantizer& quantizer, const float* v, std::size_t count) 
   return float_of(largest(v, nullptr, count));
 }
 
+Scaling tile_scaling(const Quantizer& quantizer, std::span<const float> v) {
+  const float measure = measure_of(quantizer, v.data(), v.size());
+  if (!is_dithered(quantizer.code)) return scaling_of(quantizer, measure);
+  const auto count_below = [v](std::uint32_t limit) {
+    return std::ranges::count_if(v, [limit](float x) { return magnitude_bits(x) < limit; });
+  };
+  return dithered_scaling(
+      float_bits(measure),
+      [&](std::uint32_t a, std::uint32_t b, std::uint32_t c) {
+        return 2 * count_below(b) - count_below(a) - count_below(c);
+      },
+      [v](std::uint32_t limit) {
+        std::uint32_t found = 0;
+        for (const float x : v)
+          if (magnitude_bits(x) <= limit) found = std::max(found, magnitude_bits(x));
+        return found;
+      });
+}
+
 bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, std::byte* codes) {
   const Quantizer& quantizer = job.quantizer;
   const float* const x = job.x + first;
@@ -68,9 +87,8 @@ bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, s
   if (largest(v, nullptr, count) >= rejected_bits(quantizer.code)) return false;
 
   const std::uint64_t tile = first / kTile;
-  const Scaling scaling = scaling_of(quantizer, job.scales != nullptr && has_scale(quantizer.code)
-                                                    ? measure_of(quantizer, v, count)
-                                                    : job.measure);
+  const Scaling scaling = job.scales != nullptr && has_scale(quantizer.code) ? tile_scaling(quantizer, {v, count})
+                                                                             : scaling_of(quantizer, job.measure);
   if (!valid_scale(quantizer.code, scaling.scale))
     return false;  // the norm may be too large even if no element is
   if (job.scales != nullptr && has_scale(quantizer.code)) store(scaling.scale, job.scales + 4 * tile);

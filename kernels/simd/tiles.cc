@@ -128,6 +128,13 @@ HWY_INLINE VU encode_lanes(VF x, VF factor, VU scale, VU r16) {
   }
 }
 
+HWY_INLINE VF split_levels(VF scale, VU index) {
+  const VU shift = hn::Sub(hn::ShiftLeft<3>(index), index);
+  const VU halvings = hn::And(hn::Shr(hn::ShiftLeft<7>(bits_of(scale)), shift), set(127));
+  const VI exponent = ints(hn::Sub(hn::ShiftRight<23>(bits_of(scale)), halvings));
+  return float_from(hn::ShiftLeft<23>(uints(hn::Max(exponent, hn::Zero(I())))));
+}
+
 // Decodes elements [i, i + kLanes) of a tile. `scale` is broadcast to all lanes.
 template <Code kCode>
 HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
@@ -146,10 +153,15 @@ HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
     const VF small = hn::Sub(float_from(hn::Add(m, set(113u << 23))), hn::Set(F(), 0x1p-14f));
     const VU value = hn::IfThenElse(below(m, 1u << 23), bits_of(small), hn::Add(m, set(112u << 23)));
     return hn::Mul(float_from(hn::Or(value, hn::ShiftLeft<16>(hn::And(h, set(0x8000))))), scale);
-  } else if constexpr (kCode == Code::dither16) {
-    const hn::Rebind<std::int16_t, F> s16;
-    const VI c = hn::PromoteTo(I(), hn::LoadU(s16, reinterpret_cast<const std::int16_t*>(bytes + 2 * i)));
-    return hn::Mul(hn::Mul(hn::ConvertTo(F(), c), hn::Set(F(), 0x1p-8f)), scale);
+  } else if constexpr (is_dithered(kCode)) {
+    using Integer = std::conditional_t<kCode == Code::dither16, std::int16_t, std::int8_t>;
+    VI c = hn::PromoteTo(I(), hn::LoadU(hn::Rebind<Integer, F>(), reinterpret_cast<const Integer*>(bytes) + i));
+    if (HWY_UNLIKELY(is_split(hn::GetLane(scale)))) {
+      scale = split_levels(scale, hn::And(uints(c), set(3)));
+      c = hn::ShiftRight<2>(c);
+    }
+    const VF levels = hn::ConvertTo(F(), c);
+    return hn::Mul(kCode == Code::dither16 ? hn::Mul(levels, hn::Set(F(), 0x1p-8f)) : levels, scale);
   } else if constexpr (kCode == Code::e4m3) {
     const VU c = hn::PromoteTo(U(), hn::LoadU(d8, bytes + i));
     const VU m = hn::ShiftLeft<20>(hn::And(c, set(0x7f)));
@@ -195,6 +207,25 @@ HWY_INLINE std::uint32_t largest_of(const float* v) {
       max_bits[j] = hn::Max(max_bits[j], ints(magnitudes(load(v + i + j * kLanes))));
   const VI all = hn::Max(hn::Max(max_bits[0], max_bits[1]), hn::Max(max_bits[2], max_bits[3]));
   return static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), all)));
+}
+
+// The callbacks of dithered_scaling().
+HWY_NOINLINE int balance_of(const float* v, std::uint32_t a, std::uint32_t b, std::uint32_t c) {
+  VF votes = hn::Zero(F());
+  for (std::size_t i = 0; i < kTile; i += kLanes) {
+    const VU m = magnitudes(load(v + i));
+    const VU vote = hn::IfThenElse(below(m, b), set(float_bits(1.0f)), set(float_bits(-1.0f)));
+    votes = hn::Add(votes, float_from(hn::IfThenElseZero(hn::AndNot(below(m, a), below(m, c)), vote)));
+  }
+  return static_cast<int>(folded(F(), votes));
+}
+HWY_NOINLINE std::uint32_t largest_up_to(const float* v, std::uint32_t limit) {
+  VI found = hn::Zero(I());
+  for (std::size_t i = 0; i < kTile; i += kLanes) {
+    const VU m = magnitudes(load(v + i));
+    found = hn::Max(found, ints(hn::IfThenElseZero(below(m, limit + 1), m)));
+  }
+  return static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), found)));
 }
 
 // Adds in the same order as scalar::mean_magnitude().
@@ -254,6 +285,36 @@ HWY_INLINE void put_bytes(const VU (&a)[2], const VU (&b)[2], std::uint8_t* to_a
 #endif
 }
 
+// Writes a split tile or a 16-bit one.
+template <Code kCode>
+HWY_INLINE void write_dithered(Draws& draws, std::uint64_t tile, const float* v, const Scaling& by,
+                               std::byte* codes) {
+  using Integer = std::conditional_t<kCode == Code::dither16, std::uint16_t, std::uint8_t>;
+  constexpr int kFraction = kCode == Code::dither16 ? 8 : 0;
+  const hn::Rebind<Integer, F> narrow;
+  const bool split = is_split(by.scale);
+  std::uint32_t ranges[3];
+  for (std::uint32_t finer = 1; finer < 4; ++finer) ranges[finer - 1] = split_range(split_level(by.scale, finer));
+  alignas(64) std::uint32_t words[kTile / 2];
+  draws.begin(tile);
+  draws.words(words);
+  for (std::size_t i = 0; i < kTile; i += kLanes) {
+    const VF x = load(v + i);
+    VF factor = hn::Set(F(), by.factor);
+    VU index = hn::Zero(U());
+    if (split) {
+      for (const std::uint32_t range : ranges)
+        index = hn::Add(index, hn::IfThenElseZero(below(magnitudes(x), range + 1), set(1)));
+      factor = float_from(hn::Sub(set((254u + 16u) << 23), bits_of(split_levels(hn::Set(F(), by.scale), index))));
+    }
+    const VU word = hn::Load(U(), words + i % (kTile / 2));
+    const VU random = hn::ShiftRight<16 + kFraction>(i < kTile / 2 ? hn::ShiftLeft<16>(word) : word);
+    VU code = hn::ShiftRight<16 - kFraction>(encode_lanes<kCode>(x, factor, hn::Zero(U()), random));
+    if (split) code = hn::Or(hn::ShiftLeft<2>(code), index);
+    hn::StoreU(hn::TruncateTo(narrow, code), narrow, reinterpret_cast<Integer*>(codes) + i);
+  }
+}
+
 template <Code kCode>
 HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, const Scaling& by,
                             std::byte* codes) {
@@ -267,22 +328,14 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
       hn::StoreMaskBits(I(), hn::Gt(ints(flipped), zero), bytes + i / 8);
     }
   } else if constexpr (kCode == Code::dither16) {
-    const hn::Rebind<std::uint16_t, F> d16;
-    alignas(64) std::uint32_t words[kTile / 2];
-    draws.begin(tile);
-    draws.words(words);
-    for (std::size_t i = 0; i < kTile; i += kLanes) {
-      const VU word = hn::Load(U(), words + i % (kTile / 2));
-      const VU r8 = hn::ShiftRight<24>(i < kTile / 2 ? hn::ShiftLeft<16>(word) : word);
-      const VU fixed = encode_lanes<kCode>(load(v + i), hn::Set(F(), by.factor), hn::Zero(U()), r8);
-      hn::StoreU(hn::TruncateTo(d16, hn::ShiftRight<8>(fixed)), d16,
-                 reinterpret_cast<std::uint16_t*>(bytes) + i);
-    }
+    write_dithered<kCode>(draws, tile, v, by, codes);
   } else if constexpr (code_bits(kCode) == 16) {
     const VF factor = hn::Set(F(), by.factor);
     auto* const halves = reinterpret_cast<std::uint16_t*>(bytes);
     for (std::size_t i = 0; i < kTile; i += kLanes) put_halves<kCode>(load(v + i), factor, halves + i);
   } else {
+    if constexpr (kCode == Code::dither8)
+      if (HWY_UNLIKELY(is_split(by.scale))) return write_dithered<kCode>(draws, tile, v, by, codes);
     constexpr std::size_t kBits = code_bits(kCode), kQuarter = kTile / 4;
     constexpr int kByte = code_byte(kCode);
     const VF factor = hn::Set(F(), by.factor);
@@ -384,7 +437,12 @@ bool encode_with(const EncodeTiles& job) {
       if constexpr (is_stochastic(kCode))
         if (job.quantizer.norm == Norm::two)
           measure = static_cast<float>(std::sqrt(sum_of<SumOf::products>(v, v, kTile)));
-      by = scaling_of(quantizer, measure);
+      if constexpr (is_dithered(kCode))
+        by = dithered_scaling(
+            max_bits, [v](std::uint32_t a, std::uint32_t b, std::uint32_t c) { return balance_of(v, a, b, c); },
+            [v](std::uint32_t limit) { return largest_up_to(v, limit); });
+      else
+        by = scaling_of(quantizer, measure);
       if (!valid_scale(kCode, by.scale)) return false;
       gossamer::store(by.scale, job.scales + 4 * t);
     }

@@ -7,9 +7,7 @@
 #include <set>
 
 #include "kernels/buffer.h"
-#include "kernels/convert.h"
 #include "kernels/cuda/nvtx.h"
-#include "kernels/tiles.h"
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/algorithm_state.h"
@@ -50,32 +48,6 @@ class StreamGuard {
   DataPlane& data_;
   void* stream_;
 };
-
-// The weights of a tile share their dither8 levels, so an outlier adds noise far above the others' size.
-// Warns about the first tensor with such a tile. Samples the start of each tensor to keep start-up short.
-void warn_about_outliers(Stream& stream, const Layout& layout, VectorView model, Log& log) {
-  Buffer<float> buffer(&stream, std::min(layout.size(), 256 * kTile));
-  for (const Tensor& tensor : layout.tensors()) {
-    const std::span<float> sample = buffer.span().first(std::min(tensor.count, buffer.size()));
-    if (sample.empty()) continue;
-    read_view(stream, model.subspan(tensor.offset, sample.size()), sample);
-    const OnHost<float> weights(&stream, sample);
-    for (std::size_t first = 0; first < sample.size(); first += kTile) {
-      const auto tile = weights.span().subspan(first, std::min(kTile, sample.size() - first));
-      float largest = 0;
-      for (const float weight : tile) largest = std::max(largest, std::abs(weight));
-      const float limit = std::ldexp(largest, tensor.small ? -19 : -11);  // about 1/16 of a level
-      const auto lost = std::ranges::count_if(tile, [&](float w) { return w != 0 && std::abs(w) < limit; });
-      if (2 * static_cast<std::size_t>(lost) <= tile.size()) continue;
-      log.warn(
-          "{} has weights of magnitude {:.3g} next to weights below {:.3g}, which 8-bit rounding will bury "
-          "in "
-          "noise; move constants such as masks into buffers, or set compression to none",
-          tensor.name.empty() ? "the model" : fmt::format("'{}'", tensor.name), largest, limit);
-      return;
-    }
-  }
-}
 
 // Validates the caller's arguments and call order, counts steps, and delegates to the components.
 class PeerSession final : public Session {
@@ -583,12 +555,6 @@ class PeerSession final : public Session {
     logs_transport_ = !joining() && options_.log && !options_.hub;
     position_ = {SessionStage::training, state ? state->step() : 0};
     GOSSAMER_TRY(accept_model(model));
-    if (options_.log && rank() == 0 && peers() > 1 &&
-        options_.exchange.compression.codec == CodecId::dither8 &&
-        !find_algorithm(options_.exchange.algorithm)->lossy_codecs) {
-      const auto guard = data_.lock();
-      warn_about_outliers(data_.stream(), layout_, model.view(), *options_.log);
-    }
     return peers_.poll();
   }
 

@@ -267,6 +267,36 @@ TEST(Dither8, SharedSeedPreservesSmallDifferences) {
   }
 }
 
+// Each pattern maps a column to the outlier in it, or to 0 for an ordinary weight.
+TEST(Dither8, OutliersDoNotBuryOtherWeights) {
+  const auto codec = compressor({.codec = CodecId::dither8});
+  const Layout layout = matrix_and_bias(11);
+  float (*const patterns[])(std::size_t) = {
+      [](std::size_t column) { return column == 0 ? 2.0f : 0; },
+      [](std::size_t column) { return column == 0 ? -1e30f : 0; },
+      [](std::size_t column) { return column % 2 == 0 ? -1e4f : 0; },
+      [](std::size_t column) { return column != 50 ? -1e4f : 0; },
+      [](std::size_t column) { return column < 3 ? std::pow(1e3f, static_cast<float>(column + 1)) : 0; }};
+  for (const auto& outlier : patterns) {
+    SCOPED_TRACE(&outlier - patterns);
+    auto x = normal_vector(layout.size());
+    for (std::size_t i = 0; i < x.size(); ++i) x[i] = outlier(i % 100) != 0 ? outlier(i % 100) : x[i] / 50;
+    constexpr std::uint64_t kDraws = 400;
+    std::vector<double> bias(x.size());
+    for (std::uint64_t seed = 0; seed < kDraws; ++seed) {
+      const auto q = decoded(*codec, encoded(*codec, x, layout, seed), layout);
+      for (std::size_t i = 0; i < x.size(); ++i) {
+        // The ordinary weights stay below 0.12, so they get the same level as if they had 6 bits.
+        const double level = std::max(std::abs(x[i]) / 15.5, 0x1p-8) / (i < x.size() / 2 ? 1 : 256);
+        ASSERT_LE(std::abs(q[i] - x[i]), level) << i;
+        ASSERT_GE(q[i] * static_cast<double>(x[i]), 0) << i;
+        bias[i] += (q[i] - x[i]) / level / kDraws;
+      }
+    }
+    for (const double mean : bias) ASSERT_NEAR(mean, 0, 0.125);  // five standard deviations
+  }
+}
+
 TEST(Dither8, MixMatchesDecodedValues) {
   const auto codec = compressor({.codec = CodecId::dither8});
   const Layout layout = matrix_and_bias(45);

@@ -217,7 +217,8 @@ std::vector<std::byte> encoded(const Compressor& codec, const std::vector<float>
 std::string check_decode(DeviceStream& stream, const CompressionOptions& options, Sampler sampler) {
   const Codecs codecs(options, sampler);
   for (const Layout& layout : layouts())
-    for (const std::size_t kind : {0u, 1u, 2u, 3u}) {
+    for (const std::size_t kind : {0u, 1u, 2u, 3u, 9u}) {
+      if (kind == 9 && options.codec != CodecId::dither8) continue;  // only its format depends on outliers
       std::vector<std::vector<std::byte>> payloads;
       for (std::uint64_t seed = 1; seed <= 3; ++seed)
         payloads.push_back(encoded(*codecs.host, input(layout.size(), kind, seed), layout, seed));
@@ -349,7 +350,7 @@ std::string check_mix(DeviceStream& stream, const CompressionOptions& options, S
       layout, 5, device_own.span()));
   if (auto found = difference("own payload", device_own.to_host(), own); !found.empty()) return found;
 
-  const auto theirs = encoded(*codecs.host, edge_case_vector(n, 0, 3), layout, 5);
+  const auto theirs = encoded(*codecs.host, edge_case_vector(n, 9, 3), layout, 5);
   const OnDevice<std::byte> device_theirs(stream, theirs, 0);
   const bool dense = options.codec != CodecId::top_k && options.codec != CodecId::threshold &&
                      options.codec != CodecId::random_k && options.codec != CodecId::low_rank;

@@ -11,7 +11,7 @@
 
 namespace gossamer {
 
-inline constexpr std::size_t kEdgeCaseKinds = 9;
+inline constexpr std::size_t kEdgeCaseKinds = 10;
 
 inline std::vector<float> edge_case_vector(std::size_t count, std::size_t kind, std::uint64_t seed,
                                            float bound = 0x1p120f) {
@@ -45,6 +45,9 @@ inline std::vector<float> edge_case_vector(std::size_t count, std::size_t kind, 
         break;
       case 8:  // all equal
         x[i] = -0.375f;
+        break;
+      case 9:  // outliers of several sizes, some of them at the end of a level's range
+        x[i] = random.below(40) != 0 ? normal : std::ldexp(-31.0f, 3 * static_cast<int>(random.below(8)));
         break;
     }
   }

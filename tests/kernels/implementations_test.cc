@@ -173,6 +173,7 @@ TEST_P(EachCode, DecodeMatchesReferenceOnRandomBytes) {
         float scale = 0;
         do scale = std::bit_cast<float>(random() & 0x7fffffffu);
         while (!valid_scale(code, scale));
+        if (random.below(2) == 0) scale = float_of(float_bits(scale) & kInfinityBits);  // a power of two
         if (random.below(5) == 0) scale = 0;
         if (random.below(5) == 0) scale = largest_scale(code);
         std::memcpy(scales[p].data() + 1 + 4 * t, &scale, 4);

@@ -561,16 +561,26 @@ def test_logs_default(capfd):
     assert capfd.readouterr().out.count("compression: dither8, mixing.hops: 1, overlap: delayed") == 1
 
 
-@pytest.mark.full
-@pytest.mark.parametrize(("outlier", "warnings_logged"), [(1, 0), (-1e4, 1)])
-def test_warns_about_outliers(capfd, outlier, warnings_logged):
+@pytest.mark.parametrize("outlier", [2, -1e4, -1e9])
+def test_outliers_do_not_turn_other_weights_into_noise(outlier):
     def run():
-        model = nn.Linear(256, 8)
-        model.weight.data[3, 5] = outlier
-        join(model).finish()
+        torch.manual_seed(0)
+        model = nn.ParameterList([0.02 * torch.randn(16, 256)])
+        weight, optimizer = model[0], sgd(model, lr=1)
+        weight.data[:, 0] = outlier
+        share = weight.detach().double() / 4
+        torch.manual_seed(rank() + 1)
+        with gossamer.join(model, optimizer, exact_steps=0):
+            for _ in range(20):
+                weight.grad = 1e-3 * torch.randn(16, 256)
+                share -= weight.grad.double() / 4
+                optimizer.step()
+            local = weight.detach().clone()
+        return torch.stack([share, local, weight.detach()])[:, :, 1:]
 
-    launch(run, 2)
-    assert "".join(capfd.readouterr()).count("'weight' has weights of magnitude") == warnings_logged
+    shares, local, final = torch.stack(gossamer.simulate(run, 4).values).unbind(1)
+    assert_close(final[0], shares.sum(0))
+    assert local.var(0).mean().sqrt() < 2e-3  # about one gradient step, as without compression
 
 
 @pytest.mark.full

@@ -155,9 +155,10 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
   type.def_prop_ro("lr_scales",
                    [](Self self) { return estimator(self).scales(self.worker().max_lr_scale()); });
   type.def("observe_gradient", [](Self self, const std::string& group, const Sample& sample, double momentum,
-                                  double second_moment, bool averaged) {
+                                  double second_moment, const nb::bytes& shared, bool averaged) {
     self.script();  // a call in progress may be using the estimator
-    estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment}, averaged);
+    const std::span flags(reinterpret_cast<const std::uint8_t*>(shared.c_str()), shared.size());
+    estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment, flags}, averaged);
   });
   type.def("forget_lr_scale", [](Self self, const std::string& group) { estimator(self).forget(group); });
   type.def("save_lr_scale", [](Self self) {

@@ -81,6 +81,7 @@ void LrScaleEstimator::observe(const std::string& name, std::span<const float> g
   for (std::size_t i = 0; i < gradient.size(); ++i)
     group.sample[i] = static_cast<float>(momentum * group.sample[i] + (1 - momentum) * gradient[i]);
   group.decay = std::min(normalization.second_moment, kMaxSampleDecay);
+  group.shared.assign(normalization.shared.begin(), normalization.shared.end());
   if (averaged)
     group.add(group.sample, group.sample, 1, 1);
   else
@@ -114,10 +115,15 @@ std::string LrScaleEstimator::statistics() const {
   Writer to;
   for (const auto& [name, group] : groups_) {
     double sum = 0, count = 0;
-    for (std::size_t i = 0; i < group.local.size(); ++i) {
-      if (!(group.local[i] > 0)) continue;  // the element has never had a gradient
-      sum += group.global[i] / group.local[i];
-      ++count;
+    for (std::size_t i = 0; i < group.local.size();) {
+      double local = 0, global = 0, elements = 0;
+      do {
+        local += group.local[i];
+        global += group.global[i];
+        elements += group.local[i] > 0;  // otherwise it has never had a gradient
+      } while (++i < std::min(group.local.size(), group.shared.size()) && group.shared[i] != 0);
+      if (elements > 0) sum += elements * (global / local);
+      count += elements;
     }
     to.text(name);
     to.put(sum);
@@ -155,6 +161,7 @@ void LrScaleEstimator::save(Writer& to) const {
     to.put(group.steps);
     to.put(group.decay);
     to.put(group.ratio);
+    to.array<std::uint8_t>(group.shared);
   }
   to.put<std::uint64_t>(pending_.size());
   for (const auto& [number, message] : pending_) {
@@ -168,7 +175,7 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
     Group& group = loaded.groups_[from.text()];
     group = {read_values<float>(from),  read_values<double>(from), read_values<double>(from),
-             from.get<std::uint64_t>(), from.get<double>(),        from.get<double>()};
+             from.get<std::uint64_t>(), from.get<double>(),        from.get<double>(), read_values<std::uint8_t>(from)};
     if (group.local.size() != group.sample.size() || group.global.size() != group.sample.size()) from.fail();
   }
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {

@@ -7,6 +7,7 @@
 // estimates the signal's power, p = (g_i^2 + g_j^2) / 2 the power of a local gradient, and s + (p - s) / n
 // that of the mean. The estimator keeps moving averages of the last two, like the optimizer's second moment,
 // for a fixed sample of the elements. The multiplier is 1 / sqrt(r), where r is the mean of their ratios.
+// Elements that share their divisor in the optimizer have a common ratio, namely that of their sums.
 //
 // The estimator does no I/O; worker/sample_exchange.h delivers the samples. Not thread-safe.
 #pragma once
@@ -23,10 +24,13 @@
 
 namespace gossamer {
 
-// How an optimizer normalizes its updates. Both values are decay rates per step, in [0, 1].
+// How an optimizer normalizes its updates. The decay rates are per step, in [0, 1].
 struct Normalization {
   double momentum = 0;       // of the average of gradients that it normalizes, as Lion and Muon do
   double second_moment = 0;  // of the average of squares that it divides by, as Adam does
+  // Empty, or one byte per sampled element: nonzero if it shares that average with the previous element, as
+  // those of one matrix do in Adafactor.
+  std::span<const std::uint8_t> shared = {};
 };
 
 class LrScaleEstimator {
@@ -70,6 +74,7 @@ class LrScaleEstimator {
     std::uint64_t steps = 0;     // local gradients since the last publish()
     double decay = 0;
     double ratio = 1;
+    std::vector<std::uint8_t> shared = {};  // as in Normalization
 
     void add(std::span<const float> own, std::span<const float> other, std::uint64_t elapsed, double peers);
   };

@@ -31,11 +31,15 @@ from .errors import ConfigError
 _MAX_TENSORS = 16  # per parameter group
 _MIN_VALUES_PER_TENSOR = 32
 
-_Observation = tuple[str, Tensor, float, float, bool]  # the arguments of Worker.observe_gradient()
+_Observation = tuple[str, Tensor, float, float, bytes, bool]  # the arguments of Worker.observe_gradient()
 
 
 class _Sampler:
-    """Reads a fixed sample of the gradients of some parameters, which is the same on all peers."""
+    """Reads a fixed sample of the gradients of some parameters, which is the same on all peers.
+
+    Attributes:
+        same_matrix: For each sampled element, 1 if it is from the same matrix as the previous one, or else 0.
+    """
 
     def __init__(self, flat: FlatParameters, positions: list[int]) -> None:
         self.positions = positions
@@ -45,6 +49,9 @@ class _Sampler:
             (flat.parameters[positions[index]], elements.to(flat.device))
             for index, elements in _choose_sample(sizes, count)
         ]
+        self.same_matrix = bytes(
+            i > 0 and parameter.ndim > 1 for parameter, elements in self._parts for i in range(len(elements))
+        )
 
     def read(self, coupled_decay: float, loss_scale: Tensor | None) -> Tensor:
         """Returns the float32 values that the optimizer sees, after it has unscaled them and added its decay."""
@@ -182,8 +189,9 @@ class LrScale:
         sample = self._samplers[name].read(decay, getattr(optimizer, "grad_scale", None))
         sample = sample.to("cpu", non_blocking=sample.is_cuda)
         averaged = self._comm.peer.worker.in_exact_start
+        shared = self._samplers[name].same_matrix if traits.factored else b""
         self._current.append(
-            (name, sample, traits.momentum_of(group), traits.second_moment_of(group), averaged)
+            (name, sample, traits.momentum_of(group), traits.second_moment_of(group), shared, averaged)
         )
         return name
 

@@ -36,6 +36,7 @@ class Traits:
     second_moment: str | float | None = None
     epsilon: str | None = None
     shared_lr: bool = False
+    factored: bool = False
 
     def decay_of(self, group: Group) -> WeightDecay | None:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
@@ -68,6 +69,7 @@ def register_optimizer(
     second_moment: str | float | None = None,
     epsilon: str | None = None,
     shared_lr: bool = False,
+    factored: bool = False,
 ) -> None:
     """Describes an optimizer class, so that it gets the right learning-rate multiplier.
 
@@ -91,13 +93,14 @@ def register_optimizer(
             RMSprop do: its decay rate, or the key of that rate. Of a tuple such as ``"betas"``, the last counts.
         epsilon: The key of a constant that is added to that divisor, such as ``"eps"``.
         shared_lr: Whether all parameter groups must have the same learning rate, as with Prodigy.
+        factored: Whether the elements of a matrix share the average of squared gradients, as with Adafactor.
 
     Raises:
         ConfigError: An argument is invalid, missing or without effect.
     """
     if not (isinstance(cls, type) and issubclass(cls, Optimizer)):
         raise ConfigError(f"cls must be a subclass of torch.optim.Optimizer, got {cls!r:.80}")
-    traits = Traits(adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr)
+    traits = Traits(adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr, factored)
     if not adaptive and traits != Traits(adaptive=False):
         raise ConfigError("the other arguments only apply with adaptive=True")
     if adaptive and not callable(weight_decay):
@@ -187,11 +190,12 @@ _registered: dict[type, Traits] = {}
 _PLAIN = Traits(adaptive=False)
 _adaptive = functools.partial(Traits, True)
 _adam = functools.partial(Traits, True, second_moment="betas", epsilon="eps")
+_adafactor = functools.partial(Traits, True, second_moment=0.99, factored=True)
 
 # By import path. Entries are resolved to classes, and only in libraries that the script has imported.
 _BUILT_IN: dict[str, Traits] = {
     "torch.optim.ASGD": _PLAIN,
-    "torch.optim.Adafactor": _adaptive("decoupled", second_moment=0.99),
+    "torch.optim.Adafactor": _adafactor("decoupled"),
     "torch.optim.Adagrad": _adaptive("coupled", second_moment=1),
     "torch.optim.Adam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.AdamW": _adam("decoupled"),
@@ -203,10 +207,10 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
     "torch.optim.SGD": _PLAIN,
     "torch.optim.SparseAdam": _adam("coupled"),
-    "transformers.optimization.Adafactor": _adaptive(_adafactor_decay, second_moment=0.99),
+    "transformers.optimization.Adafactor": _adafactor(_adafactor_decay),
     "timm.optim.AdaBelief": _adam(_adabelief_decay),
-    "timm.optim.Adafactor": _adaptive(_adafactor_decay, second_moment=0.99),
-    "timm.optim.AdafactorBigVision": _adaptive(_big_vision_decay, second_moment=0.99),
+    "timm.optim.Adafactor": _adafactor(_adafactor_decay),
+    "timm.optim.AdafactorBigVision": _adafactor(_big_vision_decay),
     "timm.optim.Adahessian": _adam("decoupled"),
     "timm.optim.AdamP": _adam("decoupled"),
     "timm.optim.AdamWLegacy": _adam(_timm_decoupled),

@@ -87,12 +87,7 @@ def test_moves_as_far_as_ddp(name, signal, noise, lr):
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "RMSprop", "Lion"])
 @pytest.mark.parametrize("signal", [0.3, 3])
-def test_does_not_overshoot_with_signal_and_noise(name, signal, request):
-    if (name, signal) == ("Adafactor", 3):
-        reason = (
-            "the multiplier is estimated per coordinate, so this factored optimizer moves 1.107 times as far"
-        )
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_does_not_overshoot_with_signal_and_noise(name, signal):
     args = optimizer_class(name), signal, 1, 1e-4
     assert 0.75 < launch(distance_moved, 4, *args, True)[0] / distance_moved(*args, False) < 1.1
 
@@ -220,6 +215,24 @@ def test_multiplier_matches_the_true_mean_gradient(settings):
 
     expected = true_multiplier(100, 6, settings.get("exact_steps", 0))
     assert gossamer.simulate(run, 6, **settings).values == pytest.approx([expected] * 6, rel=0.06)
+
+
+@pytest.mark.parametrize("name", ["AdamW", "Muon"])
+def test_multiplier_does_not_depend_on_timing(name):
+    def run():
+        model = nn.ParameterList([torch.zeros(16, 32)])
+        optimizer, scales = optimizer_class(name)(model.parameters()), []
+        with gossamer.join(model, optimizer, exact_steps=3) as gossip:
+            for step in range(15):
+                model[0].grad = torch.from_numpy(gradients_of_all_peers(step, 4)[gossip.rank]).view(16, 32)
+                optimizer.step()
+                scales.append(gossip.metrics()["lr_scale"])
+        return scales, flat(model).tolist()
+
+    expected = gossamer.simulate(run, 4).values
+    assert expected[0][0][-1] > 1
+    slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
+    assert gossamer.simulate(run, 4, network=slow).values == expected
 
 
 def test_multiplier_does_not_wait_for_peers_without_gradients():

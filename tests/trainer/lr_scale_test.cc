@@ -64,6 +64,27 @@ TEST(LrScale, MomentumHasLessNoise) {
   EXPECT_NEAR(peers.scale() / peers.expected(0.1 / 1.9), 1, 0.05);
 }
 
+// One element dominates the shared divisor, and its gradient has next to no noise.
+TEST(LrScale, SharedDivisorUsesTheRatioOfSums) {
+  std::vector<std::uint8_t> shared(1024, 1);
+  shared[512] = 0;
+  SampledPeers peers;
+  for (std::uint64_t step = 1; step <= 100; ++step) {
+    for (LrScaleEstimator* const peer : {&peers.own, &peers.other}) {
+      std::vector<float> gradient = peers.gradient();
+      gradient[0] = 1000;
+      peer->observe("all", gradient, {.second_moment = 0.99, .shared = shared}, false);
+      peer->publish(step);
+    }
+    peers.own.compare(peers.other.pending().at(step), SampledPeers::kPeers);
+  }
+  EXPECT_NEAR(peers.scale(), 1 / std::sqrt((1 + 1. / 16) / 2), 0.02);
+  Writer saved;
+  peers.own.save(saved);
+  Reader reader(saved.view());
+  EXPECT_EQ(LrScaleEstimator::load(reader, true).statistics(), peers.own.statistics());
+}
+
 TEST(LrScale, RisesWithTheSecondMomentAfterAveragedGradients) {
   SampledPeers peers;
   for (int step = 0; step < 500; ++step) peers.own.observe("all", peers.gradient(0.25), kAdam, true);

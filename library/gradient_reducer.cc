@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "runtime/config/composition.h"
+#include "trainer/lr_scale.h"
 
 namespace gossamer {
 
@@ -36,6 +37,7 @@ Result<> GradientReducer::add(Session& session, std::size_t index, void* gradien
 
 Result<> GradientReducer::reduce(Session& session, std::span<void* const> gradients, double lr) {
   for (std::size_t i = 0; i < gradients.size(); ++i) gradients_.set_data(i, gradients[i]);
+  if (!session.needs_gradients() && !session.in_exact_start()) return {};
   if (session.bucketed()) {
     for (std::size_t i = gradients.size(); i-- > 0;)
       if (!added_[i]) GOSSAMER_TRY(add(session, i, gradients[i], lr));
@@ -50,6 +52,17 @@ Result<> GradientReducer::reduce(Session& session, std::span<void* const> gradie
   GOSSAMER_TRY(session.gradient(memory_.vector(gradients_.copy()), lr));
   gradients_.write();
   return {};
+}
+
+Result<std::vector<float>> GradientReducer::sample() {
+  std::vector<float> values(LrScaleEstimator::sample_size(gradients_.size(), gradients_.size()));
+  const Vector gradient = gradients_.in_place();
+  memory_.enqueue([&](Stream& stream) {
+    if (sample_.size() == 0) sample_ = Buffer<float>(&stream, values.size());
+    sample_gradient(stream, gradient.view(), sample_.span());
+  });
+  GOSSAMER_TRY(memory_.download(std::as_bytes(sample_.span()), values.data()));
+  return values;
 }
 
 }  // namespace gossamer

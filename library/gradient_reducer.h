@@ -17,12 +17,15 @@ class GradientReducer {
 
   // For overlap: layerwise. Takes a gradient, and sends the buckets that are complete.
   Result<> add(Session& session, std::size_t index, void* gradient, double lr);
-  // Overwrites the gradients with the result of the algorithm.
+  // Overwrites the gradients with the result of the algorithm, if it uses them.
   Result<> reduce(Session& session, std::span<void* const> gradients, double lr);
+  // Returns the sample for LrScaleEstimator of the gradients of the last reduce().
+  Result<std::vector<float>> sample();
 
  private:
   const TensorMemory& memory_;
   TensorList gradients_;
+  Buffer<float> sample_;
   const bool supports_segments_;
   std::vector<bool> added_;
   std::size_t complete_tensors_ = 0, sent_buckets_ = 0;  // both are counted from the last

@@ -138,7 +138,10 @@ Result<> ModelAdapter::call_program(const std::function<void()>& callback) {
 
 Result<StateDict> ModelAdapter::save(bool with_parameters) {
   if (copy_is_current_) parameters_.write();
-  if (model_.save_state) GOSSAMER_TRY(call_program([&] { saved_ = model_.save_state(); }));
+  Writer estimator;
+  lr_scale_.save(estimator);
+  saved_ = estimator.string();
+  if (model_.save_state) GOSSAMER_TRY(call_program([&] { saved_ += model_.save_state(); }));
   StateDict state{.metadata = std::as_bytes(std::span(saved_))};
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters))
     state.tensors.push_back(
@@ -163,13 +166,18 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
     copies.emplace_back(found.mapped(), tensor);
   }
   if (!unused.empty()) return invalid_model("the model has no tensor {}; {}", unused.begin()->first, kRemedy);
-  if (!state.metadata.empty() && !model_.load_state)
+  Reader metadata(state.metadata);
+  LrScaleEstimator estimator = LrScaleEstimator::load(metadata, source == StateSource::exact);
+  if (!metadata.ok()) return invalid_model("the state was not saved by the C++ library; {}", kRemedy);
+  const std::span<const std::byte> own = metadata.bytes(metadata.left());
+  if (!own.empty() && !model_.load_state)
     return invalid_model("the state was saved with Model::save_state; set Model::load_state");
 
   for (const auto& [from, to] : copies) GOSSAMER_TRY(memory_.upload(from->bytes.data(), bytes_of(*to)));
   if (copy_is_current_) with_parameters ? parameters_.read() : parameters_.write();
+  lr_scale_ = std::move(estimator);
   if (!model_.load_state) return {};
-  const std::string_view bytes(reinterpret_cast<const char*>(state.metadata.data()), state.metadata.size());
+  const std::string_view bytes(reinterpret_cast<const char*>(own.data()), own.size());
   return call_program([&] { model_.load_state(bytes, source == StateSource::exact); });
 }
 

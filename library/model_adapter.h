@@ -4,6 +4,7 @@
 #include <exception>
 
 #include "library/tensor_list.h"
+#include "trainer/lr_scale.h"
 #include "worker/worker.h"
 
 namespace gossamer {
@@ -26,6 +27,7 @@ class ModelAdapter final : public TrainingState {
   // returns it to the tensors. Call write_back() before the program regains control.
   Vector model() override;
   void write_back();
+  LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
 
   Result<StateDict> save(bool with_parameters) override;
   void release() override { saved_ = {}; }
@@ -53,7 +55,8 @@ class ModelAdapter final : public TrainingState {
   TensorList parameters_{memory_, model_.parameters};
   const bool uses_copy_;
   bool copy_is_current_ = false;
-  std::string saved_;
+  LrScaleEstimator lr_scale_;
+  std::string saved_;  // the estimator, followed by the program's state
   std::exception_ptr exception_;
 };
 

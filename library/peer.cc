@@ -32,7 +32,7 @@ void require(bool condition, fmt::format_string<Args...> format, Args&&... args)
 
 class __attribute__((visibility("hidden"))) Peer::Impl {
  public:
-  enum class Stage { configured, between_steps, in_step, reduced, left };
+  enum class Stage { configured, between_steps, in_step, reduced, scaled, left };
 
   explicit Impl(const PeerOptions& options)
       : checkpoint_dir(options.checkpoint_dir), handle_signals(options.handle_signals) {
@@ -57,6 +57,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
 
   const RunConfig& config() const { return script->config; }
   bool layerwise() const { return config().overlap == Overlap::layerwise; }
+  bool has_gradients() const { return stage == Stage::reduced || stage == Stage::scaled; }
   bool in_run() const { return stage != Stage::configured && stage != Stage::left; }
 
   Worker& worker() const {
@@ -227,8 +228,7 @@ void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
   require(!impl_->layerwise() || impl_->reducer->has_any(),
           "overlap: layerwise has no effect; call gradient_ready() during the backward pass, or use overlap: "
           "none");
-  if (session.needs_gradients() || session.in_exact_start())
-    impl_->call([&] { return impl_->reducer->reduce(session, gradients, lr); });
+  impl_->call([&] { return impl_->reducer->reduce(session, gradients, lr); });
   impl_->stage = Impl::Stage::reduced;
 }
 
@@ -246,11 +246,29 @@ void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
   impl_->call([&] { return impl_->reducer->add(session, index, gradient, lr); });
 }
 
+double Peer::lr_scale(double second_moment, double momentum) {
+  Worker& worker = impl_->worker();
+  require(impl_->stage == Impl::Stage::reduced,
+          "call lr_scale() once between reduce_gradients() and end_step()");
+  require(second_moment >= 0 && second_moment <= 1 && momentum >= 0 && momentum <= 1,
+          "the decay rates must be from 0 to 1, got {} and {}", second_moment, momentum);
+  impl_->stage = Impl::Stage::scaled;
+  if (worker.max_lr_scale() == 1) return 1;
+  const std::string group = "all";
+  const bool averaged = worker.session().in_exact_start();
+  LrScaleEstimator& estimator = *impl_->model->lr_scale_estimator();
+  estimator.observe(group, impl_->call([&] { return impl_->reducer->sample(); }), {momentum, second_moment},
+                    averaged);
+  const double scale = averaged ? 1 : estimator.scales(worker.max_lr_scale()).at(group);
+  worker.log("lr_scale", scale);
+  return scale;
+}
+
 void Peer::end_step(double lr, double loss) {
   Worker& worker = impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,
           "no step has begun; call next_step() before every step");
-  require(impl_->stage == Impl::Stage::reduced || !worker.session().needs_gradients(),
+  require(impl_->has_gradients() || !worker.session().needs_gradients(),
           "{} needs the gradients; call reduce_gradients() before the optimizer", impl_->config().algorithm);
   impl_->stage = Impl::Stage::between_steps;
   impl_->last_lr = lr;
@@ -274,7 +292,7 @@ void Peer::reset_algorithm() {
 
 void Peer::finish(const std::function<TestResult()>& evaluate) {
   Impl& self = *impl_;
-  require(self.stage != Impl::Stage::reduced, "the last step has not ended; call end_step() before finish()");
+  require(!self.has_gradients(), "the last step has not ended; call end_step() before finish()");
   Worker& worker = self.worker();
   self.call([&] { return finish_script(worker, self.last_lr); });
   const Evaluation local = self.test(evaluate);

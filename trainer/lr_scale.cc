@@ -5,6 +5,8 @@
 #include <cmath>
 #include <utility>
 
+#include "kernels/convert.h"
+
 namespace gossamer {
 namespace {
 
@@ -51,6 +53,18 @@ std::map<std::string, DecodedSample> decode_samples(std::string_view message) {
 }
 
 }  // namespace
+
+// Takes evenly spaced blocks, because each copy is a kernel launch on a GPU.
+void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample) {
+  constexpr std::size_t kBlocks = 64;
+  for (std::size_t block = 0; block < kBlocks; ++block) {
+    const std::size_t begin = sample.size() * block / kBlocks,
+                      count = sample.size() * (block + 1) / kBlocks - begin;
+    if (count > 0)
+      read_view(stream, gradient.subspan(begin * gradient.size() / sample.size(), count),
+                sample.subspan(begin, count));
+  }
+}
 
 std::size_t LrScaleEstimator::sample_size(std::size_t group_elements, std::size_t model_elements) {
   constexpr std::size_t kElementsPerValue = 32, kMinTotal = 512, kMaxTotal = 4096, kMinPerGroup = 128;

@@ -20,7 +20,9 @@
 #include <string_view>
 #include <vector>
 
+#include "base/memory.h"
 #include "base/serial.h"
+#include "base/vector_view.h"
 
 namespace gossamer {
 
@@ -32,6 +34,9 @@ struct Normalization {
   // those of one matrix do in Adafactor.
   std::span<const std::uint8_t> shared = {};
 };
+
+// Copies a fixed sample of `gradient` to `sample`. Both are in the stream's memory.
+void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample);
 
 class LrScaleEstimator {
  public:

@@ -370,17 +370,9 @@ double TrainingPeer::next_lr_scale() const {
   return lr_scale_.empty() ? 1 : lr_scale_.scales(worker_->max_lr_scale()).begin()->second;
 }
 
-// Takes evenly spaced blocks, because each copy is a kernel launch on a GPU.
 void TrainingPeer::sample_gradient() {
-  constexpr std::size_t kBlocks = 64;
-  const std::span<float> gradient = trainer_->gradient(), sample = gradient_sample_.span();
-  for (std::size_t block = 0; block < kBlocks; ++block) {
-    const std::size_t begin = sample.size() * block / kBlocks,
-                      count = sample.size() * (block + 1) / kBlocks - begin;
-    if (count > 0)
-      copy(stream_, gradient.subspan(begin * gradient.size() / sample.size(), count),
-           sample.subspan(begin, count));
-  }
+  const std::span<float> sample = gradient_sample_.span();
+  gossamer::sample_gradient(stream_, trainer_->gradient(), sample);
   lr_scale_.observe(kOnlyGroup, OnHost<float>(&stream_, sample).span(),
                     {.second_moment = run_.trainer.optimizer.beta2}, worker_->session().in_exact_start());
 }

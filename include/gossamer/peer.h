@@ -52,7 +52,7 @@ struct Metrics {
 ///     while (peer.next_step(1000)) {
 ///       ...  // compute the gradients for step peer.steps()
 ///       peer.reduce_gradients(gradients, lr);
-///       ...  // update the parameters
+///       ...  // update the parameters; with Adam, multiply lr by peer.lr_scale(beta2)
 ///       peer.end_step(lr, loss);
 ///     }
 ///     peer.finish();
@@ -133,6 +133,19 @@ class GOSSAMER_EXPORT Peer {
   /// @param gradient The array that reduce_gradients() will receive for this parameter.
   /// @param lr The learning rate of this step.
   void gradient_ready(std::size_t index, void* gradient, double lr);
+
+  /// Returns the factor for this step's learning rate with an optimizer that normalizes its updates, such as
+  /// Adam. Without it, gossip moves the model up to sqrt(world_size()) times less than averaged gradients do.
+  ///
+  /// Call it once per step, after reduce_gradients() and clipping, and on all peers or none. Divide decoupled
+  /// weight decay by the result, and multiply Adam's epsilon by it. Do not use it with SGD. It reads a sample
+  /// of the arrays that reduce_gradients() received, for which it waits for the GPU.
+  ///
+  /// @param second_moment The decay rate of the optimizer's average of squared gradients, such as Adam's
+  ///     beta2, or 0 if it has none.
+  /// @param momentum The decay rate of the momentum if the optimizer normalizes that, as Lion and Muon do.
+  /// @return A value from 1 to sqrt(world_size()), which is 1 while gradients are averaged.
+  double lr_scale(double second_moment, double momentum = 0);
 
   /// Ends the step by mixing the parameters with those of the neighbours, if the algorithm does so in this
   /// step. Call it after the optimizer, even if the update was skipped.

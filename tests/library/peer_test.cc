@@ -56,6 +56,7 @@ class Program {
     for (const std::size_t index : {0, 1}) peer.gradient_ready(index, pointers(gradient_)[index], kLr);
     peer.reduce_gradients(pointers(gradient_), kLr);
     gradient = read(gradient_);
+    if (scales) scales->push_back(peer.lr_scale(0.9));
     for (std::size_t i = 0; i < kSize; ++i) x[i] -= kLr * (m[i] = momentum * m[i] + gradient[i]);
     write(parameters_, x);
     write(moment_, m);
@@ -107,6 +108,7 @@ class Program {
   Model model;
   Peer peer;
   float momentum = 0;
+  std::optional<std::vector<double>> scales;  // if set, receives the multiplier of each step
   std::uint64_t counter = 0;
   std::optional<bool> loaded_own;
 };
@@ -237,6 +239,35 @@ TEST_F(PeerTest, MixesBfloat16InPlace) {
     EXPECT_EQ(value, kTwo);
     peer.finish();
   });
+}
+
+// Near the optimum, the two peers' gradients are opposite, so the multiplier reaches its limit.
+TEST_F(PeerTest, MeasuresAndResumesTheMultiplier) {
+  const auto measure = [&](const char* algorithm, std::uint64_t stop, bool checkpoints) {
+    std::vector<double> scales;
+    Settings settings = {{"algorithm", algorithm}};
+    if (algorithm != std::string("all-reduce")) settings.emplace_back("exact_steps", "3");
+    run_peers(2, settings, [&](PeerOptions options) {
+      if (checkpoints) options.checkpoint_dir = directory_;
+      Program program(options);
+      program.scales.emplace();
+      program.peer.join(program.model);
+      expect_error(ErrorCode::invalid_argument, "between reduce_gradients()", [&] { program.peer.lr_scale(0); });
+      while (program.peer.next_step(stop)) program.step();
+      if (checkpoints) program.peer.save_checkpoint(directory_);
+      program.peer.finish();
+      if (options.rank == 0u) scales = *program.scales;
+    });
+    return scales;
+  };
+  const std::vector<double> all = measure("auto", 60, false);
+  ASSERT_EQ(all.size(), 60u);
+  EXPECT_EQ(all[2], 1);
+  EXPECT_DOUBLE_EQ(all.back(), std::sqrt(2));
+  EXPECT_THAT(measure("all-reduce", 10, false), ::testing::Each(1));
+  std::vector<double> resumed = measure("auto", 10, true);
+  for (const double scale : measure("auto", 60, true)) resumed.push_back(scale);
+  EXPECT_EQ(resumed, all);
 }
 
 TEST_F(PeerTest, ResumesExactlyAfterSignal) {

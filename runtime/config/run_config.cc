@@ -90,27 +90,24 @@ void reject(const YamlValue& value, const Option& option, const Condition& unmet
   value.fail(fmt::format("does not apply to {0}: {1}; remove it, or set {0}: {2}", key, owner_value, values));
 }
 
-// Adds the keys that overrides have made ineffective to `unused`.
-void read_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options,
-                  std::set<std::string>& unused) {
-  for (const bool trainer : {true, false})
-    for (const Option& option : options) {
-      if (!option.value.set || option.key.starts_with("trainer.") != trainer) continue;
-      const YamlMap section = map_at(top, section_of(option.key));
-      const YamlValue value = section.find(leaf_of(option.key));
-      if (!value.present() && option.default_text != "required") continue;
-      const Condition* unmet = unmet_condition(option, options);
-      if (unmet == nullptr && value.present())
-        option.value.set(value, paths);
-      else if (unmet == nullptr)
-        section.require(leaf_of(option.key));
-      else if (!value.present())
-        continue;
-      else if (unmet->by_command ? value.layer() < kFromFlags : is_superseded(value, unmet->keys, top))
-        unused.insert(option.key);
-      else
-        reject(value, option, *unmet, options);
-    }
+// Adds the key to `unused` if overrides have made it ineffective.
+void read_option(const YamlMap& top, const Paths& paths, const Option& option,
+                 const std::vector<Option>& options, std::set<std::string>& unused) {
+  if (!option.value.set) return;
+  const YamlMap section = map_at(top, section_of(option.key));
+  const YamlValue value = section.find(leaf_of(option.key));
+  if (!value.present() && option.default_text != "required") return;
+  const Condition* unmet = unmet_condition(option, options);
+  if (unmet == nullptr && value.present())
+    option.value.set(value, paths);
+  else if (unmet == nullptr)
+    section.require(leaf_of(option.key));
+  else if (!value.present())
+    return;
+  else if (unmet->by_command ? value.layer() < kFromFlags : is_superseded(value, unmet->keys, top))
+    unused.insert(option.key);
+  else
+    reject(value, option, *unmet, options);
 }
 
 // An algorithm with its own communication pattern averages over all peers, as on a complete graph, typically
@@ -212,22 +209,22 @@ bool selects_tuned(const YamlMap& top) {
     return preset.text() == "tuned";
   }
   if (!algorithm.empty()) return algorithm == "auto";
-  return !top.map("synchronization").has("backup_workers") &&
+  const YamlValue backups = top.map("synchronization").find("backup_workers");
+  return !(backups.present() && backups.count() > 0) &&
          std::ranges::all_of(top.map("topology").keys(), [](const std::string& key) {
            return key == "peers" || key == "name" || key == "seed";
          });
 }
 
-// Fills in the hops and the overlap that the config leaves open. Returns whether it has enabled overlap.
-bool apply_default_hops(const YamlMap& top, RunConfig& run) {
+// Fills in the hops and the overlap that the config leaves open.
+void apply_default_hops(const YamlMap& top, RunConfig& run) {
   const Hops hops = default_hops(run);
   const AlgorithmSetting& total =
       run.mixing.options.emplace("hops", static_cast<double>(hops.total)).first->second;
-  if (top.has("overlap") || top.map("mixing").has("blocking_hops")) return false;
-  if (hops.blocking >= std::min<double>(hops.total, std::get<double>(total))) return false;
+  if (top.has("overlap") || top.map("mixing").has("blocking_hops")) return;
+  if (hops.blocking >= std::min<double>(hops.total, std::get<double>(total))) return;
   run.overlap = Overlap::delayed;
   run.mixing.blocking_hops = hops.blocking;
-  return true;
 }
 
 // Errors are recorded in `document`.
@@ -261,9 +258,15 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   if (!algorithm.uses_graph) drop_unused_graph(top, run, unused);
   if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
   if (is_default && top.map("mixing").has("blocking_hops")) run.overlap = Overlap::delayed;
-  read_options(top, paths, options, unused);
-  if (is_default && apply_default_hops(top, run))
-    read_options(top, paths, options, unused);  // rejects the options that require `overlap: none`
+  // The default overlap depends on the options before the transport's, some of which depend on it.
+  const auto transport =
+      std::ranges::find_if(options, [](const Option& option) { return option.key.starts_with("transport."); });
+  for (const Option& option : options)
+    if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, unused);
+  for (auto option = options.begin(); option != options.end(); ++option) {
+    if (option == transport && is_default) apply_default_hops(top, run);
+    if (!option->key.starts_with("trainer.")) read_option(top, paths, *option, options, unused);
+  }
   run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)
     read_precision(top.map("compression"), paths, option_for("compression.bits", options));

@@ -47,6 +47,15 @@ TEST(Defaults, DependOnPeerCount) {
             peers, hops));
 }
 
+TEST(Defaults, DescribeOnlySettingsThatApply) {
+  EXPECT_EQ(describe_default(default_run(4, "algorithm: ad-psgd\npreset: tuned")).value().find("hops"),
+            std::string::npos);
+}
+
+TEST(Defaults, SurviveNamingNoBackupWorkers) {
+  EXPECT_EQ(to_yaml(default_run(4, "synchronization: {backup_workers: 0}")), to_yaml(default_run(4)));
+}
+
 TEST(Defaults, SendAboutTwoBytesPerParameter) {
   RunConfig run = default_run(9);
   run.synchronization.exact_steps = 0;

@@ -1,6 +1,7 @@
 #include "runtime/session/data_plane.h"
 
 #include <algorithm>
+#include <cmath>
 #include <numeric>
 
 #include "base/random.h"
@@ -196,7 +197,7 @@ SessionStats DataPlane::stats() const {
                      .dropped = engine.dropped,
                      .bytes_sent = traffic.bytes_sent,
                      .bytes_received = traffic.bytes_received,
-                     .correction_norm = engine.correction_norm,
+                     .correction_norm = exchanges_gradients() ? std::nan("") : engine.correction_norm,
                      .sent_to = transport_->sent_to(),
                      .waiting_for = engine_->waiting_for()};
   for (const auto& [peer, round] : engine.last_from) {

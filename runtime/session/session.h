@@ -176,7 +176,7 @@ struct SessionStats {
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
   std::uint64_t bytes_sent = 0, bytes_received = 0;
-  double correction_norm = 0;                 // 2-norm of the last mixing correction
+  double correction_norm = 0;                 // 2-norm of the last mixing correction; NaN for gradients
   std::map<PeerId, std::uint64_t> staleness;  // rounds since the last payload of each neighbour
   Round behind = 0;                           // lag behind the fastest neighbour, in rounds
   std::map<PeerId, std::uint64_t> sent_to;    // payload bytes by neighbour, excluding headers

@@ -568,6 +568,18 @@ def test_more_local_steps_are_not_reported_as_drift(capfd):
     assert "drifting" not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize(("algorithm", "mixes_models"), [("d-psgd", True), ("all-reduce", False)])
+def test_only_mixing_has_a_correction_norm(algorithm, mixes_models):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, algorithm) as gossip:
+            train(model, optimizer, 2)
+            return gossip.stats()["correction_norm"] is not None
+
+    assert gossamer.simulate(run, 2).values == [mixes_models] * 2
+
+
 @pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)

@@ -6,6 +6,7 @@
 namespace gossamer {
 
 void Messenger::send(PeerId to, std::string_view topic, std::string bytes) {
+  bytes_[std::string(topic)].sent += bytes.size();
   outbox_.push_back({to, std::string(topic), std::move(bytes)});
   flush();
 }
@@ -31,7 +32,14 @@ void Messenger::fetch() {
 
 Messenger::Messages Messenger::take(std::string_view topic) {
   const auto found = inbox_.find(topic);
-  return found == inbox_.end() ? Messages() : std::exchange(found->second, {});
+  if (found == inbox_.end()) return {};
+  for (const auto& [peer, message] : found->second) bytes_[found->first].received += message.size();
+  return std::exchange(found->second, {});
+}
+
+Messenger::Bytes Messenger::bytes(std::string_view topic) const {
+  const auto found = bytes_.find(topic);
+  return found == bytes_.end() ? Bytes() : found->second;
 }
 
 }  // namespace gossamer

@@ -26,6 +26,12 @@ class Messenger {
   void fetch();
   Messages take(std::string_view topic);
 
+  // The bytes that have passed through send() and take().
+  struct Bytes {
+    std::uint64_t sent = 0, received = 0;
+  };
+  Bytes bytes(std::string_view topic) const;
+
  private:
   struct Queued {
     PeerId to = 0;
@@ -36,6 +42,7 @@ class Messenger {
   ControlPlane& control_;
   std::map<std::string, Messages, std::less<>> inbox_;
   std::deque<Queued> outbox_;
+  std::map<std::string, Bytes, std::less<>> bytes_;  // by topic
 };
 
 }  // namespace gossamer

@@ -387,16 +387,12 @@ class PeerSession final : public Session {
   // The slash separates application topics from the session's own.
   Result<> send(PeerId to, std::string_view topic, std::string bytes) override {
     if (to != kAllPeers) GOSSAMER_TRY(check_rank(to));
-    if (topic == kTrainingTopic) message_bytes_sent_ += bytes.size();
     messenger_.send(to, fmt::format("/{}", topic), std::move(bytes));
     return {};
   }
 
   Messenger::Messages receive(std::string_view topic) override {
-    Messenger::Messages messages = messenger_.take(fmt::format("/{}", topic));
-    if (topic == kTrainingTopic)
-      for (const auto& [peer, bytes] : messages) message_bytes_received_ += bytes.size();
-    return messages;
+    return messenger_.take(fmt::format("/{}", topic));
   }
 
   Result<> wait(const std::function<bool()>& done) override {
@@ -406,8 +402,9 @@ class PeerSession final : public Session {
 
   SessionStats stats() const override {
     SessionStats stats = data_.stats();
-    stats.bytes_sent += message_bytes_sent_;
-    stats.bytes_received += message_bytes_received_;
+    const Messenger::Bytes samples = messenger_.bytes(fmt::format("/{}", kTrainingTopic));
+    stats.bytes_sent += samples.sent;
+    stats.bytes_received += samples.received;
     stats.waiting = wait_.current_wait();
     stats.waited = wait_.completed_waits() + stats.waiting;
     return stats;
@@ -672,7 +669,6 @@ class PeerSession final : public Session {
   bool has_gradient_ = false;  // gradient() was called in the current step
   bool exchanged_ = false;
   bool logs_transport_ = false;
-  std::uint64_t message_bytes_sent_ = 0, message_bytes_received_ = 0;  // of kTrainingTopic
 
   std::optional<BucketTuner> tuner_;  // declared first: the engine in data_ may use the tuner's mixers
   Messenger messenger_{*world_.control};

@@ -6,7 +6,6 @@
 #include <numeric>
 
 #include "gossip/algorithms.h"
-#include "gossip/average.h"
 #include "gossip/direct_all_reduce.h"
 #include "runtime/config/composition.h"
 #include "topologies/topology_spec.h"
@@ -67,7 +66,7 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
                      options.synchronization.average_every == 1) {
   if (only_averages_ || options.synchronization.average_every > 0) {
     const std::size_t peers = topology.peer_count();
-    uses_ring_ = peers <= kMaxRingPeers && traffic_.pattern != TrafficPlan::Pattern::hypercube;
+    uses_ring_ = averages_on_ring(options, peers) && traffic_.pattern != TrafficPlan::Pattern::hypercube;
     if (!uses_ring_) partners_ = static_cast<std::uint32_t>(std::bit_width(peers - 1));
   }
   only_ring_ = only_averages_ && uses_ring_;

@@ -4,6 +4,7 @@
 #include <cmath>
 
 #include "base/random.h"
+#include "gossip/average.h"
 #include "gossip/outer_optimizer.h"
 #include "gossip/periodic_average.h"
 #include "gossip/ratio_warmup.h"
@@ -12,6 +13,7 @@
 namespace gossamer {
 
 Algorithm all_reduce_algorithm();
+Algorithm halving_doubling_algorithm();
 
 std::size_t max_open_rounds(const ExchangeOptions& options) {
   return options.synchronization.mode == Synchronization::stale
@@ -34,6 +36,11 @@ bool supports_hops(const ExchangeOptions& options) {
 bool supports_blocking_hops(const ExchangeOptions& options) {
   return !options.outer.active() && options.synchronization.average_every == 0 &&
          options.mixing.order == MixingOrder::adapt_then_combine;
+}
+
+bool averages_on_ring(const ExchangeOptions& options, std::size_t peers) {
+  constexpr std::size_t kMaxPeersWithGossip = 8;
+  return peers <= (options.synchronization.average_every > 1 ? kMaxPeersWithGossip : kMaxRingPeers);
 }
 
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
@@ -104,7 +111,9 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
     return options.outer.active() ? with_outer_optimizer(std::move(mixer), setup) : std::move(mixer);
   MixerSetup uncompressed = setup;
   uncompressed.compressor = nullptr;
-  GOSSAMER_TRY_ASSIGN(auto average, all_reduce_algorithm().make(uncompressed));
+  const Algorithm reduction =
+      averages_on_ring(options, setup.peers) ? all_reduce_algorithm() : halving_doubling_algorithm();
+  GOSSAMER_TRY_ASSIGN(auto average, reduction.make(uncompressed));
   if (options.outer.active() || !setup.trainer_waits)
     average = with_outer_optimizer(std::move(average), setup);
   return with_periodic_average(std::move(mixer), std::move(average), every);

@@ -70,7 +70,7 @@ TEST(Streaming, OverlapAndOuterOptimizerAreBitwiseIdentical) {
 }
 
 TEST(Streaming, LargeAllReducesAreBitwiseIdentical) {
-  for (const std::size_t peers : {33, 64})
+  for (const std::size_t peers : {9, 33, 64})
     for (const char* algorithm : {"all-reduce", "d-psgd"}) {
       SCOPED_TRACE(::testing::Message() << algorithm << ", " << peers << " peers");
       const bool gossips = algorithm == std::string("d-psgd");
@@ -82,14 +82,15 @@ TEST(Streaming, LargeAllReducesAreBitwiseIdentical) {
     }
 }
 
-TEST(Streaming, AveragesDoNotShrinkTheChunksOfLargeRuns) {
+TEST(Streaming, AveragesDoNotShrinkChunks) {
   const Layout model = Layout::flat(125'000'000);
-  for (const std::size_t peers : {33, 1000, 1024}) {
+  for (const std::size_t peers : {9, 16, 32, 33, 1000, 1024}) {
     RunConfig gossip = small_run("d-psgd", "one-peer-exponential", peers), periodic = gossip;
     periodic.synchronization.average_every = 100;
     const auto topology = make_topology(gossip.topology).value();
     const std::size_t chunks = BufferPlan(gossip, *topology, model).chunks(0).size();
     for (const RunConfig& run : {periodic, small_run("all-reduce", "one-peer-exponential", peers)}) {
+      if (run.algorithm == "all-reduce" && peers <= 32) continue;  // a ring, and no gossip
       const BufferPlan plan(run, *topology, model);
       EXPECT_EQ(plan.chunks(0).size(), chunks) << run.algorithm << ", " << peers << " peers";
       EXPECT_GT(plan.chunks(0).front().layout.size() * sizeof(float), 1u << 20);

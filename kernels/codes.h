@@ -62,7 +62,9 @@ struct Scaling {
 };
 
 // Returns the Scaling::factor of a dithered format's level, which is a power of two.
-GOSSAMER_HD inline float dither_factor(float level) { return float_of(((254u + 16u) << 23) - float_bits(level)); }
+GOSSAMER_HD inline float dither_factor(float level) {
+  return float_of(((254u + 16u) << 23) - float_bits(level));
+}
 
 // Returns zeros if the measure is below kMinScale. For stochastic formats, the factor 1 - 2^-22 prevents the
 // largest element from rounding up beyond level s.
@@ -107,7 +109,8 @@ GOSSAMER_HD inline Scaling scaling_of(const Quantizer& quantizer, float measure)
 GOSSAMER_HD inline bool is_split(float scale) { return (float_bits(scale) & 0x7fffffu) != 0; }
 
 GOSSAMER_HD inline float split_level(float scale, std::uint32_t index) {
-  const std::uint32_t exponent = float_bits(scale) >> 23, halvings = float_bits(scale) << 7 >> 7 * index & 127u;
+  const std::uint32_t exponent = float_bits(scale) >> 23,
+                      halvings = float_bits(scale) << 7 >> 7 * index & 127u;
   return float_of(exponent > halvings ? (exponent - halvings) << 23 : 0u);
 }
 
@@ -231,7 +234,8 @@ GOSSAMER_HD inline float from_natural(std::uint32_t code, float scale) {
 }
 
 // `fraction` is the number of bits that the code has below one level: 0 or 8.
-GOSSAMER_HD inline std::uint32_t to_dithered(float x, const Scaling& scaling, std::uint32_t r16, int fraction) {
+GOSSAMER_HD inline std::uint32_t to_dithered(float x, const Scaling& scaling, std::uint32_t r16,
+                                             int fraction) {
   const auto rounded = [&](float factor) {
     return static_cast<std::uint32_t>((to_fixed(x * factor) + static_cast<std::int32_t>(r16 >> fraction)) >>
                                       (16 - fraction));

@@ -158,7 +158,8 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
                                   double second_moment, const nb::bytes& shared, bool averaged) {
     self.script();  // a call in progress may be using the estimator
     const std::span flags(reinterpret_cast<const std::uint8_t*>(shared.c_str()), shared.size());
-    estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment, flags}, averaged);
+    estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment, flags},
+                            averaged);
   });
   type.def("forget_lr_scale", [](Self self, const std::string& group) { estimator(self).forget(group); });
   type.def("save_lr_scale", [](Self self) {

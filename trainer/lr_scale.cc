@@ -188,8 +188,9 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
   LrScaleEstimator loaded;
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
     Group& group = loaded.groups_[from.text()];
-    group = {read_values<float>(from),  read_values<double>(from), read_values<double>(from),
-             from.get<std::uint64_t>(), from.get<double>(),        from.get<double>(), read_values<std::uint8_t>(from)};
+    group = {read_values<float>(from),       read_values<double>(from), read_values<double>(from),
+             from.get<std::uint64_t>(),      from.get<double>(),        from.get<double>(),
+             read_values<std::uint8_t>(from)};
     if (group.local.size() != group.sample.size() || group.global.size() != group.sample.size()) from.fail();
   }
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {

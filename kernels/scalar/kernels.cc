@@ -87,8 +87,9 @@ bool encode_tile(const EncodeTiles& job, std::size_t first, std::size_t count, s
   if (largest(v, nullptr, count) >= rejected_bits(quantizer.code)) return false;
 
   const std::uint64_t tile = first / kTile;
-  const Scaling scaling = job.scales != nullptr && has_scale(quantizer.code) ? tile_scaling(quantizer, {v, count})
-                                                                             : scaling_of(quantizer, job.measure);
+  const Scaling scaling = job.scales != nullptr && has_scale(quantizer.code)
+                              ? tile_scaling(quantizer, {v, count})
+                              : scaling_of(quantizer, job.measure);
   if (!valid_scale(quantizer.code, scaling.scale))
     return false;  // the norm may be too large even if no element is
   if (job.scales != nullptr && has_scale(quantizer.code)) store(scaling.scale, job.scales + 4 * tile);

@@ -155,7 +155,8 @@ HWY_INLINE VF decode_lanes(const std::byte* tile, std::size_t i, VF scale) {
     return hn::Mul(float_from(hn::Or(value, hn::ShiftLeft<16>(hn::And(h, set(0x8000))))), scale);
   } else if constexpr (is_dithered(kCode)) {
     using Integer = std::conditional_t<kCode == Code::dither16, std::int16_t, std::int8_t>;
-    VI c = hn::PromoteTo(I(), hn::LoadU(hn::Rebind<Integer, F>(), reinterpret_cast<const Integer*>(bytes) + i));
+    VI c =
+        hn::PromoteTo(I(), hn::LoadU(hn::Rebind<Integer, F>(), reinterpret_cast<const Integer*>(bytes) + i));
     if (HWY_UNLIKELY(is_split(hn::GetLane(scale)))) {
       scale = split_levels(scale, hn::And(uints(c), set(3)));
       c = hn::ShiftRight<2>(c);
@@ -294,7 +295,8 @@ HWY_INLINE void write_dithered(Draws& draws, std::uint64_t tile, const float* v,
   const hn::Rebind<Integer, F> narrow;
   const bool split = is_split(by.scale);
   std::uint32_t ranges[3];
-  for (std::uint32_t finer = 1; finer < 4; ++finer) ranges[finer - 1] = split_range(split_level(by.scale, finer));
+  for (std::uint32_t finer = 1; finer < 4; ++finer)
+    ranges[finer - 1] = split_range(split_level(by.scale, finer));
   alignas(64) std::uint32_t words[kTile / 2];
   draws.begin(tile);
   draws.words(words);
@@ -305,7 +307,8 @@ HWY_INLINE void write_dithered(Draws& draws, std::uint64_t tile, const float* v,
     if (split) {
       for (const std::uint32_t range : ranges)
         index = hn::Add(index, hn::IfThenElseZero(below(magnitudes(x), range + 1), set(1)));
-      factor = float_from(hn::Sub(set((254u + 16u) << 23), bits_of(split_levels(hn::Set(F(), by.scale), index))));
+      factor =
+          float_from(hn::Sub(set((254u + 16u) << 23), bits_of(split_levels(hn::Set(F(), by.scale), index))));
     }
     const VU word = hn::Load(U(), words + i % (kTile / 2));
     const VU random = hn::ShiftRight<16 + kFraction>(i < kTile / 2 ? hn::ShiftLeft<16>(word) : word);
@@ -439,7 +442,8 @@ bool encode_with(const EncodeTiles& job) {
           measure = static_cast<float>(std::sqrt(sum_of<SumOf::products>(v, v, kTile)));
       if constexpr (is_dithered(kCode))
         by = dithered_scaling(
-            max_bits, [v](std::uint32_t a, std::uint32_t b, std::uint32_t c) { return balance_of(v, a, b, c); },
+            max_bits,
+            [v](std::uint32_t a, std::uint32_t b, std::uint32_t c) { return balance_of(v, a, b, c); },
             [v](std::uint32_t limit) { return largest_up_to(v, limit); });
       else
         by = scaling_of(quantizer, measure);

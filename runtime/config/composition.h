@@ -23,8 +23,8 @@ bool supports_hops(const ExchangeOptions& options);
 // Whether a round may have both blocking and delayed hops.
 bool supports_blocking_hops(const ExchangeOptions& options);
 
-// Whether an all-reduce uses a ring instead of halving and doubling. A larger ring needs smaller chunks, which
-// would slow down the gossip rounds between the averages of `average_every`.
+// Whether an all-reduce uses a ring instead of halving and doubling. A larger ring needs smaller chunks,
+// which would slow down the gossip rounds between the averages of `average_every`.
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers);
 
 // Splits the model into the buckets that are exchanged: several with `overlap: layerwise`, otherwise one.

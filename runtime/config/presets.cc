@@ -66,14 +66,14 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
         options.outer.lr, options.outer.momentum, name(options.overlap));
   }
-  const std::string hops =
-      find_algorithm(options.algorithm)->find_option("hops") ? fmt::format(", mixing.hops: {}", flow.hops) : "";
+  const std::string hops = find_algorithm(options.algorithm)->find_option("hops")
+                               ? fmt::format(", mixing.hops: {}", flow.hops)
+                               : "";
   const std::uint32_t blocking = options.mixing.blocking_hops;
-  return fmt::format(
-      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{})",
-      options.algorithm, options.topology.peers, options.synchronization.exact_steps, (*topology)->name(),
-      name(options.compression.codec), hops, name(options.overlap),
-      blocking > 0 ? fmt::format(", mixing.blocking_hops: {}", blocking) : "");
+  return fmt::format("using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{})",
+                     options.algorithm, options.topology.peers, options.synchronization.exact_steps,
+                     (*topology)->name(), name(options.compression.codec), hops, name(options.overlap),
+                     blocking > 0 ? fmt::format(", mixing.blocking_hops: {}", blocking) : "");
 }
 
 }  // namespace gossamer

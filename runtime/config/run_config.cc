@@ -259,8 +259,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
   if (is_default && top.map("mixing").has("blocking_hops")) run.overlap = Overlap::delayed;
   // The default overlap depends on the options before the transport's, some of which depend on it.
-  const auto transport =
-      std::ranges::find_if(options, [](const Option& option) { return option.key.starts_with("transport."); });
+  const auto transport = std::ranges::find_if(
+      options, [](const Option& option) { return option.key.starts_with("transport."); });
   for (const Option& option : options)
     if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, unused);
   for (auto option = options.begin(); option != options.end(); ++option) {

@@ -252,7 +252,8 @@ TEST_F(PeerTest, MeasuresAndResumesTheMultiplier) {
       Program program(options);
       program.scales.emplace();
       program.peer.join(program.model);
-      expect_error(ErrorCode::invalid_argument, "between reduce_gradients()", [&] { program.peer.lr_scale(0); });
+      expect_error(ErrorCode::invalid_argument, "between reduce_gradients()",
+                   [&] { program.peer.lr_scale(0); });
       while (program.peer.next_step(stop)) program.step();
       if (checkpoints) program.peer.save_checkpoint(directory_);
       program.peer.finish();

@@ -110,10 +110,11 @@ void add_run(RunConfig& run, Options& options) {
               "send queued buckets of the first layers first, and [start the next forward "
               "pass](algorithms.md#priority-scheduling) as soon as they are exchanged",
               {when("overlap", "layerwise")});
-  options.add("max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
-              "an update is [rejected](containment.md) if it makes a weight this many times larger than both "
-              "1 and the "
-              "largest earlier weight of its tensor; 0 rejects only NaN and infinity");
+  options.add(
+      "max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
+      "an update is [rejected](containment.md) if it makes a weight this many times larger than the "
+      "scale of its tensor. The limits for buffers and optimizer state follow from it; 0 rejects only "
+      "NaN and infinite weights");
   const auto add_seed = [&](std::string key, std::uint64_t& field, std::string_view help,
                             std::vector<Condition> conditions = {}) {
     options.add(std::move(key), seed(field, seeds.exchange), help, std::move(conditions), "`seed`");

@@ -141,8 +141,7 @@ struct ExchangeOptions {
   std::string control_advertise;   // the host or host:port at which other peers reach this one
   TimeoutOptions timeouts;
   MembershipOptions membership;
-  std::uint32_t max_weight_growth =
-      100;  // see runtime/session/update_guard.h; 0 rejects only non-finite weights
+  std::uint32_t max_weight_growth = 20;  // see update_guard.h and worker/state_guard.h
   Seeds seeds;
 
   // The number of peers that a launcher starts.

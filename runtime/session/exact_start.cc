@@ -7,6 +7,7 @@
 #include <optional>
 #include <set>
 #include <utility>
+#include <vector>
 
 #include "base/random.h"
 #include "kernels/buffer.h"
@@ -20,6 +21,10 @@ namespace {
 // All calls match each other, so they have one name.
 constexpr const char* kExactCall = "a training step or finish()";
 
+// Relative to the median magnitude, which counts as at least 1, because some peers may fit their batch
+// exactly.
+constexpr float kGradientRatioMax = 1e5f;
+
 enum ExactFlag : std::uint8_t {
   kHasGradient = 1,
   kEndsStep = 2,
@@ -31,32 +36,41 @@ enum ExactFlag : std::uint8_t {
 
 }  // namespace
 
-Result<ExactStart::Status> ExactStart::agree(std::uint8_t flags, std::uint64_t gradient_size) {
+Result<ExactStart::Status> ExactStart::agree(std::uint8_t flags, std::uint64_t gradient_size,
+                                             float magnitude) {
   const auto combine = [](const Agreement::Values& values) {
     std::uint8_t all = 0;
     std::set<std::uint64_t> sizes;
+    std::vector<float> magnitudes;
     std::set<std::pair<bool, PeerId>> sources;  // those that do not follow come first
     for (const auto& [peer, value] : values) {
       Reader reader(value);
       const auto theirs = reader.get<std::uint8_t>();
       all |= theirs;
-      if (theirs & kHasGradient) sizes.insert(reader.get<std::uint64_t>());
+      if (theirs & kHasGradient) {
+        sizes.insert(reader.get<std::uint64_t>());
+        magnitudes.push_back(std::fmin(reader.get<float>(), HUGE_VALF));  // NaN cannot be sorted
+      }
       if (theirs & kEndsStep) sources.emplace((theirs & kFollows) != 0, peer);
     }
+    std::ranges::sort(magnitudes);
     Writer result;
     result.put(all);
     result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.begin());
     result.put<PeerId>(sources.empty() ? 0 : sources.begin()->second);
+    result.put<float>(magnitudes.empty() ? 0 : magnitudes[(magnitudes.size() - 1) / 2]);
     result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.rbegin());
     return result.string();
   };
   Writer own;
   own.put(flags);
   own.put(gradient_size);
+  own.put(magnitude);
   const auto result = collectives_.all_reduce(own.string(), combine);
   if (!result) return tl::unexpected(result.error());
   Reader reader(*result);
-  const Status status{reader.get<std::uint8_t>(), reader.get<std::uint64_t>(), reader.get<PeerId>()};
+  const Status status{reader.get<std::uint8_t>(), reader.get<std::uint64_t>(), reader.get<PeerId>(),
+                      reader.get<float>()};
   const auto largest_size = reader.get<std::uint64_t>();
   if (!reader.ok() || status.source >= peers_.size())
     return fail(Errc::corrupt, "received a malformed collective result");
@@ -73,11 +87,28 @@ Result<ExactStart::Status> ExactStart::agree(std::uint8_t flags, std::uint64_t g
   return status;
 }
 
+// With fixed membership, gradients are averaged unchecked, as with DDP.
+Result<float> ExactStart::magnitude_of(VectorView gradient) {
+  if (!peers_.is_elastic()) return 0.f;
+  const auto guard = data_.lock();
+  GOSSAMER_TRY_ASSIGN(const auto magnitudes, largest_magnitudes(data_.stream(), {&gradient, 1}));
+  return std::fmin(magnitudes.front(), HUGE_VALF);
+}
+
 Result<> ExactStart::average_gradient(VectorView gradient) {
   const CallChecker::Scope call(calls_, kExactCall);
-  GOSSAMER_TRY_ASSIGN(const Status status, agree(kHasGradient, gradient.size()));
+  GOSSAMER_TRY_ASSIGN(const float magnitude, magnitude_of(gradient));
+  GOSSAMER_TRY_ASSIGN(const Status status, agree(kHasGradient, gradient.size(), magnitude));
   averaged_ = !(status.flags & kEndsStep);
-  return averaged_ ? average(gradient, false) : Result<>();
+  if (!averaged_) return {};
+  const bool contributes = magnitude <= kGradientRatioMax * std::max(status.median_magnitude, 1.f);
+  if (!contributes)
+    peers_.notify(
+        {Event::Kind::bad_update, peers_.rank(),
+         fmt::format("left this peer's gradient out of step {}, because its largest element is {:.3g} "
+                     "and the peers' median is {:.3g}",
+                     position_.step + 1, magnitude, status.median_magnitude)});
+  return average(gradient, false, contributes);
 }
 
 Result<> ExactStart::end_step() {
@@ -135,7 +166,7 @@ Result<> ExactStart::reconcile_models(const Status& status) {
 }
 
 // Works in chunks, which bounds the memory for converting segments. They depend only on the vector's size.
-Result<> ExactStart::average(VectorView vector, bool is_model) {
+Result<> ExactStart::average(VectorView vector, bool is_model, bool contributes) {
   constexpr std::size_t kChunks = 16, kMinChunkSize = 1 << 20, kMaxChunkSize = 1 << 24;
   const std::size_t chunk_size = std::clamp(vector.size() / kChunks, kMinChunkSize, kMaxChunkSize);
   const std::size_t largest = std::min(chunk_size, vector.size());
@@ -148,6 +179,7 @@ Result<> ExactStart::average(VectorView vector, bool is_model) {
     const std::span<float> own = in_place ? chunk.flat() : staged.span().first(chunk.size());
     const std::span<float> mean = is_model ? means.span().first(chunk.size()) : own;
     if (!in_place) read_view(stream, chunk, own);
+    if (!contributes) clear(stream, own);
     guard.unlock();
     const Result<> status = collectives_.average(own, mean, is_model ? Summation::fp64 : Summation::fp32);
     guard.lock();

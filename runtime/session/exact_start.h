@@ -9,6 +9,10 @@
 // steps compare the models and average them if necessary. Peers that have finished, or have joined with older
 // state, copy another peer's model after each step.
 //
+// In an elastic run, one peer's bad gradient must not end the job. A peer contributes zeros if its gradient
+// is non-finite or far above the median. If most are non-finite, so is the mean, which lets loss scalers back
+// off.
+//
 // The engine runs no rounds meanwhile. After the last step, its mixers restart from the common model.
 #pragma once
 
@@ -47,13 +51,15 @@ class ExactStart {
   struct Status {
     std::uint8_t flags = 0;  // the union over all peers
     std::uint64_t gradient_size = 0;
-    PeerId source = 0;  // the peer whose model the others copy
+    PeerId source = 0;           // the peer whose model the others copy
+    float median_magnitude = 0;  // of the gradients
   };
 
-  Result<Status> agree(std::uint8_t flags, std::uint64_t gradient_size);
+  Result<Status> agree(std::uint8_t flags, std::uint64_t gradient_size, float magnitude = 0);
+  Result<float> magnitude_of(VectorView gradient);
   Result<Status> complete_step(std::uint8_t flags);
   Result<> reconcile_models(const Status& status);
-  Result<> average(VectorView vector, bool is_model);
+  Result<> average(VectorView vector, bool is_model, bool contributes = true);
   Result<> start_gossip();
 
   const std::uint64_t steps_;

@@ -32,7 +32,26 @@ Failure rejected_update(const Tensor& tensor, float magnitude, float last) {
                   subject, last, magnitude));
 }
 
+// The median is not affected by a few large tensors, such as masks.
+float scale_of_model(std::span<const float> magnitudes) {
+  std::vector<float> sorted;
+  for (const float magnitude : magnitudes)
+    if (std::isnormal(magnitude)) sorted.push_back(magnitude);
+  std::ranges::sort(sorted);
+  return sorted.empty() ? 1 : sorted[(sorted.size() - 1) / 2];
+}
+
 }  // namespace
+
+Result<std::vector<float>> largest_magnitudes(Stream& stream, std::span<const VectorView> vectors) {
+  Buffer<std::uint32_t> bits(&stream, vectors.size());
+  for (std::size_t i = 0; i < vectors.size(); ++i) update_max_magnitude(stream, vectors[i], &bits.span()[i]);
+  const OnHost<std::uint32_t> on_host(&stream, bits.span());
+  GOSSAMER_TRY(stream.finish());
+  std::vector<float> magnitudes;
+  for (const std::uint32_t pattern : on_host.span()) magnitudes.push_back(std::bit_cast<float>(pattern));
+  return magnitudes;
+}
 
 UpdateGuard::UpdateGuard(const Layout& layout, Stream& stream, double max_growth)
     : layout_(layout),
@@ -91,9 +110,10 @@ Result<> UpdateGuard::accept(VectorView model, bool trained) {
   GOSSAMER_TRY(download());
   const float* const magnitudes = magnitudes_.data() + row_of(checked_++);
   if (trained) calibrating_ = false;
+  const float least = scale_of_model({magnitudes, history_.size()});
   for (std::size_t i = 0; i < history_.size(); ++i) {
     history_[i].last = magnitudes[i];
-    history_[i].scale = std::fmax(history_[i].scale, magnitudes[i]);  // ignores NaN
+    history_[i].scale = std::fmax(history_[i].scale, std::fmax(least, magnitudes[i]));  // ignores NaN
   }
   return {};
 }

@@ -1,7 +1,8 @@
 // Rejects a local model that is non-finite or implausibly large, before it is sent or saved.
 //
-// The guard keeps one number per tensor, its scale: the largest magnitude that the tensor has had, and at
-// least 1, so that tensors initialized with zeros can grow. A weight above `max_growth` times the scale is
+// The guard keeps one number per tensor, its scale: the largest magnitude that the tensor has had. So that
+// tensors initialized with zeros can grow, it is at least the model's scale: the median of the initial
+// magnitudes that are not zero, or 1 if there are none. A weight above `max_growth` times the scale is
 // rejected. The scale at most doubles per step, so an explosion that takes several steps is rejected too.
 //
 // On a device, the measurements of several steps are queued and checked later, one by one, so the verdict is
@@ -11,6 +12,7 @@
 #pragma once
 
 #include <cstdint>
+#include <span>
 #include <vector>
 
 #include "base/layout.h"
@@ -19,6 +21,9 @@
 #include "kernels/buffer.h"
 
 namespace gossamer {
+
+// Returns the largest magnitude in each vector, or NaN if it contains one. Waits for the stream.
+Result<std::vector<float>> largest_magnitudes(Stream& stream, std::span<const VectorView> vectors);
 
 class UpdateGuard {
  public:
@@ -50,7 +55,7 @@ class UpdateGuard {
 
  private:
   struct History {
-    double scale = 1;
+    double scale = 0;
     float last = 0;             // the largest magnitude at the last check
     std::uint64_t changes = 0;  // of `last`
     std::uint64_t checks = 0;

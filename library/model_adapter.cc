@@ -9,6 +9,7 @@
 #include "base/file.h"
 #include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/composition.h"
+#include "runtime/session/update_guard.h"
 #include "worker/combine_models.h"
 
 namespace gossamer {
@@ -134,6 +135,26 @@ Result<> ModelAdapter::call_program(const std::function<void()>& callback) {
     exception_ = std::current_exception();
     return fail(Errc::invalid_argument, "a callback of the model threw an exception");
   }
+}
+
+Result<std::vector<StateMagnitude>> ModelAdapter::measure() {
+  std::vector<TensorView> tensors;
+  std::vector<StateMagnitude> state;
+  for (const auto& [tensor, is_model] : saved_tensors(false)) {
+    if (tensor->type == DataType::int64 || bytes_of(*tensor).empty()) continue;
+    tensors.push_back(*tensor);
+    state.push_back({fmt::format("{} '{}'", is_model ? "buffer" : "moment", tensor->name), 0, is_model});
+  }
+  if (state.empty()) return state;
+  const TensorList list(memory_, tensors);
+  std::vector<VectorView> views;
+  for (std::size_t i = 0; i < tensors.size(); ++i)
+    views.push_back(list.in_place().view().subspan(list[i].offset, list[i].count));
+  Result<std::vector<float>> magnitudes;
+  memory_.enqueue([&](Stream& stream) { magnitudes = largest_magnitudes(stream, views); });
+  if (!magnitudes) return Failure(magnitudes.error());
+  for (std::size_t i = 0; i < state.size(); ++i) state[i].value = (*magnitudes)[i];
+  return state;
 }
 
 Result<StateDict> ModelAdapter::save(bool with_parameters) {

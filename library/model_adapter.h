@@ -29,6 +29,7 @@ class ModelAdapter final : public TrainingState {
   void write_back();
   LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
 
+  Result<std::vector<StateMagnitude>> measure() override;
   Result<StateDict> save(bool with_parameters) override;
   void release() override { saved_ = {}; }
   Result<> load(const StateDict& state, StateSource source) override;

@@ -89,6 +89,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
                   "the checkpoint settings need a directory; set PeerOptions::checkpoint_dir");
     GOSSAMER_TRY(worker.start(*model));
     if (!worker.session().joining()) GOSSAMER_TRY(model->combine_buffers(worker.session(), 0));
+    GOSSAMER_TRY(worker.accept_model());
     if (checkpoint_dir.empty()) return {};
     GOSSAMER_TRY(worker.claim_checkpoint_dir(checkpoint_dir));
     GOSSAMER_TRY(worker.resume(checkpoint_dir));

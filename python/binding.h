@@ -161,6 +161,17 @@ class PythonState final : public TrainingState {
     return call_python([&] { provider_.attr("update_model")(); });
   }
 
+  Result<std::vector<StateMagnitude>> measure() override {
+    std::vector<StateMagnitude> magnitudes;
+    GOSSAMER_TRY(call_python([&] {
+      for (const nb::handle entry : provider_.attr("measure_state")()) {
+        auto [name, value, is_buffer] = nb::cast<std::tuple<std::string, double, bool>>(entry);
+        magnitudes.push_back({name, value, is_buffer});
+      }
+    }));
+    return magnitudes;
+  }
+
   Result<StateDict> save(bool with_parameters) override {
     StateDict state;
     GOSSAMER_TRY(call_python([&] {

@@ -163,8 +163,33 @@ bool Worker::can_rejoin(const Error& error) const {
          (error.code == Errc::diverged && elastic() && session_ && member_count() > 1);
 }
 
+// State that is about to be replaced does not matter.
+Result<> Worker::check_state() {
+  if (received_state_) return {};
+  GOSSAMER_TRY_ASSIGN(const auto magnitudes, state_->measure());
+  return state_guard_.check(magnitudes, steps_);
+}
+
+Result<> Worker::check_weights_and_state() {
+  GOSSAMER_TRY(session_->check_model(model()));
+  return check_state();
+}
+
+Result<> Worker::accept_state() {
+  if (received_state_) return {};
+  GOSSAMER_TRY_ASSIGN(const auto magnitudes, state_->measure());
+  state_guard_.accept(magnitudes);
+  state_guard_.calibrate(steps_);
+  return {};
+}
+
+Result<> Worker::accept_model() {
+  GOSSAMER_TRY(session_->accept_model(model()));
+  return accept_state();
+}
+
 Result<> Worker::check_model() {
-  const Result<> status = session_->check_model(model());
+  const Result<> status = check_weights_and_state();
   return !status && can_rejoin(status.error()) ? rejoin_during_step(status.error()) : status;
 }
 
@@ -275,7 +300,7 @@ Result<> Worker::checkpoint_if_due() {
   GOSSAMER_TRY_ASSIGN(const bool due, checkpoints_->should_checkpoint(steps_, config_.checkpoint));
   if (!due) return {};
   GOSSAMER_TRY(state_->update_model());
-  GOSSAMER_TRY(session_->check_model(model()));
+  GOSSAMER_TRY(check_weights_and_state());
   return write_checkpoint(checkpoint_dir_, keep_.value_or(config_.checkpoint.keep));
 }
 
@@ -291,8 +316,10 @@ Result<> Worker::step(double lr, double loss) {
   if (status) count_step(loss, compute_time);
   if (status && steps_ == config_.synchronization.exact_steps && is_root())
     log_.info("step {}: the exact start has ended; gossip begins", steps_);
-  // A bad update also corrupts the optimizer's state.
-  if (status && optimizer_average_due()) status = session_->check_model(model());
+  if (status && optimizer_average_due())
+    status = check_weights_and_state();  // a bad update also corrupts the optimizer's state
+  else if (status && steps_ % StateGuard::kInterval == 0)
+    status = check_state();
   if (status && reporter_->due(steps_) && !stopping()) status = record(lr);
   if (status && plain_loop) status = poll();
   if (!status && can_rejoin(status.error())) status = rejoin_during_step(status.error());
@@ -393,10 +420,12 @@ Result<> Worker::poll() {
 
 void Worker::set_step(std::uint64_t step) {
   steps_ = step;
+  state_guard_.calibrate(step);
   state_->step_restored(step);
 }
 
 Result<> Worker::save(Writer& to) {
+  GOSSAMER_TRY(check_state());
   to.put(checkpoint_sequence_);
   to.put(attempt_);
   GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(false));
@@ -427,7 +456,10 @@ Result<> Worker::flush(double lr) {
   return session_->flush(model(), lr);
 }
 
-Result<> Worker::reset_algorithm() { return session_->reset_algorithm(model()); }
+Result<> Worker::reset_algorithm() {
+  GOSSAMER_TRY(session_->reset_algorithm(model()));
+  return accept_state();
+}
 
 Result<> Worker::save_algorithm_state(Writer& to) {
   to.put(steps_);
@@ -606,6 +638,8 @@ Result<> Worker::write_checkpoint(const std::string& directory, std::uint32_t ke
 
 Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   GOSSAMER_TRY(load_received_state());
+  // Session::finish() checks the weights, whose fault would be the cause of one in the state.
+  if (const Result<> healthy = check_state(); !healthy) return check_weights_and_state();
   checkpoints_->finish();
   if (const auto* const estimator = state_->lr_scale_estimator()) GOSSAMER_TRY(samples_->finish(*estimator));
   GOSSAMER_TRY(report_sketches(true));
@@ -672,7 +706,7 @@ Result<> Worker::leave() {
 // A peer that has not been admitted yet may hold a partially received state.
 void Worker::save_emergency() {
   if (elastic() && saves_checkpoints() && state_ && state_->can_save() && !received_state_ &&
-      session_->member(session_->rank()) && session_->check_model(model()))
+      session_->member(session_->rank()) && check_weights_and_state())
     checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
                                  [this](StateFileWriter& file) { return write_state(file); });
 }

@@ -33,6 +33,7 @@
 #include "runtime/config/run_config.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
+#include "worker/state_guard.h"
 
 namespace gossamer {
 
@@ -59,6 +60,8 @@ class TrainingState {
   virtual void step_restored(std::uint64_t) {}
   // Called before an automatic checkpoint, for loops in which model() can lag behind the last step.
   virtual Result<> update_model() { return {}; }
+  // Measures the buffers and the optimizer's state, for the StateGuard.
+  virtual Result<std::vector<StateMagnitude>> measure() { return std::vector<StateMagnitude>(); }
   // The estimator in which the loop records its gradients, if any. It is part of the state that save()
   // returns.
   virtual LrScaleEstimator* lr_scale_estimator() { return nullptr; }
@@ -146,10 +149,10 @@ class Worker final : private ModelState {
   void count_step(double loss, Duration compute_time);
   Result<> record(double lr);
 
-  // See Session::check_model() and Session::accept_model(). In an elastic run, a rejected model is replaced
-  // with a neighbour's, as in step().
+  // Like Session::check_model() and Session::accept_model(), but these also cover TrainingState::measure().
+  // In an elastic run, a rejected model is replaced with a neighbour's, as in step().
   Result<> check_model();
-  Result<> accept_model() { return session_->accept_model(model()); }
+  Result<> accept_model();
 
   // Whether rejoin() can repair the error: an eviction, which includes the loss of the quorum, or a bad
   // update.
@@ -235,6 +238,9 @@ class Worker final : private ModelState {
   Result<> wait_for_min_peers();
   void disconnect(const Error& cause);
   Result<> start_clocks();
+  Result<> check_state();
+  Result<> check_weights_and_state();
+  Result<> accept_state();
   Result<> report_bad_update(const Error& cause);
   Stream* device_stream();
   Result<> report_sketches(bool wait);
@@ -283,6 +289,7 @@ class Worker final : private ModelState {
   bool defers_state_ = false;       // set during rejoin_during_step()
   std::optional<std::vector<std::byte>> received_state_;  // waits for between_steps()
   bool finished_ = false;
+  StateGuard state_guard_{static_cast<double>(config_.max_weight_growth)};
   std::uint32_t recoveries_ = 0;  // from bad updates in close succession
   std::uint32_t steps_since_recovery_ = 0;
 };

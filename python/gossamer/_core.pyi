@@ -35,6 +35,8 @@ class StateSource(enum.Enum):
 class _StateProvider(Protocol):
     def update_model(self) -> None:
         """Brings the arrays of Worker.set_model() up to date for an automatic checkpoint."""
+    def measure_state(self) -> list[tuple[str, float, bool]]:
+        """Returns (name, largest magnitude, is_buffer) for the buffers and the optimizers' state."""
     def export_state(
         self, with_parameters: bool
     ) -> tuple[bytes, list[tuple[str, str, list[int], _Bytes, bool]]]:

@@ -101,7 +101,7 @@ class SharedWorker:
         self._provider: Any = None
         self._model: list[Tensor] = []
         self._properties: dict[str, Any] = {}
-        self._state_loaded = self._stop_requested = False
+        self._state_loaded = self._stop_requested = self._in_call = False
 
         def join() -> None:
             self._worker = _core.Worker(options, None)
@@ -160,12 +160,19 @@ class SharedWorker:
     def update_model(self) -> None:
         self._provider.update_model()
 
+    def measure_state(self) -> Any:
+        if not self._in_call:  # only the leader aborts
+            return self._provider.measure_state()
+        if self._is_leader:
+            self._node.broadcast_object({"callback": ("measure_state",)})
+        return [entry for own in self._node.all_gather(self._provider.measure_state()) for entry in own]
+
     def export_state(self, with_parameters: bool) -> Any:
         return self._provider.export_state(with_parameters)
 
     def import_state(self, metadata: bytes, source: _core.StateSource) -> None:
         if self._is_leader:
-            self._node.broadcast_object({"state": (metadata, source)})
+            self._node.broadcast_object({"callback": ("import_state", metadata, source)})
         self._state_loaded = True
         self._provider.import_state(metadata, source)
 
@@ -173,8 +180,11 @@ class SharedWorker:
         return self._run(lambda: self._worker.read_tensor(name), nested=True)
 
     def _call(self, name: str, *args: Any) -> Any:
-        self._state_loaded = False
-        result = self._run(lambda: getattr(self._worker, name)(*args))
+        self._state_loaded, self._in_call = False, True
+        try:
+            result = self._run(lambda: getattr(self._worker, name)(*args))
+        finally:
+            self._in_call = False
         if name in _MODIFY_MODEL or self._state_loaded or (name == "step" and self.exchanged):
             for chunk in float_chunks(self._model):
                 self._copy_from_leader(chunk)
@@ -190,8 +200,9 @@ class SharedWorker:
                 if self._state_loaded and isinstance(error, ConfigError):
                     raise  # the other processes have rejected the state too
                 message = {"error": (error.code, str(error).encode())}
-        while "state" in (message := self._node.broadcast_object(message)):
-            self.import_state(*message["state"])
+        while "callback" in (message := self._node.broadcast_object(message)):
+            name, *args = message["callback"]
+            getattr(self, name)(*args)
         if "error" in message:
             raise from_core(*message["error"])
         self._properties.update(message["changes"])

@@ -22,7 +22,7 @@ from ._optimizers import parameters_of
 from ._replica import Replica, assign
 from ._schedulers import SchedulerSync
 from ._serialization import decode, encode
-from ._tensors import as_bytes, checksum, clean_name, is_sharded, local, shard_like
+from ._tensors import as_bytes, checksum, clean_name, is_sharded, largest_magnitudes, local, shard_like
 from .errors import ConfigError
 
 # Tensors of other types are stored as bytes.
@@ -208,6 +208,18 @@ class TrainingState:
     def update_model(self) -> None:
         """Called by the worker before an automatic checkpoint."""
         self._comm.push_model()
+
+    def measure_state(self) -> list[tuple[str, float, bool]]:
+        """Called by the worker to check the buffers and the optimizers' state."""
+        groups = {(f"buffer '{name}'", True): [value] for name, value in self._persistent_buffers().items()}
+        for name, optimizer in self._optimizers.by_name().items():
+            for state in () if name in self._pending_optimizers else optimizer.state.values():
+                # Some optimizers also keep values that belong to no parameter.
+                for key, value in state.items() if isinstance(state, dict) else ():
+                    if isinstance(value, Tensor):
+                        groups.setdefault((f"'{key}' of optimizer {name}", False), []).append(value)
+        magnitudes = largest_magnitudes(list(groups.values()))
+        return [(name, value, kind) for (name, kind), value in zip(groups, magnitudes, strict=True)]
 
     def export_state(
         self, with_parameters: bool

@@ -1,5 +1,6 @@
 """Helpers that treat plain tensors and FSDP2's sharded DTensors alike."""
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -106,6 +107,30 @@ def checksum(tensor: Tensor) -> int:
     # Distinct odd weights make the sum depend on the order. The products may wrap around.
     weights = torch.arange(len(chunks[0]), dtype=torch.int32, device=data.device).mul_(2).add_(1)
     return int(sum((chunk * weights[: len(chunk)]).sum() * (2 * i + 1) for i, chunk in enumerate(chunks)))
+
+
+def largest_magnitudes(groups: Sequence[Sequence[Tensor]]) -> list[float]:
+    """Returns the largest magnitude in each group's floating-point tensors, or NaN if they contain one."""
+    bounds: dict[torch.device, list[tuple[int, Tensor]]] = {}
+    for index, group in enumerate(groups):
+        for part in (part for tensor in group for part in _float_parts(local(tensor))):
+            bounds.setdefault(part.device, []).extend((index, bound) for bound in part.aminmax())
+    result = [0.0] * len(groups)
+    for pairs in bounds.values():  # one synchronization per device
+        values = torch.stack([bound for _, bound in pairs]).abs().tolist()
+        for (index, _), value in zip(pairs, values, strict=True):
+            if value > result[index] or math.isnan(value):
+                result[index] = value
+    return result
+
+
+def _float_parts(tensor: Any) -> Iterator[Tensor]:
+    """Yields a floating-point tensor of at least 16 bits, or those inside a subclass, such as its scales."""
+    if hasattr(tensor, "__tensor_flatten__"):
+        for name in tensor.__tensor_flatten__()[0]:
+            yield from _float_parts(getattr(tensor, name))
+    elif is_dense(tensor) and tensor.is_floating_point() and tensor.element_size() > 1 and tensor.numel():
+        yield tensor
 
 
 def storage_users(tensor: Tensor) -> int:

@@ -103,7 +103,8 @@ class Gossip:
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
             alternative to ``no_sync()``.
         broadcast_buffers: Whether all-reduce and the exact start copy rank 0's buffers to all peers in every
-            step, like DDP. They do by default. Under gossip, buffers stay local until the model is averaged.
+            step, like DDP. They do by default, unless the run is elastic. Under gossip, buffers stay local
+            until the model is averaged.
         check_overflow: Whether to check local gradients for NaN and infinity, so that a peer keeps
             communicating when GradScaler skips its step. It costs one device synchronization per step, and
             may be disabled if the loop never skips steps.
@@ -206,7 +207,8 @@ class Gossip:
                 self._optimizers,
                 self._lr_scale,
                 accumulation_steps=gradient_accumulation_steps,
-                broadcast_buffers=broadcast_buffers is not False,
+                # One member's bad statistics must not reach all members of an elastic run.
+                broadcast_buffers=not worker.elastic if broadcast_buffers is None else broadcast_buffers,
                 check_overflow=check_overflow,
                 check_model=self._check_model,
                 before_update=self._before_update,
@@ -232,6 +234,7 @@ class Gossip:
         with self._comm.updating_model() as worker:
             worker.start(self._state)
         self._replica.broadcast_initial_state()
+        self._comm.accept_model()
         self._anchor.mark(verify=not worker.rejoined)
         if worker.rejoined:
             self._state.guard_progress()

@@ -251,6 +251,10 @@ class _State:
     def update_model(self) -> None:
         """Does nothing, because the worker reads the array itself."""
 
+    def measure_state(self) -> list[tuple[str, float, bool]]:
+        """Returns nothing, because the meaning of registered arrays is unknown."""
+        return []
+
     def export_state(
         self, with_parameters: bool
     ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool]]]:

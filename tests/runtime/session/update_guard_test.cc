@@ -3,7 +3,10 @@
 #include <gtest/gtest.h>
 
 #include <cmath>
+#include <tuple>
 #include <vector>
+
+#include "worker/state_guard.h"
 
 namespace gossamer {
 namespace {
@@ -37,6 +40,17 @@ TEST_F(UpdateGuardTest, RejectsJumpPermanently) {
   EXPECT_EQ(status.error().code, Errc::diverged);
   EXPECT_TRUE(status.error().message.starts_with("the largest weight of 'weight' jumped from 2 to 201;"));
   EXPECT_FALSE(step({2, -1e9f}));
+}
+
+TEST_F(UpdateGuardTest, LimitFollowsSmallModel) {
+  load({1e-3f, 0});
+  EXPECT_TRUE(step({1e-3f, 0.09f}));
+  EXPECT_FALSE(step({0.11f, 0.09f}));
+}
+
+TEST_F(UpdateGuardTest, ZeroTensorGrowsToScaleOfLargeModel) {
+  load({1e4f, 0});
+  EXPECT_TRUE(step({1e4f, 1e5f}));
 }
 
 TEST_F(UpdateGuardTest, RejectsGradualExplosion) {
@@ -89,6 +103,38 @@ TEST_F(UpdateGuardTest, ChecksBucketsSeparately) {
   EXPECT_TRUE(guard_.check(0));
   guard_.measure(bucket, 0);
   EXPECT_FALSE(guard_.check(0));
+}
+
+bool accepts(StateGuard& guard, const StateMagnitude& entry, std::uint64_t step) {
+  return guard.check({&entry, 1}, step).has_value();
+}
+
+TEST(StateGuard, LimitsFollowEarlierValues) {
+  StateGuard guard(10);
+  for (const auto& [name, is_buffer, factor] : {std::tuple("variance", true, 1e3), {"moment", false, 1e6}}) {
+    EXPECT_TRUE(accepts(guard, {name, 1, is_buffer}, 0));
+    EXPECT_TRUE(accepts(guard, {name, 1e9, is_buffer}, 16));
+    EXPECT_FALSE(accepts(guard, {name, 1.1e9 * factor, is_buffer}, 32));
+    EXPECT_TRUE(accepts(guard, {name, 0.9e9 * factor, is_buffer}, 32));
+  }
+  guard.calibrate(100);
+  EXPECT_TRUE(accepts(guard, {"variance", 1e30, true}, 112));
+}
+
+TEST(StateGuard, StateMayStartLate) {
+  StateGuard guard(10);
+  for (const double value : {0.0, 1e20}) EXPECT_TRUE(accepts(guard, {"counter", value, true}, 100));
+  for (const double value : {1e-30, 1.0}) EXPECT_TRUE(accepts(guard, {"moment", value, false}, 100));
+}
+
+TEST(StateGuard, OnlyInitialMasksMayBeInfinite) {
+  StateGuard guard(10), disabled(0);
+  const StateMagnitude state[] = {{"mask", INFINITY, true}, {"moment", INFINITY, false}};
+  guard.accept(state);
+  EXPECT_TRUE(accepts(guard, state[0], 1));
+  EXPECT_FALSE(accepts(guard, state[1], 1));
+  EXPECT_FALSE(accepts(guard, {"variance", NAN, true}, 1));
+  EXPECT_TRUE(accepts(disabled, state[1], 1));
 }
 
 }  // namespace

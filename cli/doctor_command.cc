@@ -170,15 +170,14 @@ Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t
         edges.emplace_back(from, to);
         if (!graph.directed) edges.emplace_back(to, from);
       }
-  GOSSAMER_TRY_ASSIGN(const FabricResult result, check_fabric(launch, exchange, edges));
+  GOSSAMER_TRY_ASSIGN(FabricResult result, check_fabric(launch, exchange, edges));
   if (launch.rank != 0) return 0;
+  const Result<std::string> network = to_network_file(result.report);
+  if (!flags.network.empty() && !network) result.report.problems.push_back(network.error().message);
   fmt::print("{}", to_text(result.report));
   std::fflush(stdout);
   if (!flags.collect.empty()) GOSSAMER_TRY(write_collected(flags, result.details));
-  if (!flags.network.empty()) {
-    GOSSAMER_TRY_ASSIGN(const std::string network, to_network_file(result.report));
-    GOSSAMER_TRY(write_file_atomically(flags.network, network));
-  }
+  if (!flags.network.empty() && network) GOSSAMER_TRY(write_file_atomically(flags.network, *network));
   return result.report.problems.empty() ? 0 : exit_code(Errc::unsupported);
 }
 

@@ -147,18 +147,20 @@ void add_problems(FabricReport& report) {
   std::set<std::pair<PeerId, PeerId>> listed;
   for (const LinkReport& link : report.links) {
     const std::string from = rank_name(report, link.from), to = rank_name(report, link.to);
+    const bool local = report.ranks[link.from].host == report.ranks[link.to].host;
+    const char* const remedy =
+        local
+            ? "check the host's load, its shared memory and `nvidia-smi topo -m`"
+            : "check the routes and switches between them, or avoid the link with `gossamer topology design`";
     if (!link.error.empty()) {
       if (!samples[link.from].isolated() && !samples[link.to].isolated() &&
           listed.insert(std::minmax(link.from, link.to)).second)
         report.problems.push_back(
-            fmt::format("broken link: between {} and {}: {}; check the routes and switches between them",
-                        from, to, link.error));
+            fmt::format("broken link: between {} and {}: {}; {}", from, to, link.error, remedy));
     } else if (is_slow(link.bandwidth, report.expected_bandwidth) && !samples[link.from].at_fault() &&
                !samples[link.to].at_fault()) {
-      report.problems.push_back(fmt::format(
-          "slow link: from {} to {}: {} instead of {}; check the switches between them, or avoid it "
-          "with `gossamer topology design`",
-          from, to, bit_rate(link.bandwidth), expected));
+      report.problems.push_back(fmt::format("slow link: from {} to {}: {} instead of {}; {}", from, to,
+                                            bit_rate(link.bandwidth), expected, remedy));
     }
   }
   std::vector<double> all_reduces;
@@ -233,7 +235,7 @@ Result<std::string> to_network_file(const FabricReport& report) {
   const double bandwidth = quantile_of(bandwidths, 0.75), latency = quantile_of(latencies, 0.5);
   if (bandwidth == 0)
     return fail(Errc::unsupported,
-                "a network file needs a working link between two hosts, but none was measured");
+                "--network needs a working link between two hosts; check several hosts, or remove the flag");
   std::string text = "# Measured by `gossamer doctor --fabric`. Each host is one peer:\n";
   for (std::size_t i = 0; i < hosts.size(); ++i) text += fmt::format("#   {}: {}\n", i, hosts[i]);
   text += fmt::format("latency: {}\nnic_bandwidth: {}\n", latency_text(latency), bit_rate(bandwidth));

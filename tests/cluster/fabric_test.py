@@ -139,3 +139,9 @@ def test_dead_rdma_ports_are_not_ready():
     for flags in [], ["--fabric"]:
         output = wait_for(start("unshare", "--mount", "sh", "-c", script, "sh", *flags), 7)
         assert "mlx5_7:1, DOWN" in output and "0 of 8 active" in output and "Ready" not in output, output
+
+
+def test_network_file_needs_two_hosts():
+    output = doctor("--hosts", "n1:2", "--network", "one-host.yaml", status=7)
+    assert "--network needs a working link between two hosts" in output and "Ready" not in output, output
+    assert "switches" not in output and not (cluster().directory / "one-host.yaml").exists()

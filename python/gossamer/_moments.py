@@ -6,7 +6,7 @@ from torch import Tensor
 from ._communicator import Communicator
 from ._hooks import OptimizerSet
 from ._optimizers import parameters_of
-from ._tensors import is_dense, local
+from ._tensors import is_dense, is_opaque, local
 from .errors import ConfigError
 
 # Moving averages of the gradient or its square. Counters and quantized state must not be averaged.
@@ -42,7 +42,7 @@ def average_moments(comm: Communicator, optimizers: OptimizerSet) -> None:
             for (index, key), value in tensors.items()
             if str(key).startswith(_MOMENTS) and value.is_floating_point() and is_dense(value)
         }
-        if tensors and not found:
+        if (tensors and not found) or any(map(is_opaque, tensors.values())):
             raise ConfigError(
                 f"the state of {type(optimizer).__name__} cannot be averaged; remove mixing.optimizer_state_every"
             )

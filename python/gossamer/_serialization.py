@@ -2,6 +2,7 @@
 
 import base64
 import collections
+import copy
 import json
 import pathlib
 from collections.abc import Callable, Mapping
@@ -11,8 +12,10 @@ import numpy
 import safetensors.torch
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_leaves
 
-from ._tensors import as_bytes, local
+from ._classes import loaded_class
+from ._tensors import as_bytes, is_opaque, is_sharded, local
 from .errors import ConfigError, Error
 
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
@@ -40,6 +43,17 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
         value = value.item()
     if value is None or isinstance(value, bool | int | float | str):
         return value
+    if isinstance(value, Tensor) and is_opaque(value):
+        wrapper: Any = local(value) if is_sharded(value) else value
+        kind = f"{type(wrapper).__module__}.{type(wrapper).__qualname__}"
+        if _tensor_subclass(kind) is not type(wrapper):
+            raise ConfigError(
+                f"cannot serialize {path} of type {kind}; a tensor subclass must be defined at the top level of "
+                "a module, with __tensor_flatten__() and __tensor_unflatten__()"
+            )
+        names, context = wrapper.__tensor_flatten__()
+        parts = [{name: getattr(wrapper, name) for name in names}, context, wrapper.shape, wrapper.stride()]
+        return ["subclass", kind, encode(parts, path, tensors)]
     if isinstance(value, Tensor) and value.layout == torch.strided:
         while path in tensors:
             path += "_"
@@ -82,6 +96,13 @@ def decode(node: Any, read: Callable[[str], Tensor]) -> Any:
             indices, values, shape = decode(parts, read)
             coo = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
             return coo.to_sparse(layout=_SPARSE_LAYOUTS[layout])
+        case ["subclass", kind, parts]:
+            if not (subclass := _tensor_subclass(kind)):
+                raise Error(
+                    f"the saved state contains a tensor of type {kind}; import its module before loading"
+                )
+            inner, context, shape, stride = decode(parts, read)
+            return subclass.__tensor_unflatten__(inner, context, torch.Size(shape), stride)
         case ["ndarray", tensor]:
             return decode(tensor, read).numpy()
         case ["bytes", text]:
@@ -97,6 +118,13 @@ def decode(node: Any, read: Callable[[str], Tensor]) -> Any:
     raise Error(f"the saved state is corrupt or from a newer version: unknown entry {node!r:.80}")
 
 
+def _tensor_subclass(path: str) -> Any:
+    """Returns the class if the script has imported it, and PyTorch can rebuild it from its inner tensors."""
+    kind = loaded_class(path)
+    is_tensor = isinstance(kind, type) and issubclass(kind, Tensor)
+    return kind if is_tensor and hasattr(kind, "__tensor_unflatten__") else None
+
+
 def dumps(value: Any) -> bytes:
     """Serializes a value for a collective."""
     tensors: dict[str, Tensor] = {}
@@ -110,3 +138,9 @@ def loads(message: bytes) -> Any:
     header, _, data = message.partition(b"\n")
     tensors = safetensors.torch.load(data) if data else {}
     return decode(json.loads(header), lambda name: tensors[name].clone())
+
+
+def deep_copy(value: Any) -> Any:
+    """Like ``copy.deepcopy()``, but also copies tensor subclasses that lack ``clone()``, to the CPU."""
+    opaque = [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor) and is_opaque(leaf)]
+    return copy.deepcopy(value, {id(tensor): loads(dumps(tensor)) for tensor in opaque})

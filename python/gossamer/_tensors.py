@@ -34,7 +34,13 @@ def shard_like(parameter: Any, tensor: Tensor) -> Tensor:
 
 def is_dense(tensor: Tensor) -> bool:
     """Returns whether a tensor's values can be read as raw bytes."""
-    return tensor.layout == torch.strided and not tensor.is_quantized and not tensor.is_meta
+    return tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_meta or is_opaque(tensor))
+
+
+def is_opaque(tensor: Tensor) -> bool:
+    """Returns whether a tensor or its shard is a subclass with its own data format, as in torchao."""
+    kind = type(local(tensor) if is_sharded(tensor) else tensor)
+    return kind.__torch_dispatch__ is not Tensor.__torch_dispatch__
 
 
 def as_bytes(tensor: Tensor) -> Tensor:

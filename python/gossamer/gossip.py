@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import math
 import operator
 import warnings
@@ -33,7 +32,7 @@ from ._optimizers import unwrap_optimizer
 from ._parameters import reshard
 from ._peer import StrPath, make_options
 from ._replica import Anchor, Replica
-from ._serialization import dumps, encode, loads
+from ._serialization import deep_copy, dumps, encode, loads
 from ._state import Stateful, TrainingState
 from ._tensors import float_chunks, is_sharded
 from ._topology import Links, measure_links, to_native
@@ -736,7 +735,7 @@ class Gossip:
             self._check_model()
             with self._comm.updating_model() as worker:
                 algorithm = torch.frombuffer(worker.save_algorithm_state(), dtype=torch.uint8)
-            return {**copy.deepcopy(self._state.collect()), "algorithm": algorithm}
+            return {**deep_copy(self._state.collect()), "algorithm": algorithm}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Collective: restores this rank's ``state_dict()``. Call it before the first step.

@@ -258,6 +258,70 @@ def test_frozen_base_is_saved_only_if_needed(tmp_path, pretrained):
             launch(run, 2, 5)
 
 
+class Quantized(torch.Tensor):
+    """Stores 8-bit codes behind a float32 interface and supports few operations, like torchao's moments."""
+
+    def __new__(cls, codes, scale, levels):
+        self = torch.Tensor._make_wrapper_subclass(cls, codes.shape)
+        self.codes, self.scale, self.levels = codes, scale, levels
+        return self
+
+    def __tensor_flatten__(self):
+        return ["codes", "scale"], self.levels
+
+    @classmethod
+    def __tensor_unflatten__(cls, tensors, levels, shape, stride):
+        return cls(tensors["codes"], tensors["scale"], levels)
+
+    @classmethod
+    def __torch_dispatch__(cls, function, types, args, kwargs):
+        raise NotImplementedError(function)
+
+
+class QuantizedMomentum(torch.optim.SGD):
+    @torch.no_grad()
+    def step(self):
+        for parameter in self.param_groups[0]["params"]:
+            old = self.state[parameter].get("momentum_buffer")
+            momentum = parameter.grad + (0 if old is None else 0.9 * old.codes * old.scale / old.levels)
+            scale = momentum.abs().max()
+            codes = (momentum / scale * 100).to(torch.int8)
+            self.state[parameter]["momentum_buffer"] = Quantized(codes, scale, 100)
+            parameter.sub_(0.1 * momentum)
+
+
+@pytest.mark.parametrize("custom_format", [False, True])
+def test_tensor_subclasses_in_optimizer_state(tmp_path, custom_format):
+    def run():
+        results, saved = [], None
+        for start in 0, 3:
+            model = mlp()
+            optimizer = QuantizedMomentum(model.parameters())
+            with join(model, optimizer, "d-psgd", lr_scale=1) as gossip:
+                if start:
+                    gossip.load_state_dict(saved) if custom_format else gossip.resume(tmp_path)
+                else:
+                    train(model, optimizer, 3)
+                    saved = gossip.state_dict() if custom_format else gossip.save(tmp_path)
+                train(model, optimizer, 3, 3)
+            results.append(flat(model))
+        assert_identical(*results)
+
+    launch(run, 2)
+
+
+def test_rejects_what_it_cannot_do_with_tensor_subclasses(tmp_path):
+    class Local(Quantized):
+        pass
+
+    model = mlp()
+    optimizer = QuantizedMomentum(model.parameters())
+    with join(model, optimizer, "d-psgd", lr_scale=1) as gossip, raises("Local", "top level of a module"):
+        gossip.save(tmp_path, value=Local(torch.ones(1), torch.ones(1), 1))
+    with raises("cannot be averaged"), join(model, optimizer, "d-psgd", mixing={"optimizer_state_every": 1}):
+        train(model, optimizer, 1)
+
+
 def test_standard_ways_to_save_a_joined_model(tmp_path):
     wrapper = GossipDataParallel(mlp(norm=True), out=None)
     model = wrapper.module

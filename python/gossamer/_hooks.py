@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch._dynamo import compiled_autograd
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
@@ -120,7 +121,11 @@ class OptimizerSet:
 
 
 class BackwardHooks:
-    """Calls ``on_gradient(index)`` for every new gradient and ``on_end(indices)`` once per backward pass."""
+    """Calls ``on_gradient(index)`` for every new gradient and ``on_end(indices)`` once per backward pass.
+
+    Compiled autograd traces the hooks into its graph. They then only record the indices, so that the graph
+    stays whole, and ``end_compiled()`` makes the calls.
+    """
 
     def __init__(
         self,
@@ -138,10 +143,26 @@ class BackwardHooks:
             cleanup.enter_context(parameter.register_post_accumulate_grad_hook(hook))
 
     def _accumulated(self, index: int, _: Tensor) -> None:
+        if compiled_autograd.in_compiled_autograd_region:
+            self._indices.add(index)
+        else:
+            self._process(index)
+
+    def end_compiled(self) -> None:
+        indices, self._indices = self._indices, set()
+        for index in sorted(indices, reverse=True):
+            self._on_gradient(index)
+        if indices:
+            self._on_end(indices)
+
+    # Dynamo also traces the hooks of an ordinary backward pass that a compiled function starts.
+    @torch.compiler.disable
+    def _process(self, index: int) -> None:
         self._indices.add(index)
         self._on_gradient(index)
         self._schedule()
 
+    @torch.compiler.disable
     def _schedule(self, *_: object) -> None:
         if (task := torch._C._current_graph_task_id()) not in self._tasks:
             self._tasks.add(task)
@@ -149,6 +170,7 @@ class BackwardHooks:
             queue = torch.autograd.Variable._execution_engine.queue_callback
             queue(lambda: queue(self._end))
 
+    @torch.compiler.disable
     def _end(self) -> None:
         # Reentrant checkpointing runs a nested backward pass inside a node. Defer to the outer pass.
         outer = torch._C._current_autograd_node()
@@ -160,6 +182,49 @@ class BackwardHooks:
         self._tasks.clear()
         indices, self._indices = self._indices, set()
         self._on_end(indices)
+
+
+class SyncRequests:
+    """Tracks ``no_sync()``. With ``GossipDataParallel`` it applies to forward passes, as with DDP.
+
+    Attributes:
+        forward_called: Set by the wrapper. It reads nothing, so one compiled graph serves both modes.
+    """
+
+    def __init__(self) -> None:
+        self.forward_called = False
+        self._enabled = True
+        self._wrapped = False  # the wrapper has ever run
+        self._pending = False  # a forward pass since the last backward pass has requested a reduction
+        self._decision: bool | None = None
+
+    @property
+    def enabled(self) -> bool:
+        """False inside ``no_sync()``."""
+        return self._enabled
+
+    @enabled.setter
+    def enabled(self, value: bool) -> None:
+        self._count_forward()
+        self._enabled = value
+
+    def decision(self) -> bool | None:
+        """Returns whether the running backward pass reduces, or None if it has bypassed the wrapper."""
+        self._count_forward()
+        return self._decision if self._wrapped else self._enabled
+
+    def end_backward(self) -> None:
+        self._count_forward()
+        self._pending = False
+
+    def end_step(self) -> None:
+        self._count_forward()
+        self._decision = self._pending or None
+
+    def _count_forward(self) -> None:
+        if self.forward_called:
+            self.forward_called, self._wrapped = False, True
+            self._decision = self._pending = self._pending or self._enabled
 
 
 class _StepCall:
@@ -217,9 +282,8 @@ class StepHooks:
     the step, and the peer exchanges its unchanged model.
 
     Attributes:
-        sync: False inside ``no_sync()``.
-        wrapper_called: Whether ``GossipDataParallel`` ran a forward pass in this step, or None if it never
-            has. As with DDP, a backward pass that bypasses the wrapper does not communicate.
+        sync: Which backward passes reduce. As with DDP, one that bypasses the wrapper does not.
+        backward: The hooks of the parameters.
     """
 
     def __init__(
@@ -235,12 +299,12 @@ class StepHooks:
         before_update: Callable[[], None],
         end_step: Callable[[], None],
     ) -> None:
-        self.sync = True
+        self.sync = SyncRequests()
         self.updated = False  # an optimizer has run since this was last cleared
-        self.wrapper_called: bool | None = None
         self._update_check = ManualUpdateCheck()
         self._reduction_check = ForeignReductionCheck(comm)
         self._call = _StepCall()
+        self._initializing = False  # the running step() only creates the optimizer's state
         self.batch_check = IdenticalBatchCheck(comm)
         self._comm, self._flat = comm, comm.flat
         self._optimizers, self._lr_scale = optimizers, lr_scale
@@ -257,7 +321,7 @@ class StepHooks:
         # Optimizers whose overflowed step was already counted. None stands for one that is not yet known.
         self._overflowed: dict[Optimizer | None, RemovableHandle] = {}
         cleanup = comm.peer.cleanup
-        BackwardHooks(self._flat, self._on_gradient, self._on_backward_end, cleanup)
+        self.backward = BackwardHooks(self._flat, self._on_gradient, self._on_backward_end, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
         cleanup.callback(lr_scale.restore)
         cleanup.callback(self._algorithm_reducer.release)
@@ -266,14 +330,13 @@ class StepHooks:
     def _reducer(self) -> Reducer:
         return self._exact_reducer if self._comm.peer.worker.in_exact_start else self._algorithm_reducer
 
-    def _bypassed_wrapper(self) -> bool:
-        return self.wrapper_called is False and self._reducer.exchanges_in_backward
+    def _sync_requested(self) -> bool | None:
+        return self.sync.decision() if self._reducer.exchanges_in_backward else self.sync.enabled
 
     def _should_sync(self) -> bool:
         wrappers = self._comm.node.wrappers if self._comm.node else ()
         return (
-            self.sync
-            and not self._bypassed_wrapper()
+            bool(self._sync_requested())
             and (self._backward_passes + 1) % self._accumulation_steps == 0
             and all(wrapper.require_backward_grad_sync for wrapper in wrappers)
         )
@@ -287,7 +350,8 @@ class StepHooks:
         self._call.end_backward()
         self._reduction_check.end_backward()
         self._reduced = self._should_sync()
-        self._backward_passes += not self._bypassed_wrapper()
+        self._backward_passes += self._sync_requested() is not None
+        self.sync.end_backward()
         self._just_ended = False
         self._reducer.end_backward(self._reduced)
         if indices and not self._optimizers.attached and not self._algorithm_reducer.exchanges_in_backward:
@@ -329,6 +393,7 @@ class StepHooks:
                 self._count_step(optimizer)
 
     def _remember_overflow(self, optimizer: Optimizer | None, parameter: Tensor) -> None:
+        @torch.compiler.disable
         def before_accumulation(_: Tensor) -> None:
             # Until zero_grad() clears the overflow, backward passes accumulate into the same step.
             if _are_finite([parameter.grad], parameter.device)[0]:
@@ -344,6 +409,11 @@ class StepHooks:
         if not self._optimizers.indices(optimizer) or self._call.enter_nested():
             return None
         self._lr_scale.restore()  # in case the previous step raised
+        self._initializing = not (self._backward_passes or self._optimizers.stepped) and _is_null_step(
+            optimizer
+        )
+        if self._initializing:
+            return args, self._call.enter(kwargs)
         self._before_update()
         self.updated = True
         if optimizer in self._optimizers.attached:
@@ -405,7 +475,7 @@ class StepHooks:
             self._exchanged = True
 
     def post_step(self, optimizer: Optimizer) -> None:
-        if not self._optimizers.indices(optimizer) or not self._call.exit():
+        if not self._optimizers.indices(optimizer) or not self._call.exit() or self._initializing:
             return
         self._lr_scale.finish_update(optimizer)
         counted = self._already_counted(optimizer)
@@ -450,8 +520,7 @@ class StepHooks:
 
     def _finish_step(self) -> None:
         self._optimizers.stepped.clear()
-        if self.wrapper_called:
-            self.wrapper_called = False
+        self.sync.end_step()
         self._reduced = self._exchanged = False
         self._just_ended = True
         self._reduction_check.stop()
@@ -473,6 +542,7 @@ def _dispatch_steps(peer: Peer, hooks: StepHooks) -> Iterator[None]:
     if not _hooks_by_peer:
         _global_hooks.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(_pre_step)))
         _global_hooks.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(_post_step)))
+        _global_hooks.enter_context(_observe_compiled_autograd())
     _hooks_by_peer[peer] = hooks
     try:
         yield
@@ -480,6 +550,31 @@ def _dispatch_steps(peer: Peer, hooks: StepHooks) -> Iterator[None]:
         del _hooks_by_peer[peer]
         if not _hooks_by_peer:
             _global_hooks.close()
+
+
+@contextlib.contextmanager
+def _observe_compiled_autograd() -> Iterator[None]:
+    """Reports the end of compiled backward passes, which run no final callbacks and have no other hook."""
+    compiler: Any = compiled_autograd.AutogradCompilerInstance
+    original = compiler.end_capture
+
+    def end_capture(*args: Any) -> tuple[Any, Any]:
+        run, graph = original(*args)
+
+        @torch.compiler.disable
+        def run_and_report(*inputs: Any) -> Any:
+            outputs = run(*inputs)
+            if hooks := _hooks_by_peer.get(Peer.current()):
+                hooks.backward.end_compiled()
+            return outputs
+
+        return run_and_report, graph
+
+    compiler.end_capture = end_capture
+    try:
+        yield
+    finally:
+        compiler.end_capture = original
 
 
 def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -490,6 +585,15 @@ def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any
 def _post_step(optimizer: Optimizer, *_: object) -> None:
     if hooks := _hooks_by_peer.get(Peer.current()):
         hooks.post_step(optimizer)
+
+
+def _is_null_step(optimizer: Optimizer) -> bool:
+    """Whether all learning rates and gradients are zero, as when torch.distributed.checkpoint creates state."""
+    return not any(group.get("lr") for group in optimizer.param_groups) and all(
+        parameter.grad is not None and not _values(parameter.grad).any()
+        for parameter in parameters_of(optimizer)
+        if parameter.requires_grad
+    )
 
 
 def _values(gradient: Tensor) -> Tensor:

@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from . import _core
+from ._classes import is_instance
 from ._peer import reject_in_simulation
 from ._tensors import CHUNK_SIZE, is_sharded, slice_segments
 from .errors import ConfigError, Error, PeerLostError
@@ -125,6 +126,16 @@ def has_process_group() -> bool:
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
 
+def ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
+    """Returns the modules in which DDP reduces gradients."""
+    return [
+        module
+        for module in model.modules()
+        if isinstance(module, DistributedDataParallel)
+        and not is_instance(module, "gossamer.parallel.GossipDataParallel")
+    ]
+
+
 def share_address(port: int, root: int) -> str:
     """Collective: returns "host:port" of rank ``root``, which runs on the same host as rank 0."""
 
@@ -167,7 +178,7 @@ class Node:
         processes = _all_gather((dist.get_rank(), os.getpid(), namespace), group)
         self._pids = {rank: pid for rank, pid, theirs in processes if theirs == namespace}
         self.sharded = any(map(is_sharded, model.parameters()))
-        self.wrappers = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+        self.wrappers = ddp_wrappers(model)
         wrapped = {id(parameter) for module in self.wrappers for parameter in module.parameters()}
         self.reduces_gradients = self.sharded or all(
             id(p) in wrapped for p in model.parameters() if p.requires_grad

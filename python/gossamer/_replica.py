@@ -63,10 +63,10 @@ class Replica:
         """Returns the buffers of spectral norm. Their signs are arbitrary, so they must not be averaged."""
         return set(map(clean_name, _singular_vectors(self._model)))
 
-    def broadcast_initial_state(self) -> None:
+    def broadcast_initial_state(self, with_buffers: bool) -> None:
         """Copies rank 0's frozen parameters and buffers. The worker broadcasts the trainable parameters."""
         if not self._comm.peer.worker.rejoined:
-            tensors = {**self._flat.frozen, **self.buffers()}
+            tensors = {**self._flat.frozen, **(self.buffers() if with_buffers else {})}
             names = self._compare(tensors, strict=True)[0]
             for batch in _batches(tensors, names):
                 for name, value in zip(batch, self._fetch(list(batch.values()), 0), strict=True):

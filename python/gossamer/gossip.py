@@ -27,7 +27,7 @@ from ._loop import Loop, check_count
 from ._losses import LossLog, to_float
 from ._lr_scale import LrScale
 from ._moments import average_moments
-from ._node import Node
+from ._node import Node, ddp_wrappers
 from ._optimizers import unwrap_optimizer
 from ._parameters import reshard
 from ._peer import StrPath, make_options
@@ -36,6 +36,7 @@ from ._serialization import deep_copy, dumps, encode, loads
 from ._state import Stateful, TrainingState
 from ._tensors import float_chunks, is_sharded
 from ._topology import Links, measure_links, to_native
+from ._versions import check_version
 from .errors import ConfigError, Error
 
 # all_reduce() uses the data transport for float32 tensors with at least this many elements.
@@ -125,6 +126,10 @@ class Gossip:
         config: The complete configuration as YAML.
     """
 
+    # DDP's arguments and the wrapper change these; see DdpGossip.
+    _syncs_initial_buffers = True
+    _broadcasts_in_forward = False
+
     def __init__(
         self,
         model: nn.Module,
@@ -144,6 +149,7 @@ class Gossip:
         node_group: torch.distributed.ProcessGroup | bool | None = None,
         **settings: Any,
     ) -> None:
+        check_version(torch)
         if not isinstance(model, nn.Module):
             raise TypeError(
                 f"model must be a torch.nn.Module, got {type(model).__name__}; combine several models in a "
@@ -158,10 +164,7 @@ class Gossip:
         reshard(model)
         if not node_group and any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
-        if not node_group and any(
-            isinstance(part, DistributedDataParallel) and part.process_group.size() > 1
-            for part in model.modules()
-        ):
+        if not node_group and any(part.process_group.size() > 1 for part in ddp_wrappers(model)):
             raise ConfigError(
                 "the model is wrapped in DistributedDataParallel; remove the wrapper, or restrict it to one node "
                 "and pass its process group to join(node_group=...)"
@@ -173,7 +176,9 @@ class Gossip:
 
         self.model = model
         self._evaluate = evaluate
-        self._comm = comm = Communicator(options, module, node, broadcast_buffers is not False)
+        self._broadcasts_in_forward &= not options.is_elastic()  # rank 0 may be absent
+        buffers_with_gradients = broadcast_buffers is not False and not self._broadcasts_in_forward
+        self._comm = comm = Communicator(options, module, node, buffers_with_gradients)
         if broadcast_buffers and comm.mixes_models and any(True for _ in module.buffers()):
             warnings.warn(
                 "broadcast_buffers=True applies only while gradients are all-reduced; under gossip, buffers stay "
@@ -207,7 +212,7 @@ class Gossip:
                 self._lr_scale,
                 accumulation_steps=gradient_accumulation_steps,
                 # One member's bad statistics must not reach all members of an elastic run.
-                broadcast_buffers=not worker.elastic if broadcast_buffers is None else broadcast_buffers,
+                broadcast_buffers=buffers_with_gradients and (broadcast_buffers or not worker.elastic),
                 check_overflow=check_overflow,
                 check_model=self._check_model,
                 before_update=self._before_update,
@@ -232,7 +237,7 @@ class Gossip:
             flat.write()
         with self._comm.updating_model() as worker:
             worker.start(self._state)
-        self._replica.broadcast_initial_state()
+        self._replica.broadcast_initial_state(self._syncs_initial_buffers)
         self._comm.accept_model()
         self._anchor.mark(verify=not worker.rejoined)
         if worker.rejoined:
@@ -349,14 +354,14 @@ class Gossip:
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
         """Accumulates gradients locally. The next backward pass outside the block reduces their sum."""
-        previous, self._hooks.sync = self._hooks.sync, False
+        previous, self._hooks.sync.enabled = self._hooks.sync.enabled, False
         try:
             with contextlib.ExitStack() as stack:
                 for wrapper in self._comm.node.wrappers if self._comm.node else ():
                     stack.enter_context(wrapper.no_sync())
                 yield
         finally:
-            self._hooks.sync = previous
+            self._hooks.sync.enabled = previous
 
     def extend_timeout(self, seconds: float) -> contextlib.AbstractContextManager[None]:
         """Lets this process keep the others waiting for longer than ``timeouts.hang`` inside the block.

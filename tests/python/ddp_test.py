@@ -1,6 +1,7 @@
 """Differential tests: each script must give the same result under all-reduce as under real DDP."""
 
 import contextlib
+import inspect
 import math
 import os
 import re
@@ -9,6 +10,8 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.checkpoint import state_dict as dcp
+from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 from training import (
@@ -16,6 +19,7 @@ from training import (
     adamw,
     assert_close,
     assert_identical,
+    batch,
     flat,
     join,
     loss_of,
@@ -27,7 +31,7 @@ from training import (
     train,
 )
 
-from gossamer import GossipDataParallel, launch
+from gossamer import Error, GossipDataParallel, launch
 
 
 def compare_with_ddp(script, peers=2, atol=1e-5, ddp=None, **settings):
@@ -219,6 +223,236 @@ def test_require_backward_grad_sync():
     compare_with_ddp(script)
 
 
+@overlaps
+def test_forward_decides_about_reduction(settings):
+    def script(wrap):
+        model, gradients = wrap(mlp()), []
+
+        def forward(step, sync):
+            with contextlib.nullcontext() if sync else model.no_sync():
+                return loss_of(model, step)
+
+        for step, (*forwards, backward) in enumerate([(1, 0), (0, 1), (1, 0, 0), (0, 0), (0, 1, 1)]):
+            loss = sum(forward(step, sync) for sync in forwards)
+            with contextlib.nullcontext() if backward else model.no_sync():
+                loss.backward()
+            gradients.append(model.module[0].weight.grad.clone())
+        sgd(model).step()
+        return model, gradients
+
+    compare_with_ddp(script, **settings)
+
+
+class Centred(nn.Sequential):
+    """Its output depends on a buffer that differs between the ranks at first."""
+
+    def __init__(self):
+        super().__init__(*mlp(seed=rank(), norm=True))
+        self.register_buffer("centre", torch.full((6,), float(rank())))
+
+    def forward(self, x):
+        return super().forward(x - self.centre)
+
+
+def train_with_buffers(model):
+    """Updates a buffer from local data after each step, and averages BatchNorm statistics as timm does."""
+    optimizer, seen = sgd(model), []
+    for step in range(4):
+        train(model, optimizer, 1, step)
+        model.module.centre.lerp_(batch(rank(), step)[0].mean(0), 0.5)
+        if step % 2:
+            dist.all_reduce(model.module[1].running_mean.div_(dist.get_world_size()))
+            with torch.no_grad():
+                seen.append(loss_of(model.eval(), 99))
+            model.train()
+        seen.append([buffer.clone() for buffer in model.buffers()])
+    return model, seen
+
+
+@overlaps
+def test_buffers_between_steps(settings):
+    compare_with_ddp(lambda wrap: train_with_buffers(wrap(Centred())), **settings)
+
+
+def test_one_rank_evaluates_inside_averaged_model():
+    def run():
+        model = GossipDataParallel(mlp(norm=True), out=None)
+        optimizer = sgd(model)
+        for step in range(2):
+            train(model, optimizer, 1, step)
+            with model.averaged_model(), torch.no_grad():
+                if rank() == 0:
+                    loss_of(model, 99)
+        model.finish()
+        return model.state_dict()
+
+    assert_identical(*launch(run, 2))
+
+
+def test_all_arguments():
+    """Fails when a new release of PyTorch adds an argument."""
+    names = list(inspect.signature(DistributedDataParallel).parameters)[1:]
+    cases = [
+        {"device_ids": None, "output_device": None, "dim": 1, "broadcast_buffers": False},
+        {"forward_sync_buffers": False, "lazy_bucket_allocation": True},
+        {"init_sync": False, "broadcast_buffers": False, "bucket_cap_mb": 1, "check_reduction": True},
+        {"process_group": lambda _: dist.new_group(), "static_graph": True, "batched_grad_copy": True},
+        {"device_mesh": lambda _: init_device_mesh("cpu", (2,)), "gradient_as_bucket_view": True},
+        {"find_unused_parameters": True, "skip_all_reduce_unused_params": True, "bucket_cap_mb_list": [1, 2]},
+        {
+            "delay_all_reduce_named_params": lambda module: [],
+            "param_to_hook_all_reduce": lambda module: module[0].bias,
+            "mixed_precision": None,
+        },
+    ]
+    assert set(names) <= set().union(*cases)
+
+    def fit(wrapper, case, **settings):
+        module = Centred()
+        if case.get("init_sync") is False:
+            module.load_state_dict(mlp(norm=True).state_dict(), strict=False)
+        arguments = {k: v(module) if callable(v) else v for k, v in case.items() if k in names}
+        positional = [arguments.pop(name) for name in names[:4] if "dim" in case]
+        model, seen = train_with_buffers(wrapper(module, *positional, **arguments, **settings))
+        return model, (flat(model), seen, model.broadcast_buffers, model.dim, model.static_graph)
+
+    def run():
+        dist.init_process_group("gloo")
+        for case in cases:
+            model, actual = fit(GossipDataParallel, case, algorithm="all-reduce", out=None)
+            model.finish()
+            assert_close(actual, fit(DistributedDataParallel, case)[1], 1e-5)
+
+    launch(run, 2)
+
+
+def test_rejects_what_only_ddp_can_do():
+    with raises("torch.autocast"):
+        GossipDataParallel(mlp(), mixed_precision=object())
+    with raises("bucket_cap_mb"):
+        GossipDataParallel(mlp(), bucket_cap_mb_list=[1, 2], **LAYERWISE)
+    model = GossipDataParallel(mlp(), out=None)
+    with model.gossip:
+        with raises("'compression'"):
+            model.register_comm_hook(None, print)
+        with raises("different numbers of steps"), model.join():
+            pass
+    with raises("init_sync=False", "rank 1"):
+        launch(lambda: GossipDataParallel(mlp(seed=rank()), init_sync=False, out=None).finish(), 2)
+
+
+@pytest.mark.parametrize("sync_buffers", [False, True])
+def test_uneven_inputs_with_buffers(sync_buffers):
+    def run():
+        settings = {"algorithm": "all-reduce", "out": None, "timeouts": {"stall": "200 ms"}}
+        model = GossipDataParallel(mlp(norm=True), forward_sync_buffers=sync_buffers, **settings)
+        try:
+            with model.gossip:
+                train(model, sgd(model), 1 + rank())
+        except Error as error:
+            return str(error)
+
+    message = launch(run, 2)[1]
+    assert "forward_sync_buffers=False" in message if sync_buffers else message is None
+
+
+@pytest.mark.parametrize("algorithm", ["all-reduce", "d-psgd"])
+def test_distributed_checkpoint(tmp_path, algorithm):
+    def run():
+        dist.init_process_group("gloo")
+        reference = DistributedDataParallel(mlp(seed=2))
+        train(reference, reference_optimizer := adamw(reference), 2)
+        weights, moments = dcp.get_state_dict(reference, reference_optimizer)
+        torch.distributed.checkpoint.save(
+            {"model": weights, "optimizer": moments}, checkpoint_id=tmp_path / "ddp"
+        )
+
+        model = GossipDataParallel(mlp(), algorithm=algorithm, out=None)
+        optimizer = adamw(model)
+        with model.gossip as gossip:
+            with model.averaged_model():  # creates the optimizer's state with a step
+                state = dict(zip(["model", "optimizer"], dcp.get_state_dict(model, optimizer)))
+            assert list(state["model"]) == list(weights) == list(mlp().state_dict())
+            assert gossip.step == 0 and gossip.resume(tmp_path / "gossamer") == {}
+            torch.distributed.checkpoint.load(state, checkpoint_id=tmp_path / "ddp")
+            dcp.set_state_dict(
+                model, optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+            )
+            assert_identical(flat(model), flat(reference))
+            assert_identical(optimizer.state_dict()["state"], reference_optimizer.state_dict()["state"])
+            train(model, optimizer, 2, 2)
+            assert gossip.step == 2
+        if algorithm == "all-reduce":
+            train(reference, reference_optimizer, 2, 2)
+            assert_close(flat(model), flat(reference))
+
+    launch(run, 2)
+
+
+def test_warm_up_from_zero_counts_as_step():
+    model = mlp()
+    optimizer = sgd(model, lr=0)
+    with join(model, optimizer) as gossip:
+        (0 * loss_of(model, 0)).backward()
+        optimizer.step()
+        for parameter in model.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        optimizer.step()
+        assert gossip.step == 2
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("modes", [("module", "wrapper", "fullgraph", "step"), ("autograd",)], ids=str)
+def test_compile(modes):
+    """Clipping shows whether the gradients are averaged by the time that backward() returns."""
+
+    def fit(wrapper, mode):
+        def compiled(function, **options):
+            def backend(graph, inputs):
+                graphs.append(graph)
+                return torch._dynamo.lookup_backend("aot_eager" if mode == "autograd" else "eager")(
+                    graph, inputs
+                )
+
+            return torch.compile(function, backend=backend, **options) if settings else function
+
+        def accumulate(x):
+            forward(x).square().mean().backward()
+
+        torch.compiler.reset()
+        settings = {"algorithm": "all-reduce", "out": None} if wrapper is GossipDataParallel else {}
+        module, graphs = mlp(seed=rank(), norm=mode == "wrapper"), []
+        forward = model = wrapper(compiled(module) if mode == "module" else module, **settings)
+        optimizer = sgd(model)
+        update = compiled(optimizer.step) if mode == "step" else optimizer.step
+        if mode in ("wrapper", "fullgraph"):
+            forward = compiled(model, fullgraph=mode == "fullgraph")
+        elif mode in ("step", "autograd"):
+            accumulate = compiled(accumulate)
+        for step in range(3):
+            optimizer.zero_grad()
+            with model.no_sync():
+                accumulate(batch(rank(), 2 * step)[0])
+            accumulate(batch(rank(), 2 * step + 1)[0])
+            nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+            update()
+        if settings:
+            assert (model.gossip.step, model.gossip.stats()["rounds"]) == (3, 3)
+            # Compiled autograd adds a graph for empty and one for accumulated gradients.
+            assert mode == "step" or len(graphs) == (3 if mode == "autograd" else 1), graphs
+            model.finish()
+        return flat(model)
+
+    def run():
+        dist.init_process_group("gloo")
+        for mode in modes:
+            torch._dynamo.config.compiled_autograd = mode == "autograd"
+            torch._dynamo.config.compiled_autograd_kwargs_override = {"fullgraph": True}
+            assert_close(fit(GossipDataParallel, mode), fit(DistributedDataParallel, mode))
+
+    launch(run, 2)
+
+
 def test_two_optimizers():
     def script(wrap):
         model = wrap(mlp(seed=rank()))
@@ -228,7 +462,7 @@ def test_two_optimizers():
             loss_of(model, step).backward()
             for optimizer in optimizers:
                 optimizer.step()
-        assert isinstance(model, DistributedDataParallel) or model.gossip.step == 5
+        assert not isinstance(model, GossipDataParallel) or model.gossip.step == 5
         return model, []
 
     compare_with_ddp(script)

@@ -37,6 +37,7 @@ endif
 if build_binding
   subdir('python')
   pytest_suites += {'frameworks': {'args': ['frameworks']}}
+  pytest_suites += {'frameworks-oldest': {'args': ['frameworks', '-m', 'long'], 'suite': 'long'}}
   pytest_suites += {'network-faults': {'args': ['network/faults_test.py'], 'suite': ['full', 'network']}}
   pytest_suites += {'network-flood': {'args': ['network/faults_test.py', '-m', 'long'], 'suite': ['long', 'network']}}
   pytest_suites += {'design-large': {'args': ['cli/topology_file_test.py', '-m', 'long'], 'suite': ['long', 'cli']}}

@@ -8,9 +8,15 @@ import warnings
 from dataclasses import replace
 from statistics import mean
 
+import lightning
 import pytest
+import timm
 import torch
-from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
+from accelerate.utils import (
+    DDPCommunicationHookType,
+    DistributedDataParallelKwargs,
+    extract_model_from_parallel,
+)
 from architectures import CLASSES, Task
 from entry_points import (
     ENTRY_POINTS,
@@ -30,10 +36,10 @@ from lightning.pytorch.callbacks import (
     ModelCheckpoint,
     OnExceptionCheckpoint,
     StochasticWeightAveraging,
-    WeightAveraging,
 )
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments
+from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer
+from transformers.modeling_utils import unwrap_model
 
 import gossamer
 from gossamer.integrations.accelerate import GossipAccelerator
@@ -111,6 +117,40 @@ def test_resume_with_other_settings(tmp_path, entry_point, before, peers_before,
     steps = len(original.losses) // 4
     assert mean(result.losses[:steps]) < 1.5 * mean(original.losses[2 * steps :])
     assert max(result.validation_losses[-2:]) < original.validation_losses[2] + 0.02
+
+
+@full
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+def test_checkpoint_without_peer_state(tmp_path, entry_point):
+    job = Job(entry_point, tmp_path, {**CHOCO, "save_peer_state": False}, epochs=2, save=True)
+    original = run(job)[0]
+    assert not list(tmp_path.rglob("*gossamer*"))
+    assert validation_loss(load_weights(job.checkpoint(0))) == pytest.approx(
+        original.validation_losses[0], abs=1e-5
+    )
+
+    def resume():
+        warnings.filterwarnings("error", "no per-peer state")
+        return train(resumed(job))
+
+    result = launch(resume)[0]
+    assert len(result.losses) == 6
+    assert result.validation_losses[-1] < original.validation_losses[0]
+
+
+def test_libraries_unwrap_the_wrapper():
+    def peer():
+        module = torch.nn.Linear(2, 1)
+        model = gossamer.GossipDataParallel(module, out=None)
+        with model.gossip:
+            for unwrap in extract_model_from_parallel, unwrap_model, timm.utils.unwrap_model:
+                assert unwrap(model) is module
+            assert list(lightning.fabric.strategies.DDPStrategy().get_module_state_dict(model)) == [
+                "weight",
+                "bias",
+            ]
+
+    launch(peer, 1)
 
 
 @full
@@ -206,6 +246,30 @@ def test_token_counting_is_no_barrier(tmp_path):
 
 
 @full
+def test_local_metrics_are_no_barrier(tmp_path):
+    on_batch = hold_back(0)
+
+    class GatheringTrainer(Trainer):  # as TRL's trainers do
+        def compute_loss(self, model, *args, **kwargs):
+            assert self.accelerator.gather_for_metrics(torch.tensor(rank())).tolist() == (
+                [rank()] if model.training else [0, 1]
+            )
+            return super().compute_loss(model, *args, **kwargs)
+
+    class Combined(GossipTrainer, GatheringTrainer):
+        pass
+
+    def peer():
+        arguments = training_arguments(Job("trainer", tmp_path, None))
+        task = Task("convnet", on_batch)
+        trainer = Combined(task, arguments, train_dataset=TRAIN, gossip=LOCAL_ONLY, local_metrics=True)
+        trainer.train()
+        assert "eval_loss" in trainer.evaluate(TRAIN)
+
+    launch(peer)
+
+
+@full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 def test_report_has_training_loss(tmp_path, entry_point):
     losses = run(Job(entry_point, tmp_path, {**CHOCO, "out": tmp_path / "out"}, accumulation=2))[0].losses
@@ -281,9 +345,10 @@ def test_trainer_subclass_trains_twice(tmp_path):
     torch.testing.assert_close(reloaded.state_dict(), first)
 
 
+@pytest.mark.skipif(lightning.__version__.startswith("2.5."), reason="needs Lightning 2.6")
 def test_lightning_weight_averaging(tmp_path):
     saver = ModelCheckpoint(tmp_path, "checkpoint-{epoch}", save_top_k=-1, auto_insert_metric_name=False)
-    options = {"callbacks": [WeightAveraging(), saver]}
+    options = {"callbacks": [lightning.pytorch.callbacks.WeightAveraging(), saver]}
     job = Job("lightning", tmp_path, CHOCO, epochs=2, save=True, options=options)
     first, second = run(job)
     assert_equal(first.weights, second.weights)

@@ -16,6 +16,7 @@ from torch.utils.data import DistributedSampler
 
 from .. import _rng
 from .._classes import is_instance
+from .._ddp import DdpGossip
 from .._epochs import samplers_of
 from .._peer import reject_in_simulation
 from .._replica import LocalHook
@@ -27,13 +28,14 @@ from ._data import Shard, reseed
 PEER_STATE = "gossamer_peer_state"
 
 
-class FrameworkGossip(Gossip):
+class FrameworkGossip(DdpGossip):
     """A peer whose training loop, data sharding and checkpoints belong to a framework.
 
     Args:
         model: The model, already on its device.
-        settings: Arguments of ``Gossip``. ``out`` defaults to None, because the framework writes the results.
-            Elastic runs also need ``checkpoint_dir``, and accept ``shard_data``.
+        settings: Arguments of ``Gossip`` and DDP. ``out`` defaults to None, because the framework writes the
+            results. ``save_peer_state=False`` leaves the per-peer state out of the framework's checkpoints.
+            Elastic runs instead need ``checkpoint_dir``, and accept ``shard_data``.
         world_size: Number of processes over which the framework shards the data.
         sharding_remedy: What to do if that is not the number of processes in the run.
 
@@ -51,9 +53,10 @@ class FrameworkGossip(Gossip):
         arguments: dict[str, Any] = {"out": None, **settings}
         checkpoint_dir = arguments.pop("checkpoint_dir", None)
         self.shard_data = arguments.pop("shard_data", True)
+        self._omits_peer_state = not arguments.pop("save_peer_state", True)
         self._steps: Iterator[int] | None = None
         self._loader_indices = itertools.count()
-        super().__init__(model, **arguments)
+        super().__init__(model, arguments)
         self._export_warnings = self._peer.cleanup.enter_context(contextlib.ExitStack())
         with self._comm.worker(recoverable=False) as worker:
             self.elastic = worker.elastic
@@ -78,6 +81,10 @@ class FrameworkGossip(Gossip):
                 "the framework's process group cannot survive a failure, so it must not span several elastic "
                 "members; start each with its own `torchrun --standalone`, or remove the 'membership' setting "
                 "and restart from a checkpoint after a failure"
+            )
+        if self._omits_peer_state:
+            raise ConfigError(
+                "an elastic run does not use the framework's checkpoints; remove save_peer_state"
             )
         if not checkpoint_dir:
             raise ConfigError("an elastic run saves its own checkpoints; add the setting checkpoint_dir")
@@ -146,14 +153,14 @@ class FrameworkGossip(Gossip):
         self.register_state(**{f"scheduler_{index}": item for index, item in enumerate(schedulers)})
 
     @property
-    def is_averaged(self) -> bool:
-        """Whether the script is inside ``averaged_model()``."""
-        return self._replica.is_averaged
-
-    @property
     def has_peer_state(self) -> bool:
         """Whether an exact resume needs more than the framework saves for DDP."""
         return self.active and self._comm.header is None
+
+    @property
+    def saves_peer_state(self) -> bool:
+        """Whether the framework's checkpoints include that state."""
+        return self.has_peer_state and not self._omits_peer_state
 
     def save_peer_state(self, directory: Path) -> None:
         """Collective: replaces ``directory`` with every peer's model, optimizer and algorithm state."""
@@ -161,7 +168,7 @@ class FrameworkGossip(Gossip):
             return
         if self.local_rank == 0:  # state from an earlier run would override the framework's new checkpoint
             shutil.rmtree(directory, ignore_errors=True)
-        if self.has_peer_state:
+        if self.saves_peer_state:
             self.barrier()
             self.save(directory, keep=1, found=True)
             self.wait_for_checkpoint()
@@ -169,7 +176,8 @@ class FrameworkGossip(Gossip):
     def load_peer_state(self, directory: Path) -> None:
         """Collective: restores ``save_peer_state()``, after the framework has loaded its own checkpoint."""
         self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
-        if self.has_peer_state and self.step == 0 and not self.resume(directory, read_only=True):
+        missing = self.has_peer_state and self.step == 0 and not self.resume(directory, read_only=True)
+        if missing and self.saves_peer_state:
             self.warn(f"no per-peer state in {directory}; all peers resume from the checkpoint's model")
 
     def register_scaler(self, scaler: Any, schedulers: Sequence[Any] = ()) -> None:

@@ -6,17 +6,21 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import accelerate
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderDispatcher
 from accelerate.utils import DDPCommunicationHookType
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
+from .._versions import check_version
 from ..errors import ConfigError, PeerLostError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
 from ._data import shard_in_place
 
 __all__ = ["GossipAccelerator"]
+
+check_version(accelerate)
 
 
 class GossipAccelerator(Accelerator):
@@ -238,12 +242,10 @@ def settings_for(accelerator: Accelerator, settings: Mapping[str, Any] | None) -
             f"this integration replaces DDP and cannot be combined with {kind}; disable it, or use FSDP2 "
             "with gossamer.join(node_group=...) in a plain PyTorch loop"
         )
-    result = dict(settings or {})
-    if ddp := accelerator.ddp_handler:
-        if ddp.comm_hook != DDPCommunicationHookType.NO:
-            raise ConfigError("comm_hook requires DDP; use Gossamer's 'compression' setting instead")
-        result.setdefault("broadcast_buffers", False if ddp.broadcast_buffers is False else None)
-    return result
+    ddp = accelerator.ddp_handler
+    if ddp and ddp.comm_hook != DDPCommunicationHookType.NO:
+        raise ConfigError("comm_hook requires DDP; use Gossamer's 'compression' setting instead")
+    return {**(ddp.to_kwargs() if ddp else {}), **(settings or {})}
 
 
 def divide_data(

@@ -11,21 +11,25 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import lightning
 from lightning.pytorch import Callback, Trainer
-from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging
 from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.strategies import DDPStrategy
 from torch.utils.data import DataLoader, DistributedSampler
 
+from .._classes import is_instance
 from .._epochs import samplers_of
 from .._peer import StrPath
+from .._versions import check_version
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
 from ._data import ShardedBatches, shard_in_place
 
 __all__ = ["GossipStrategy"]
 
-_IGNORED_DDP_OPTIONS = ("find_unused_parameters", "gradient_as_bucket_view", "static_graph", "bucket_cap_mb")
+check_version(lightning)
+
+_AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
 _DDP_HOOK_OPTIONS = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
 
 
@@ -53,7 +57,7 @@ class GossipStrategy(DDPStrategy):
         inherited = kwargs.keys() & inspect.signature(DDPStrategy).parameters.keys()
         super().__init__(**{name: kwargs.pop(name) for name in inherited})
         self.gossip: FrameworkGossip | None = None
-        self._settings = {name: value for name, value in kwargs.items() if name not in _IGNORED_DDP_OPTIONS}
+        self._settings = kwargs
         self._validation = contextlib.ExitStack()
         self._loaded_path: StrPath = ""
         self._in_signal_handler = False
@@ -173,7 +177,7 @@ class GossipStrategy(DDPStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Collective: saves the per-peer state and then the checkpoint that refers to it."""
         gossip, version = self._running, None
-        if gossip and gossip.has_peer_state and "optimizer_states" in checkpoint:
+        if gossip and gossip.saves_peer_state and "optimizer_states" in checkpoint:
             # With a unique name, a crash while overwriting last.ckpt leaves the old pair of files intact.
             filepath, version = gossip.broadcast((os.fspath(filepath), uuid.uuid4().hex))
             if "://" in filepath:
@@ -216,7 +220,10 @@ class GossipStrategy(DDPStrategy):
         trainer: Any = gossip.model.trainer
         for callback in trainer.callbacks:
             if (
-                isinstance(callback, WeightAveraging | StochasticWeightAveraging)
+                any(
+                    is_instance(callback, f"lightning.pytorch.callbacks.{name}")
+                    for name in _AVERAGING_CALLBACKS
+                )
                 and callback._average_model is not None
             ):
                 gossip.average_module(callback._average_model)

@@ -1,31 +1,41 @@
 """Decentralized training with the Hugging Face ``Trainer``."""
 
+import contextlib
+import functools
 import math
 import shutil
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+import transformers
+from accelerate.utils import recursively_apply
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint, has_length
 
+from .._versions import check_version
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
 from .accelerate import check_data_loader, divide_data, settings_for
 
 __all__ = ["GossipTrainer"]
 
+check_version(transformers)
+
 
 class GossipTrainer(Trainer):
     """A ``Trainer`` that uses Gossamer instead of DDP.
 
     Evaluation, checkpoints and the final model use the average over all peers. To extend another trainer,
-    list this class first: ``class MyTrainer(GossipTrainer, Seq2SeqTrainer)``.
+    list this class first: ``class MyTrainer(GossipTrainer, SFTTrainer)``.
 
     Args:
         *args: Arguments of ``Trainer``.
         gossip: Arguments of ``gossamer.Gossip``, such as ``{"algorithm": "d-psgd", "topology": "ring"}``.
+        local_metrics: Whether ``accelerator.gather_for_metrics()`` returns only this process's values during
+            training steps. TRL's trainers call it in every step, which makes all peers wait for each other.
         **kwargs: Arguments of ``Trainer``.
 
     Attributes:
@@ -35,8 +45,11 @@ class GossipTrainer(Trainer):
         ConfigError: The training arguments ask for anything other than plain data parallelism.
     """
 
-    def __init__(self, *args: Any, gossip: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+    def __init__(
+        self, *args: Any, gossip: Mapping[str, Any] | None = None, local_metrics: bool = False, **kwargs: Any
+    ) -> None:
         self.gossip: FrameworkGossip | None = None
+        self._local_metrics = local_metrics
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self.accelerator, gossip)
         if self.args.auto_find_batch_size:
@@ -44,6 +57,22 @@ class GossipTrainer(Trainer):
                 "auto_find_batch_size would restart one peer without the others; set "
                 "per_device_train_batch_size instead"
             )
+
+    def create_accelerator_and_postprocess(self) -> None:
+        """Creates an accelerator that does not wrap the trained model in DDP."""
+        super().create_accelerator_and_postprocess()
+        self.accelerator.prepare_model = functools.partial(
+            self._prepare_model, self.accelerator.prepare_model
+        )
+
+    def _prepare_model(
+        self,
+        prepare: Callable[..., nn.Module],
+        model: nn.Module,
+        device_placement: bool | None = None,
+        evaluation_mode: bool = False,
+    ) -> nn.Module:
+        return prepare(model, device_placement, evaluation_mode or model is self.model)  # only omits DDP
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Joins the run, trains, and leaves the averaged (or best) model in ``model``."""
@@ -64,11 +93,19 @@ class GossipTrainer(Trainer):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
         """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""
-        with no_sync(None if self.accelerator.sync_gradients else self.gossip):
+        with no_sync(None if self.accelerator.sync_gradients else self.gossip), self._metric_scope():
             loss = super().training_step(*args, **kwargs)
         if self.gossip:
             self.gossip.log_loss(loss * self.current_gradient_accumulation_steps)
         return loss
+
+    @contextlib.contextmanager
+    def _metric_scope(self) -> Iterator[None]:
+        with contextlib.ExitStack() as cleanup:
+            if self._local_metrics:
+                self.accelerator.gather_for_metrics = _gather_alone
+                cleanup.callback(delattr, self.accelerator, "gather_for_metrics")
+            yield
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Collective: evaluates the averaged model."""
@@ -93,7 +130,7 @@ class GossipTrainer(Trainer):
                 logs.update(self.gossip.logger_metrics())
         super().log(logs, *args, **kwargs)
 
-    # Trainer has no public hooks for the following four methods.
+    # Trainer has no public hooks for the following three methods.
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         # Trainer checks max_steps only after a step, but an elastic run may resume at its last step.
@@ -101,11 +138,6 @@ class GossipTrainer(Trainer):
             self.control.should_training_stop = True
         else:
             super()._run_epoch(*args, **kwargs)
-
-    def _wrap_model(self, model: nn.Module, training: bool = True, dataloader: Any = None) -> nn.Module:
-        model = super()._wrap_model(model, training, dataloader)
-        # Evaluation mode only omits the DDP wrapper, and Accelerate does not prepare a model twice.
-        return self.accelerator.prepare_model(model, evaluation_mode=True) if training else model
 
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
         # The new checkpoint must be complete by the time that Trainer deletes older ones.
@@ -163,7 +195,7 @@ class _RunCallback(TrainerCallback):
             trainer.gossip.next_step()
             skipped = trainer.gossip.step - state.global_step  # the count jumps after resuming or rejoining
             state.global_step += skipped
-            trainer._initial_global_step += skipped
+            trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + skipped
             trainer._globalstep_last_logged += skipped
             state.epoch = state.global_step / _steps_per_epoch(args, objects["train_dataloader"])
         self._stop_averaging_tokens(args)
@@ -176,6 +208,11 @@ class _RunCallback(TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer.gossip:
             self._trainer.gossip.finish()
+
+
+def _gather_alone(input_data: Any, use_gather_object: bool = False) -> Any:
+    """Returns what ``Accelerator.gather_for_metrics()`` would in a distributed job of one process."""
+    return recursively_apply(lambda tensor: torch.atleast_1d(tensor.detach()), input_data)
 
 
 def _steps_per_epoch(args: Any, loader: Any) -> int:

@@ -18,9 +18,8 @@ namespace gossamer {
 
 // Base directories for relative paths.
 struct Paths {
-  std::string data_directory;         // GOSSAMER_DATA, or empty
-  std::string layers_directory = {};  // for values from Overrides::layers
-  bool check = false;                 // require files to exist
+  std::string data_directory;  // GOSSAMER_DATA, or empty
+  bool check = false;          // require files to exist
 
   // Returns `value` as an absolute path. Errors are recorded in its document.
   std::string resolve(const YamlValue& value) const;

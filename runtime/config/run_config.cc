@@ -403,7 +403,6 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
   paths.data_directory = value_of(environment, "GOSSAMER_DATA");
-  paths.layers_directory = overrides.layers_directory;
   RunConfig run = read(document, paths, overrides);
   GOSSAMER_TRY(document.finish());
   if (lists_peers && *overrides.peers != run.topology.peers) {
@@ -427,7 +426,7 @@ void accept(const YamlValue& value) {
 
 std::string Paths::directory_of(const YamlValue& value) const {
   if (value.layer() == kFromPreset) return std::filesystem::path(value.origin()).parent_path().string();
-  return value.layer() > kFromFlags ? layers_directory : "";  // flags and variables: working directory
+  return "";  // flags and variables are relative to the working directory
 }
 
 std::string Paths::resolve(const YamlValue& value) const {

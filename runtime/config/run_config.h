@@ -96,7 +96,6 @@ struct Overrides {
   bool external_loop = false;              // a user program trains, so `trainer` keys are errors
   bool simulated = false;                  // has the precedence of a flag over keys of real runs
   std::vector<OverrideLayer> layers = {};  // highest precedence
-  std::string layers_directory = {};       // base of relative paths in `layers`
 };
 
 // Loads a config file, applies the preset, environment and `overrides`, and validates all values. Paths in

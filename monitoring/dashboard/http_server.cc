@@ -104,7 +104,12 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
  public:
   Connection(Impl& server, Tcp::socket socket) : server_(server), stream_(std::move(socket)) {}
 
+  // At the connection limit, the smallest is closed: the one that has been idle longest, and subscribers
+  // last.
+  auto priority() const { return std::pair(streams_, idle_since_); }
+
   void read() {
+    idle_since_ = std::chrono::steady_clock::now();
     parser_.emplace();
     parser_->header_limit(kMaxHeaderBytes);
     stream_.expires_after(kRequestTimeout);
@@ -228,6 +233,7 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
   std::optional<http::request_parser<http::empty_body>> parser_;
   http::response<http::string_body> response_;
   bool streams_ = false, writing_ = false;
+  std::chrono::steady_clock::time_point idle_since_;
   char discard_[64];
   std::uint64_t seen_ = 0;  // version of the last event sent
 };
@@ -270,8 +276,9 @@ void HttpServer::Impl::accept() {
       return retry_.async_wait([this](error_code) { accept(); });
     }
     ::fcntl(socket.native_handle(), F_SETFD, FD_CLOEXEC);
-    if (connections_.size() < kMaxConnections)
-      (*connections_.insert(std::make_shared<Connection>(*this, std::move(socket))).first)->read();
+    if (connections_.size() == kMaxConnections)
+      std::ranges::min(connections_, {}, &Connection::priority)->close();
+    (*connections_.insert(std::make_shared<Connection>(*this, std::move(socket))).first)->read();
     accept();
   });
 }

@@ -118,21 +118,21 @@ TEST_F(HttpServerTest, SurvivesMalformedRequests) {
   EXPECT_THAT(fetch(get("/secret", "localhost")), HasSubstr("confidential"));
 }
 
-TEST_F(HttpServerTest, LimitsConnections) {
+TEST_F(HttpServerTest, ClosesOldestIdleConnectionAtLimit) {
   serve();
   std::vector<Tcp::socket> idle;
   for (int i = 0; i < 200; ++i) idle.push_back(connected());
-  // Connections above the limit are closed immediately, while the others stay open.
-  for (std::size_t i = 100; i < idle.size(); ++i) {
+  EXPECT_THAT(fetch(get("/secret", "localhost")), HasSubstr("confidential"));
+  for (std::size_t i = 0; i < 100; ++i) {
     char byte = 0;
     boost::system::error_code error;
     idle[i].read_some(boost::asio::buffer(&byte, 1), error);
     EXPECT_TRUE(error);
   }
-  boost::asio::write(idle[0], boost::asio::buffer(get("/secret", "localhost")));
+  boost::asio::write(idle.back(), boost::asio::buffer(get("/secret", "localhost")));
   std::string response;
   boost::system::error_code eof;
-  boost::asio::read(idle[0], boost::asio::dynamic_buffer(response), eof);
+  boost::asio::read(idle.back(), boost::asio::dynamic_buffer(response), eof);
   EXPECT_THAT(response, HasSubstr("confidential"));
   idle.clear();
   EXPECT_THAT(fetch(get("/secret", "localhost")), HasSubstr("confidential"));

@@ -6,6 +6,8 @@
 #include <unistd.h>
 #include <utility>
 
+#include "base/text.h"
+
 namespace gossamer {
 namespace {
 
@@ -57,6 +59,9 @@ void Log::add_file_sink(const std::string& path) {
   }
 }
 
-void Log::write(LogLevel level, const std::string& line) { sink_->logger->log(level_of(level), line); }
+// Messages quote other peers, exceptions and files.
+void Log::write(LogLevel level, const std::string& line) {
+  sink_->logger->log(level_of(level), escape_controls(line));
+}
 
 }  // namespace gossamer

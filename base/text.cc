@@ -115,6 +115,23 @@ std::string escape_html(std::string_view text) {
   return out;
 }
 
+std::string escape_controls(std::string_view text, std::string_view kept) {
+  std::string clean;
+  for (std::size_t i = 0; i < text.size(); ++i) {
+    const auto byte = static_cast<unsigned char>(text[i]);
+    const auto next = static_cast<unsigned char>(i + 1 < text.size() ? text[i + 1] : 0);
+    if ((byte < 0x20 || byte == 0x7f) && kept.find(text[i]) == kept.npos) {
+      clean += fmt::format("\\x{:02x}", byte);
+    } else if (byte == 0xc2 && (next & 0xe0) == 0x80) {  // C1 control characters in UTF-8
+      clean += fmt::format("\\x{:02x}", next);
+      ++i;
+    } else {
+      clean += text[i];
+    }
+  }
+  return clean;
+}
+
 std::size_t display_width(std::string_view text) {
   std::size_t width = 0;
   for (const char c : text) width += (static_cast<unsigned char>(c) & 0xc0) != 0x80;

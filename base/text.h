@@ -21,6 +21,9 @@ std::string divergence_warning(double first_loss, double last_loss);
 // Escapes HTML or XML text and attribute values. Replaces control characters and invalid UTF-8 with U+FFFD.
 std::string escape_html(std::string_view text);
 
+// Replaces the control characters that are not in `kept` with \xNN, so that the text cannot drive a terminal.
+std::string escape_controls(std::string_view text, std::string_view kept = "\n\t");
+
 // Returns the width of `text` in terminal columns, assuming one column per code point.
 std::size_t display_width(std::string_view text);
 

@@ -1,5 +1,7 @@
 #include "runtime/control/printable.h"
 
+#include "base/text.h"
+
 namespace gossamer::control {
 namespace {
 
@@ -25,25 +27,7 @@ void clean(Changes* changes) {
 }  // namespace
 
 std::string printable(std::string_view text) {
-  const std::string_view shown = text.substr(0, kTextLimit);
-  std::string clean;
-  const auto escape = [&](unsigned char byte) {
-    clean += "\\x";
-    for (const int digit : {byte >> 4, byte & 15}) clean += "0123456789abcdef"[digit];
-  };
-  for (std::size_t i = 0; i < shown.size(); ++i) {
-    const auto byte = static_cast<unsigned char>(shown[i]);
-    const auto next = static_cast<unsigned char>(i + 1 < shown.size() ? shown[i + 1] : 0);
-    if (byte < 0x20 || byte == 0x7f) {
-      escape(byte);
-    } else if (byte == 0xc2 && (next & 0xe0) == 0x80) {  // C1 control characters in UTF-8
-      escape(next);
-      ++i;
-    } else {
-      clean += shown[i];
-    }
-  }
-  return shown.size() < text.size() ? clean + "..." : clean;
+  return escape_controls(text.substr(0, kTextLimit), "") + (text.size() > kTextLimit ? "..." : "");
 }
 
 void make_printable(wire::Frame& frame) {

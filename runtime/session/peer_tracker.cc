@@ -4,6 +4,7 @@
 
 #include <algorithm>
 
+#include "base/text.h"
 #include "gossip/transfers.h"
 #include "runtime/session/handshake.h"
 #include "runtime/session/watchdog.h"
@@ -191,7 +192,8 @@ Result<> PeerTracker::handle_hangs() {
     messenger_.send(peer, Watchdog::kReply, "");
   messenger_.take(Watchdog::kReply);  // obsolete, because this thread is running again
   for (const auto& [peer, report] : messenger_.take(Watchdog::kHung)) {
-    const std::string text = fmt::format("peer {} on {} is hung: {}", peer, roster_.peers[peer].host, report);
+    const std::string text =
+        fmt::format("peer {} on {} is hung: {}", peer, roster_.peers[peer].host, escape_controls(report));
     // All peers receive the report, but one incident is enough.
     PeerId first = 0;
     while (first == peer || !is_alive(first)) ++first;
@@ -213,7 +215,8 @@ Result<> PeerTracker::check_admission_possible() const {
 
 Result<> PeerTracker::handle_aborts() {
   for (const std::string_view topic : {kFailedTopic, kAbortedTopic}) {
-    for (const auto& [peer, reason] : messenger_.take(topic)) {
+    for (const auto& [peer, bytes] : messenger_.take(topic)) {
+      const std::string reason = escape_controls(bytes);
       if (is_required(peer)) {
         failure_reported_ = true;
         return fail(topic == kFailedTopic ? Errc::aborted : Errc::peer_gone,

@@ -16,12 +16,14 @@ from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
 from . import _rng
+from ._core import ErrorCode, exit_code
 from ._peer import close_at_exit, reject_in_simulation
 from .errors import ConfigError, Error, PeerLostError
 
 T = TypeVar("T")
 
 _PR_SET_PDEATHSIG = 1
+_STOPPED = exit_code(ErrorCode.INTERRUPTED)
 # A peer can report the loss of another before that peer reports its own error.
 _ROOT_CAUSE_TIMEOUT_S = 2
 
@@ -32,6 +34,7 @@ class _Outcome:
     failed: bool = False
     traceback: str = ""
     lost_peer: bool = False
+    stopped: bool = False
 
 
 def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any) -> list[T]:
@@ -48,10 +51,12 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
         **kwargs: Keyword arguments for ``function``.
 
     Returns:
-        The function's return values in rank order. They must be picklable.
+        The function's return values in rank order. They must be picklable. A peer that has exited with
+        code 0, or has stopped on request while the others finished, yields None.
 
     Raises:
         Error: A peer failed. The message contains its traceback, and all other peers are killed.
+        SystemExit: With code 130, if all peers have saved and stopped on request, as after SIGTERM.
     """
     reject_in_simulation("launch()", "pass the training function to simulate() directly")
     if peers < 1:
@@ -93,6 +98,8 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
             raise Error(f"peer {rank} failed:\n{outcome.traceback}")
         if outcome.failed:
             raise Error(f"peer {rank} exited without a result (exit code {exit_codes[rank]})")
+    if all(outcome.stopped for outcome in outcomes.values()):
+        raise SystemExit(_STOPPED)
     return [outcomes[rank].value for rank in range(peers)]
 
 
@@ -166,8 +173,12 @@ def _run_child(
             status = 0
         except BaseException as error:
             close_at_exit(error)
-            lost = isinstance(error, PeerLostError)
-            result = pickle.dumps(_Outcome(failed=True, traceback=traceback.format_exc(), lost_peer=lost))
+            if isinstance(error, SystemExit) and error.code in (None, 0, _STOPPED):
+                outcome = _Outcome(stopped=error.code == _STOPPED)
+            else:
+                lost = isinstance(error, PeerLostError)
+                outcome = _Outcome(failed=True, traceback=traceback.format_exc(), lost_peer=lost)
+            result = pickle.dumps(outcome)
         sys.stdout.flush()
         with os.fdopen(result_fd, "wb") as pipe:
             pipe.write(result)

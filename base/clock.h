@@ -27,12 +27,15 @@ class Clock {
  public:
   virtual ~Clock() = default;
   virtual Time now() const = 0;
+  // A time that is roughly comparable between hosts and restarts, but may jump.
+  virtual Time calendar() const { return now(); }
 };
 
 // The system's monotonic clock.
 class SteadyClock final : public Clock {
  public:
   Time now() const override;
+  Time calendar() const override;
 };
 
 // A clock that changes only through advance() and set(). Not thread-safe.

@@ -51,14 +51,14 @@ std::string temporary_name(const std::string& path) {
                      next.fetch_add(1, std::memory_order_relaxed));
 }
 
-Result<> write_and_flush(const std::string& temporary, std::span<const std::string_view> pieces,
+Result<> write_and_flush(const std::string& temporary, const std::function<Result<>(int)>& write,
                          const std::string& path) {
   FileDescriptor file(::open(temporary.c_str(), O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC, 0666));
   if (file.number() < 0) return system_failure("cannot write", path, errno);
   // Replacing a private file must not make it readable by others.
   if (struct stat replaced{}; ::stat(path.c_str(), &replaced) == 0)
     ::fchmod(file.number(), replaced.st_mode & 0777);
-  for (const std::string_view bytes : pieces) GOSSAMER_TRY(write_all(file.number(), bytes, path));
+  GOSSAMER_TRY(write(file.number()));
   if (::fsync(file.number()) != 0) return system_failure("cannot write", path, errno);
   if (const int error = file.close(); error != 0) return system_failure("cannot write", path, error);
   return {};
@@ -119,7 +119,7 @@ Result<std::string> read_file(const std::string& path, std::optional<std::size_t
               fmt::format("cannot read {}: the file is larger than the limit of {} bytes", path, limit));
 }
 
-Result<> write_file_atomically(const std::string& path, std::span<const std::string_view> pieces) {
+Result<> write_file_atomically(const std::string& path, const std::function<Result<>(int)>& write) {
   struct stat status {};
   if (::stat(path.c_str(), &status) == 0 && !S_ISREG(status.st_mode)) {
     return fail(Errc::invalid_argument,
@@ -127,7 +127,7 @@ Result<> write_file_atomically(const std::string& path, std::span<const std::str
                             S_ISDIR(status.st_mode) ? "directory" : "device or pipe"));
   }
   const std::string temporary = temporary_name(path);
-  if (auto written = write_and_flush(temporary, pieces, path); !written) {
+  if (auto written = write_and_flush(temporary, write, path); !written) {
     ::unlink(temporary.c_str());
     return written;
   }
@@ -144,7 +144,7 @@ Result<> write_file_atomically(const std::string& path, std::span<const std::str
 }
 
 Result<> write_file_atomically(const std::string& path, std::string_view bytes) {
-  return write_file_atomically(path, std::span(&bytes, 1));
+  return write_file_atomically(path, [&](int descriptor) { return write_all(descriptor, bytes, path); });
 }
 
 Result<> write_file_atomically(const std::string& path, std::span<const std::byte> bytes) {

@@ -5,6 +5,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -27,8 +28,8 @@ Result<std::string> read_file(const std::string& path, std::optional<std::size_t
 // Errors: io; not_found if the directory is missing; invalid_argument if `path` is not a regular file.
 Result<> write_file_atomically(const std::string& path, std::string_view bytes);
 Result<> write_file_atomically(const std::string& path, std::span<const std::byte> bytes);
-// Writes the concatenation of `pieces`, which avoids copying a large vector just to prepend a header.
-Result<> write_file_atomically(const std::string& path, std::span<const std::string_view> pieces);
+// Writes what `write` sends to the descriptor, for contents that are not in memory at once.
+Result<> write_file_atomically(const std::string& path, const std::function<Result<>(int descriptor)>& write);
 
 // Writes all bytes to an open descriptor, retrying after short writes. `path` is used in error messages.
 Result<> write_all(int descriptor, std::string_view bytes, const std::string& path);

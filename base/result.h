@@ -28,7 +28,7 @@ enum class [[nodiscard]] Errc{
     interrupted = 11,  // the process received a stop signal
     diverged = 12,     // a value became NaN or infinite
     internal = 13,     // a bug in Gossamer
-    finished = 14,     // the run finished before this peer could join
+    finished = 14,     // the run has finished without this peer, which is not a failure
     evicted = 15,      // the other peers declared this peer dead; it may rejoin
     aborted = 16,      // another peer aborted with an error
 };

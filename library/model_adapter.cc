@@ -6,7 +6,6 @@
 #include <map>
 #include <set>
 
-#include "base/file.h"
 #include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/update_guard.h"
@@ -233,24 +232,20 @@ Result<> ModelAdapter::combine_buffers(Session& session, std::optional<PeerId> s
 
 Result<> ModelAdapter::average_moments(Session& session) { return average(session, model_.moments); }
 
-Result<> ModelAdapter::write_file(const std::string& path, const RunConfig& config) const {
-  std::vector<TensorHeader> headers;
-  std::vector<std::vector<std::byte>> downloads;
-  std::vector<std::string_view> pieces(1);
-  for (const auto& [tensor, is_model] : saved_tensors(true)) {
-    if (!is_model) continue;
-    headers.push_back({tensor->name, dtype_of(*tensor), tensor->shape});
-    std::span<const std::byte> bytes = bytes_of(*tensor);
-    if (memory_.device()) {
-      GOSSAMER_TRY(memory_.download(bytes, downloads.emplace_back(bytes.size()).data()));
-      bytes = downloads.back();
-    }
-    pieces.emplace_back(reinterpret_cast<const char*>(bytes.data()), bytes.size());
-  }
-  GOSSAMER_TRY_ASSIGN(const std::string header,
-                      safetensors_header(headers, {{"algorithm", config.algorithm}, {"run", config.name}}));
-  pieces.front() = header;
-  return write_file_atomically(path, std::span<const std::string_view>(pieces));
+TensorSource ModelAdapter::tensors() const {
+  TensorSource source;
+  const auto saved = saved_tensors(true);  // the model's tensors come first
+  for (const auto& [tensor, is_model] : saved)
+    if (is_model) source.tensors.push_back({tensor->name, dtype_of(*tensor), tensor->shape});
+  source.read = [this, saved, copy = std::vector<std::byte>()](
+                    std::size_t index) mutable -> Result<std::span<const std::byte>> {
+    const std::span<const std::byte> bytes = bytes_of(*saved[index].first);
+    if (!memory_.device()) return bytes;
+    copy.resize(bytes.size());
+    GOSSAMER_TRY(memory_.download(bytes, copy.data()));
+    return std::span<const std::byte>(copy);
+  };
+  return source;
 }
 
 }  // namespace gossamer

@@ -41,8 +41,8 @@ class ModelAdapter final : public TrainingState {
   Result<> combine_buffers(Session& session, std::optional<PeerId> source);
   Result<> average_moments(Session& session);
 
-  // Writes the parameters and buffers as a safetensors file.
-  Result<> write_file(const std::string& path, const RunConfig& config) const;
+  // The parameters and buffers, for a model file.
+  TensorSource tensors() const;
 
  private:
   // Returns the tensors of a checkpoint, each with whether it belongs to the model.

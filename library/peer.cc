@@ -35,7 +35,9 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   enum class Stage { configured, between_steps, in_step, reduced, scaled, left };
 
   explicit Impl(const PeerOptions& options)
-      : checkpoint_dir(options.checkpoint_dir), handle_signals(options.handle_signals) {
+      : checkpoint_dir(options.checkpoint_dir),
+        start_from(options.start_from),
+        handle_signals(options.handle_signals) {
     script_options.name = program_invocation_short_name;
     script_options.config_file = options.config_file;
     script_options.arguments = options.settings;
@@ -90,9 +92,11 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     GOSSAMER_TRY(worker.start(*model));
     if (!worker.session().joining()) GOSSAMER_TRY(model->combine_buffers(worker.session(), 0));
     GOSSAMER_TRY(worker.accept_model());
-    if (checkpoint_dir.empty()) return {};
-    GOSSAMER_TRY(worker.claim_checkpoint_dir(checkpoint_dir));
-    GOSSAMER_TRY(worker.resume(checkpoint_dir));
+    if (!checkpoint_dir.empty()) {
+      GOSSAMER_TRY(worker.claim_checkpoint_dir(checkpoint_dir));
+      GOSSAMER_TRY(worker.resume(checkpoint_dir));
+    }
+    if (!start_from.empty()) GOSSAMER_TRY(worker.start_from(start_from));
     if (handle_signals && worker.saves_checkpoints()) signals.emplace();
     return {};
   }
@@ -105,11 +109,6 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
       abort({Errc::internal, "the evaluation of the model threw an exception"});
       throw;
     }
-  }
-
-  Result<> write_model(const std::string& file) const {
-    const std::string& directory = script->worker->output_dir();
-    return directory.empty() ? Result<>() : model->write_file(directory + "/" + file, config());
   }
 
   // Copies what must stay available after leaving.
@@ -149,7 +148,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     signals.reset();
   }
 
-  const std::string checkpoint_dir;
+  const std::string checkpoint_dir, start_from;
   const bool handle_signals;
   ScriptOptions script_options;
   std::optional<ModelAdapter> model;
@@ -298,24 +297,18 @@ void Peer::finish(const std::function<TestResult()>& evaluate) {
   self.call([&] { return finish_script(worker, self.last_lr); });
   const Evaluation local = self.test(evaluate);
 
-  Session& session = self.worker().session();
-  // Failing to save the local model does not affect the final one.
-  if (self.config().report.save_models && !session.exchanges_gradients())
-    if (const auto saved = self.write_model(model_file_name(session.rank())); !saved)
-      self.script->log->warn("cannot save the local model: {}", saved.error().message);
-  const FinalModel result = self.call([&] { return worker.finalize(); });
-  self.call([&] { return self.model->combine_buffers(session, result.source); });
-  const bool writes = session.aggregator() == session.rank();
-  if (writes) self.call([&] { return self.write_model("model.safetensors"); });
+  if (!worker.session().exchanges_gradients())
+    self.call([&] { return worker.save_local_model(self.model->tensors()); });
+  const FinalModel result = self.call([&] { return finalize_script(worker); });
+  self.call([&] { return self.model->combine_buffers(worker.session(), result.source); });
+  self.call([&] { return worker.save_final_model(self.model->tensors()); });
 
   const Evaluation averaged = self.test(evaluate);
-  if (const std::string& directory = self.worker().output_dir(); !directory.empty()) {
+  if (!worker.output_dir().empty())
     self.call([&] {
       return worker.write_results(
           {.distance = result.distance, .local = local, .evaluate_averaged = [&] { return averaged; }});
     });
-    if (writes) self.script->log->info("wrote {}/report.html", directory);
-  }
   self.leave();
 }
 

@@ -49,6 +49,25 @@ auto blocking(Result<T> (Worker::*method)(Args...)) {
   };
 }
 
+// Adapts a method of Worker that saves a model. Python passes the name, dtype and shape of each tensor, and a
+// function that returns the bytes of one.
+auto saving(Result<> (Worker::*method)(TensorSource)) {
+  return [method](Self self, const std::vector<std::tuple<std::string, std::string, TensorShape>>& tensors,
+                  const nb::callable& read, const Metadata& metadata) {
+    nb::ndarray<const std::uint8_t, nb::c_contig, nb::device::cpu> data;
+    TensorSource source{.metadata = metadata};
+    for (const auto& [name, dtype, shape] : tensors) source.tensors.push_back({name, dtype, shape});
+    source.read = [&](std::size_t index) {
+      return call_python([&] {
+               data = {};  // frees the previous tensor first
+               data = nb::cast<decltype(data)>(read(index));
+             })
+          .map([&] { return std::as_bytes(std::span(data.data(), data.size())); });
+    };
+    self.call([&](Worker& worker) { return (worker.*method)(std::move(source)); });
+  };
+}
+
 void bind_enums(nb::module_& module) {
   nb::enum_<Errc>(module, "ErrorCode")
       .value("WOULD_BLOCK", Errc::would_block)
@@ -189,7 +208,6 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("algorithm", [](Self self) { return self.config().algorithm; })
       .def_prop_ro("config", [](Self self) { return to_yaml(self.config()); })
       .def_prop_ro("output_dir", [](Self self) { return self.worker().output_dir(); })
-      .def_prop_ro("saves_local_models", [](Self self) { return self.config().report.save_models; })
       .def_prop_ro("elastic",
                    [](Self self) { return self.config().membership.mode == MembershipMode::elastic; })
       .def_prop_ro("asynchronous", [](Self self) { return self.algorithm().asynchronous; })
@@ -260,9 +278,11 @@ void bind_training(nb::class_<PythonWorker>& type) {
   type.def("between_steps", blocking(&Worker::between_steps));
   type.def("average_model", blocking(&Worker::average_model));
   type.def("finalize", [](Self self) {
-    const FinalModel result = self.call([](Worker& worker) { return worker.finalize(); });
+    const FinalModel result = self.call(finalize_script);
     return std::pair(result.distance, result.source);
   });
+  type.def("save_local_model", saving(&Worker::save_local_model));
+  type.def("save_final_model", saving(&Worker::save_final_model));
   type.def("flush", blocking(&Worker::flush));
   type.def("check_model", blocking(&Worker::check_model));
   type.def("accept_model", blocking(&Worker::accept_model));
@@ -289,8 +309,6 @@ void bind_training(nb::class_<PythonWorker>& type) {
 
 void bind_metrics(nb::class_<PythonWorker>& type) {
   type.def("log", [](Self self, std::string_view name, double value) { self.worker().log(name, value); });
-  type.def("log_message",
-           [](Self self, std::string_view message) { self.script().log->info("{}", message); });
   type.def("stats", [](Self self) {
     const SessionStats stats = self.session().stats();
     nb::dict result;

@@ -265,14 +265,14 @@ class PythonWorker {
     if (::getpid() != pid_)
       raise_error(
           {Errc::invalid_argument, "a forked process cannot use its parent's peer; join after forking"});
-    if (!script_) raise_error({Errc::finished, "this peer has left the run"});
+    if (!script_) raise_error({Errc::internal, "this peer has left the run"});
     if (busy_)
       raise_error(
           {Errc::invalid_argument, "another call is in progress; use a peer from one thread at a time"});
     return *script_;
   }
   Worker& worker() const {
-    if (!script().worker->joined()) raise_error({Errc::finished, "this peer has left the run"});
+    if (!script().worker->joined()) raise_error({Errc::internal, "this peer has left the run"});
     return *script_->worker;
   }
   Session& session() const { return worker().session(); }

@@ -324,10 +324,10 @@ Result<Roster> SimControl::join(std::string transport_address, const std::functi
       bus_.start_with(options_.min_peers);
     if (auto roster = bus_.joined(self_)) {
       incarnation_ = bus_.incarnation(self_);
+      roster->id = options_.run_hash;
       return std::move(*roster);
     }
-    if (bus_.over() && options_.rejoin_addresses && !bus_.run_ended())
-      return fail(Errc::peer_gone, "no other member is still training");
+    if (bus_.over() && !bus_.run_ended()) return fail(Errc::peer_gone, "no other member is still training");
     if (bus_.over()) return fail(Errc::finished, "all other peers have exited");
     if (interrupted()) return fail(Errc::interrupted, "interrupted while waiting for the other peers");
     wait_(kRetryInterval);

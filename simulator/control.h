@@ -151,7 +151,7 @@ class SimControl final : public ControlPlane {
   // Suspends the peer until it is woken or the timeout expires.
   using Wait = std::function<void(Duration)>;
 
-  // Uses the rank, the join timeout and the elastic settings of `options`.
+  // Uses the rank, the join timeout and the elastic settings of `options`. Its run_hash becomes Roster::id.
   SimControl(SimControlBus& bus, ControlOptions options, Wait wait, std::function<void()> on_abort)
       : bus_(bus),
         self_(*options.rank),

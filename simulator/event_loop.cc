@@ -101,6 +101,17 @@ void Simulation::trained(Peer& peer) {
   sample(peer);
 }
 
+// Each call triggers the next matching fault, so that faults can also strike the writer's successors.
+void Simulation::write_model(Peer& writer, bool is_final) {
+  const auto fault = std::ranges::find(setup_.export_faults, is_final, &ExportFault::final_model);
+  if (fault == setup_.export_faults.end()) return;
+  queue_.at(queue_.now(), [this, victim = fault->peer.value_or(writer.id), length = fault->pause] {
+    length > Duration{} ? pause(victim, {.length = length}) : crash(victim, kDisconnectDelay, std::nullopt);
+  });
+  setup_.export_faults.erase(fault);
+  compute(writer, queue_.now() + kMinSleep);
+}
+
 // Marks the process as exited.
 void Simulation::stop(Peer& peer) {
   peer.state = Peer::State::ended;
@@ -127,6 +138,7 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
   queue_.trace().record({4, static_cast<std::uint64_t>(now.ns), peer.id,
                          result ? 0 : static_cast<std::uint64_t>(result.error().code)});
   if (peer.outcome.finished_s == 0) peer.outcome.finished_s = seconds(now - EventQueue::kStart);
+  peer.outcome.succeeded = result.has_value();
   if (result && peer.trains) return;
   if (result) {  // it joined after the others had finished
     for (auto& checkers : checkers_) checkers->died(peer.id);

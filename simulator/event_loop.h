@@ -78,6 +78,7 @@ class Simulation {
   Duration draw_step(Peer& peer);
   void sample(Peer& sampling);
   void trained(Peer& peer);
+  void write_model(Peer& writer, bool is_final);
   EventQueue& queue() { return queue_; }
 
  protected:
@@ -111,6 +112,7 @@ class Simulation {
 
   SimulationSetup setup_;
   RunConfig run_;
+  std::uint64_t run_id_ = mix_seed(setup_.seed, run_.seeds.model);
   Log log_;
   Stream stream_;
   std::unique_ptr<Topology> topology_;

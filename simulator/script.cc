@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <atomic>
 #include <exception>
+#include <random>
 #include <utility>
 
 #include "runtime/session/config_fields.h"
@@ -93,7 +94,9 @@ class ScriptedSimulation final : public ScriptSimulation,
                                  private Simulation,
                                  public std::enable_shared_from_this<ScriptedSimulation> {
  public:
-  ScriptedSimulation(std::size_t peers, const SimulationSetup& setup) : Simulation(setup), size_(peers) {}
+  ScriptedSimulation(std::size_t peers, const SimulationSetup& setup) : Simulation(setup), size_(peers) {
+    run_id_ = std::random_device()();  // scripts keep their checkpoints, and may repeat a seed
+  }
 
   Result<> run(const StartThread& start_thread) override {
     start_thread_ = &start_thread;

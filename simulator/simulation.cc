@@ -79,6 +79,7 @@ class SimThrottle final : public StepThrottle {
   void pause(Duration length) override { begun_ = begun_ + length; }
   void model_ready() override { simulation_.sample(peer_); }
   void end() override { simulation_.trained(peer_); }
+  void writing_model(bool is_final) override { simulation_.write_model(peer_, is_final); }
 
  private:
   Simulation& simulation_;
@@ -189,7 +190,10 @@ Result<> Simulation::begin(Peer& peer) {
   build_host(peer);
   const TrainerOptions& training = run_.trainer;
   TrainingSetup setup{.samples = data_.train ? data_.train->samples : 0,
-                      .out = setup_.out,
+                      .checkpoints = !setup_.disks.empty(),
+                      .resume = !setup_.disks.empty(),
+                      .synchronous_checkpoints = true,
+                      .out = setup_.disks.empty() ? setup_.out : setup_.disks.at(peer.id),
                       .throttle = std::make_unique<SimThrottle>(*this, peer)};
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));
@@ -230,6 +234,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
       compute(peer, start);
   ControlOptions control{
       .rank = peer.id,
+      .run_hash = run_id_,
       .rejoin_addresses = options.rejoin_addresses,
       .min_peers = run_.membership.min_peers,
       .last_call = run_.membership.last_call,

@@ -24,6 +24,13 @@
 
 namespace gossamer::sim {
 
+// Strikes when some peer is first in the middle of writing a model.
+struct ExportFault {
+  bool final_model = true;     // otherwise a local model, which precedes the average
+  std::optional<PeerId> peer;  // the victim; default: the writer
+  Duration pause{};            // 0 crashes the victim
+};
+
 struct SimulationSetup {
   RunConfig run;
   NetworkOptions network;
@@ -37,6 +44,9 @@ struct SimulationSetup {
   std::size_t curve_points = 20;  // number of samples of the training curve
   bool evaluate_curve = true;     // if false, the curve has only times and bytes
   Split data;                     // optional preloaded result of load_data()
+  // Test hook that replaces `out`: each rank's output directory, where it saves and resumes checkpoints.
+  std::vector<std::string> disks = {};
+  std::vector<ExportFault> export_faults = {};
   // Test hook that wraps each mixer. The checkers observe the wrapper.
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
 };
@@ -61,6 +71,7 @@ struct PeerOutcome {
   std::uint64_t bytes_sent = 0, bytes_received = 0;
   std::size_t peak_memory = 0;   // registered bytes
   bool crashed = false;          // crashed and did not rejoin
+  bool succeeded = false;        // exited with code 0, if only because it came too late
   Incarnation incarnations = 1;  // the other fields describe the last incarnation
   Round cut_short = 0;
   std::uint64_t dropped = 0;            // payloads that came too late (synchronization.backup_workers)

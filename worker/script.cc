@@ -195,4 +195,13 @@ Result<> finish_script(Worker& worker, double lr) {
   }
 }
 
+Result<FinalModel> finalize_script(Worker& worker) {
+  for (;;) {
+    const auto result = worker.finalize();
+    if (result || !worker.can_rejoin(result.error())) return result;
+    GOSSAMER_TRY(worker.rejoin(result.error()));
+    GOSSAMER_TRY(finish_script(worker, 0));
+  }
+}
+
 }  // namespace gossamer

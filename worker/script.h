@@ -78,8 +78,9 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
 // that this process exchanges. Call Worker::start() next.
 Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout layout);
 
-// Calls Worker::finish(), and rejoins if the peer is evicted or its model is rejected. Fails if no member is
-// left to rejoin, because members that have finished and exited look the same as ones that have crashed.
+// Call Worker::finish() and Worker::finalize(), and rejoin if the peer is evicted or its model is rejected.
+// Errors: finished if the other members have completed the run meanwhile.
 Result<> finish_script(Worker& worker, double lr);
+Result<FinalModel> finalize_script(Worker& worker);
 
 }  // namespace gossamer

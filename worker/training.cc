@@ -110,6 +110,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                                     .interrupted = [this] { return interrupted(); },
                                     .observe = setup_.observe},
                        .choose_output_dir = setup_.choose_out,
+                       .synchronous_checkpoints = setup_.synchronous_checkpoints,
                        .data_fingerprint = data};
   worker_ = std::make_unique<Worker>(run_, std::move(worker), clock_, log_);
 
@@ -176,6 +177,7 @@ Result<> TrainingPeer::begin() {
   GOSSAMER_TRY_ASSIGN(const auto output_dirs, local_group().all_gather(worker_->output_dir()));
   const std::string directory = output_dirs.front().empty() ? "" : checkpoint_root(output_dirs.front());
   GOSSAMER_TRY(worker_->start(*this, setup_.resume ? directory : ""));
+  if (!run_.trainer.start_from.empty()) GOSSAMER_TRY(worker_->start_from(run_.trainer.start_from));
   return worker_->claim_checkpoint_dir(setup_.checkpoints && run_.checkpoint.enabled() ? directory : "");
 }
 
@@ -347,21 +349,31 @@ Result<> TrainingPeer::record() {
   return worker_->record(trainer_->learning_rate());
 }
 
+Result<> TrainingPeer::save_model(std::span<const float> model, bool is_final) {
+  const OnHost<float> values(&stream_, model);
+  GOSSAMER_TRY(stream_.finish());
+  TensorSource source = tensors_of(values.span(), task().layout());
+  source.read = [&, read = std::move(source.read)](std::size_t index) {
+    if (setup_.throttle && index == 0) setup_.throttle->writing_model(is_final);
+    return read(index);
+  };
+  return is_final ? worker_->save_final_model(std::move(source))
+                  : worker_->save_local_model(std::move(source));
+}
+
 // Writes the results. The final model reuses the gradient buffer.
 Result<> TrainingPeer::write_results() {
   const bool wanted = !worker_->reporter().directory().empty() || setup_.show_progress;
   if (!wanted && local_group().size == 1) return {};
   const std::span<float> model = trainer_->model(), mean = trainer_->gradient();
   // All processes of a node take part.
+  GOSSAMER_TRY(save_model(model, false));
   GOSSAMER_TRY_ASSIGN(const FinalModel result, worker_->finalize(vector(mean)));
+  GOSSAMER_TRY(save_model(mean, true));
   if (!wanted || !local_group().is_leader()) return {};
-  const OnHost<float> own(&stream_, model), all(&stream_, mean);
-  GOSSAMER_TRY(stream_.finish());
   return worker_->write_results({.distance = result.distance,
                                  .local = evaluate(model),
-                                 .evaluate_averaged = [&] { return evaluate(mean); },
-                                 .model = own.span(),
-                                 .averaged = all.span()});
+                                 .evaluate_averaged = [&] { return evaluate(mean); }});
 }
 
 double TrainingPeer::next_lr_scale() const {

@@ -37,6 +37,8 @@ class StepThrottle {
   virtual void model_ready() {}
   // Called after the last step.
   virtual void end() {}
+  // Called in the middle of writing this peer's local model, or the final model.
+  virtual void writing_model(bool /*is_final*/) {}
 };
 
 struct TrainingSetup {
@@ -44,11 +46,12 @@ struct TrainingSetup {
   std::optional<int> device;
   std::unique_ptr<Stream> stream = std::make_unique<Stream>();
   std::unique_ptr<Task> task;
-  std::uint64_t samples = 0;    // size of the full training set
-  std::uint64_t data = 0;       // hash of the training and test sets; must be equal on all peers
-  NodeMembers* node = nullptr;  // for a multi-process peer; only local rank 0 has `out`
-  bool checkpoints = false;     // save checkpoints in `out` as configured
-  bool resume = false;          // resume from the newest checkpoint in `out`, if any
+  std::uint64_t samples = 0;             // size of the full training set
+  std::uint64_t data = 0;                // hash of the training and test sets; must be equal on all peers
+  NodeMembers* node = nullptr;           // for a multi-process peer; only local rank 0 has `out`
+  bool checkpoints = false;              // save checkpoints in `out` as configured
+  bool resume = false;                   // resume from the newest checkpoint in `out`, if any
+  bool synchronous_checkpoints = false;  // as in WorkerOptions
   // As in ReporterSetup.
   std::string out;
   std::function<Result<>(const DirectoryLock&)> prepare_out;
@@ -120,6 +123,7 @@ class TrainingPeer final : private TrainingState {
   bool evaluation_due() const;
   void log_evaluation();
   Result<> record();
+  Result<> save_model(std::span<const float> model, bool is_final);
   Result<> write_results();
 
   const RunConfig& run_;

@@ -11,12 +11,14 @@
 #include "kernels/cuda/cuda.h"
 #include "kernels/vector.h"
 #include "monitoring/collector/output_dir.h"
+#include "runtime/checkpoint/identity.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/update_guard.h"
 #include "topologies/topology_spec.h"
 #include "worker/combine_models.h"
+#include "worker/model_export.h"
 #include "worker/sample_exchange.h"
 #include "worker/sketch_queue.h"
 
@@ -75,7 +77,8 @@ Result<> Worker::join() {
   options_.reporter.on_wait = [this] {
     if (!checkpoints_) return Result<>();
     forward_stop_request();
-    const Result<> status = samples_->poll();
+    Result<> status = samples_->poll();
+    if (status && decided_step_ != steps_) status = checkpoints_->blocked_at(steps_);
     return status ? checkpoints_->poll() : status;
   };
   options_.reporter.interrupted = [this, caller = options_.reporter.interrupted] {
@@ -100,8 +103,17 @@ Result<> Worker::connect() {
   options.log = &log_;
   options.local_world_size = options_.local_group.size;
   options.watchdog.extension = [this] { return hang_extension_.load(); };
-  GOSSAMER_TRY_ASSIGN(auto session, options_.join ? options_.join(std::move(options), options_.layout)
-                                                  : Session::join(std::move(options), options_.layout));
+  // Members that have finished and exited look the same as ones that have crashed, except for their results.
+  const Error finished{Errc::finished, "the run has finished without this peer"};
+  if (reporter_->run_finished()) return Failure(finished);
+  auto joined = options_.join ? options_.join(std::move(options), options_.layout)
+                              : Session::join(std::move(options), options_.layout);
+  if (!joined) return Failure(reporter_->run_finished() ? finished : joined.error());
+  std::unique_ptr<Session> session = std::move(*joined);
+  started_with_.clear();
+  for (PeerId peer = 0; peer < session->peers(); ++peer)
+    if (session->member(peer)) started_with_.insert(peer);
+  if (run_.empty()) run_ = fmt::format("{:016x}", session->rendezvous_id());
   checkpoints_ =
       std::make_unique<CheckpointCoordinator>(config_, *session, options_.local_group, clock_, log_);
   if (options_.synchronous_checkpoints) checkpoints_->make_synchronous();
@@ -124,12 +136,12 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
       reporter_->begin(*session_, continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
   Result<> started = session_->start(*this);
   if (started && elastic() && resume_from.empty() && !session_->joining())
-    started = agree_on_attempt(*session_).map([this](std::uint64_t attempt) { attempt_ = attempt; });
+    started = agree_on_attempt(*session_, clock_).map([this](std::uint64_t attempt) { attempt_ = attempt; });
   if (!started) {
     const bool rejoining = options_.session.rejoin_addresses.has_value();  // rejoin() retries by itself
     return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
   }
-  if (!resume_from.empty() && session_->joining()) warn_about_unused_checkpoint(resume_from);
+  if (!resume_from.empty() && session_->joining()) GOSSAMER_TRY(check_joiner_directory(resume_from));
   if (point) {
     // Session::start() has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
@@ -409,6 +421,7 @@ Result<> Worker::wait_for_min_peers() {
 Result<> Worker::poll() {
   GOSSAMER_TRY(report_sketches(false));
   GOSSAMER_TRY(session_->poll());
+  record_run_id();
   // Until the first step, resume() may still need the lists of the previous attempt.
   if (elastic() && last_lr_ && !checkpoint_dir_.empty())
     checkpoints_->record_members(checkpoint_dir_, attempt_);
@@ -428,6 +441,7 @@ Result<> Worker::save(Writer& to) {
   GOSSAMER_TRY(check_state());
   to.put(checkpoint_sequence_);
   to.put(attempt_);
+  to.put<std::uint64_t>(std::strtoull(run_.c_str(), nullptr, 16));
   GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(false));
   const Result<> status = serialize_state(state, device_stream(), to);
   state_->release();
@@ -435,8 +449,17 @@ Result<> Worker::save(Writer& to) {
 }
 
 Result<> Worker::load(Reader& from) {
-  checkpoint_sequence_ = from.get<std::uint64_t>();
-  attempt_ = from.get<std::uint64_t>();
+  const auto sequence = from.get<std::uint64_t>(), attempt = from.get<std::uint64_t>();
+  const std::string run = fmt::format("{:016x}", from.get<std::uint64_t>());
+  if (last_lr_ && run != run_)
+    return fail(
+        Errc::version,
+        fmt::format("this peer belongs to run {}, but run {} now uses the addresses of its members; restart "
+                    "the job with another rendezvous address",
+                    run_, run));
+  checkpoint_sequence_ = sequence;
+  attempt_ = attempt;
+  run_ = run;
   const std::span<const std::byte> bytes = from.bytes(from.left());
   if (defers_state_) {
     received_state_.emplace(bytes.begin(), bytes.end());
@@ -462,11 +485,25 @@ Result<> Worker::reset_algorithm() {
 }
 
 Result<> Worker::save_algorithm_state(Writer& to) {
+  to.text(run_);
   to.put(steps_);
   return session_->save(model(), last_lr_.value_or(0), to);
 }
 
 Result<> Worker::load_algorithm_state(Reader& from) {
+  const std::string run = from.text();
+  GOSSAMER_TRY_ASSIGN(const auto runs, session_->all_gather(run));
+  for (PeerId peer = 0; peer < runs.size(); ++peer)
+    if (!runs[peer].empty() && runs[peer] != run)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format(
+              "peers {} and {} are loading states of different runs; load the files that were saved together",
+              session_->rank(), peer));
+  return read_algorithm_state(from);
+}
+
+Result<> Worker::read_algorithm_state(Reader& from) {
   const auto step = from.get<std::uint64_t>();
   if (elastic()) GOSSAMER_TRY(session_->reset_algorithm(model(), step));
   GOSSAMER_TRY(session_->load(from));
@@ -478,7 +515,8 @@ Manifest Worker::describe_run() const {
   // Only local rank 0 writes manifests, and slices have different shapes, so use the full layout.
   std::vector<ConfigField> settings = algorithm_fields(config_, full_layout_);
   settings.push_back({"batch size", std::to_string(config_.trainer.batch_size)});
-  return {.step = steps_,
+  return {.run = run_,
+          .step = steps_,
           .sequence = checkpoint_sequence_,
           .attempt = attempt_,
           .epoch = reporter_->epoch(steps_),
@@ -494,7 +532,8 @@ Manifest Worker::describe_run() const {
 // A majority of the former members would not be enough: a run can shrink to any size, one member at a time,
 // and its former members cannot know that. It does stop training below membership.min_peers.
 Result<> Worker::check_former_members(const std::string& directory) {
-  GOSSAMER_TRY_ASSIGN(const Restart restart, find_former_members(*session_, directory, log_));
+  GOSSAMER_TRY_ASSIGN(const Restart restart,
+                      find_former_members(*session_, started_with_, directory, clock_, log_));
   attempt_ = restart.attempt;
   if (restart.missing.empty()) return {};
   const std::string problem =
@@ -510,9 +549,11 @@ Result<> Worker::check_former_members(const std::string& directory) {
 }
 
 Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& directory, bool continues) {
+  Manifest run = describe_run();
+  GOSSAMER_TRY_ASSIGN(run.run, identify_run(*session_, directory, continues));
+  if (continues && !run.run.empty()) run_ = run.run;
   if (elastic() && continues) GOSSAMER_TRY(check_former_members(directory));
-  GOSSAMER_TRY_ASSIGN(auto point,
-                      find_resume_point(*session_, options_.local_group, directory, describe_run(), log_));
+  GOSSAMER_TRY_ASSIGN(auto point, find_resume_point(*session_, options_.local_group, directory, run, log_));
   if (!point) {
     if (elastic() && continues) checkpoint_sequence_ = 1;
     if (is_root()) log_.info("no checkpoint in {}; starting from step 0", directory);
@@ -542,7 +583,7 @@ Result<std::optional<ResumePoint>> Worker::load_checkpoint(const std::string& di
 
 Result<> Worker::restore_algorithm(const ResumePoint& point) {
   Reader algorithm(point.file.algorithm());
-  GOSSAMER_TRY(point.exact ? load_algorithm_state(algorithm) : session_->reset_algorithm(model(), steps_));
+  GOSSAMER_TRY(point.exact ? read_algorithm_state(algorithm) : session_->reset_algorithm(model(), steps_));
   if (elastic() && point.manifest.settings == describe_run().settings) {
     algorithm.get<std::uint64_t>();  // the step at which this file was saved
     GOSSAMER_TRY(session_->load(algorithm));
@@ -555,19 +596,30 @@ Result<> Worker::restore_algorithm(const ResumePoint& point) {
 }
 
 // A joining peer cannot replace the state of a run in progress.
-void Worker::warn_about_unused_checkpoint(const std::string& directory) const {
+Result<> Worker::check_joiner_directory(const std::string& directory) const {
+  GOSSAMER_TRY(check_run_id(directory, run_));
   for (const Manifest& saved : list_checkpoints(directory).manifests) {
-    if (saved.attempt == attempt_ || saved.step <= steps_) continue;
-    return log_.warn(
+    if (saved.run != run_ || saved.attempt == attempt_ || saved.step <= steps_) continue;
+    log_.warn(
         "{} has a checkpoint at step {}, but the run started without it and is at step {}; the "
         "checkpoint is kept until the run passes it, so restart the job with this peer to use it",
         directory, saved.step, steps_);
+    break;
   }
+  return {};
+}
+
+// Waits for the first step, because resume() may change the identity until then.
+void Worker::record_run_id() {
+  if (!last_lr_ || recorded_dir_ == checkpoint_dir_ || !options_.local_group.is_leader()) return;
+  recorded_dir_ = checkpoint_dir_;
+  if (const auto written = write_run_id(checkpoint_dir_, run_); !written)
+    log_.warn("a restart may not recognize this run: {}", written.error().message);
 }
 
 Result<StateSource> Worker::resume(const std::string& directory) {
   if (session_->joining()) {
-    if (directory == checkpoint_dir_) warn_about_unused_checkpoint(directory);
+    if (directory == checkpoint_dir_) GOSSAMER_TRY(check_joiner_directory(directory));
     return StateSource::peer;
   }
   if (state_ == nullptr || last_lr_ || steps_ > 0)
@@ -577,6 +629,15 @@ Result<StateSource> Worker::resume(const std::string& directory) {
   GOSSAMER_TRY(restore_algorithm(*point));
   GOSSAMER_TRY(start_clocks());
   return point->exact ? StateSource::exact : StateSource::averaged;
+}
+
+Result<> Worker::start_from(const std::string& directory) {
+  if (steps_ > 0 || session_->joining()) return {};
+  GOSSAMER_TRY_ASSIGN(const StateSource source, resume(directory));
+  if (source != StateSource::none) return {};
+  return fail(Errc::not_found, fmt::format("{} has no checkpoint to start from; pass the directory that "
+                                           "contains the numbered steps, such as out/run/checkpoints",
+                                           directory));
 }
 
 // Only the root takes the lock. Directories inside the output directory are covered by its lock.
@@ -599,8 +660,8 @@ Result<> Worker::claim_checkpoint_dir(const std::string& directory) {
   return {};
 }
 
-Result<> Worker::write_state(StateFileWriter& file) {
-  if (!elastic()) GOSSAMER_TRY(flush(last_lr_.value_or(0)));
+Result<> Worker::write_state(StateFileWriter& file, bool with_algorithm) {
+  if (!elastic() && with_algorithm) GOSSAMER_TRY(flush(last_lr_.value_or(0)));
   Writer counters;
   reporter_->save(counters);
   GOSSAMER_TRY_ASSIGN(const StateDict state, state_->save(true));
@@ -608,7 +669,8 @@ Result<> Worker::write_state(StateFileWriter& file) {
   state_->release();
   GOSSAMER_TRY(status);
   Writer algorithm(file);
-  return save_algorithm_state(algorithm);
+  algorithm.put(steps_);
+  return with_algorithm ? session_->save(model(), last_lr_.value_or(0), algorithm) : Result<>();
 }
 
 Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
@@ -631,7 +693,7 @@ Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t kee
 Result<> Worker::write_checkpoint(const std::string& directory, std::uint32_t keep) {
   GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(checkpoints_->save(directory, keep, describe_run(),
-                                  [this](StateFileWriter& file) { return write_state(file); }));
+                                  [this](StateFileWriter& file) { return write_state(file, true); }));
   step_started_ = clock_.now();
   return {};
 }
@@ -640,7 +702,7 @@ Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
   GOSSAMER_TRY(load_received_state());
   // Session::finish() checks the weights, whose fault would be the cause of one in the state.
   if (const Result<> healthy = check_state(); !healthy) return check_weights_and_state();
-  checkpoints_->finish();
+  GOSSAMER_TRY(checkpoints_->finish());
   if (const auto* const estimator = state_->lr_scale_estimator()) GOSSAMER_TRY(samples_->finish(*estimator));
   GOSSAMER_TRY(report_sketches(true));
   GOSSAMER_TRY(reporter_->finish(model(), lr));
@@ -655,7 +717,7 @@ Result<> Worker::finish(double lr, const std::function<void()>& evaluate) {
 // As with DDP's join(), the replica that had the most data has applied every update.
 Result<std::optional<PeerId>> Worker::final_source() {
   if (session_->server() || !session_->exchanges_gradients()) return session_->server();
-  GOSSAMER_TRY_ASSIGN(const auto texts, session_->all_gather(std::to_string(steps_)));
+  GOSSAMER_TRY_ASSIGN(const auto texts, session_->all_gather(std::to_string(steps_ + 1)));  // absent: 0
   const auto steps_of = [](const std::string& text) { return std::strtoull(text.c_str(), nullptr, 10); };
   return std::optional(static_cast<PeerId>(std::ranges::max_element(texts, {}, steps_of) - texts.begin()));
 }
@@ -663,8 +725,11 @@ Result<std::optional<PeerId>> Worker::final_source() {
 Result<FinalModel> Worker::finalize(std::optional<Vector> result) {
   if (!finished_) return fail(Errc::invalid_argument, "call finish() before finalize()");
   GOSSAMER_TRY_ASSIGN(const auto source, final_source());
-  GOSSAMER_TRY_ASSIGN(double squared, combine_models(*session_, device_stream_.get(), model(),
-                                                     result.value_or(model()), source));
+  const auto combined =
+      combine_models(*session_, device_stream_.get(), model(), result.value_or(model()), source);
+  // The replica with the most steps has failed, so the next one takes its place.
+  if (!combined && combined.error().code == Errc::not_found && !session_->server()) return finalize(result);
+  GOSSAMER_TRY_ASSIGN(double squared, combined);
   if (options_.full_size > 0) {
     GOSSAMER_TRY_ASSIGN(const auto slices, options_.local_group.all_gather(fmt::format("{}", squared)));
     squared = 0;
@@ -678,14 +743,46 @@ Result<> Worker::average_model() {
   return {};
 }
 
+Result<> Worker::save_local_model(TensorSource model) {
+  if (!config_.report.save_models) return {};
+  return ModelExport(config_, *session_, options_.local_group, output_dir(), std::move(model), log_)
+      .save_local();
+}
+
+Result<> Worker::save_final_model(TensorSource model) {
+  ModelExport files(config_, *session_, options_.local_group, output_dir(), std::move(model), log_);
+  GOSSAMER_TRY(files.save_final());
+  model_saved_ = true;
+  connection_ = files.connection();
+  return check_connection();
+}
+
+// A run that has its final model has succeeded, whatever happens to its peers.
+Result<> Worker::check_connection() const {
+  if (connection_ || !(model_saved_ || output_dir().empty())) return connection_;
+  const Errc code = connection_.error().code;
+  return code == Errc::peer_gone || code == Errc::evicted || code == Errc::timed_out ? Result<>()
+                                                                                     : connection_;
+}
+
 Result<> Worker::write_results(const FinalResults& results) {
-  return options_.local_group.is_leader() ? reporter_->write_results(results) : Result<>();
+  if (connection_ && options_.local_group.is_leader()) connection_ = reporter_->write_results(results);
+  return check_connection();
 }
 
 Result<> Worker::leave() {
   if (finished_) {
-    GOSSAMER_TRY(session_->leave());
+    if (connection_) connection_ = session_->leave();
+    GOSSAMER_TRY(check_connection());
+    if (!connection_) {
+      log_.warn("{}; the run is complete, but its report may be missing", connection_.error().message);
+      session_->abort(connection_.error());
+    }
     checkpoints_->record_exit(true);
+    if (recorded_dir_.empty()) return {};
+    remove_run_id(recorded_dir_);
+    std::error_code not_empty;
+    if (recorded_dir_ == checkpoint_root(output_dir())) std::filesystem::remove(recorded_dir_, not_empty);
     return {};
   }
   GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_->wait());
@@ -703,12 +800,14 @@ Result<> Worker::leave() {
   return {};
 }
 
-// A peer that has not been admitted yet may hold a partially received state.
+// A peer that has not been admitted yet may hold a partially received state. With fixed membership, the
+// algorithm state needs the other peers, but it does not matter once all have finished.
 void Worker::save_emergency() {
-  if (elastic() && saves_checkpoints() && state_ && state_->can_save() && !received_state_ &&
-      session_->member(session_->rank()) && check_weights_and_state())
-    checkpoints_->save_emergency(checkpoint_dir_, describe_run(),
-                                 [this](StateFileWriter& file) { return write_state(file); });
+  const bool can_save_alone = elastic() || (finished_ && options_.local_group.size == 1);
+  if (can_save_alone && !model_saved_ && saves_checkpoints() && state_ && state_->can_save() &&
+      !received_state_ && session_->member(session_->rank()) && check_weights_and_state())
+    checkpoints_->save_emergency(checkpoint_dir_, keep_.value_or(config_.checkpoint.keep), describe_run(),
+                                 [this](StateFileWriter& file) { return write_state(file, elastic()); });
 }
 
 void Worker::abort(const Error& error) {
@@ -718,7 +817,7 @@ void Worker::abort(const Error& error) {
     drain_checkpoint();
   if (reporter_) reporter_->failed(error);
   if (!session_) return;
-  if (error.code == Errc::peer_gone || error.code == Errc::evicted ||
+  if (finished_ || error.code == Errc::peer_gone || error.code == Errc::evicted ||
       (error.code == Errc::interrupted && stop_requested_ && !checkpoints_->should_stop()))
     save_emergency();
   session_->abort(error);

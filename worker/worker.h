@@ -13,7 +13,9 @@
 //     worker.step(lr, loss);
 //   }
 //   worker.finish(lr);
+//   worker.save_local_model(tensors);
 //   worker.finalize();
+//   worker.save_final_model(tensors);
 //   worker.write_results(results);
 //   worker.leave();
 //
@@ -24,6 +26,7 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string>
 
 #include "monitoring/collector/reporter.h"
@@ -172,13 +175,20 @@ class Worker final : private ModelState {
   Result<> flush(double lr);
   Result<> reset_algorithm();
   // Collective. Save or restore the step count and the algorithm state, for custom checkpoint formats.
+  // Loading fails with invalid_argument if the peers' states come from different runs.
   Result<> save_algorithm_state(Writer& to);
   Result<> load_algorithm_state(Reader& from);
 
   // Collective, before the first step. Loads the newest usable checkpoint in `directory`, which is not
   // modified. Fails if checkpoints exist but none is usable. A rejoining peer returns `peer` immediately.
   // An elastic run that has claimed `directory` fails with peer_gone if its previous attempt may be running.
+  //
+  // If `directory` is claimed, this job continues the run that saved there. Otherwise it remains a new run.
+  // Fails with invalid_argument if the hosts have checkpoints of different runs
+  // (runtime/checkpoint/identity.h).
   Result<StateSource> resume(const std::string& directory);
+  // Collective. If the run is still at step 0, resumes from the checkpoint of another run, which must exist.
+  Result<> start_from(const std::string& directory);
   // Locks `directory` against other runs, and uses it for automatic and emergency checkpoints.
   Result<> claim_checkpoint_dir(const std::string& directory);
   const std::string& checkpoint_dir() const { return checkpoint_dir_; }
@@ -207,12 +217,18 @@ class Worker final : private ModelState {
   // the average of the members' models, unless one peer has applied every update: a parameter server, or the
   // replica that took the most steps.
   Result<FinalModel> finalize(std::optional<Vector> result = {});
+  // Saves the model before finalize(), if report.save_models is set. See model_export.h for both calls.
+  Result<> save_local_model(TensorSource model);
+  // Collective, after finalize(). Succeeds only if the model is on disk, or there is no output directory.
+  // From then on, the loss of other peers is not an error.
+  Result<> save_final_model(TensorSource model);
   // Collective, during training. Overwrites model() with the average, or with the parameter server's model.
   Result<> average_model();
-  // Writes the summary and the report. Call it after finish(), on all peers or on none.
+  // Writes the summary and the report. Call it after save_final_model(), on all peers or on none.
   Result<> write_results(const FinalResults& results);
   Result<> leave();
-  // Reports `error` to the other peers. An elastic run that has lost its quorum saves a checkpoint first.
+  // Reports `error` to the other peers. Saves a checkpoint first if an elastic run has lost its quorum, or if
+  // training has finished but the final model is not on disk.
   void abort(const Error& error);
 
  private:
@@ -245,12 +261,15 @@ class Worker final : private ModelState {
   Stream* device_stream();
   Result<> report_sketches(bool wait);
   Manifest describe_run() const;
+  Result<> check_joiner_directory(const std::string& directory) const;
+  void record_run_id();
   Result<> check_former_members(const std::string& directory);
-  void warn_about_unused_checkpoint(const std::string& directory) const;
   // `continues` is false if the run only takes its initial state from `directory`, and saves elsewhere.
   Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory, bool continues);
   Result<> restore_algorithm(const ResumePoint& point);
-  Result<> write_state(StateFileWriter& file);
+  Result<> read_algorithm_state(Reader& from);
+  Result<> write_state(StateFileWriter& file, bool with_algorithm);
+  Result<> check_connection() const;
   void save_emergency();
   bool blocks_stop() const;
 
@@ -276,7 +295,10 @@ class Worker final : private ModelState {
   std::string save_dir_;  // where save_checkpoint() last wrote, other than `checkpoint_dir_`
   // Elastic: the Manifest::sequence of all peers, whose disks may have different histories. 0 if unknown.
   std::uint64_t checkpoint_sequence_ = 0;
-  std::uint64_t attempt_ = 0;  // see Manifest::attempt
+  std::uint64_t attempt_ = 0;      // see Manifest::attempt
+  std::string run_;                // see Manifest::run
+  std::string recorded_dir_;       // where record_run_id() has written it
+  std::set<PeerId> started_with_;  // the ranks at the rendezvous
   TrainingState* state_ = nullptr;
   std::uint64_t steps_ = 0;
   std::optional<double> last_lr_;
@@ -289,6 +311,8 @@ class Worker final : private ModelState {
   bool defers_state_ = false;       // set during rejoin_during_step()
   std::optional<std::vector<std::byte>> received_state_;  // waits for between_steps()
   bool finished_ = false;
+  bool model_saved_ = false;
+  Result<> connection_;  // after finish(): the error that has made the session unusable
   StateGuard state_guard_{static_cast<double>(config_.max_weight_growth)};
   std::uint32_t recoveries_ = 0;  // from bad updates in close succession
   std::uint32_t steps_since_recovery_ = 0;

@@ -23,7 +23,7 @@ enum class ErrorCode {
   address_in_use,    ///< Another process listens on this peer's port.
   interrupted,       ///< A stop request ended a blocking call.
   diverged,          ///< The parameters became infinite, NaN or implausibly large.
-  finished,          ///< The run finished before this peer could join it.
+  finished,          ///< The run has finished without this peer. The exit code is 0.
   evicted,           ///< The members of an elastic run removed this peer, and it cannot rejoin.
   aborted,           ///< Another peer failed; the message has its reason.
   internal,          ///< A bug in Gossamer.

@@ -38,6 +38,10 @@ struct PeerOptions {
   /// Peer::join() resumes from it, and Peer::next_step() saves to it as the `checkpoint` settings specify.
   std::string checkpoint_dir;
 
+  /// The checkpoint directory of another run, which is not modified. Unless `checkpoint_dir` has a
+  /// checkpoint, Peer::join() starts a new run from the latest checkpoint there.
+  std::string start_from;
+
   /// Whether SIGTERM, SIGUSR1 and SIGHUP call Peer::request_stop() while a run has a `checkpoint_dir`.
   ///
   /// Signals that the program already handles or ignores are left alone.

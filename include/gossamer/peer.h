@@ -174,6 +174,8 @@ class GOSSAMER_EXPORT Peer {
   /// @param evaluate Optional. Tests the model's tensors, first with the local and then with the final
   /// values.
   ///     It is not called if there is no output directory.
+  /// @throws Exception with ErrorCode::io if no peer can save the final model. The tensors hold it
+  /// nevertheless.
   void finish(const std::function<TestResult()>& evaluate = {});
 
   /// Leaves the run after a failure, and sends `reason` to the other peers. With fixed membership, they fail

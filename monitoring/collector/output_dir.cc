@@ -22,7 +22,7 @@
 #include "monitoring/collector/aggregator.h"
 #include "monitoring/metrics/jsonl.h"
 #include "monitoring/metrics/summary.h"
-#include "runtime/checkpoint/manifest.h"
+#include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/member_list.h"
 #include "runtime/control/addresses.h"
 
@@ -60,8 +60,8 @@ Result<std::set<std::string>> entries(const std::string& directory) {
 // Matches the files that a run writes, except run.yaml, which is overwritten.
 bool is_run_output(const std::string& name) {
   return name == "summary.json" || name == kWatchFile || name == kIncidentFile || name == "report.html" ||
-         name == "topology.svg" || name == "labels.json" || name == "model.safetensors" ||
-         name.starts_with("peer-") || name.starts_with("model-");
+         name == "topology.svg" || name == "labels.json" || name == kModelFile || name.starts_with("peer-") ||
+         name.starts_with("model-");
 }
 
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
@@ -256,6 +256,7 @@ Result<> prepare_output(const DirectoryLock& lock, bool force) {
                                                     lock.directory()));
   GOSSAMER_TRY(clear_results(lock, force));
   remove_member_lists(root);
+  remove_run_id(root);
   prune_checkpoints(root, 0, std::numeric_limits<std::uint64_t>::max());
   fs::remove(root, ignored);
   return {};

@@ -14,6 +14,7 @@
 namespace gossamer {
 
 inline constexpr const char* kSummaryFile = "summary.json";
+inline constexpr const char* kModelFile = "model.safetensors";
 inline constexpr const char* kRunConfig = "run.yaml";
 inline constexpr const char* kHostsFile = "hosts";  // written by `gossamer run --hosts`
 inline constexpr const char* kDrawingFile = "topology.svg";

@@ -12,7 +12,6 @@
 #include "base/text.h"
 #include "monitoring/collector/output_dir.h"
 #include "monitoring/report/table.h"
-#include "runtime/checkpoint/safetensors.h"
 
 namespace gossamer {
 namespace {
@@ -26,6 +25,12 @@ constexpr std::size_t kRowsKept = 1000;
 constexpr std::uint64_t kMaxLoggedSteps = 32;
 
 bool is_evaluation(std::string_view name) { return name == "test_loss" || name == "accuracy"; }
+
+std::int64_t summary_time(const std::string& directory) {
+  std::error_code error;
+  const auto time = std::filesystem::last_write_time(directory + "/" + kSummaryFile, error);
+  return error || directory.empty() ? 0 : time.time_since_epoch().count();
+}
 
 std::optional<Incident::Kind> incident_kind(Event::Kind kind) {
   switch (kind) {
@@ -82,6 +87,7 @@ Result<> Reporter::send_directory(PeerId joining) {
 Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed) {
   session_ = &session;
   rank_ = session.rank();
+  if (!old_summary_) old_summary_ = summary_time(setup_.out);
   status_reports_.emplace(session, clock_, run_.timeouts.stall);
   started_ = clock_.now();
   if (session.joining()) {
@@ -513,19 +519,17 @@ void Reporter::failed(const Error& reason) {
     (void)append_incident(setup_.out, stop).has_value();
 }
 
+bool Reporter::run_finished() const {
+  const std::int64_t time = summary_time(setup_.out);
+  return old_summary_ && time != 0 && time != *old_summary_;
+}
+
 Result<> Reporter::write_results(const FinalResults& results) {
-  const std::span<const float> model = results.model;
   send_row();
   PeerSummary summary = this->summary();
   summary.loss = results.local.loss;
   summary.accuracy = results.local.accuracy;
   summary.distance = results.distance;
-  // Failing to save the local model does not affect the final result.
-  if (run_.report.save_models)
-    if (const auto saved = save(model_file_name(session_->rank()), model); !saved)
-      log_.warn("cannot save the local model: {}", saved.error().message);
-  const std::optional<PeerId> hub = session_->server();
-  if (hub == session_->rank()) GOSSAMER_TRY(save_result(model));
   packed_summary_ = messages::pack(summary);
   if (known_aggregator_)
     GOSSAMER_TRY(session_->send(*known_aggregator_, messages::kSummary, packed_summary_));
@@ -540,17 +544,21 @@ Result<> Reporter::write_run_results(const FinalResults& results) {
   const std::optional<PeerId> hub = session_->server();
   if (status_) status_->finish(shown_);
   std::optional<Evaluation> result;
-  if (!hub) {
-    if (results.evaluate_averaged) result = results.evaluate_averaged();
-    GOSSAMER_TRY(save_result(results.averaged));
-  }
+  if (!hub && results.evaluate_averaged) result = results.evaluate_averaged();
   if (const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), shown_.loss);
       !warning.empty())
     log_.warn("{}", warning);
-  GOSSAMER_TRY_ASSIGN(const RunSummary summary,
-                      aggregator_->finish(result, hub, setup_.batch_size, counted_from_));
-  for (const auto& observer : observers_) observer->ended(summary);
-  if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, summary}}));
+  if (const auto summary = aggregator_->finish(result, hub, setup_.batch_size, counted_from_)) {
+    for (const auto& observer : observers_) observer->ended(*summary);
+    if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, *summary}}));
+    std::error_code ignored;
+    const std::string relative = std::filesystem::proximate(setup_.out, ignored);
+    if (run_.external_loop && !setup_.out.empty())
+      log_.info("wrote {}/report.html",
+                !relative.empty() && relative.size() < setup_.out.size() ? relative : setup_.out);
+  } else {
+    log_.warn("the final model is saved, but the report is not: {}", summary.error().message);
+  }
   written_ = true;
   return announce_written();
 }
@@ -559,24 +567,6 @@ Result<> Reporter::announce_written() {
   for (PeerId peer = 0; peer < session_->peers(); ++peer)
     if (peer != session_->rank()) GOSSAMER_TRY(session_->send(peer, messages::kWritten, ""));
   return {};
-}
-
-Result<> Reporter::save(const std::string& file, std::span<const float> model) const {
-  if (setup_.out.empty() || model.empty()) return {};
-  return write_safetensors(setup_.out + "/" + file, model, layout_,
-                           {{"algorithm", run_.algorithm}, {"run", run_.name}});
-}
-
-// On a full disk, the final model takes priority over the local models.
-Result<> Reporter::save_result(std::span<const float> model) const {
-  constexpr const char* kFile = "model.safetensors";
-  const auto saved = save(kFile, model);
-  if (saved || !run_.report.save_models) return saved;
-  log_.warn("{}; removing the local models to make room", saved.error().message);
-  std::error_code ignored;
-  for (PeerId peer = 0; peer < session_->peers(); ++peer)
-    std::filesystem::remove(fmt::format("{}/{}", setup_.out, model_file_name(peer)), ignored);
-  return save(kFile, model);
 }
 
 }  // namespace gossamer

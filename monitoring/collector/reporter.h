@@ -61,8 +61,6 @@ struct FinalResults {
   Evaluation local{kUnknown, kUnknown};
   // Optional. Called only on the aggregator, and not if the algorithm has a parameter server.
   std::function<Evaluation()> evaluate_averaged = {};
-  // Host vectors to save as safetensors. Leave them empty to write the model files yourself.
-  std::span<const float> model = {}, averaged = {};
 };
 
 class Reporter final : public SessionObserver {
@@ -109,8 +107,11 @@ class Reporter final : public SessionObserver {
   // Stops the clock and calls Session::finish().
   Result<> finish(Vector model, double learning_rate);
 
-  // Writes the models and sends this peer's summary. Blocks until the aggregator has written the results.
+  // Sends this peer's summary, and blocks until the aggregator has written the results. Call it once the
+  // final model is on disk.
   Result<> write_results(const FinalResults& results);
+  // Whether the output directory has received a summary since the first begin().
+  bool run_finished() const;
 
   // This peer's totals up to its last step.
   PeerSummary summary() const;
@@ -148,8 +149,6 @@ class Reporter final : public SessionObserver {
   void show();
   Result<> write_run_results(const FinalResults& results);
   Result<> announce_written();
-  Result<> save(const std::string& file, std::span<const float> model) const;
-  Result<> save_result(std::span<const float> model) const;
 
   const RunConfig& run_;
   const Topology& topology_;
@@ -200,9 +199,10 @@ class Reporter final : public SessionObserver {
   std::optional<double> first_loss_;  // mean loss of all peers in the first interval
   DriftDetector drift_{run_};
   std::optional<PeerId> known_aggregator_ = 0;
-  bool written_ = false;          // the results are on disk
-  std::deque<std::string> rows_;  // recent records, resent if the aggregator changes
-  std::string packed_summary_;    // resent to a new aggregator
+  bool written_ = false;                     // the results are on disk
+  std::deque<std::string> rows_;             // recent records, resent if the aggregator changes
+  std::string packed_summary_;               // resent to a new aggregator
+  std::optional<std::int64_t> old_summary_;  // its modification time at the first begin(), or 0
 
   std::vector<Incident> unsent_incidents_;  // held until an aggregator is reachable
   // Membership changes since the aggregator failed. All peers see them, and its successor records them.

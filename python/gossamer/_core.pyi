@@ -7,6 +7,8 @@ from typing import Any, Protocol, TypeAlias
 # A contiguous tensor, array or buffer. Arguments with the wrong dtype or strides raise TypeError.
 _Floats: TypeAlias = Any
 _Bytes: TypeAlias = Any
+# The name, safetensors dtype and shape of each tensor.
+_TensorHeaders: TypeAlias = Sequence[tuple[str, str, list[int]]]
 
 class ErrorCode(enum.Enum):
     WOULD_BLOCK = ...
@@ -217,7 +219,6 @@ class Worker:
     algorithm: str
     config: str
     output_dir: str
-    saves_local_models: bool
     elastic: bool
     asynchronous: bool
     requires_plain_sgd: bool
@@ -267,13 +268,19 @@ class Worker:
     def finish(self, lr: float, /) -> None: ...
     def finalize(self) -> tuple[float, int | None]:
         """Returns the distance to the final model, and the peer whose model it is unless it is an average."""
+    def save_local_model(
+        self, tensors: _TensorHeaders, read: Callable[[int], Any], metadata: dict[str, str], /
+    ) -> None:
+        """``read`` returns the bytes of the tensor at an index, on the CPU."""
+    def save_final_model(
+        self, tensors: _TensorHeaders, read: Callable[[int], Any], metadata: dict[str, str], /
+    ) -> None: ...
     def average_model(self) -> None: ...
     def drain_checkpoint(self) -> None: ...
     def leave(self) -> None: ...
     def abort(self, code: ErrorCode, message: bytes, /) -> None: ...
     def close(self) -> None: ...
     def log(self, name: str, value: float, /) -> None: ...
-    def log_message(self, message: str, /) -> None: ...
     def stats(self) -> dict[str, Any]: ...
     def write_results(
         self, distance: float, local: tuple[float, float], averaged: tuple[float, float], /

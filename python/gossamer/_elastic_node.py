@@ -28,7 +28,6 @@ _LEADER_ONLY = {
     "forget_lr_scale",
     "load_lr_scale",
     "log",
-    "log_message",
     "observe_gradient",
     "receive",
     "save_lr_scale",

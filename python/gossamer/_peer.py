@@ -95,6 +95,18 @@ def _stack_dumps(options: _core.Options) -> Iterator[None]:
             faulthandler.unregister(_STACK_DUMP_SIGNAL)
 
 
+@contextlib.contextmanager
+def _exit_if_finished() -> Iterator[None]:
+    """Ends the script with code 0 if the run has finished without this peer, which has no final model."""
+    try:
+        yield
+    except Error as error:
+        if error.code != _core.ErrorCode.FINISHED or Peer.simulated:
+            raise
+        logger.warning("gossamer: %s", error)
+        raise SystemExit(error.exit_code) from error
+
+
 class Peer:
     """Owns the worker and notifies the other peers if this process fails.
 
@@ -113,7 +125,7 @@ class Peer:
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
-        with contextlib.ExitStack() as cleanup:
+        with _exit_if_finished(), contextlib.ExitStack() as cleanup:
             if not Peer.simulated:
                 cleanup.enter_context(_stack_dumps(options))
             self._worker: _core.Worker | None = (
@@ -159,7 +171,8 @@ class Peer:
                 error.args = (f"{error} ({self._node.describe_peers()})",)
             if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
                 self.abort(error)
-            raise
+            with _exit_if_finished():
+                raise
 
     @contextlib.contextmanager
     def extend_timeout(self, seconds: float) -> Iterator[None]:
@@ -193,12 +206,6 @@ class Peer:
                 path,
             )
         return source
-
-    def announce_report(self) -> None:
-        worker = self.worker
-        if worker.output_dir and worker.rank == worker.aggregator:
-            directory = min(worker.output_dir, os.path.relpath(worker.output_dir), key=len)
-            worker.log_message(f"wrote {directory}/report.html")
 
     def leave(self, message: str | None = None) -> None:
         """Leaves the run normally. Later calls raise an error with ``message``."""

@@ -22,7 +22,16 @@ from ._optimizers import parameters_of
 from ._replica import Replica, assign
 from ._schedulers import SchedulerSync
 from ._serialization import decode, encode
-from ._tensors import as_bytes, checksum, clean_name, is_sharded, largest_magnitudes, local, shard_like
+from ._tensors import (
+    as_bytes,
+    checksum,
+    clean_name,
+    is_dense,
+    is_sharded,
+    largest_magnitudes,
+    local,
+    shard_like,
+)
 from .errors import ConfigError
 
 # Tensors of other types are stored as bytes.
@@ -36,6 +45,15 @@ _SAFETENSORS_DTYPES = {
     torch.int16: "I16",
     torch.int8: "I8",
     torch.bool: "BOOL",
+}
+_MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
+    torch.complex64: "C64",
+    torch.float8_e4m3fn: "F8_E4M3",
+    torch.float8_e5m2: "F8_E5M2",
+    torch.uint64: "U64",
+    torch.uint32: "U32",
+    torch.uint16: "U16",
+    torch.uint8: "U8",
 }
 
 
@@ -260,6 +278,35 @@ class TrainingState:
         self.validate(state)
         # Model tensors are read one at a time, so there is never a second copy of the model.
         self.restore(state, source, lambda entry: decode(entry, read_bytes))
+
+    def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Tensor], dict[str, str]]:
+        """Returns the arguments with which the worker saves the model. Collective within a node.
+
+        Tied tensors keep their first name, which ``load_model()`` accepts.
+        """
+        omitted = self._replica.omitted_parameters()
+        if self._comm.node:
+            omitted = set.intersection(*self._comm.node.all_gather(omitted))
+        self._flat.reshard()
+        seen = {id(self._flat.frozen[name]) for name in omitted}
+        headers, tensors = [], list[Any]()
+        for name, value in self._flat.model.state_dict(keep_vars=True).items():
+            if not isinstance(value, Tensor) or id(value) in seen:
+                continue
+            seen.add(id(value))
+            if is_dense(local(value)) and value.dtype in _MODEL_FILE_DTYPES:
+                headers.append((clean_name(name), _MODEL_FILE_DTYPES[value.dtype], list(value.shape)))
+                tensors.append(value.detach())
+            elif self._comm.rank == 0:
+                warnings.warn(
+                    f"the saved model omits {name}, whose type safetensors cannot store", stacklevel=2
+                )
+
+        def read(index: int) -> Tensor:
+            tensor = tensors[index]
+            return as_bytes(tensor.full_tensor() if is_sharded(tensor) else tensor).cpu()
+
+        return headers, read, {"format": "pt"}
 
     def warn_about_unused(self) -> None:
         """Warns if loaded state never found its owner."""

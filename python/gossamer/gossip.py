@@ -21,7 +21,6 @@ from ._communicator import Communicator
 from ._core import StateSource
 from ._elastic_node import ElasticNode
 from ._epochs import Batches
-from ._export import export_model
 from ._hooks import OptimizerSet, StepHooks
 from ._loop import Loop, check_count
 from ._losses import LossLog, to_float
@@ -710,14 +709,15 @@ class Gossip:
 
         Args:
             directory: The checkpoint directory. ``steps()`` and ``epochs()`` save there from now on.
-            read_only: Set this if new checkpoints go elsewhere. By default, the directory is created and
-                locked now, so that a problem shows up before any training time is spent.
+            read_only: Starts a new run from the checkpoint, and leaves the directory alone. By default, this
+                job continues the run that saved there, and the directory is created and locked now.
 
         Returns:
             The values passed to ``save()``, or an empty dict if there is no checkpoint.
 
         Raises:
-            ConfigError: The checkpoint is for a different model, or another run is using the directory.
+            ConfigError: The checkpoint is for a different model, the hosts have checkpoints of different runs,
+                or another run is using the directory.
             Error: Checkpoints exist but none is usable, or the directory is not writable.
         """
         self._require_local_model("resume()")
@@ -748,7 +748,8 @@ class Gossip:
         A process that has ``rejoined`` keeps the newer state that it received.
 
         Raises:
-            ConfigError: The model, number of peers or communication settings differ. Nothing is loaded.
+            ConfigError: The model, number of peers or communication settings differ, or the ranks' states come
+                from different runs. Nothing is loaded.
         """
         if self.rejoined:
             return
@@ -770,9 +771,12 @@ class Gossip:
         """Ends training, replaces the local model with the averaged model and removes all hooks.
 
         All processes must call it, but they may have taken different numbers of steps. It writes the report
-        and ``model.safetensors`` to the output directory. Further calls do nothing.
+        and ``model.safetensors`` to the output directory, and returns only once a peer has that file on disk.
+        Further calls do nothing.
 
         Raises:
+            Error: No peer can write the file. The model has its final values nevertheless.
+            SystemExit: With code 0, if an elastic run has finished without this peer.
             PeerLostError: Another peer failed, or this peer was evicted from an elastic run and cannot rejoin.
         """
         if not self.active:
@@ -784,25 +788,18 @@ class Gossip:
                 worker.finish(self._optimizers.lr())
             self._hooks.batch_check.poll()
             local_result = self._run_evaluation()
-            if self.mixes_models and worker.saves_local_models:
-                self._export(f"model-{self.node_rank}")
+            if self.output_dir and self.mixes_models:
+                worker.save_local_model(*self._state.model_file())
             distance = self._replica.finalize()
-            if worker.aggregator == self.node_rank:
-                self._export("model")
             if self.output_dir:
+                worker.save_final_model(*self._state.model_file())
                 worker.write_results(distance, local_result, self._run_evaluation())
-                if self._comm.is_node_leader:
-                    self._peer.announce_report()
             self._peer.leave()
         self._finished = True
 
     def abort(self, error: BaseException) -> None:
         """Leaves the run without averaging and reports ``error`` to the other peers."""
         self._peer.abort(error)
-
-    def _export(self, stem: str) -> None:
-        if self.output_dir:
-            export_model(self._comm, self._replica.omitted_parameters(), f"{self.output_dir}/{stem}")
 
     def _run_evaluation(self) -> tuple[float, float]:
         if self._evaluate is None or not self.output_dir:

@@ -5,13 +5,11 @@ from __future__ import annotations
 import json
 import math
 import random
-import warnings
 import zlib
 from collections.abc import Iterator, Mapping
 from typing import Any, SupportsFloat
 
 import numpy
-import safetensors.numpy
 from numpy.typing import NDArray
 
 from . import _rng
@@ -117,7 +115,7 @@ class Session:
         """Makes ``steps()`` save and exit. See ``Gossip.request_stop()``."""
         self._loop.request_stop()
 
-    def resume(self, directory: StrPath) -> bool:
+    def resume(self, directory: StrPath, *, read_only: bool = False) -> bool:
         """Collective: loads the newest checkpoint, and makes ``steps()`` save there. See ``Gossip.resume()``.
 
         Checkpoints contain the model, ``state``, and the global generators of Python and NumPy.
@@ -126,7 +124,7 @@ class Session:
             Whether there was a checkpoint or a member to continue from.
         """
         with self._peer.guard(recoverable=False) as worker:
-            source = self._peer.resume(directory)
+            source = self._peer.resume(directory, read_only)
         if source in (StateSource.AVERAGED, StateSource.PEER):
             _rng.branch(worker.steps)  # do not replay the first batches
         return source != StateSource.NONE
@@ -206,23 +204,14 @@ class Session:
         with self._peer.guard(recoverable=False) as worker:
             worker.set_model([model])
             worker.finish(lr)
-            if self.output_dir and worker.saves_local_models:
-                try:
-                    self._save(model, f"model-{self.rank}")
-                except (OSError, safetensors.SafetensorError) as error:  # the final model has priority
-                    warnings.warn(f"cannot save the local model: {error}", stacklevel=2)
+            headers = [("model", "F32", list(model.shape))]
+            worker.save_local_model(headers, lambda _: _bytes_of(model), {})
             distance, _ = worker.finalize()
+            worker.save_final_model(headers, lambda _: _bytes_of(model), {})
             if self.output_dir:
-                if worker.rank == worker.aggregator:
-                    self._save(model, "model")
                 unknown = math.nan, math.nan
                 worker.write_results(distance, unknown, unknown)
-                self._peer.announce_report()
             self._peer.leave()
-
-    def _save(self, model: Array, stem: str) -> None:
-        metadata = {"algorithm": self._peer.worker.algorithm}
-        safetensors.numpy.save_file({"model": model}, f"{self.output_dir}/{stem}.safetensors", metadata)
 
     def __enter__(self) -> Session:
         return self

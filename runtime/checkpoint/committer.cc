@@ -7,7 +7,7 @@
 
 #include <algorithm>
 
-#include "runtime/checkpoint/order.h"
+#include "runtime/checkpoint/identity.h"
 
 namespace gossamer {
 namespace {
@@ -36,6 +36,7 @@ bool is_ready(const Future& future, Duration timeout = {}) {
 void CheckpointCommitter::Report::merge(const Report& other) {
   manifest.files.insert(manifest.files.end(), other.manifest.files.begin(), other.manifest.files.end());
   manifest.sequence = std::max(manifest.sequence, other.manifest.sequence);
+  manifest.replaces.insert(other.manifest.replaces.begin(), other.manifest.replaces.end());
   if (error.empty()) error = other.error;
 }
 
@@ -59,8 +60,7 @@ void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file)
   flushing_ = in_background(synchronous_, [file = std::move(file), root = job.root, manifest = job.manifest,
                                            rank = session_.rank()] {
     Report report{.manifest = manifest};
-    if (manifest.sequence == 0)
-      report.manifest.sequence = next_sequence(list_checkpoints(root).manifests, manifest);
+    place_manifest(root, report.manifest);
     const auto entry = file->finish();
     if (entry) report.manifest.files = {*entry};
     Result<> status = entry ? Result<>() : Failure(entry.error());

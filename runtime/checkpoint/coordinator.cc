@@ -5,7 +5,7 @@
 #include <algorithm>
 
 #include "gossip/algorithms.h"
-#include "runtime/checkpoint/order.h"
+#include "runtime/checkpoint/identity.h"
 
 namespace gossamer {
 namespace {
@@ -31,6 +31,8 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& s
       log_(log),
       elastic_(config.membership.mode == MembershipMode::elastic),
       asynchronous_(find_algorithm(config.algorithm)->asynchronous),
+      common_interval_(elastic_ || asynchronous_ ? 0 : config.checkpoint.every_steps),
+      stall_(config.timeouts.stall),
       committer_(session, group, log),
       pauses_(session, asynchronous_) {}
 
@@ -40,7 +42,15 @@ Result<> CheckpointCoordinator::start(std::uint64_t step) {
   return {};
 }
 
-void CheckpointCoordinator::finish() { pauses_.end(); }
+Result<> CheckpointCoordinator::finish() {
+  pauses_.end();
+  return common_interval_ > 0 && group_.is_leader() ? pauses_.arrive(PauseCoordinator::kNoStep) : Result<>();
+}
+
+Result<> CheckpointCoordinator::blocked_at(std::uint64_t step) {
+  const bool due = common_interval_ > 0 && step % common_interval_ == 0 && group_.is_leader();
+  return due && session_.stats().waiting > stall_ ? pauses_.arrive(step) : Result<>();
+}
 
 void CheckpointCoordinator::request_stop() {
   if (std::exchange(stop_requested_, true)) return;
@@ -150,8 +160,10 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step, const Check
     if (take_scheduled(step, schedule)) pauses_.request(kSave);
     GOSSAMER_TRY_ASSIGN(const auto pause, pauses_.reached(++decisions_));
     flags = pause ? pause->reasons : 0;
-    // Synchronous peers reach a step-based checkpoint together without communication.
-    if (!asynchronous_ && schedule.every_steps > 0 && step % schedule.every_steps == 0) flags |= kSave;
+    if (common_interval_ > 0 && step % common_interval_ == 0) {
+      GOSSAMER_TRY_ASSIGN(const bool complete, pauses_.meet(step));
+      if (complete) flags |= kSave;
+    }
   }
   GOSSAMER_TRY_ASSIGN(const auto all, group_.all_gather(std::string(1, static_cast<char>(flags))));
   for (std::size_t rank = 1; rank < all.size(); ++rank)
@@ -213,15 +225,15 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   return {};
 }
 
-void CheckpointCoordinator::save_emergency(const std::string& root, Manifest manifest,
+void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest,
                                            const WriteState& write) {
   committer_.join_threads();
   if (manifest.step <= first_step_) return;
   manifest.independent_since = oldest_similar_step(manifest.step);
-  if (manifest.sequence == 0) manifest.sequence = next_sequence(list_checkpoints(root).manifests, manifest);
+  place_manifest(root, manifest);
   for (const Manifest& saved : list_checkpoints(root).manifests)
-    if (saved.sequence == manifest.sequence && saved.attempt == manifest.attempt &&
-        saved.step == manifest.step && saved.find(session_.rank(), 0))
+    if (saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
+        saved.attempt == manifest.attempt && saved.step == manifest.step && saved.find(session_.rank(), 0))
       return;
   const auto save = [&]() -> Result<> {
     StateFileWriter file(root, manifest.step, session_.rank(), 0);
@@ -229,10 +241,13 @@ void CheckpointCoordinator::save_emergency(const std::string& root, Manifest man
     GOSSAMER_TRY_ASSIGN(manifest.files.emplace_back(), file.finish());
     return write_manifest(root, manifest);
   };
-  if (const auto saved = save())
+  if (const auto saved = save()) {
     log_.info("saved an emergency checkpoint at step {} in {}", manifest.step, root);
-  else
+    prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.rank());
+  } else {
     log_.warn("cannot save an emergency checkpoint: {}", saved.error().message);
+  }
+  remove_uncommitted_files(root, manifest.step, session_.rank());
 }
 
 }  // namespace gossamer

@@ -28,7 +28,10 @@ class CheckpointCoordinator {
   // Call when training starts or resumes at `step`.
   Result<> start(std::uint64_t step);
   // Call after the last step. Later requests from other peers are ignored.
-  void finish();
+  Result<> finish();
+  // Call while the session waits at `step`, before should_checkpoint(). If the peers' calls do not match,
+  // this lets the others start their checkpoint, which reports the mismatch.
+  Result<> blocked_at(std::uint64_t step);
 
   // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
   Result<bool> should_checkpoint(std::uint64_t step, const CheckpointOptions& schedule);
@@ -45,8 +48,9 @@ class CheckpointCoordinator {
     committer_.on_complete(std::move(callback));
   }
 
-  // Saves this peer's state without communication, after an elastic run has lost its quorum.
-  void save_emergency(const std::string& root, Manifest manifest, const WriteState& write);
+  // Saves this peer's state without communication, after a failure.
+  void save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest,
+                      const WriteState& write);
 
   // Elastic runs: updates this peer's member list in `root` in the background, if the view has changed.
   void record_members(const std::string& root, std::uint64_t attempt);
@@ -73,6 +77,8 @@ class CheckpointCoordinator {
   const Clock& clock_;
   Log& log_;
   const bool elastic_, asynchronous_;
+  const std::uint64_t common_interval_;  // if all peers save at the multiples of a step count; otherwise 0
+  const Duration stall_;
   CheckpointCommitter committer_;
   PauseCoordinator pauses_;
   std::uint64_t decisions_ = 0;  // should_checkpoint() calls, which pauses_ counts in place of steps

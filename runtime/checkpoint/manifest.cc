@@ -39,9 +39,14 @@ bool is_manifest(const std::string& name) { return name.starts_with("manifest") 
 bool is_state_file(const std::string& name) {
   return name.starts_with("peer-") && name.ends_with(".safetensors");
 }
+bool is_marker(const std::string& name) { return name.starts_with("peer-") && name.ends_with(".incomplete"); }
 
 void list_step(const std::string& root, std::uint64_t step, CheckpointListing& listing) {
-  for (const std::string& name : list_names(checkpoint_path(root, step), &listing.errors)) {
+  const std::set<std::string> names = list_names(checkpoint_path(root, step), &listing.errors);
+  if (std::ranges::any_of(names, is_state_file) && std::ranges::none_of(names, is_manifest) &&
+      std::ranges::none_of(names, is_marker))
+    listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
+  for (const std::string& name : names) {
     if (!is_manifest(name)) continue;
     const std::string path = checkpoint_path(root, step, name);
     const auto text = read_file(path, kManifestSizeMax);
@@ -85,7 +90,8 @@ std::string to_json(const Manifest& manifest) {
                      {"name", file.name},
                      {"bytes", file.size},
                      {"xxh3", fmt::format("{:016x}", file.hash)}});
-  nlohmann::json object = {{"step", manifest.step},
+  nlohmann::json object = {{"run", manifest.run},
+                           {"step", manifest.step},
                            {"sequence", manifest.sequence},
                            {"epoch", manifest.epoch},
                            {"algorithm", manifest.algorithm},
@@ -96,6 +102,7 @@ std::string to_json(const Manifest& manifest) {
                            {"settings", manifest.settings},
                            {"data", manifest.data},
                            {"files", files}};
+  if (!manifest.replaces.empty()) object["replaces"] = manifest.replaces;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
   return object.dump(1) + "\n";
@@ -105,6 +112,10 @@ Result<Manifest> parse_manifest(std::string_view json) {
   GOSSAMER_TRY_ASSIGN(const nlohmann::json object, parse_json_object(json));
   Manifest manifest;
   ObjectReader reader(object);
+  reader("run", manifest.run);
+  if (const auto* const replaced = reader.array("replaces"))
+    for (const nlohmann::json& run : *replaced)
+      if (run.is_string()) manifest.replaces.insert(run.get<std::string>());
   reader("step", manifest.step);
   reader("sequence", manifest.sequence);
   reader("attempt", manifest.attempt);
@@ -146,6 +157,8 @@ std::string checkpoint_path(const std::string& root, std::uint64_t step, const s
   return fmt::format("{}/{}/{}", root, step, file);
 }
 
+std::string incomplete_marker(PeerId peer) { return fmt::format("peer-{}.incomplete", peer); }
+
 CheckpointListing list_checkpoints(const std::string& root) {
   CheckpointListing listing;
   for (const std::string& name : list_names(root, &listing.errors))
@@ -162,7 +175,11 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
   const std::string path = checkpoint_path(root, manifest.step, name), text = to_json(manifest);
   // On a shared file system another peer has usually written it already.
   if (read_file(path, kManifestSizeMax).value_or("") == text) return {};
-  return write_file_atomically(path, std::string_view(text));
+  GOSSAMER_TRY(write_file_atomically(path, std::string_view(text)));
+  std::error_code ignored;
+  for (const CheckpointFile& file : manifest.files)
+    fs::remove(checkpoint_path(root, manifest.step, incomplete_marker(file.peer)), ignored);
+  return {};
 }
 
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
@@ -193,7 +210,7 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
     // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
     remove_files_if(root, *old, is_manifest);
     remove_files_if(root, *old, [&](const std::string& name) {
-      return is_state_file(name) &&
+      return (is_state_file(name) || is_marker(name)) &&
              ((*old < step && name.starts_with(own_prefix)) || is_listed(listing, *old, name));
     });
   }
@@ -207,6 +224,7 @@ void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerI
     return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) &&
            !is_listed(listing, step, name);
   });
+  remove_files_if(root, step, [&](const std::string& name) { return name == incomplete_marker(peer); });
 }
 
 }  // namespace gossamer

@@ -3,14 +3,17 @@
 //   ROOT/500/peer-3.safetensors          the state of peer 3 after 500 steps (state_file.h)
 //   ROOT/500/peer-3.local-1.safetensors  the same for local rank 1 of a multi-process peer
 //   ROOT/500/manifest.json               lists all files with checksums; writing it commits the checkpoint
+//   ROOT/500/peer-3.incomplete           exists until then, which tells a crash from a lost manifest
 //   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved alone
 //   ROOT/members/3.json                  the members of an elastic run, as peer 3 last saw them
+//   ROOT/run-id                          the unfinished run that saves here (identity.h)
 //
 // Files that no manifest lists are ignored. Without a shared file system, each host has its own peers' files
 // and a copy of the manifest, so any one host can restart the job.
 #pragma once
 
 #include <optional>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -29,7 +32,9 @@ struct CheckpointFile {
 };
 
 struct Manifest {
-  std::uint64_t step = 0;  // names the subdirectory; asynchronous peers may be at earlier steps
+  std::string run = {};                 // see identity.h
+  std::set<std::string> replaces = {};  // the other runs that had used the directory
+  std::uint64_t step = 0;               // names the subdirectory; asynchronous peers may be at earlier steps
   // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older
   // checkpoint or with more peers. All checkpoints of one elastic run share a number, and so do its restarts.
   // A restart that missed the newest checkpoint therefore supersedes it only by reaching its step.
@@ -57,6 +62,7 @@ Result<Manifest> parse_manifest(std::string_view json);
 // The checkpoint root inside a run's output directory.
 std::string checkpoint_root(const std::string& output_dir);
 std::string checkpoint_path(const std::string& root, std::uint64_t step, const std::string& file = {});
+std::string incomplete_marker(PeerId peer);
 
 struct CheckpointListing {
   std::vector<Manifest> manifests;  // newest first; see order.h

@@ -81,8 +81,8 @@ void remove_member_lists(const std::string& root) {
 }
 
 // The time orders this attempt after those that only the disks of missing hosts know about.
-Result<std::uint64_t> agree_on_attempt(Session& session) {
-  const auto now = std::chrono::system_clock::now().time_since_epoch();
+Result<std::uint64_t> agree_on_attempt(Session& session, const Clock& clock) {
+  const Duration now(clock.calendar().ns);
   GOSSAMER_TRY_ASSIGN(const auto times,
                       session.all_gather(std::to_string(now / std::chrono::milliseconds(1))));
   std::uint64_t latest = 0;
@@ -91,18 +91,15 @@ Result<std::uint64_t> agree_on_attempt(Session& session) {
   return latest;
 }
 
-Result<Restart> find_former_members(Session& session, const std::string& root, Log& log) {
+Result<Restart> find_former_members(Session& session, const std::set<PeerId>& started,
+                                    const std::string& root, const Clock& clock, Log& log) {
   Restart restart;
-  GOSSAMER_TRY_ASSIGN(restart.attempt, agree_on_attempt(session));
+  GOSSAMER_TRY_ASSIGN(restart.attempt, agree_on_attempt(session, clock));
   const std::optional<MemberList> local = read_member_lists(root, log);
-  Writer message;  // never empty, unlike the entries of absent peers
-  message.text(local ? member_list_json(*local) : "");
-  GOSSAMER_TRY_ASSIGN(const auto messages, session.all_gather(message.string()));
+  GOSSAMER_TRY_ASSIGN(const auto messages, session.all_gather(local ? member_list_json(*local) : ""));
 
   std::optional<MemberList> known;
-  for (const std::string& bytes : messages) {
-    if (bytes.empty()) continue;
-    const std::string json = Reader(bytes).text();
+  for (const std::string& json : messages) {
     if (json.empty()) continue;
     GOSSAMER_TRY_ASSIGN(const MemberList list, parse_member_list(json));
     merge_member_list(known, list);
@@ -111,7 +108,7 @@ Result<Restart> find_former_members(Session& session, const std::string& root, L
   restart.attempt = std::max(restart.attempt, known->attempt + 1);
   // Ranks beyond the new maximum were removed on purpose.
   for (const PeerId rank : known->ranks)
-    if (rank < messages.size() && messages[rank].empty()) restart.missing.push_back(rank);
+    if (rank < messages.size() && !started.contains(rank)) restart.missing.push_back(rank);
   return restart;
 }
 

@@ -9,6 +9,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kPauseTopic = "pause";
+constexpr std::string_view kMeetingTopic = "meeting";  // carries the step, to peer 0 and back
 
 enum PauseMessage : std::uint8_t {
   kPauseRequest,  // to peer 0; the flags are the reasons
@@ -41,7 +42,40 @@ Result<> PauseCoordinator::reply() {
   return send(0, kStepReply, step_, ended_ ? 1 : 0);
 }
 
+Result<> PauseCoordinator::arrive(std::uint64_t step) {
+  if (step <= arrived_ || met_ == kNoStep) return {};
+  arrived_ = step;
+  if (session_.rank() != 0) return session_.send(0, kMeetingTopic, std::to_string(step));
+  arrivals_[0] = step;
+  return {};
+}
+
+Result<> PauseCoordinator::poll_meeting() {
+  for (const auto& [peer, text] : session_.receive(kMeetingTopic))
+    (session_.rank() == 0 ? arrivals_[peer] : met_) = std::strtoull(text.c_str(), nullptr, 10);
+  std::uint64_t latest = 0;
+  for (const auto& [peer, step] : arrivals_) latest = std::max(latest, step);
+  const auto present =
+      std::ranges::count_if(arrivals_, [&](const auto& entry) { return entry.second == latest; });
+  if (latest <= met_ || (latest != kNoStep && std::cmp_less(present, session_.peers()))) return {};
+  met_ = latest;
+  arrivals_.clear();
+  for (PeerId peer = 1; peer < session_.peers(); ++peer)
+    GOSSAMER_TRY(session_.send(peer, kMeetingTopic, std::to_string(met_)));
+  return {};
+}
+
+Result<bool> PauseCoordinator::meet(std::uint64_t step) {
+  Result<> status = arrive(step);
+  GOSSAMER_TRY(session_.wait([&] {
+    if (status) status = poll();
+    return !status || met_ >= step;
+  }));
+  return status.map([&] { return met_ != kNoStep; });
+}
+
 Result<> PauseCoordinator::poll() {
+  GOSSAMER_TRY(poll_meeting());
   if (session_.rank() == 0)
     reasons_ |= std::exchange(requested_, 0);
   else if (requested_ != 0)

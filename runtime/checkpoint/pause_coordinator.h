@@ -5,6 +5,8 @@
 // peer can overshoot. Under asynchronous algorithms, each peer pauses after its next step instead, once the
 // exact start is over.
 //
+// Peers can also meet at a step that they all know in advance, unless one of them has finished before it.
+//
 // Sends no messages until a pause is requested. Not thread-safe.
 #pragma once
 
@@ -34,6 +36,12 @@ class PauseCoordinator {
   // Call after the last step. Later pause requests are cancelled.
   void end() { ended_ = true; }
 
+  // Blocks until all peers have arrived at `step`, and returns true, or until one has arrived at kNoStep.
+  Result<bool> meet(std::uint64_t step);
+  // Announces the arrival without blocking.
+  Result<> arrive(std::uint64_t step);
+  static constexpr std::uint64_t kNoStep = UINT64_MAX;
+
   // Handles pending messages. Call it from SessionObserver::waiting().
   Result<> poll();
 
@@ -46,6 +54,7 @@ class PauseCoordinator {
   Result<> send_to_others(std::uint8_t type, std::uint64_t step, std::uint8_t flags);
   Result<> reply();
   Result<> coordinate();
+  Result<> poll_meeting();
 
   const bool asynchronous_;
   Session& session_;
@@ -54,8 +63,10 @@ class PauseCoordinator {
   std::uint8_t requested_ = 0;                 // local reasons that have not been sent
   std::optional<std::uint64_t> replied_step_;  // the step in this peer's pending reply
   std::optional<Pause> pause_;                 // announced but not yet reached
+  std::uint64_t arrived_ = 0, met_ = 0;  // the latest steps at which this peer and all peers have arrived
 
   // Used on peer 0 only.
+  std::map<PeerId, std::uint64_t> arrivals_;  // since the last meeting
   bool querying_ = false;
   std::uint8_t reasons_ = 0;
   std::uint64_t last_pause_ = 0;

@@ -69,8 +69,8 @@ class ResumeSearch {
     const std::vector<CheckpointGroup> groups = order_checkpoints(manifests);
     if (!groups.empty()) GOSSAMER_TRY(check_compatible(groups.front().front()));
     for (const CheckpointGroup& group : groups) {
-      const Manifest& manifest = group.front();  // only elastic runs save groups of several
-      if (run_.elastic || manifest.elastic || !same_config(manifest)) break;
+      const Manifest& manifest = group.front();  // only independent checkpoints form groups of several
+      if (run_.elastic || manifest.independent_since || !same_config(manifest)) break;
       GOSSAMER_TRY_ASSIGN(auto point, read_exact(manifest));
       if (point) return point;
     }
@@ -147,7 +147,8 @@ class ResumeSearch {
     for (const bool my_turn : {session_.rank() == 0, session_.rank() != 0}) {
       Writer additions;
       for (const Manifest& manifest : local.manifests)
-        if (my_turn && std::ranges::count(known, manifest) == 0) additions.text(to_json(manifest));
+        if (my_turn && manifest.run == run_.run && std::ranges::count(known, manifest) == 0)
+          additions.text(to_json(manifest));
       GOSSAMER_TRY_ASSIGN(const auto lists, session_.all_gather(additions.string()));
       for (const std::string& list : lists) {
         for (Reader reader(list); reader.left() > 0;) {

@@ -25,7 +25,8 @@ struct ResumePoint {
   std::uint64_t newest_sequence = 0;  // unless `exact`: the largest Manifest::sequence on any host
 };
 
-// Collective. `run` describes the current run. Returns no value if no host has a checkpoint under `root`.
+// Collective. `run` describes the current run, with the identity of the run to resume from. Returns no value
+// if no host has a checkpoint under `root`.
 // Errors: corrupt if no checkpoint is usable; invalid_argument if the data or the sharding differs.
 Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
                                                      const std::string& root, const Manifest& run, Log& log);

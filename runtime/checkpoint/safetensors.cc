@@ -4,11 +4,11 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <array>
 #include <bit>
 #include <cstdint>
 #include <cstring>
 #include <nlohmann/json.hpp>
+#include <numeric>
 
 #include "base/check.h"
 #include "base/file.h"
@@ -82,16 +82,39 @@ Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, co
   }
 }
 
-Result<> write_safetensors(const std::string& path, std::span<const float> values, const Layout& layout,
-                           const Metadata& metadata) {
+TensorSource tensors_of(std::span<const float> values, const Layout& layout) {
   GOSSAMER_CHECK(values.size() == layout.size(), "vector size must match the layout");
+  TensorSource source;
+  for (const Tensor& tensor : layout.tensors()) source.tensors.push_back({tensor.name, "F32", tensor.shape});
+  source.read = [values, &layout](std::size_t index) {
+    return std::as_bytes(values.subspan(layout.tensors()[index].offset, layout.tensors()[index].count));
+  };
+  return source;
+}
+
+Result<> write_safetensors(const std::string& path, const TensorSource& source) {
+  // The format has no padding, so wider types must come first to be aligned.
+  std::vector<std::size_t> order(source.tensors.size());
+  std::iota(order.begin(), order.end(), 0);
+  std::ranges::stable_sort(order, std::greater(),
+                           [&](std::size_t i) { return size_of_type(source.tensors[i].dtype); });
   std::vector<TensorHeader> tensors;
-  for (const Tensor& tensor : layout.tensors()) tensors.push_back({tensor.name, "F32", tensor.shape});
-  const auto header = safetensors_header(tensors, metadata);
+  for (const std::size_t index : order) tensors.push_back(source.tensors[index]);
+  const auto header = safetensors_header(tensors, source.metadata);
   if (!header) return fail("cannot write " + path, header.error());
-  const std::array<std::string_view, 2> pieces = {
-      *header, std::string_view(reinterpret_cast<const char*>(values.data()), values.size_bytes())};
-  return write_file_atomically(path, pieces);
+  return write_file_atomically(path, [&](int descriptor) -> Result<> {
+    GOSSAMER_TRY(write_all(descriptor, *header, path));
+    for (const std::size_t index : order) {
+      const TensorHeader& tensor = source.tensors[index];
+      GOSSAMER_TRY_ASSIGN(const auto bytes, source.read(index));
+      if (bytes.size() != tensor_size(tensor.dtype, tensor.shape))
+        return fail(Errc::invalid_argument,
+                    fmt::format("cannot write {}: the data of tensor '{}' does not match its shape", path,
+                                tensor.name));
+      GOSSAMER_TRY(write_all(descriptor, {reinterpret_cast<const char*>(bytes.data()), bytes.size()}, path));
+    }
+    return {};
+  });
 }
 
 const Safetensors::Tensor* Safetensors::find(std::string_view name) const {

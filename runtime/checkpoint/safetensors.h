@@ -8,6 +8,7 @@
 //   - the tensor data, row-major and without gaps; offsets are relative to the end of the header
 #pragma once
 
+#include <functional>
 #include <map>
 #include <optional>
 #include <span>
@@ -37,11 +38,20 @@ std::optional<std::size_t> tensor_size(std::string_view dtype, std::span<const s
 Result<std::string> safetensors_header(std::span<const TensorHeader> tensors, const Metadata& metadata,
                                        std::size_t min_size = 0);
 
-// Writes the flat vector `values` as F32 tensors with the names and shapes of `layout`. Atomic: readers see
-// the old file or the new one.
-// REQUIRES: values.size() == layout.size().
-Result<> write_safetensors(const std::string& path, std::span<const float> values, const Layout& layout,
-                           const Metadata& metadata = {});
+// The contents of a file, which are produced one tensor at a time.
+struct TensorSource {
+  std::vector<TensorHeader> tensors;
+  // Returns the bytes of tensors[index] in host memory. They must stay valid until the next call.
+  std::function<Result<std::span<const std::byte>>(std::size_t index)> read;
+  Metadata metadata = {};
+};
+
+// The flat vector `values` as F32 tensors with the names and shapes of `layout`. The arguments must outlive
+// the result. REQUIRES: values.size() == layout.size().
+TensorSource tensors_of(std::span<const float> values, const Layout& layout);
+
+// Writes a file atomically: readers see the old file or the complete new one.
+Result<> write_safetensors(const std::string& path, const TensorSource& source);
 
 // A parsed file. The tensors are views of the input buffer.
 struct Safetensors {

@@ -102,7 +102,9 @@ StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, Pe
                               local_rank > 0 ? fmt::format(".local-{}", local_rank) : "",
                               version > 1 ? fmt::format(".v{}", version) : "");
     path_ = checkpoint_path(root, step, entry_.name);
-    const int descriptor = ::open(path_.c_str(), O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0666);
+    const std::string marker = checkpoint_path(root, step, incomplete_marker(peer));
+    const FileDescriptor marked(::open(marker.c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0666));
+    const int descriptor = marked ? ::open(path_.c_str(), O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0666) : -1;
     if (descriptor >= 0) {
       file_ = FileDescriptor(descriptor);
     } else if (errno == EEXIST) {

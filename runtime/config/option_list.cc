@@ -388,6 +388,10 @@ void add_trainer(RunConfig& run, Options& options) {
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
               "data](tasks-and-data.md))",
               {with_dataset(), in_real_runs(run)});
+  options.add("trainer.start_from", directory(trainer.start_from),
+              "checkpoint directory of another run; a run that has no checkpoint of its own starts from its "
+              "latest one (see [checkpoints](checkpoints.md#run-identity))",
+              {built_in_trainer(run), in_real_runs(run)});
   options.add("trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
               "minimum duration of a step, enforced by sleeping; emulates the compute time of a larger model",
               built_in);
@@ -608,7 +612,8 @@ void add_process(RunConfig& run, Options& options) {
   options.add("report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNonNegative),
               "epochs between test-set evaluations of each local model; 0 disables them",
               {built_in_trainer(run)});
-  options.add("report.save_models", flag(run.report.save_models), "save the final models");
+  options.add("report.save_models", flag(run.report.save_models),
+              "save each peer's local model in addition to the final one");
   options.add("report.watch", text(run.report.watch, "off, port, or address:port"),
               "address of the live dashboard (see [monitoring](monitoring.md))", {real},
               "a free port on 127.0.0.1");

@@ -56,6 +56,12 @@ inline OptionValue path(std::string& field) {
           text(field).text};
 }
 
+// The directory need not exist on every host.
+inline OptionValue directory(std::string& field) {
+  return {"path", [&field](const YamlValue& value, const Paths&) { field = Paths().resolve(value); },
+          text(field).text};
+}
+
 template <class T>
 OptionValue list(std::vector<T>& field, std::string type) {
   return {std::move(type),

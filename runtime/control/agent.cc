@@ -86,6 +86,7 @@ void ControlAgent::leave(wire::Departure::Kind kind, Duration timeout, Callback 
   }
   members_.begin_leaving();
   reporter_.report_leaving();
+  if (kind == wire::Departure::LEFT) rejoin_.reject_waiting();
   rejoin_.process_waiting();  // redirects to the next leader
   shutdown_.start(kind, timeout, [this, done = std::move(done)](Result<> result) {
     reporter_.report_left();

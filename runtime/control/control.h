@@ -124,6 +124,7 @@ struct Roster {
   PeerId self = 0;
   std::vector<Entry> peers;  // indexed by rank
   bool started = false;      // true if this peer joined a run in progress
+  std::uint64_t id = 0;      // random number that the coordinator drew for this rendezvous
 };
 
 // An empty message with this topic reports that the connection to `from` broke and has been restored.
@@ -203,7 +204,7 @@ class Control final : public ControlPlane {
   // - version: the software version, configuration or key differs.
   // - invalid_argument: the rank is taken or out of range.
   // - unsupported: the run has already started and is not elastic.
-  // - finished: the run ended while this peer was waiting to rejoin.
+  // - finished: the members called leave() while this peer was waiting to rejoin.
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted = {}) override;
 
   // Call instead of join() to report that this peer failed to start. join() on the other peers fails with

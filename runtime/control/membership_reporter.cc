@@ -43,7 +43,7 @@ Death MembershipReporter::make_death(const wire::Departure& departure, std::int6
 }
 
 Roster MembershipReporter::report_joined(bool started) {
-  Roster roster{.self = members_.self(), .started = started};
+  Roster roster{.self = members_.self(), .started = started, .id = members_.run_id()};
   std::vector<Incarnation> incarnations;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
     roster.peers.push_back(make_entry(rank));

@@ -170,6 +170,12 @@ void RejoinService::tick() {
   for (const Request& request : waiting_) send_waiting(request);
 }
 
+void RejoinService::reject_waiting() {
+  for (const Request& request : std::exchange(waiting_, {}))
+    send_rejection(*request.link, wire::Rejection::FINISHED,
+                   "the run finished before this peer could join it");
+}
+
 void RejoinService::close_all() {
   for (const Request& request : std::exchange(waiting_, {})) request.link->finish(kCloseTimeout);
 }

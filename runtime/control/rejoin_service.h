@@ -34,6 +34,8 @@ class RejoinService final : private ControlLink::Handler {
   void process_waiting();
   // Repeats the Waiting reply, which serves as a heartbeat. Call once per heartbeat interval.
   void tick();
+  // Tells the waiting peers that the run has completed.
+  void reject_waiting();
   void close_all();
 
  private:

@@ -34,6 +34,7 @@ Errc to_errc(wire::Rejection::Code code) {
     case wire::Rejection::STARTED:
     case wire::Rejection::UNREACHABLE: return Errc::unsupported;
     case wire::Rejection::FAILED: return Errc::aborted;
+    case wire::Rejection::FINISHED: return Errc::finished;
     case wire::Rejection::INCOMPLETE:
     case wire::Rejection::EVICTED: return Errc::timed_out;
     default: return Errc::corrupt;
@@ -215,7 +216,7 @@ void RendezvousClient::retry(const std::string& reason, bool no_member) {
   if (rejoining_ && !request_.rejoin() &&
       consecutive_failures_ > kMaxRejoinFailures + 2 * (fallbacks_.size() + configured_.size()))
     return report_failure(
-        {Errc::finished, "the run ended while this peer was waiting to rejoin: " + status_});
+        {Errc::timed_out, "lost all members while this peer was waiting to rejoin: " + status_});
 
   const int factor = 1 << std::min<std::size_t>(consecutive_failures_++, 5);
   // The jitter spreads out peers that a launcher has started at the same moment.
@@ -260,7 +261,8 @@ void RendezvousClient::on_rejection(const ControlLink& link, const wire::Rejecti
   if (code == wire::Rejection::NOT_IN_RUN && request_.failure().empty())
     return retry("the peer at " + link.remote_name() + " replied: " + rejection.reason(), true);
   const bool whole_run_failed = code == wire::Rejection::INCOMPLETE || code == wire::Rejection::UNREACHABLE ||
-                                code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED;
+                                code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED ||
+                                code == wire::Rejection::FINISHED;
   const std::string prefix =
       whole_run_failed ? "" : "the peer at " + link.remote_name() + " rejected this peer: ";
   report_failure({to_errc(code), prefix + rejection.reason()});

@@ -82,6 +82,7 @@ class NodeSession final : public Session {
   std::optional<PeerId> server() const override { return inter_node_->server(); }
   std::vector<std::string> member_addresses() const override { return inter_node_->member_addresses(); }
   bool joining() const override { return false; }
+  std::uint64_t rendezvous_id() const override { return inter_node_->rendezvous_id(); }
 
   Result<> start(ModelState& state) override {
     const Vector model = state.model();

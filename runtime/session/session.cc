@@ -79,6 +79,7 @@ class PeerSession final : public Session {
   std::optional<PeerId> server() const override { return data_.engine().traits().server; }
   std::vector<std::string> member_addresses() const override { return peers_.member_addresses(); }
   bool joining() const override { return peers_.roster().started; }
+  std::uint64_t rendezvous_id() const override { return peers_.roster().id; }
   std::uint32_t view() const override { return peers_.view(); }
   bool exchanged() const override { return exchanged_; }
   const SynchronizationOptions& schedule() const override { return schedule_; }

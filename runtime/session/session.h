@@ -220,6 +220,8 @@ class Session {
 
   // Whether this peer joined a run that was already in progress.
   virtual bool joining() const = 0;
+  // A random number that all peers of this start of the job share.
+  virtual std::uint64_t rendezvous_id() const = 0;
 
   // Broadcasts rank 0's model. A joining peer receives a neighbour's model and state instead. `state` must
   // outlive the session.

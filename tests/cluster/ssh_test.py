@@ -387,7 +387,7 @@ def test_full_disk_on_one_host():
         output += process.stdout.readline()
         assert process.poll() is None, output
     assert "the disk is full" in output, output
-    left = remote.run("ls", f"{full}/run/checkpoints").split()
+    left = [name for name in remote.run("ls", f"{full}/run/checkpoints").split() if name.isdigit()]
     assert len(left) <= 2, f"incomplete checkpoints were not deleted: {left}"
     remote.run("rm", f"{full}/filler")
     wait_until(lambda: list(full.glob("run/checkpoints/*/manifest.json")), "a complete checkpoint")

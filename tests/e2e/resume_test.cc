@@ -283,6 +283,23 @@ TEST_F(Resuming, ElasticRunUsesAveragedModel) {
   }
 }
 
+TEST_F(Resuming, StartsFromAnotherRunOnlyOnRequest) {
+  const std::string loopback = "transport={backend: loopback}";
+  ASSERT_EQ(run("first", {loopback}).code, 0);
+  const Args sets = {loopback, "trainer.start_from=" + scratch_ / "first/checkpoints",
+                     "checkpoint.every=5 steps"};
+  const ProcessResult second = run("second", sets);
+  EXPECT_NE(second.err.find("resuming from step 50"), std::string::npos) << second.err;
+  EXPECT_TRUE(models("second") == models("first"));
+  const ProcessResult resumed = run("second", sets, {"--resume"});
+  EXPECT_NE(resumed.err.find("resuming from step 60"), std::string::npos) << resumed.err;
+
+  fs::copy(checkpoint("second", 60), checkpoint("first", 60));
+  const ProcessResult mixed = run("first", {loopback}, {"--resume"});
+  EXPECT_EQ(mixed.code, 2);
+  EXPECT_NE(mixed.err.find("has files of different runs"), std::string::npos) << mixed.err;
+}
+
 TEST_F(Resuming, StartsFreshWithoutCheckpoint) {
   const ProcessResult first = run("out", {}, {"--resume"});
   EXPECT_EQ(first.code, 0) << first.err;

@@ -206,6 +206,31 @@ def test_state_dict(tmp_path):
         launch(run, 3, "deep-squeeze")
 
 
+def test_state_dicts_of_different_runs_are_rejected():
+    def run(states):
+        with join(mlp(), None, "d-psgd") as gossip:
+            return gossip.load_state_dict(states[rank()]) if states else gossip.state_dict()
+
+    with raises("states of different runs"):
+        launch(run, 2, [launch(run, 2, None)[peer] for peer in range(2)])
+
+
+def test_launch_reports_a_stop_request_as_such(tmp_path):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer) as gossip:
+            gossip.resume(tmp_path)
+            for step in gossip.steps(10**6):
+                train(model, optimizer, 1)
+                if (step, rank()) == (2, 1):
+                    signal.raise_signal(signal.SIGTERM)
+
+    with pytest.raises(SystemExit, match="130"):
+        launch(run, 2)
+    assert len(steps_in(tmp_path)) == 1
+
+
 def test_never_unpickles(tmp_path):
     class Payload:
         def __reduce__(self):

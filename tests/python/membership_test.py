@@ -5,6 +5,7 @@ import ctypes
 import json
 import multiprocessing
 import os
+import resource
 import signal
 import socket
 import subprocess
@@ -405,17 +406,144 @@ def test_eviction_during_finish(job, moment):
     else:
         wait_until(lambda: not job.processes[1].is_alive() and not job.processes[2].is_alive())
     os.kill(job.processes[0].pid, signal.SIGCONT)
-    evicted, *others = job.exit_codes()
-    assert others == [0, 0]
+    assert job.exit_codes() == [0, 0, 0]
 
     exported = mlp()
     safetensors.torch.load_model(exported, "out/model.safetensors")
     assert_identical(flat(exported), torch.load("result-1"))
     if moment == "others training":
-        assert evicted == 0
         assert_identical(torch.load("result-0"), flat(exported))
     else:
-        assert evicted in (5, 6) and list(Path("out/checkpoints").glob("3/peer-0*.safetensors"))
+        assert not Path("result-0").exists(), "the script has continued without the final model"
+        assert list(Path("out/checkpoints").glob("3/peer-0*.safetensors"))
+
+
+def finish_with_fault(fault, mode, everyone_has_model, **arguments):
+    """Trains, and calls ``fault`` when all peers are about to save the final model."""
+    model, exports = mlp(), []
+
+    def before_export(*_):
+        exports.append(None)
+        if len(exports) == 2:  # the first one is the local model
+            torch.save(flat(model), f"result-{rank()}")
+            everyone_has_model.wait(TIMEOUT_S)
+            fault()
+
+    optimizer = sgd(model)
+    with join(model, optimizer, "d-psgd", out="out", membership={"mode": mode}, **arguments) as gossip:
+        gossip.resume("checkpoints")
+        train_in_loop(gossip, optimizer, 3 - gossip.step)
+        model.register_state_dict_pre_hook(before_export)
+
+
+def exported_model():
+    model = mlp(seed=9)
+    safetensors.torch.load_model(model, "out/model.safetensors")
+    return flat(model)
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+@pytest.mark.parametrize("lost", ["process", "disk"])
+def test_another_peer_saves_the_final_model(job, mode, lost):
+    def fault():
+        if rank() == 0 and lost == "process":
+            signal.raise_signal(signal.SIGKILL)
+        if rank() == 0:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (100, 100))
+
+    barrier = multiprocessing.Barrier(3)
+    job.function = lambda: finish_with_fault(fault, mode, barrier)
+    job.start(0, 1, 2, peers=3)
+    assert job.exit_codes() == [-signal.SIGKILL if lost == "process" else 0, 0, 0]
+    assert_identical(exported_model(), torch.load("result-0"))
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_failed_export_is_an_error_and_loses_no_training(job, mode, capfd):
+    barrier = multiprocessing.Barrier(2)
+    obstacle = Path("out/model.safetensors")
+    job.function = lambda: finish_with_fault(lambda: obstacle.mkdir(exist_ok=True), mode, barrier)
+    job.start(0, 1, peers=2)
+    assert job.exit_codes() == [1, 1]
+    assert capfd.readouterr().err.count("Error: the final model could not be saved") == 2
+    expected = torch.load("result-0")
+    assert len(list(Path("checkpoints/3").glob("peer-*.safetensors"))) == 2
+
+    obstacle.rmdir()
+    job.function = lambda: finish_with_fault(lambda: None, mode, barrier)
+    job.start(0, 1, peers=2)
+    assert job.exit_codes() == [0, 0]
+    assert "resuming from step 3" in capfd.readouterr().err
+    assert_close(exported_model(), expected)
+
+
+def test_eviction_after_the_average_is_not_a_failure(job):
+    barrier = multiprocessing.Barrier(3)
+    job.function = lambda: finish_with_fault(
+        lambda: rank() == 2 and signal.raise_signal(signal.SIGSTOP),
+        "elastic",
+        barrier,
+        timeouts={"heartbeat": "4 s", "heartbeat_interval": "200 ms"},
+    )
+    job.start(0, 1, 2, peers=3)
+    wait_until(lambda: not job.processes[0].is_alive() and not job.processes[1].is_alive())
+    os.kill(job.processes[2].pid, signal.SIGCONT)
+    assert job.exit_codes() == [0, 0, 0]
+    assert_identical(exported_model(), torch.load("result-2"))
+
+
+@pytest.mark.parametrize("finishes", [True, False])
+def test_waiting_peer_succeeds_only_if_the_run_does(job, capfd, finishes):
+    job.start(0, 1, peers=2, GOSSAMER_LOG="debug")
+    job.wait_for_members(0, 1)
+    members, output = list(job.processes.values()), []
+    job.processes = {}
+    job.start(1, peers=2)  # waits for the previous peer 1 to exit
+    wait_until(lambda: output.append(capfd.readouterr().err) or "is waiting to rejoin" in "".join(output))
+    if finishes:
+        Path("done").touch()
+    else:
+        for number in signal.SIGSTOP, signal.SIGKILL:
+            for member in members:
+                os.kill(member.pid, number)
+    assert job.exit_codes() == [0 if finishes else 6]
+    assert Path("out/model.safetensors").exists() == finishes
+
+
+def test_peer_with_foreign_disk_cannot_join(job, capfd):
+    with join(mlp()) as gossip:
+        gossip.save("disk-1")
+    job.function = lambda: train_until_done(disk=f"disk-{rank()}", max_peers=2)
+    job.start(0, peers=1)
+    job.wait_for_members(0)
+    job.start(1, peers=2)
+    wait_until(lambda: not job.processes[1].is_alive())
+    assert job.processes.pop(1).exitcode == 1
+    assert "but this peer is joining run" in capfd.readouterr().err
+    job.wait_for_members(0)
+    job.finish()
+
+
+def test_evicted_peer_does_not_join_another_run(job, capfd):
+    def start(*ranks):
+        for peer in ranks:
+            job.function = lambda: train_until_done(timeouts={"heartbeat": "2 s"}, max_peers=2)
+            job.start(peer, peers=1 + peer)
+
+    start(0)
+    job.wait_for_members(0)
+    start(1)
+    job.wait_for_members(0, 1)
+    os.kill(job.processes[1].pid, signal.SIGSTOP)
+    job.wait_for_members(0)
+    job.kill(0)
+    start(0)  # without a checkpoint directory, this is a new run at the same address
+    job.wait_for_members(0)
+    os.kill(job.processes[1].pid, signal.SIGCONT)
+    wait_until(lambda: not job.processes[1].is_alive())
+    assert job.processes.pop(1).exitcode == 1
+    assert "this peer belongs to run" in capfd.readouterr().err
+    job.finish()
 
 
 def test_quorum_loss_during_finish_is_a_failure(job):

@@ -1,10 +1,8 @@
 """Node groups and FSDP2, with four processes that form two nodes."""
 
-import collections
 import contextlib
 import copy
 import itertools
-import json
 import math
 import os
 import subprocess
@@ -37,7 +35,7 @@ from training import (
 )
 
 import gossamer
-from gossamer import _export, _node, launch
+from gossamer import _node, launch
 from gossamer._launch import reserve_port
 from gossamer._node import Node, share_address
 from gossamer._tensors import local
@@ -344,8 +342,7 @@ def test_sharded_equals_replicated():
     assert_close(on_nodes(run, shard), on_nodes(run, replicate))
 
 
-@pytest.mark.parametrize("split", [False, True])
-def test_sharded_results(tmp_path, monkeypatch, split):
+def test_sharded_results(tmp_path):
     def run(node):
         model = shard(mlp(norm=True), node)
         with join(
@@ -354,18 +351,9 @@ def test_sharded_results(tmp_path, monkeypatch, split):
             train(model, sgd(model), 3)
         return flat(model)
 
-    if split:
-        monkeypatch.setattr(_export, "MIN_SHARD_BYTES", 0)
     expected, model = on_nodes(run)[0], mlp(norm=True)
     for stem in "model-0", "model-1", "model":
-        files = {f"{stem}.safetensors"}
-        if split:
-            files = set(
-                json.loads((tmp_path / f"{stem}.safetensors.index.json").read_text())["weight_map"].values()
-            )
-        model.load_state_dict(
-            collections.ChainMap(*(safetensors.torch.load_file(tmp_path / file) for file in files))
-        )
+        model.load_state_dict(safetensors.torch.load_file(tmp_path / f"{stem}.safetensors"))
     assert_identical(flat(model), expected)
 
 

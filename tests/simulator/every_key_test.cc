@@ -122,23 +122,13 @@ const std::map<std::string, std::vector<std::string>> kValues = {
 };
 
 // Keys that concern real hosts, with a valid value. A simulation must reject them.
-const Sets kRealOnly = {{"trainer.device", "cuda"},
-                        {"node.local_world_size", "2"},
-                        {"transport.backend", "tcp"},
-                        {"transport.interface", "lo"},
-                        {"transport.ucx_tls", "tcp"},
-                        {"transport.provider", "tcp"},
-                        {"transport.gpu_memory", "staged"},
-                        {"transport.zero_copy", "false"},
-                        {"transport.spin", "1 ms"},
-                        {"control.interface", "lo"},
-                        {"control.port", "7000"},
-                        {"control.advertise", "host"},
-                        {"membership.restarts", "1"},
-                        {"membership.restart_after", "1 s"},
-                        {"checkpoint.every", "5 steps"},
-                        {"checkpoint.keep", "3"},
-                        {"report.watch", "off"}};
+const Sets kRealOnly = {
+    {"trainer.device", "cuda"},      {"trainer.start_from", "other"},    {"node.local_world_size", "2"},
+    {"transport.backend", "tcp"},    {"transport.interface", "lo"},      {"transport.ucx_tls", "tcp"},
+    {"transport.provider", "tcp"},   {"transport.gpu_memory", "staged"}, {"transport.zero_copy", "false"},
+    {"transport.spin", "1 ms"},      {"control.interface", "lo"},        {"control.port", "7000"},
+    {"control.advertise", "host"},   {"membership.restarts", "1"},       {"membership.restart_after", "1 s"},
+    {"checkpoint.every", "5 steps"}, {"checkpoint.keep", "3"},           {"report.watch", "off"}};
 
 // Keys whose effect a fault-free simulation cannot show, by the directory of the tests that cover them.
 const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
@@ -162,7 +152,8 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"tests/e2e",
      {"node.local_world_size", "timeouts.stop", "membership.mode", "membership.force_restart",
       "membership.restarts", "membership.restart_after", "checkpoint.every", "checkpoint.keep",
-      "report.interval_steps", "report.evaluate_every_epochs", "report.save_models", "report.watch"}},
+      "report.interval_steps", "report.evaluate_every_epochs", "report.save_models", "report.watch",
+      "trainer.start_from"}},
 };
 
 // Keys that are tried only in contexts that name them. The exchange seed otherwise affects only the sketches

@@ -215,6 +215,137 @@ TEST_F(WorkerTest, UnusableCheckpointIsAnError) {
   EXPECT_THAT(run(kChoco, 3, resume), Each(HasSubstr("manifest.json is damaged")));
 }
 
+TEST_F(WorkerTest, MissingManifestIsAnErrorUnlessTheSaveWasInterrupted) {
+  const Body resume = [&](Worker& worker, Script& script) {
+    return worker.resume(root(script)).map([](StateSource) {});
+  };
+  StateFileWriter(dir_ / "shared", 3, 0, 0).append({});
+  must_run(kChoco, 3, resume);
+  save(kChoco);
+  std::filesystem::remove(dir_ / "shared/7/manifest.json");
+  EXPECT_THAT(run(kChoco, 3, resume), Each(HasSubstr("7/ is missing")));
+}
+
+TEST_F(WorkerTest, IdentitySurvivesRestartsAndRejectsForeignDisk) {
+  local_disks_ = true;
+  const auto run_on = [&](const std::string& disk) {
+    return list_checkpoints(dir_ / disk).manifests.at(0).run;
+  };
+  const Body resume = [&](Worker& worker, Script& script) -> Result<> {
+    GOSSAMER_TRY(worker.claim_checkpoint_dir(root(script)));
+    GOSSAMER_TRY(worker.resume(root(script)));
+    GOSSAMER_TRY(script.train(worker, 1));
+    return worker.save_checkpoint(root(script), 2);
+  };
+  for (const std::string& yaml : {kChoco, kElastic}) {
+    for (const char* disk : {"0", "1", "2", "other"}) std::filesystem::remove_all(dir_ / disk);
+    save(yaml);
+    std::filesystem::rename(dir_ / "2", dir_ / "other");
+    save(yaml);  // a new run, which replaces the first on two of the disks
+    const std::string identity = run_on("2");
+    EXPECT_NE(identity, run_on("other"));
+    must_run(yaml, 3, resume);
+    for (const char* disk : {"0", "1", "2"}) EXPECT_EQ(run_on(disk), identity);
+
+    for (const char* disk : {"0", "1", "2"}) std::filesystem::remove_all(dir_ / disk);
+    must_run(yaml, 3, resume);
+    std::filesystem::remove_all(dir_ / "2");
+    std::filesystem::rename(dir_ / "other", dir_ / "2");
+    const std::vector<std::string> errors = run(yaml, 3, resume);
+    EXPECT_THAT(errors, testing::Contains(HasSubstr("has files of different runs")));
+    EXPECT_THAT(errors, Each(testing::Not("")));
+  }
+}
+
+TEST_F(WorkerTest, RunIsRecognizedBeforeItsFirstCheckpoint) {
+  save(kChoco);
+  local_disks_ = true;
+  const Body crash = [&](Worker& worker, Script& script) -> Result<> {
+    GOSSAMER_TRY(worker.claim_checkpoint_dir(root(script)));
+    GOSSAMER_TRY(worker.resume(root(script)));
+    GOSSAMER_TRY(script.train(worker, 3));
+    return fail(Errc::internal, "crash");
+  };
+  EXPECT_THAT(run(kChoco, 3, crash), Each(HasSubstr("crash")));
+  std::filesystem::remove_all(dir_ / "2");
+  std::filesystem::rename(dir_ / "shared", dir_ / "2");
+  EXPECT_THAT(run(kChoco, 3, crash), Each(HasSubstr("has only the file run-id")));
+}
+
+TEST_F(WorkerTest, StartingFromAnotherRunCreatesNewIdentity) {
+  const Body fork = [&](Worker& worker, Script& script) -> Result<> {
+    GOSSAMER_TRY(worker.start_from(root(script)));
+    EXPECT_EQ(script.weights, saved_[script.rank].weights);
+    return worker.save_checkpoint(dir_ / "fork", 1);
+  };
+  EXPECT_THAT(run(kChoco, 3, fork), Each(HasSubstr("has no checkpoint to start from")));
+  save(kChoco);
+  must_run(kChoco, 3, fork);
+  EXPECT_NE(list_checkpoints(dir_ / "fork").manifests.at(0).run,
+            list_checkpoints(dir_ / "shared").manifests.at(0).run);
+}
+
+TEST_F(WorkerTest, RestartContinuesWithoutPeerWhoseDiskFails) {
+  local_disks_ = true;
+  const auto train = [&](bool crashes) -> Body {
+    return [&, crashes](Worker& worker, Script& script) -> Result<> {
+      GOSSAMER_TRY(worker.claim_checkpoint_dir(root(script)));
+      GOSSAMER_TRY(worker.resume(root(script)));
+      EXPECT_EQ(worker.steps(), crashes ? 0u : 3u);
+      GOSSAMER_TRY(script.train(worker, 3));
+      return worker.save_checkpoint(root(script), 1);
+    };
+  };
+  must_run(kElastic, 3, train(true));
+  for (PeerId peer = 0; peer < 3; ++peer)  // as if all had been killed
+    ASSERT_TRUE(write_member_list(dir_ / std::to_string(peer), peer, {UINT64_MAX / 2, 0, {0, 1, 2}}));
+  std::filesystem::create_directory(dir_ / "0/.lock");
+  EXPECT_THAT(run(kElastic, 3, train(false)),
+              testing::ElementsAre(HasSubstr("checkpoint directory"), "", ""));
+}
+
+TEST_F(WorkerTest, EmergencyCheckpointsArePruned) {
+  for (int failure = 0; failure < 4; ++failure)
+    run(kElastic, 1, [&](Worker& worker, Script& script) -> Result<> {
+      GOSSAMER_TRY(worker.claim_checkpoint_dir(root(script)));
+      GOSSAMER_TRY(worker.resume(root(script)));
+      GOSSAMER_TRY(script.train(worker, 20));
+      return fail(Errc::evicted, "evicted");
+    });
+  EXPECT_THAT(list_checkpoints(dir_ / "shared").manifests,
+              testing::ElementsAre(testing::Field(&Manifest::step, 80), testing::Field(&Manifest::step, 60)));
+}
+
+TEST_F(WorkerTest, UnevenRunSavesUntilFirstPeerFinishes) {
+  for (const PeerId shortest : {0, 2}) {
+    std::filesystem::remove_all(dir_ / "shared");
+    must_run(kChoco + "checkpoint: {every: 4 steps}", 3, [&](Worker& worker, Script& script) -> Result<> {
+      GOSSAMER_TRY(worker.claim_checkpoint_dir(root(script)));
+      return script.train(worker, script.rank == shortest ? 6 : 14);
+    });
+    EXPECT_THAT(list_checkpoints(dir_ / "shared").manifests,
+                testing::ElementsAre(testing::Field(&Manifest::step, 4)));
+  }
+}
+
+TEST_F(WorkerTest, SkippedCheckpointIsReportedAsMismatch) {
+  const auto errors = run(kChoco + "checkpoint: {every: 4 steps}\ntimeouts: {stall: 100 ms}", 2,
+                          [&](Worker& worker, Script& script) -> Result<> {
+                            GOSSAMER_TRY(worker.claim_checkpoint_dir(root(script)));
+                            GOSSAMER_TRY(script.train(worker, 4 + static_cast<int>(script.rank)));
+                            return worker.session().barrier();
+                          });
+  EXPECT_THAT(errors, Each(HasSubstr("same collective calls")));
+}
+
+TEST_F(WorkerTest, ErrorOfAnotherPeerIsEscaped) {
+  const auto errors = run(kChoco, 2, [](Worker& worker, Script& script) -> Result<> {
+    if (script.rank == 1) return fail(Errc::internal, "bad sample \x1b[2J");
+    return script.train(worker, INT_MAX);
+  });
+  EXPECT_THAT(errors[0], HasSubstr("bad sample \\x1b[2J"));
+}
+
 TEST_F(WorkerTest, FailedWriteIsReportedAndTrainingContinues) {
   local_disks_ = true;
   test::put(dir_ / "1", "a file where the directory should be");

@@ -76,6 +76,8 @@ TEST_F(CheckpointFiles, RequireIntactManifest) {
   write(2);
   std::filesystem::remove(dir_ / "2/manifest.json");
   EXPECT_THAT(steps(), ElementsAre(1));
+  EXPECT_THAT(list_checkpoints(root_).errors, ElementsAre(HasSubstr("2/ is missing")));
+  const StateFileWriter interrupted(root_, 2, 1, 0);
   EXPECT_THAT(list_checkpoints(root_).errors, testing::IsEmpty());
   const std::string text = contents(dir_ / "1/manifest.json");
   for (std::size_t size = 0; size + 2 < text.size(); size += 7) {

@@ -35,8 +35,10 @@ std::string golden() {
 
 TEST(Safetensors, MatchesReferenceWriter) {
   const TempDir dir;
-  ASSERT_TRUE(write_safetensors(dir / "model.safetensors", kSmallValues, small_layout(),
-                                {{"algorithm", "choco-sgd"}}));
+  const Layout layout = small_layout();
+  TensorSource source = tensors_of(kSmallValues, layout);
+  source.metadata = {{"algorithm", "choco-sgd"}};
+  ASSERT_TRUE(write_safetensors(dir / "model.safetensors", source));
   EXPECT_EQ(contents(dir / "model.safetensors"), golden());
 }
 
@@ -61,7 +63,7 @@ TEST(Safetensors, RejectsInvalidNames) {
     Layout layout;
     layout.add("same", {1});
     layout.add(name, {1});
-    const auto wrote = write_safetensors(dir / "m", std::vector<float>(2), layout);
+    const auto wrote = write_safetensors(dir / "m", tensors_of(std::vector<float>(2), layout));
     ASSERT_FALSE(wrote) << name;
     EXPECT_EQ(wrote.error().code, Errc::invalid_argument);
   }
@@ -70,11 +72,11 @@ TEST(Safetensors, RejectsInvalidNames) {
 
 TEST(Safetensors, FullDiskKeepsOldFile) {
   const TempDir dir;
-  ASSERT_TRUE(write_safetensors(dir / "m", kSmallValues, small_layout()));
+  ASSERT_TRUE(write_safetensors(dir / "m", tensors_of(kSmallValues, small_layout())));
   const std::string before = contents(dir / "m");
   {
     const FileSizeLimit limit(4096);
-    const auto wrote = write_safetensors(dir / "m", std::vector<float>(5000), Layout::flat(5000));
+    const auto wrote = write_safetensors(dir / "m", tensors_of(std::vector<float>(5000), Layout::flat(5000)));
     ASSERT_FALSE(wrote);
     EXPECT_EQ(wrote.error().code, Errc::io);
     EXPECT_THAT(wrote.error().message, HasSubstr("cannot write " + (dir / "m")));
@@ -85,7 +87,7 @@ TEST(Safetensors, FullDiskKeepsOldFile) {
 
 TEST(Safetensors, ReportsMissingDirectory) {
   const TempDir dir;
-  const auto wrote = write_safetensors(dir / "no/such/m", kSmallValues, small_layout());
+  const auto wrote = write_safetensors(dir / "no/such/m", tensors_of(kSmallValues, small_layout()));
   ASSERT_FALSE(wrote);
   EXPECT_EQ(wrote.error().code, Errc::not_found);
   EXPECT_THAT(wrote.error().message, HasSubstr("cannot write " + (dir / "no/such/m")));

@@ -1,0 +1,32 @@
+// Tells the checkpoints of different runs apart.
+//
+// A run gets a random identity at its first start, and keeps it when it resumes. The identity is in every
+// manifest and, to cover the time before the first checkpoint, in ROOT/run-id. A run that saves to a
+// directory without resuming from it replaces the runs that it finds there. Any other mixture of runs is an
+// error, because only the user knows which one the job continues.
+#pragma once
+
+#include <string>
+
+#include "runtime/checkpoint/manifest.h"
+#include "runtime/session/session.h"
+
+namespace gossamer {
+
+// Creates `root` and records that `run` saves there.
+Result<> write_run_id(const std::string& root, const std::string& run);
+void remove_run_id(const std::string& root);
+
+// Sets the fields of a new manifest that depend on the contents of `root`: `replaces`, and `sequence` if it
+// is 0.
+void place_manifest(const std::string& root, Manifest& manifest);
+
+// Collective. Returns the run that `root` belongs to on all hosts, or an empty string if there is none.
+// Unless the job `continues` that run, only runs with checkpoints count. Errors: invalid_argument if there
+// are several.
+Result<std::string> identify_run(Session& session, const std::string& root, bool continues);
+
+// For a peer that joins `run` in progress. Errors: invalid_argument if `root` has checkpoints of another run.
+Result<> check_run_id(const std::string& root, const std::string& run);
+
+}  // namespace gossamer

@@ -1,0 +1,127 @@
+#include "worker/model_export.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <filesystem>
+
+#include "monitoring/collector/output_dir.h"
+
+namespace gossamer {
+namespace {
+
+// A peer's progress with the final model. Any other text is the reason why it has failed.
+constexpr std::string_view kUntried = "untried", kSaved = "saved";
+
+// Local rank 0's requests to the other processes.
+enum class ExportRequest : std::uint8_t { read_tensor, end };
+
+std::string export_request(ExportRequest request, std::uint64_t number, std::string_view text = {}) {
+  Writer writer;
+  writer.put(request);
+  writer.put(number);
+  writer.text(text);
+  return writer.string();
+}
+
+}  // namespace
+
+ModelExport::ModelExport(const RunConfig& config, Session& session, const LocalGroup& group,
+                         std::string directory, TensorSource model, Log& log)
+    : session_(session),
+      group_(group),
+      directory_(std::move(directory)),
+      model_(std::move(model)),
+      log_(log) {
+  model_.metadata.insert({{"algorithm", config.algorithm}, {"run", config.name}});
+  if (!group.sharded || !group.is_leader()) return;
+  model_.read = [&group, read = std::move(model_.read)](std::size_t index) {
+    return group.all_gather(export_request(ExportRequest::read_tensor, index)).and_then([&](const auto&) {
+      return read(index);
+    });
+  };
+}
+
+// Runs `work` on local rank 0, while the other processes serve its requests.
+Result<> ModelExport::on_leader(const std::function<Result<>()>& work) {
+  if (group_.is_leader()) {
+    const Result<> status = directory_.empty() ? Result<>() : work();
+    const Error error = status ? Error{Errc::ok} : status.error();
+    GOSSAMER_TRY(group_.all_gather(
+        export_request(ExportRequest::end, static_cast<std::uint64_t>(error.code), error.message)));
+    return status;
+  }
+  for (;;) {
+    GOSSAMER_TRY_ASSIGN(const auto messages, group_.all_gather(""));
+    Reader reader(messages.front());
+    const auto request = reader.get<ExportRequest>();
+    const auto number = reader.get<std::uint64_t>();
+    if (!reader.ok() || (request == ExportRequest::read_tensor && number >= model_.tensors.size()))
+      return fail(Errc::invalid_argument,
+                  "the processes of this node must finish together, with the same model");
+    if (request == ExportRequest::end)
+      return number == 0 ? Result<>() : fail(static_cast<Errc>(number), reader.text());
+    GOSSAMER_TRY(model_.read(number));
+  }
+}
+
+Result<> ModelExport::write(const std::string& file) {
+  GOSSAMER_TRY(make_output_directory(directory_));
+  return write_safetensors(directory_ + "/" + file, model_);
+}
+
+Result<> ModelExport::save_local() {
+  return on_leader([this] {
+    if (const auto saved = write(model_file_name(session_.rank())); !saved)
+      log_.warn("cannot save the local model: {}", saved.error().message);
+    return Result<>();
+  });
+}
+
+// On a full disk, the final model takes priority over the local models.
+Result<> ModelExport::write_final() {
+  const Result<> saved = write(kModelFile);
+  if (saved || saved.error().code != Errc::io) return saved;
+  bool removed = false;
+  std::error_code ignored;
+  for (PeerId peer = 0; peer < session_.peers(); ++peer)
+    removed |= std::filesystem::remove(directory_ + "/" + model_file_name(peer), ignored);
+  if (!removed) return saved;
+  log_.warn("{}; removed the local models to make room", saved.error().message);
+  return write(kModelFile);
+}
+
+Result<> ModelExport::find_writer() {
+  std::string progress(kUntried);
+  const auto try_to_write = [&] {
+    const Result<> saved = write_final();
+    progress =
+        saved ? std::string(kSaved) : fmt::format("peer {}: {}", session_.rank(), saved.error().message);
+  };
+  const auto not_saved = [](const std::string& reason) {
+    return fail(Errc::io, "the final model could not be saved: " + reason);
+  };
+  for (PeerId writer = session_.aggregator().value_or(0);;) {
+    if (writer == session_.rank()) try_to_write();
+    const auto peers = session_.all_gather(progress);
+    if (!peers) {
+      connection_ = Failure(peers.error());
+      if (progress == kUntried) try_to_write();
+      return progress == kSaved ? Result<>() : not_saved(progress);
+    }
+    if (std::ranges::count(*peers, kSaved) > 0) {
+      if (progress != kUntried && progress != kSaved) log_.warn("{}", progress);
+      if (progress == kSaved && session_.aggregator() != session_.rank())
+        log_.warn("the final model is in {} on {}", directory_, session_.host(session_.rank()));
+      return {};
+    }
+    writer = static_cast<PeerId>(std::ranges::find(*peers, kUntried) - peers->begin());
+    if (writer == peers->size()) return not_saved(progress);
+  }
+}
+
+Result<> ModelExport::save_final() {
+  return on_leader([this] { return find_writer(); });
+}
+
+}  // namespace gossamer

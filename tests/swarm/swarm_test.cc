@@ -12,6 +12,10 @@
 // half of the peers are down at any time. A reduced view can still lose its quorum during a view change, so
 // that error is accepted. Some of these runs also grow, or are partitioned so that one side must rejoin.
 //
+// A quarter of the runs are repeated with output directories and checkpoints, and either a disk of another
+// run or faults while the models are written. If any peer exits with code 0, the final model must be on a
+// disk.
+//
 //     swarm                      100 seeds, as the test suite does
 //     swarm --seeds 5000         5000 seeds
 //     swarm --first 77 --seeds 1 seed 77 alone
@@ -24,6 +28,8 @@
 #include <cmath>
 #include <cstdio>
 #include <cstdlib>
+#include <cstring>
+#include <filesystem>
 #include <map>
 #include <optional>
 #include <set>
@@ -32,8 +38,11 @@
 
 #include "base/file.h"
 #include "base/random.h"
+#include "runtime/checkpoint/manifest.h"
+#include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/check_run.h"
 #include "simulator/simulation.h"
+#include "tests/base/temp_dir.h"
 #include "tests/simulator/network_yaml.h"
 #include "topologies/family.h"
 
@@ -382,7 +391,135 @@ struct Tally {
   std::uint64_t grown = 0, partitioned = 0;  // runs that completed
   std::map<std::string, int> algorithms;
   std::uint64_t resets = 0;
+  std::uint64_t foreign = 0, exported = 0, not_exported = 0;  // runs with disks
 };
+
+// Gives all peers one directory, or each its own.
+sim::SimulationSetup with_disks(sim::SimulationSetup setup, const std::string& root, bool shared) {
+  for (PeerId peer = 0; peer < setup.run.topology.peers; ++peer) {
+    setup.disks.push_back(fmt::format("{}/{}", root, shared ? 0 : peer));
+    std::filesystem::create_directories(setup.disks.back());
+  }
+  return setup;
+}
+
+std::vector<Manifest> checkpoints_on(const std::string& disk) {
+  return list_checkpoints(checkpoint_root(disk)).manifests;
+}
+
+// Returns the files that exist on any disk.
+std::vector<std::vector<float>> read_models(const sim::SimulationSetup& setup, const std::string& prefix) {
+  std::vector<std::vector<float>> models;
+  for (const std::string& disk : std::set(setup.disks.begin(), setup.disks.end()))
+    for (const auto& entry : std::filesystem::directory_iterator(disk)) {
+      if (!entry.is_regular_file() || !entry.path().filename().string().starts_with(prefix)) continue;
+      const std::string bytes = test::contents(entry.path());
+      std::string data;
+      const Safetensors file = parse_safetensors(bytes).value();
+      for (const Safetensors::Tensor& tensor : file.tensors) data += tensor.bytes;
+      EXPECT_EQ(data.size(), setup.run.trainer.task.dimension * sizeof(float)) << entry.path();
+      std::memcpy(models.emplace_back(data.size() / sizeof(float)).data(), data.data(), data.size());
+    }
+  return models;
+}
+
+// A job restarts, and one host has the checkpoint of another run, which is further ahead.
+void check_foreign_disk(Draw& draw, sim::SimulationSetup setup, const std::string& root) {
+  const std::vector<sim::LateStart> late_starts = setup.faults.late_starts;
+  setup.faults = {};
+  setup.run.checkpoint = {.every = {}, .every_steps = 2};
+  setup.run.trainer.steps = 3;
+  sim::SimulationSetup own = with_disks(setup, root + "/own", false);
+  own.run.membership.min_peers = 0;
+  setup.run.seeds = Seeds(~setup.seed);
+  setup.run.trainer.steps = 5;
+  sim::SimulationSetup other = with_disks(setup, root + "/other", false);
+  other.run.membership.min_peers = 0;
+  for (sim::SimulationSetup* earlier : {&own, &other}) {
+    earlier->check = false;
+    const auto outcome = sim::simulate(*earlier).value();
+    ASSERT_TRUE(outcome.good()) << describe(*earlier, outcome);
+  }
+  const auto victim = static_cast<PeerId>(draw.between(1, own.disks.size() - 1));
+  own.disks[victim] = other.disks[victim];
+  const std::vector<Manifest> before = checkpoints_on(own.disks[0]),
+                              foreign = checkpoints_on(own.disks[victim]);
+  if (before.empty() || foreign.empty())
+    return;  // an asynchronous peer may finish before the first checkpoint
+
+  own.run.trainer.steps = 30;
+  own.faults.late_starts = late_starts;
+  own.run.membership.min_peers = setup.run.membership.min_peers;
+  own.run.membership.force_restart = !late_starts.empty();
+  const auto outcome = sim::simulate(own).value();
+  SCOPED_TRACE(describe(own, outcome));
+  const sim::PeerOutcome& stranger = outcome.peers[victim];
+  if (stranger.error)
+    EXPECT_TRUE(stranger.error->code == Errc::invalid_argument || !late_starts.empty());
+  else
+    EXPECT_TRUE(stranger.crashed) << "the peer with the foreign disk has trained";
+  EXPECT_EQ(checkpoints_on(own.disks[victim]), foreign);
+  for (const Manifest& manifest : checkpoints_on(own.disks[0])) EXPECT_EQ(manifest.run, before.front().run);
+}
+
+// Peers crash or freeze while the models are written, and some disks cannot take the final model.
+void check_export(Draw& draw, sim::SimulationSetup setup, const std::string& root, Tally* tally) {
+  const bool shared = draw.chance(0.5);
+  setup = with_disks(std::move(setup), root, shared);
+  setup.check = false;  // the run without disks has covered the training
+  const std::size_t peers = setup.disks.size();
+  for (std::uint64_t count = draw.between(1, 2); count > 0; --count) {
+    sim::ExportFault& fault =
+        setup.export_faults.emplace_back(sim::ExportFault{.final_model = draw.chance(0.7)});
+    if (draw.chance(0.4)) fault.peer = static_cast<PeerId>(draw.below(peers));
+    if (draw.chance(0.4)) fault.pause = setup.run.timeouts.heartbeat * static_cast<int>(draw.between(1, 3));
+  }
+  bool all_writable = true;
+  for (const std::string& disk : std::set(setup.disks.begin(), setup.disks.end()))
+    if (draw.chance(0.25)) all_writable = !std::filesystem::create_directory(disk + "/model.safetensors");
+  const auto outcome = sim::simulate(setup).value();
+  SCOPED_TRACE(describe(setup, outcome));
+  EXPECT_FALSE(outcome.error && outcome.error->message.starts_with("deadlock"));
+
+  // The final model is a convex combination of the local ones.
+  const auto finals = read_models(setup, "model."), locals = read_models(setup, "model-");
+  for (const std::vector<float>& model : finals) {
+    EXPECT_EQ(model, finals.front());
+    for (std::size_t i = 0; i < model.size(); ++i) {
+      const auto [low, high] = std::ranges::minmax(locals, {}, [i](const auto& local) { return local[i]; });
+      const float margin = 1e-5f * std::max({1.f, -low[i], high[i]});
+      ASSERT_TRUE(low[i] - margin <= model[i] && model[i] <= high[i] + margin) << "element " << i;
+    }
+  }
+  const bool succeeded = std::ranges::any_of(outcome.peers, &sim::PeerOutcome::succeeded);
+  EXPECT_TRUE(!succeeded || !finals.empty()) << "a peer has exited with code 0, but there is no model";
+  ++(succeeded ? tally->exported : tally->not_exported);
+
+  const sim::FaultPlan& earlier = setup.faults;
+  if (!earlier.crashes.empty() || !earlier.pauses.empty() || !earlier.late_starts.empty() ||
+      !earlier.partitions.empty())
+    return;
+  // Without the model, a survivor must have saved the last step.
+  if (finals.empty() && outcome.error) {
+    std::uint64_t saved = 0;
+    for (const std::string& disk : setup.disks)
+      for (const Manifest& manifest : checkpoints_on(disk)) saved = std::max(saved, manifest.step);
+    EXPECT_GE(saved, setup.run.trainer.steps);
+  }
+  const bool tolerated = setup.run.membership.mode == MembershipMode::elastic &&
+                         peers > 2 * setup.export_faults.size() &&
+                         find_algorithm(setup.run.algorithm)->shape != Shape::star;
+  if (tolerated && all_writable) {
+    EXPECT_TRUE(succeeded && !outcome.error);
+  }
+}
+
+void check_with_disks(Draw draw, const sim::SimulationSetup& setup, Tally* tally) {
+  const test::TempDir directory;
+  if (draw.chance(0.75)) return check_export(draw, setup, directory.path(), tally);
+  check_foreign_disk(draw, setup, directory.path());
+  ++tally->foreign;
+}
 
 void one(std::uint64_t seed, Tally* tally) {
   const auto setup = draw_setup(seed);
@@ -391,6 +528,7 @@ void one(std::uint64_t seed, Tally* tally) {
   const auto outcome = sim::simulate(*setup);
   ASSERT_TRUE(outcome) << "seed " << seed << ": " << outcome.error().message;
   expect_few_connections(*setup, *outcome);
+  if (Draw disks(mix_seed(seed, 40)); disks.chance(0.25)) check_with_disks(disks, *setup, tally);
   ++tally->simulated;
   tally->resets += outcome->network.resets;
   ++tally->algorithms[setup->run.algorithm];
@@ -437,10 +575,13 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
     EXPECT_GT(10 * tally.elastic, request().seeds);
     EXPECT_GT(tally.views, tally.elastic);
     EXPECT_GT(tally.returns, tally.elastic / 2);
+    EXPECT_GT(std::min({tally.foreign, tally.exported, tally.not_exported}), 0u);
     EXPECT_GT(tally.grown, 0u);
     EXPECT_GT(tally.partitioned, 0u);
     EXPECT_LT(4 * tally.lost, tally.elastic);  // three peers lose their majority easily
   }
+  fmt::print("{} runs had a foreign disk; after faults in the export, {} succeeded and {} failed\n",
+             tally.foreign, tally.exported, tally.not_exported);
   fmt::print("{} links were reset\n", tally.resets);
   for (const auto& [name, times] : tally.algorithms) fmt::print("{}: {} runs\n", name, times);
   fmt::print("{} elastic runs had {} view changes and {} rejoins; {} lost their quorum\n", tally.elastic,

@@ -300,7 +300,9 @@ class Quantized(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, function, types, args, kwargs):
-        raise NotImplementedError(function)
+        if function is not torch.ops.aten.detach.default:
+            raise NotImplementedError(function)
+        return cls(args[0].codes, args[0].scale, args[0].levels)
 
 
 class QuantizedMomentum(torch.optim.SGD):

@@ -28,20 +28,23 @@ std::span<const T> elements(const Arrival& arrival) {
 
 }  // namespace
 
-Average::Links Average::links_of(std::span<const PeerId> members, std::size_t position) {
+bool Average::has_ring(const View& view, std::span<const PeerId> members) {
+  if (members.size() > kMaxRingPeers) return false;
+  for (std::size_t i = 0; i < members.size(); ++i)
+    if (!view.reaches(members[i], members[(i + 1) % members.size()])) return false;
+  return true;
+}
+
+TreeLinks Average::links_of(const View& view, std::span<const PeerId> members, std::size_t position) {
+  if (!has_ring(view, members)) return tree_links(view, members, position);
   const std::size_t n = members.size();
-  if (n <= kMaxRingPeers) return {{members[(position + n - 1) % n]}, {members[(position + 1) % n]}};
-  Links links;
-  for (const std::size_t child : {2 * position + 1, 2 * position + 2})
-    if (child < n) links.below.push_back(members[child]);
-  if (position > 0) links.above.push_back(members[(position - 1) / 2]);
-  return links;
+  return {{members[(position + n - 1) % n]}, {members[(position + 1) % n]}};
 }
 
 std::vector<PeerId> Average::neighbours(PeerId self, std::size_t peers) {
   std::vector<PeerId> members(peers);
   std::iota(members.begin(), members.end(), PeerId{0});
-  auto [all, above] = links_of(members, self);
+  auto [all, above] = links_of({}, members, self);
   for (const PeerId peer : above) all.push_back(peer);
   return all;
 }
@@ -65,11 +68,11 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
     if (vector.data() != mean.data()) copy(stream_, vector, mean);
     return;
   }
-  links_ = links_of(members, position_);
+  links_ = links_of(view, members, position_);
   const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) / sum_size();
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   for (const PeerId peer : links_.below) sources_[peer] = {};
-  members_ <= kMaxRingPeers ? plan_ring(slice_max) : plan_tree(slice_max);
+  has_ring(view, members) ? plan_ring(slice_max) : plan_tree(slice_max);
   timeout_ = kRequestAfter;
   request_due_ = clock_.now();
   outcome_.reset();

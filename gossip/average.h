@@ -1,8 +1,9 @@
 // Exact average of the vectors of all members, computed by a pipelined all-reduce in rank order.
 //
 // The vector is split into slices. Each slice travels first as a partial sum, then as the fp32 mean: twice
-// around a ring, or up and down a binary tree if there are more than kMaxRingPeers members. Only the slices
-// in flight need extra memory, and unlike halving-doubling, the tree needs at most three mailboxes.
+// around a ring, or up and down a tree if there are more than kMaxRingPeers members or the ring has a broken
+// link. Only the slices in flight need extra memory, and unlike halving-doubling, the tree needs few
+// mailboxes.
 //
 // A call is identified by its view and its sequence number within the view. A member sends only after the
 // receiver has requested that call, so slices never occupy receive buffers that a round needs.
@@ -30,9 +31,6 @@ namespace gossamer {
 // The type of the partial sums. With fp64, the mean is rounded once, so that of equal vectors is exact. fp32
 // sends a third less, and is what an all-reduce of gradients does.
 enum class Summation : std::uint8_t { fp64, fp32 };
-
-// A ring sends the fewest bytes, but takes 2 (n - 1) hops. Larger groups use patterns with O(log n) hops.
-inline constexpr std::size_t kMaxRingPeers = 32;
 
 class Average {
  public:
@@ -64,11 +62,6 @@ class Average {
     Round number = 0;  // starts at 1 in each view
     friend auto operator<=>(const Call&, const Call&) = default;
   };
-  // In a ring, the previous member is `below` and the next one `above`. In a tree, the children and the
-  // parent.
-  struct Links {
-    std::vector<PeerId> below, above;
-  };
   // The work of this member on one slice: it combines the payloads of `from`, and sends the result to `to`.
   struct Hop {
     enum class Action : std::uint8_t { none, add, add_and_divide, copy };
@@ -93,7 +86,9 @@ class Average {
     std::deque<Arrival> arrivals;  // received but not yet processed
   };
 
-  static Links links_of(std::span<const PeerId> members, std::size_t position);
+  static bool has_ring(const View& view, std::span<const PeerId> members);
+  // In a ring, the previous member is `below` and the next one `above`.
+  static TreeLinks links_of(const View& view, std::span<const PeerId> members, std::size_t position);
   std::size_t sum_size() const { return summation_ == Summation::fp64 ? sizeof(double) : sizeof(float); }
   std::size_t ring_phases() const { return 2 * (members_ - 1); }
   void plan_ring(std::size_t slice_max);
@@ -120,7 +115,7 @@ class Average {
   std::span<float> mean_;
   Summation summation_ = Summation::fp64;
   std::size_t members_ = 0, position_ = 0;  // their number, and this peer's index among them
-  Links links_;
+  TreeLinks links_;
   std::size_t pipeline_depth_ = 1;  // limits Flow::unsent
   std::size_t stripes_ = 0;         // in a ring, each stripe has one slice per member
   std::uint64_t messages_ = 0;      // to each receiver, and from each source

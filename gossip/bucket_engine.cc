@@ -11,6 +11,7 @@
 #include "base/check.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
+#include "topologies/broken_links.h"
 #include "topologies/repair.h"
 #include "topologies/topology_spec.h"
 
@@ -109,10 +110,20 @@ void BucketEngine::enter(const View& view, Round first_round) {
 }
 
 BucketEngine::ViewGraph BucketEngine::with_graph(const View& view) const {
-  if (view.members() == view.incarnations.size()) return {view, nullptr};
-  std::vector<bool> absent(view.incarnations.size());
-  for (PeerId peer = 0; peer < absent.size(); ++peer) absent[peer] = !view.has(peer);
-  return {view, repair_topology(topology_, std::move(absent))};
+  ViewGraph result{view};
+  std::vector<bool> absent(view.incarnations.size(), true);
+  std::vector<PeerId> members;
+  for (PeerId peer = 0; peer < absent.size(); ++peer)
+    if (view.has(peer)) absent[members.emplace_back(peer)] = false;
+  if (members.size() < absent.size()) result.reduced = repair_topology(topology_, absent);
+  if (view.broken.empty()) return result;
+  if (traits_.server) {
+    result.routable = view.unreachable(*traits_.server).empty();
+    return result;
+  }
+  if (traits_.uses_graph) result.rerouted = remove_links(graph(result), std::move(absent), view.broken);
+  result.routable = result.rerouted && spanning_tree(view, members, 1);
+  return result;
 }
 
 // The edges of one hop of the next round.
@@ -133,7 +144,7 @@ bool BucketEngine::view_ends() const {
 
 void BucketEngine::next_view() {
   stats_.last_from.clear();  // the neighbours may change
-  const std::vector<PeerId> ranks = changed(views_[0].view, views_[1].view);
+  const std::vector<PeerId> ranks = disconnected(views_[0].view, views_[1].view, setup_.self);
   views_.pop_front();
   mixer_.view(views_[0].view, graph(views_[0]), ranks);
 }
@@ -143,8 +154,12 @@ void BucketEngine::install(const View& next) {
                  "views must be installed in order");
   // Kernels may be reading the payloads of members that left. The next advance() reports any error.
   if (!consumed_.empty() && stream_.finish()) release_all_consumed();
-  const std::vector<PeerId> ranks = changed(view(), next);
-  for (const PeerId peer : ranks) {
+  for (const PeerId peer : disconnected(view(), next, setup_.self)) {
+    if (!next.reaches(setup_.self, peer)) {
+      broke_in_[peer] = next.number;
+      forget(peer);
+      continue;
+    }
     // A newer incarnation may already be connected to receive the training state. Its channel stays open,
     // and carries rounds only in a view that includes it.
     const Incarnation connected = transport_.incarnation(peer);
@@ -168,8 +183,8 @@ void BucketEngine::install(const View& next) {
       requesters_.push_back(peer);
 }
 
-// Removes a peer that left from all open rounds. Finished chunks keep its contribution, and the others are
-// mixed without it.
+// Removes a peer that left or is unreachable from all open rounds. Finished chunks keep its contribution, and
+// the others are mixed without it.
 void BucketEngine::forget(PeerId peer) {
   inbox_.release_all(peer);
   std::erase_if(missing_, [&](const Inbox::Key& key) { return key.from == peer; });
@@ -230,7 +245,9 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
   for (std::uint32_t hop = 0; hop < traits_.hops; ++hop)
     round.hops.push_back(next_edges(views_.front(), hop));
   for (std::size_t later = 1; later < views_.size(); ++later)
-    for (const PeerId peer : changed(views_[later - 1].view, views_[later].view)) drop_edges(peer, round);
+    for (const PeerId peer : disconnected(views_[later - 1].view, views_[later].view, setup_.self))
+      drop_edges(peer, round);
+  for (const PeerId peer : views_.front().view.unreachable(setup_.self)) drop_edges(peer, round);
   round.info = {.round = next_round_++,
                 .self = setup_.self,
                 .peers = setup_.peers,
@@ -401,6 +418,12 @@ void BucketEngine::listen() {
 
 Result<> BucketEngine::take(const Arrival& arrival) {
   ++stats_.payloads_received;
+  // A restored link delivers the payloads of rounds that have finished without them.
+  if (const auto broke = broke_in_.find(arrival.from);
+      broke != broke_in_.end() && arrival.header.view < broke->second) {
+    transport_.release(arrival);
+    return {};
+  }
   const Inbox::Key key = Inbox::key_of(arrival);
   if (key.chunk >= chunks_.size())
     return fail(Errc::corrupt, fmt::format("peer {} sent a payload for chunk {}, but bucket {} has {} chunks",

@@ -50,6 +50,7 @@ class BucketEngine {
   void enter(const View& view, Round first_round);
   void install(const View& view);
   const View& view() const { return views_.back().view; }
+  bool routable() const { return views_.back().routable; }
   std::vector<PeerId> neighbours() const;
   bool needs_publish() const {
     return traits_.asynchronous && !published_ && (setup_.elastic || requested_ || inbox_.latest_round());
@@ -150,14 +151,18 @@ class BucketEngine {
   };
   struct ViewGraph {  // a view and the graph of its members
     View view;
-    std::unique_ptr<Topology> reduced;  // set if some ranks are not members
+    std::unique_ptr<Topology> reduced = {};   // set if some ranks are not members
+    std::unique_ptr<Topology> rerouted = {};  // set if some links are removed from that
+    bool routable = true;
   };
 
   void assign_fragments(std::size_t size);
   void reserve();
 
   // Membership.
-  const Topology& graph(const ViewGraph& view) const { return view.reduced ? *view.reduced : topology_; }
+  const Topology& graph(const ViewGraph& view) const {
+    return view.rerouted ? *view.rerouted : view.reduced ? *view.reduced : topology_;
+  }
   ViewGraph with_graph(const View& view) const;
   Neighbourhood next_edges(const ViewGraph& view, std::uint32_t hop) const;
   bool view_ends() const;
@@ -246,6 +251,7 @@ class BucketEngine {
   std::optional<Round> requested_;  // the latest round that a peer has requested
   std::vector<PeerId> requesters_;  // async: peers that may send requests
   std::set<PeerId> gone_;
+  std::map<PeerId, std::uint32_t> broke_in_;  // the latest view in which the link to a peer broke
   EngineStats stats_;
 };
 

@@ -85,6 +85,11 @@ void Engine::enter(const View& view, Round first_round) {
 
 void Engine::install(const View& view) {
   average_->members_changed();
+  for (const PeerId peer : this->view().unreachable(setup_.self)) transport_.set_excluded(peer, false);
+  for (const PeerId peer : view.unreachable(setup_.self)) {
+    transport_.set_excluded(peer, true);
+    transfers_->cancel(peer);
+  }
   for (auto& engine : engines_) {
     GOSSAMER_CHECK(engine->next_round() == next_round(),
                    "install() called while a round is partially published");
@@ -93,6 +98,8 @@ void Engine::install(const View& view) {
 }
 
 const View& Engine::view() const { return engines_.front()->view(); }
+
+bool Engine::routable() const { return engines_.front()->routable(); }
 
 std::vector<PeerId> Engine::neighbours() const { return engines_.front()->neighbours(); }
 

@@ -29,8 +29,8 @@
 // begin() only records the snapshot and can be repeated, or asynchronous ones. 16-bit weights are rounded
 // stochastically.
 //
-// Views. install() applies a membership change. Earlier rounds finish without the members that left, and the
-// view's first round starts after they have closed.
+// Views. install() applies a membership change. Earlier rounds finish without the members that left and
+// without the links that broke, and the view's first round starts after they have closed.
 //
 // The snapshot is the last published vector plus all pending corrections. An asynchronous peer replies with
 // its snapshot, so it cannot reply before its first publish().
@@ -150,6 +150,9 @@ class Engine {
   // and no round is partially published.
   void install(const View& view);
   const View& view() const;
+  // Whether the algorithm and the collectives can do without the broken links of view(). If not, rounds just
+  // omit those edges, and a member has to leave.
+  bool routable() const;
   // All peers that this peer may exchange payloads with in the latest view.
   std::vector<PeerId> neighbours() const;
 

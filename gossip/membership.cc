@@ -1,6 +1,7 @@
 #include "gossip/membership.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <algorithm>
 #include <utility>
 
@@ -10,8 +11,9 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x56535347;  // "GSSV"
-constexpr std::uint16_t kVersion = 6;
-enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5 };
+constexpr std::uint16_t kVersion = 7;
+enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5, links = 6 };
+enum PromiseFlag : std::uint8_t { kClosed = 1, kViewsPending = 2 };
 
 Writer begin(Kind kind) {
   Writer writer;
@@ -34,6 +36,8 @@ void put(Writer& writer, const View& view) {
   writer.put(view.first_step);
   writer.put(view.aggregator);
   writer.array(std::span<const Incarnation>(view.incarnations));
+  writer.put<std::uint64_t>(view.broken.size());
+  for (const auto& [from, to] : view.broken) writer.put(from), writer.put(to);
 }
 
 template <class Ballot>
@@ -53,16 +57,25 @@ View get_view(Reader& reader, std::size_t peers) {
   view.aggregator = reader.get<PeerId>();
   view.incarnations.resize(peers);
   reader.array(std::span<Incarnation>(view.incarnations));
+  for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left)
+    view.broken.push_back({reader.get<PeerId>(), reader.get<PeerId>()});
   return view;
 }
 
-std::string names(const std::vector<PeerId>& peers) {
-  std::string text;
-  for (const PeerId peer : peers) text += fmt::format("{}{}", text.empty() ? "" : ", ", peer);
-  return text;
+bool is_valid(const View& view) {
+  const auto joins_members = [&](const auto& link) {
+    return link.first != link.second && view.has(link.first) && view.has(link.second);
+  };
+  return view.has(view.aggregator) && std::ranges::is_sorted(view.broken) &&
+         std::ranges::all_of(view.broken, joins_members);
 }
 
 }  // namespace
+
+bool has_quorum(std::span<const PeerId> members, const std::function<bool(PeerId)>& present) {
+  const auto votes = 2 * static_cast<std::size_t>(std::ranges::count_if(members, present));
+  return votes > members.size() || (votes == members.size() && (members.empty() || present(members.front())));
+}
 
 Membership::Membership(MembershipSetup setup)
     : setup_(std::move(setup)),
@@ -79,7 +92,9 @@ Membership::Membership(MembershipSetup setup)
   if (setup_.absent.empty()) return;
   // All initial peers have the same roster, so this view needs no agreement.
   view_.number = 1;
+  view_.incarnations[setup_.self] = setup_.incarnation;
   for (const PeerId peer : setup_.absent) view_.incarnations[peer] = 0;
+  while (!view_.has(view_.aggregator)) ++view_.aggregator;
   fresh_.push_back(view_);
 }
 
@@ -98,6 +113,10 @@ void Membership::returned(PeerId peer, Incarnation incarnation) {
       if (message.to == peer) messages_.push_back(std::move(message));
   std::erase_if(early_, [&](const Message& message) { return message.to == peer; });
   learn(peer, incarnation);
+}
+
+void Membership::set_reachable(PeerId peer, Incarnation incarnation, bool reachable) {
+  unreachable_[peer] = reachable ? 0 : incarnation;
 }
 
 void Membership::learn(PeerId peer, Incarnation incarnation) {
@@ -156,9 +175,42 @@ std::vector<Incarnation> Membership::desired() const {
   return incarnations;
 }
 
+// A member's report replaces its entries in the view, or extends them unless `restores` is set.
+Membership::Links Membership::desired_links(bool restores) const {
+  Links links = view_.broken;
+  for (const auto& [from, report] : link_reports_) {
+    if (report.view != view_.number) continue;
+    std::erase_if(links, [&, from = from](const auto& link) { return restores && link.first == from; });
+    for (const PeerId to : report.peers) links.emplace_back(from, to);
+  }
+  std::erase_if(links, [this](const auto& link) { return !survives(link.first) || !survives(link.second); });
+  std::ranges::sort(links);
+  links.erase(std::unique(links.begin(), links.end()), links.end());
+  return links;
+}
+
+void Membership::report_links() {
+  if (unreachable_.empty()) return;
+  LinkReport report{view_.number, next_proposer().value_or(setup_.self), {}};
+  for (const auto& [peer, incarnation] : unreachable_)
+    if (view_.has(peer, incarnation)) report.peers.push_back(peer);
+  LinkReport& known = link_reports_[setup_.self];  // what the proposer knows
+  if (known.view != report.view || known.proposer != report.proposer) {
+    known = {report.view, report.proposer, {}};
+    for (const auto& [from, to] : view_.broken)
+      if (from == setup_.self) known.peers.push_back(to);
+  }
+  if (std::exchange(known.peers, report.peers) == report.peers || report.proposer == setup_.self) return;
+  Writer writer = begin(Kind::links);
+  writer.put(report.view);
+  for (const PeerId peer : report.peers) writer.put(peer);
+  send(report.proposer, writer);
+}
+
 void Membership::advance(Round next_round) {
   if (!member_ || error_) return;
   report_view();
+  report_links();
   reply_to_deferred_prepare(next_round);
   if (!proposes()) {
     proposal_.reset();
@@ -168,28 +220,21 @@ void Membership::advance(Round next_round) {
   if (proposal_ && proposal_->incarnations == incarnations && proposal_->ballot >= promised_) return;
   // Members that promised are blocked until a new view is installed, even an unchanged one.
   const bool members_wait = promised_.number > view_.number;
-  if (incarnations == view_.incarnations && !members_wait) return;
+  if (incarnations == view_.incarnations && desired_links(true) == view_.broken && !members_wait) return;
   propose(next_round);
 }
 
 void Membership::propose(Round next_round) {
   const std::vector<Incarnation> incarnations = desired();
-  std::vector<PeerId> lost;
-  std::size_t kept = 0;
-  std::optional<PeerId> lowest;
-  for (PeerId peer = 0; peer < incarnations.size(); ++peer) {
-    if (!view_.has(peer) || view_.has(peer, left_[peer])) continue;
-    if (!lowest) lowest = peer;
-    if (survives(peer)) {
-      ++kept;
-    } else {
-      lost.push_back(peer);
-    }
-  }
-  if (kept < lost.size() || (kept == lost.size() && !survives(*lowest))) {
-    error_ = Error{Errc::evicted, fmt::format("quorum lost: only {} of {} members are left ({} {} gone)",
-                                              kept, view_.members(), lost.size() == 1 ? "peer" : "peers",
-                                              names(lost) + (lost.size() == 1 ? " is" : " are"))};
+  std::vector<PeerId> voters;
+  for (PeerId peer = 0; peer < incarnations.size(); ++peer)
+    if (view_.has(peer) && !view_.has(peer, left_[peer])) voters.push_back(peer);
+  const auto is_kept = [this](PeerId peer) { return survives(peer); };
+  if (!has_quorum(voters, is_kept)) {
+    const std::size_t kept = std::erase_if(voters, is_kept);
+    error_ = Error{Errc::evicted, fmt::format("quorum lost: only {} of {} members are left ({} {} {} gone)",
+                                              kept, view_.members(), voters.size() == 1 ? "peer" : "peers",
+                                              fmt::join(voters, ", "), voters.size() == 1 ? "is" : "are")};
     return;
   }
   const Ballot ballot{view_.number + 1, order(setup_.self), ++attempts_};
@@ -212,7 +257,7 @@ void Membership::promise(PeerId to, const Ballot& ballot, Round next_round) {
   // A joining peer may not have reached the first round of its first view yet.
   writer.put(std::max(next_round, view_.first_round));
   writer.put(step_);
-  writer.put<std::uint8_t>(closed_);
+  writer.put<std::uint8_t>((closed_ ? kClosed : 0) | (fresh_.empty() ? 0 : kViewsPending));
   put(writer, view_);
   send(to, writer);
 }
@@ -226,8 +271,13 @@ void Membership::count_promises() {
     if (promised == proposal_->promises.end()) return;
     first = std::max(first, promised->second);
   }
-  View next{proposal_->ballot.number, setup_.rounds_shared ? first : 0, proposal_->incarnations,
-            view_.aggregator, step_};
+  // A link is used again only after the engines at both ends have discarded its earlier payloads.
+  View next{proposal_->ballot.number,
+            setup_.rounds_shared ? first : 0,
+            proposal_->incarnations,
+            view_.aggregator,
+            step_,
+            desired_links(proposal_->restores_links && fresh_.empty())};
   const auto continues = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };
@@ -355,12 +405,19 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
     join_requests_[from] = std::max(join_requests_[from], incarnation);
     return {};
   }
+  if (kind == Kind::links) {
+    LinkReport report{reader.get<std::uint32_t>(), setup_.self, {}};
+    while (reader.ok() && reader.left() > 0) report.peers.push_back(reader.get<PeerId>());
+    if (!reader.ok() || std::ranges::count(report.peers, from) > 0) return corrupt();
+    link_reports_[from] = std::move(report);
+    return {};
+  }
   if (kind == Kind::invite) {
     const auto ballot = get_ballot<Ballot>(reader);
     const View view = get_view(reader, setup_.alive.size());
     std::vector<Incarnation> before(setup_.alive.size());
     reader.array(std::span<Incarnation>(before));
-    if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
+    if (!reader.ok() || reader.left() > 0 || !is_valid(view)) return corrupt();
     if (member_ || view.number <= view_.number || !view.has(setup_.self, setup_.incarnation)) return {};
     before_ = std::move(before);
     installed(view, ballot);
@@ -370,11 +427,12 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
   const auto chosen = kind == Kind::prepare ? get_ballot<Ballot>(reader) : Ballot{};
   const Round theirs = kind == Kind::promise ? reader.get<Round>() : 0;
   const auto step = kind == Kind::promise ? reader.get<std::uint64_t>() : 0;
-  const bool closed = kind == Kind::promise && reader.get<std::uint8_t>() != 0;
+  const int flags = kind == Kind::promise ? reader.get<std::uint8_t>() : 0;
   const View view = get_view(reader, setup_.alive.size());
-  if (!reader.ok() || reader.left() > 0 || !view.has(view.aggregator)) return corrupt();
+  if (!reader.ok() || reader.left() > 0 || !is_valid(view)) return corrupt();
   switch (kind) {
     case Kind::apply:
+    case Kind::links:
     case Kind::invite: break;
     case Kind::prepare:
       // This peer may not have received the proposer's view yet, if the previous proposer failed or is slow.
@@ -388,7 +446,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
       return {};
     case Kind::promise: {
       if (!member_) return {};
-      closed_ |= closed;
+      closed_ |= (flags & kClosed) != 0;
       set_step(step);
       const bool asked =
           proposal_ && proposal_->ballot == promised_ &&
@@ -405,6 +463,7 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
       // If the sender has closed, a proposal with joining peers is void; advance() makes another.
       if (asked && proposal_->ballot == ballot && proposal_->incarnations == desired()) {
         proposal_->promises[from] = theirs;
+        if (flags & kViewsPending) proposal_->restores_links = false;
         count_promises();
       }
       return {};

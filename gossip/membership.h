@@ -1,7 +1,7 @@
 // Membership protocol: peers agree on a sequence of views in two phases, similar to Paxos.
 //
 // Membership is a state machine without clock, thread or connection, so the simulator runs the same code. Its
-// inputs are failures, rejoins and messages, and its outputs are messages and views.
+// inputs are failures, rejoins, broken links and messages, and its outputs are messages and views.
 //
 // The proposer is the lowest live rank that was also in the previous view, or otherwise the lowest live
 // member. (A joining peer may not yet know that it is a member.)
@@ -27,6 +27,9 @@
 // exactly half including the lowest rank. The other side fails with Errc::evicted. Members that
 // announced their departure cannot be on either side, and are not counted.
 //
+// A member whose broken links differ from its entries in the view reports them to the proposer, which puts
+// them into the next view.
+//
 // A rank that rejoins has a new incarnation, and calls request_join() once it has a model. After close(), a
 // member's promises prevent any later view from admitting new peers.
 //
@@ -35,6 +38,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <map>
 #include <optional>
 #include <span>
@@ -58,6 +62,9 @@ struct MembershipSetup {
   std::vector<PeerId> absent = {};      // ranks without which the run started
 };
 
+// Whether `present` holds for more than half of the sorted `members`, or for half including the first.
+bool has_quorum(std::span<const PeerId> members, const std::function<bool(PeerId)>& present);
+
 class Membership {
  public:
   explicit Membership(MembershipSetup setup);
@@ -67,6 +74,8 @@ class Membership {
   // Call before died() if the peer announced its departure.
   void left(PeerId peer, Incarnation incarnation) { left_[peer] = incarnation; }
   void returned(PeerId peer, Incarnation incarnation);
+  // An event from the data transport: the link to a peer has broken or has been restored.
+  void set_reachable(PeerId peer, Incarnation incarnation, bool reachable);
 
   // This joining peer has a model and asks the members to include it.
   void request_join();
@@ -77,7 +86,7 @@ class Membership {
   // Handles a message from another peer. `next_round` is the first round that this peer has not started.
   // Fails with corrupt if the message is malformed.
   Result<> receive(PeerId from, std::span<const std::byte> bytes, Round next_round);
-  // Call after died() and returned(), and after starting rounds, to keep a proposer's own promise current.
+  // Call after these events, and after starting rounds, to keep a proposer's own promise current.
   void advance(Round next_round);
   // Sets the step count that later promises report. See View::first_step.
   void set_step(std::uint64_t step) { step_ = std::max(step_, step); }
@@ -118,6 +127,13 @@ class Membership {
     Ballot ballot;
     std::vector<Incarnation> incarnations;
     std::map<PeerId, Round> promises;
+    bool restores_links = true;
+  };
+  using Links = std::vector<std::pair<PeerId, PeerId>>;
+  struct LinkReport {  // the members that one member cannot reach
+    std::uint32_t view = 0;
+    PeerId proposer = 0;
+    std::vector<PeerId> peers;
   };
 
   bool survives(PeerId peer) const {
@@ -130,6 +146,8 @@ class Membership {
   std::optional<PeerId> next_proposer() const;
   bool proposes() const;
   std::vector<Incarnation> desired() const;
+  Links desired_links(bool restores) const;
+  void report_links();
   Result<> take(PeerId from, std::span<const std::byte> bytes, Round next_round);
   void propose(Round next_round);
   void promise(PeerId to, const Ballot& ballot, Round next_round);
@@ -163,6 +181,8 @@ class Membership {
   std::vector<Incarnation> ended_;          // latest dead incarnation of each rank
   std::vector<Incarnation> join_requests_;  // latest incarnation of each rank that has asked to join
   std::map<PeerId, Incarnation> left_;      // latest incarnation that announced its departure
+  std::map<PeerId, Incarnation> unreachable_;
+  std::map<PeerId, LinkReport> link_reports_;  // the latest of each member, including this one
   // State of a joining peer.
   bool join_requested_ = false;
   std::optional<std::pair<PeerId, Ballot>>

@@ -170,8 +170,8 @@ class Mixer {
   }
 
   // Applies a membership change from the next round on (immediately if asynchronous). `graph` connects the
-  // members. Discard per-edge state for `changed`, the ranks that left, joined or restarted. A joining peer
-  // gets this call instead of start().
+  // members. Discard per-edge state for `changed`, the ranks that left, joined, restarted or became
+  // unreachable. A joining peer gets this call instead of start().
   virtual void view(const View& /*view*/, const Topology& /*graph*/, std::span<const PeerId> /*changed*/) {}
 
   // For the simulator's checkers: the replica shared with `peer`, as of the last payload encoded (own) or

@@ -48,13 +48,13 @@ void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> sou
                 .source = source};
 }
 
-void Transfers::send_detached(PeerId to, Tag tag, std::vector<std::string> chunks) {
+void Transfers::send_detached(PeerId to, Tag tag, Chunks chunks) {
   Buffers data;
-  for (std::string& chunk : chunks)
-    data.push_back({reinterpret_cast<std::byte*>(chunk.data()), chunk.size()});
+  for (const auto& chunk : chunks)
+    data.push_back({reinterpret_cast<std::byte*>(chunk->data()), chunk->size()});
   send(to, tag, std::move(data));
   sends_[to].detached = true;
-  sends_[to].chunks = std::move(chunks);  // the strings keep their addresses
+  sends_[to].chunks = std::move(chunks);
 }
 
 void Transfers::receive(PeerId from, Tag tag, Allocate allocate) {
@@ -119,7 +119,7 @@ Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice
     at += count;
     message.offset += count;
     if (message.offset < buffer.size) continue;
-    if (message.detached) std::string().swap(message.chunks[message.buffer]);
+    if (message.detached) message.chunks[message.buffer].reset();
     ++message.buffer;
     message.offset = 0;
   }

@@ -12,6 +12,7 @@
 #include <cstdint>
 #include <functional>
 #include <map>
+#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -26,6 +27,8 @@ class Transfers {
   using Tag = std::uint64_t;
   // A message is the concatenation of its buffers. The two sides may divide it differently.
   using Buffers = std::vector<MemoryView>;
+  // The parts of a message that may go to several peers.
+  using Chunks = std::vector<std::shared_ptr<std::string>>;
   // Returns the destination of a message of `size` bytes. Any other total size is a protocol violation.
   using Allocate = std::function<Buffers(std::size_t size)>;
 
@@ -38,8 +41,8 @@ class Transfers {
   // each slice is forwarded as soon as it has arrived.
   void send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source = {});
   void receive(PeerId from, Tag tag, Allocate allocate);
-  // Sends a message that the caller does not wait for. Each chunk is freed once it has been sent.
-  void send_detached(PeerId to, Tag tag, std::vector<std::string> chunks);
+  // Sends a message that the caller does not wait for. Each chunk is released once it has been sent.
+  void send_detached(PeerId to, Tag tag, Chunks chunks);
 
   // Empty while in progress, then ok, or peer_gone if the peer was lost or cancel() was called.
   std::optional<Errc> receive_status(PeerId from) const { return receives_.at(from).status; }
@@ -71,7 +74,7 @@ class Transfers {
     // Sends only.
     std::optional<PeerId> source = {};
     bool detached = false;
-    std::vector<std::string> chunks = {};  // owns the buffers of a detached message
+    Chunks chunks = {};  // owns the buffers of a detached message
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
     Time request_due = {};

@@ -1,4 +1,4 @@
-// A view is the set of members of a run, starting at a given round.
+// A view is the set of members of a run and of the broken links between them, starting at a given round.
 //
 // View 0 contains the first incarnation of every rank, and membership.h decides later views. All peers switch
 // views at the same round, and every payload carries its view number.
@@ -7,6 +7,9 @@
 #include <algorithm>
 #include <cstddef>
 #include <cstdint>
+#include <optional>
+#include <span>
+#include <utility>
 #include <vector>
 
 #include "base/ids.h"
@@ -21,6 +24,8 @@ struct View {
   PeerId aggregator = 0;
   // The largest step count of any member when the view was decided. New members continue from there.
   std::uint64_t first_step = 0;
+  // Sorted pairs of a member and another one that it cannot reach. Such a link is unused in both directions.
+  std::vector<std::pair<PeerId, PeerId>> broken = {};
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }
 
@@ -32,6 +37,12 @@ struct View {
     return incarnations.size() -
            static_cast<std::size_t>(std::count(incarnations.begin(), incarnations.end(), Incarnation{0}));
   }
+  bool reaches(PeerId a, PeerId b) const {
+    return !std::ranges::binary_search(broken, std::pair(a, b)) &&
+           !std::ranges::binary_search(broken, std::pair(b, a));
+  }
+  // The other ends of the broken links of `self`. A rank may appear twice.
+  std::vector<PeerId> unreachable(PeerId self) const;
 
   friend bool operator==(const View&, const View&) = default;
 };
@@ -43,5 +54,23 @@ inline std::vector<PeerId> changed(const View& before, const View& after) {
     if (before.incarnations[peer] != after.incarnations[peer]) peers.push_back(peer);
   return peers;
 }
+
+// Returns changed(), followed by the members whose link to `self` has broken.
+std::vector<PeerId> disconnected(const View& before, const View& after, PeerId self);
+
+// A ring or a chain sends the fewest bytes, but takes O(n) hops. Larger groups use patterns with O(log n).
+inline constexpr std::size_t kMaxRingPeers = 32;
+
+// Returns the position of each peer's parent in a tree with the root peers[0] that avoids broken links, or
+// nullopt if there is none. The tree is in heap order, with `fanout` children, as far as the links allow.
+std::optional<std::vector<std::size_t>> spanning_tree(const View& view, std::span<const PeerId> peers,
+                                                      std::size_t fanout);
+
+struct TreeLinks {
+  std::vector<PeerId> below, above;  // the children and the parent
+};
+// Returns the links of peers[position] in the chain or binary tree that collectives use. Without a spanning
+// tree it ignores the broken links, and the collective waits for the next view.
+TreeLinks tree_links(const View& view, std::span<const PeerId> peers, std::size_t position);
 
 }  // namespace gossamer

@@ -1,6 +1,6 @@
 # Graph families, mixing weights, file formats and analysis.
 topologies_lib = static_library('gossamer_topologies',
-  'base_graph.cc', 'circulant.cc', 'explicit_graph.cc', 'families.cc', 'graph_rule.cc', 'grid.cc', 'import_common.cc',
+  'base_graph.cc', 'broken_links.cc', 'circulant.cc', 'explicit_graph.cc', 'families.cc', 'graph_rule.cc', 'grid.cc', 'import_common.cc',
   'import_edge_list.cc', 'import_json.cc', 'import_networkx.cc', 'matcha.cc', 'normalize.cc',
   'one_peer.cc', 'random_graphs.cc', 'random_schedules.cc', 'repair.cc', 'spectrum.cc',
   'topology_file.cc',

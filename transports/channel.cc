@@ -654,7 +654,7 @@ void Transport::fail_sends(Peer& peer, std::vector<Delivery>* deliveries) {
 
 bool Transport::drained() const {
   for (const auto& [id, peer] : peers_) {
-    if (peer->gone || peer->departed || !peer->link) continue;
+    if (peer->gone || peer->departed || peer->excluded || !peer->link) continue;
     if (peer->remote_received < peer->sent || peer->ack_due || peer->hello_due) return false;
     if (!peer->unacked.empty()) return false;
   }

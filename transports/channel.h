@@ -73,6 +73,8 @@ struct TransportSetup {
   // How long to keep reopening a broken link (see Link::can_reset()) before the peer is reported as gone.
   // Payloads on such links pin their buffers until they are acknowledged. Zero disables reconnection.
   Duration reconnect_timeout{};
+  // After that timeout and one failed attempt, report an Outage, but keep the peer and continue to try.
+  bool keeps_reconnecting = false;
   // Verifies every payload with an XXH3 checksum. Device payloads are copied to the host for hashing.
   bool checksum = false;
   // Location of mailboxes and send buffers. MemoryKind::cuda requires a fabric with a device, and allocates
@@ -116,7 +118,7 @@ struct Fault {
   Error error;
 };
 
-// A link failure that has ended.
+// A link failure that has ended or has timed out.
 struct Outage {
   PeerId peer = 0;
   Incarnation incarnation = 0;
@@ -165,6 +167,8 @@ class Transport {
   void drop_peer(PeerId peer);
   // Declares that an incarnation has died or left, so that it is reported as gone as soon as its link breaks.
   void stop_reconnecting(PeerId peer, Incarnation incarnation);
+  // Whether drained() ignores the peer, because its link is not in use. The channel is kept.
+  void set_excluded(PeerId peer, bool excluded);
   // Returns the outages since the last call. has_outages() may be called from any thread.
   std::vector<Outage> take_outages();
   bool has_outages() const { return has_outages_; }
@@ -213,7 +217,7 @@ class Transport {
   void poll(TransportEvents* events);
 
   // True if every sent payload has been acknowledged and no acknowledgement is waiting to be sent. Ignores
-  // peers that are lost or have departed.
+  // peers that are lost, excluded or have departed.
   bool drained() const;
 
   // The time by which poll() must be called, even if the fabric's descriptor does not become readable.
@@ -301,7 +305,8 @@ class Transport {
   bool may_lose_messages(const Peer& peer) const;
   void on_link_down(Peer& peer, TransportEvents* events);
   void reconnect(Peer& peer, TransportEvents* events);
-  void end_outage(Peer& peer, bool restored);
+  void report_outage(const Peer& peer, bool restored);
+  void end_outage(Peer& peer);
   Time ping_deadline(const Peer& peer) const;
   void mark_lost(Peer& peer, TransportEvents* events);
 

@@ -336,8 +336,7 @@ void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   const Time now = clock_.now();
   if (time < 0 || time > now.ns) return;
   peer.record_round_trip(Duration(now.ns - time));
-  if (peer.reconnection && !peer.link_down() && time >= peer.reconnection->attempt_at.ns)
-    end_outage(peer, true);
+  if (peer.reconnection && !peer.link_down() && time >= peer.reconnection->attempt_at.ns) end_outage(peer);
 }
 
 void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events) {

@@ -17,16 +17,24 @@ void Transport::stop_reconnecting(PeerId id, Incarnation incarnation) {
   if (Peer* const peer = find(id); peer && peer->incarnation <= incarnation) peer->departed = true;
 }
 
+void Transport::set_excluded(PeerId id, bool excluded) {
+  if (Peer* const peer = find(id)) peer->excluded = excluded;
+}
+
 std::vector<Outage> Transport::take_outages() {
   has_outages_ = false;
   return std::exchange(outages_, {});
 }
 
-void Transport::end_outage(Peer& peer, bool restored) {
+void Transport::report_outage(const Peer& peer, bool restored) {
   const Peer::Reconnection& state = *peer.reconnection;
   outages_.push_back({peer.id, peer.incarnation, restored, clock_.now() - state.since,
                       restored ? state.cause : fabric_.last_error()});
   has_outages_ = true;
+}
+
+void Transport::end_outage(Peer& peer) {
+  report_outage(peer, true);
   peer.reconnection.reset();
   peer.ack_due = true;
   peer.restart_pings(clock_.now());
@@ -39,8 +47,11 @@ void Transport::on_link_down(Peer& peer, TransportEvents* events) {
   const Time now = clock_.now();
   if (!peer.reconnection) peer.reconnection = Peer::Reconnection{.since = now, .cause = fabric_.last_error()};
   Peer::Reconnection& state = *peer.reconnection;
-  if (state.attempts >= kMinReconnectAttempts && now - state.since >= setup_.reconnect_timeout) {
-    end_outage(peer, false);
+  if (state.attempts >= (setup_.keeps_reconnecting ? 1 : kMinReconnectAttempts) &&
+      now - state.since >= setup_.reconnect_timeout && !std::exchange(state.timed_out, true))
+    report_outage(peer, false);
+  if (state.timed_out && !setup_.keeps_reconnecting) {
+    peer.reconnection.reset();
     return mark_lost(peer, events);
   }
   state.connected = false;

@@ -135,10 +135,12 @@ struct Transport::Peer {
     unsigned attempts = 0;
     Time attempt_at;         // time of the next attempt or, if `connected`, the current one
     bool connected = false;  // `link` is new and has not failed
+    bool timed_out = false;
   };
   std::optional<Reconnection> reconnection;
   bool resettable = false;  // the link is reopened if it breaks
   bool departed = false;    // see stop_reconnecting()
+  bool excluded = false;    // see set_excluded()
   Time pinged;              // see ping_deadline()
   unsigned pings = 0;
 

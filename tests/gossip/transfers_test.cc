@@ -75,7 +75,8 @@ TEST_F(TransfersTest, IgnoresRestOfCancelledMessage) {
   EXPECT_EQ(at(1).receive_status(0), Errc::peer_gone);
   at(1).receive(0, 8, into(second));
   ASSERT_TRUE(step_all(3));
-  at(0).send_detached(1, 8, {data_.substr(0, 5), data_.substr(5)});
+  at(0).send_detached(1, 8,
+                      {std::make_shared<std::string>(data_, 0, 5), std::make_shared<std::string>(data_, 5)});
   EXPECT_TRUE(at(0).has_detached());
   ASSERT_TRUE(step_all(200));
   EXPECT_EQ(second, data_);

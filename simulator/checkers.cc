@@ -70,7 +70,7 @@ void Checkers::begun(PeerId peer, Round round, const Neighbourhood* edges) {
   const StartedRound closed = std::move(recent.front());
   recent.erase(recent.begin());
   for (const Process& neighbour : closed.neighbours)
-    if (is_alive(neighbour) && begun_[neighbour.peer] <= closed.round)
+    if (is_intact(neighbour, this->now(peer)) && begun_[neighbour.peer] <= closed.round)
       violate("staleness", peer, round,
               fmt::format(
                   "started round {} although peer {}, its neighbour in round {}, has started only {} rounds",
@@ -89,7 +89,7 @@ void Checkers::skipped_payloads(PeerId to, Round round, std::size_t arrived, std
   std::size_t alive = 0;
   for (const Await& await : missing) {
     const Process from{await.from, active_views_[to].incarnations[await.from]};
-    if (!is_alive(from)) continue;
+    if (!is_intact(from, now(to))) continue;
     ++alive;
     const Key key{from, now(to), round, await.phase};
     if (payloads_.erase(key) == 0) unwanted_.insert(key);
@@ -145,7 +145,7 @@ void Checkers::corrected(PeerId peer, Round round, double a, std::span<const flo
   this->add(sum, a, snapshot, add);
   sum.members = view.incarnations;
   if (++sum.peers < view.members()) return;
-  check_sum(sum, 0, round);
+  if (!cut_views_.contains(view.number)) check_sum(sum, 0, round);
   rounds_.erase({view.number, round, hop});
 }
 
@@ -217,6 +217,11 @@ void Checkers::returned(PeerId peer, Incarnation incarnation) {
 }
 
 void Checkers::installed(PeerId peer, const View& view) {
+  for (const auto& [from, to] : view.broken) {
+    if (!newest_[peer].reaches(from, to)) continue;
+    broken_.insert(std::minmax({Process{from, view.incarnations[from]}, Process{to, view.incarnations[to]}}));
+    for (auto number = active_views_[peer].number; number < view.number; ++number) cut_views_.insert(number);
+  }
   newest_[peer] = view;
   if (!view.has(peer, incarnations_[peer]))
     violate("view", peer, begun_[peer], fmt::format("installed view {} without being a member", view.number));
@@ -332,11 +337,11 @@ void Checkers::check_mass() {
 void Checkers::ended() {
   if (setup_.keeps_mean && !whole_.sum.empty()) check_sum(whole_, 0, 0);
   for (const auto& [ends, sum] : pairs_)
-    if (is_alive(ends.first) && is_alive(ends.second)) check_sum(sum, ends.first.peer, 0);
+    if (is_intact(ends.first, ends.second)) check_sum(sum, ends.first.peer, 0);
   check_mass();
   check_views();
   for (const auto& [key, hashes] : payloads_)
-    if (is_alive(key.from) && is_alive(key.to))
+    if (is_intact(key.from, key.to))
       violate("once", key.to.peer, key.round,
               fmt::format("a payload of peer {} (round {}, phase {}) was sent and never delivered",
                           key.from.peer, key.round, key.phase));

@@ -22,6 +22,7 @@
 // Not thread-safe.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <map>
 #include <memory>
@@ -142,6 +143,10 @@ class Checkers {
   void add(Sum& sum, double a, std::span<const float> snapshot, std::span<const float> add) const;
   Process now(PeerId peer) const { return {peer, incarnations_[peer]}; }
   bool is_alive(const Process& one) const { return !dead_.contains(one); }
+  // Whether both are alive, and their link has never been broken.
+  bool is_intact(const Process& a, const Process& b) const {
+    return is_alive(a) && is_alive(b) && !broken_.contains(std::minmax(a, b));
+  }
   void check_views();
   void check_mass();
 
@@ -167,6 +172,8 @@ class Checkers {
 
   std::vector<Incarnation> incarnations_;
   std::set<Process> dead_;
+  std::set<std::pair<Process, Process>> broken_;
+  std::set<std::uint32_t> cut_views_;              // those whose rounds may have lost a link
   std::vector<View> active_views_;                 // the view of each peer's next round
   std::vector<View> newest_;                       // the last view that each peer has installed
   std::map<std::uint32_t, KnownView> views_;       // by number

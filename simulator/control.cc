@@ -12,10 +12,6 @@ namespace {
 // Random streams distinct from those of the data plane.
 constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kUpdates = std::uint64_t{0xC4} << 32;
 
-bool crosses(const PartitionFault& cut, PeerId from, PeerId to) {
-  return (std::ranges::count(cut.peers, from) > 0) != (std::ranges::count(cut.peers, to) > 0);
-}
-
 }  // namespace
 
 SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
@@ -27,11 +23,13 @@ SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, 
       now_(peers),
       peer_states_(peers),
       random_(seed, Purpose::faults, 0, 0xC2),
-      arrived_(peers) {
+      arrived_(peers),
+      former_(peers) {
   for (PeerState& inbox : peer_states_) inbox.known = inbox.notified = now_;
 }
 
-void SimControlBus::arrive(PeerId peer, std::string address) {
+void SimControlBus::arrive(PeerId peer, std::string address, std::optional<FormerRun> former) {
+  former_[peer] = std::move(former);
   arrived_[peer] = std::move(address);
   start_with(arrived_.size());
 }
@@ -56,8 +54,29 @@ std::optional<Roster> SimControlBus::joined(PeerId peer) {
     if (!admits(peer)) return std::nullopt;
     admit(peer);
   }
+  return roster(peer, late);
+}
+
+std::optional<PeerId> SimControlBus::elected() const {
+  std::optional<PeerId> best;
+  std::size_t waiting = 0;
+  for (PeerId peer = 0; peer < now_.size(); ++peer) {
+    if (!arrived_[peer] || !former_[peer]) continue;
+    ++waiting;
+    if (former_[peer]->progress > (best ? former_[*best]->progress : 0)) best = peer;
+  }
+  return best && (waiting > 1 || former_[*best]->lost_quorum) ? best : std::nullopt;
+}
+
+Roster SimControlBus::form_run(PeerId peer) {
+  peer_states_[peer].known = peer_states_[peer].notified = now_;
+  admit(peer);
+  return roster(peer, false);
+}
+
+Roster SimControlBus::roster(PeerId peer, bool started) {
   arrived_[peer].reset();
-  Roster roster{.self = peer, .started = late};
+  Roster roster{.self = peer, .started = started};
   for (PeerId other = 0; other < now_.size(); ++other)
     roster.peers.push_back(
         entry(other, peer_states_[peer].known[other].incarnation, peer_states_[peer].known[other].alive));
@@ -127,7 +146,7 @@ void SimControlBus::partition(const PartitionFault& cut, Duration timeout) {
   queue_.at(queue_.now() + timeout, [this, &cut] {
     for (PeerId to = 0; begun_ && to < now_.size(); ++to) {
       for (PeerId lost = 0; lost < now_.size(); ++lost) {
-        if (!alive(to) || !alive(lost) || !crosses(cut, lost, to)) continue;
+        if (!alive(to) || !alive(lost) || !cut.separates(lost, to)) continue;
         separated_.insert({lost, incarnation(lost), to, incarnation(to)});
         notify_after(to, {lost, incarnation(lost), UpdateKind::died, Death::Cause::heartbeat_timeout}, {});
       }
@@ -240,7 +259,7 @@ bool SimControlBus::transmit(PeerId from, PeerId to, std::string topic, std::str
   }
   Wire& line = wire(from, incarnation, to);
   for (const PartitionFault* cut : partitions_)
-    if (crosses(*cut, from, to)) line.last = std::max(line.last, EventQueue::kStart + cut->until);
+    if (cut->separates(from, to)) line.last = std::max(line.last, EventQueue::kStart + cut->until);
   const std::uint64_t number = line.sent++;
   queue_.trace().record({6, static_cast<std::uint64_t>(queue_.now().ns), from, to, bytes.size()});
   queue_.at(arrival(line, {}), [this, from, to, incarnation, number, &line, receiver = known.incarnation,
@@ -318,17 +337,24 @@ bool SimControlBus::waits(PeerId peer) const {
 
 Result<Roster> SimControl::join(std::string transport_address, const std::function<bool()>& interrupted) {
   constexpr Duration kRetryInterval = std::chrono::milliseconds(5);
-  bus_.arrive(self_, std::move(transport_address));
+  const std::optional<FormerRun>& former = options_.former_run;
+  bus_.arrive(self_, std::move(transport_address), former);
   for (Duration waited{}; waited < options_.join_timeout; waited += kRetryInterval) {
     if (self_ == 0 && options_.min_peers > 0 && waited >= options_.last_call)
       bus_.start_with(options_.min_peers);
-    if (auto roster = bus_.joined(self_)) {
+    const bool is_due = !former || waited >= former->delay;
+    std::optional<Roster> roster = is_due ? bus_.joined(self_) : std::nullopt;
+    if (bus_.over()) {
+      const std::optional<PeerId> elected = bus_.elected();
+      if (bus_.run_ended()) return fail(Errc::finished, "all other peers have exited");
+      if (!elected) return fail(Errc::peer_gone, "no other member is still training");
+      if (elected == self_ && is_due && !bus_.partitioned()) roster = bus_.form_run(self_);
+    }
+    if (roster) {
       incarnation_ = bus_.incarnation(self_);
       roster->id = options_.run_hash;
       return std::move(*roster);
     }
-    if (bus_.over() && !bus_.run_ended()) return fail(Errc::peer_gone, "no other member is still training");
-    if (bus_.over()) return fail(Errc::finished, "all other peers have exited");
     if (interrupted()) return fail(Errc::interrupted, "interrupted while waiting for the other peers");
     wait_(kRetryInterval);
   }

@@ -40,7 +40,14 @@ class SimControlBus {
 
   // Registers a join request. The run starts when all peers have registered. Later, a peer may rejoin once
   // its previous incarnation is known to be gone.
-  void arrive(PeerId peer, std::string address);
+  void arrive(PeerId peer, std::string address, std::optional<FormerRun> former = {});
+  // Withdraws the request of a process that has exited.
+  void withdraw(PeerId peer) { arrived_[peer].reset(); }
+  // The waiting peer that forms the run again once it is over(), if any.
+  std::optional<PeerId> elected() const;
+  // Makes that peer the only live one.
+  Roster form_run(PeerId peer);
+  bool partitioned() const { return !partitions_.empty(); }
   // Starts the run if at least `min_peers` have registered.
   void start_with(std::size_t min_peers);
   // Returns nullopt until the peer is admitted.
@@ -122,6 +129,7 @@ class SimControlBus {
   // Whether the lowest live rank knows that the previous incarnation is gone.
   bool admits(PeerId peer) const;
   void admit(PeerId peer);
+  Roster roster(PeerId peer, bool started);
   Roster::Entry entry(PeerId peer, Incarnation incarnation, bool alive) const;
   void end(const MembershipUpdate& update, Duration after);
   void announce(const MembershipUpdate& update, Duration after);
@@ -142,6 +150,7 @@ class SimControlBus {
   bool begun_ = false;
   bool run_ended_ = false;
   std::vector<std::optional<std::string>> arrived_;                  // addresses of peers waiting to join
+  std::vector<std::optional<FormerRun>> former_;                     // of their latest requests
   std::map<std::pair<PeerId, Incarnation>, std::string> addresses_;  // transport addresses
 };
 

@@ -192,7 +192,9 @@ class SimLink final : public Link {
     return Errc::ok;
   }
 
-  bool can_reset() const override { return network_.faults_.reset > 0; }
+  bool can_reset() const override {
+    return network_.faults_.reset > 0 || !network_.faults_.broken_links.empty();
+  }
   std::uint32_t id() const override { return id_; }
 
  private:
@@ -329,11 +331,17 @@ bool Network::partitioned(PeerId from, PeerId to) const {
   for (const PartitionFault& cut : faults_.partitions) {
     const Duration since = now - EventQueue::kStart;
     if (since < cut.from || since >= cut.until) continue;
-    const bool from_inside = std::find(cut.peers.begin(), cut.peers.end(), from) != cut.peers.end();
-    const bool to_inside = std::find(cut.peers.begin(), cut.peers.end(), to) != cut.peers.end();
-    if (from_inside != to_inside && (from_inside || !cut.one_way)) return true;
+    if (cut.separates(from, to) && (!cut.one_way || std::ranges::count(cut.peers, from) > 0)) return true;
   }
   return false;
+}
+
+bool Network::broken(PeerId from, PeerId to) const {
+  const Duration now = queue_.now() - EventQueue::kStart;
+  return std::ranges::any_of(faults_.broken_links, [&](const LinkFault& link) {
+    return link.from <= now && now < link.until &&
+           ((link.a == from && link.b == to) || (link.a == to && link.b == from && !link.one_way));
+  });
 }
 
 // Returns when `bytes` sent now will have crossed all shared links, with cut-through forwarding.
@@ -381,7 +389,11 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   const std::size_t bytes = transfer->counted = counted(*transfer) + transfer->notification.size();
   from.traffic.bytes_sent += bytes;
   transfer->lost = happens(loss) || partitioned(from.peer, transfer->to->peer);
-  if (from.reset.contains(transfer->link) || happens(faults_.reset)) {
+  if (broken(from.peer, transfer->to->peer)) {
+    transfer->lost = true;
+    from.reset.insert(transfer->link);
+    report_reset(*transfer, link_timeout_);
+  } else if (from.reset.contains(transfer->link) || happens(faults_.reset)) {
     transfer->lost = true;
     const bool first = from.reset.insert(transfer->link).second;
     counts_.resets += first;

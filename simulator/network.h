@@ -52,6 +52,9 @@ class Network {
   // codecs. Notifications are not scaled.
   void enlarge(double plain, double encoded);
 
+  // Sets how long a connection over a broken link takes to fail.
+  void set_link_timeout(Duration timeout) { link_timeout_ = timeout; }
+
   // Disconnects the peer. Its neighbours see their links go down after `noticed_after`.
   void crash(PeerId peer, std::optional<Duration> noticed_after);
 
@@ -83,6 +86,7 @@ class Network {
   Path& path(PeerId from, PeerId to);
   std::size_t counted(const Transfer& put) const;  // size in bytes after scaling
   bool partitioned(PeerId from, PeerId to) const;
+  bool broken(PeerId from, PeerId to) const;
   Time cross_shared_links(const Path& route, std::size_t bytes);
   void report_reset(const Transfer& transfer, Duration delay);
   void launch(std::shared_ptr<Transfer> transfer);
@@ -100,6 +104,7 @@ class Network {
   double plain_ = 1, encoded_ = 1;  // scale factors
   const FaultPlan& faults_;
   bool reliable_;
+  Duration link_timeout_{};
   std::uint64_t seed_;
   std::function<void(PeerId)> wake_;
   std::vector<std::shared_ptr<Endpoint>> endpoints_;

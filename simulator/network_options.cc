@@ -263,6 +263,11 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   return network;
 }
 
+bool PartitionFault::separates(PeerId a, PeerId b) const {
+  const bool has_a = std::ranges::count(peers, a) > 0, has_b = std::ranges::count(peers, b) > 0;
+  return has_a != has_b || (isolated && has_a && a != b);
+}
+
 Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin) {
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(yaml, origin));
   const YamlMap top = document.root();
@@ -284,10 +289,21 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
       cut.peers.push_back(static_cast<PeerId>(peer));
     cut.one_way = map.boolean("one_way", false);
     cut.control = map.boolean("control", false);
+    cut.isolated = map.boolean("isolated", false);
     if (cut.peers.empty())
       map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
     if (cut.until <= cut.from) map.fail("ends before it begins; `until` must be later than `from`");
     faults.partitions.push_back(std::move(cut));
+  }
+  for (const YamlMap& map : top.maps("broken_links")) {
+    const std::vector<PeerId> ends = read_peers(map.require("peers"));
+    const Duration from = map.duration("from", {}), until = map.require("until").duration(kPositive);
+    const bool one_way = map.boolean("one_way", false);
+    if (until <= from) map.fail("ends before it begins; `until` must be later than `from`");
+    if (ends.size() == 2 && ends[0] != ends[1])
+      faults.broken_links.push_back({ends[0], ends[1], from, until, one_way});
+    else
+      map.fail("needs two peers, for example peers: [2, 3]");
   }
   for (const YamlMap& map : top.maps("late_starts"))
     faults.late_starts.push_back(
@@ -366,6 +382,8 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
   if (network.routed) GOSSAMER_TRY(validate_routes(network, peers));
   for (const PartitionFault& cut : faults.partitions)
     for (const PeerId peer : cut.peers) GOSSAMER_TRY(check("faults: partitions", peer));
+  for (const LinkFault& link : faults.broken_links)
+    GOSSAMER_TRY(check("faults: broken_links", std::max(link.a, link.b)));
   for (const PauseOptions& pause : faults.pauses)
     GOSSAMER_TRY(check("faults: pauses", pause.peer.value_or(0)));
   for (const LateStart& start : faults.late_starts) GOSSAMER_TRY(check("faults: late_starts", start.peer));

@@ -87,6 +87,18 @@ struct PartitionFault {
   // Also cuts the control plane, in both directions. After timeouts.heartbeat, each side declares the other
   // dead.
   bool control = false;
+  bool isolated = false;  // `peers` are also cut off from each other
+
+  // Whether the two peers are on different sides.
+  bool separates(PeerId a, PeerId b) const;
+};
+
+// A data link that loses all messages. Its connections time out after timeouts.heartbeat, and other peers
+// relay the control messages.
+struct LinkFault {
+  PeerId a = 0, b = 0;
+  Duration from{}, until{};
+  bool one_way = false;  // only messages from `a` to `b` are lost
 };
 
 // A peer whose process starts after the others. With membership.min_peers, the run starts without it.
@@ -126,6 +138,7 @@ struct FaultPlan {
   std::vector<PauseOptions> pauses;
   std::vector<CrashOptions> crashes;
   std::vector<LateStart> late_starts;
+  std::vector<LinkFault> broken_links;
 };
 
 // Paths in `yaml` are relative to `directory`.

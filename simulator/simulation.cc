@@ -146,6 +146,7 @@ Result<> Simulation::build_network() {
                 "restart_after");
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
+  network_->set_link_timeout(run_.timeouts.heartbeat);
   bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
                                          setup_.seed, wake_up);
   return {};
@@ -232,13 +233,12 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
       compute(peer, start);
-  ControlOptions control{
-      .rank = peer.id,
-      .run_hash = run_id_,
-      .rejoin_addresses = options.rejoin_addresses,
-      .min_peers = run_.membership.min_peers,
-      .last_call = run_.membership.last_call,
-      .join_timeout = options.rejoin_addresses ? run_.timeouts.rejoin : run_.timeouts.join};
+  ControlOptions control{.rank = peer.id,
+                         .run_hash = run_id_,
+                         .former_run = options.former_run,
+                         .min_peers = run_.membership.min_peers,
+                         .last_call = run_.membership.last_call,
+                         .join_timeout = options.former_run ? run_.timeouts.rejoin : run_.timeouts.join};
   world.control = std::make_unique<SimControl>(
       *bus_, std::move(control), [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); },
       [this, &peer] {
@@ -275,6 +275,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
     for (std::size_t chunk = 0; chunk < checkers_.size(); ++chunk)
       checkers_[chunk]->started(peer.id, range(peer, chunk));
   };
+  const bool rejoins = options.former_run.has_value();
   auto session = Session::join(std::move(options), std::move(layout), std::move(world));
   if (!session) {
     peer.fabric = nullptr;  // destroyed with the session
@@ -282,7 +283,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
   }
   peer.incarnation = bus_->incarnation(peer.id);
   peer.outcome.incarnations = peer.incarnation;
-  if ((*session)->joining())
+  if (rejoins || (*session)->joining())
     for (auto& checkers : checkers_) {
       checkers->died(peer.id);  // the rank may have been absent until now
       checkers->returned(peer.id, peer.incarnation);

@@ -77,10 +77,14 @@ Result<> Trainer::load(Reader& reader) {
   if (!reader.ok())
     return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
   GOSSAMER_TRY(optimizer_.load(reader));
-  step_ = step;
-  applied_ = 0;  // a rejoining peer may have been evicted in the middle of an update
-  pending_ = false;
+  set_step(step);
   return {};
+}
+
+void Trainer::set_step(std::uint64_t step) {
+  step_ = step;
+  applied_ = 0;
+  pending_ = false;
 }
 
 }  // namespace gossamer

@@ -47,7 +47,8 @@ class Trainer {
   void set_epochs(double epochs) { epochs_ = epochs; }
 
   // Sets the step count, for example so that a late-joining peer matches the others.
-  void set_step(std::uint64_t step) { step_ = step; }
+  // Also abandons an update, in the middle of which a rejoining peer may have been evicted.
+  void set_step(std::uint64_t step);
 
   // Saves the step count and optimizer state, but not the model, for load(). REQUIRES: can_save().
   void save(Writer& writer) const;

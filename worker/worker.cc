@@ -138,7 +138,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (started && elastic() && resume_from.empty() && !session_->joining())
     started = agree_on_attempt(*session_, clock_).map([this](std::uint64_t attempt) { attempt_ = attempt; });
   if (!started) {
-    const bool rejoining = options_.session.rejoin_addresses.has_value();  // rejoin() retries by itself
+    const bool rejoining = options_.session.former_run.has_value();  // rejoin() retries by itself
     return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
   }
   if (!resume_from.empty() && session_->joining()) GOSSAMER_TRY(check_joiner_directory(resume_from));
@@ -224,27 +224,62 @@ Result<> Worker::rejoin(Error cause) {
     save_emergency();
   log_.warn("{}; rejoining the run", bad_update ? "discarding the local model" : cause.message);
   options_.session.rank = session_->rank();
-  options_.session.rejoin_addresses = session_->member_addresses();
+  FormerRun& former = options_.session.former_run.emplace(session_->former_run());
+  former.delay = bad_update ? Duration() : next_rejoin_delay();
+  steps_ += std::exchange(exchange_failed_, false);
+  Writer algorithm;  // needed if this peer forms the run again
+  if (bad_update || (former.progress > 0 && !(check_weights_and_state() && save_algorithm_state(algorithm))))
+    former.progress = 0;
   const std::uint32_t view = session_->view();
   finished_ = false;
   disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = clock_.now() + config_.timeouts.rejoin;
-  // Once all members are gone, rejoining peers can keep accepting each other's connections.
-  constexpr int kMaxAttempts = 20;
-  for (int attempt = 1;; ++attempt) {
-    Result<> status = connect();
-    if (status) status = start(*state_);
-    if (status) return {};
-    const bool no_member_left = !session_ && status.error().code == Errc::peer_gone;
-    if (session_) disconnect(status.error());
-    // Tells a restart that it need not wait for the former members. Without the record, it only waits.
-    if (no_member_left && last_lr_ && !checkpoint_dir_.empty())
-      (void)write_member_list(checkpoint_dir_, *options_.session.rank, {attempt_, view, {}}).has_value();
-    // The contacted peer may have been on this side of a partition, and have lost its quorum since.
-    if (status.error().code != Errc::evicted || attempt == kMaxAttempts || clock_.now() > deadline)
-      return fail(cause.message + "; cannot rejoin",
-                  Error{bad_update ? cause.code : status.error().code, status.error().message});
+  Result<> status;
+  while (!(status = reconnect(Reader(algorithm.view()), view))) {
+    if (session_) {
+      former = session_->former_run();
+      disconnect(status.error());
+    }
+    // The contacted peer may have lost its quorum too, or too few peers may have joined this one.
+    if (status.error().code != Errc::evicted || clock_.now() > deadline) break;
+    // Without a pause, rejoining peers would keep accepting each other after the last member has gone.
+    const Duration interval = config_.timeouts.heartbeat_interval;
+    former.delay = std::clamp(2 * former.delay, interval, 8 * interval);
   }
+  options_.session.former_run.reset();
+  if (!bad_update) rejoined_at_ = clock_.now();
+  if (status) return {};
+  const Errc code = status.error().code == Errc::evicted ? Errc::peer_gone : status.error().code;
+  return fail(cause.message + "; cannot rejoin",
+              Error{bad_update ? cause.code : code, status.error().message});
+}
+
+// Every eviction stalls the other peers, so a peer that is evicted soon after each return stays away longer.
+Duration Worker::next_rejoin_delay() {
+  const TimeoutOptions& timeouts = config_.timeouts;
+  if (!rejoined_at_ || clock_.now() - *rejoined_at_ > std::chrono::seconds(30) + 3 * timeouts.heartbeat)
+    return rejoin_delay_ = {};
+  rejoin_delay_ = std::min(std::max(2 * rejoin_delay_, timeouts.heartbeat), timeouts.rejoin / 2);
+  log_.info("evicted again; waiting {:g} s before rejoining", seconds(rejoin_delay_));
+  return rejoin_delay_;
+}
+
+// `algorithm` and `view` are those of the session that has failed.
+Result<> Worker::reconnect(Reader algorithm, std::uint32_t view) {
+  const Result<> connected = connect();
+  const bool no_member_left = connected ? !session_->joining() : connected.error().code == Errc::peer_gone;
+  // Tells a restart that it need not wait for the former members. Without the record, it only waits.
+  if (no_member_left && last_lr_ && !checkpoint_dir_.empty())
+    (void)write_member_list(checkpoint_dir_, *options_.session.rank, {attempt_, view, {}}).has_value();
+  GOSSAMER_TRY(connected);
+  if (session_->joining()) return start(*state_);
+
+  log_.warn("no member is left; waiting for the former members, to continue from step {}", steps_);
+  GOSSAMER_TRY(session_->start(*this));
+  ++attempt_;  // the view numbers start again
+  GOSSAMER_TRY(reporter_->begin(*session_));
+  GOSSAMER_TRY(load_algorithm_state(algorithm));
+  return reporter_->waiting();
 }
 
 // The rest of the caller's step, such as a scheduler's update, must not be applied to the received state.
@@ -325,6 +360,7 @@ Result<> Worker::step(double lr, double loss) {
   in_step_since_ = clock_.now();
   const Duration compute_time = clock_.now() - step_started_;
   Result<> status = exchange(lr);
+  exchange_failed_ = !status && status.error().code == Errc::evicted;
   if (status) count_step(loss, compute_time);
   if (status && steps_ == config_.synchronization.exact_steps && is_root())
     log_.info("step {}: the exact start has ended; gossip begins", steps_);
@@ -341,8 +377,9 @@ Result<> Worker::step(double lr, double loss) {
 }
 
 bool Worker::blocks_stop() const {
-  return stop_requested_ && elastic() && in_step_since_ &&
-         (!session_ || clock_.now() - *in_step_since_ > config_.timeouts.stall);
+  return stop_requested_ && elastic() &&
+         (options_.session.former_run ||
+          (in_step_since_ && clock_.now() - *in_step_since_ > config_.timeouts.stall));
 }
 
 bool Worker::next_step_reads_model() const {
@@ -412,6 +449,10 @@ Result<> Worker::wait_for_min_peers() {
   Result<> status;
   GOSSAMER_TRY(session_->wait([&] {
     status = session_->poll();
+    // The transfer to a joining peer has its own timeout.
+    for (PeerId peer = 0; peer < session_->peers(); ++peer)
+      if (session_->alive(peer) && !session_->member(peer))
+        pause_deadline_ = clock_.now() + config_.timeouts.rejoin;
     return !status || !below_min_peers() || clock_.now() > *pause_deadline_;
   }));
   if (!status || !below_min_peers()) return status;

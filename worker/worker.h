@@ -160,9 +160,10 @@ class Worker final : private ModelState {
   // Whether rejoin() can repair the error: an eviction, which includes the loss of the quorum, or a bad
   // update.
   bool can_rejoin(const Error& error) const;
-  // Saves an emergency checkpoint unless the model is bad, waits for
-  // up to timeouts.rejoin until a member is reachable, and loads that member's state. Errors: peer_gone if no
-  // member is left; timed_out; finished.
+  // Saves an emergency checkpoint unless the model is bad, waits for up to timeouts.rejoin until a member is
+  // reachable, and loads that member's state. If no member is left, the waiting peers form the run again from
+  // the state of the most advanced one. Repeated evictions delay the attempt. Errors: peer_gone if too few
+  // peers return; timed_out; finished.
   Result<> rejoin(Error cause);
   // Adds `extension` to timeouts.hang for this process, and returns the previous extension.
   Duration extend_hang_timeout(Duration extension) { return hang_extension_.exchange(extension); }
@@ -244,6 +245,8 @@ class Worker final : private ModelState {
   Result<> connect();
   Result<> poll();
   Result<> rejoin_during_step(Error cause);
+  Duration next_rejoin_delay();
+  Result<> reconnect(Reader algorithm, std::uint32_t view);
   Result<> load_received_state();
   void forward_stop_request();
   Result<> checkpoint_if_due();
@@ -306,9 +309,12 @@ class Worker final : private ModelState {
   std::optional<Time> pause_deadline_;  // set while the run is below membership.min_peers
   std::optional<Time> in_step_since_;   // set while a stop request may interrupt a wait
   std::atomic<bool> stop_requested_ = false;
-  bool passed_boundary_ = false;    // between_steps() has been called since the last step
-  std::uint64_t decided_step_ = 0;  // the last step that needs no further checkpoint decision
-  bool defers_state_ = false;       // set during rejoin_during_step()
+  bool passed_boundary_ = false;     // between_steps() has been called since the last step
+  std::uint64_t decided_step_ = 0;   // the last step that needs no further checkpoint decision
+  bool defers_state_ = false;        // set during rejoin_during_step()
+  bool exchange_failed_ = false;     // in the current step, which has therefore not been counted
+  std::optional<Time> rejoined_at_;  // after the last eviction
+  Duration rejoin_delay_{};
   std::optional<std::vector<std::byte>> received_state_;  // waits for between_steps()
   bool finished_ = false;
   bool model_saved_ = false;

@@ -95,10 +95,16 @@ Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed)
     log_.info("the run is in progress; requesting the model from a neighbour");
     return {};
   }
+  // This peer has formed the run again, and takes over as the aggregator in waiting().
+  if (detached_at_) {
+    before_ = *detached_at_;
+    return {};
+  }
   return session.rank() == 0 ? become_aggregator(false, resumed) : Result<>();
 }
 
 void Reporter::detach() {
+  if (session_ && (session_->member(rank_) || !detached_at_)) detached_at_ = totals();
   session_ = nullptr;
   status_reports_.reset();
   known_aggregator_.reset();
@@ -113,7 +119,7 @@ void Reporter::detach() {
 void Reporter::started(std::uint64_t step) {
   started_ = clock_.now();
   steps_ = interval_step_ = sent_step_ = step;
-  counted_from_ = session_->joining() ? 0 : step;
+  counted_from_ = session_->joining() || detached_at_ ? 0 : step;
 }
 
 void Reporter::count_step(double loss, Duration computed) {
@@ -255,9 +261,13 @@ SessionStats Reporter::stats() const {
   return stats;
 }
 
-void Reporter::save(Writer& to) const {
+Reporter::Before Reporter::totals() const {
   const SessionStats now = stats();
-  const Before until_now{elapsed(), now.rounds, now.bytes_sent, now.bytes_received, now.waited};
+  return {elapsed(), now.rounds, now.bytes_sent, now.bytes_received, now.waited};
+}
+
+void Reporter::save(Writer& to) const {
+  const Before until_now = totals();
   to.array(std::span(&until_now, 1));
   to.put(counted_from_);
   to.put(computed_.count());

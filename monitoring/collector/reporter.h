@@ -166,7 +166,9 @@ class Reporter final : public SessionObserver {
     Duration waited{};
   };
   std::uint64_t counted_from_ = 0;  // bytes are counted since this step
+  Before totals() const;
   Before before_;
+  std::optional<Before> detached_at_;
   Time started_;
   std::uint64_t steps_ = 0;
   double wall_s_ = 0;

@@ -573,9 +573,9 @@ void add_process(RunConfig& run, Options& options) {
                                  return membership.restarts > 0;
                                }}});
 
-  options.add(
-      "timeouts.join", duration(timeouts.join, kTimeoutRange),
-      "time allowed for all peers to join; increase it if the scheduler starts them at different times");
+  options.add("timeouts.join", duration(timeouts.join, kTimeoutRange),
+              "how long to wait for the next peer to join; increase it if the scheduler starts them at "
+              "different times");
   options.add("timeouts.heartbeat_interval", duration(timeouts.heartbeat_interval, kTimeoutRange),
               "time between heartbeats");
   options.add(
@@ -588,7 +588,7 @@ void add_process(RunConfig& run, Options& options) {
               "or training, reports its stack and exits ([details](membership.md#hangs)). Also limits how "
               "long all peers may wait for each other");
   options.add("timeouts.rejoin", duration(timeouts.rejoin, kTimeoutRange),
-              "how long a peer waits for a network partition to end, or for the run to have "
+              "how long a peer waits for a network partition to end, or for the run to have a quorum or "
               "`membership.min_peers` members again",
               {elastic});
   options.add("timeouts.stop", duration(timeouts.stop, kTimeoutRange),

@@ -22,7 +22,9 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
       connections_(io, options_, members_, links_, log, *this),
       detector_(options_, members_, connections_, log),
       messages_(options_.peers, members_, connections_, mailbox, send_window, log),
-      rejoin_(members_, connections_, links_, warnings_, log),
+      relay_(io, options_.heartbeat_timeout, members_, links_),
+      paths_(io, options_, members_, connections_, detector_, messages_, links_, log),
+      rejoin_(members_, connections_, relay_, links_, warnings_, log),
       inviter_(io, options_.run_hash, members_, links_),
       shutdown_(io, members_, connections_, messages_, log) {}
 
@@ -50,6 +52,7 @@ void ControlAgent::schedule_tick() {
     rendezvous_.tick();
     rejoin_.tick();
     detector_.tick();
+    if (options_.elastic) paths_.tick();
     if (options_.elastic && rendezvous_.configured_endpoint())
       inviter_.tick(*rendezvous_.configured_endpoint());
     schedule_tick();
@@ -110,6 +113,15 @@ void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
     return links_.reject(
         link, wire::Rejection::STARTED,
         fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
+  } else if (frame.has_relay() && options_.elastic) {
+    if (frame.relay().run() != members_.run_id()) return link.finish(kCloseTimeout);
+    return relay_.forward(link, frame.relay().to());
+  } else if (frame.has_probe()) {
+    if (!members_.in_run() || frame.probe().to_instance() != members_.local().instance())
+      return link.finish(kCloseTimeout);
+    wire::Frame reply;
+    reply.mutable_pong();
+    return link.send(reply);
   } else {
     return links_.reject(link, wire::Rejection::MALFORMED, "the first message is neither Join nor Hello");
   }

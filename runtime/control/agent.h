@@ -87,6 +87,8 @@ class ControlAgent final : private Listener::Observer,
   PeerConnections connections_;
   FailureDetector detector_;
   MessageChannel messages_;
+  Relay relay_;
+  PathFinder paths_;
   RejoinService rejoin_;
   Inviter inviter_;
   GracefulShutdown shutdown_;

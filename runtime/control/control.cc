@@ -221,7 +221,7 @@ std::string Control::address() const { return impl_->address_; }
 Result<Roster> Control::join(std::string transport_address, const std::function<bool()>& interrupted) {
   auto& agent = impl_->agent_;
   auto roster = impl_->call<Roster>(
-      impl_->join_timeout_,
+      kMaxTimeout,  // the rendezvous takes as long as it makes progress
       [&agent, address = std::move(transport_address)](auto done) mutable {
         agent.join(std::move(address), std::move(done));
       },

@@ -42,6 +42,16 @@ struct ConfigField {
   std::string value;
 };
 
+// What a former member of an elastic run needs to rejoin it, or to form it again if no member is left.
+struct FormerRun {
+  std::vector<PeerId> members;         // of its last view, sorted
+  std::string address;                 // its own host:port, at which the others look for it
+  std::vector<std::string> addresses;  // of the other peers
+  std::uint64_t progress = 0;          // its steps plus one, or 0 if its state cannot continue the run
+  bool lost_quorum = false;            // as opposed to being evicted
+  Duration delay{};                    // before the first request
+};
+
 struct ControlOptions {
   std::optional<PeerId> rank;  // nullopt: join() assigns a free rank
   std::size_t peers = 1;       // world size
@@ -81,16 +91,17 @@ struct ControlOptions {
   // Elastic runs: further addresses at which to look for a run in progress. If `port` is 0, a rank other than
   // 0 binds the first one that is local and free.
   std::vector<std::string> fallback_addresses;
-  // Set if this process was a member before: the addresses of the other members. It then never starts a new
-  // run, and join() fails with peer_gone once all of them are known to have left the run.
-  std::optional<std::vector<std::string>> rejoin_addresses;
+  // Set if this process was a member before. Once no other former member can still be training, the waiting
+  // one with the most progress gets a roster in which it is alone, and the others join it. If there is none,
+  // join() fails with peer_gone.
+  std::optional<FormerRun> former_run;
   // An elastic run starts once `initial_peers` have joined, or `last_call` after `min_peers` have. Rank 0 is
   // always required. The roster lists missing ranks as not alive, and they can join later.
   std::size_t initial_peers = 0;  // 0 means `peers`
   std::size_t min_peers = 0;      // 0 means `initial_peers`
   Duration last_call = std::chrono::seconds(30);
 
-  Duration join_timeout = std::chrono::seconds(60);
+  Duration join_timeout = std::chrono::seconds(60);  // restarts whenever a further peer joins
   Duration heartbeat_interval = std::chrono::seconds(1);
   // A peer that sends nothing for this long is declared dead.
   Duration heartbeat_timeout = std::chrono::seconds(10);

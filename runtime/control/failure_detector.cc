@@ -69,8 +69,7 @@ void FailureDetector::tick() {
 
   std::size_t probes = 0;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
-    const bool monitored = targets_.contains(rank) || connections_.connecting(rank);
-    if (!monitored || now - last_activity_[rank] <= timeout_) continue;
+    if (!monitors(rank) || now - last_activity_[rank] <= timeout_) continue;
     declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
     probes += 2;
   }

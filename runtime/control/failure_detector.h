@@ -21,6 +21,7 @@ class FailureDetector {
 
   void record_activity(PeerId rank) { last_activity_[rank] = steady_now(); }
   void forget(PeerId rank) { targets_.erase(rank); }
+  bool monitors(PeerId rank) const { return targets_.contains(rank) || connections_.connecting(rank); }
   // Connects to the nearest successors. Call after every membership change.
   void update_targets();
   // Sends heartbeats and checks timeouts. Call once per heartbeat interval.

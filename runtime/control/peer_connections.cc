@@ -34,9 +34,10 @@ ControlLink* PeerConnections::outbound(PeerId rank) const {
   return peers_[rank].state == State::ready ? peers_[rank].outbound.get() : nullptr;
 }
 
-// Guards asynchronous callbacks against membership changes since they were scheduled.
-bool PeerConnections::is_current(PeerId rank, Incarnation incarnation) const {
-  return members_.in_run() && members_.alive(rank) && members_[rank].incarnation() == incarnation;
+// Guards asynchronous callbacks against changes since they were scheduled.
+bool PeerConnections::needs_connection(PeerId rank, Incarnation incarnation) const {
+  return members_.in_run() && members_.alive(rank) && members_[rank].incarnation() == incarnation &&
+         connecting(rank) && !peers_[rank].outbound;
 }
 
 void PeerConnections::open(PeerId rank) {
@@ -55,7 +56,7 @@ void PeerConnections::connect(PeerId rank) {
   if (parse_error) return retry(rank, "invalid address '" + member.address() + "'", false);
   auto socket = std::make_shared<Tcp::socket>(io_);
   socket->async_connect(endpoint, [this, rank, incarnation = member.incarnation(), socket](error_code error) {
-    if (!is_current(rank, incarnation)) return;
+    if (!needs_connection(rank, incarnation)) return;
     const bool refused = error == boost::asio::error::connection_refused;
     if (refused && peers_[rank].suspect) return observer_.on_peer_failure(rank, wire::Departure::RESET);
     if (error) return retry(rank, error.message(), refused);
@@ -81,7 +82,7 @@ void PeerConnections::retry(PeerId rank, const std::string& reason, bool refused
   log_.debug("control: cannot connect to rank {}: {}", rank, reason);
   peer.retry_timer = std::make_unique<Timer>(io_, kReconnectDelay);
   peer.retry_timer->async_wait([this, rank, incarnation = members_[rank].incarnation()](error_code error) {
-    if (!error && is_current(rank, incarnation)) connect(rank);
+    if (!error && needs_connection(rank, incarnation)) connect(rank);
   });
 }
 
@@ -168,6 +169,19 @@ void PeerConnections::adopt(PeerId rank, const LinkPtr& link) {
   link->resume();
 }
 
+bool PeerConnections::replace_outbound(PeerId rank, const LinkPtr& link) {
+  Peer& peer = peers_[rank];
+  if (peer.outbound && peer.outbound->finishing()) return false;
+  if (peer.outbound) links_.abort(peer.outbound);
+  peer.resuming |= peer.state == State::ready;
+  attach(rank, link);
+  peer.state = State::connecting;
+  peer.last_reply = steady_now();
+  observer_.on_activity(rank);
+  send_hello(rank);
+  return true;
+}
+
 void PeerConnections::attach(PeerId rank, const LinkPtr& link) {
   link->peer = rank;
   links_.set_handler(link, this);
@@ -182,6 +196,7 @@ void PeerConnections::attach(PeerId rank, const LinkPtr& link) {
 
 void PeerConnections::on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) {
   observer_.on_activity(*link.peer);
+  if (!link.inbound()) peers_[*link.peer].last_reply = steady_now();
   if (const auto result = dispatch(link, frame, payload); !result) on_malformed(link, result.error().message);
 }
 

@@ -49,11 +49,15 @@ class PeerConnections final : private ControlLink::Handler {
   void accept(ControlLink& link, const wire::Hello& hello);
   // Takes over a connection on which the roster was exchanged, which makes a handshake unnecessary.
   void adopt(PeerId rank, const LinkPtr& link);
+  // Continues the outbound connection to a live peer on `link`. Returns false if it is being closed.
+  bool replace_outbound(PeerId rank, const LinkPtr& link);
 
   // These return null unless the connection has completed its handshake.
   ControlLink* inbound(PeerId rank) const { return peers_[rank].inbound.get(); }
   ControlLink* outbound(PeerId rank) const;
   bool connecting(PeerId rank) const { return peers_[rank].state == State::connecting; }
+  // When the latest frame arrived on an outbound connection.
+  Instant last_reply(PeerId rank) const { return peers_[rank].last_reply; }
   // Returns true if no connection exists or is in progress.
   bool disconnected(PeerId rank) const { return !inbound(rank) && peers_[rank].state == State::closed; }
 
@@ -78,6 +82,7 @@ class PeerConnections final : private ControlLink::Handler {
     bool resuming = false;        // the outbound connection broke, so messages may have been lost
     std::uint64_t outbound_attempt = 0, inbound_attempt = 0;  // see Hello::attempt
     std::optional<Instant> refused_since;
+    Instant last_reply;
     std::unique_ptr<Timer> retry_timer;
     bool leave_announced = false;
   };
@@ -87,7 +92,7 @@ class PeerConnections final : private ControlLink::Handler {
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
   void on_idle(ControlLink& link) override;
 
-  bool is_current(PeerId rank, Incarnation incarnation) const;
+  bool needs_connection(PeerId rank, Incarnation incarnation) const;
   void attach(PeerId rank, const LinkPtr& link);
   void connect(PeerId rank);
   void retry(PeerId rank, const std::string& reason, bool refused);

@@ -67,7 +67,7 @@ void RejoinService::process_waiting() {
   for (Request& request : std::exchange(waiting_, {})) {
     if (request.link->finishing()) continue;
     if (members_.leader() != members_.self())
-      redirect_to_leader(*request.link);
+      redirect_to_leader(request);
     else if (!try_admit(request))
       waiting_.push_back(std::move(request));
   }
@@ -154,10 +154,17 @@ void RejoinService::send_roster(PeerId rank, const LinkPtr& link) {
   connections_.adopt(rank, link);
 }
 
-void RejoinService::redirect_to_leader(ControlLink& link) {
+void RejoinService::redirect_to_leader(const Request& request) {
+  ControlLink& link = *request.link;
   const auto leader = members_.leader();
   if (!leader) return send_rejection(link, wire::Rejection::NOT_IN_RUN, "the last member is leaving the run");
   wire::Frame frame;
+  if (request.join.relay()) {
+    wire::Join& join = *frame.mutable_join() = request.join;
+    join.set_relay(false);
+    if (join.address().empty()) join.set_address(unmap_v4(link.remote().address()).to_string());
+    return relay_.forward(link, *leader, std::move(frame));
+  }
   wire::Redirect& redirect = *frame.mutable_redirect();
   redirect.set_instance(members_.local().instance());
   redirect.set_address(endpoint_for(link, members_[*leader]));

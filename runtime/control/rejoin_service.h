@@ -1,8 +1,8 @@
 // Admits restarted peers to an elastic run in progress.
 //
 // Only the leader (the lowest live rank) admits peers, so that two processes cannot get the same
-// incarnation. Other members redirect to it. A request waits until the previous incarnation of its rank has
-// departed. The peer then receives the roster, and its arrival is broadcast.
+// incarnation. Other members redirect or relay to it. A request waits until the previous incarnation of its
+// rank has departed. The peer then receives the roster, and its arrival is broadcast.
 //
 // If the leader dies right after an admission, its successor may assign the same incarnation again. That is
 // harmless for the same process. If the processes differ, every MemberTable that sees both declares the
@@ -12,7 +12,7 @@
 #include <string>
 #include <vector>
 
-#include "runtime/control/peer_connections.h"
+#include "runtime/control/relay.h"
 
 namespace gossamer::control {
 
@@ -24,9 +24,14 @@ google::protobuf::RepeatedPtrField<std::string> fallbacks_for(const ControlLink&
 
 class RejoinService final : private ControlLink::Handler {
  public:
-  RejoinService(MemberTable& members, PeerConnections& connections, LinkPool& links,
+  RejoinService(MemberTable& members, PeerConnections& connections, Relay& relay, LinkPool& links,
                 RateLimitedWarnings& warnings, Log& log)
-      : members_(members), connections_(connections), links_(links), warnings_(warnings), log_(log) {}
+      : members_(members),
+        connections_(connections),
+        relay_(relay),
+        links_(links),
+        warnings_(warnings),
+        log_(log) {}
 
   // `local` is this peer's own Join, with which `join` must be compatible.
   void on_join(ControlLink& link, const wire::Join& join, const wire::Join& local);
@@ -53,10 +58,11 @@ class RejoinService final : private ControlLink::Handler {
   std::string wait_reason(const wire::Join& join) const;
   void send_waiting(const Request& request);
   void send_roster(PeerId rank, const LinkPtr& link);
-  void redirect_to_leader(ControlLink& link);
+  void redirect_to_leader(const Request& request);
 
   MemberTable& members_;
   PeerConnections& connections_;
+  Relay& relay_;
   LinkPool& links_;
   RateLimitedWarnings& warnings_;
   Log& log_;

@@ -28,7 +28,8 @@ wire::Join make_request(const ControlOptions& options) {
   join.set_instance(random_id());
   join.set_elastic(options.elastic);
   join.set_launch(options.launch);
-  join.set_rejoin(options.rejoin_addresses.has_value());
+  join.set_rejoin(options.former_run.has_value());
+  if (options.former_run) join.set_progress(options.former_run->progress);
   std::size_t bytes = 0;
   for (const ConfigField& field : options.config_fields) {
     bytes += field.name.size() + field.value.size() + 16;
@@ -86,6 +87,12 @@ bool Rendezvous::bind_fallback_address() {
   });
 }
 
+bool Rendezvous::bind_former_port() {
+  if (!options_.former_run) return false;
+  const auto address = parse_host_port(options_.former_run->address);
+  return address && bind(address->port);
+}
+
 Result<> Rendezvous::listen() {
   GOSSAMER_TRY_ASSIGN(listen_address_, resolve_listen_address(options_.host));
   if (!options_.advertise.empty()) {
@@ -111,7 +118,7 @@ Result<> Rendezvous::listen() {
   const bool claim_port =
       local && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
   const std::uint16_t port = claim_port ? target_.address.port : options_.port;
-  if (port == 0 && options_.first_port == 0 && bind_fallback_address()) {
+  if (port == 0 && (bind_former_port() || (options_.first_port == 0 && bind_fallback_address()))) {
     start_as_coordinator_ = false;
   } else if (auto result = bind(port)) {
     start_as_coordinator_ = options_.rendezvous.empty() || (local && port == target_.address.port);
@@ -166,7 +173,17 @@ void Rendezvous::become_client() {
   client_.start(request_, target_);
 }
 
+void Rendezvous::form_run_alone() {
+  wire::Join own = request_;
+  if (const auto former = parse_host_port(options_.former_run->address); former && own.address().empty())
+    own.set_address(former->host);
+  finish(RendezvousState(own).roster(random_id()).map([](const wire::Roster& roster) {
+    return RendezvousResult{roster, roster.coordinator(), {}, nullptr};
+  }));
+}
+
 void Rendezvous::become_coordinator() {
+  if (request_.rejoin()) return form_run_alone();
   client_.stop();
   state_ = State::coordinator;
   coordinator_.start(request_);
@@ -205,7 +222,7 @@ bool Rendezvous::handle(ControlLink& link, const wire::Frame& frame) {
 
 bool Rendezvous::on_join(ControlLink& link, const wire::Frame& frame) {
   if (state_ != State::finished && (request_.rejoin() || frame.join().rejoin())) {
-    send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of a run in progress");
+    answer_former_member(link, frame.join());
   } else if (frame.join().instance() == request_.instance()) {  // this peer has connected to itself
     link.send(make_redirect(""));
     link.finish(kCloseTimeout);
@@ -223,6 +240,22 @@ bool Rendezvous::on_join(ControlLink& link, const wire::Frame& frame) {
     link.finish(kCloseTimeout);
   }
   return true;
+}
+
+// At least one of the two peers was a member before, and neither is one now.
+void Rendezvous::answer_former_member(ControlLink& link, const wire::Join& join) {
+  wire::Frame frame;
+  wire::Rejection& rejection = *frame.mutable_rejection();
+  rejection.set_code(wire::Rejection::NOT_IN_RUN);
+  rejection.set_reason("not a member of a run in progress");
+  if (join.run_hash() == request_.run_hash()) {
+    if (request_.rejoin()) rejection.set_progress(request_.progress());
+    rejection.set_rank(request_.rank());
+    // A run that the live peers form again loses less than one that starts from a checkpoint.
+    if (state_ == State::coordinator && join.progress() > 0) coordinator_.postpone_start();
+  }
+  link.send(frame);
+  link.finish(kRejectionTimeout);
 }
 
 void Rendezvous::on_invitation(const wire::Invitation& invitation) {
@@ -272,6 +305,11 @@ std::string Rendezvous::waiting_for() const {
 }
 
 void Rendezvous::tick() {
+  const std::size_t joined = state_ == State::coordinator ? coordinator_.joined() : client_.joined();
+  if (done_ && joined > most_joined_) {
+    most_joined_ = joined;
+    set_timeout(options_.join_timeout, true);
+  }
   if (done_ && steady_now() > next_log_) {
     log_.info("control: waiting for {}", waiting_for());
     next_log_ = steady_now() + std::chrono::minutes(1);

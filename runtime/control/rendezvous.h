@@ -41,10 +41,13 @@ class Rendezvous {
 
   Result<> bind(std::uint16_t port);
   bool bind_fallback_address();
+  bool bind_former_port();
   void become_client();
   void become_coordinator();
+  void form_run_alone();
   Result<> bind_exactly(std::uint16_t port);
   bool on_join(ControlLink& link, const wire::Frame& frame);
+  void answer_former_member(ControlLink& link, const wire::Join& join);
   void on_invitation(const wire::Invitation& invitation);
   wire::Frame make_redirect(const std::string& address) const;
   void set_timeout(Duration timeout, bool extendable);
@@ -68,6 +71,7 @@ class Rendezvous {
   RendezvousCallback done_;  // set while the rendezvous is in progress
   Timer timer_;
   Instant next_log_;
+  std::size_t most_joined_ = 1;
   std::uint64_t run_ = 0;
   std::shared_ptr<const std::string> roster_;  // RendezvousResult::encoded
 };

@@ -85,16 +85,20 @@ RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOpt
       elected_(std::move(elected)),
       resolver_(io),
       timer_(io) {
-  for (const auto& list :
-       {options.fallback_addresses, options.rejoin_addresses.value_or(std::vector<std::string>())})
-    for (const std::string& text : list)
-      if (auto address = parse_host_port(text)) configured_.push_back(std::move(*address));
+  for (const std::string& text : options.fallback_addresses)
+    if (auto address = parse_host_port(text)) configured_.push_back(std::move(*address));
+  if (!options.former_run) return;
+  for (const std::string& text : options.former_run->addresses)
+    if (auto address = parse_host_port(text)) {
+      former_[format_host_port(address->host, address->port)] = Presence::ahead;
+      configured_.push_back(std::move(*address));
+    }
 }
 
 void RendezvousClient::start(wire::Join request, Target target) {
   request_ = std::move(request);
   target_ = std::move(target);
-  begin_attempt();
+  options_.former_run ? begin_attempt_after(options_.former_run->delay) : begin_attempt();
 }
 
 void RendezvousClient::stop() {
@@ -134,7 +138,6 @@ void RendezvousClient::contact(HostPort address, bool last_resort) {
   last_resort_ = last_resort;
   request_sent_ = false;
   contacted_ = format_host_port(address.host, address.port);
-  vacated_.erase(contacted_);
   expect_reply(kReplyTimeout);
   error_code parse_error;
   const IpAddress literal = boost::asio::ip::make_address(address.host, parse_error);
@@ -156,7 +159,7 @@ void RendezvousClient::connect(const std::vector<Tcp::endpoint>& endpoints) {
         if (generation != generation_) return;
         if (error)
           return retry("cannot connect to " + contacted_ + ": " + error.message(),
-                       error == boost::asio::error::connection_refused);
+                       error == boost::asio::error::connection_refused ? Presence::vacant : Presence::silent);
         link_ = links_.add(std::move(*socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
         ++generation_;  // disarms the timeout for connecting
         if (!last_resort_) expect_reply(kReplyTimeout * (1 << std::min(abandoned_, 16)));
@@ -187,21 +190,47 @@ void RendezvousClient::expect_reply(Duration timeout) {
   });
 }
 
-// A member that does not respond may still be training on the other side of a network partition.
-bool RendezvousClient::run_is_gone() const {
-  return options_.rejoin_addresses &&
-         std::ranges::all_of(*options_.rejoin_addresses,
-                             [this](const std::string& address) { return vacated_.contains(address); });
+void RendezvousClient::record(Presence presence) {
+  const auto found = former_.find(contacted_);
+  if (found == former_.end()) return;
+  if (std::exchange(found->second, presence) != presence) {
+    changed_at_ = steady_now();
+    confirmed_.clear();
+  }
+  confirmed_.insert(contacted_);
 }
 
-void RendezvousClient::retry(const std::string& reason, bool no_member) {
+std::size_t RendezvousClient::count(Presence presence) const {
+  return static_cast<std::size_t>(
+      std::ranges::count_if(former_, [&](const auto& entry) { return entry.second == presence; }));
+}
+
+bool RendezvousClient::run_is_gone() const {
+  if (!options_.former_run || count(Presence::ahead) > 0) return false;
+  if (count(Presence::waiting) == former_.size()) return true;
+  // Fewer than min_peers members do not train. The others must be a majority, or every side of a partition
+  // would form a run.
+  const std::size_t silent = count(Presence::silent);
+  if (silent > 0 && (request_.progress() == 0 || silent >= options_.min_peers || 2 * silent > former_.size()))
+    return false;
+  // A port is also closed while its peer is between two sessions.
+  return confirmed_.size() == former_.size() && steady_now() - changed_at_ >= options_.heartbeat_timeout;
+}
+
+void RendezvousClient::retry(const std::string& reason, Presence presence) {
   if (coordinator_link_ && coordinator_) {
     log_.debug("control: {}; requesting the roster from the coordinator", reason);
     return contact(*std::exchange(coordinator_, std::nullopt), true);
   }
   stop();
-  if (no_member) vacated_.insert(contacted_);
-  if (run_is_gone()) return report_failure({Errc::peer_gone, "no other member is still training"});
+  record(presence);
+  if (run_is_gone()) {
+    // The members that evicted a lone peer may have finished the run.
+    if (request_.progress() > 0 && (options_.former_run->lost_quorum || count(Presence::waiting) > 0))
+      return elected_();
+    return report_failure({Errc::peer_gone, "no other member is still training"});
+  }
+  if (options_.elastic && presence == Presence::silent && !redirected_by_.empty()) request_.set_relay(true);
   last_failure_ = reason;
   if (consecutive_failures_ == kFailuresBeforeLogging && !target_.loopback)
     log_.info("control: {}; retrying until timeouts.{} expires", reason,
@@ -219,9 +248,15 @@ void RendezvousClient::retry(const std::string& reason, bool no_member) {
         {Errc::timed_out, "lost all members while this peer was waiting to rejoin: " + status_});
 
   const int factor = 1 << std::min<std::size_t>(consecutive_failures_++, 5);
+  // A former member may have thousands of addresses, so it pauses only between passes over them.
+  const bool pauses = !request_.rejoin() || attempts_ % (1 + fallbacks_.size() + configured_.size()) == 0;
+  const Duration backoff = pauses ? std::min(kMaxBackoff, kMinBackoff * factor) : kMinBackoff;
   // The jitter spreads out peers that a launcher has started at the same moment.
-  const Duration backoff = std::min(kMaxBackoff, kMinBackoff * factor);
-  timer_.expires_after(backoff / 2 + backoff * static_cast<int>(random_id() % 1001) / 1000);
+  begin_attempt_after(backoff / 2 + backoff * static_cast<int>(random_id() % 1001) / 1000);
+}
+
+void RendezvousClient::begin_attempt_after(Duration delay) {
+  timer_.expires_after(delay);
   timer_.async_wait([this, generation = generation_](error_code error) {
     if (!error && generation == generation_) begin_attempt();
   });
@@ -239,6 +274,7 @@ void RendezvousClient::on_frame(ControlLink& link, wire::Frame& frame, std::stri
 }
 
 void RendezvousClient::on_redirect(const wire::Redirect& redirect) {
+  record(Presence::ahead);
   set_fallbacks(redirect.fallback_addresses());
   if (redirect.instance() == request_.instance()) {
     // A run in progress redirected this peer to its own previous incarnation.
@@ -258,8 +294,15 @@ void RendezvousClient::on_redirect(const wire::Redirect& redirect) {
 
 void RendezvousClient::on_rejection(const ControlLink& link, const wire::Rejection& rejection) {
   const wire::Rejection::Code code = rejection.code();
-  if (code == wire::Rejection::NOT_IN_RUN && request_.failure().empty())
-    return retry("the peer at " + link.remote_name() + " replied: " + rejection.reason(), true);
+  if (code == wire::Rejection::NOT_IN_RUN && request_.failure().empty()) {
+    const std::string reason = "the peer at " + link.remote_name() + " replied: " + rejection.reason();
+    if (!rejection.has_progress()) return retry(reason, Presence::vacant);
+    rejoining_ = false;  // the run has not ended
+    // The lower rank wins a tie.
+    const bool ahead = rejection.progress() > 0 && std::pair(rejection.progress(), request_.rank()) >
+                                                       std::pair(request_.progress(), rejection.rank());
+    return retry(reason, ahead ? Presence::ahead : Presence::waiting);
+  }
   const bool whole_run_failed = code == wire::Rejection::INCOMPLETE || code == wire::Rejection::UNREACHABLE ||
                                 code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED ||
                                 code == wire::Rejection::FINISHED;
@@ -275,6 +318,8 @@ void RendezvousClient::on_waiting(const wire::Waiting& waiting) {
   consecutive_failures_ = 0;
   abandoned_ = 0;
   status_ = waiting.status();
+  joined_ = waiting.joined();
+  record(Presence::ahead);
   rejoining_ = waiting.started();
   if (!rejoining_) return;
   // The leader repeats Waiting every heartbeat interval. If it stops, another member takes over.
@@ -363,7 +408,7 @@ void RendezvousClient::report_failure(Error error) {
   // A rejoining peer is compatible with its own run, so another program has taken over a dead member's port.
   if (request_.rejoin() && !accepted_ &&
       (error.code == Errc::version || error.code == Errc::unsupported || error.code == Errc::corrupt))
-    return retry(error.message, true);
+    return retry(error.message, Presence::vacant);
   if (is_port_conflict(error.code)) {
     log_.debug("control: {}", error.message);
     error = {Errc::address_in_use,

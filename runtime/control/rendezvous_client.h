@@ -7,11 +7,15 @@
 // A restarted peer finds the leader of a run in progress in the same way. If the leader does not respond, the
 // client tries the fallback addresses from earlier replies and from ControlOptions.
 //
+// A former member (ControlOptions::former_run) also polls the other former members. It is elected to form the
+// run again once none of them can still be training, and none that is waiting has made more progress.
+//
 // A coordinator may be arbitrarily slow, and an abandoned handshake wastes its time. A client therefore keeps
 // an established connection unless it has another address to try, and then doubles its timeout each time.
 #pragma once
 
 #include <functional>
+#include <map>
 #include <optional>
 #include <set>
 #include <string>
@@ -42,11 +46,21 @@ class RendezvousClient final : private ControlLink::Handler {
   void set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses);
   // Returns true if a coordinator has accepted this peer and is waiting for others.
   bool waiting_at_coordinator() const { return accepted_ && !rejoining_; }
+  // The number of peers that the coordinator has last reported.
+  std::size_t joined() const { return joined_; }
   // Completes the sentence "waiting for ...".
   std::string waiting_for() const;
   void on_timeout();
 
  private:
+  // What the latest attempt has found at an address.
+  enum class Presence : std::uint8_t {
+    ahead,    // a member, or a waiting peer that will be elected before this one; also the initial value
+    waiting,  // any other former member that is waiting to rejoin
+    vacant,   // the host responded, but has neither
+    silent,   // possibly a member on the other side of a network partition
+  };
+
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
   void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
@@ -58,8 +72,10 @@ class RendezvousClient final : private ControlLink::Handler {
   void disconnect(LinkPtr& link);
   void connect(const std::vector<Tcp::endpoint>& endpoints);
   void expect_reply(Duration timeout);
-  // `no_member` is true if the contacted host responded, but has no member at that address.
-  void retry(const std::string& reason, bool no_member = false);
+  void begin_attempt_after(Duration delay);
+  void retry(const std::string& reason, Presence presence = Presence::silent);
+  void record(Presence presence);
+  std::size_t count(Presence presence) const;
   bool run_is_gone() const;
   void on_redirect(const wire::Redirect& redirect);
   void on_rejection(const ControlLink& link, const wire::Rejection& rejection);
@@ -79,7 +95,10 @@ class RendezvousClient final : private ControlLink::Handler {
   Target target_;
   std::vector<HostPort> fallbacks_;   // from replies
   std::vector<HostPort> configured_;  // from ControlOptions
-  std::set<std::string> vacated_;     // addresses that had no member at the last attempt
+
+  std::map<std::string, Presence> former_;  // by address
+  Instant changed_at_ = steady_now();       // of any entry
+  std::set<std::string> confirmed_;         // the addresses that were contacted since
 
   // The current connection.
   Tcp::resolver resolver_;
@@ -105,6 +124,7 @@ class RendezvousClient final : private ControlLink::Handler {
   bool accepted_ = false;
   bool rejoining_ = false;
   std::string status_;
+  std::size_t joined_ = 0;
 };
 
 }  // namespace gossamer::control

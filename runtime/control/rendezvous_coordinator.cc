@@ -112,11 +112,15 @@ void RendezvousCoordinator::tick() {
   complete();
 }
 
-// Waits for a pause in the arrivals, so that a slow coordinator spends its time on them.
+// Waits for a pause in the arrivals, so that a slow coordinator spends its time on them, unless the clients
+// would time out.
 void RendezvousCoordinator::broadcast_status() {
-  if (std::exchange(joined_since_tick_, false) || status() == sent_status_) return;
+  const bool is_due = steady_now() - status_sent_at_ > options_.join_timeout / 2;
+  if ((std::exchange(joined_since_tick_, false) && !is_due) || status() == sent_status_) return;
   sent_status_ = status();
+  status_sent_at_ = steady_now();
   wire::Frame frame;
+  frame.mutable_waiting()->set_joined(static_cast<std::uint32_t>(joined()));
   frame.mutable_waiting()->set_status(sent_status_);
   for (const auto& [instance, link] : clients_) link->send(frame);
 }

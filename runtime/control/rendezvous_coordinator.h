@@ -35,6 +35,9 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   void on_key_mismatch(const ControlLink& link);
   void on_timeout();
   std::string status() const { return state_->status(); }
+  std::size_t joined() const { return state_->joined(); }
+  // Restarts the wait that precedes a start without some peers.
+  void postpone_start() { min_peers_since_.reset(); }
   // Starts an elastic run without the missing peers if it is due, and otherwise updates the status.
   void tick();
   // Sends a Redirect frame to all waiting peers and disconnects them.
@@ -73,6 +76,7 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   std::optional<PendingFailure> failure_;
   std::optional<Instant> min_peers_since_;
   bool joined_since_tick_ = false;
+  Instant status_sent_at_ = steady_now();
   std::string sent_status_;              // the latest status that all clients have received
   std::set<std::string> checked_hosts_;  // hosts whose clock skew has been checked
 };

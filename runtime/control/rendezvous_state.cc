@@ -5,8 +5,6 @@
 #include <algorithm>
 #include <random>
 
-#include "base/check.h"
-
 namespace gossamer::control {
 namespace {
 
@@ -249,7 +247,6 @@ std::string RendezvousState::timeout_report() const {
 }
 
 Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
-  GOSSAMER_CHECK(can_start_with(1), "a roster requires rank 0");
   wire::Roster roster;
   roster.set_run(run);
 

@@ -53,6 +53,7 @@ class RendezvousState {
   // Frees the slot of a peer that disconnected before the rendezvous completed.
   void remove(std::uint64_t instance);
 
+  std::size_t joined() const { return entries_.size(); }
   bool complete() const { return entries_.size() == own_.peers(); }
   // Whether at least `count` peers have joined, one of which can be rank 0.
   bool can_start_with(std::size_t count) const;

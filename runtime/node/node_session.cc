@@ -80,7 +80,8 @@ class NodeSession final : public Session {
   std::optional<PeerId> aggregator() const override { return inter_node_->aggregator(); }
   bool member(PeerId peer) const override { return inter_node_->member(peer); }
   std::optional<PeerId> server() const override { return inter_node_->server(); }
-  std::vector<std::string> member_addresses() const override { return inter_node_->member_addresses(); }
+  bool alive(PeerId peer) const override { return inter_node_->alive(peer); }
+  FormerRun former_run() const override { return inter_node_->former_run(); }
   bool joining() const override { return false; }
   std::uint64_t rendezvous_id() const override { return inter_node_->rendezvous_id(); }
 

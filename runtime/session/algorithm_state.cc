@@ -18,8 +18,8 @@ Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm stat
 
 }  // namespace
 
-Result<> AlgorithmState::broadcast_initial_model() {
-  GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), 0));
+Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
+  GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));
   const auto guard = data_.lock();
   if (data_.model().is_flat()) data_.engine().start(data_.model().flat());  // otherwise there is no state
   return {};

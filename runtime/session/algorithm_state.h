@@ -26,7 +26,7 @@ class AlgorithmState {
   void mark_modified() { initial_ = false; }
 
   // Copies rank 0's model to all peers and initializes the mixers with it.
-  Result<> broadcast_initial_model();
+  Result<> broadcast_initial_model(PeerId root);
 
   // See the Session methods of the same names.
   Result<> flush(double lr);

@@ -125,15 +125,22 @@ Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) 
   for (bool first = true;; first = false) {
     const auto select_receivers = [&](const Contributions& reports) {
       const std::string wanted = first && reports.contains(root) ? reports.at(root) : "";
+      std::vector<PeerId> involved = {root};
+      for (const auto& [peer, other] : reports)
+        if (other != wanted) involved.push_back(peer);
+      const View view = peers_.participants();
+      const bool needs_relays = reports.contains(root) && !spanning_tree(view, involved, 1);
       Writer chain;
       chain.put<std::uint8_t>(reports.contains(root));
+      chain.put(view.number);
       for (const auto& [peer, other] : reports)
-        if (other != wanted) chain.put(peer);
+        if (other != wanted || (needs_relays && peer != root)) chain.put(peer);
       return chain.string();
     };
     GOSSAMER_TRY_ASSIGN(const std::string selected, all_reduce(report, select_receivers));
     Reader reader(selected);
     const bool has_root = reader.get<std::uint8_t>() != 0;
+    const auto view = reader.get<std::uint32_t>();
     std::vector<PeerId> chain = {root};
     while (reader.ok() && reader.left() > 0) chain.push_back(reader.get<PeerId>());
     if (!reader.ok() || std::ranges::max(chain) >= peers_.size())
@@ -142,36 +149,37 @@ Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) 
     if (!has_root) return lost_in_collective(root, calls_.name());
     // In ring order, a peer has the same source for every root, and so needs only one mailbox.
     std::rotate(chain.begin() + 1, std::upper_bound(chain.begin() + 1, chain.end(), root), chain.end());
-    GOSSAMER_TRY_ASSIGN(const bool complete, relay(buffers, chain));
+    GOSSAMER_TRY_ASSIGN(const bool complete, relay(buffers, chain, view));
     report = complete ? "" : "incomplete";
   }
 }
 
-// Runs this peer's link of the chain, which is a binary tree in heap order if it is long. Returns whether
-// this peer has all data.
-Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain) {
+// Runs this peer's link of the chain, which is a tree if it is long or `view` has broken links. Returns
+// whether this peer has all data.
+Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain,
+                                std::uint32_t view) {
   const auto self = std::ranges::find(chain, peers_.rank());
   if (self == chain.end()) return true;
   const Transfers::Tag tag = tag_of(peers_.agreement_id(), 0);
   Transfers& transfers = data_.engine().transfers();
+  const Elastic* const elastic = peers_.elastic();
+  if (elastic) GOSSAMER_TRY(wait_.for_control([&] { return elastic->view().number >= view; }));
+  const View participants = peers_.participants();
+  TreeLinks links = tree_links(participants, chain, static_cast<std::size_t>(self - chain.begin()));
+  std::vector<PeerId> neighbours = std::move(links.below);
   std::optional<PeerId> source;
-  std::vector<PeerId> neighbours;
-  const std::size_t position = static_cast<std::size_t>(self - chain.begin());
-  const std::size_t fanout = chain.size() <= kMaxRingPeers ? 1 : 2;
-  if (position > 0) neighbours.push_back(source.emplace(chain[(position - 1) / fanout]));
-  for (std::size_t child = fanout * position + 1; child <= fanout * (position + 1) && child < chain.size();
-       ++child)
-    neighbours.push_back(chain[child]);
+  if (!links.above.empty()) neighbours.push_back(source.emplace(links.above.front()));
+  if (participants.number != view) return !source;
 
   auto guard = data_.lock();
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
   if (source) transfers.receive(*source, tag, [&](std::size_t) { return buffers; });
   for (const PeerId peer : neighbours)
     if (peer != source) transfers.send(peer, tag, buffers, source);
-  // All peers learn of a failure anywhere in the chain, so the attempt ends on all of them.
-  const View participants = peers_.participants();
+  // All peers learn of a new view, or of a failure anywhere in the chain, so the attempt ends on all of them.
   GOSSAMER_TRY(wait_for_transfers(std::move(guard), neighbours, [&] {
-    return !std::ranges::all_of(chain, [&](PeerId peer) { return is_present(participants, peer); });
+    return (elastic && elastic->view().number != view) ||
+           !std::ranges::all_of(chain, [&](PeerId peer) { return is_present(participants, peer); });
   }));
   if (position_.stage == SessionStage::joined) {  // statistics cover only the traffic of training
     GOSSAMER_TRY(wait_.for_delivery());

@@ -52,7 +52,7 @@ class Collectives {
   Result<bool> try_average(std::span<const float> input, std::span<float> mean, Summation summation);
   Result<bool> wait_for_average(std::unique_lock<std::mutex> guard);
   std::string hash(const Transfers::Buffers& buffers);
-  Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain);
+  Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
   bool is_present(const View& participants, PeerId peer) const;
   Result<> connect(PeerId peer);
   Result<> wait_for_transfers(std::unique_lock<std::mutex> guard, const std::vector<PeerId>& peers,

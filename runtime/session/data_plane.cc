@@ -87,7 +87,10 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
               exchange.transport.zero_copy ? TransportSetup{}.zero_copy_min_bytes : kZeroCopyDisabled,
           .resend_after = world_.resend_after,
           // Long enough for the control plane to report a dead or partitioned peer first.
-          .reconnect_timeout = std::max<Duration>(3 * exchange.timeouts.heartbeat, std::chrono::seconds(30)),
+          .reconnect_timeout =
+              elastic ? exchange.timeouts.heartbeat
+                      : std::max<Duration>(3 * exchange.timeouts.heartbeat, std::chrono::seconds(30)),
+          .keeps_reconnecting = elastic,
           .checksum = exchange.transport.checksum,
           .memory = stream().kind()},
       *world_.fabric, *world_.clock);

@@ -45,22 +45,44 @@ void Elastic::died(PeerId peer, Incarnation incarnation) {
 
 void Elastic::returned(PeerId peer, Incarnation incarnation) {
   requesters_.erase(peer);
-  non_members_.erase(peer);
+  skipped_.erase(peer);
   membership_.returned(peer, incarnation);
   request_state();
   advance();
 }
 
-// Asks one live peer at a time, preferring neighbours.
+void Elastic::set_reachable(PeerId peer, Incarnation incarnation, bool reachable) {
+  membership_.set_reachable(peer, incarnation, reachable);
+  if (!reachable && source_ && source_->peer == peer) skip_source();
+  // Possibly only this end has noticed that its transfer to a joining peer is stuck.
+  if (!reachable && member_ && !view().has(peer, incarnation)) {
+    engine_.transfers().cancel(peer);
+    messages_.push_back({peer, kStateOffer, ""});
+  }
+  advance();
+}
+
+void Elastic::skip_source() {
+  skipped_.insert(source_->peer);
+  stop_receiving();
+  request_state();
+}
+
+// Asks one live peer at a time, preferring neighbours, and then the peers that have restarted least often.
 void Elastic::request_state() {
   if (member_ || has_state_ || source_) return;
   std::vector<PeerId> peers = potential_neighbours(data_.topology(), self_);
   for (PeerId peer = 0; peer < peers_; ++peer) peers.push_back(peer);
+  std::ranges::stable_sort(std::span(peers).last(peers_), {},
+                           [this](PeerId peer) { return roster_.peers[peer].incarnation; });
   const auto is_candidate = [&](PeerId peer) {
-    return peer != self_ && membership_.alive(peer) && !non_members_.contains(peer);
+    return peer != self_ && membership_.alive(peer) && !skipped_.contains(peer);
   };
   const auto found = std::find_if(peers.begin(), peers.end(), is_candidate);
-  if (found == peers.end()) return;
+  if (found == peers.end()) {
+    error_ = Error{Errc::timed_out, "no running peer could send the training state to this peer"};
+    return;
+  }
   source_ = Source{*found};
   messages_.push_back({*found, kStateRequest, std::to_string(roster_.peers[self_].incarnation)});
 }
@@ -88,9 +110,7 @@ Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view 
 Result<> Elastic::accept_offer(std::string_view bytes) {
   const Roster::Entry& sender = roster_.peers[source_->peer];
   if (bytes.empty()) {
-    non_members_.insert(sender.rank);
-    source_.reset();
-    request_state();
+    skip_source();
     return {};
   }
   Reader reader(bytes);
@@ -98,6 +118,7 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   source_->base_step = reader.get<std::uint64_t>();
   if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
+  overwrote_model_ = true;
   engine_.transfers().receive(sender.rank, roster_.peers[self_].incarnation,
                               state_destination(state_.model(), source_->saved));
   return {};
@@ -126,15 +147,19 @@ void Elastic::stop_receiving() {
 }
 
 Result<> Elastic::serve_state() {
+  if (error()) return {};
+  std::optional<Transfers::Chunks> snapshot;
   for (const PeerId rank : std::set(requesters_)) {
     // Rounds would use the new channel until a view has removed the previous incarnation.
     if (engine_.view().has(rank)) continue;
     requesters_.erase(rank);
     const Roster::Entry& peer = roster_.peers[rank];
-    GOSSAMER_TRY_ASSIGN(auto chunks, snapshot_state(state_, data_.model(), data_.stream()));
-    GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
+    if (!snapshot) {
+      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, data_.model(), data_.stream()));
+      GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
+    }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
-    engine_.transfers().send_detached(rank, peer.incarnation, std::move(chunks));
+    engine_.transfers().send_detached(rank, peer.incarnation, *snapshot);
     Writer offer;
     offer.put(state_.step());
     offer.put(base_step_);
@@ -175,6 +200,21 @@ void Elastic::enter(const View& view) {
   state_.set_step(std::max(view.first_step, synchronization_.step_of(skipped + view.first_round)));
 }
 
+// All members choose the same peer: the one with the most broken links, and then the highest rank.
+void Elastic::leave_if_unroutable() {
+  if (engine_.routable() || error_) return;
+  const View& view = engine_.view();
+  const std::optional<PeerId> server = engine_.traits().server;
+  std::vector<std::pair<std::size_t, PeerId>> candidates;
+  for (const auto& [from, to] : view.broken)
+    for (const PeerId peer : {from, to})
+      if (!server || !view.reaches(peer, *server))
+        candidates.emplace_back(view.unreachable(peer).size(), peer);
+  if (std::ranges::max(candidates).second != self_) return;
+  error_ = Error{Errc::timed_out, fmt::format("the link to peer {} is broken, and the run cannot avoid it",
+                                              view.unreachable(self_).front())};
+}
+
 // Applies the Membership's output after each event or message.
 void Elastic::advance() {
   membership_.set_step(completed_steps());
@@ -194,6 +234,7 @@ void Elastic::advance() {
     for (const PeerId peer : changed(engine_.view(), view)) admitted_at_[peer] = view.first_step;
     engine_.install(view);
   }
+  leave_if_unroutable();
   engine_.hold(membership_.frozen());
   for (auto& message : membership_.take_messages())
     messages_.push_back({message.to, kViews, string_of(message.bytes)});

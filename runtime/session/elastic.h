@@ -3,6 +3,8 @@
 // Forwards control-plane events to the Membership protocol and installs its views (numbered member lists)
 // in the engine. Its owner delivers the control messages.
 //
+// If the algorithm cannot do without the broken links of a view, the member with most of them leaves.
+//
 // A joining peer requests the training state from its lowest-ranked live neighbour, receives it over the data
 // transport, and then asks to become a member. It starts at the first round and step of the view that admits
 // it, with a slightly older model.
@@ -31,7 +33,7 @@ class Elastic {
   // Message topics.
   static constexpr std::string_view kViews = "view";  // the Membership protocol
   static constexpr std::string_view kStateRequest = "state-request";
-  // Announces the transfer; empty if the sender has no state.
+  // Announces the transfer; empty if the sender has no state or cannot deliver it.
   static constexpr std::string_view kStateOffer = "state-offer";
 
   // The references, except `synchronization`, must outlive this object.
@@ -41,6 +43,7 @@ class Elastic {
   void died(PeerId peer, Incarnation incarnation);
   void left(PeerId peer, Incarnation incarnation) { membership_.left(peer, incarnation); }
   void returned(PeerId peer, Incarnation incarnation);
+  void set_reachable(PeerId peer, Incarnation incarnation, bool reachable);
   // Errors: corrupt if the message is malformed.
   Result<> receive(PeerId from, std::string_view topic, std::string_view bytes);
 
@@ -53,6 +56,8 @@ class Elastic {
   Result<> load_state();
   // Stops writing to the model, if a transfer is in progress.
   void stop_receiving();
+  // Whether a transfer has started, after which the previous model is lost.
+  bool overwrote_model() const { return overwrote_model_; }
   // Sets the step count at round 0, which is not zero after resuming from the averaged model.
   void set_base_step(std::uint64_t step) { base_step_ = step; }
   std::uint64_t base_step() const { return base_step_; }
@@ -92,9 +97,11 @@ class Elastic {
   };
 
   void request_state();
+  void skip_source();
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
   void enter(const View& view);
+  void leave_if_unroutable();
   void advance();
 
   const PeerId self_;
@@ -110,10 +117,10 @@ class Elastic {
   std::uint64_t base_step_ = state_.step();
   std::map<PeerId, std::uint64_t> admitted_at_;  // View::first_step of each member that joined later
   // Used on joining peers only.
-  bool has_state_ = false;
+  bool overwrote_model_ = false, has_state_ = false;
   std::optional<Source> source_;
-  std::set<PeerId> non_members_;  // peers that are joining themselves
-  std::set<PeerId> requesters_;   // joining peers that wait for this peer's state
+  std::set<PeerId> skipped_;     // peers that are joining themselves, or are unreachable
+  std::set<PeerId> requesters_;  // joining peers that wait for this peer's state
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

@@ -27,7 +27,7 @@ Result<> PeerTracker::rendezvous() {
     presence_.push_back(peer.alive ? Presence::alive : Presence::failed);
     initial_.push_back(peer.alive ? peer.incarnation : 0);
   }
-  if (!roster_.started) aggregator_ = 0;
+  if (!roster_.started) aggregator_ = root();
   if (world_.watchdog) world_.watchdog->start(rank());
   return {};
 }
@@ -48,7 +48,7 @@ void PeerTracker::start_elastic(ModelState& state) {
                                        roster_, data_, state);
   // Replay the absences, and the failures since the rendezvous.
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
-    if (initial_[peer] == 0) elastic_->died(peer, 1);
+    if (initial_[peer] == 0) elastic_->died(peer, roster_.peers[peer].incarnation);
   for (const Roster::Entry& peer : roster_.peers)
     if (peer.alive && !is_alive(peer.rank)) elastic_->died(peer.rank, peer.incarnation);
 }
@@ -77,22 +77,37 @@ void PeerTracker::flush_agreement() {
     messenger_.send(peer, Agreement::kTopic, std::move(bytes));
 }
 
-std::vector<std::string> PeerTracker::member_addresses() const {
-  std::vector<std::string> addresses;
-  for (const Roster::Entry& peer : roster_.peers) {
+FormerRun PeerTracker::former_run() const {
+  const bool has_started = position_.stage != SessionStage::joined;
+  if (!has_started && options_.former_run) {
+    FormerRun run = *options_.former_run;
+    if (elastic_ && elastic_->overwrote_model()) run.progress = 0;
+    return run;
+  }
+  FormerRun run;
+  // Peers start their lists at different ranks, so that they do not all poll the same one at once.
+  for (std::size_t offset = 0; offset < size(); ++offset) {
+    const Roster::Entry& peer = roster_.peers[(rank() + offset) % size()];
     // A peer that has not been admitted yet knows only who was alive when it connected.
     const bool member = is_member(rank()) ? is_member(peer.rank) : initial_[peer.rank] != 0;
-    if (peer.rank == rank() || peer.address.empty() || !(member || is_alive(peer.rank))) continue;
+    if (member) run.members.push_back(peer.rank);
+    if (peer.address.empty() || !(member || is_alive(peer.rank))) continue;
     const bool ipv6 = peer.address.find(':') != std::string::npos;
-    addresses.push_back(
-        fmt::format("{}:{}", ipv6 ? "[" + peer.address + "]" : peer.address, peer.control_port));
+    (offset == 0 ? run.address : run.addresses.emplace_back()) =
+        fmt::format("{}:{}", ipv6 ? "[" + peer.address + "]" : peer.address, peer.control_port);
   }
-  return addresses;
+  std::ranges::sort(run.members);
+  // Only the parameter server has the model of its run.
+  if (has_started && !world_.control->run_ended() &&
+      data_.engine().traits().server.value_or(rank()) == rank())
+    run.progress = position_.step + 1;
+  run.lost_quorum = elastic_ && elastic_->error() && elastic_->error()->code == Errc::evicted;
+  return run;
 }
 
 // Even an elastic run needs rank 0 until it has broadcast the initial model.
 bool PeerTracker::is_required(PeerId peer) const {
-  return !is_elastic() || (peer == 0 && position_.stage == SessionStage::joined && !roster_.started);
+  return !is_elastic() || (peer == root() && position_.stage == SessionStage::joined && !roster_.started);
 }
 
 bool PeerTracker::missed_run() const {
@@ -256,13 +271,15 @@ Result<> PeerTracker::handle_outages() {
     const std::string details =
         fmt::format("the data connection to peer {} after {:.2f} s{}", outage.peer, seconds(outage.duration),
                     outage.cause.empty() ? "" : " (" + outage.cause + ")");
-    if (outage.restored) {
-      events_.push_back({Event::Kind::reconnected, outage.peer, "restored " + details});
-    } else if (is_alive(outage.peer) && roster_.peers[outage.peer].incarnation == outage.incarnation) {
+    if (outage.restored) events_.push_back({Event::Kind::reconnected, outage.peer, "restored " + details});
+    if (!is_alive(outage.peer) || roster_.peers[outage.peer].incarnation != outage.incarnation) continue;
+    if (elastic_) elastic_->set_reachable(outage.peer, outage.incarnation, outage.restored);
+    if (outage.restored) continue;
+    const std::string problem = "cannot restore " + details + ", although the peer is running; ";
+    if (!elastic_)
       return fail(is_elastic() ? Errc::evicted : Errc::peer_gone,
-                  "cannot restore " + details +
-                      ", although the peer is running; check the firewall and transport.interface");
-    }
+                  problem + "check the firewall and transport.interface");
+    events_.push_back({Event::Kind::reconnected, outage.peer, problem + "continuing without this link"});
   }
   return {};
 }

@@ -34,10 +34,13 @@ class PeerTracker {
   bool is_member(PeerId peer) const {
     return elastic_ ? elastic_->view().has(peer) : peer < size() && initial_[peer] != 0;
   }
-  std::vector<std::string> member_addresses() const;
+  // The peer that provides the initial model: rank 0, unless another one has formed the run again.
+  PeerId root() const { return options_.former_run && !roster_.started ? rank() : 0; }
+  FormerRun former_run() const;
   // The members that take part in a collective at the current step. A joining peer does so from the end of
   // its first step on, and is its own only participant until then.
   View participants() const;
+  bool is_alive(PeerId peer) const { return presence_[peer] == Presence::alive; }
   bool is_alive(PeerId peer, Incarnation incarnation) const;
   // Starts the next reduction among participants().
   Agreement& begin_agreement(std::string value);
@@ -66,7 +69,6 @@ class PeerTracker {
  private:
   enum class Presence : std::uint8_t { alive, failed, aborted, left };
 
-  bool is_alive(PeerId peer) const { return presence_[peer] == Presence::alive; }
   bool is_required(PeerId peer) const;
   Result<> check_interrupted() const;
   Result<> handle_events(bool has_events, bool between_steps);

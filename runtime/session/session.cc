@@ -49,6 +49,23 @@ class StreamGuard {
   void* stream_;
 };
 
+// Expires once a counter has not changed for the given time.
+class ProgressTimeout {
+ public:
+  ProgressTimeout(const Clock& clock, Duration limit) : clock_(clock), limit_(limit) {}
+
+  bool expired(std::uint64_t counter) {
+    if (std::exchange(counter_, counter) != counter) changed_ = clock_.now();
+    return clock_.now() - changed_ > limit_;
+  }
+
+ private:
+  const Clock& clock_;
+  Duration limit_;
+  Time changed_ = clock_.now();
+  std::uint64_t counter_ = 0;
+};
+
 // Validates the caller's arguments and call order, counts steps, and delegates to the components.
 class PeerSession final : public Session {
  public:
@@ -77,7 +94,8 @@ class PeerSession final : public Session {
   std::optional<PeerId> aggregator() const override { return peers_.aggregator(); }
   bool member(PeerId peer) const override { return peers_.is_member(peer); }
   std::optional<PeerId> server() const override { return data_.engine().traits().server; }
-  std::vector<std::string> member_addresses() const override { return peers_.member_addresses(); }
+  bool alive(PeerId peer) const override { return peers_.is_alive(peer); }
+  FormerRun former_run() const override { return peers_.former_run(); }
   bool joining() const override { return peers_.roster().started; }
   std::uint64_t rendezvous_id() const override { return peers_.roster().id; }
   std::uint32_t view() const override { return peers_.view(); }
@@ -255,6 +273,7 @@ class PeerSession final : public Session {
 
   Result<> poll() override {
     GOSSAMER_TRY(require(SessionStage::training, "poll()"));
+    GOSSAMER_TRY(admit_former_members());
     return peers_.poll(true);
   }
 
@@ -263,6 +282,7 @@ class PeerSession final : public Session {
     const StreamGuard stream(data_, model);
     data_.set_model(model.view());
     GOSSAMER_TRY(data_.check_update(model.view(), 0, true));
+    GOSSAMER_TRY(admit_former_members());
     if (exact_.active()) GOSSAMER_TRY(exact_.finish());
     position_.stage = SessionStage::finishing;
     calls_.neighbours().close();
@@ -548,24 +568,54 @@ class PeerSession final : public Session {
     const CallChecker::Scope call(calls_, "start()");
     data_.set_model(model.view());
     if (peers_.is_elastic()) peers_.start_elastic(*state);
-    GOSSAMER_TRY(joining() ? wait_for_admission() : state_.broadcast_initial_model());
+    GOSSAMER_TRY(joining() ? wait_for_admission() : state_.broadcast_initial_model(peers_.root()));
+    if (options_.former_run && !joining()) GOSSAMER_TRY(wait_for_former_members());
     world_.probe_listener = {};  // all peers have finished their connectivity checks
-    logs_transport_ = !joining() && options_.log && !options_.hub;
+    logs_transport_ = !joining() && !options_.former_run && options_.log && !options_.hub;
     position_ = {SessionStage::training, state ? state->step() : 0};
     GOSSAMER_TRY(accept_model(model));
     return peers_.poll();
   }
 
+  // The state is not sent before there is a quorum, so that the others can still form the run if this fails.
+  Result<> wait_for_former_members() {
+    const std::vector<PeerId>& members = options_.former_run->members;
+    const auto is_back = [this](PeerId peer) { return alive(peer); };
+    const TimeoutOptions& timeouts = options_.exchange.timeouts;
+    const Time deadline = world_.clock->now() + std::min(timeouts.join, timeouts.rejoin);
+    GOSSAMER_TRY(
+        wait_.for_control([&] { return has_quorum(members, is_back) || world_.clock->now() > deadline; }));
+    awaits_former_members_ = has_quorum(members, is_back);
+    if (awaits_former_members_) return {};
+    return fail(Errc::evicted,
+                fmt::format("only {} of the {} former members have returned; restart the others "
+                            "within timeouts.rejoin, for example with membership.restarts",
+                            std::ranges::count_if(members, is_back), members.size()));
+  }
+
+  // Keeps the peer that has formed the run again from training or finishing alone. It stops waiting once it
+  // sends nothing, because a late peer may have asked a member that is blocked by this one.
+  Result<> admit_former_members() {
+    if (!std::exchange(awaits_former_members_, false)) return {};
+    ProgressTimeout timeout(*world_.clock, options_.exchange.timeouts.stall);
+    Result<> status;
+    GOSSAMER_TRY(wait_.for_caller([&] {
+      status = peers_.poll(true);
+      return !status ||
+             has_quorum(options_.former_run->members, [this](PeerId peer) { return member(peer); }) ||
+             timeout.expired(data_.stats().bytes_sent);
+    }));
+    return status;
+  }
+
   Result<> wait_for_admission() {
     Elastic& elastic = *peers_.elastic();
-    const Duration timeout = options_.exchange.timeouts.join;
-    Time deadline = world_.clock->now() + timeout;
-    std::uint64_t received = 0;
+    const TimeoutOptions& timeouts = options_.exchange.timeouts;
+    const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
+    ProgressTimeout timeout(*world_.clock, limit);
     const Result<> status = wait_.for_control([&] {
-      // A large state may take arbitrarily long, as long as it keeps arriving.
-      const std::uint64_t now_received = data_.engine().transfers().bytes_received();
-      if (std::exchange(received, now_received) != now_received) deadline = world_.clock->now() + timeout;
-      return peers_.missed_run() || elastic.member() || world_.clock->now() > deadline;
+      return peers_.missed_run() || elastic.member() ||
+             timeout.expired(data_.engine().transfers().bytes_received());
     });
     {
       const auto guard = data_.lock();
@@ -577,7 +627,7 @@ class PeerSession final : public Session {
       return fail(Errc::timed_out,
                   fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
                               "making progress, or increase timeouts.join",
-                              seconds(timeout)));
+                              seconds(limit)));
     continue_momentum_warmup(options_.exchange, data_, elastic.base_step());
     peers_.notify(
         {Event::Kind::joined, rank(),
@@ -670,6 +720,7 @@ class PeerSession final : public Session {
   bool has_gradient_ = false;  // gradient() was called in the current step
   bool exchanged_ = false;
   bool logs_transport_ = false;
+  bool awaits_former_members_ = false;
 
   std::optional<BucketTuner> tuner_;  // declared first: the engine in data_ may use the tuner's mixers
   Messenger messenger_{*world_.control};

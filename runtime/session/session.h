@@ -107,7 +107,7 @@ struct Event {
     // Only the peer that detects one of the following receives the event.
     hung,         // a training thread stopped making progress
     quorum_lost,  // too few members are reachable to continue
-    reconnected,  // a broken data link was re-established
+    reconnected,  // a link was re-established, or stays broken
     bad_update,   // a non-finite or implausibly large update was rejected
   };
   Kind kind;
@@ -145,9 +145,10 @@ struct SessionOptions {
   bool first_on_host = false;                   // as in ControlOptions
   std::string launch;                           // as in ControlOptions
   std::vector<std::string> fallback_addresses;  // as in ControlOptions
-  // To rejoin after Errc::evicted: member_addresses() of the previous session. join() then waits for up to
-  // timeouts.rejoin, and never starts a new run.
-  std::optional<std::vector<std::string>> rejoin_addresses;
+  // To rejoin after Errc::evicted: former_run() of the previous session. join() then waits for up to
+  // timeouts.rejoin. If joining() is false afterwards, no member was left, and this peer forms the run again:
+  // start() waits for a quorum of the former members, and fails with Errc::evicted if they do not return.
+  std::optional<FormerRun> former_run;
   WatchdogOptions watchdog;
   // Used if exchange.topology has the family "function". Called once per round and hop, in order, from inside
   // a Session call. If the peers' results differ, a later call fails, at the latest save() or finish().
@@ -213,8 +214,9 @@ class Session {
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before start().
   virtual std::optional<PeerId> aggregator() const = 0;
-  virtual bool member(PeerId peer) const = 0;                     // whether the peer is currently a member
-  virtual std::vector<std::string> member_addresses() const = 0;  // host:port of the other members
+  virtual bool member(PeerId peer) const = 0;  // whether the peer is currently a member
+  virtual bool alive(PeerId peer) const = 0;   // also true for a peer that is joining
+  virtual FormerRun former_run() const = 0;    // call it before abort()
   // The parameter server, if the algorithm has one whose model is the result of the run.
   virtual std::optional<PeerId> server() const = 0;
 

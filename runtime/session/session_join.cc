@@ -120,11 +120,11 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
           .software_version = std::string(gossamer_version()),
           .elastic = exchange.membership.mode == MembershipMode::elastic,
           .fallback_addresses = options.fallback_addresses,
-          .rejoin_addresses = options.rejoin_addresses,
+          .former_run = options.former_run,
           .initial_peers = exchange.initial_peers(),
           .min_peers = exchange.membership.min_peers,
           .last_call = exchange.membership.last_call,
-          .join_timeout = options.rejoin_addresses ? exchange.timeouts.rejoin : exchange.timeouts.join,
+          .join_timeout = options.former_run ? exchange.timeouts.rejoin : exchange.timeouts.join,
           .heartbeat_interval = exchange.timeouts.heartbeat_interval,
           .heartbeat_timeout = exchange.timeouts.heartbeat};
 }

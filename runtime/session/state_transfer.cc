@@ -12,19 +12,20 @@ constexpr std::size_t kStateChunkSize = std::size_t{4} << 20;  // bytes
 // Appends its input to `chunks`.
 class ChunkSink final : public ByteSink {
  public:
-  explicit ChunkSink(std::vector<std::string>& chunks) : chunks_(chunks) {}
+  explicit ChunkSink(Transfers::Chunks& chunks) : chunks_(chunks) {}
 
   void append(std::span<const std::byte> bytes) override {
     while (!bytes.empty()) {
-      if (chunks_.empty() || chunks_.back().size() == kStateChunkSize) chunks_.emplace_back();
-      const std::size_t count = std::min(bytes.size(), kStateChunkSize - chunks_.back().size());
-      chunks_.back().append(reinterpret_cast<const char*>(bytes.data()), count);
+      if (chunks_.empty() || chunks_.back()->size() == kStateChunkSize)
+        chunks_.push_back(std::make_shared<std::string>());
+      const std::size_t count = std::min(bytes.size(), kStateChunkSize - chunks_.back()->size());
+      chunks_.back()->append(reinterpret_cast<const char*>(bytes.data()), count);
       bytes = bytes.subspan(count);
     }
   }
 
  private:
-  std::vector<std::string>& chunks_;
+  Transfers::Chunks& chunks_;
 };
 
 }  // namespace
@@ -37,14 +38,14 @@ Transfers::Buffers buffers_of(VectorView model, MemoryKind kind) {
   return buffers;
 }
 
-Result<std::vector<std::string>> snapshot_state(ModelState& state, VectorView model, Stream& stream) {
+Result<Transfers::Chunks> snapshot_state(ModelState& state, VectorView model, Stream& stream) {
   if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
     device->wait_for_stream(state.model().stream);
-  std::vector<std::string> chunks;
+  Transfers::Chunks chunks;
   for (const MemoryView& buffer : buffers_of(model, stream.kind()))
     for (std::size_t at = 0; at < buffer.size; at += kStateChunkSize) {
       const auto chunk = buffer.bytes().subspan(at, std::min(kStateChunkSize, buffer.size - at));
-      chunks.push_back(string_of(OnHost<std::byte>(&stream, chunk).span()));
+      chunks.push_back(std::make_shared<std::string>(string_of(OnHost<std::byte>(&stream, chunk).span())));
     }
   ChunkSink sink(chunks);
   Writer saved(sink);

@@ -16,7 +16,7 @@ namespace gossamer {
 Transfers::Buffers buffers_of(VectorView model, MemoryKind kind);
 
 // Returns the state in chunks, for Transfers::send_detached(). `stream` reads the model.
-Result<std::vector<std::string>> snapshot_state(ModelState& state, VectorView model, Stream& stream);
+Result<Transfers::Chunks> snapshot_state(ModelState& state, VectorView model, Stream& stream);
 
 // Returns the argument of Transfers::receive() for a snapshot. `saved` receives the input of
 // ModelState::load().

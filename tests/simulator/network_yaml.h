@@ -75,9 +75,13 @@ inline std::string to_yaml(const FaultPlan& faults) {
   text += fmt::format("reset: {}\n", yaml_number(faults.reset));
   if (!faults.partitions.empty()) text += "partitions:\n";
   for (const PartitionFault& cut : faults.partitions)
-    text += fmt::format("  - {{from: {}, until: {}, peers: [{}], one_way: {}, control: {}}}\n",
+    text += fmt::format("  - {{from: {}, until: {}, peers: [{}], one_way: {}, control: {}, isolated: {}}}\n",
                         yaml_duration(cut.from), yaml_duration(cut.until), fmt::join(cut.peers, ", "),
-                        cut.one_way, cut.control);
+                        cut.one_way, cut.control, cut.isolated);
+  if (!faults.broken_links.empty()) text += "broken_links:\n";
+  for (const LinkFault& link : faults.broken_links)
+    text += fmt::format("  - {{peers: [{}, {}], from: {}, until: {}, one_way: {}}}\n", link.a, link.b,
+                        yaml_duration(link.from), yaml_duration(link.until), link.one_way);
   if (!faults.late_starts.empty()) text += "late_starts:\n";
   for (const LateStart& start : faults.late_starts)
     text += fmt::format("  - {{peer: {}, at: {}}}\n", start.peer, yaml_duration(start.at));

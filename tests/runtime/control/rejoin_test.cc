@@ -395,7 +395,7 @@ TEST(Rejoin, FormerMemberDoesNotStartNewRun) {
   ControlOptions options = elastic_options(2, 0, run[0].address());
   options.min_peers = 1;
   options.last_call = 0s;
-  options.rejoin_addresses = {run[1].address()};
+  options.former_run = FormerRun{.addresses = {run[1].address()}};
   run.kill(0);
   run.kill(1);
   EXPECT_EQ(error_of(Control::start(options, run.log).value()->join("")),
@@ -405,7 +405,7 @@ TEST(Rejoin, FormerMemberDoesNotStartNewRun) {
 TEST(Rejoin, IgnoresOtherRunAtFormerAddress) {
   Peers other(3);
   ControlOptions options = elastic_options(2, 1, other[0].address());
-  options.rejoin_addresses = {other[0].address()};
+  options.former_run = FormerRun{.addresses = {other[0].address()}};
   EXPECT_EQ(error_of(Control::start(options, other.log).value()->join("")),
             "no other member is still training");
 }
@@ -413,7 +413,8 @@ TEST(Rejoin, IgnoresOtherRunAtFormerAddress) {
 TEST(Rejoin, WaitsForUnreachableMember) {
   Peers run(2, elastic);
   ControlOptions options = elastic_options(2, 1, run[0].address());
-  options.rejoin_addresses = {"224.0.0.1:1"};  // TCP rejects multicast addresses as unreachable
+  options.former_run =
+      FormerRun{.addresses = {"224.0.0.1:1"}};  // TCP rejects multicast addresses as unreachable
   options.join_timeout = 200ms;
   run.kill(0);
   const auto roster = Control::start(options, run.log).value()->join("");

@@ -69,7 +69,8 @@ class ElasticSession : public testing::Test {
     options.observer = &peer;
     GOSSAMER_TRY_ASSIGN(peer.session, Session::join(options, Layout::flat(size_)));
     GOSSAMER_TRY(peer.session->start(peer));
-    options.rejoin_addresses = peer.session->member_addresses();
+    options.former_run = peer.session->former_run();
+    options.former_run->progress = 0;  // the state is lost
     GOSSAMER_TRY(body(peer));
     GOSSAMER_TRY(peer.session->finish(peer.model(), 0));
     return peer.session->leave();

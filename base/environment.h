@@ -25,7 +25,7 @@ inline constexpr std::string_view kReservedVariables[] = {
     "GOSSAMER_RANK", "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
     "GOSSAMER_RUN",  "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
     "GOSSAMER_LOG",  "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE",
-    "GOSSAMER_HOST"};
+    "GOSSAMER_HOST", "GOSSAMER_LAUNCHER"};
 
 // Builds the environment of a launcher's child processes as "NAME=value" entries. Config overrides are
 // removed: the launcher has already merged them into the resolved config file, and in a child they would take

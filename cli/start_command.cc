@@ -80,6 +80,13 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
       overrides.environment->insert(*found);
   for (const auto& set : arguments.overrides.sets)
     if (needed_by_launcher(set.first)) overrides.sets.push_back(set);
+  // The other membership keys require this mode. The program may select it, and rejects them if it does not.
+  const auto is_membership = [](const auto& variable) {
+    return variable.first.starts_with(env_var_name("membership") + "_");
+  };
+  if (arguments.file.empty() && std::ranges::any_of(environment, is_membership) &&
+      !environment.contains(env_var_name("membership.mode")))
+    overrides.sets.emplace_back("membership.mode", "elastic");
   return arguments.file.empty() ? parse_run_config("", "", overrides)
                                 : load_run_config(arguments.file, overrides);
 }

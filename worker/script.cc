@@ -14,6 +14,7 @@
 #include "monitoring/metrics/incidents.h"
 #include "monitoring/metrics/jsonl.h"
 #include "runtime/config/check_run.h"
+#include "runtime/launcher/restart_policy.h"
 #include "runtime/session/config_fields.h"
 
 namespace gossamer {
@@ -127,6 +128,10 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
                 "layers at once; remove it");
   if (options.node) GOSSAMER_TRY(check_slices(config));
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
+  if (const MembershipOptions& membership = config.membership; !options.host)
+    report_to_launcher(
+        {membership.mode == MembershipMode::elastic, membership.restarts, membership.restart_after},
+        environment);
 
   GOSSAMER_TRY_ASSIGN(LogLevel level, log_level(environment));
   if (options.host && level == LogLevel::info) level = LogLevel::warn;  // all peers share one terminal

@@ -4,6 +4,7 @@
 #include <fmt/format.h>
 #include <poll.h>
 #include <sys/prctl.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -20,6 +21,7 @@
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/peer_environment.h"
 #include "runtime/launcher/processes.h"
+#include "runtime/launcher/restart_policy.h"
 #include "runtime/launcher/stop_signals.h"
 
 namespace gossamer {
@@ -42,9 +44,10 @@ constexpr Duration kUnresponsiveTimeout = std::chrono::seconds(8), kStopAckTimeo
 
 struct Child {
   pid_t pid = -1;
-  FileDescriptor pidfd;  // readable once the child has exited
-  FileDescriptor lines;  // read end of its output pipe
-  FileDescriptor input;  // stdin of a remote launcher
+  FileDescriptor pidfd;     // readable once the child has exited
+  FileDescriptor lines;     // read end of its output pipe
+  FileDescriptor input;     // stdin of a remote launcher
+  FileDescriptor lifeline;  // see kill_group_at_eof()
   std::string partial;
   bool alive = false;
   bool kill_sent = false;
@@ -72,6 +75,13 @@ bool is_secondary_failure(const ExitStatus& status) {
           status.code == exit_code(Errc::aborted));
 }
 
+// Makes the kernel kill the caller's process group once the write end of the pipe is closed. Unlike the
+// parent-death signal, this reaches the programs that a shell script starts. Async-signal-safe.
+bool kill_group_at_eof(int read_end) {
+  return ::fcntl(read_end, F_SETOWN, -::getpid()) == 0 && ::fcntl(read_end, F_SETSIG, SIGKILL) == 0 &&
+         ::fcntl(read_end, F_SETFL, O_ASYNC) == 0 && ::fcntl(read_end, F_SETFD, 0) == 0;
+}
+
 class Launcher {
  public:
   Launcher(const LaunchOptions& options, const Clock& clock) : options_(options), clock_(clock) {}
@@ -90,6 +100,8 @@ class Launcher {
  private:
   Result<> start(std::size_t index, Child& child);
   Result<FileDescriptor> send_request(std::size_t index, Child& child) const;
+  Result<> open_policy_pipe();
+  void read_policies();
   void poll_once(Duration timeout);
   void handle_signal(int signal);
   void send_heartbeats();
@@ -132,6 +144,9 @@ class Launcher {
 
   const LaunchOptions& options_;
   const Clock& clock_;
+  RestartPolicy policy_{options_.elastic, options_.restarts, options_.restart_after};
+  FileDescriptor policies_, policies_input_;  // the ends of the pipe in restart_policy.h
+  std::string policy_variable_;
   SignalReader signals_;
   std::vector<Child> children_;
   std::vector<std::size_t> failed_;  // in order of exit
@@ -149,10 +164,30 @@ class Launcher {
 };
 
 Result<> Launcher::start() {
+  if (options_.user_program && options_.hosts.empty()) GOSSAMER_TRY(open_policy_pipe());
   children_.resize(options_.arguments.size());
   for (std::size_t i = 0; i < children_.size(); ++i) GOSSAMER_TRY(start(i, children_[i]));
   if (options_.timeout) stop_at_ = clock_.now() + *options_.timeout;
   return {};
+}
+
+Result<> Launcher::open_policy_pipe() {
+  int ends[2];
+  if (::pipe2(ends, O_CLOEXEC | O_NONBLOCK) != 0) return system_failure("cannot create", "a pipe", errno);
+  policies_ = FileDescriptor(ends[0]);
+  policies_input_ = FileDescriptor(ends[1]);
+  struct stat status {};
+  ::fstat(ends[1], &status);
+  policy_variable_ = fmt::format("/proc/{}/fd/{} {}", ::getpid(), ends[1], status.st_ino);
+  return {};
+}
+
+void Launcher::read_policies() {
+  const bool was_elastic = policy_.elastic;
+  for (RestartPolicy policy; ::read(policies_.number(), &policy, sizeof policy) == sizeof policy;)
+    policy_ = policy;
+  if (has_parent_ && policy_.elastic != was_elastic)
+    print(fmt::format("{0}{0}{1:d}\n", kReportMark, policy_.elastic));
 }
 
 // Creates the stdin pipe of a remote launcher and writes the request to it.
@@ -180,8 +215,9 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   // Allocate everything before the fork.
   std::string name = options_.name;
   std::vector<std::string> variables;
-  for (const auto& [variable, value] : peer_environment(options_, index, child.status.restarts))
-    variables.push_back(variable + "=" + value);
+  Environment values = peer_environment(options_, index, child.status.restarts);
+  if (policies_) values[kLauncherPipeVariable] = policy_variable_;
+  for (const auto& [variable, value] : values) variables.push_back(variable + "=" + value);
   std::vector<char*> arguments = {name.data()}, environment;
   for (const std::string& argument : options_.arguments[index])
     arguments.push_back(const_cast<char*>(argument.c_str()));
@@ -199,13 +235,19 @@ Result<> Launcher::start(std::size_t index, Child& child) {
     GOSSAMER_TRY_ASSIGN(input, send_request(index, child));
   }
   ::fcntl(child.lines.number(), F_SETFL, O_NONBLOCK);
+  int ends[2] = {-1, -1};
+  if (options_.user_program && options_.hosts.empty() && ::pipe2(ends, O_CLOEXEC) != 0)
+    return start_error(errno);
+  const FileDescriptor lifeline(ends[0]);
+  child.lifeline = FileDescriptor(ends[1]);
 
   const pid_t parent = ::getpid();
   child.pid = ::fork();
   if (child.pid < 0) return start_error(errno);
   if (child.pid == 0) {  // only async-signal-safe calls until exec
     ::setpgid(0, 0);
-    const bool dies_with_parent = ::prctl(PR_SET_PDEATHSIG, SIGKILL) == 0 && ::getppid() == parent;
+    const bool dies_with_parent = ::prctl(PR_SET_PDEATHSIG, SIGKILL) == 0 && ::getppid() == parent &&
+                                  (!lifeline || kill_group_at_eof(lifeline.number()));
     if (dies_with_parent && ::dup2(input.number(), 0) >= 0 && ::dup2(output.number(), 2) >= 0 &&
         (options_.rank_of(index) == 0 || ::dup2(output.number(), 1) >= 0)) {
       // Otherwise a stop signal before exec would run an inherited handler.
@@ -263,6 +305,7 @@ void Launcher::poll_once(Duration timeout) {
     watched.push_back({child.alive ? child.pidfd.number() : -1, POLLIN, 0});
     watched.push_back({child.lines.number(), POLLIN, 0});
   }
+  watched.push_back({policies_.number(), POLLIN, 0});
   watched.push_back({has_parent_ ? options_.parent_fd : -1, POLLIN, 0});
   const auto milliseconds =
       std::chrono::ceil<std::chrono::milliseconds>(std::max(timeout, Duration::zero())).count();
@@ -274,6 +317,7 @@ void Launcher::poll_once(Duration timeout) {
     handle_parent_loss();
   }
   if (ready <= 0) return;
+  if (policies_) read_policies();
   // Read output first, because the exit report includes a child's last line.
   for (std::size_t i = 0; i < children_.size(); ++i)
     if (watched[2 * i + 2].revents != 0) read_lines(i, children_[i]);
@@ -365,6 +409,10 @@ void Launcher::read_lines(std::size_t index, Child& child) {
 void Launcher::forward_line(std::size_t index, std::string_view line) {
   if (is_report(line)) children_[index].last_ack = clock_.now();
   if (is_report(line) && line.size() == 1) return;
+  if (is_report(line) && line[1] == kReportMark) {
+    policy_.elastic = line.ends_with('1');
+    return;
+  }
   // Remote launchers have already added the peer prefix.
   const std::string name = fmt::format("[{}]", name_of(index)),
                     prefix = options_.hosts.empty() ? name : "[peer ";
@@ -379,7 +427,7 @@ void Launcher::forward_line(std::size_t index, std::string_view line) {
 
 // Whether another peer has already printed the same fatal error.
 bool Launcher::is_duplicate_error(std::string_view line) {
-  if (options_.user_program || options_.elastic) return false;
+  if (options_.user_program || policy_.elastic) return false;
   if (line.starts_with("[peer ")) line.remove_prefix(line.find("] ") + 2);
   if (!line.starts_with("gossamer: ")) return false;
   const std::string_view reason = line.substr(0, line.find(", silent for "));  // differs per peer
@@ -444,7 +492,7 @@ void Launcher::reap(std::size_t index, Child& child) {
       child.status.code != exit_code(Errc::interrupted))
     child.status.signal = std::exchange(child.status.code, 0) - kSignalCode;
   if (options_.independent) return;
-  if (options_.elastic && child.status.succeeded()) {
+  if (policy_.elastic && child.status.succeeded()) {
     // The results are written, so a built-in peer that is still running rejoined too late. A user program may
     // have more work to do, such as uploading the model.
     finished_ = true;
@@ -458,22 +506,22 @@ void Launcher::reap(std::size_t index, Child& child) {
       stop_at_ = clock_.now() + std::min(options_.stop_timeout, kExitGracePeriod);
   }
   if (child.status.succeeded()) return;
-  if (options_.elastic && (kill_at_ || stop_at_ || finished_)) return;
-  if (options_.elastic && !is_fatal(child.status)) {
-    const bool restart = child.status.restarts < options_.restarts;
-    if (restart) child.restart_at = clock_.now() + options_.restart_after;
+  if (policy_.elastic && (kill_at_ || stop_at_ || finished_)) return;
+  if (policy_.elastic && !is_fatal(child.status)) {
+    const bool restart = child.status.restarts < policy_.restarts;
+    if (restart) child.restart_at = clock_.now() + policy_.restart_after;
     print(fmt::format(
         "gossamer: {}; {}\n",
         options_.hosts.empty() ? describe(index, child.status) : describe_with_last_line(index, child.status),
         !options_.hosts.empty() ? "continuing without that host if enough peers remain"
-        : restart ? fmt::format("restarting it in {:g} s (attempt {} of {})", seconds(options_.restart_after),
-                                child.status.restarts + 1, options_.restarts)
-                  : fmt::format("not restarting it (membership.restarts: {})", options_.restarts)));
+        : restart ? fmt::format("restarting it in {:g} s (attempt {} of {})", seconds(policy_.restart_after),
+                                child.status.restarts + 1, policy_.restarts)
+                  : fmt::format("not restarting it (membership.restarts: {})", policy_.restarts)));
     return;
   }
   failed_.push_back(index);
   const bool aborted = child.status.code == exit_code(Errc::aborted);
-  if (options_.elastic || !is_secondary_failure(child.status) || !(options_.user_program || aborted))
+  if (policy_.elastic || !is_secondary_failure(child.status) || !(options_.user_program || aborted))
     stop_all();
   else if (!stop_at_)
     stop_at_ = clock_.now() + kRootCauseGracePeriod;
@@ -561,7 +609,7 @@ LaunchReport Launcher::report() const {
   for (std::size_t i = 0; report.failed && cause_rank(*report.failed) > 0 && i < children_.size(); ++i)
     if (is_lost(i)) report.failed = i;
   // An elastic run fails if no child succeeded.
-  if (options_.elastic && !report.failed && !interrupted_at_ && !stop_at_ && !finished_) {
+  if (policy_.elastic && !report.failed && !interrupted_at_ && !stop_at_ && !finished_) {
     report.failed = 0;
     while (*report.failed + 1 < children_.size() && !is_root_cause(*report.failed)) ++*report.failed;
   }
@@ -577,7 +625,7 @@ LaunchReport Launcher::report() const {
     report.exit_code = gone ? exit_code(Errc::peer_gone) : status.code;
     report.message = describe_with_last_line(*report.failed, status);
   }
-  for (std::size_t i = 0; options_.elastic && !report.failed && !interrupted_at_ && i < children_.size(); ++i)
+  for (std::size_t i = 0; policy_.elastic && !report.failed && !interrupted_at_ && i < children_.size(); ++i)
     if (const ExitStatus& status = report.statuses[i]; !status.succeeded() && !children_[i].abandoned)
       report.message += fmt::format("{}{} (restarted {} times)", report.message.empty() ? "" : "; ",
                                     describe_with_last_line(i, status), status.restarts);

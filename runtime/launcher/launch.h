@@ -1,6 +1,6 @@
 // Starts the peers of a run as child processes and supervises them until all have exited.
 //
-// - If the launcher dies, the kernel kills its children.
+// - If the launcher dies, the kernel kills its children, and the process groups of user programs.
 // - SIGINT, SIGTERM and SIGHUP are forwarded: unchanged to user programs, otherwise as SIGTERM. Children are
 //   killed after `stop_timeout`, or immediately on a second signal.
 // - If a child fails, the others are stopped in the same way. If that child only reacted to another's
@@ -37,7 +37,8 @@ struct HostLink {
 
 // A remote launcher exits with the code of the first failed peer, or with kSignalCode plus the signal that
 // killed it. Its last line is kReportMark followed by the failure message. It acknowledges each signal or
-// heartbeat with a line that contains only kReportMark.
+// heartbeat with a line that contains only kReportMark. Two marks, followed by 1 or 0, tell whether its peers
+// are elastic.
 inline constexpr int kSignalCode = 128;
 inline constexpr char kReportMark = '\x1e';
 
@@ -58,6 +59,7 @@ struct LaunchOptions {
   std::vector<std::vector<std::string>> arguments;   // per child, without argv[0]
   std::vector<std::string> environment;              // "NAME=value"; nothing is inherited
   Duration stop_timeout = std::chrono::seconds(30);  // see TimeoutOptions
+  // The next three fields apply until a user program reports its own (restart_policy.h).
   bool elastic = false;
   std::uint32_t restarts = 0;  // elastic: maximum restarts per child
   Duration restart_after = std::chrono::seconds(1);

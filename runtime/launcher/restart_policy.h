@@ -1,0 +1,40 @@
+// What a launcher does after one of its peers fails. A training script may choose that in its own arguments,
+// so every peer reports its resolved settings through a pipe.
+#pragma once
+
+#include <fcntl.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include <cstdint>
+#include <sstream>
+#include <string>
+
+#include "base/clock.h"
+#include "base/environment.h"
+#include "base/file_descriptor.h"
+
+namespace gossamer {
+
+struct RestartPolicy {
+  bool elastic = false;
+  std::uint32_t restarts = 0;  // maximum per child
+  Duration restart_after{};
+};
+
+// Holds "PATH INODE" of the pipe. A path also works behind wrappers that close inherited descriptors.
+inline constexpr char kLauncherPipeVariable[] = "GOSSAMER_LAUNCHER";
+
+// Does nothing unless `gossamer run` has started this process.
+inline void report_to_launcher(const RestartPolicy& policy, const Environment& environment) {
+  std::string path;
+  ino_t inode = 0;
+  std::istringstream(std::string(value_of(environment, kLauncherPipeVariable))) >> path >> inode;
+  // In a container, the path may belong to another process.
+  struct stat status {};
+  if (::stat(path.c_str(), &status) != 0 || !S_ISFIFO(status.st_mode) || status.st_ino != inode) return;
+  const FileDescriptor pipe(::open(path.c_str(), O_WRONLY | O_NONBLOCK | O_CLOEXEC));
+  [[maybe_unused]] const auto written = ::write(pipe.number(), &policy, sizeof policy);
+}
+
+}  // namespace gossamer

@@ -13,7 +13,6 @@
 #include <fstream>
 #include <map>
 #include <nlohmann/json.hpp>
-#include <set>
 
 #include "base/file.h"
 #include "base/interfaces.h"
@@ -150,13 +149,11 @@ void check_rdma_libraries(Finding& rdma) {
 Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, const std::string& devices) {
   namespace fs = std::filesystem;
   Finding finding{.name = "RDMA ports"};
-  std::set<std::string> down;  // adapters without an active port
   std::size_t active = 0;
   bool accessible = false;
   std::error_code ignored;
   for (const auto& adapter : fs::directory_iterator(classes + "/infiniband", ignored)) {
     const std::string name = adapter.path().filename();
-    const std::size_t before = active;
     for (const auto& port : fs::directory_iterator(adapter.path() / "ports", ignored)) {
       const std::string state = sysfs_value(port.path() / "state");
       active += state == "ACTIVE";
@@ -167,7 +164,6 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
       std::erase(parts, "");
       finding.items.push_back(fmt::format("{}", fmt::join(parts, ", ")));
     }
-    if (active == before) down.insert(name);
   }
   for (const auto& node : fs::directory_iterator(devices + "/infiniband", ignored))
     accessible |= node.path().filename().string().starts_with("uverbs") &&
@@ -180,10 +176,13 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
   }
   std::ranges::sort(finding.items);
   finding.detail = fmt::format("{} of {} active", active, finding.items.size());
-  const auto cut_off = std::ranges::find_if(gpus, [&](const Gpu& gpu) {
-    return !gpu.nics.empty() &&
-           std::ranges::all_of(gpu.nics, [&](const auto& nic) { return down.contains(nic); });
-  });
+  // What a run would warn about. An empty PCI address stands for a process without a GPU.
+  std::string degraded;
+  const std::string allowed(value_of(process_environment(), "UCX_NET_DEVICES"));
+  for (const Gpu& gpu : gpus.empty() ? std::vector<Gpu>(1) : gpus)
+    if (degraded.empty())
+      degraded =
+          choose_adapters({.gpu_bus = gpu.bus, .allowed = allowed, .sysfs = classes + "/infiniband"}).warning;
   finding.state = State::problem;
   if (finding.items.empty()) {
     finding.state = State::missing;
@@ -197,9 +196,8 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
   } else if (!accessible) {
     finding.remedy =
         "cannot open /dev/infiniband/uverbs*; load ib_uverbs, or pass /dev/infiniband to the container";
-  } else if (cut_off != gpus.end()) {
-    finding.remedy = fmt::format("{} is down, so the GPU at {} must use a more distant NIC; check the cable",
-                                 fmt::join(cut_off->nics, " and "), cut_off->bus);
+  } else if (!degraded.empty()) {
+    finding.remedy = degraded;
   } else {
     finding.state = State::found;
   }

@@ -157,13 +157,22 @@ AdapterChoice choose_adapters(const AdapterRequest& request) {
   if (usable.empty()) return {};
   // On a host that has both, the Ethernet ports usually serve storage or management.
   const bool infiniband = std::ranges::any_of(usable, &RdmaPort::infiniband);
+  std::vector<std::string> dead;
+  for (const RdmaPort& port : all)
+    if (!infiniband && port.infiniband && is_allowed(port, request.allowed)) dead.push_back(port.name);
+  const std::string fallback =
+      dead.empty() ? ""
+                   : fmt::format(
+                         "no InfiniBand port is active ({}), so RDMA uses Ethernet; check `ibstat`, or list "
+                         "the Ethernet ports in UCX_NET_DEVICES",
+                         fmt::join(dead, ", "));
   for (auto* ports : {&all, &usable})
     std::erase_if(*ports, [&](const RdmaPort& port) { return port.infiniband != infiniband; });
 
   const PortGroup group = closest_group(request, usable);
   if (group.ports.empty()) {
     const std::string& port = usable[request.local_rank % usable.size()].name;
-    if (usable.size() == 1) return {{port}};
+    if (usable.size() == 1 || request.gpu_bus.empty() || !fallback.empty()) return {{port}, fallback};
     return {{port},
             fmt::format("cannot tell which RDMA adapters are closest to GPU {}, so it uses {}; install hwloc "
                         "(libhwloc15), and make /sys/bus/pci visible in containers",
@@ -171,13 +180,13 @@ AdapterChoice choose_adapters(const AdapterRequest& request) {
   }
   const std::size_t first = group.position * group.ports.size() / group.gpus;
   const std::size_t end = std::max(first + 1, (group.position + 1) * group.ports.size() / group.gpus);
-  AdapterChoice choice{{group.ports.data() + first, group.ports.data() + end}};
+  AdapterChoice choice{{group.ports.data() + first, group.ports.data() + end}, fallback};
 
   std::vector<std::string> lost = closest_group(request, all).ports;
   const std::size_t kept =
       std::erase_if(lost, [&](const std::string& port) { return std::ranges::count(group.ports, port) > 0; });
   // An unused second port next to a working one costs nothing.
-  if (!lost.empty() && (kept == 0 || group.ports.size() < group.gpus))
+  if (fallback.empty() && !lost.empty() && (kept == 0 || group.ports.size() < group.gpus))
     choice.warning = fmt::format(
         "GPU {} uses {}, which is {}, because {} is down or not selected; check `ibstat`, "
         "transport.interface "

@@ -114,9 +114,27 @@ TEST(DoctorRdma, RejectsUnusablePorts) {
   write("/class/infiniband/mlx5_1/ports/1/rate", "400 Gb/sec (4X NDR)");
   EXPECT_THAT(find().remedy, HasSubstr("uverbs"));
   write("/dev/infiniband/uverbs1", "");
-  EXPECT_EQ(find({{.nics = {"mlx5_0", "mlx5_1"}}}).state, Finding::State::found);
+  EXPECT_EQ(find().state, Finding::State::found);
   EXPECT_THAT(find().items, ElementsAre("mlx5_0:1, INIT", "mlx5_1:1, ACTIVE, 400 Gb/sec (4X NDR)"));
-  EXPECT_EQ(find({{.nics = {"mlx5_0"}}}).state, Finding::State::problem);
+
+  write("/class/infiniband/mlx5_0/ports/1/link_layer", "InfiniBand");
+  write("/class/infiniband/mlx5_1/ports/1/link_layer", "Ethernet");
+  EXPECT_EQ(find().state, Finding::State::problem);
+  EXPECT_THAT(find().remedy, HasSubstr("no InfiniBand port is active (mlx5_0:1)"));
+  ::setenv("UCX_NET_DEVICES", "mlx5_1:1", 1);
+  EXPECT_EQ(find().state, Finding::State::found);
+  ::unsetenv("UCX_NET_DEVICES");
+
+  if (!gpus_on_bus()) GTEST_SKIP() << "needs hwloc: tools/setup run installs libhwloc-dev";
+  write("/class/infiniband/mlx5_3/ports/1/state", "4: ACTIVE");
+  write("/class/infiniband/mlx5_3/ports/1/link_layer", "InfiniBand");
+  const std::string machine = std::string(std::getenv("SOURCE_ROOT")) + "/tests/cli/machines/dgx-h100.xml";
+  ::setenv("HWLOC_XMLFILE", machine.c_str(), 1);
+  const std::vector<Gpu> gpus = gpus_on_bus().value();
+  EXPECT_EQ(find({gpus.at(1)}).state, Finding::State::found);
+  EXPECT_EQ(find({gpus.at(1), gpus.at(0)}).state, Finding::State::problem);
+  EXPECT_THAT(find({gpus.at(0)}).remedy, HasSubstr("mlx5_0:1 is down"));
+  ::unsetenv("HWLOC_XMLFILE");
 }
 
 // Returns a healthy cluster with 50 GB/s per link.

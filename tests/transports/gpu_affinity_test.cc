@@ -118,6 +118,13 @@ TEST_F(Adapters, ReplacesDeadPortWithOneOnSameSocket) {
   EXPECT_THAT(choose(1).ports, ElementsAre("mlx5_0:1"));
 }
 
+TEST_F(Adapters, WarnsIfOnlyStorageNetworkIsLeft) {
+  use_dgx();
+  for (const int i : {0, 3, 4, 5, 6, 9, 10, 11}) set_port(fmt::format("mlx5_{}", i), "2: INIT");
+  EXPECT_THAT(choose(0).warning, HasSubstr("no InfiniBand port is active (mlx5_0:1, mlx5_3:1, "));
+  EXPECT_EQ(choose(0, "mlx5_1,mlx5_2,mlx5_7,mlx5_8").warning, "");
+}
+
 TEST_F(Adapters, P5UsesAll32) {
   generate(4, 2, 8, "Unknown");
   EXPECT_THAT(choose(1).ports, ElementsAre("nic4:1", "nic5:1", "nic6:1", "nic7:1"));

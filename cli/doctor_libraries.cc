@@ -117,6 +117,12 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
   get_version(&version);
   const std::string cuda = fmt::format("CUDA {}.{}", version / 1000, version % 1000 / 10);
   const int error = init(0);
+  constexpr int kStubLibrary = 34, kNoDevice = 100;
+  if (error != 0 && error != kStubLibrary && error != kNoDevice)
+    return {.name = "CUDA driver",
+            .state = State::problem,
+            .detail = fmt::format("{}, fails to initialize (error {})", cuda, error),
+            .remedy = "check nvidia-smi and dmesg; hosts with NVSwitch also need nvidia-fabricmanager"};
   if (error != 0 || get_count(&devices) != 0 || devices == 0)
     return {.name = "CUDA driver",
             .state = State::missing,

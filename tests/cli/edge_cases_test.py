@@ -1,5 +1,6 @@
 """Unusual inputs that must not lose data, crash or silently train the wrong model."""
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -45,3 +46,14 @@ def test_rejects_negative_checkpoint_interval():
 def test_rejects_cyclic_topology_file():
     Path("graph.yaml").write_text("file: graph.yaml")
     assert "cycle" in run("--set", "topology.file=graph.yaml", status=2)
+
+
+@pytest.mark.parametrize(("error", "state"), [(802, "problem"), (100, "missing")])
+def test_doctor_tells_broken_driver_from_absent_gpu(monkeypatch, error, state):
+    names = ["cuInit", "cuDriverGetVersion", "cuDeviceGetCount", "cuDeviceGetName", "cuDeviceGetPCIBusId"]
+    source = "".join(f'extern "C" int {name}() {{ return {error}; }}' for name in names)
+    subprocess.run("c++ -shared -fPIC -xc++ - -o libcuda.so.1".split(), input=source, text=True, check=True)
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(Path.cwd()), prepend=":")
+    result = subprocess.run(["gossamer", "doctor", "--json"], capture_output=True)
+    states = {finding["name"]: finding["state"] for finding in json.loads(result.stdout)["findings"]}
+    assert states["CUDA driver"] == state

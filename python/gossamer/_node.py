@@ -80,6 +80,8 @@ def _init_process_group() -> str:
         # The address is free for this use, because nodes choose their own rendezvous ports.
         arguments = {"init_method": f"tcp://{address}"} if address else {"store": dist.HashStore()}
         arguments.update(rank=rank, world_size=world_size)
+    elif not {"TORCHELASTIC_RUN_ID", "GOSSAMER_RANK"} & os.environ.keys():
+        _core.launch_info()  # fails if the variables were inherited and conflict with srun's or mpirun's
     # Rank 0 may host the store, which has a socket for every process.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     sockets = arguments.get("world_size") or int(os.environ["WORLD_SIZE"])

@@ -107,6 +107,19 @@ def test_each_process_sends_only_its_slice():
     on_nodes(run)
 
 
+def test_node_group_rejects_inherited_rank():
+    def run():
+        for name in [name for name in os.environ if name.startswith(("GOSSAMER_", "TORCHELASTIC_"))]:
+            del os.environ[name]
+        os.environ.update(SLURM_PROCID="3", SLURM_STEP_NUM_TASKS="8")
+        with pytest.raises(gossamer.ConfigError, match="WORLD_SIZE=1 conflict with SLURM_PROCID=3"):
+            gossamer.node_group()
+        os.environ.update(SLURM_PROCID="0", SLURM_STEP_NUM_TASKS="1")
+        return dist.get_world_size(gossamer.node_group())
+
+    assert launch(run, 1) == [1]
+
+
 @pytest.mark.skipif(torch.__version__ < "2.8", reason="Gloo cannot connect on first use")
 def test_torch_connects_only_the_processes_of_a_node():
     def count_sockets():

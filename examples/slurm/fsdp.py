@@ -42,7 +42,8 @@ for module in *layers, model:
     fully_shard(module, mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.3 / args.width)
 
-with gossamer.join(model, optimizer, topology=args.topology, node_group=node) as gossip:
+# Without "auto", a topology selects D-PSGD as published, which neither compresses nor overlaps.
+with gossamer.join(model, optimizer, "auto", topology=args.topology, node_group=node) as gossip:
     torch.manual_seed(gossip.rank)
     gossip.resume(args.checkpoints)
     for step in gossip.steps(args.steps):

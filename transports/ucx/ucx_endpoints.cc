@@ -34,9 +34,13 @@ bool Core::create_endpoint(const std::string& worker, Endpoint* endpoint, bool d
 Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::uint32_t id) {
   if (worker_ == nullptr) return fail(Errc::peer_gone, "this fabric has been shut down");
   if (address.machine != machine_ && needs_shared_memory(tls_))
-    return fail(Errc::unsupported,
-                "cannot share memory with the peer (is it in another container?), but UCX transports '" +
-                    tls_ + "' require it; set transport.ucx_tls to tcp,self on all peers");
+    return fail(
+        Errc::unsupported,
+        "cannot share memory with the peer, which is on another host or in another container, and UCX "
+        "transports '" +
+            tls_ +
+            "' include neither TCP nor an RDMA device of this host; check the RDMA "
+            "ports with `gossamer doctor`, or set transport.ucx_tls to tcp,self on all peers");
   const auto known = endpoints_.find(address.nonce);
   return new_link(id, known != endpoints_.end() ? known->second : open_endpoint(address));
 }

@@ -361,8 +361,8 @@ class TopologySearch {
     if (groups.size() < 2 || largest_group < 2) return;
     for (const std::size_t inside : {1, 2, 3, 4, 6, 8, 12, 16, 24, 32})
       for (std::size_t pairs = largest_group; pairs > 0; pairs /= 2)
-        add(fmt::format("{} {} inside, 1 across with {} {}", inside, inside == 1 ? "round" : "rounds", pairs,
-                        pairs == 1 ? "pair" : "pairs"),
+        add(fmt::format("{} {} inside, 1 across with {}", inside, inside == 1 ? "round" : "rounds",
+                        pairs == 1 ? "1 pair" : fmt::format("up to {} pairs", pairs)),
             hierarchical_schedule(groups, inside, pairs), true);
   }
 

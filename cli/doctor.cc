@@ -63,7 +63,7 @@ Finding find_locked_memory(bool has_rdma) {
   return {
       .name = "memlock",
       .state = has_rdma ? State::problem : State::missing,
-      .detail = format_size(limit.rlim_max),
+      .detail = "limited to " + format_size(limit.rlim_max),
       .remedy =
           "RDMA needs locked memory: run `ulimit -l unlimited`, or set memlock in /etc/security/limits.conf"};
 }

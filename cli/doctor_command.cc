@@ -49,6 +49,15 @@ Result<RunConfig> load_fabric_config(DoctorFlags flags, const Environment& envir
   flags.overrides.environment = fabric_variables(environment);
   auto run = flags.file.empty() ? parse_run_config("", "", flags.overrides)
                                 : load_run_config(flags.file, flags.overrides);
+  if (!run && !flags.file.empty()) {
+    flags.overrides.external_loop = false;
+    auto built_in = load_run_config(flags.file, flags.overrides);
+    if (!built_in && built_in.error().message != run.error().message)
+      return fail(run.error().code,
+                  fmt::format("as the config of a script: {}\nas that of the built-in trainer: {}",
+                              run.error().message, built_in.error().message));
+    run = std::move(built_in);
+  }
   if (run && run->transport.backend == "loopback")
     return fail(Errc::invalid_argument,
                 "the loopback transport uses no network; set transport.backend to auto");

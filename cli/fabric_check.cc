@@ -8,6 +8,7 @@
 #include <csignal>
 #include <nlohmann/json.hpp>
 #include <numeric>
+#include <sstream>
 
 #include "base/file.h"
 #include "base/version.h"
@@ -49,6 +50,14 @@ void exit_if_stuck_for(Duration limit) {
     ::_exit(exit_code(Errc::timed_out));
   });
   ::alarm(static_cast<unsigned>(seconds(limit)) + 1);
+}
+
+// Returns how long this thread has been runnable without getting a core, or 0 if the kernel does not say.
+double cpu_wait_seconds() {
+  std::istringstream fields(read_file("/proc/thread-self/schedstat").value_or(""));
+  double running_ns = 0, waiting_ns = 0;
+  fields >> running_ns >> waiting_ns;
+  return waiting_ns * 1e-9;
 }
 
 // Returns the plain diagnosis of this host, and what else a bug report needs.
@@ -223,13 +232,20 @@ class FabricAgent {
     const std::optional<PeerId> to = rank("to");
     GOSSAMER_TRY(tester_.connect(to, rank("from")));
     if (!to) return 0;
-    return command["do"] == "latency" ? tester_.latency(*to) : tester_.bandwidth(*to, command["latency"]);
+    if (command["do"] == "latency") return tester_.latency(*to);
+    const Time start = world_.clock->now();
+    const double waited = cpu_wait_seconds();
+    const Result<double> bandwidth = tester_.bandwidth(*to, command["latency"]);
+    cpu_wait_s_ += cpu_wait_seconds() - waited;
+    sending_s_ += seconds(world_.clock->now() - start);
+    return bandwidth;
   }
 
   Json summarize() const {
     const Fabric& fabric = *world_.fabric;
     const std::string description = fabric.description();
     Json reply = {{"fabric", description}, {"log", read_file(log_file_).value_or("")}};
+    reply["short_of_cpu"] = cpu_wait_s_ > 0.1 * sending_s_;
     const auto is_remote = [&](const Roster::Entry& peer) {
       return peer.host != roster_.peers[roster_.self].host;
     };
@@ -258,6 +274,7 @@ class FabricAgent {
   const std::atomic<bool>& stop_;
   LinkTester tester_{world_, roster_, options_.exchange};
   std::map<PeerId, std::string> lost_;
+  double sending_s_ = 0, cpu_wait_s_ = 0;  // during bandwidth tests
 };
 
 // Runs on rank 0 and decides what the agents do.
@@ -287,6 +304,14 @@ class FabricSurvey {
     if (agent_.stopped()) add_problem("the check was stopped by a signal before it had finished");
     if (report_.ranks.size() == 1)
       report_.notes.push_back("no link was tested; start several ranks with srun, mpirun or --hosts");
+    std::set<std::string> busy;
+    for (PeerId i = 0; i < report_.ranks.size(); ++i)
+      if (details_[i].value("short_of_cpu", false)) busy.insert(report_.ranks[i].host);
+    if (!busy.empty())
+      report_.notes.push_back(
+          fmt::format("{}: the ranks had to wait for a CPU core, which makes links appear slow; repeat the "
+                      "check on idle hosts, with a core per rank",
+                      fmt::join(busy, ", ")));
     add_problems(report_);
     return to_result(report_, details_);
   }

@@ -7,7 +7,7 @@ transport:
   # For models on GPUs, append ",cuda".
   ucx_tls: rc,sm,self
 checkpoint: {every: 10 min}
-# The built-in trainer. A PyTorch script that loads this config ignores this section.
+# The built-in trainer. Remove this section to use the config with a PyTorch script.
 trainer:
   task: mlp
   hidden: [64]

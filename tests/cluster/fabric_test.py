@@ -142,6 +142,7 @@ def test_dead_rdma_ports_are_not_ready():
 
 
 def test_network_file_needs_two_hosts():
-    output = doctor("--hosts", "n1:2", "--network", "one-host.yaml", status=7)
+    """The config is that of the built-in trainer."""
+    output = doctor("run.yaml", "--hosts", "n1:2", "--network", "one-host.yaml", status=7)
     assert "--network needs a working link between two hosts" in output and "Ready" not in output, output
     assert "switches" not in output and not (cluster().directory / "one-host.yaml").exists()

@@ -31,7 +31,8 @@ from .errors import ConfigError
 _MAX_TENSORS = 16  # per parameter group
 _MIN_VALUES_PER_TENSOR = 32
 
-_Observation = tuple[str, Tensor, float, float, bytes, bool]  # the arguments of Worker.observe_gradient()
+# The arguments of Worker.observe_gradient(). None stands for empty bytes, which torch.load() rejects.
+_Observation = tuple[str, Tensor, float, float, bytes | None, bool]
 
 
 class _Sampler:
@@ -189,7 +190,7 @@ class LrScale:
         sample = self._samplers[name].read(decay, getattr(optimizer, "grad_scale", None))
         sample = sample.to("cpu", non_blocking=sample.is_cuda)
         averaged = self._comm.peer.worker.in_exact_start
-        shared = self._samplers[name].same_matrix if traits.factored else b""
+        shared = self._samplers[name].same_matrix if traits.factored and len(sample) else None
         self._current.append(
             (name, sample, traits.momentum_of(group), traits.second_moment_of(group), shared, averaged)
         )
@@ -255,8 +256,8 @@ class LrScale:
         """Passes the previous step's samples to the estimator. Call it before the exchange."""
         if self._copied:
             self._copied.synchronize()
-        for observation in self._previous:
-            self._comm.peer.worker.observe_gradient(*observation)
+        for name, sample, momentum, decay, shared, averaged in self._previous:
+            self._comm.peer.worker.observe_gradient(name, sample, momentum, decay, shared or b"", averaged)
         self._previous, self._current, self._copied = self._current, [], None
         if self._previous and self._comm.flat.device.type == "cuda":
             self._copied = torch.cuda.current_stream(self._comm.flat.device).record_event()

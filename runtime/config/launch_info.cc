@@ -6,6 +6,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <array>
 #include <charconv>
 #include <cstdio>
 #include <map>
@@ -85,6 +86,12 @@ Environment without_outer_positions(Environment environment) {
   if (torchrun_inside_gossamer(environment))
     for (const char* name : {"RANK", "PEERS", "RENDEZVOUS", "LOCAL_RANK", "LOCAL_WORLD_SIZE"})
       environment.erase(fmt::format("GOSSAMER_{}", name));
+  // A launcher that sets LOCAL_RANK also sets RANK. Alone, it was exported before srun or mpirun started.
+  const auto is_set = [&](const char* name) { return environment.contains(name); };
+  if (!is_set("RANK") &&
+      std::ranges::any_of(std::array{"SLURM_STEP_NUM_TASKS", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID"},
+                          is_set))
+    environment.erase("LOCAL_RANK");
   return environment;
 }
 

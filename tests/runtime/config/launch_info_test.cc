@@ -222,7 +222,9 @@ TEST(LaunchInfo, LocalRankComesFromInnermostLauncher) {
                            {"SLURM_LOCALID", "1"},
                            {"GOSSAMER_RENDEZVOUS", "a:1"}};
   EXPECT_EQ(local_rank(variables), 1u);
-  variables.insert({{"RANK", "6"}, {"WORLD_SIZE", "8"}, {"LOCAL_RANK", "2"}});
+  variables.insert({"LOCAL_RANK", "2"});
+  EXPECT_EQ(local_rank(variables), 1u) << "inherited from the batch script";
+  variables.insert({{"RANK", "6"}, {"WORLD_SIZE", "8"}});
   EXPECT_EQ(local_rank(variables), 2u);
   variables.insert({{"GOSSAMER_RANK", "7"}, {"GOSSAMER_LOCAL_RANK", "3"}});
   EXPECT_EQ(local_rank(variables), 3u);

@@ -144,9 +144,16 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
 // Narrows the RDMA adapters that the user allows down to this GPU's share of the closest ones.
 Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& fabric, Log& log) {
   const bool is_ucx = fabric.kind == "ucx";
-  if (!is_ucx && (fabric.kind != "libfabric" || std::getenv("FI_VERBS_IFACE") || std::getenv("FI_EFA_IFACE")))
+  if (!is_ucx && fabric.kind != "libfabric") return make_fabric(fabric);
+  // Unlike the other two variables, this one names a network interface and not RDMA adapters.
+  if (!is_ucx && std::getenv("FI_VERBS_IFACE")) {
+    log.warn(
+        "FI_VERBS_IFACE keeps GPU {} from choosing its closest adapters; unset it, and list the adapters in "
+        "transport.interface",
+        gpu);
     return make_fabric(fabric);
-  const char* const variable = is_ucx ? std::getenv("UCX_NET_DEVICES") : nullptr;
+  }
+  const char* const variable = std::getenv(is_ucx ? "UCX_NET_DEVICES" : "FI_EFA_IFACE");
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(gpu));
   AdapterChoice choice = choose_adapters(
       {.gpu_bus = context.pci_bus_id(),
@@ -204,6 +211,10 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
       return backend;
     }
     causes += (causes.empty() ? "" : "; ") + cause;
+    // libfabric would use adapters that the site has excluded.
+    if (const char* devices = std::getenv("UCX_NET_DEVICES");
+        devices && candidate.kind == "ucx" && std::string_view(devices) != "all")
+      break;
   }
   fabric.tcp.fallback_cause = causes;
   return {};

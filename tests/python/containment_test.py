@@ -1,4 +1,4 @@
-"""A peer with bad weights must not affect other peers, checkpoints or the final model."""
+"""A peer with bad weights, buffers or optimizer state must not affect other peers, checkpoints or the final model."""
 
 import contextlib
 import math
@@ -12,6 +12,7 @@ from torch import nn
 from training import (
     adamw,
     assert_identical,
+    batch,
     flat,
     join,
     loss_of,
@@ -276,22 +277,131 @@ def test_size_limit_can_be_disabled():
     launch(run, 1)
 
 
-def test_overflowed_moment_stays_local():
+@pytest.mark.parametrize("factor", [1e30, 1e10])
+def test_bad_moment_is_not_averaged(factor):
     def run():
         model = scalar_model()
         optimizer = adamw(model)
-        with join(model, optimizer, "d-psgd", mixing={"optimizer_state_every": 1}):
-            (model.weight * 1e30 ** rank()).sum().backward()
-            optimizer.step()
-        return optimizer.state[model.weight]["exp_avg_sq"].isfinite().item()
+        with raises("'exp_avg"), join(model, optimizer, "d-psgd", mixing={"optimizer_state_every": 1}):
+            for step in range(25):
+                model.weight.grad = torch.full((1, 1), factor if (rank(), step) == (1, 20) else 1.0)
+                optimizer.step()
+        return optimizer.state[model.weight]["exp_avg_sq"].item() < 1
 
     assert launch(run, 2) == [True, False]
+
+
+def corrupt_state(model, optimizer, fault):
+    """Takes a step with a fault that leaves all weights below 100."""
+    x, y = batch(rank(), 0)
+    if fault == "jump":
+        model[0].weight.data += 50 * torch.randn(8, 6).clamp(-1, 1)
+    optimizer.zero_grad()
+    loss = nn.functional.cross_entropy(model(x * 1e6 if fault == "statistics" else x), y)
+    (loss * {"moments": 1e25, "nan": math.nan}.get(fault, 1)).backward()
+    optimizer.step()
+
+
+def recover_from(fault, out, **settings):
+    """Trains an elastic run in which rank 0 has one fault, and checks the state of all peers."""
+    recovered = multiprocessing.Event()
+
+    def run():
+        model = mlp(norm=True)
+        optimizer = adamw(model)
+        with join(model, optimizer, membership=ELASTIC, out=out, **settings) as gossip:
+            for step in gossip.steps(41):
+                if (rank(), step) == (0, 40):
+                    corrupt_state(model, optimizer, fault)
+                    break  # rejoining may lower the step count
+                train(model, optimizer, 1, step)
+            if rank() == 0:
+                train_in_loop(gossip, optimizer, 20)
+                recovered.set()
+            while not recovered.wait(0.01):
+                train_in_loop(gossip, optimizer, 1)
+        assert all(state["exp_avg_sq"].max() < 1 for state in optimizer.state.values())
+        assert flat(model).abs().max() < 10 and model[1].running_var.max() < 10
+        assert loss_of(model.eval(), 0, shard=9) < 1  # an untrained model has log(3)
+        return gossip.step
+
+    assert min(launch(run, 3)) > 41
+    return (out / "incidents.jsonl").read_text().count("bad_update")
+
+
+@pytest.mark.parametrize("fault", ["statistics", "moments", "jump"])
+def test_elastic_peer_recovers_all_state(tmp_path, fault):
+    assert recover_from(fault, tmp_path) == 1
+
+
+@pytest.mark.parametrize("fault", ["nan", "moments", "statistics"])
+def test_elastic_job_survives_bad_batch_in_exact_start(tmp_path, fault):
+    assert recover_from(fault, tmp_path, exact_steps=1000) == 1
+
+
+@pytest.mark.parametrize(("overflows", "weight", "scale"), [(1, -2 / 3, 4), (2, 0, 2)])
+def test_scalers_stay_equal_in_elastic_exact_start(overflows, weight, scale):
+    def run():
+        model = scalar_model()
+        optimizer, scaler = sgd(model, 1), torch.amp.GradScaler("cpu", 4)
+        with join(model, optimizer, membership=ELASTIC, exact_steps=10) as gossip:
+            for _ in gossip.steps(1):
+                scaler.scale(model.weight.sum() * (math.inf if rank() < overflows else 1)).backward()
+                scaler.step(optimizer)
+                scaler.update()
+            return model.weight.item(), scaler.get_scale()
+
+    assert launch(run, 3) == [pytest.approx((weight, scale))] * 3
+
+
+@pytest.mark.parametrize("call", ["save", "averaged_model", "finish"])
+def test_bad_statistics_do_not_leave_fixed_peer(tmp_path, call):
+    def run():
+        model = mlp(norm=True)
+        optimizer = adamw(model)
+        with raises("buffer '1.running_", "jumped"), join(model, optimizer) as gossip:
+            train(model, optimizer, 20)
+            corrupt_state(model, optimizer, "statistics" if rank() else None)
+            if call == "save":
+                gossip.save(tmp_path)
+            with gossip.averaged_model() if call == "averaged_model" else contextlib.nullcontext():
+                pass
+        return model[1].running_var.max().item() < 10
+
+    assert launch(run, 2) == [True, False]
+    assert all(
+        safetensors.torch.load_file(p)["1.running_var"].max() < 10 for p in tmp_path.glob("*/*.safetensors")
+    )
+
+
+def test_accepts_adapters_with_warmup_and_unnormalized_data():
+    """The adapter's second factor starts at zero, so the first has no gradient, and the head starts late."""
+
+    def run():
+        torch.manual_seed(0)
+        model = nn.Sequential(
+            nn.BatchNorm1d(6), nn.Linear(6, 2, False), nn.Linear(2, 8, False), nn.Linear(8, 3)
+        )
+        for tensor in model[2].weight, model[3].bias:
+            nn.init.zeros_(tensor)
+        optimizer = adamw(model)
+        with join(model, optimizer) as gossip:
+            for step in range(80):
+                optimizer.param_groups[0]["lr"] = 0 if step < 20 else 1e-8 if step < 40 else 0.1
+                model[3].requires_grad_(step > 50)
+                x, y = batch(rank(), step)
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(model(1e4 * x), y).backward()
+                optimizer.step()
+        return gossip.step
+
+    assert launch(run, 2) == [80, 80]
 
 
 def test_average_ignores_non_finite_buffers():
     def run():
         model = mlp()
-        model.register_buffer("level", torch.zeros(3))
+        model.register_buffer("level", torch.zeros(3), persistent=False)  # so it is not checked
         with join(model, None, "d-psgd"):
             model.level.copy_(torch.tensor([rank() or math.nan, rank(), -math.inf]))
         return model.level.tolist()

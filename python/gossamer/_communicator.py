@@ -59,6 +59,7 @@ class Communicator:
             self.peer = Peer(options, node)
         worker = self.peer.worker
         self.mixes_models = not worker.exchanges_gradients
+        self.has_local_model = self.mixes_models and worker.peers > 1
         self.ranks_by_node = node.ranks_by_node if node else [[rank] for rank in range(worker.peers)]
         self.rank = self.ranks_by_node[worker.rank][node.local_rank if node else 0]
         self.world_size = sum(map(len, self.ranks_by_node))
@@ -236,6 +237,16 @@ class Communicator:
             worker.barrier()
             if self.node:
                 self.node.all_gather(None)
+
+    def count_collectives(self) -> int:
+        """Returns how many torch.distributed collectives this process has run in groups of several peers."""
+        groups: dict[Any, Any] = dist.distributed_c10d._world.pg_map if has_process_group() else {}
+        count = 0
+        for group in groups:
+            if group.size() > (self.node.size if self.node else 1):
+                with contextlib.suppress(RuntimeError):  # some backends, such as MPI, do not count
+                    count += group._get_sequence_number_for_group()
+        return count
 
     def _local_slice(self, vector: list[Tensor]) -> list[Tensor]:
         return self.node.slice(vector) if self.node else vector

@@ -2,10 +2,8 @@
 
 import math
 import warnings
-from typing import Any
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from ._communicator import Communicator
@@ -22,7 +20,7 @@ class ForeignReductionCheck:
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self._peer_size = comm.node.size if comm.node else 1
+        self._comm = comm
         self._active = not (comm.node and comm.node.reduces_gradients)
         self._collectives = 0
         self._gradients: dict[Tensor, tuple[int, int]] = {}
@@ -31,13 +29,13 @@ class ForeignReductionCheck:
         """Records the gradient that a parameter has just received."""
         if self._active and has_process_group():
             if not self._gradients:
-                self._collectives = self._count_collectives()
+                self._collectives = self._comm.count_collectives()
             self._gradients[parameter] = _identity(parameter.grad)
 
     def end_backward(self) -> None:
         gradients, self._gradients = self._gradients, {}
         rewritten = any(_identity(parameter.grad) != old for parameter, old in gradients.items())
-        if rewritten and self._count_collectives() != self._collectives:
+        if rewritten and self._comm.count_collectives() != self._collectives:
             raise ConfigError(
                 "the gradients are also averaged across peers by DistributedDataParallel or a similar "
                 "wrapper; remove it, or restrict it to one node and pass its process group to "
@@ -47,10 +45,6 @@ class ForeignReductionCheck:
 
     def stop(self) -> None:
         self._active = False
-
-    def _count_collectives(self) -> int:
-        groups: dict[Any, Any] = dist.distributed_c10d._world.pg_map
-        return sum(g._get_sequence_number_for_group() for g in groups if g.size() > self._peer_size)
 
 
 def _identity(tensor: Tensor | None) -> tuple[int, int]:

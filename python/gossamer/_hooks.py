@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
 
-from ._classes import is_instance
+from ._assumptions import CommunicatingOptimizerCheck, DiscardedMixingCheck
 from ._communicator import Communicator
 from ._diagnostics import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck
 from ._lr_scale import LrScale
@@ -35,6 +35,7 @@ class OptimizerSet:
         attached: All known optimizers.
         idle: Those that a training step does not wait for, because they missed an earlier one.
         stepped: Those that have stepped in the current training step.
+        mixing_check: What is known about whether their steps keep the mixing.
         on_attach: Called after an optimizer was added.
         on_discover: Called before an optimizer is added at its first step.
     """
@@ -44,6 +45,7 @@ class OptimizerSet:
         self.attached: list[Optimizer] = []
         self.idle: set[Optimizer] = set()
         self.stepped: set[Optimizer] = set()
+        self.mixing_check = DiscardedMixingCheck(comm)
         self.on_attach: Callable[[], None] = lambda: None
         self.on_discover: Callable[[Optimizer], None] = lambda _: None
 
@@ -77,12 +79,6 @@ class OptimizerSet:
         ):
             raise ConfigError(
                 f"{worker.algorithm} has its own update rule; use torch.optim.SGD without momentum"
-            )
-        if self._comm.mixes_models and is_instance(
-            optimizer, "torch.distributed.optim.ZeroRedundancyOptimizer"
-        ):
-            raise ConfigError(
-                "ZeroRedundancyOptimizer needs identical replicas; use FSDP2 with node_group instead"
             )
 
     def indices(self, optimizer: Optimizer) -> list[int]:
@@ -303,6 +299,7 @@ class StepHooks:
         self.updated = False  # an optimizer has run since this was last cleared
         self._update_check = ManualUpdateCheck()
         self._reduction_check = ForeignReductionCheck(comm)
+        self._communication_check = CommunicatingOptimizerCheck(comm)
         self._call = _StepCall()
         self._initializing = False  # the running step() only creates the optimizer's state
         self.batch_check = IdenticalBatchCheck(comm)
@@ -426,9 +423,9 @@ class StepHooks:
 
         def closure_with_reduction() -> Any:
             self._lr_scale.restore()
-            with self._call.closure():
+            with self._call.closure(), self._optimizers.mixing_check.unshifted():
                 loss = closure()
-            self._prepare_update(optimizer)
+                self._prepare_update(optimizer)
             return loss
 
         if not callable(closure):
@@ -437,6 +434,7 @@ class StepHooks:
             args = (args[0], closure_with_reduction, *args[2:])
         else:
             kwargs = {**kwargs, "closure": closure_with_reduction}
+        self._optimizers.mixing_check.begin(optimizer, self._optimizers.key)
         return args, self._call.enter(kwargs)
 
     def _already_counted(self, optimizer: Optimizer) -> bool:
@@ -457,6 +455,7 @@ class StepHooks:
                 self._exchange_gradients(optimizer)
         self._backward_passes = 0
         self._lr_scale.apply(optimizer)
+        self._communication_check.begin()
 
     def _exchange_gradients(self, optimizer: Optimizer) -> None:
         algorithm = self._comm.peer.worker.algorithm
@@ -477,7 +476,9 @@ class StepHooks:
     def post_step(self, optimizer: Optimizer) -> None:
         if not self._optimizers.indices(optimizer) or not self._call.exit() or self._initializing:
             return
+        self._optimizers.mixing_check.end(optimizer)
         self._lr_scale.finish_update(optimizer)
+        self._communication_check.end(optimizer)
         counted = self._already_counted(optimizer)
         overflowed = bool(self._overflowed)
         self._optimizers.idle.discard(optimizer)

@@ -206,7 +206,8 @@ class LrScale:
 
     def _scale_group(self, group: dict[str, Any], traits: Traits, scale: float) -> None:
         scaled = {"lr": group["lr"] * scale}
-        if traits.epsilon:  # gradients below it are not normalized, so their step must not grow
+        # Gradients below epsilon are not normalized, so their step must not grow.
+        if traits.epsilon and traits.epsilon in group:
             scaled[traits.epsilon] = group[traits.epsilon] * scale
         if (decay := traits.decay_of(group)) and LR_POWERS[decay]:
             scaled["weight_decay"] = group["weight_decay"] / scale ** LR_POWERS[decay]

@@ -1,4 +1,4 @@
-"""The table of optimizer classes that tells the learning-rate multiplier how each one behaves."""
+"""The table of optimizer classes, which tells the learning-rate multiplier and the mixing how each behaves."""
 
 import dataclasses
 import functools
@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from ._classes import is_instance, loaded_class
+from ._tensors import local
 from .errors import ConfigError
 
 Group = Mapping[str, Any]
@@ -37,6 +38,7 @@ class Traits:
     epsilon: str | None = None
     shared_lr: bool = False
     factored: bool = False
+    weight_copy: str | None = None
 
     def decay_of(self, group: Group) -> WeightDecay | None:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
@@ -56,7 +58,7 @@ class Traits:
 
 
 def _rates(setting: str | float | None, group: Group) -> list[float]:
-    value = group[setting] if isinstance(setting, str) else setting
+    value = group.get(setting) if isinstance(setting, str) else setting
     return [float(rate or 0) for rate in (value if isinstance(value, tuple | list) else [value])]
 
 
@@ -70,10 +72,11 @@ def register_optimizer(
     epsilon: str | None = None,
     shared_lr: bool = False,
     factored: bool = False,
+    weight_copy: str | None = None,
 ) -> None:
-    """Describes an optimizer class, so that it gets the right learning-rate multiplier.
+    """Describes an optimizer class, so that it gets the right learning-rate multiplier and can be mixed.
 
-    Most optimizers of PyTorch, Transformers and timm are already registered. An entry also covers the
+    Most optimizers of PyTorch, Transformers, timm and schedulefree are already registered. An entry also covers the
     subclasses that do not override ``step()``. Call this on every peer, before the first step::
 
         gossamer.register_optimizer(MyAdamW, adaptive=True, weight_decay="decoupled", second_moment="betas")
@@ -81,7 +84,7 @@ def register_optimizer(
     Args:
         cls: A subclass of ``torch.optim.Optimizer``.
         adaptive: Whether the size of a step is independent of the size of the gradients, as with Adam, Lion
-            and Muon. Other optimizers, such as SGD, need no multiplier and none of the following arguments.
+            and Muon. Others, such as SGD, need no multiplier and no further arguments but ``weight_copy``.
         weight_decay: Required if ``adaptive``. How a step uses ``group["weight_decay"]``, or a function that
             returns this for a parameter group. ``"decoupled"`` multiplies the weights by
             ``1 - lr * weight_decay`` (AdamW). ``"proportional"`` is any other decay that is proportional to
@@ -94,14 +97,19 @@ def register_optimizer(
         epsilon: The key of a constant that is added to that divisor, such as ``"eps"``.
         shared_lr: Whether all parameter groups must have the same learning rate, as with Prodigy.
         factored: Whether the elements of a matrix share the average of squared gradients, as with Adafactor.
+        weight_copy: The key in ``optimizer.state[parameter]`` of a second set of weights from which steps
+            continue, such as master weights. Mixing and averaging then apply to it too. If the optimizer also
+            has an ``eval()`` method, as schedule-free ones do, ``finish()`` calls it.
 
     Raises:
         ConfigError: An argument is invalid, missing or without effect.
     """
     if not (isinstance(cls, type) and issubclass(cls, Optimizer)):
         raise ConfigError(f"cls must be a subclass of torch.optim.Optimizer, got {cls!r:.80}")
-    traits = Traits(adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr, factored)
-    if not adaptive and traits != Traits(adaptive=False):
+    traits = Traits(
+        adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr, factored, weight_copy
+    )
+    if not adaptive and traits != Traits(adaptive=False, weight_copy=weight_copy):
         raise ConfigError("the other arguments only apply with adaptive=True")
     if adaptive and not callable(weight_decay):
         _check_decay(weight_decay)
@@ -124,13 +132,42 @@ def traits_of(optimizer: Optimizer) -> Traits | None:
             if inspect.unwrap(kind.step) is not inspect.unwrap(base.step):  # type: ignore[attr-defined]
                 return None
             for key in traits.momentum, traits.second_moment, traits.epsilon:
-                if isinstance(key, str) and key not in optimizer.param_groups[0]:
+                if isinstance(key, str) and not any(key in group for group in optimizer.param_groups):
                     raise ConfigError(
                         f"the parameter groups of {kind.__name__} have no key '{key}'; correct the "
                         "arguments of gossamer.register_optimizer()"
                     )
             return traits
     return None
+
+
+def is_built_in(optimizer: Optimizer) -> bool:
+    """Returns whether the optimizer's entry comes with Gossamer, as opposed to being absent or the script's."""
+    traits = traits_of(optimizer)
+    return traits is not None and not any(traits is entry for entry in _registered.values())
+
+
+def weight_copies_of(optimizer: Optimizer) -> dict[Tensor, Tensor]:
+    """Returns the ``weight_copy`` of each parameter that has one.
+
+    Raises:
+        ConfigError: The state under that key does not have the form of the weights.
+    """
+    traits = traits_of(optimizer)
+    if not (traits and traits.weight_copy):
+        return {}
+    copies = {}
+    for parameter in parameters_of(optimizer):
+        if (copy := optimizer.state.get(parameter, {}).get(traits.weight_copy)) is None:
+            continue
+        if not (isinstance(copy, Tensor) and copy.is_floating_point() and copy.shape == parameter.shape):
+            raise ConfigError(
+                f"the state '{traits.weight_copy}' of {type(optimizer).__name__} is not a floating-point copy "
+                "of the weights; correct the arguments of gossamer.register_optimizer()"
+            )
+        if local(copy).data_ptr() != local(parameter).data_ptr():  # float() does not copy a float32 tensor
+            copies[parameter] = copy
+    return copies
 
 
 def unwrap_optimizer(optimizer: Any) -> Optimizer:
@@ -207,6 +244,9 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
     "torch.optim.SGD": _PLAIN,
     "torch.optim.SparseAdam": _adam("coupled"),
+    "schedulefree.AdamWScheduleFree": _adam("decoupled", weight_copy="z"),
+    "schedulefree.RAdamScheduleFree": _adam("decoupled", weight_copy="z"),
+    "schedulefree.SGDScheduleFree": Traits(adaptive=False, weight_copy="z"),
     "transformers.optimization.Adafactor": _adafactor(_adafactor_decay),
     "timm.optim.AdaBelief": _adam(_adabelief_decay),
     "timm.optim.Adafactor": _adafactor(_adafactor_decay),

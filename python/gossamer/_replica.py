@@ -18,6 +18,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 from ._backup import Backup
 from ._classes import is_instance
 from ._communicator import Communicator
+from ._copies import Mode, WeightCopies, swap_modes
 from ._tensors import (
     CHUNK_SIZE,
     alias,
@@ -39,17 +40,21 @@ class Replica:
     """This process's copy of the model.
 
     Attributes:
+        copies: The optimizers' copies of the weights, which are averaged with the model.
         unique_frozen: Frozen parameters that the script cannot recreate, so they must be saved.
         frozen_checksums: Checksums of the frozen parameters after joining.
     """
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, copies: WeightCopies) -> None:
         self._comm, self._flat, self._model = comm, comm.flat, comm.flat.model
+        self.copies = copies
         self.unique_frozen: set[str] = set()
         self.frozen_checksums: dict[str, int] = {}
+        self._warned_about_masks = False
         # While the averaged model is active: each replaced tensor and its local value.
         self._swapped: list[tuple[Tensor, Tensor]] | None = None
         self._backup: Backup | None = None  # the local values of the trainable parameters
+        self._modes: list[Mode] = []  # the optimizers' flags that belong to those values
 
     @property
     def is_averaged(self) -> bool:
@@ -93,8 +98,12 @@ class Replica:
         )
 
     @contextlib.contextmanager
-    def averaged(self) -> Iterator[None]:
-        """Collective: swaps in the averaged model. A state dict from inside the block stays averaged."""
+    def averaged(self, was_loaded: Callable[[], bool]) -> Iterator[None]:
+        """Collective: swaps in the averaged model. A state dict from inside the block stays averaged.
+
+        Args:
+            was_loaded: Returns whether the block has replaced weights with ``load_state_dict()``.
+        """
         with torch.inference_mode(False):
             source = self._comm.peer.worker.server if self._comm.mixes_models else 0
             swapped = self._combine_untrained(source)
@@ -106,28 +115,35 @@ class Replica:
                     for b in self.buffers().values()
                     if id(b) not in combined and not b.is_inference()
                 ]
-        with self._averaged_parameters() as trained:
+        with self._averaged_parameters(was_loaded) as trained:
             originals = [_fingerprint(value) for _, value in swapped]
             self._swapped = self._swap(swapped)
             try:
-                yield
+                with _buffers_kept_in_place(self._model, {id(tensor) for tensor, _ in swapped}):
+                    yield
             finally:
                 swapped, self._swapped = self._swap(self._swapped), None
         modified = [item for item, old in zip(swapped, originals, strict=True) if _was_modified(item[1], old)]
         # If only buffers changed, they are statistics of the averaged model and do not fit the local one.
-        if trained or any(isinstance(tensor, nn.Parameter) for tensor, _ in modified):
-            for tensor, value in modified:
+        keep = trained or any(isinstance(tensor, nn.Parameter) for tensor, _ in modified)
+        for tensor, value in modified:
+            if keep or _is_mask(value):
                 assign(tensor, value)
+        if trained:
+            self._comm.accept_model()
 
     @contextlib.contextmanager
-    def _averaged_parameters(self) -> Iterator[set[int]]:
+    def _averaged_parameters(self, was_loaded: Callable[[], bool]) -> Iterator[set[int]]:
         """Averages the trainable parameters in place, and later restores those that the block did not modify.
+
+        Parameters of which an optimizer keeps a copy are restored unless they were loaded, because that
+        optimizer may move them for the evaluation.
 
         Yields:
             A set that receives the indices of the modified parameters when the block ends.
         """
         flat, modified = self._flat, set[int]()
-        if not self._comm.mixes_models or self._comm.peer.worker.peers == 1:
+        if not self._comm.has_local_model:
             yield modified
             return
         with torch.inference_mode(False):
@@ -136,13 +152,19 @@ class Replica:
             pairs = () if flat.sharded else zip(flat.parameters, flat.views, strict=True)
             swapped = self._swap([(p, alias(p.data)) for p, view in pairs if has_strides_of(p, view)])
         state_dicts = _StateDictViews(flat.model)
+        self._modes = self.copies.modes()
         try:
             with self._comm.updating_model() as worker:
                 worker.average_model()
             originals = [_fingerprint(local(parameter)) for parameter in flat.parameters]
             yield modified
             modified.update(i for i, p in enumerate(flat.parameters) if _was_modified(local(p), originals[i]))
+            if modified and was_loaded():
+                self._modes = []
+            else:
+                modified.difference_update(flat.positions(p for p, _ in self.copies.pairs()))
         finally:
+            swap_modes(self._modes)
             with torch.inference_mode(False), contextlib.closing(backup):
                 self._backup = None
                 values = {id(parameter): value for parameter, value in self._swap(swapped)}
@@ -179,6 +201,7 @@ class Replica:
             self._flat.validate()
             self._flat.read(keep_rounding_error=True)
             self._backup.swap()
+            self._modes = swap_modes(self._modes)
             self._flat.write()
 
     def finalize(self) -> float:
@@ -213,9 +236,11 @@ class Replica:
         return previous
 
     def _combine_untrained(self, source: int | None) -> list[tuple[Tensor, Tensor]]:
-        """Returns common values for the buffers and frozen parameters that differ between processes."""
+        """Returns common values for the buffers, frozen parameters and weight copies that differ."""
         self._find_modified_frozen()
         tensors = {**self.buffers(), **{name: self._flat.frozen[name] for name in self.unique_frozen}}
+        if self._comm.mixes_models:
+            tensors.update(self.copies.by_name())
         return list(self._combine(tensors, source, self.singular_vectors()))
 
     def _combine(
@@ -232,8 +257,19 @@ class Replica:
                     values = dict(zip(batch, self._fetch(list(batch.values()), root), strict=True))
                 except SourceLostError:
                     root = min(self._comm.all_gather(None))
+            masks = [n for n, t in batch.items() if source is None and _is_mask(values[n])]
+            if masks and self._comm.rank == root and not self._warned_about_masks:
+                self._warned_about_masks = True
+                warnings.warn(
+                    f"the mask {masks[0]} differs between peers, so the averaged model has that of rank {root}; "
+                    "compute masks from the same weights, for example by pruning inside averaged_model() on all "
+                    "ranks. To prune a tensor again, pass its `_orig` parameter as importance_scores",
+                    stacklevel=1,
+                )
             averaged = [
-                n for n, t in batch.items() if t.is_floating_point() and is_dense(t) and n not in excluded
+                n
+                for n, t in batch.items()
+                if t.is_floating_point() and is_dense(t) and n not in excluded and n not in masks
             ]
             if source is None and averaged:
                 means = self._finite_means([(batch[name], values[name]) for name in averaged])
@@ -350,6 +386,37 @@ def assign(tensor: Tensor, value: Tensor) -> None:
         tensor.data = value.to(tensor.device)
 
 
+def _is_mask(tensor: Tensor) -> bool:
+    """Returns whether a tensor consists of zeros and ones, and has both. A mean of masks is not a mask."""
+    if not (is_dense(tensor) and (tensor.is_floating_point() or tensor.dtype == torch.bool)):
+        return False
+    ones = int((tensor == 1).sum())
+    return 0 < ones < tensor.numel() and ones == int((tensor != 0).sum())
+
+
+@contextlib.contextmanager
+def _buffers_kept_in_place(model: nn.Module, tracked: set[int]) -> Iterator[None]:
+    """Turns the block's assignments to persistent buffers into changes of the tensors with these ids."""
+    slots = [
+        (module, name, buffer)
+        for module in model.modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if id(buffer) in tracked and name not in module._non_persistent_buffers_set
+    ]
+    try:
+        yield
+    finally:
+        for module, name, old in slots:
+            new = getattr(module, name, None)
+            if (
+                new is not old
+                and isinstance(new, Tensor)
+                and (new.shape, new.dtype) == (old.shape, old.dtype)
+            ):
+                assign(old, new.detach())
+                setattr(module, name, old)
+
+
 def _singular_vectors(model: nn.Module) -> set[str]:
     names: set[str] = set()
     for path, module in model.named_modules():
@@ -442,6 +509,10 @@ class Anchor:
         if self._comm.mixes_models:
             self.clear()
             self._checksum, self._verify = self._current_checksum(), verify
+
+    def was_loaded(self) -> bool:
+        """Returns whether the script has loaded weights since the last check."""
+        return bool(self._loads)
 
     def forget_undone_loads(self) -> None:
         """Ignores weights that were loaded only temporarily, which one rank may do alone to evaluate them."""

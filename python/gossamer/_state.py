@@ -144,6 +144,7 @@ class TrainingState:
 
     def collect(self, with_parameters: bool = True) -> dict[str, Any]:
         """Returns the state. Its tensors are not copies."""
+        self._replica.copies.stop_following()  # an evicted peer saves during the exchange
         omitted = self._replica.omitted_parameters()
         model = {**self._flat.frozen, **self._persistent_buffers()}
         if with_parameters:  # float32 views include the rounding error of 16-bit parameters
@@ -166,6 +167,7 @@ class TrainingState:
             "schedulers": self._schedulers.state_dict(),
             "epochs": self.epochs.state_dict(),
             "lr_scale": self._lr_scale.state_dict(),
+            "mixing_check": self._optimizers.mixing_check.state_dict(),
             "rng": _rng.get_state(),
             "user": self.user_values,
         }
@@ -218,6 +220,7 @@ class TrainingState:
         if missing:
             warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=2)
         self.user_values = state["user"]
+        self._optimizers.mixing_check.load_state_dict(state["mixing_check"])
         self._lr_scale.load_state_dict(state["lr_scale"], own=source == StateSource.EXACT)
         if source == StateSource.EXACT:
             _rng.set_state(state["rng"])
@@ -250,6 +253,8 @@ class TrainingState:
         model = {name: encode(value, name, tensors) for name, value in state.pop("model").items()}
         averaged = model.keys() - self._replica.singular_vectors()
         metadata = json.dumps({"model": model, "state": encode(state, "state", tensors)}).encode()
+        copies = {local(copy).data_ptr() for _, copy in self._replica.copies.pairs()}
+        averaged |= {name for name, tensor in tensors.items() if local(tensor).data_ptr() in copies}
         entries = []
         for name, tensor in tensors.items():
             data = as_bytes(tensor)

@@ -17,7 +17,9 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from . import _rng
+from ._assumptions import LocalModelCheck, PerStepCollectiveCheck
 from ._communicator import Communicator
+from ._copies import WeightCopies
 from ._core import StateSource
 from ._elastic_node import ElasticNode
 from ._epochs import Batches
@@ -128,6 +130,7 @@ class Gossip:
     # DDP's arguments and the wrapper change these; see DdpGossip.
     _syncs_initial_buffers = True
     _broadcasts_in_forward = False
+    _collectives_remedy = "run them less often, and record the loss with gossip.log()"
 
     def __init__(
         self,
@@ -200,7 +203,9 @@ class Gossip:
                 comm.mixes_models,
             )
             self._optimizers = OptimizerSet(comm)
-            self._replica = Replica(comm)
+            self._replica = Replica(comm, WeightCopies(self._optimizers))
+            self._local_model_check = LocalModelCheck(comm)
+            self._collective_check = PerStepCollectiveCheck(comm, self._collectives_remedy)
             self._anchor = Anchor(comm)
             self._lr_scale = LrScale(lr_scale, comm)
             self._state = TrainingState(comm, self._replica, self._optimizers, self._lr_scale)
@@ -401,7 +406,8 @@ class Gossip:
         Use it to evaluate or export the model during training. Floating-point buffers are averaged, and
         other buffers come from rank 0. Under all-reduce, all buffers come from rank 0. Except with FSDP2, a
         ``state_dict()`` taken inside the block keeps the averaged values afterwards; clone any other view of a
-        parameter that must. Weights that the block loads or modifies are kept.
+        parameter that must. Weights and masks that the block loads or modifies are kept. Other changes of
+        buffers are undone, and so is the ``eval()`` of a schedule-free optimizer.
         Nested blocks and blocks after ``finish()`` do nothing.
 
         The average overwrites the parameters in place. Meanwhile, the local model of a GPU is kept in host memory,
@@ -418,7 +424,7 @@ class Gossip:
             worker.check_model()
             if worker.asynchronous:  # an exchange that only one side has applied would bias the mean
                 worker.flush(self._optimizers.lr())
-        with self._replica.averaged():
+        with self._local_model_check.paused(), self._replica.averaged(self._anchor.was_loaded):
             yield self.model
             self._anchor.forget_undone_loads()
 
@@ -437,6 +443,7 @@ class Gossip:
         if any(id(parameter) in self._comm.flat.index for parameter in module.parameters()):
             raise ConfigError("average_module() is for copies of the model; use averaged_model() instead")
         self._replica.average_module(module)
+        self._local_model_check.module_averaged()
 
     def _check_model(self) -> None:
         self._comm.flat.validate()
@@ -479,8 +486,17 @@ class Gossip:
             if self._peer.worker.elastic or (self._resumes and self._loop.in_iteration):
                 self._state.warn_about_unregistered_scheduler()
         self._lr_scale.end_step()
-        with self._loop.exit_on_stop():
+        worker = self._peer.worker
+        gossips = self._comm.has_local_model and not worker.in_exact_start
+        mixes = self._comm.has_local_model and worker.next_step_reads_model
+        with (
+            self._loop.exit_on_stop(),
+            self._replica.copies.following() if mixes else contextlib.nullcontext(),
+        ):
             self._comm.step(self._optimizers.lr(), loss)
+        if gossips:
+            self._local_model_check.end_step()
+            self._collective_check.end_step()
         self._lr_scale.log()
         if self._peer.worker.optimizer_average_due:
             average_moments(self._comm, self._optimizers)
@@ -787,6 +803,8 @@ class Gossip:
             with self._comm.updating_model():
                 worker.finish(self._optimizers.lr())
             self._hooks.batch_check.poll()
+            self._local_model_check.finish()
+            self._replica.copies.select_result()
             local_result = self._run_evaluation()
             if self.output_dir and self.mixes_models:
                 worker.save_local_model(*self._state.model_file())

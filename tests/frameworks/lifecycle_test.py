@@ -278,32 +278,23 @@ def test_report_has_training_loss(tmp_path, entry_point):
 
 
 @full
-def test_accelerate_warns_about_local_model():
-    def peer():
-        accelerator = GossipAccelerator(cpu=True, gossip=LOCAL_ONLY)
-        model = accelerator.prepare(torch.nn.Linear(2, 1))
-        accelerator.backward(model(torch.randn(2)))
-        OPTIMIZERS["sgd"](model.parameters()).step()
-        with pytest.warns(match="one peer's local model"):
-            model.eval().state_dict()
-        with pytest.warns(match="evaluating its local model"):
-            accelerator.gather_for_metrics(torch.zeros(1))
-        accelerator.end_training()
-
-    launch(peer, 1)
-
-
-@full
-def test_accelerate_exports_without_warning(tmp_path):
+@pytest.mark.parametrize("action", ["state_dict", "evaluating", None])
+def test_accelerate_warns_about_local_model(tmp_path, action):
     def peer():
         accelerator = GossipAccelerator(cpu=True, gossip={**LOCAL_ONLY, "out": tmp_path})
         model = accelerator.prepare(torch.nn.Linear(2, 1))
-        accelerator.backward(model(torch.randn(2)))
-        OPTIMIZERS["sgd"](model.parameters()).step()
-        warnings.filterwarnings("error", ".*one peer's local model")
-        accelerator.end_training()
+        optimizer = OPTIMIZERS["sgd"](model.parameters())
+        for _ in range(2):
+            accelerator.backward(model(torch.randn(2)))
+            optimizer.step()
+        with warnings.catch_warnings(record=True) as caught, torch.no_grad():
+            warnings.simplefilter("always")
+            if action:
+                model.state_dict() if action == "state_dict" else model.eval()(torch.randn(2))
+            accelerator.end_training()
+        return [action in str(w.message) for w in caught if "one peer's local model" in str(w.message)]
 
-    launch(peer, 1)
+    assert launch(peer, 2) == [[True] if action else [], []]
     assert (tmp_path / "model.safetensors").exists()
 
 

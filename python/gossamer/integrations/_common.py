@@ -19,7 +19,6 @@ from .._classes import is_instance
 from .._ddp import DdpGossip
 from .._epochs import samplers_of
 from .._peer import reject_in_simulation
-from .._replica import LocalHook
 from ..errors import ConfigError
 from ..gossip import Gossip
 from ._data import Shard, reseed
@@ -44,6 +43,11 @@ class FrameworkGossip(DdpGossip):
         shard_data: Whether such a member must skip the batches of the others.
     """
 
+    _collectives_remedy = (
+        "log less often, turn off include_num_input_tokens_seen, dispatch_batches, sync_batchnorm and sync_dist, "
+        "and with TRL pass local_metrics=True to GossipTrainer"
+    )
+
     def __init__(
         self, model: nn.Module, settings: Mapping[str, Any], world_size: int, sharding_remedy: str
     ) -> None:
@@ -57,7 +61,6 @@ class FrameworkGossip(DdpGossip):
         self._steps: Iterator[int] | None = None
         self._loader_indices = itertools.count()
         super().__init__(model, arguments)
-        self._export_warnings = self._peer.cleanup.enter_context(contextlib.ExitStack())
         with self._comm.worker(recoverable=False) as worker:
             self.elastic = worker.elastic
             if self.elastic:
@@ -202,26 +205,6 @@ class FrameworkGossip(DdpGossip):
         """Warns on rank 0 only."""
         if self.rank == 0:
             warnings.warn(message, stacklevel=2)
-
-    def warn_about_barrier(self, feature: str, remedy: str) -> None:
-        """Reports a framework feature that cancels the benefit of gossip."""
-        if self.mixes_models:
-            self.warn(f"{feature} makes all peers wait for each other in every step; {remedy}")
-
-    def warn_if_local(self, message: str) -> None:
-        """Warns if the model currently has this peer's own weights instead of the average."""
-        if self.active and self.mixes_models and self._steps_taken and not self.is_averaged:
-            self.warn(message)
-
-    def warn_on_local_export(self, module: nn.Module, message: str) -> None:
-        """Calls ``warn_if_local()`` whenever the script takes the module's ``state_dict()``."""
-        hook = LocalHook(lambda *_: self.warn_if_local(message))
-        self._export_warnings.enter_context(module.register_state_dict_pre_hook(hook))
-
-    def finish(self) -> None:
-        """Like ``Gossip.finish()``, whose own calls of ``state_dict()`` need no warning."""
-        self._export_warnings.close()
-        super().finish()
 
 
 def averaged(gossip: Gossip | None) -> contextlib.AbstractContextManager[Any]:

@@ -59,8 +59,6 @@ class GossipAccelerator(Accelerator):
         finally:
             self._preparing = False
         self._join()
-        for loader in self._dataloaders:
-            check_data_loader(self.gossip, loader)
         self._prepare_elastic()
         return prepared
 
@@ -109,12 +107,6 @@ class GossipAccelerator(Accelerator):
             "pass cpu=True to GossipAccelerator when training without GPUs",
         )
         self._joined_models = len(models)
-        for model in models:
-            self.gossip.warn_on_local_export(
-                getattr(model, "_orig_mod", model),
-                "state_dict() returns one peer's local model; to save the average, call it inside "
-                "`with accelerator.averaged_model():` or after accelerator.end_training()",
-            )
 
     def _prepare_elastic(self) -> None:
         gossip = self.gossip
@@ -164,14 +156,6 @@ class GossipAccelerator(Accelerator):
     def join_uneven_inputs(self, *args: Any, **kwargs: Any) -> Any:
         """Raises ConfigError, because this method only works on DDP wrappers."""
         raise ConfigError("join_uneven_inputs() requires DDP; remove it and keep even_batches=True")
-
-    def gather_for_metrics(self, *args: Any, **kwargs: Any) -> Any:
-        """Gathers values from all processes, and warns if they come from evaluating the local models."""
-        if self.gossip and not any(model.training for model in self._trained_models):
-            self.gossip.warn_if_local(
-                "each peer is evaluating its local model; evaluate inside `with accelerator.averaged_model():`"
-            )
-        return super().gather_for_metrics(*args, **kwargs)
 
     def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Sends the values and the ``gossip/*`` metrics to all trackers."""
@@ -267,9 +251,3 @@ def divide_data(
             "member its own data and add the setting shard_data=False"
         )
     shard_in_place(base, shard)
-
-
-def check_data_loader(gossip: FrameworkGossip | None, loader: Any) -> None:
-    """Warns if rank 0 broadcasts every batch, which is the default for iterable data sets."""
-    if gossip and isinstance(loader, DataLoaderDispatcher) and loader.state.num_processes > 1:
-        gossip.warn_about_barrier("dispatching batches from rank 0", "set dispatch_batches=False")

@@ -80,8 +80,6 @@ class GossipStrategy(DDPStrategy):
         self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
         others = [callback for callback in trainer.callbacks if not isinstance(callback, _RunCallback)]
         trainer.callbacks = [_RunCallback(self), *others]
-        if self._layer_sync:
-            self.gossip.warn_about_barrier("sync_batchnorm", "disable it")
         if self.gossip.mixes_models:
             _handle_sigterm_locally(trainer)
 

@@ -18,7 +18,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from .._versions import check_version
 from ..errors import ConfigError
 from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
-from .accelerate import check_data_loader, divide_data, settings_for
+from .accelerate import divide_data, settings_for
 
 __all__ = ["GossipTrainer"]
 
@@ -173,9 +173,6 @@ class _RunCallback(TrainerCallback):
         if self._checkpoint:
             gossip.load_peer_state(Path(self._checkpoint, PEER_STATE))
         self._stop_averaging_tokens(args)
-        if args.include_num_input_tokens_seen != "no":
-            gossip.warn_about_barrier("include_num_input_tokens_seen", "disable it")
-        check_data_loader(gossip, objects["train_dataloader"])
         if gossip.elastic:
             gossip.require_for_elastic(
                 {

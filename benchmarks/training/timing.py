@@ -133,7 +133,7 @@ def time_steps(name: str, scenario: Scenario, setup: Setup, settings: dict[str, 
 
     gc.freeze()  # a collection would copy the pages of forked ranks
     delay = scenario.round_trip_ms / 2000
-    network = Network(setup.peers, scenario.megabits, prefix=f"gsb{os.getpid()}", delay=delay)
+    network = Network(setup.peers, scenario.megabits, prefix=f"gsb{os.getpid()}", delay=delay, offload=True)
     try:
         starts, ends = zip(*gossamer.launch(run_rank, setup.peers, network))
     finally:

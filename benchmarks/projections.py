@@ -39,7 +39,7 @@ class Model(NamedTuple):
 class Method(NamedTuple):
     settings: dict[str, Any]
     hops_per_step: float
-    exact_steps: int = 0
+    exact_start: bool = False
 
 
 class Network(NamedTuple):
@@ -52,7 +52,7 @@ NODE_FLOPS = GPUS * 400e12
 MEMORY_BYTES_PER_S = 2.5e12  # per GPU
 KERNEL_BYTES = 20  # memory traffic per parameter and hop, for copying, encoding and mixing
 HOST_SECONDS = 22e-6 + 2.5 * 3e-6  # per chunk and hop: --measure-host, and the kernel launches of docs/gpu.md
-RUN_STEPS, EXACT_STEPS = 10_000, 100
+RUN_STEPS = 10_000
 JITTER = 0.05  # standard deviation of the logarithm of the compute time
 MODELS = {"1B": Model(10**9, 131072), "8B": Model(8 * 10**9, 32768)}
 NETWORKS = {
@@ -61,7 +61,7 @@ NETWORKS = {
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
 METHODS = {
-    "Default": Method({"exact_steps": 0}, hops_per_step=2, exact_steps=EXACT_STEPS),
+    "Default": Method({"exact_steps": 0}, hops_per_step=2, exact_start=True),
     "DiLoCo over gossip": Method(
         {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1 / 12
     ),
@@ -162,7 +162,7 @@ def main() -> None:
         times = [all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
         exact = all_reduce_step_time(model, network, nodes, 4, overlap=False)
         for method in METHODS.values():
-            share = method.exact_steps / RUN_STEPS
+            share = method.exact_start * (100 if nodes <= 8 else 200) / RUN_STEPS
             later = simulated_step_time(args.gossamer, model, network, nodes, method)
             times.append(share * exact + (1 - share) * later)
         print(

@@ -117,9 +117,7 @@ def output(tmp_path_factory):
         ("default", "transformer-4", 0.02),
         ("default", "transformer-8", 0.02),
         ("default", "transformer-16", 0.02),
-        pytest.param(
-            "default", "gpt", 0.03, marks=pytest.mark.xfail(reason="see docs/measurements.md", strict=True)
-        ),
+        ("default", "gpt", 0.03),
         ("default", "trainer", 0.03),
         *((method, "transformer-8", report.MARGIN) for method in ["choco-sgd", "ad-psgd", "diloco"]),
     ],

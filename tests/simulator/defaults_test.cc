@@ -118,6 +118,9 @@ TEST(Presets, AreSelectedByOneSetting) {
   const auto parse = [](const std::string& yaml) {
     return parse_run_config("trainer: {task: quadratic}\n" + yaml, "test");
   };
+  EXPECT_EQ(parse("topology: {peers: 8}").value().synchronization.exact_steps, 100u);
+  EXPECT_EQ(parse("topology: {peers: 9}").value().synchronization.exact_steps, 200u);
+  EXPECT_EQ(parse("topology: {peers: 9}\nexact_steps: 30").value().synchronization.exact_steps, 30u);
   for (const Algorithm& algorithm : algorithms()) {
     SCOPED_TRACE(algorithm.name);
     const std::string named = fmt::format("algorithm: {}\n", algorithm.name);

@@ -137,8 +137,9 @@ Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) 
         if (other != wanted || (needs_relays && peer != root)) chain.put(peer);
       return chain.string();
     };
-    GOSSAMER_TRY_ASSIGN(const std::string selected, all_reduce(report, select_receivers));
-    Reader reader(selected);
+    const Result<std::string> selected = all_reduce(report, select_receivers);
+    if (!selected) return Failure(selected.error());
+    Reader reader(*selected);
     const bool has_root = reader.get<std::uint8_t>() != 0;
     const auto view = reader.get<std::uint32_t>();
     std::vector<PeerId> chain = {root};

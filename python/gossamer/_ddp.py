@@ -100,6 +100,12 @@ class DdpGossip(Gossip):
             raise
         self.forward_buffers.read(vector, self.rank == 0)
 
+    def finish(self) -> None:
+        """Like ``Gossip.finish()``. A run that ends in its exact start keeps rank 0's buffers, as with DDP."""
+        if self.in_exact_start and self.syncs_buffers:
+            self.broadcast_buffers()
+        super().finish()
+
 
 def _translate_reducer_arguments(settings: dict[str, Any]) -> None:
     """Replaces DDP's remaining arguments with Gossamer's. Raises ConfigError for those that have none."""

@@ -6,19 +6,19 @@ from types import ModuleType
 
 from .errors import ConfigError
 
-# The oldest and the newest tested minor release. The extras in pyproject.toml have the same ranges.
+# The oldest tested release and the newest tested minor release. The extras in pyproject.toml have the same ranges.
 TESTED: dict[str, tuple[str, str | None]] = {
     "accelerate": ("1.10", "1.16"),
-    "lightning": ("2.5", "2.6"),
+    "lightning": ("2.5.3", "2.6"),
     "torch": ("2.6", None),  # the tests install the latest release
-    "transformers": ("5.3", "5.27"),
+    "transformers": ("5.6", "5.27"),
 }
 
 
 def requirement(name: str) -> str:
     """Returns the tested range in pip's syntax."""
     oldest, newest = TESTED[name]
-    major, minor = _release(newest or oldest)
+    major, minor = _release(newest or oldest)[:2]
     return f"{name}>={oldest}" + (f",<{major}.{minor + 1}" if newest else "")
 
 
@@ -29,7 +29,7 @@ def check_version(package: ModuleType) -> None:
     remedy = f"run `pip install '{requirement(name)}'`"
     if _release(version) < _release(oldest):
         raise ConfigError(f"{name} {version} is installed, but Gossamer needs {oldest} or later; {remedy}")
-    if newest and _release(version) > _release(newest):
+    if newest and _release(version)[:2] > _release(newest):
         warnings.warn(
             f"{name} {version} is installed, but Gossamer overrides some of its internals and has only been "
             f"tested up to {newest}; upgrade Gossamer, or {remedy}",
@@ -38,4 +38,4 @@ def check_version(package: ModuleType) -> None:
 
 
 def _release(version: str) -> list[int]:
-    return [int(number) for number in re.findall(r"\d+", version)[:2]]
+    return [int(number) for number in re.findall(r"\d+", version)[:3]]

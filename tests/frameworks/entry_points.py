@@ -30,6 +30,10 @@ from gossamer.integrations.lightning import GossipStrategy
 from gossamer.integrations.transformers import GossipTrainer
 
 torch.set_num_threads(1)
+# Older releases of Trainer resume onto the device "cpu:0", which PyTorch rejects. That also happens with DDP.
+torch.serialization.register_package(
+    11, lambda _: None, lambda data, device: data if device == "cpu:0" else None
+)
 
 BATCH_SIZE = 4
 TRAIN, VALIDATION = make_samples(48, seed=1), make_samples(24, seed=2)

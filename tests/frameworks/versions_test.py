@@ -52,9 +52,11 @@ def test_warns_only_about_untested_release():
 @pytest.mark.timeout(3600)
 def test_oldest_releases(tmp_path):
     """Runs this directory's other tests with the oldest releases in front of the installed ones."""
-    packages = [f"{name}=={TESTED[name][0]}" for name in FRAMEWORKS]
-    packages += ["huggingface_hub<2", "tokenizers<0.23"]  # for that release of Transformers
-    install = ["uv", "pip", "install", "--python", sys.executable, "--no-deps", "--target", tmp_path]
-    subprocess.run([*install, *packages], check=True)
-    command = [sys.executable, "-m", "pytest", Path(__file__).parent]
-    subprocess.run(command, env={**os.environ, "PYTHONPATH": str(tmp_path)}, check=True)
+    install = ["uv", "pip", "install", "--python", sys.executable, "--target", tmp_path]
+    accelerate, lightning, transformers = (f"{name}=={TESTED[name][0]}" for name in FRAMEWORKS)
+    subprocess.run([*install, "--no-deps", accelerate, lightning], check=True)  # they depend on PyTorch
+    subprocess.run([*install, transformers.replace("==", "[kernels]==")], check=True)
+    command = [sys.executable, "-m", "pytest", "-p", "pytest_timeout", Path(__file__).parent]
+    # The installed releases register pytest plugins that the old ones lack.
+    environment = {**os.environ, "PYTHONPATH": str(tmp_path), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    subprocess.run(command, env=environment, check=True)

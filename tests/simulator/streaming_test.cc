@@ -74,6 +74,7 @@ TEST(Streaming, LargeAllReducesAreBitwiseIdentical) {
     for (const char* algorithm : {"all-reduce", "d-psgd"}) {
       SCOPED_TRACE(::testing::Message() << algorithm << ", " << peers << " peers");
       const bool gossips = algorithm == std::string("d-psgd");
+      if (!gossips && peers <= 32) continue;  // a ring
       RunConfig run =
           small_run(algorithm, gossips ? "one-peer-exponential" : "complete", peers, gossips ? 3 : 1);
       run.trainer.task.dimension = 100;

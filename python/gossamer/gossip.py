@@ -755,6 +755,7 @@ class Gossip:
         with self._replica.unaveraged():
             self._check_model()
             with self._comm.updating_model() as worker:
+                worker.check_model()
                 algorithm = torch.frombuffer(worker.save_algorithm_state(), dtype=torch.uint8)
             return {**deep_copy(self._state.collect()), "algorithm": algorithm}
 

@@ -354,7 +354,7 @@ def test_scalers_stay_equal_in_elastic_exact_start(overflows, weight, scale):
     assert launch(run, 3) == [pytest.approx((weight, scale))] * 3
 
 
-@pytest.mark.parametrize("call", ["save", "averaged_model", "finish"])
+@pytest.mark.parametrize("call", ["save", "state_dict", "averaged_model", "finish"])
 def test_bad_statistics_do_not_leave_fixed_peer(tmp_path, call):
     def run():
         model = mlp(norm=True)
@@ -364,6 +364,9 @@ def test_bad_statistics_do_not_leave_fixed_peer(tmp_path, call):
             corrupt_state(model, optimizer, "statistics" if rank() else None)
             if call == "save":
                 gossip.save(tmp_path)
+            elif call == "state_dict":
+                gossip.state_dict()
+                assert rank() == 0
             with gossip.averaged_model() if call == "averaged_model" else contextlib.nullcontext():
                 pass
         return model[1].running_var.max().item() < 10

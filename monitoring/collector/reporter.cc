@@ -499,6 +499,7 @@ void Reporter::show() {
 }
 
 PeerSummary Reporter::summary() const {
+  if (session_ == nullptr) return {};  // the peer has failed before begin()
   const SessionStats stats = final_stats_ ? *final_stats_ : this->stats();
   return {.peer = session_->rank(),
           .host = session_->host(session_->rank()),

@@ -455,7 +455,8 @@ void check_foreign_disk(Draw& draw, sim::SimulationSetup setup, const std::strin
   SCOPED_TRACE(describe(own, outcome));
   const sim::PeerOutcome& stranger = outcome.peers[victim];
   if (stranger.error)
-    EXPECT_TRUE(stranger.error->code == Errc::invalid_argument || !late_starts.empty());
+    EXPECT_TRUE(stranger.error->message.find("different runs") != std::string::npos || !late_starts.empty())
+        << stranger.error->message;
   else
     EXPECT_TRUE(stranger.crashed) << "the peer with the foreign disk has trained";
   EXPECT_EQ(checkpoints_on(own.disks[victim]), foreign);
@@ -467,6 +468,8 @@ void check_export(Draw& draw, sim::SimulationSetup setup, const std::string& roo
   const bool shared = draw.chance(0.5);
   setup = with_disks(std::move(setup), root, shared);
   setup.check = false;  // the run without disks has covered the training
+  // Survivors without a quorum poll until this expires, which would dominate the cost of the test.
+  setup.run.timeouts.rejoin = std::chrono::seconds(10) + 3 * setup.run.timeouts.heartbeat;
   const std::size_t peers = setup.disks.size();
   for (std::uint64_t count = draw.between(1, 2); count > 0; --count) {
     sim::ExportFault& fault =

@@ -454,11 +454,10 @@ void check_foreign_disk(Draw& draw, sim::SimulationSetup setup, const std::strin
   const auto outcome = sim::simulate(own).value();
   SCOPED_TRACE(describe(own, outcome));
   const sim::PeerOutcome& stranger = outcome.peers[victim];
-  if (stranger.error)
-    EXPECT_TRUE(stranger.error->message.find("different runs") != std::string::npos || !late_starts.empty())
-        << stranger.error->message;
-  else
-    EXPECT_TRUE(stranger.crashed) << "the peer with the foreign disk has trained";
+  EXPECT_TRUE(stranger.error || stranger.crashed) << "the peer with the foreign disk has trained";
+  if (late_starts.empty()) {
+    EXPECT_NE(outcome.error.value_or(Error{}).message.find("different runs"), std::string::npos);
+  }
   EXPECT_EQ(checkpoints_on(own.disks[victim]), foreign);
   for (const Manifest& manifest : checkpoints_on(own.disks[0])) EXPECT_EQ(manifest.run, before.front().run);
 }

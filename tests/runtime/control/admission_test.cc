@@ -66,7 +66,7 @@ TEST(Admission, RedirectsWhenLowerRankRejoins) {
   restart.join();
 }
 
-TEST(Admission, RedirectsWhenLeaderLeaves) {
+TEST(Admission, RedirectsWhenLeaderAborts) {
   Peers run(4, elastic);
   std::unique_ptr<Control> previous = std::move(run.controls[3]);
   std::thread restart([&] {
@@ -74,8 +74,21 @@ TEST(Admission, RedirectsWhenLeaderLeaves) {
     EXPECT_TRUE(roster) << error_of(roster);
   });
   run.log.wait_for("is waiting to rejoin");
-  ASSERT_TRUE(run[0].leave(kTestTimeout));
+  ASSERT_TRUE(run[0].abort(kTestTimeout));
   previous.reset();
+  restart.join();
+}
+
+TEST(Admission, TellsWaitingPeerThatRunHasFinished) {
+  Peers run(4, elastic);
+  const std::unique_ptr<Control> previous = std::move(run.controls[3]);
+  std::thread restart([&] {
+    const auto roster = run.restart(3, 2);
+    ASSERT_FALSE(roster);
+    EXPECT_EQ(roster.error().code, Errc::finished) << error_of(roster);
+  });
+  run.log.wait_for("is waiting to rejoin");
+  ASSERT_TRUE(run[0].leave(kTestTimeout));
   restart.join();
 }
 

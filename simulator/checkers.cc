@@ -319,7 +319,7 @@ void Checkers::check_mass() {
   for (PeerId peer = 0; peer < setup_.peers; ++peer)
     if (is_alive(now(peer)) && !first) first = peer;
   const View& view = active_views_[*first];
-  if (mass_.peers != view.members()) return;
+  if (mass_.peers != view.members() || cut_views_.contains(view.number)) return;
   for (PeerId peer = 0; peer < setup_.peers; ++peer)
     if (view.has(peer) && (!is_alive({peer, view.incarnations[peer]}) || active_views_[peer] != view)) return;
   const auto members = static_cast<double>(view.members());

@@ -150,7 +150,8 @@ class ReroutedTopology final : public Topology {
     for (std::size_t offset = 1; offset < peer_count() && weight > kWeightTolerance; ++offset) {
       const auto via = static_cast<PeerId>((to + offset) % peer_count());
       if (!usable(from, via) || !usable(via, to)) continue;
-      const double share = std::min(weight, matrix[via].self_weight);
+      // Push-sum needs every peer to keep some weight.
+      const double share = std::min(weight, matrix[via].self_weight / 2);
       if (share <= 0) continue;
       for (const auto& [sender, receiver] : {Pair(from, via), Pair(via, to)}) {
         matrix.add(sender, receiver, share);

@@ -11,6 +11,7 @@
 #include "base/random.h"
 #include "tests/topologies/all_families.h"
 #include "tests/topologies/counting.h"
+#include "topologies/broken_links.h"
 
 namespace gossamer {
 namespace {
@@ -382,6 +383,32 @@ TEST(Repair, NameListsAbsentPeers) {
   EXPECT_EQ(repair_topology(**base, absent_of(8, {2}))->name(), "ring of 8 without 2");
   EXPECT_EQ(repair_topology(**base, absent_of(8, {0, 2, 5}))->name(), "ring of 8 without 0, 2 and 5");
   EXPECT_EQ(repair_topology(**base, absent_of(8, {0, 1, 2, 3, 5}))->name(), "ring of 8 without 5 peers");
+}
+
+TEST(BrokenLinks, PreserveStochasticityAndConnectivity) {
+  const std::vector<bool> absent(8);
+  for (const char* family :
+       {"ring", "torus", "star", "binary-tree", "complete", "static-exponential", "one-peer-exponential"})
+    for (PeerId other = 1; other < 8; ++other) {
+      SCOPED_TRACE(std::string(family) + " without 0-" + std::to_string(other));
+      const auto base = make_topology(family_spec(family, 8)).value();
+      const auto graph = remove_links(*base, absent, {{0, other}});
+      ASSERT_TRUE(graph);
+      std::set<std::pair<PeerId, PeerId>> edges;
+      for (Round round = 0; round < base->period(); ++round) {
+        const Matrix w = matrix(*graph, round);
+        const Shape before = shape(matrix(*base, round), 8), after = shape(w, 8);
+        EXPECT_LE(after.row, before.row + 1e-12);
+        EXPECT_LE(after.column, before.column + 1e-12);
+        EXPECT_GE(after.symmetric, before.symmetric);
+        for (const auto& [edge, weight] : w) edges.insert(edge);
+        for (PeerId peer = 0; peer < 8; ++peer) EXPECT_GT(w.at({peer, peer}), 0);
+      }
+      EXPECT_FALSE(edges.contains({0, other}) || edges.contains({other, 0}));
+      EXPECT_TRUE(is_connected(edges, absent));
+    }
+  const auto pair = make_topology(family_spec("complete", 2)).value();
+  EXPECT_FALSE(remove_links(*pair, {false, false}, {{0, 1}}));
 }
 
 }  // namespace

@@ -20,6 +20,8 @@ import gossamer
 
 RESTART_DELAY_S = 2
 OUTAGE_S = 15
+BROKEN_LINK_S = 45
+REJECTED = 2  # exit code
 CLONE_NEWUTS, CLONE_NEWIPC, CLONE_NEWNET = 0x04000000, 0x08000000, 0x40000000
 
 
@@ -29,11 +31,13 @@ class Cluster:
     Attributes:
         records: The lines that the peers have logged so far.
         exits: The rank and exit code of every process that has ended.
+        foreign: The ranks that have the disk of another run, and have not been rejected yet.
     """
 
     def __init__(self, sites: Sites, directory: Path, script: Callable[[], object]) -> None:
         self.records: list[dict] = []
         self.exits: list[tuple[int, int]] = []
+        self.foreign: set[int] = set()
         self.processes: dict[int, multiprocessing.Process] = {}
         self._sites, self._directory, self._script = sites, directory, script
         self._timers = sched.scheduler()
@@ -89,6 +93,9 @@ class Cluster:
         for rank, process in list(self.processes.items()):
             if process.exitcode is not None:
                 self.exits.append((rank, self.processes.pop(rank).exitcode))
+                if process.exitcode == REJECTED and rank in self.foreign:
+                    self.foreign.remove(rank)
+                    shutil.rmtree(self._directory / f"disk-{rank}")
                 self._timers.enter(RESTART_DELAY_S, 0, self.start, [rank])
         with open(self._directory / "steps.jsonl") as file:
             file.seek(self._offset)
@@ -108,6 +115,11 @@ class Cluster:
             if rank in self.processes and self.processes[rank].is_alive():
                 os.kill(self.processes[rank].pid, number)
 
+    def _erase_disk(self, rank: int) -> None:
+        self._signal(signal.SIGKILL, rank)
+        self.processes[rank].join()
+        shutil.rmtree(self._directory / f"disk-{rank}", ignore_errors=True)
+
     def inject(self, fault: str, rank: int) -> None:
         match fault:
             case "kill":
@@ -126,14 +138,22 @@ class Cluster:
             case "partition":
                 self._sites.partition()
                 self._timers.enter(OUTAGE_S, 0, self._sites.heal)
+            case "break-link":
+                self._sites.cut(rank, rank ^ 1)
+                self._timers.enter(BROKEN_LINK_S, 0, self._sites.heal)
+            case "outage":
+                self._sites.isolate_all()
+                self._timers.enter(OUTAGE_S, 0, self._sites.heal)
+            case "foreign-disk":
+                self._erase_disk(rank)
+                shutil.copytree(self._directory / "foreign", self._directory / f"disk-{rank}")
+                self.foreign.add(rank)
             case "preempt-all":
                 self._signal(signal.SIGTERM, *self.processes)
             case "kill-majority":
                 self._signal(signal.SIGKILL, *self.processes.keys() - {rank})
             case "lose-disk":  # the others restart too, because a rejoining peer would not read its disk
-                self._signal(signal.SIGKILL, rank)
-                self.processes[rank].join()
-                shutil.rmtree(self._directory / f"disk-{rank}", ignore_errors=True)
+                self._erase_disk(rank)
                 self._signal(signal.SIGTERM, *self.processes)
             case _:
                 raise ValueError(f"unknown fault {fault!r}")

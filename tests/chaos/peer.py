@@ -2,6 +2,7 @@
 
 import dataclasses
 import hashlib
+import itertools
 import json
 import os
 import signal
@@ -26,18 +27,20 @@ class Recipe:
     step_time: float  # seconds; sleeping emulates an accelerator
     directory: Path
     settings: dict
+    fail_export: bool = False  # kills rank 0 when it is about to write the final model
 
 
 def digest(*tensors: torch.Tensor) -> str:
     return hashlib.sha256(b"".join(tensor.detach().numpy().tobytes() for tensor in tensors)).hexdigest()[:16]
 
 
-def warm_up(corpus: workloads.Corpus) -> None:
-    """Triggers slow imports, so that forked peers need not repeat them."""
+def save_foreign_run(corpus: workloads.Corpus, directory: Path) -> None:
+    """Saves a checkpoint of another run. Also triggers slow imports, so that forked peers need not."""
     model = workloads.SmallTransformer(corpus.vocab_size)
     optimizer = workloads.make_optimizer(model, LEARNING_RATE)
-    with gossamer.join(model, optimizer, out=None):
+    with gossamer.join(model, optimizer, out=None) as gossip:
         optimizer.step()
+        gossip.save(directory)
 
 
 def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
@@ -51,6 +54,13 @@ def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
     def log(**values) -> None:
         with open(recipe.directory / "steps.jsonl", "a") as file:
             file.write(json.dumps({"rank": rank, "pid": os.getpid(), "time": time.time(), **values}) + "\n")
+
+    exports = itertools.count()
+
+    def fail_export(*_) -> None:
+        if next(exports) == 1:  # the first one is the local model
+            log(failed_export=True)
+            signal.raise_signal(signal.SIGKILL)
 
     torch.manual_seed(rank)  # a restarted script draws the same batches, unless Gossamer prevents it
     model = workloads.SmallTransformer(corpus.vocab_size)
@@ -85,6 +95,8 @@ def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
             if gossip.step % AVERAGE_EVERY_STEPS == 0:
                 with gossip.averaged_model():
                     log(averages=gossip.all_gather(digest(*model.parameters())))
+        if recipe.fail_export and rank == 0:
+            model.register_state_dict_pre_hook(fail_export)
     loss = corpus.validation_loss(model)
     log(loss=loss, model=digest(*model.parameters()))
     return loss

@@ -24,6 +24,7 @@ BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/test"))
 sys.path[1:1] = map(str, [BUILD_DIR / "tests/python/site", ROOT / "tests/network", ROOT / "benchmarks"])
 
 import peer  # noqa: E402
+import safetensors.torch  # noqa: E402
 import sites  # noqa: E402
 import torch  # noqa: E402
 import workloads  # noqa: E402
@@ -44,6 +45,9 @@ FAULT_WEIGHTS = {
     "suspend": 6,
     "corrupt-weight": 6,
     "partition": 3,
+    "break-link": 3,
+    "outage": 2,
+    "foreign-disk": 2,
     "preempt-all": 2,
     "lose-disk": 2,
     "kill-majority": 1,
@@ -52,8 +56,8 @@ PROGRESS_TIMEOUT_S = 150
 KILL_WINDOW_STEPS = 20  # covers the failure, the restart and the rejoin
 LOSS_TOLERANCE = 0.03
 THROUGHPUT_MIN = 0.9
-# Success, a lost peer or quorum, a hang or timeout, a stop request, and the injected signals.
-EXPECTED_EXIT_CODES = {0, 5, 6, 130, -signal.SIGKILL, -signal.SIGTERM}
+# Success, a foreign disk, a lost peer, a hang or timeout, a stop request, and the injected signals.
+EXPECTED_EXIT_CODES = {0, 2, 5, 6, 130, -signal.SIGKILL, -signal.SIGTERM}
 
 Fault = collections.namedtuple("Fault", "kind rank step")
 
@@ -107,7 +111,7 @@ def throughput_after_kills(steps: list[dict], faults: list[Fault]) -> list[float
     return ratios
 
 
-def check_run(cluster: Cluster, faults: list[Fault], total_steps: int) -> dict[str, bool]:
+def check_run(cluster: Cluster, faults: list[Fault], total_steps: int, saved_model: str) -> dict[str, bool]:
     """Returns a description of each property, and whether it holds."""
     steps, averages, results = (
         [r for r in cluster.records if key in r] for key in ("step", "averages", "loss")
@@ -124,7 +128,10 @@ def check_run(cluster: Cluster, faults: list[Fault], total_steps: int) -> dict[s
     throughput = statistics.mean(ratios)
     return {
         f"{len(results)} peers ended with {len(models)} model(s)": (len(results), len(models))
-        == (MAX_PEERS, 1),
+        == (MAX_PEERS - 1, 1),
+        "that model was saved although its writer was killed": models == {saved_model}
+        and any("failed_export" in r for r in cluster.records),
+        f"{len(cluster.foreign)} foreign disks were accepted": not cluster.foreign,
         f"exit codes: {dict(codes)}": codes.keys() <= EXPECTED_EXIT_CODES,
         f"{wrong_lrs} of {len(steps)} learning rates are off the schedule": wrong_lrs == 0,
         f"{replayed} batches were replayed": replayed == 0,
@@ -155,11 +162,11 @@ def main() -> int:
     os.environ["GOSSAMER_KEY_FILE"] = str(key)
     torch.set_num_threads(1)
     corpus, rng = workloads.Corpus(), random.Random(args.seed)
-    peer.warm_up(corpus)
+    peer.save_foreign_run(corpus, directory / "foreign")
     gc.freeze()
 
     steps, settings = round(60 * args.minutes / args.step_time), {"algorithm": args.algorithm}
-    recipe = peer.Recipe(steps, args.step_time, directory, settings | ELASTIC)
+    recipe = peer.Recipe(steps, args.step_time, directory, settings | ELASTIC, fail_export=True)
     started = time.monotonic()
     with (
         sites.Sites(MAX_PEERS) as network,
@@ -168,7 +175,9 @@ def main() -> int:
         faults = supervise(cluster, plan_faults(args.faults, steps, rng), rng)
     minutes, kinds = (time.monotonic() - started) / 60, dict(collections.Counter(f.kind for f in faults))
     checks = {f"{len(faults)} faults in {minutes:.1f} min: {kinds}": len(faults) == args.faults}
-    checks |= check_run(cluster, faults, steps)
+    model = workloads.SmallTransformer(corpus.vocab_size)
+    safetensors.torch.load_model(model, directory / "out/model.safetensors")
+    checks |= check_run(cluster, faults, steps, peer.digest(*model.parameters()))
 
     batches = sum("step" in record for record in cluster.records)
     reference = peer.Recipe(round(batches / MAX_PEERS), 0, directory / "undisturbed", settings)

@@ -150,8 +150,27 @@ class Sites:
         """Drops all packets between the sites until heal() is called."""
         self.filter("drop")
 
+    def _filter_host(self, rank: int, rule: str) -> None:
+        table = f"""table ip faults; delete table ip faults; table ip faults {{ chain output {{
+            type filter hook output priority 0; {rule}
+        }}; }}"""
+        run(self.hosts[rank], "nft", table)
+
+    def cut(self, first: int, second: int) -> None:
+        """Blocks the connections between two peers until heal() is called."""
+        for rank, other in (first, second), (second, first):
+            host, port = self.address(other).split(":")
+            self._filter_host(rank, f"ip daddr {host} tcp dport {port} drop;")
+
+    def isolate_all(self) -> None:
+        """Drops all packets between the hosts until heal() is called."""
+        for rank in range(len(self.hosts)):
+            self._filter_host(rank, "oifname eth0 drop;")
+
     def heal(self) -> None:
         self.filter()
+        for rank in range(len(self.hosts)):
+            self._filter_host(rank, "")
 
     def reset(self, rank: int) -> int:
         """Resets all established connections of a peer, and returns their number."""

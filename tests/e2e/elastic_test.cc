@@ -387,7 +387,7 @@ TEST_F(AggregatorFailover, ParameterServerLossIsFatal) {
 }
 
 TEST_F(Elastic, MinorityStopsAndCheckpoints) {
-  start();
+  start({"membership.restarts=0", "timeouts.rejoin=8 s"});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   for (std::size_t rank = 1; rank <= 5; ++rank) signal(rank, SIGSTOP);  // makes the failures simultaneous
   for (std::size_t rank = 1; rank <= 5; ++rank) signal(rank);

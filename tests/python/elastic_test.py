@@ -309,7 +309,7 @@ def test_quorum_loss_saves_progress(survivors):
 
     def run():
         pids[rank()] = os.getpid()
-        job = Job(out="out")
+        job = Job(out="out", timeouts={"heartbeat": "4 s", "rejoin": "6 s"})
         job.train(12)
         job.gossip.barrier()
         victims = [os.pidfd_open(pids[peer]) for peer in range(4) if peer not in survivors]

@@ -154,7 +154,7 @@ def test_srun():
 ELASTIC = """
 import os, pathlib, sys, time, numpy, gossamer
 model = numpy.zeros(10, "float32")
-session = gossamer.Session(model, "d-psgd", "complete")
+session = gossamer.Session(model, "d-psgd", "complete", membership={"mode": "elastic"})
 first, end, count = session.stats()["step"], pathlib.Path("end"), 0
 for step in session.steps(sys.maxsize):
     if end.exists() and step >= int(end.read_text()):
@@ -178,20 +178,38 @@ print(f"peer {session.rank} started at {first} and lost {round(step - model[0])}
 
 def test_killed_peer_is_restarted():
     Path("elastic.py").write_text(ELASTIC)
-    launcher = gossamer_run(
-        3, "membership.mode=elastic", "membership.restarts=1", "membership.restart_after=10 ms"
-    )
+    launcher = gossamer_run(3, "membership.restarts=1", "membership.restart_after=10 ms")
     output = run(*launcher, sys.executable, "elastic.py", str(int(signal.SIGKILL)))
     first = dict(re.findall(r"peer (\d) started at (\d+) and lost 0 steps", output))
     assert len(first) == 3 and first["0"] == first["2"] == "0" and int(first["1"]) >= 20, output
     assert len(list(Path().glob("out/elastic-*/model-1.safetensors"))) == 1
 
 
+def test_launcher_follows_membership_of_script():
+    Path("train.py").write_text("""
+import os, signal, numpy, gossamer
+model = numpy.zeros(10, "float32")
+session = gossamer.Session(model, "d-psgd", membership={"mode": "elastic"})
+for step in session.steps(40):
+    if (session.rank, step) == (2, 20):
+        os.kill(os.getpid(), signal.SIGKILL)
+    session.exchange(model, 1.0)
+session.finish(model)
+print("finished", flush=True)
+""")
+    assert run(*gossamer_run(3), sys.executable, "train.py").count("finished\n") == 2
+
+
+def test_peers_behind_a_shell_die_with_the_launcher():
+    launcher = start(*gossamer_run(1), "sh", "-c", "sh -c 'echo started; exec sleep 1000'; true")
+    wait_for_line(launcher, "started")
+    launcher.kill()
+    output_of(launcher, -signal.SIGKILL)  # returns once the grandchild has closed its output
+
+
 def test_evicted_peer_rejoins():
     Path("elastic.py").write_text(ELASTIC)
-    launcher = gossamer_run(
-        3, "membership=elastic", "timeouts.heartbeat=1 s", "timeouts.heartbeat_interval=200 ms"
-    )
+    launcher = gossamer_run(3, "timeouts.heartbeat=1 s", "timeouts.heartbeat_interval=200 ms")
     process = start(*launcher, sys.executable, "elastic.py", str(int(signal.SIGSTOP)))
     wait_for_line(process, "continuing")
     os.kill(int(Path("pid").read_text()), signal.SIGCONT)

@@ -238,7 +238,8 @@ def test_restart_refuses_to_train_next_to_former_members(job):
 
 
 def test_restart_does_not_need_members_that_are_known_to_be_gone(job):
-    job.function = lambda: train_until_done(disk="disk-0", min_peers=2, max_peers=4)
+    timeouts = {"heartbeat": "4 s", "rejoin": "6 s"}
+    job.function = lambda: train_until_done(timeouts=timeouts, disk="disk-0", min_peers=2, max_peers=4)
     job.start(0, 1, 2, 3, peers=4)
     job.wait_for_members(0, 1, 2, 3)
     wait_until(lambda: recorded_members(0) == [0, 1, 2, 3])
@@ -329,12 +330,10 @@ def test_restart_does_not_need_members_that_stopped_together():
     assert gossamer.launch(run, 1, False) == [1]
 
 
-@pytest.mark.skipif(bool(sites.missing()), reason=str(sites.missing()))
-@pytest.mark.parametrize(
-    ("site_of", "majority"),
-    [([0, 1, 1], (1, 2)), pytest.param([0, 0, 0, 0, 1, 1, 1, 1], (0, 1, 2, 3), marks=pytest.mark.long)],
-)
-def test_partitioned_minority_rejoins(job, site_of, majority):
+needs_sites = pytest.mark.skipif(bool(sites.missing()), reason=str(sites.missing()))
+
+
+def start_on_hosts(job, network):
     def train_on_host():
         libc = ctypes.CDLL(None)
         with open(f"/run/netns/{network.hosts[rank()]}") as namespace:
@@ -343,11 +342,70 @@ def test_partitioned_minority_rejoins(job, site_of, majority):
         train_until_done(timeouts={"heartbeat": "4 s"})
 
     job.function = train_on_host
+    ranks = range(len(network.hosts))
+    for peer in ranks:
+        job.start(peer, peers=len(ranks), **network.environment(peer))
+    job.wait_for_members(*ranks)
+
+
+@needs_sites
+def test_routes_around_broken_link(job, capfd):
+    output = []
+
+    def wait_for_log(text):
+        wait_until(lambda: output.append(capfd.readouterr().err) or text in "".join(output))
+
+    with sites.Sites(4) as network:
+        start_on_hosts(job, network)
+        network.cut(0, 1)
+        wait_for_log("continuing without this link")
+        for _ in range(20):
+            job.wait_for_members(0, 1, 2, 3)
+        network.heal()
+        wait_for_log("restored the data connection")
+        wait_for_log("is reachable directly again")
+        job.wait_for_members(0, 1, 2, 3)
+        job.finish()
+    assert all(members == [0, 1, 2, 3] for _, members in history(0)), "a peer was evicted"
+
+
+@needs_sites
+def test_run_forms_again_after_outage(job):
+    with sites.Sites(4) as network:
+        start_on_hosts(job, network)
+        network.isolate_all()
+        wait_until(lambda: len(list(Path("out/checkpoints").glob("*/peer-*.safetensors"))) >= 4)
+        network.heal()
+        job.wait_for_members(0, 1, 2, 3)
+        job.finish()
+    steps = [step for step, _ in history(0)]
+    assert steps == sorted(set(steps)), "steps were lost"
+
+
+def test_survivor_waits_for_restarted_majority(job):
+    job.function = lambda: train_until_done(timeouts={"heartbeat": "4 s"})
+    job.start(0, 1, 2, peers=3)
+    job.wait_for_members(0, 1, 2)
+    for peer in 0, 1:  # makes the failures simultaneous
+        os.kill(job.processes[peer].pid, signal.SIGSTOP)
+    job.kill(0, 1)
+    lost_at = history(0)[-1][0]
+    job.start(0, 1, peers=3)
+    job.wait_for_members(0, 1, 2)
+    job.finish()
+    steps = [step for step, _ in history(0)]
+    assert steps == sorted(set(steps)) and steps[-1] > lost_at
+
+
+@needs_sites
+@pytest.mark.parametrize(
+    ("site_of", "majority"),
+    [([0, 1, 1], (1, 2)), pytest.param([0, 0, 0, 0, 1, 1, 1, 1], (0, 1, 2, 3), marks=pytest.mark.long)],
+)
+def test_partitioned_minority_rejoins(job, site_of, majority):
     ranks = range(len(site_of))
     with sites.Sites(len(ranks), site_of) as network:
-        for peer in ranks:
-            job.start(peer, peers=len(ranks), **network.environment(peer))
-        job.wait_for_members(*ranks)
+        start_on_hosts(job, network)
         network.partition()
         for _ in range(20):
             job.wait_for_members(*majority)
@@ -550,7 +608,8 @@ def test_quorum_loss_during_finish_is_a_failure(job):
     def run():
         model = mlp()
         optimizer = sgd(model)
-        with join(model, optimizer, "d-psgd", membership={"mode": "elastic"}) as gossip:
+        timeouts = {"heartbeat": "4 s", "rejoin": "6 s"}
+        with join(model, optimizer, "d-psgd", membership={"mode": "elastic"}, timeouts=timeouts) as gossip:
             train_in_loop(gossip, optimizer, 3)
             gossip.barrier()
             if rank() == 0:

@@ -203,14 +203,22 @@ TEST(ElasticSimulation, EvictedPeerCanRejoin) {
   }
 }
 
-TEST(ElasticSimulation, MinorityFailsWithQuorumError) {
+TEST(ElasticSimulation, MinorityWaitsForRestarts) {
   SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 8), 1);
   for (const PeerId peer : {0u, 2u, 3u, 5u, 7u})
     setup.faults.crashes.push_back({.peer = peer, .at = milliseconds(103)});
+  setup.run.timeouts.rejoin = seconds(5);
+  setup.progress_bound = seconds(20);  // includes the intended wait
   const auto outcome = must_simulate(setup);
   ASSERT_TRUE(outcome.error);
   EXPECT_EQ(outcome.error->code, Errc::peer_gone) << outcome.error->message;
   EXPECT_NE(outcome.error->message.find("members are left"), std::string::npos) << outcome.error->message;
+
+  for (sim::CrashOptions& crash : setup.faults.crashes) crash.restart_after = seconds(1);
+  const auto restarted = must_simulate(setup);
+  EXPECT_TRUE(restarted.good()) << describe(restarted);
+  for (const sim::PeerOutcome& peer : restarted.peers) EXPECT_EQ(peer.steps, 60u);
+  EXPECT_LT(restarted.peers[0].rounds, 60u) << "the survivors' progress was lost";
 }
 
 TEST(ElasticSimulation, RestartRequiresElasticMode) {
@@ -390,6 +398,82 @@ TEST(ElasticSimulation, PartitionedMinorityRejoins) {
       EXPECT_EQ(outcome.peers[peer].incarnations, std::ranges::count(minority, peer) > 0 ? 2u : 1u);
     }
   }
+}
+
+TEST(ElasticSimulation, EveryAlgorithmSurvivesOutagesAndBrokenLinks) {
+  for (const auto& [name, run] : cases()) {
+    SimulationSetup setup = jittery_setup(run, 1);
+    setup.run.timeouts.heartbeat = milliseconds(100);
+    setup.progress_bound = seconds(20);
+    const double baseline = must_simulate(setup).loss;
+    const auto expect_recovery = [&, &name = name](sim::FaultPlan faults) {
+      setup.faults = std::move(faults);
+      const auto outcome = must_simulate(setup);
+      EXPECT_TRUE(outcome.good()) << name << ": " << describe(outcome);
+      // In GoSGD finished peers stop pushing, so the last peer trains alone.
+      const double margin = setup.run.algorithm == "gosgd" ? 0.15 : 0.1;
+      EXPECT_LT(outcome.loss, baseline + margin * (1 + std::abs(baseline))) << name;
+      return outcome.peers;
+    };
+    sim::PartitionFault outage{
+        .from = milliseconds(103), .until = milliseconds(600), .control = true, .isolated = true};
+    for (PeerId peer = 0; peer < run.topology.peers; ++peer) outage.peers.push_back(peer);
+    for (const auto& peer : expect_recovery({.partitions = {outage}}))
+      EXPECT_GE(peer.incarnations, 2u) << name;
+    for (const auto& peer : expect_recovery({.broken_links = {{0, 1, milliseconds(103), milliseconds(400)}}}))
+      EXPECT_TRUE(peer.incarnations == 1 || run.algorithm == "diloco") << name;  // DiLoCo needs every link
+  }
+}
+
+// Five minutes of training with the default timeouts.
+SimulationSetup with_slow_steps(const RunConfig& run) {
+  SimulationSetup setup{.run = run, .progress_bound = seconds(600)};
+  setup.run.trainer.steps = 300;
+  setup.network.compute = {.base = seconds(1)};
+  return setup;
+}
+
+TEST(ElasticSimulation, KeepsThroughputWithABrokenLink) {
+  for (const RunConfig& run : {elastic("d-psgd", "ring", 8), elastic("d-psgd", "one-peer-exponential", 8),
+                               elastic("sgp", "one-peer-exponential", 8)}) {
+    SimulationSetup setup = with_slow_steps(run);
+    const auto baseline = must_simulate(setup);
+    setup.faults.broken_links = {{2, 3, seconds(20), seconds(1000)}};
+    const auto broken = must_simulate(setup);
+    EXPECT_TRUE(broken.good()) << describe(broken);
+    for (const sim::PeerOutcome& peer : broken.peers) EXPECT_EQ(peer.rounds, 300u);
+    EXPECT_GE(baseline.seconds / broken.seconds, 0.9);
+
+    setup.faults.broken_links[0].until = seconds(100);
+    const auto restored = must_simulate(setup);
+    EXPECT_TRUE(restored.good()) << describe(restored);
+    EXPECT_GT(restored.view, broken.view);
+  }
+}
+
+// Two peers have no third one to route through.
+TEST(ElasticSimulation, RejoinsBackOff) {
+  SimulationSetup setup = with_slow_steps(elastic("d-psgd", "complete", 2));
+  setup.faults.broken_links = {{0, 1, seconds(20), seconds(200)}};
+  const auto outcome = must_simulate(setup);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
+  EXPECT_GE(static_cast<double>(outcome.peers[0].rounds) / outcome.seconds, 0.9);
+  EXPECT_EQ(outcome.peers[1].steps, 300u);
+  EXPECT_LE(outcome.peers[1].incarnations, 8u);
+}
+
+TEST(ElasticSimulation, SlowStateTransferIsNotATimeout) {
+  SimulationSetup setup = with_slow_steps(elastic("d-psgd", "complete", 3));
+  setup.run.trainer.task.dimension = 10'000;
+  setup.run.synchronization.local_steps = 100;
+  setup.run.buffer_mib = 0.004;
+  setup.run.timeouts.join = seconds(10);
+  setup.network.bandwidth = 1000;  // 40 s for the model
+  setup.faults.crashes = {{.peer = 2, .at = seconds(250), .restart_after = seconds(1)}};
+  const auto outcome = must_simulate(setup);
+  EXPECT_TRUE(outcome.good()) << describe(outcome);
+  EXPECT_EQ(outcome.peers[2].incarnations, 2u);
+  EXPECT_EQ(outcome.peers[2].steps, 300u);
 }
 
 }  // namespace

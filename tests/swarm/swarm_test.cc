@@ -11,6 +11,7 @@
 // For algorithms that support elastic membership, half of the runs include crashes and rejoins. Fewer than
 // half of the peers are down at any time. A reduced view can still lose its quorum during a view change, so
 // that error is accepted. Some of these runs also grow, or are partitioned so that one side must rejoin.
+// Others have broken links, or a total outage, after which the peers must form the run again.
 //
 // A quarter of the runs are repeated with output directories and checkpoints, and either a disk of another
 // run or faults while the models are written. If any peer exits with code 0, the final model must be on a
@@ -212,6 +213,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
   if (server)
     std::erase_if(setup->faults.pauses, [](const sim::PauseOptions& pause) { return pause.peer == 0; });
   setup->run.timeouts.heartbeat = draw.time(us / 20, us);
+  setup->run.timeouts.rejoin = from_seconds(20 + 10 * length);  // polling for a quorum is costly to simulate
   if (draw.chance(0.5)) setup->network.control = delay(draw, us / 1000, us / 20);
   struct Absence {
     PeerId peer;
@@ -263,6 +265,33 @@ void draw_growth_and_outage(Draw draw, double length, sim::SimulationSetup* setu
   if (!outage.peers.empty()) setup->faults.partitions.push_back(std::move(outage));
 }
 
+// Adds one or two broken links, or an outage that separates all peers.
+void draw_links_and_blackout(Draw draw, double length, sim::SimulationSetup* setup) {
+  sim::FaultPlan& faults = setup->faults;
+  const std::size_t peers = setup->run.topology.peers;
+  const bool blackout = draw.chance(0.25) && find_algorithm(setup->run.algorithm)->shape != Shape::star;
+  if (!blackout && !draw.chance(0.5)) return;
+  if (draw.chance(0.6)) faults.crashes.clear();
+  const auto interval = [&] {
+    const Duration from = from_seconds(length * draw.real(1));
+    return std::pair(from, from + 2 * setup->run.timeouts.heartbeat + from_seconds(length * draw.real(1)));
+  };
+  if (blackout) {
+    const auto [from, until] = interval();
+    std::erase_if(faults.partitions, [](const sim::PartitionFault& cut) { return cut.control; });
+    faults.partitions.push_back({.from = from, .until = until, .control = true, .isolated = true});
+    for (PeerId peer = 0; peer < peers; ++peer) faults.partitions.back().peers.push_back(peer);
+    return;
+  }
+  for (std::uint64_t count = draw.between(1, 2); count > 0; --count) {
+    const auto [from, until] = interval();
+    const auto a = static_cast<PeerId>(draw.below(peers));
+    // Most graphs link adjacent ranks.
+    const auto b = static_cast<PeerId>((a + (draw.chance(0.7) ? 1 : draw.between(1, peers - 1))) % peers);
+    faults.broken_links.push_back({a, b, from, until, draw.chance(0.3)});
+  }
+}
+
 // Returns nullopt if the seed yields no valid configuration.
 std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
   Draw draw(seed);
@@ -300,6 +329,7 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       if (!without) continue;
       draw_churn(churn, std::max(without->seconds, 1e-3), &setup);
       draw_growth_and_outage(Draw(mix_seed(seed, 20)), std::max(without->seconds, 1e-3), &setup);
+      draw_links_and_blackout(Draw(mix_seed(seed, 50)), std::max(without->seconds, 1e-3), &setup);
     }
     if (Draw around(mix_seed(seed, 3)); around.chance(0.5)) {
       RunConfig run = setup.run;
@@ -361,7 +391,7 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
   // If rank 0 dies before all peers have its model, the run ends.
   if (outcome.error->message.find("had not finished broadcasting the initial model") != std::string::npos)
     return true;
-  // A partition alone always leaves one side with the quorum.
+  // Network faults alone never end a run.
   if (setup.faults.crashes.empty() && setup.faults.pauses.empty() && setup.faults.late_starts.empty())
     return false;
   // A parameter server without a quorum tries to rejoin, so its workers fail first.
@@ -379,7 +409,9 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
 void expect_few_connections(const sim::SimulationSetup& setup, const sim::SimulationOutcome& outcome) {
   const sim::FaultPlan& faults = setup.faults;
   std::size_t coordinators = 2 + faults.crashes.size() + faults.pauses.size() + faults.late_starts.size();
-  for (const sim::PartitionFault& cut : faults.partitions) coordinators += cut.control ? 2 : 0;
+  coordinators += faults.broken_links.size();
+  for (const sim::PartitionFault& cut : faults.partitions)
+    coordinators += (cut.control ? 2 : 0) + (cut.isolated ? 1 : 0);
   const std::size_t bound = 2 * std::bit_width(outcome.peers.size());
   const auto exceeds = [&](const sim::PeerOutcome& peer) { return peer.control_connections > bound; };
   EXPECT_LE(static_cast<std::size_t>(std::ranges::count_if(outcome.peers, exceeds)), coordinators)
@@ -388,7 +420,7 @@ void expect_few_connections(const sim::SimulationSetup& setup, const sim::Simula
 
 struct Tally {
   std::uint64_t simulated = 0, elastic = 0, views = 0, returns = 0, lost = 0;
-  std::uint64_t grown = 0, partitioned = 0;  // runs that completed
+  std::uint64_t grown = 0, partitioned = 0, rerouted = 0, reformed = 0;  // runs that completed
   std::map<std::string, int> algorithms;
   std::uint64_t resets = 0;
   std::uint64_t foreign = 0, exported = 0, not_exported = 0;  // runs with disks
@@ -499,7 +531,7 @@ void check_export(Draw& draw, sim::SimulationSetup setup, const std::string& roo
 
   const sim::FaultPlan& earlier = setup.faults;
   if (!earlier.crashes.empty() || !earlier.pauses.empty() || !earlier.late_starts.empty() ||
-      !earlier.partitions.empty())
+      !earlier.partitions.empty() || !earlier.broken_links.empty())
     return;
   // Without the model, a survivor must have saved the last step.
   if (finals.empty() && outcome.error) {
@@ -544,6 +576,9 @@ void one(std::uint64_t seed, Tally* tally) {
   }
   tally->grown += !setup->faults.late_starts.empty();
   tally->partitioned += std::ranges::any_of(setup->faults.partitions, &sim::PartitionFault::control);
+  tally->rerouted += !setup->faults.broken_links.empty() && outcome->view > 0;
+  tally->reformed += std::ranges::any_of(setup->faults.partitions, &sim::PartitionFault::isolated) &&
+                     outcome->peers[0].incarnations > 1;
   EXPECT_TRUE(outcome->good()) << describe(*setup, *outcome);
   EXPECT_TRUE(std::isfinite(outcome->consensus_distance)) << describe(*setup, *outcome);
   if (setup->run.synchronization.mode == Synchronization::sync &&
@@ -579,7 +614,7 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
     EXPECT_GT(tally.returns, tally.elastic / 2);
     EXPECT_GT(std::min({tally.foreign, tally.exported, tally.not_exported}), 0u);
     EXPECT_GT(tally.grown, 0u);
-    EXPECT_GT(tally.partitioned, 0u);
+    EXPECT_GT(std::min({tally.partitioned, tally.rerouted, tally.reformed}), 0u);
     EXPECT_LT(4 * tally.lost, tally.elastic);  // three peers lose their majority easily
   }
   fmt::print("{} runs had a foreign disk; after faults in the export, {} succeeded and {} failed\n",
@@ -588,18 +623,23 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
   for (const auto& [name, times] : tally.algorithms) fmt::print("{}: {} runs\n", name, times);
   fmt::print("{} elastic runs had {} view changes and {} rejoins; {} lost their quorum\n", tally.elastic,
              tally.views, tally.returns, tally.lost);
-  fmt::print("{} runs completed with late starts and {} with a full partition\n", tally.grown,
-             tally.partitioned);
+  fmt::print("completed: {} with late starts, {} with a partition, {} with broken links, {} formed again\n",
+             tally.grown, tally.partitioned, tally.rerouted, tally.reformed);
 }
 
 // The random runs are too small to tell O(log N) from O(N) clearly.
 TEST(Swarm, LargeRunsKeepFewConnections) {
   using std::chrono::seconds;
+  sim::PartitionFault outage{
+      .from = milliseconds(50), .until = milliseconds(300), .control = true, .isolated = true};
+  for (PeerId peer = 0; peer < 48; ++peer) outage.peers.push_back(peer);
   const std::map<std::string, sim::FaultPlan> plans = {
+      {"the run forms again after an outage", {.partitions = {outage}}},
       {"a stall in start()", {.pauses = {{.peer = 0, .length = seconds(8)}}}},
       {"the proposer of a view crashes",
        {.crashes = {{.peer = 20, .at = milliseconds(50), .restart_after = milliseconds(100)},
                     {.peer = 0, .at = milliseconds(300), .restart_after = milliseconds(100)}}}},
+      {"a link breaks and is restored", {.broken_links = {{20, 21, milliseconds(50), milliseconds(300)}}}},
       {"a minority is cut off and rejoins",
        {.partitions = {{.from = milliseconds(50),
                         .until = milliseconds(300),

@@ -180,6 +180,10 @@ TEST(LaunchInfo, DetectsLauncherStore) {
                           {"TORCHELASTIC_USE_AGENT_STORE", "True"}};
   EXPECT_EQ(store(torchrun).kind, LauncherStore::Kind::torchrun);
   EXPECT_EQ(store(torchrun).address, "head:29500");
+  // Anyone can write to that store, so a user can choose not to trust it.
+  Environment explicit_address = torchrun;
+  explicit_address["GOSSAMER_RENDEZVOUS"] = "head:29400";
+  EXPECT_EQ(detect_launch_info({}, explicit_address)->rendezvous, "head:29400");
   // Without an agent store, as under Kubeflow, MASTER_PORT is free for the rendezvous.
   torchrun.erase("TORCHELASTIC_USE_AGENT_STORE");
   EXPECT_EQ(detect_launch_info({}, torchrun)->rendezvous, "head:29500");

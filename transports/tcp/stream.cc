@@ -45,9 +45,9 @@ boost::asio::ssl::context new_context() {
 
 Tls::Tls(std::string key) : key_(std::move(key)), context_(new_context()) {
   SSL_CTX* const context = context_.native_handle();
-  // Keys supplied through the PSK callbacks require a SHA-256 cipher suite. P-256 has the same strength and is
-  // approved by FIPS. A host may prefer a larger curve, which makes each of the many handshakes at the start
-  // of a large run over ten times as expensive.
+  // Keys supplied through the PSK callbacks require a SHA-256 cipher suite. P-256 has the same strength and
+  // is approved by FIPS. A host may prefer a larger curve, which makes each of the many handshakes at the
+  // start of a large run over ten times as expensive.
   const bool done = ::SSL_CTX_set_ciphersuites(context, "TLS_AES_128_GCM_SHA256") == 1 &&
                     ::SSL_CTX_set1_groups_list(context, "P-256") == 1 &&
                     ::SSL_CTX_set_ex_data(context, key_index(), const_cast<std::string*>(&key_)) == 1 &&

@@ -35,7 +35,7 @@ def train_peer(on_device, dtype=torch.float32, **settings):
     with join(model, optimizer, **settings) as gossip:
         assert gossip._comm.cuda_device == (0 if on_device else None)
         train(model, optimizer, 6)
-        state = gossip.state_dict()["algorithm"]
+        state = gossip.state_dict()["algorithm"][24:]  # without the identity of the run
         train(model, optimizer, 2)
         assert gossip.all_reduce(torch.full((2000,), float(rank())))[0] == (gossip.world_size - 1) / 2
         local = flat(model)

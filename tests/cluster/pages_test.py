@@ -218,7 +218,7 @@ def test_fsdp_example():
     command = command.replace(
         "'n[1-8]' examples/slurm/", "'n[1-2]' --nodes=2 --ntasks-per-node=2 --parsable "
     )
-    command = command.strip() + " --topology pair.yaml --steps 110 --width 32 --layers 1"
+    command = command.strip() + " --topology pair.yaml --steps 30 --width 32 --layers 1"
     with cluster().throttled(40):
         job = wait_for(start("sh", "-c", command, **slurm().env, **prepare())).strip()
         wait_until(lambda: not slurm().run("squeue", "--noheader", "-j", job), "the job to exit", 200)

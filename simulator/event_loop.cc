@@ -115,7 +115,8 @@ void Simulation::write_model(Peer& writer, bool is_final) {
 // Marks the process as exited.
 void Simulation::stop(Peer& peer) {
   peer.state = Peer::State::ended;
-  if (bus_->begun() && !bus_->alive(peer.id)) bus_->withdraw(peer.id);
+  // A script may fail before its config has been accepted and the network exists.
+  if (bus_ && bus_->begun() && !bus_->alive(peer.id)) bus_->withdraw(peer.id);
   for (auto& checkers : checkers_) checkers->left(peer.id);
   --busy_;
 }

@@ -88,6 +88,7 @@ struct Endpoint {
   std::vector<InboxEntry> inbox;
   std::vector<std::shared_ptr<SharedLink>> incoming;
   std::unordered_map<std::uint64_t, std::shared_ptr<SharedRegion>> regions;
+  std::uint64_t last_region = 0;  // regions are numbered from 1
 
   ~Endpoint() {
     if (event >= 0) ::close(event);
@@ -129,15 +130,15 @@ struct Local {
   std::vector<std::shared_ptr<SharedLink>> watched;  // links that are not yet reported as down
   Traffic traffic;
   std::uint32_t next_link = 0;
-  std::uint64_t next_region = 0;
   std::string device_error;  // the last device copy error
 };
 
 class LoopbackRegion final : public Region {
  public:
-  LoopbackRegion(std::shared_ptr<Local> local, std::uint64_t id, std::shared_ptr<SharedRegion> shared)
-      : local_(std::move(local)), id_(id), shared_(std::move(shared)) {
+  LoopbackRegion(std::shared_ptr<Local> local, std::shared_ptr<SharedRegion> shared)
+      : local_(std::move(local)), shared_(std::move(shared)) {
     const std::lock_guard lock(local_->endpoint->mutex);
+    id_ = ++local_->endpoint->last_region;
     local_->endpoint->regions.emplace(id_, shared_);
   }
 
@@ -266,9 +267,12 @@ class LoopbackLink final : public Link {
       return fail(Errc::corrupt,
                   "the region key belongs to another fabric or to an earlier incarnation of the peer");
     const std::lock_guard lock(peer_->mutex);
+    if (id == 0 || id > peer_->last_region)
+      return fail(Errc::corrupt, "the region key refers to an unknown region");
+    // A peer that stops frees its regions before it closes its fabric, while their keys may be in transit.
     const auto found = peer_->regions.find(id);
     if (found == peer_->regions.end())
-      return fail(Errc::corrupt, "the region key refers to an unknown region");
+      return fail(Errc::peer_gone, "cannot open the region: the peer has freed it");
     if (found->second->memory.size != remote.size)
       return fail(Errc::corrupt, "the region key does not match the region's size");
     return found->second;
@@ -378,7 +382,7 @@ class LoopbackFabric final : public Fabric {
       auto region = std::make_shared<SharedRegion>();
       region->owned = AlignedBuffer<std::byte>(size);
       region->memory = {region->owned.data(), size, MemoryKind::host};
-      return std::make_unique<LoopbackRegion>(local_, ++local_->next_region, std::move(region));
+      return std::make_unique<LoopbackRegion>(local_, std::move(region));
     } catch (const std::bad_alloc&) {
       return fail(Errc::io, "cannot allocate " + std::to_string(size) + " bytes: out of memory");
     }
@@ -392,7 +396,7 @@ class LoopbackFabric final : public Fabric {
     if (size > 0) {
       GOSSAMER_TRY_ASSIGN(region->memory.data, region->device->allocate(size));
     }
-    return std::make_unique<LoopbackRegion>(local_, ++local_->next_region, std::move(region));
+    return std::make_unique<LoopbackRegion>(local_, std::move(region));
   }
 
   Result<std::unique_ptr<Link>> connect(std::string_view address) override {

@@ -277,6 +277,15 @@ TEST_P(FabricConformance, RejectsStaleOrCorruptKeys) {
   EXPECT_TRUE(link->open(region->remote()));
 }
 
+TEST_P(FabricConformance, KeyOfFreedRegionIsNotCorrupt) {
+  Side sender = make_side(), receiver = make_side();
+  auto link = connect(sender, receiver);
+  const RemoteRegion key = allocate(receiver, 100)->remote();
+  if (const auto opened = link->open(key); !opened) {
+    EXPECT_EQ(opened.error().code, Errc::peer_gone) << opened.error().message;
+  }
+}
+
 TEST_P(FabricConformance, ReportsTcpFallback) {
   const std::string& name = GetParam().name;
   Side sender = make_side(), receiver = make_side();

@@ -53,4 +53,4 @@ foreach name, entry : pytest_suites
 endforeach
 
 # These suites run only when named. tests/run has the same list.
-add_test_setup('default', exclude_suites: ['vm', 'chaos', 'long'], is_default: true)
+add_test_setup('default', exclude_suites: ['vm', 'chaos', 'fuzz', 'long'], is_default: true)

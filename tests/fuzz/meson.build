@@ -26,4 +26,4 @@ foreach name, deps : fuzz_deps
   endif
 endforeach
 
-test('fuzz', files('run'), args: ['--seconds', '8'], suite: ['full', 'fuzz'], timeout: 900, priority: -100, is_parallel: false)
+test('fuzz', files('run'), args: ['--seconds', '8'], suite: 'fuzz', timeout: 900, is_parallel: false)

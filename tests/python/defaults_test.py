@@ -14,6 +14,7 @@ from training import (
     assert_identical,
     flat,
     join,
+    long,
     mlp,
     raises,
     rank,
@@ -74,7 +75,7 @@ def distance_moved(kind, signal, noise, lr, distributed):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "Adagrad", "RMSprop", "Lion"])
+@pytest.mark.parametrize("name", ["AdamW", "Muon", *long("Adafactor", "Adagrad", "RMSprop", "Lion")])
 @pytest.mark.parametrize("signal, noise, lr", [(0, 1, 3e-3), (1, 0.01, 2e-5)], ids=["noisy", "fine-tuning"])
 def test_moves_as_far_as_ddp(name, signal, noise, lr):
     """A fixed multiplier is off by a factor of 2 in one of the two cases."""
@@ -85,7 +86,7 @@ def test_moves_as_far_as_ddp(name, signal, noise, lr):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "RMSprop", "Lion"])
+@pytest.mark.parametrize("name", ["Adafactor", "Lion", *long("AdamW", "Muon", "RMSprop")])
 @pytest.mark.parametrize("signal", [0.3, 3])
 def test_does_not_overshoot_with_signal_and_noise(name, signal):
     args = optimizer_class(name), signal, 1, 1e-4

@@ -6,7 +6,7 @@ import numpy
 import pytest
 import safetensors.torch
 import torch
-from training import assert_close, raises, rank
+from training import assert_close, long, raises, rank
 
 import gossamer
 from gossamer import launch
@@ -30,7 +30,7 @@ def test_converges_to_mean_of_optima(tmp_path):
     )
 
 
-@pytest.mark.parametrize("topology", ["ring", "star", "one-peer-exponential", "random-matching"])
+@pytest.mark.parametrize("topology", ["star", "random-matching", *long("ring", "one-peer-exponential")])
 @pytest.mark.parametrize("backend", ["tcp", "ucx", "libfabric"])
 def test_chunking_does_not_change_results(topology, backend):
     def run(buffer_mib):

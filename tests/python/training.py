@@ -23,6 +23,11 @@ def raises(*fragments, kind=gossamer.Error):
         assert fragment in str(caught.value), f"{fragment!r} is not in: {caught.value}"
 
 
+def long(*values):
+    """Returns parameters that run only in the suite `long`."""
+    return [pytest.param(value, marks=pytest.mark.long) for value in values]
+
+
 def rank():
     return int(os.environ.get("RANK", 0))
 

@@ -7,4 +7,4 @@ test('topology-files', executable('topology_files_test', 'docs_test.cc', 'draw_t
     '-DGOSSAMER_DOCS="@0@"'.format(meson.project_source_root() / 'docs')],
   override_options: unity, dependencies: [topologies_dep, gtest_dep, json_dep]), protocol: 'gtest')
 test('topologies-large', executable('topologies_large_test', 'large_test.cc',
-  dependencies: [topologies_dep, gtest_dep]), protocol: 'gtest', timeout: 120, suite: 'full')
+  dependencies: [topologies_dep, gtest_dep]), protocol: 'gtest', timeout: 120, suite: 'long')

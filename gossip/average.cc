@@ -12,7 +12,7 @@
 namespace gossamer {
 namespace {
 
-// A GPU synchronizes once per slice, so slices are as large as the payloads of the largest models.
+// Each slice costs a GPU a launch and an event, so slices are as large as the payloads of the largest models.
 constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
 constexpr std::size_t kBytesInFlight = std::size_t{2} << 20;
 constexpr Duration kRequestAfter = std::chrono::milliseconds(10), kRequestAfterMax = std::chrono::seconds(1);
@@ -152,7 +152,7 @@ std::vector<PeerId> Average::waiting_for() const {
     if (source.received < messages_ && source.arrivals.empty()) peers.push_back(peer);
   if (!peers.empty()) return peers;
   for (const Flow& flow : flows_)
-    if (!flow.unsent.empty()) peers.push_back(flow.unsent.front().to.front());
+    if (has_filled_payload(flow)) peers.push_back(flow.unsent.front().to.front());
   return peers;
 }
 
@@ -161,6 +161,10 @@ void Average::members_changed() {
 }
 
 void Average::end(Errc outcome) {
+  // After a failure, kernels may still be using the buffers. A device error is reported by the next call.
+  if (waits_for_device()) (void)stream_.finish().has_value();
+  for (; !enqueued_.empty(); enqueued_.pop_front())
+    for (const Arrival& arrival : enqueued_.front().arrivals) transport_.release(arrival);
   for (const auto& [peer, source] : sources_)
     for (const Arrival& arrival : source.arrivals) transport_.release(arrival);
   for (const Flow& flow : flows_)
@@ -193,6 +197,7 @@ Result<> Average::take(const Arrival& arrival) {
 
 Result<> Average::advance() {
   if (outcome_) return {};
+  GOSSAMER_TRY(retire());
   Result<> moved = request();
   for (Flow& flow : flows_)
     if (moved) moved = advance(flow);
@@ -201,7 +206,7 @@ Result<> Average::advance() {
     return {};
   }
   const auto is_done = [](const Flow& flow) { return flow.done == flow.hops && flow.unsent.empty(); };
-  if (moved && std::ranges::all_of(flows_, is_done)) end(Errc::ok);
+  if (moved && !waits_for_device() && std::ranges::all_of(flows_, is_done)) end(Errc::ok);
   return moved;
 }
 
@@ -266,12 +271,29 @@ Result<bool> Average::run(const Hop& hop, Flow& flow) {
     add(hop, flow.unsent.back().buffer);
   if (!sends_sum && !hop.to.empty())
     copy(stream_, mean, elements<float>(flow.unsent.back().buffer, hop.count));
-  GOSSAMER_TRY(stream_.finish());
+  Enqueued& work = enqueued_.emplace_back(Enqueued{stream_.mark()});
+  if (!hop.to.empty()) flow.unsent.back().filled = work.mark;
   for (const PeerId peer : hop.from) {
-    transport_.release(sources_[peer].arrivals.front());
+    work.arrivals.push_back(sources_[peer].arrivals.front());
     sources_[peer].arrivals.pop_front();
   }
+  // Earlier hops wait for the next advance(), because their flow may already have had its turn to send.
+  if (enqueued_.size() == 1) GOSSAMER_TRY(retire());
   return true;
+}
+
+// Releases the payloads that the stream has finished reading.
+Result<> Average::retire() {
+  for (; !enqueued_.empty(); enqueued_.pop_front()) {
+    GOSSAMER_TRY_ASSIGN(const bool reached, stream_.reached(enqueued_.front().mark));
+    if (!reached) break;
+    for (const Arrival& arrival : enqueued_.front().arrivals) transport_.release(arrival);
+  }
+  return {};
+}
+
+bool Average::has_filled_payload(const Flow& flow) const {
+  return !flow.unsent.empty() && (enqueued_.empty() || flow.unsent.front().filled < enqueued_.front().mark);
 }
 
 // Adds the local values to the received sums. Also stores the mean if the result is the total.
@@ -291,12 +313,13 @@ void Average::add(const Hop& hop, const SendBuffer& sum) {
   for (const PeerId peer : hop.from)
     widen(stream_, elements<double>(sources_[peer].arrivals.front()),
           peer == hop.from.front() ? own : std::span<const float>(), total);
-  if (divides) narrow(stream_, 1 / static_cast<double>(members_), total, mean);
+  if (divides)
+    add_correction(stream_, {.wide = total, .step = 1 / static_cast<double>(members_)}, {}, mean, nullptr);
 }
 
 Result<> Average::send(Flow& flow) {
-  for (; !flow.unsent.empty(); flow.unsent.pop_front()) {
-    auto& [buffer, header, receivers] = flow.unsent.front();
+  for (; has_filled_payload(flow); flow.unsent.pop_front()) {
+    auto& [buffer, header, receivers, filled] = flow.unsent.front();
     for (const PeerId to : std::vector(receivers)) {
       GOSSAMER_TRY(transport_.open(to, false));
       if (requests_[to] != call_ || !transport_.has_credit(to)) continue;

@@ -8,6 +8,8 @@
 // A call is identified by its view and its sequence number within the view. A member sends only after the
 // receiver has requested that call, so slices never occupy receive buffers that a round needs.
 //
+// Only a failed call blocks on the device. Otherwise marks tell when a slice can be sent or released.
+//
 // Not thread-safe.
 #pragma once
 
@@ -55,6 +57,7 @@ class Average {
   Result<> take(const Arrival& arrival);
   Result<> advance();
   Time next_deadline() const;
+  bool waits_for_device() const { return !enqueued_.empty(); }
 
  private:
   struct Call {
@@ -74,6 +77,12 @@ class Average {
     SendBuffer buffer;
     PayloadHeader header;
     std::vector<PeerId> to;  // those that have not been served
+    Stream::Mark filled = 0;
+  };
+  // A hop whose work on the stream is not known to be complete.
+  struct Enqueued {
+    Stream::Mark mark = 0;
+    std::vector<Arrival> arrivals = {};  // those that it reads
   };
   // Hops that run in order. A ring has one flow. A tree has one for each direction.
   struct Flow {
@@ -100,6 +109,8 @@ class Average {
   Result<> advance(Flow& flow);
   Result<bool> run(const Hop& hop, Flow& flow);
   void add(const Hop& hop, const SendBuffer& sum);
+  Result<> retire();
+  bool has_filled_payload(const Flow& flow) const;
   Result<> send(Flow& flow);
   void end(Errc outcome);
 
@@ -121,6 +132,7 @@ class Average {
   std::uint64_t messages_ = 0;      // to each receiver, and from each source
   std::vector<Flow> flows_;
   std::map<PeerId, Source> sources_;
+  std::deque<Enqueued> enqueued_;
   std::map<PeerId, Call> requests_;  // the latest call that each peer has requested
   Duration timeout_{};
   Time request_due_;

@@ -133,7 +133,7 @@ std::size_t Engine::open_rounds(std::size_t bucket) const { return engines_[buck
 bool Engine::mixes_in_place() const { return std::ranges::any_of(engines_, &BucketEngine::mixes_in_place); }
 
 bool Engine::waits_for_device() const {
-  return std::ranges::any_of(engines_, &BucketEngine::waits_for_device);
+  return average_->waits_for_device() || std::ranges::any_of(engines_, &BucketEngine::waits_for_device);
 }
 
 bool Engine::correction_ready() const {
@@ -226,7 +226,8 @@ Result<> Engine::advance_buckets() {
 
   std::size_t window = setup_.max_active_chunks;
   for (BucketEngine* engine : order) GOSSAMER_TRY(engine->advance(window));
-  if (waits_for_device()) return {};  // it may be about to free mailbox slots
+  // The device may be about to free mailbox slots.
+  if (std::ranges::any_of(engines_, &BucketEngine::waits_for_device)) return {};
 
   // Mailbox slots are freed in FIFO order. If later payloads have overtaken the one needed first, move them
   // out. Open rounds free their slots by themselves, so a transfer is blocked only by rounds that are not.

@@ -294,7 +294,6 @@ Result<> Collectives::average(std::span<const float> input, std::span<float> mea
     GOSSAMER_TRY(average(chunk, result, summation));
     const auto guard = data_.lock();
     copy(data_.stream(), result, chunk);
-    GOSSAMER_TRY(data_.stream().finish());
     mean = mean.subspan(chunk.size());
   }
   return {};

@@ -174,6 +174,7 @@ Result<> ExactStart::average(VectorView vector, bool is_model, bool contributes)
   Stream& stream = data_.stream();
   auto guard = data_.lock();
   Buffer<float> staged(&stream, in_place ? 0 : largest), means(&stream, is_model ? largest : 0);
+  Buffer<double> squared_moves(&stream, is_model ? (vector.size() + chunk_size - 1) / chunk_size : 0);
   for (std::size_t at = 0; at < vector.size(); at += chunk_size) {
     const VectorView chunk = vector.subspan(at, std::min(chunk_size, vector.size() - at));
     const std::span<float> own = in_place ? chunk.flat() : staged.span().first(chunk.size());
@@ -184,12 +185,18 @@ Result<> ExactStart::average(VectorView vector, bool is_model, bool contributes)
     const Result<> status = collectives_.average(own, mean, is_model ? Summation::fp64 : Summation::fp32);
     guard.lock();
     GOSSAMER_TRY(status);
-    if (is_model) data_.record_correction(std::sqrt(squared_distance(stream, own, mean)));
+    if (is_model) {  // unlike squared_distance(), this does not wait for a device
+      add_difference(stream, 0, 1, mean, own, own);
+      add_correction(stream, {.values = own}, {}, {}, &squared_moves.span()[at / chunk_size]);
+    }
     // 16-bit weights are rounded stochastically, in the same way on all peers.
     if (!in_place)
       write_view(stream, mean, chunk, is_model ? std::optional(mix_seed(position_.step, at)) : std::nullopt);
   }
-  return stream.finish();
+  const OnHost<double> on_host(&stream, squared_moves.span());
+  GOSSAMER_TRY(stream.finish());
+  for (const double square : on_host.span()) data_.record_correction(std::sqrt(square));
+  return {};
 }
 
 // The other members treat a peer that joined as one that knows no common model.

@@ -21,6 +21,8 @@ std::vector<std::string> unlaunched_kernels();  // those that were loaded but ne
 
 // Lets the next `copies` copies succeed and all later ones fail. Pass -1 to disable failures.
 void fail_after(int copies);
+// Skips all further kernels and lifts the memory limit, so that calls can be counted for a large model.
+void only_count();
 // Blocks the work that is enqueued on `stream` from now on, as a long kernel would. Null unblocks it.
 void set_stalled(void* stream);
 // Enqueues a function that may access device memory, on behalf of another CUDA library.

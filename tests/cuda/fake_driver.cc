@@ -72,6 +72,7 @@ struct DriverState {
   std::deque<LoadedKernel> kernels;
   Counters counters;
   int copies_until_failure = -1;
+  bool only_counts = false;
   int running = 0;  // nesting depth of run_until()
   Marker stall;     // its stream does not advance beyond it
 };
@@ -167,6 +168,10 @@ void fake_cuda_counters(Counters* counters) {
 void fake_cuda_fail_after(int copies) {
   const std::lock_guard lock(state.mutex);
   state.copies_until_failure = copies;
+}
+void fake_cuda_only_count() {
+  const std::lock_guard lock(state.mutex);
+  state.only_counts = true;
 }
 void fake_cuda_set_stalled(void* stream) {
   const std::lock_guard lock(state.mutex);
@@ -350,6 +355,7 @@ Status cuLaunchKernel(LoadedKernel* kernel, unsigned blocks, unsigned, unsigned,
   GOSSAMER_REQUIRE_CONTEXT();
   if (!kernel || kernel->gpu != current() || (stream && stream->gpu != current())) return kInvalidHandle;
   state.counters.session_launches += stream && stream->high_priority;
+  if (state.only_counts) return submit(stream, [] {});
   if (!kernel->code) interpret(*kernel, [&] { kernel->code.emplace(kernel->module, kernel->name); });
   const auto* const argument = static_cast<const std::byte*>(arguments[0]);
   std::vector parameter(argument, argument + kernel->code->parameter_size());
@@ -369,7 +375,7 @@ Status cuMemGetInfo_v2(std::size_t* free, std::size_t* total) {
 Status cuMemAlloc_v2(void** memory, std::size_t size) {
   GOSSAMER_REQUIRE_CONTEXT();
   if (size == 0) return kInvalidValue;
-  if (size > kGpuMemory - current()->bytes_in_use) return cuda::kOutOfMemory;
+  if (!state.only_counts && size > kGpuMemory - current()->bytes_in_use) return cuda::kOutOfMemory;
   ++state.counters.allocations;
   current()->bytes_in_use += size;
   return store(memory, state.memory.allocate(index_of(current()), size));

@@ -27,4 +27,6 @@ cuda_test_env = through_fabrics
 cuda_test_env.prepend('LD_LIBRARY_PATH', fake_cuda_dir)
 test('cuda', cuda_test, protocol: 'gtest', env: cuda_test_env, depends: libcuda, args: '--gtest_filter=Cuda*')
 test('cuda-workers', cuda_test, protocol: 'gtest', env: cuda_test_env, depends: [libcuda, libnvml], suite: 'full',
-  timeout: 300, args: '--gtest_filter=-Cuda*:Direct*')
+  timeout: 300, args: '--gtest_filter=-Cuda*:Direct*:Long*')
+test('cuda-workers-long', cuda_test, protocol: 'gtest', env: cuda_test_env, depends: [libcuda, libnvml], suite: 'long',
+  timeout: 1800, is_parallel: false, args: '--gtest_filter=Long*')

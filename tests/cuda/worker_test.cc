@@ -31,22 +31,25 @@ struct Job {
   bool overlapped = false;
   bool deterministic = true;
   std::size_t peers = 2;
+  bool exact_gradients = false;  // otherwise an exact start averages the models
+  std::size_t floats = kFloats;  // a larger model takes fewer steps, and its kernels are only counted
 };
 void PrintTo(const Job& job, std::ostream* out) { *out << job.name; }
 
 // Pulls the model towards a target that depends on the rank, on its own stream.
 class Trainer final : public TrainingState {
  public:
-  Trainer(Worker& worker, std::optional<int> gpu)
+  Trainer(Worker& worker, std::optional<int> gpu, const Job& job)
       : worker(worker),
+        job_(job),
         stream_(gpu ? std::unique_ptr<Stream>(make_cuda_stream(*gpu).value()) : std::make_unique<Stream>()) {
     if (gpu)
       static_cast<DeviceStream&>(*stream_).call([&](void* cuda_stream) {
         handle = cuda_stream;
         return Result<>();
       });
-    std::vector<float> values(kFloats);
-    for (std::size_t i = 0; i < kFloats; ++i)
+    std::vector<float> values(job.floats);
+    for (std::size_t i = 0; i < job.floats; ++i)
       values[i] = static_cast<float>(worker.session().rank() + i % 97);
     from_host<float>(stream_.get(), values, target_.span());
     from_host<float>(stream_.get(), values, model_.span());
@@ -60,7 +63,8 @@ class Trainer final : public TrainingState {
     for (; steps > 0; --steps) {
       add_difference(*stream_, 0, 1, model_.span(), target_.span(), gradient_.span());
       GOSSAMER_TRY(worker.between_steps());
-      if (worker.session().needs_gradients()) GOSSAMER_TRY(worker.session().gradient(vector(gradient_), 0.1));
+      if (worker.session().needs_gradients() || job_.exact_gradients)
+        GOSSAMER_TRY(worker.session().gradient(vector(gradient_), 0.1));
       axpy(*stream_, -0.1f, gradient_.span(), model_.span());
       GOSSAMER_TRY(worker.step(0.1, 1));
     }
@@ -76,11 +80,14 @@ class Trainer final : public TrainingState {
   void* handle = nullptr;
 
  private:
-  Vector vector(Buffer<float>& buffer) { return {buffer.span().data(), kFloats, stream_->kind(), handle}; }
+  Vector vector(Buffer<float>& buffer) {
+    return {buffer.span().data(), job_.floats, stream_->kind(), handle};
+  }
 
+  const Job& job_;
   const std::unique_ptr<Stream> stream_;
-  Buffer<float> model_{stream_.get(), kFloats}, gradient_{stream_.get(), kFloats},
-      target_{stream_.get(), kFloats};
+  Buffer<float> model_{stream_.get(), job_.floats}, gradient_{stream_.get(), job_.floats},
+      target_{stream_.get(), job_.floats};
 };
 
 struct Outcome {
@@ -95,13 +102,15 @@ using Body = std::function<Result<>(Trainer&)>;
 
 int gpu_of(std::size_t rank) { return static_cast<int>(rank % 3 + 1); }
 
-Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outcome) {
+Result<> run_peer(const Job& job, const ScriptOptions& options, const Body& body, Outcome& outcome) {
+  const bool large = job.floats > kFloats;
+  if (large) fake_cuda::only_count();
   GOSSAMER_TRY_ASSIGN(const auto script, configure_script(options));
-  GOSSAMER_TRY(join_script(*script, options, Layout::flat(kFloats)));
+  GOSSAMER_TRY(join_script(*script, options, Layout::flat(job.floats)));
   Worker& worker = *script->worker;
-  Trainer trainer(worker, options.device);
+  Trainer trainer(worker, options.device, job);
   GOSSAMER_TRY(worker.start(trainer));
-  GOSSAMER_TRY(trainer.train(kWarmupSteps));
+  GOSSAMER_TRY(trainer.train(large ? 1 : kWarmupSteps));
   // Asynchronous steps do not wait for exchanges, so the warm-up may not have included one yet.
   if (script->config.synchronization.mode == Synchronization::async)
     while (worker.session().stats().bytes_received < 3 * kModelBytes) GOSSAMER_TRY(trainer.train(1));
@@ -114,7 +123,7 @@ Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outco
   };
   GOSSAMER_TRY(wait_for_rounds());
   outcome.before = counters();
-  GOSSAMER_TRY(body ? body(trainer) : trainer.train(kSteps));
+  GOSSAMER_TRY(body ? body(trainer) : trainer.train(large ? 1 : kSteps));
   GOSSAMER_TRY(wait_for_rounds());
   outcome.after = counters();
   GOSSAMER_TRY(worker.finish(0.1));
@@ -127,7 +136,9 @@ Result<> run_peer(const ScriptOptions& options, const Body& body, Outcome& outco
 std::vector<Outcome> run_job(Job job, const std::string& gpu_memory, const Body& body = {}) {
   if (!gpu_memory.empty()) job.settings.emplace_back("transport.gpu_memory", gpu_memory);
   job.settings.emplace_back("report.interval_steps", "1");
-  if (std::ranges::none_of(job.settings, [](const auto& setting) { return setting.first == "algorithm"; }))
+  if (std::ranges::none_of(job.settings, [](const auto& setting) {
+        return setting.first == "algorithm" || setting.first == "exact_steps";
+      }))
     job.settings.emplace_back("exact_steps", "0");
   const ReservedPort port = reserve_port().value();
   const std::size_t size = job.peers * sizeof(Outcome);
@@ -135,14 +146,14 @@ std::vector<Outcome> run_job(Job job, const std::string& gpu_memory, const Body&
       static_cast<Outcome*>(::mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
   for (std::size_t rank = 0; rank < job.peers; ++rank) {
     if (::fork() != 0) continue;
-    ::alarm(120);
+    ::alarm(job.floats > kFloats ? 900 : 120);
     ::setenv("GOSSAMER_LOG", "warn", 0);
     ScriptOptions options{
         .arguments = job.settings,
         .launch = {.rank = rank, .peers = job.peers, .rendezvous = fmt::format("127.0.0.1:{}", port.number)}};
     if (!gpu_memory.empty()) options.device = gpu_of(rank);
     shared[rank].at_fork = counters();
-    const auto status = run_peer(options, body, shared[rank]);
+    const auto status = run_peer(job, options, body, shared[rank]);
     shared[rank].at_exit = counters();
     if (!status) fmt::print(stderr, "peer {}: {}\n", rank, status.error().message);
     ::_exit(status ? 0 : 1);
@@ -332,6 +343,54 @@ TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
       EXPECT_EQ(peer.model_hash, reference[rank].model_hash);
     }
   }
+}
+
+// These stay in their exact start.
+std::vector<Job> exact_jobs() {
+  return {{.name = "exact models", .settings = {{"exact_steps", "100"}}},
+          {.name = "exact gradients", .settings = {{"exact_steps", "100"}}, .exact_gradients = true},
+          {.name = "exact gradients, elastic",
+           .settings = {{"exact_steps", "100"}, {"membership.mode", "elastic"}},
+           .exact_gradients = true}};
+}
+
+// An average has more than 100 slices.
+TEST(ExactStep, MatchesHostWithoutWaitingForSlices) {
+  for (Job job : exact_jobs()) {
+    SCOPED_TRACE(job.name);
+    job.peers = 3;
+    job.settings.insert(job.settings.end(), {{"buffer_mib", "0.0625"}, {"transport.backend", "tcp"}});
+    for (const Outcome& peer : check_job(job, "staged")) {
+      EXPECT_LE(peer.steady(&Counters::session_synchronizations), 4 * kSteps);
+      EXPECT_GE(peer.steady(&Counters::session_launches), 50 * kSteps);
+    }
+  }
+}
+
+void expect_few_synchronizations(std::vector<Job> jobs, std::size_t floats) {
+  for (Job& job : jobs) {
+    job.floats = floats;
+    job.settings.insert(job.settings.end(), {{"transport.backend", "tcp"}, {"timeouts.heartbeat", "5 min"}});
+    for (const Outcome& peer : run_job(job, "staged")) {
+      const std::uint64_t count = peer.steady(&Counters::session_synchronizations);
+      EXPECT_GE(count, 1u) << job.name << ": the weight check needs one";
+      EXPECT_LE(count, 4u) << job.name;
+      fmt::print("{}: {} synchronizations per step, and {} for staging\n", job.name, count,
+                 peer.steady(&Counters::synchronizations) - count);
+    }
+  }
+}
+
+// The exact start divides this model into five averages.
+TEST(ExactStep, DoesNotWaitBetweenAverages) { expect_few_synchronizations(exact_jobs(), (4 << 20) + 1); }
+
+// Needs 8 GB of memory.
+TEST(LongStep, SynchronizesAtMostFourTimesFor125MParameters) {
+  std::vector<Job> jobs = exact_jobs();
+  jobs.push_back({.name = "default"});
+  for (const char* algorithm : {"d-psgd", "choco-sgd"})
+    jobs.push_back({.name = algorithm, .settings = {{"algorithm", algorithm}}});
+  expect_few_synchronizations(jobs, 125'000'000);
 }
 
 }  // namespace

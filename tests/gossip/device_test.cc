@@ -31,6 +31,7 @@ struct Kind {
   std::string name;
   std::string family;
   EngineGroupOptions options;
+  std::size_t peers = 4;
 };
 
 void PrintTo(const Kind& kind, std::ostream* out) { *out << kind.name; }
@@ -53,6 +54,7 @@ std::vector<Kind> kinds() {
       dither8{.codec = CodecId::dither8};
   return {
       {"d_psgd", "ring", {}},
+      {"d_psgd_averaged_on_tree", "ring", {}, kMaxRingPeers + 1},
       {"d_psgd_in_place", "ring", {.trainer_waits = true}},
       {"d_psgd_one_peer", "one-peer-hypercube", {}},
       {"d_psgd_stale", "ring", {.max_open_rounds = 2}},
@@ -120,12 +122,12 @@ struct Outcome {
 
 Outcome simulate(const Kind& kind, EngineGroupOptions options) {
   options.dimension = options.layout ? options.layout->size() : 3001;
-  const auto topology = graph(kind.family, 4);
+  const auto topology = graph(kind.family, kind.peers);
   EngineGroup group(*topology, options);
   Outcome outcome;
   group.run(6, 1);
   std::vector<Buffer<float>> means;
-  for (PeerId id = 0; id < 4; ++id) {
+  for (PeerId id = 0; id < kind.peers; ++id) {
     outcome.models.push_back(group[id].values());
     Writer writer;
     group[id].mixer->save(writer);
@@ -135,7 +137,7 @@ Outcome simulate(const Kind& kind, EngineGroupOptions options) {
   }
   for (int turn = 0; turn < 100'000; ++turn) {
     bool done = true;
-    for (PeerId id = 0; id < 4; ++id) {
+    for (PeerId id = 0; id < kind.peers; ++id) {
       const auto stepped = group[id].engine->step();
       EXPECT_TRUE(stepped) << stepped.error().message;
       done &= group[id].engine->average_status().has_value();
@@ -143,7 +145,7 @@ Outcome simulate(const Kind& kind, EngineGroupOptions options) {
     if (done) break;
     group.clock().advance(std::chrono::milliseconds(1));
   }
-  for (PeerId id = 0; id < 4; ++id) {
+  for (PeerId id = 0; id < kind.peers; ++id) {
     EXPECT_EQ(group[id].engine->average_status(), Errc::ok);
     const OnHost<float> mean(group[id].stream.get(), means[id].span());
     outcome.means.emplace_back(mean.span().begin(), mean.span().end());

@@ -121,8 +121,8 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
   if (!switches) return file.fail(switches.error().message, switches.error().code);
   for (const SlurmSwitch& entry : *switches) {
     if (entry.level == 0)
-      network.slurm_peers += entry.peers.size();
-    else if (entry.peers.size() == network.slurm_peers)
+      network.peers += entry.peers.size();
+    else if (entry.peers.size() == network.peers)
       break;  // no traffic leaves the lowest common switch
     if (entry.level >= uplinks.size())
       return uplink.fail(
@@ -254,8 +254,10 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   }
   if (top.has("slurm")) {
     if (top.has("racks")) top.find("racks").fail("conflicts with `slurm`; keep one of them");
+    if (top.has("peers")) top.find("peers").fail("conflicts with `slurm`, which implies it; remove it");
     read_slurm(top.map("slurm"), directory, network);
   }
+  network.peers = top.count("peers", network.peers, {.min = 1, .max = kPeers.max});
   network.routed = top.boolean("routed", is_routed_by_default(top, network));
   if (network.routed && !network.racks.empty())
     top.find("routed").fail("conflicts with `racks` and `slurm`, which already connect all peers; remove it");
@@ -366,11 +368,12 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
     return fail(Errc::invalid_argument,
                 fmt::format("{} refers to peer {}, but the run has peers 0 to {}", where, peer, peers - 1));
   };
-  if (network.slurm_peers != 0 && network.slurm_peers != peers)
-    return fail(Errc::invalid_argument,
-                fmt::format("network: `slurm` describes {} peers, but the run has {}; set slurm.nodes and "
-                            "slurm.peers_per_node to match the job",
-                            network.slurm_peers, peers));
+  if (network.peers != 0 && network.peers != peers)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("network: the file describes {} peers, but the run has {}; use that many peers, or "
+                    "a file whose `peers`, or slurm.nodes and slurm.peers_per_node, match the job",
+                    network.peers, peers));
   for (const StragglerOptions& straggler : network.stragglers)
     GOSSAMER_TRY(check("network: stragglers", straggler.peer));
   for (const RackOptions& rack : network.racks)

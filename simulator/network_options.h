@@ -69,7 +69,7 @@ struct NetworkOptions {
   // If true, `links` are the only connections and other pairs are routed over them. Excludes `racks`.
   bool routed = false;
   std::vector<RackOptions> pods;  // switches above the racks, lowest level first; `latency` is unused
-  std::size_t slurm_peers = 0;    // peer count implied by the `slurm` section, or 0
+  std::size_t peers = 0;          // the only valid peer count, from `peers` or `slurm`; 0 allows any
 
   // Returns the index of the peer's rack, or racks.size() if it has none.
   std::size_t rack_of(PeerId peer) const;

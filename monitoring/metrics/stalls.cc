@@ -102,11 +102,16 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   const bool was_slow = blocked_by.erase(self_) > 0;
   if (blocked_by.empty() && (was_slow || !all_for_neighbours)) return std::nullopt;
 
+  // Breaks ties. A peer that has only just begun to wait keeps reporting, unlike one that is busy or frozen.
+  const auto silence = [&](PeerId peer) {
+    return peers_.contains(peer) ? now - peers_.at(peer).at : Duration::max();
+  };
   std::optional<PeerId> slow;  // empty for a circular wait
   std::set<PeerId> others, rest;
   for (const auto& [peer, blocked] : blocked_by) {
     rest.insert(peer);
-    if (blocked.size() <= others.size()) continue;
+    if (slow && std::pair(blocked.size(), silence(peer)) <= std::pair(others.size(), silence(*slow)))
+      continue;
     slow = peer;
     others = blocked;
   }

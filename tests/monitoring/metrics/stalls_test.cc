@@ -101,6 +101,15 @@ TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
             Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
 }
 
+TEST_F(StallDetection, PrefersSilentPeerToOneThatJustArrived) {
+  all_running(99);
+  now_ = now_ + 6 * kSecond;
+  for (const PeerId peer : {0, 1, 3, 4, 5, 7}) status_report(peer, 100, 6);
+  status_report(2, 100, 1);
+  collect_message();
+  EXPECT_NE(reported_.at(0).find("waiting for peer 6 (n4), last seen 6 s ago"), std::string::npos);
+}
+
 TEST_F(StallDetection, ReportsSeveralStragglers) {
   all_running(10);
   now_ = now_ + 6 * kSecond;

@@ -67,10 +67,8 @@ bool is_run_output(const std::string& name) {
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
 RunSummary partial_summary(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
-  // The run was trained either by the built-in trainer or by a user's program.
-  auto run = parse_run_config(run_yaml, kRunConfig, {.environment = Environment()});
-  if (!run)
-    run = parse_run_config(run_yaml, kRunConfig, {.environment = Environment(), .external_loop = true});
+  const auto run = parse_run_config(
+      run_yaml, kRunConfig, {.environment = Environment(), .external_loop = true, .either_loop = true});
   if (run) {
     summary.algorithm = run->algorithm;
     if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();

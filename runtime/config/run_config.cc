@@ -230,7 +230,7 @@ void apply_default_hops(const YamlMap& top, RunConfig& run) {
 // Errors are recorded in `document`.
 RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides) {
   RunConfig run;
-  run.external_loop = overrides.external_loop;
+  run.external_loop = overrides.external_loop && !(overrides.either_loop && document.root().has("trainer"));
   run.simulated = overrides.simulated;
   const std::vector<Option> options = options_of(run);
   // `epochs` from a higher layer overrides `steps` and `time`.

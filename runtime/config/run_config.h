@@ -95,6 +95,7 @@ struct Overrides {
   // them, so that users can change settings without editing the program.
   std::vector<std::pair<std::string, std::string>> arguments = {};
   bool external_loop = false;              // a user program trains, so `trainer` keys are errors
+  bool either_loop = false;                // with external_loop: unless the config has a `trainer` section
   bool simulated = false;                  // has the precedence of a flag over keys of real runs
   std::vector<OverrideLayer> layers = {};  // highest precedence
 };

@@ -7,6 +7,7 @@
 #include <nlohmann/json.hpp>
 
 #include "base/file.h"
+#include "base/yaml.h"
 #include "cli/commands.h"
 #include "cli/doctor.h"
 #include "cli/fabric_check.h"
@@ -22,8 +23,8 @@ namespace {
 
 struct DoctorFlags {
   bool json = false, fabric = false;
-  std::string file, hosts, network, collect, run;
-  Overrides overrides{.external_loop = true};
+  std::string file, hosts, min_bandwidth, network, collect, run;
+  Overrides overrides{.external_loop = true, .either_loop = true};
 };
 
 bool affects_fabric(std::string_view key) {
@@ -49,19 +50,20 @@ Result<RunConfig> load_fabric_config(DoctorFlags flags, const Environment& envir
   flags.overrides.environment = fabric_variables(environment);
   auto run = flags.file.empty() ? parse_run_config("", "", flags.overrides)
                                 : load_run_config(flags.file, flags.overrides);
-  if (!run && !flags.file.empty()) {
-    flags.overrides.external_loop = false;
-    auto built_in = load_run_config(flags.file, flags.overrides);
-    if (!built_in && built_in.error().message != run.error().message)
-      return fail(run.error().code,
-                  fmt::format("as the config of a script: {}\nas that of the built-in trainer: {}",
-                              run.error().message, built_in.error().message));
-    run = std::move(built_in);
-  }
   if (run && run->transport.backend == "loopback")
     return fail(Errc::invalid_argument,
                 "the loopback transport uses no network; set transport.backend to auto");
   return run;
+}
+
+// Returns bytes per second, or 0 if `text` is empty.
+Result<double> parse_min_bandwidth(const std::string& text) {
+  if (text.empty()) return 0;
+  GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(text, "--min-bandwidth"));
+  const std::uint64_t rate = document.top().rate();
+  GOSSAMER_TRY(document.finish());
+  if (rate > 0) return static_cast<double>(rate);
+  return fail(Errc::invalid_argument, "--min-bandwidth must be positive; use a rate such as 300Gbit/s");
 }
 
 // Whether the topology names its peers or edges. A family fits any number of ranks.
@@ -122,6 +124,7 @@ Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const En
   std::vector<std::string> arguments = {"doctor", "--fabric"};
   if (!flags.file.empty()) arguments.push_back(flags.file);
   for (const auto& [flag, value] : {std::pair("--topology", flags.overrides.topology),
+                                    {"--min-bandwidth", flags.min_bandwidth},
                                     {"--network", flags.network},
                                     {"--collect", flags.collect},
                                     {"--run", flags.run}})
@@ -152,7 +155,7 @@ Result<> write_collected(const DoctorFlags& flags, const std::string& details) {
   return write_file_atomically(flags.collect, text);
 }
 
-Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t each,
+Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t each, double min_bandwidth,
                      const Environment& environment) {
   LaunchDefaults defaults = launch_defaults(run);
   defaults.processes_per_peer = each;
@@ -179,7 +182,7 @@ Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t
         edges.emplace_back(from, to);
         if (!graph.directed) edges.emplace_back(to, from);
       }
-  GOSSAMER_TRY_ASSIGN(FabricResult result, check_fabric(launch, exchange, edges));
+  GOSSAMER_TRY_ASSIGN(FabricResult result, check_fabric(launch, exchange, edges, min_bandwidth));
   if (launch.rank != 0) return 0;
   const Result<std::string> network = to_network_file(result.report);
   if (!flags.network.empty() && !network) result.report.problems.push_back(network.error().message);
@@ -193,6 +196,7 @@ Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t
 Result<int> examine_fabric(const DoctorFlags& flags) {
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_fabric_config(flags, environment));
+  GOSSAMER_TRY_ASSIGN(const double min_bandwidth, parse_min_bandwidth(flags.min_bandwidth));
   const auto launch = detect_launch_info({}, environment, {.alone = true});
   if (launch && (launch->source == "alone" || (launch->peers == 1 && !flags.hosts.empty())))
     return start_ranks(flags, run, environment);
@@ -205,7 +209,7 @@ Result<int> examine_fabric(const DoctorFlags& flags) {
           .peers;
   const std::size_t each =
       is_explicit(run.topology) ? std::max<std::size_t>(ranks / run.topology.peers, 1) : 1;
-  return run_rank(flags, run, each, environment);
+  return run_rank(flags, run, each, min_bandwidth, environment);
 }
 
 }  // namespace
@@ -220,6 +224,8 @@ Command doctor_command() {
       {"--topology", &flags->overrides.topology, "Topology file whose hosts and edges to check", "FILE"},
       {"--set", &flags->overrides.sets, "Config value to check with, e.g. transport.interface=eth1",
        "KEY=VALUE"},
+      {"--min-bandwidth", &flags->min_bandwidth,
+       "Rate that each link must reach, e.g. 300Gbit/s; default: two thirds of a typical link's", "RATE"},
       {"--network", &flags->network, "Write a network file for `topology design`", "FILE"},
       {"--collect", &flags->collect, "Write everything that a bug report needs, as JSON", "FILE"}};
   for (Argument& argument : std::span(arguments).subspan(1)) argument.needs = "--fabric";

@@ -28,15 +28,17 @@
 
 namespace gossamer {
 
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(RankReport, host, rail, gpu, route, ports, all_reduce)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(RankReport, host, rail, gpu, route, ports, all_reduce, port_rate)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LinkReport, from, to, latency, bandwidth, error)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(FabricReport, ranks, links, expected_bandwidth, problems, notes)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(FabricReport, ranks, links, expected_bandwidth, min_bandwidth, problems,
+                                   notes)
 
 namespace {
 
 using Json = nlohmann::json;
 
 constexpr std::string_view kDoctorTopic = "doctor";
+constexpr double kBurstSeconds = 0.1;
 
 std::string dump_json(const Json& message, int indent = -1) {
   return message.dump(indent, ' ', false, Json::error_handler_t::replace);
@@ -58,6 +60,18 @@ double cpu_wait_seconds() {
   double running_ns = 0, waiting_ns = 0;
   fields >> running_ns >> waiting_ns;
   return waiting_ns * 1e-9;
+}
+
+// Returns the rate of an adapter such as "mlx5_3:1", "mlx5_3" or "eth0" in bytes per second, or 0 if unknown.
+double adapter_rate(const std::string& adapter) {
+  const auto number_in = [](const std::string& file) {
+    return std::max(0.0, std::strtod(read_file(file).value_or("").c_str(), nullptr));
+  };
+  const std::size_t colon = adapter.find(':');
+  const double gigabits =
+      number_in(fmt::format("/sys/class/infiniband/{}/ports/{}/rate", adapter.substr(0, colon),
+                            colon == adapter.npos ? "1" : adapter.substr(colon + 1)));
+  return gigabits > 0 ? gigabits * 125e6 : number_in("/sys/class/net/" + adapter + "/speed") * 125e3;
 }
 
 // Returns the plain diagnosis of this host, and what else a bug report needs.
@@ -235,7 +249,8 @@ class FabricAgent {
     if (command["do"] == "latency") return tester_.latency(*to);
     const Time start = world_.clock->now();
     const double waited = cpu_wait_seconds();
-    const Result<double> bandwidth = tester_.bandwidth(*to, command["latency"]);
+    const Result<double> bandwidth =
+        tester_.bandwidth(*to, command["latency"], command["length"], command["estimate"]);
     cpu_wait_s_ += cpu_wait_seconds() - waited;
     sending_s_ += seconds(world_.clock->now() - start);
     return bandwidth;
@@ -254,6 +269,7 @@ class FabricAgent {
     std::vector<std::string> routes;
     for (const FabricRoute& route : fabric.routes()) {
       routes.push_back(describe(route));
+      for (const std::string& adapter : route.adapters) reply["adapters"][adapter] = adapter_rate(adapter);
       if (expects_rdma && options_.device && !route.direct &&
           options_.exchange.transport.gpu_memory == "auto")
         reply["problems"] = {
@@ -280,7 +296,8 @@ class FabricAgent {
 // Runs on rank 0 and decides what the agents do.
 class FabricSurvey {
  public:
-  explicit FabricSurvey(FabricAgent& agent) : agent_(agent) {
+  FabricSurvey(FabricAgent& agent, double min_bandwidth) : agent_(agent) {
+    report_.min_bandwidth = min_bandwidth;
     for (const Roster::Entry& peer : agent.roster().peers) report_.ranks.push_back({.host = peer.host});
     assign_rails(report_.ranks);
   }
@@ -298,6 +315,7 @@ class FabricSurvey {
       rank.route = details_[i].value("route", "-");
       rank.ports = details_[i].value("ports", rank.ports);
     }
+    share_port_rates();
     for (const auto& [rank, how] : agent_.lost())
       add_problem(fmt::format("broken node: rank {} on {} {}; see its output and dmesg", rank,
                               report_.ranks[rank].host, how));
@@ -342,9 +360,22 @@ class FabricSurvey {
     }
   }
 
-  // Keeps the best result of each link.
-  void measure(const char* action, double LinkReport::*result, const std::vector<std::size_t>& selected) {
-    for (std::vector<std::size_t> step : schedule_links(report_.links, selected)) {
+  void share_port_rates() {
+    using Rates = std::map<std::string, double>;
+    std::map<std::pair<std::string, std::string>, double> users;  // by host and adapter
+    for (PeerId i = 0; i < details_.size(); ++i)
+      for (const auto& [adapter, rate] : details_[i].value("adapters", Rates()))
+        ++users[{report_.ranks[i].host, adapter}];
+    for (PeerId i = 0; i < details_.size(); ++i)
+      for (const auto& [adapter, rate] : details_[i].value("adapters", Rates()))
+        report_.ranks[i].port_rate += rate / users[{report_.ranks[i].host, adapter}];
+  }
+
+  // Returns the results by link, which are 0 if the test failed. `length` is that of a burst, in seconds.
+  std::map<std::size_t, double> measure(const char* action, std::vector<std::vector<std::size_t>> steps,
+                                        double length = 0) {
+    std::map<std::size_t, double> results;
+    for (std::vector<std::size_t>& step : steps) {
       // A transfer needs both directions, so a second timeout would add nothing.
       std::erase_if(step, [&](std::size_t index) {
         LinkReport& link = report_.links[index];
@@ -355,17 +386,19 @@ class FabricSurvey {
       std::vector<Json> commands = to_all(action);
       for (const std::size_t index : step) {
         const LinkReport& link = report_.links[index];
-        commands[link.from].update({{"to", link.to}, {"latency", link.latency}});
+        commands[link.from].update(
+            {{"to", link.to}, {"latency", link.latency}, {"length", length}, {"estimate", link.bandwidth}});
         commands[link.to]["from"] = link.from;
       }
       const std::vector<Json> replies = agent_.run_step(commands);
       for (const std::size_t index : step) {
         LinkReport& link = report_.links[index];
-        link.*result = std::max(link.*result, replies[link.from].value("value", 0.0));
+        results[index] = replies[link.from].value("value", 0.0);
         link.error = replies[link.from].value("error", "");
         if (!link.error.empty()) broken_.emplace(std::minmax(link.from, link.to), link.error);
       }
     }
+    return results;
   }
 
   bool is_lost(const LinkReport& link) const {
@@ -373,20 +406,40 @@ class FabricSurvey {
   }
 
   void test_links() {
-    constexpr int kRetries = 2;
-    std::vector<std::size_t> selected(report_.links.size());
-    std::iota(selected.begin(), selected.end(), std::size_t{0});
-    measure("latency", &LinkReport::latency, selected);
-    measure("bandwidth", &LinkReport::bandwidth, selected);
-    report_.expected_bandwidth = typical_bandwidth(report_.links);
-    // A link may have been slow only because it shared a switch, an adapter or a core with other tests.
-    for (int retry = 0; retry < kRetries; ++retry) {
-      std::erase_if(selected, [&](std::size_t index) {
-        return !is_slow(report_.links[index].bandwidth, report_.expected_bandwidth);
-      });
-      measure("bandwidth", &LinkReport::bandwidth, selected);
+    std::vector<LinkReport>& links = report_.links;
+    std::vector<std::size_t> all(links.size());
+    std::iota(all.begin(), all.end(), std::size_t{0});
+    const auto steps = schedule_links(links, all);
+    for (const auto& [index, latency] : measure("latency", steps)) links[index].latency = latency;
+    for (const auto& [index, rate] : measure("bandwidth", steps, kBurstSeconds))
+      links[index].bandwidth = rate;
+    report_.expected_bandwidth = typical_bandwidth(links);
+    for (const double length : {0.25, 0.5, 1.0}) retest_slow_links(length);
+    std::erase_if(links, [&](const LinkReport& link) { return is_lost(link); });
+  }
+
+  // A link may have been slow only because it shared an adapter, a switch or a core with other tests, or
+  // because a rank was descheduled. It is therefore tested alone, with longer bursts, and keeps its best
+  // result.
+  void retest_slow_links(double length) {
+    constexpr double kStepsAtFullLength = 16;  // bounds the time that a slow node with many links takes
+    std::vector<LinkReport>& links = report_.links;
+    std::vector<std::size_t> slow;
+    for (std::size_t i = 0; i < links.size(); ++i)
+      if (is_slow(links[i], report_) && !is_lost(links[i])) slow.push_back(i);
+    if (slow.empty()) return;
+    const auto steps = schedule_alone(report_, slow);
+    length *= std::min(1.0, kStepsAtFullLength / static_cast<double>(steps.size()));
+    length = std::max(length, kBurstSeconds);
+    // If ranks share an adapter, every link is faster alone. A typical link shows by how much.
+    double gain = 1;
+    if (report_.min_bandwidth == 0) {
+      const auto typical = static_cast<std::size_t>(
+          std::ranges::find(links, report_.expected_bandwidth, &LinkReport::bandwidth) - links.begin());
+      gain = std::max(gain, measure("bandwidth", {{typical}}, length)[typical] / report_.expected_bandwidth);
     }
-    std::erase_if(report_.links, [&](const LinkReport& link) { return is_lost(link); });
+    for (const auto& [index, rate] : measure("bandwidth", steps, length))
+      links[index].bandwidth = std::max(links[index].bandwidth, rate / gain);
   }
 
   // Returns why NCCL cannot be tested on these ranks of one host, or an empty string.
@@ -442,7 +495,8 @@ class FabricSurvey {
 }  // namespace
 
 Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchange,
-                                  const std::vector<std::pair<PeerId, PeerId>>& required) {
+                                  const std::vector<std::pair<PeerId, PeerId>>& required,
+                                  double min_bandwidth) {
   const StopSignals signals;  // a launcher stops all ranks if one fails, but rank 0 must still report it
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(process_environment()));
   GOSSAMER_TRY_ASSIGN(const FileInMemory log_file, FileInMemory::make(""));
@@ -479,7 +533,7 @@ Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOption
   }
   FabricResult result;
   if (launch.rank == 0)
-    result = FabricSurvey(**agent).run(required);
+    result = FabricSurvey(**agent, min_bandwidth).run(required);
   else
     GOSSAMER_TRY((*agent)->follow());
   (*agent)->leave();

@@ -20,9 +20,10 @@ struct FabricResult {
 };
 
 // Returns the result on rank 0, where a failure to join is one of the problems. On other ranks, the result is
-// empty. `required` lists links to test in addition to those of the rails. Exits the process if a driver call
-// does not return.
+// empty. `required` lists links to test in addition to those of the rails. `min_bandwidth` is as in
+// FabricReport. Exits the process if a driver call does not return.
 Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchange,
-                                  const std::vector<std::pair<PeerId, PeerId>>& required);
+                                  const std::vector<std::pair<PeerId, PeerId>>& required,
+                                  double min_bandwidth);
 
 }  // namespace gossamer

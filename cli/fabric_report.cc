@@ -33,15 +33,35 @@ std::string latency_text(double seconds) {
   return seconds == 0 ? "-" : fmt::format("{:.1f} us", seconds * 1e6);
 }
 
+// A port or PCIe slot that has fallen back to the next lower speed has half of the bandwidth.
+bool falls_short(double bandwidth, double expected) { return bandwidth > 0 && bandwidth < expected * 2 / 3; }
+
+// Puts each link into the first step in which both of the resources that `needs` returns for it are free.
+template <class Needs>
+std::vector<std::vector<std::size_t>> schedule_by(const std::vector<std::size_t>& selected, Needs needs) {
+  std::vector<std::vector<std::size_t>> steps;
+  std::set<std::pair<std::size_t, std::size_t>> taken;  // step and resource
+  for (const std::size_t index : selected) {
+    const auto [first, second] = needs(index);
+    std::size_t step = 0;
+    while (taken.contains({step, first}) || taken.contains({step, second})) ++step;
+    taken.emplace(step, first);
+    taken.emplace(step, second);
+    if (step == steps.size()) steps.emplace_back();
+    steps[step].push_back(index);
+  }
+  return steps;
+}
+
 struct LinkSamples {
   std::vector<double> bandwidths, latencies;
   std::size_t slow = 0, broken = 0;
 
-  void add(const LinkReport& link, double expected) {
+  void add(const LinkReport& link, const FabricReport& report) {
     bandwidths.push_back(link.bandwidth);
     latencies.push_back(link.latency);
     broken += !link.error.empty();
-    slow += link.error.empty() && is_slow(link.bandwidth, expected);
+    slow += is_slow(link, report);
   }
   double bandwidth() const { return quantile_of(bandwidths, 0.5); }
   double latency() const { return quantile_of(latencies, 0.5); }
@@ -59,8 +79,8 @@ struct RankSamples {
 std::vector<RankSamples> samples_by_rank(const FabricReport& report) {
   std::vector<RankSamples> ranks(report.ranks.size());
   for (const LinkReport& link : report.links) {
-    ranks[link.from].out.add(link, report.expected_bandwidth);
-    ranks[link.to].in.add(link, report.expected_bandwidth);
+    ranks[link.from].out.add(link, report);
+    ranks[link.to].in.add(link, report);
   }
   return ranks;
 }
@@ -103,18 +123,19 @@ std::vector<LinkReport> plan_links(const std::vector<RankReport>& ranks,
 
 std::vector<std::vector<std::size_t>> schedule_links(const std::vector<LinkReport>& links,
                                                      const std::vector<std::size_t>& selected) {
-  std::vector<std::vector<std::size_t>> steps;
-  std::set<std::pair<std::size_t, PeerId>> sending, receiving;  // step and rank
-  for (const std::size_t index : selected) {
-    const LinkReport& link = links[index];
-    std::size_t step = 0;
-    while (sending.contains({step, link.from}) || receiving.contains({step, link.to})) ++step;
-    sending.emplace(step, link.from);
-    receiving.emplace(step, link.to);
-    if (step == steps.size()) steps.emplace_back();
-    steps[step].push_back(index);
-  }
-  return steps;
+  return schedule_by(selected, [&](std::size_t index) {
+    return std::pair<std::size_t, std::size_t>(2 * links[index].from, 2 * links[index].to + 1);
+  });
+}
+
+std::vector<std::vector<std::size_t>> schedule_alone(const FabricReport& report,
+                                                     const std::vector<std::size_t>& selected) {
+  std::map<std::string, std::size_t> hosts;
+  for (const RankReport& rank : report.ranks) hosts.emplace(rank.host, hosts.size());
+  const auto host_of = [&](PeerId rank) { return hosts.at(report.ranks[rank].host); };
+  return schedule_by(selected, [&](std::size_t index) {
+    return std::pair(host_of(report.links[index].from), host_of(report.links[index].to));
+  });
 }
 
 double typical_bandwidth(const std::vector<LinkReport>& links) {
@@ -123,11 +144,15 @@ double typical_bandwidth(const std::vector<LinkReport>& links) {
   return quantile_of(std::move(bandwidths), 0.75);
 }
 
-// A port or PCIe slot that has fallen back to the next lower speed has half of the bandwidth.
-bool is_slow(double bandwidth, double expected) { return bandwidth > 0 && bandwidth < expected * 2 / 3; }
+bool is_slow(const LinkReport& link, const FabricReport& report) {
+  if (!link.error.empty() || link.bandwidth == 0) return false;
+  return report.min_bandwidth > 0 ? link.bandwidth < report.min_bandwidth
+                                  : falls_short(link.bandwidth, report.expected_bandwidth);
+}
 
 void add_problems(FabricReport& report) {
-  const std::string expected = bit_rate(report.expected_bandwidth);
+  const std::string expected = report.min_bandwidth > 0 ? "at least " + bit_rate(report.min_bandwidth)
+                                                        : bit_rate(report.expected_bandwidth);
   const std::vector<RankSamples> samples = samples_by_rank(report);
   for (PeerId rank = 0; rank < samples.size(); ++rank) {
     const auto& [out, in] = samples[rank];
@@ -157,17 +182,25 @@ void add_problems(FabricReport& report) {
           listed.insert(std::minmax(link.from, link.to)).second)
         report.problems.push_back(
             fmt::format("broken link: between {} and {}: {}; {}", from, to, link.error, remedy));
-    } else if (is_slow(link.bandwidth, report.expected_bandwidth) && !samples[link.from].at_fault() &&
-               !samples[link.to].at_fault()) {
+    } else if (is_slow(link, report) && !samples[link.from].at_fault() && !samples[link.to].at_fault()) {
       report.problems.push_back(fmt::format("slow link: from {} to {}: {} instead of {}; {}", from, to,
                                             bit_rate(link.bandwidth), expected, remedy));
     }
   }
-  std::vector<double> all_reduces;
-  for (const RankReport& rank : report.ranks) all_reduces.push_back(rank.all_reduce);
+  std::vector<double> all_reduces, port_rates;
+  for (const RankReport& rank : report.ranks) {
+    all_reduces.push_back(rank.all_reduce);
+    port_rates.push_back(rank.port_rate);
+  }
+  // Not a problem, because switches, cloud providers and TCP often limit a healthy link below this rate.
+  if (const double rate = quantile_of(port_rates, 0.5); falls_short(report.expected_bandwidth, rate))
+    report.notes.push_back(
+        fmt::format("a typical link reaches {}, but the ports allow {} per rank; --min-bandwidth sets the "
+                    "rate to require",
+                    bit_rate(report.expected_bandwidth), bit_rate(rate)));
   const double typical = quantile_of(all_reduces, 0.75);
   for (const RankReport& rank : report.ranks)
-    if (is_slow(rank.all_reduce, typical))
+    if (falls_short(rank.all_reduce, typical))
       report.problems.push_back(fmt::format(
           "slow node: the NCCL all-reduce on {} reaches {} instead of {}; check `nvidia-smi nvlink -s`",
           rank.host, bit_rate(rank.all_reduce), bit_rate(typical)));
@@ -194,8 +227,7 @@ std::string to_text(const FabricReport& report) {
   add_table({"host", "rank", "rail", "GPU", "sends", "receives", "route"}, ranks);
 
   std::map<std::size_t, LinkSamples> by_rail;
-  for (const LinkReport& link : report.links)
-    by_rail[report.ranks[link.from].rail].add(link, report.expected_bandwidth);
+  for (const LinkReport& link : report.links) by_rail[report.ranks[link.from].rail].add(link, report);
   for (const auto& [rail, links] : by_rail)
     rails.push_back({std::to_string(rail), std::to_string(links.bandwidths.size()),
                      bit_rate(links.bandwidth()), bit_rate(quantile_of(links.bandwidths, 0)),
@@ -220,7 +252,7 @@ Result<std::string> to_network_file(const FabricReport& report) {
   const auto peer = [&](PeerId rank) { return peer_of.at(report.ranks[rank].host); };
   std::map<std::pair<std::size_t, std::size_t>, LinkSamples> pairs;
   for (const LinkReport& link : report.links)
-    if (peer(link.from) != peer(link.to)) pairs[{peer(link.from), peer(link.to)}].add(link, 0);
+    if (peer(link.from) != peer(link.to)) pairs[{peer(link.from), peer(link.to)}].add(link, report);
   // A node sends an equal slice on each rail, so the slowest one sets the pace.
   const auto bandwidth_of = [&](std::size_t from, const LinkSamples& links) {
     constexpr double kBroken = 125;  // the format has no missing links, but no design chooses 1 kbit/s
@@ -238,7 +270,8 @@ Result<std::string> to_network_file(const FabricReport& report) {
                 "--network needs a working link between two hosts; check several hosts, or remove the flag");
   std::string text = "# Measured by `gossamer doctor --fabric`. Each host is one peer:\n";
   for (std::size_t i = 0; i < hosts.size(); ++i) text += fmt::format("#   {}: {}\n", i, hosts[i]);
-  text += fmt::format("latency: {}\nnic_bandwidth: {}\n", latency_text(latency), bit_rate(bandwidth));
+  text += fmt::format("peers: {}\nlatency: {}\nnic_bandwidth: {}\n", hosts.size(), latency_text(latency),
+                      bit_rate(bandwidth));
 
   // A slow host limits its untested links too, which a rack of its own expresses.
   const std::vector<RankSamples> samples = samples_by_rank(report);
@@ -252,7 +285,7 @@ Result<std::string> to_network_file(const FabricReport& report) {
     for (const std::size_t end : {ends.first, ends.second})
       if (slow_hosts.contains(end)) slow_hosts[end].push_back(own), explained = true;
     const bool other_latency = delay > 2 * latency || (delay > 0 && delay < latency / 2);
-    if (measured.broken > 0 || (!explained && own > 0 && (is_slow(own, bandwidth) || other_latency)))
+    if (measured.broken > 0 || (!explained && own > 0 && (falls_short(own, bandwidth) || other_latency)))
       links += fmt::format("  - {{from: {}, to: {}, both_ways: {}, bandwidth: {}, latency: {}}}\n",
                            ends.first, ends.second, measured.broken > 0, bit_rate(own),
                            latency_text(delay > 0 ? delay : latency));

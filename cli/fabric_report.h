@@ -18,6 +18,7 @@ struct RankReport {
   std::string route;               // the transport, adapters and transfer mode of its connections
   std::vector<std::string> ports;  // state and rate of the host's RDMA ports; only on its first rank
   double all_reduce = 0;           // bus bandwidth within the host in bytes per second; likewise
+  double port_rate = 0;            // its share of its adapters' rates, in bytes per second; 0 if unknown
 };
 
 // One direction of a link.
@@ -32,6 +33,7 @@ struct FabricReport {
   std::vector<RankReport> ranks;
   std::vector<LinkReport> links;
   double expected_bandwidth = 0;  // see typical_bandwidth()
+  double min_bandwidth = 0;       // if positive, links are judged by this instead of `expected_bandwidth`
   std::vector<std::string> problems, notes;
 };
 
@@ -47,12 +49,18 @@ std::vector<LinkReport> plan_links(const std::vector<RankReport>& ranks,
 std::vector<std::vector<std::size_t>> schedule_links(const std::vector<LinkReport>& links,
                                                      const std::vector<std::size_t>& selected);
 
+// Like schedule_links(), but no host takes part twice in a step, because its ranks may share an adapter, a
+// PCIe switch or cores.
+std::vector<std::vector<std::size_t>> schedule_alone(const FabricReport& report,
+                                                     const std::vector<std::size_t>& selected);
+
 // Returns the upper quartile, which remains typical even if one of three hosts is slow.
 double typical_bandwidth(const std::vector<LinkReport>& links);
-bool is_slow(double bandwidth, double expected);
+bool is_slow(const LinkReport& link, const FabricReport& report);
 
 // Appends slow and broken ranks, links and all-reduces to `report.problems`. A rank is at fault if it has
-// several links in one direction and all of them are bad. Its links are then not listed.
+// several links in one direction and all of them are bad. Its links are then not listed. Adds a note if
+// the typical link is slow for the rate of the ports.
 void add_problems(FabricReport& report);
 
 std::string to_text(const FabricReport& report);

@@ -82,10 +82,11 @@ Result<double> LinkTester::latency(PeerId to) {
 }
 
 // Bursts grow until they last long enough, so that the test takes about equally long on every network.
-Result<double> LinkTester::bandwidth(PeerId to, double latency) {
-  const double long_enough = std::max(0.1, 16 * latency);
-  double bytes = 64 << 10, best = 0;
-  for (int samples = 0; samples < 2;) {
+Result<double> LinkTester::bandwidth(PeerId to, double latency, double length, double estimate) {
+  const double long_enough =
+      std::max(std::min(length, seconds(options_.timeouts.heartbeat) / 8), 16 * latency);
+  double bytes = estimate > 0 ? std::max(1.1 * estimate * long_enough, 1.0) : 64 << 10, best = 0;
+  for (int samples = 0; samples < (estimate > 0 ? 1 : 2);) {
     GOSSAMER_TRY_ASSIGN(const double elapsed, time_burst(to, static_cast<std::size_t>(bytes)));
     if (elapsed < long_enough) {
       bytes *= std::min(1.5 * long_enough / elapsed, 8.0);

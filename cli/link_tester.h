@@ -23,8 +23,9 @@ class LinkTester {
 
   // Returns half of the shortest round trip, in seconds. Errors: timed_out; corrupt; those of the fabric.
   Result<double> latency(PeerId to);
-  // Returns bytes per second. The receiver verifies the last payload of each burst. Errors: see latency().
-  Result<double> bandwidth(PeerId to, double latency);
+  // Returns bytes per second, from bursts of at least `length` seconds: the better of two, or one if there is
+  // an `estimate` to start from. The receiver verifies the last payload of each burst. Errors: see latency().
+  Result<double> bandwidth(PeerId to, double latency, double length, double estimate);
 
   // Answers the tests of other ranks until `done` returns true. Returns false if `deadline` comes first.
   // `done` is called whenever the fabric or the descriptor `wake_fd` has news.

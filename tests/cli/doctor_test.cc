@@ -6,6 +6,7 @@
 #include <filesystem>
 #include <fstream>
 #include <numeric>
+#include <set>
 #include <string>
 #include <vector>
 
@@ -166,6 +167,35 @@ TEST(DoctorFabric, TestsEveryRankOfUnequalHosts) {
   EXPECT_EQ(plan_links(ranks).size(), 6u);
 }
 
+TEST(DoctorFabric, RetestsOneLinkPerHost) {
+  const FabricReport report = cluster_of(4, 2);
+  std::vector<std::size_t> all(report.links.size()), tested;
+  std::iota(all.begin(), all.end(), 0);
+  for (const auto& step : schedule_alone(report, all)) {
+    std::set<PeerId> hosts;
+    for (const std::size_t index : step)
+      hosts.insert({report.links[index].from / 2, report.links[index].to / 2});
+    EXPECT_EQ(hosts.size(), 2 * step.size());
+    tested.insert(tested.end(), step.begin(), step.end());
+  }
+  std::ranges::sort(tested);
+  EXPECT_EQ(tested, all);
+}
+
+TEST(DoctorFabric, FindsUniformlySlowFabric) {
+  const auto judge = [](double port_rate, double min_bandwidth) {
+    FabricReport report = cluster_of(3, 1);
+    for (RankReport& rank : report.ranks) rank.port_rate = port_rate;
+    report.min_bandwidth = min_bandwidth;
+    add_problems(report);
+    return report;
+  };
+  EXPECT_THAT(judge(55e9, 0).notes, IsEmpty());
+  EXPECT_THAT(judge(100e9, 0).notes, ElementsAre(HasSubstr("400 Gbit/s, but the ports allow 800 Gbit/s")));
+  EXPECT_THAT(judge(100e9, 50e9).problems, IsEmpty());
+  EXPECT_THAT(judge(100e9, 75e9).problems.at(2), HasSubstr("400 Gbit/s instead of at least 600 Gbit/s"));
+}
+
 TEST(DoctorFabric, NamesFaultsAmongManyNodes) {
   FabricReport report = cluster_of(1024, 8);
   for (LinkReport& link : report.links) {
@@ -187,6 +217,8 @@ TEST(DoctorFabric, NamesFaultsAmongManyNodes) {
 
   const auto network = sim::parse_network(to_network_file(report).value(), "measured");
   ASSERT_TRUE(network) << network.error().message;
+  EXPECT_TRUE(sim::validate(*network, {}, 1024));
+  EXPECT_THAT(sim::validate(*network, {}, 2048).error().message, HasSubstr("describes 1024 peers"));
   EXPECT_FALSE(network->routed);
   EXPECT_EQ(network->nic_bandwidth, 8 * 50e9);
   EXPECT_EQ(network->racks.at(network->rack_of(100)).uplink, 8 * 25e9);

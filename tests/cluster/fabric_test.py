@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from hosts import wait_until
-from runs import GOSSAMER, cluster, slurm, ssh, start, wait_for
+from runs import ANY_SPEED, GOSSAMER, cluster, slurm, ssh, start, wait_for
 
 pytestmark = pytest.mark.full
 
@@ -19,7 +19,8 @@ BUILD = Path(os.environ["BUILD_UNDER_TEST"])
 
 
 def doctor(*args, status=0, **env):
-    return wait_for(start(GOSSAMER, "doctor", "--fabric", *args, GOSSAMER_SSH=ssh().command, **env), status)
+    process = start(GOSSAMER, "doctor", "--fabric", *args, GOSSAMER_SSH=ssh().command, **env)
+    return wait_for(process, status, seconds=300)
 
 
 def faults(output):
@@ -55,7 +56,7 @@ def test_finds_throttled_host_and_broken_link():
 def test_healthy_rails_under_srun():
     directory = cluster().directory
     wait_for(start(GOSSAMER, "run", "run.yaml", "--quiet", "--out", "first"))
-    command = "srun -N 2 --ntasks-per-node=2".split() + [GOSSAMER, "doctor", "--fabric"]
+    command = "srun -N 2 --ntasks-per-node=2".split() + [GOSSAMER, "doctor", "--fabric", ANY_SPEED]
     command += "--set transport.interface=eth1 --collect all.json --run first".split()
     with cluster().throttled(40):
         output = wait_for(
@@ -63,6 +64,7 @@ def test_healthy_rails_under_srun():
         )
     assert re.search(r"^n2 +3 +1 +none .* Mbit/s .*eth1", output, re.M), output
     assert re.findall(r"^([01]) +2 .* us$", output, re.M) == ["0", "1"], output
+    assert "but the ports allow 5 Gbit/s per rank" in output, "two ranks share a veth of 10 Gbit/s"
     assert output.endswith("Ready: no problems found.\n"), output
 
     text = (directory / "all.json").read_text()
@@ -77,8 +79,17 @@ def test_topology_file_with_ports():
         "peers: [{name: a, host: n2, port: 7001}, {name: b, host: n1, port: 7002}]\nedges: [[a, b]]\n"
     )
     with cluster().throttled(40):
-        output = doctor("placed.yaml")
+        output = doctor("placed.yaml", ANY_SPEED)
     assert re.findall(r"^(n\d) +(\d) +0 +none", output, re.M) == [("n2", "0"), ("n1", "1")], output
+
+
+def test_required_bandwidth():
+    with cluster().throttled(40):
+        output = doctor("--hosts", "n1,n2", "--min-bandwidth", "1 Gbit/s", status=7)
+    assert [" Mbit/s instead of at least 1 Gbit/s" in fault for fault in faults(output)] == [True, True], (
+        output
+    )
+    assert "is not a rate" in doctor("--min-bandwidth", "fast", status=2)
 
 
 def test_names_hosts_that_cannot_start():
@@ -124,7 +135,8 @@ def test_one_rank_per_gpu():
     if re.search(r"^CUDA driver +problem", plain, re.M):
         pytest.skip("needs a build with CUDA")
     with cluster().throttled(40):
-        process = start(GOSSAMER, "doctor", "--fabric", "--hosts", "n1,n2", GOSSAMER_SSH=ssh().command, **env)
+        command = GOSSAMER, "doctor", "--fabric", ANY_SPEED, "--hosts", "n1,n2"
+        process = start(*command, GOSSAMER_SSH=ssh().command, **env)
         output = process.communicate(timeout=100)[0]
     assert len(set(re.findall(r"^(n[12]) +\d +[01] +(0000:\S+) .* Mbit/s", output, re.M))) == 4, output
     assert re.findall(r"^(n\d) +\S+ .bit/s$", output, re.M) == ["n1", "n2"], output

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from hosts import require, wait_until
-from runs import GOSSAMER, RUN, cluster, slurm, ssh, start, wait_for
+from runs import ANY_SPEED, GOSSAMER, RUN, cluster, slurm, ssh, start, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests" / "docs"))
@@ -66,6 +66,10 @@ def blocks(title):
             yield language, text, mark
 
 
+def at_any_speed(script):
+    return script.replace("doctor --fabric", f"doctor --fabric {ANY_SPEED}")
+
+
 def run(title, **env):
     """Runs a section and returns the output of its last command."""
     output = ""
@@ -76,6 +80,7 @@ def run(title, **env):
         elif text.startswith("#!") or language == "yaml":
             (cluster().directory / re.search("# (.*)", text)[1]).write_text(text)
         elif "pages_test.py" in mark:
+            text = at_any_speed(text)
             lines = [text + "# on n1", text + "# on n2"] if "on each host" in mark else text.splitlines()
             hosts = [re.search(r"# on n(\d)$", line) for line in lines]
             if not any(hosts):
@@ -212,7 +217,7 @@ def test_fsdp_example():
     """Runs two nodes of two processes each, without GPUs."""
     directory = cluster().directory
     (directory / "pair.yaml").write_text("peers: 2\nedges: [[0, 1]]\n")
-    script = (ROOT / "examples/slurm/fsdp.sbatch").read_text()
+    script = at_any_speed((ROOT / "examples/slurm/fsdp.sbatch").read_text())
     (directory / "fsdp.sbatch").write_text(script.replace("#SBATCH --gpus-per-node=8\n", ""))
     [[_, command, _]] = blocks("Slurm with eight GPUs per node")
     command = command.replace(

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 from hosts import PREFIX, run
-from runs import GOSSAMER, cluster, ssh, start, wait_for
+from runs import ANY_SPEED, GOSSAMER, cluster, ssh, start, wait_for
 
 pytestmark = pytest.mark.full
 
@@ -114,7 +114,7 @@ def test_selects_fastest_network():
     try:
         codes, outputs = peers("fastest")
         with cluster().throttled(40):
-            command = GOSSAMER, "doctor", "--fabric", "--hosts", "n1,n2,n3"
+            command = GOSSAMER, "doctor", "--fabric", ANY_SPEED, "--hosts", "n1,n2,n3"
             output = wait_for(start(*command, GOSSAMER_SSH=ssh().command))
     finally:
         for i, host in enumerate(hosts):

@@ -22,7 +22,8 @@ trainer:
   data: {{format: idx, images: {ROOT}/examples/data/digits-images.idx3.gz, labels: {ROOT}/examples/data/digits-labels.idx1.gz}}
   steps: 40
 """
-
+# For `doctor --fabric`. On a busy machine, comparing the links with each other would measure the scheduler.
+ANY_SPEED = "--min-bandwidth=1kbit/s"
 
 host_count = 3  # a test module changes it with HOST_COUNT
 _cleanup = contextlib.ExitStack()
@@ -78,8 +79,8 @@ def start(*command, host=0, **env):
     )
 
 
-def wait_for(process, status=0):
-    output = process.communicate(timeout=100)[0]
+def wait_for(process, status=0, seconds=100):
+    output = process.communicate(timeout=seconds)[0]
     assert process.returncode == status, f"{process.args} exited with {process.returncode}:\n{output}"
     return output
 

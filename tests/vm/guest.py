@@ -286,6 +286,7 @@ def doctor(wire):
         'GOSSAMER_RANK=$0 GOSSAMER_PEERS=2 GOSSAMER_RENDEZVOUS=127.0.0.1:29413 exec "$@"'
     )
     command = [settings["gossamer"], "doctor", "--fabric", "--collect", f"{OUT}/{log}.json"]
+    command += ["--min-bandwidth=1kbit/s"]  # the speed of each direction depends on the host's load
     command += [word for one in sets for word in ("--set", one)]
     before = packets()
     with ProcessGroup() as group:

@@ -3,6 +3,7 @@
 
 #include <cmath>
 #include <csignal>
+#include <cstdlib>
 #include <memory>
 #include <utility>
 
@@ -96,6 +97,9 @@ void bind_enums(nb::module_& module) {
 void bind_functions(nb::module_& module) {
   module.def("version", [] { return std::string(gossamer_version()); });
   module.def("exit_code", [](Errc code) { return exit_code(code); });
+  // Python's exit handlers can neither see nor change the status. glibc lets a handler call exit() again.
+  module.def("exit_with_failure_later",
+             [] { ::on_exit([](int status, void*) { status == 0 ? std::exit(1) : void(); }, nullptr); });
   module.def("slice_size", [](std::size_t size, std::size_t count) { return slice_size(size, count); });
   module.def("gradient_sample_size", &LrScaleEstimator::sample_size);
   module.def("check_device", [](int device) { call_runtime([&] { return make_cuda_stream(device); }); });

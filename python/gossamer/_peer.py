@@ -111,6 +111,7 @@ class Peer:
     """Owns the worker and notifies the other peers if this process fails.
 
     Attributes:
+        aborting: Whether ``abort()`` has been called.
         cleanup: Callbacks that run when the peer leaves the run for any reason.
         simulated: During ``simulate()``, the simulated process whose turn it is.
         checkpoint_root: In a run of a sweep, the directory that contains all of its checkpoint directories.
@@ -121,6 +122,7 @@ class Peer:
     _current: ClassVar[Peer | None] = None
 
     def __init__(self, options: _core.Options, node: Node | None = None) -> None:
+        self.aborting = False
         self._node = node
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
@@ -220,14 +222,28 @@ class Peer:
         """Reports ``error`` to the other peers and leaves the run."""
         if Peer.current() is not self:
             return
+        self.aborting = True
         try:
             if isinstance(error, SystemExit):
+                if not error.code:
+                    self._report_missing_finish()
+                    error = SystemExit("the script exited without finish(); call finish() after training")
                 with contextlib.suppress(Error):
                     self.worker.drain_checkpoint()
             if not isinstance(error, _core.Terminated):  # like a killed process, it tells nobody
                 self.worker.abort(*to_core(error))
         finally:
             self._close()
+
+    def _report_missing_finish(self) -> None:
+        if (directory := self.worker.output_dir) and not Peer.simulated:
+            logger.error(
+                "the script exited without finish(), so %s has no model; call finish() after training",
+                directory,
+            )
+            _core.exit_with_failure_later()
+        else:
+            logger.warning("the script exited without finish(), so the models were not averaged")
 
     def _close(self) -> None:
         self.worker.close()
@@ -238,13 +254,8 @@ class Peer:
 
 def close_at_exit(error: BaseException | None = None) -> None:
     """Aborts a run that the process is about to abandon."""
-    if not (peer := Peer.current()):
-        return
-    error = error or getattr(sys, "last_value", None)
-    if error is None:
-        logger.warning("the script exited without finish(), so the models were not averaged or saved")
-        error = SystemExit("the script exited without finish(); call finish() after training")
-    peer.abort(error)
+    if peer := Peer.current():
+        peer.abort(error or getattr(sys, "last_value", None) or SystemExit())
 
 
 class _ExceptHook:

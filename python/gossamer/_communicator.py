@@ -107,7 +107,8 @@ class Communicator:
         """Applies the worker's changes to the parameters."""
         if self._stages_on_host:
             _copy_segments(self._model, self._slice)
-        if self.node:
+        # With fixed membership, the processes of a node abort and save independently.
+        if self.node and (not self.peer.aborting or self.peer.worker.elastic):
             self.node.gather_slices(self.flat.segments)
         self.flat.write()
 

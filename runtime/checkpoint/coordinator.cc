@@ -231,17 +231,22 @@ void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   if (manifest.step <= first_step_) return;
   manifest.independent_since = oldest_similar_step(manifest.step);
   place_manifest(root, manifest);
-  for (const Manifest& saved : list_checkpoints(root).manifests)
-    if (saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
-        saved.attempt == manifest.attempt && saved.step == manifest.step && saved.find(session_.rank(), 0))
-      return;
+  const auto is_committed = [&] {
+    return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
+      return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
+             saved.attempt == manifest.attempt && saved.step == manifest.step &&
+             saved.find(session_.rank(), 0);
+    });
+  };
+  if (is_committed()) return;
   const auto save = [&]() -> Result<> {
-    StateFileWriter file(root, manifest.step, session_.rank(), 0);
+    StateFileWriter file(root, manifest.step, session_.rank(), group_.rank);
     GOSSAMER_TRY(write(file));
     GOSSAMER_TRY_ASSIGN(manifest.files.emplace_back(), file.finish());
     return write_manifest(root, manifest);
   };
   if (const auto saved = save()) {
+    if (!is_committed()) return;  // the last process of this peer completes the checkpoint
     log_.info("saved an emergency checkpoint at step {} in {}", manifest.step, root);
     prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.rank());
   } else {

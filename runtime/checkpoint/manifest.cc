@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <charconv>
 #include <filesystem>
+#include <map>
 #include <set>
 
 #include "base/file.h"
@@ -46,13 +47,24 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
   if (std::ranges::any_of(names, is_state_file) && std::ranges::none_of(names, is_manifest) &&
       std::ranges::none_of(names, is_marker))
     listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
+  // The processes of a peer that saves independently each commit their own file. All of them are needed.
+  std::map<std::pair<std::string, PeerId>, std::vector<CheckpointFile>> parts;
+  const auto add = [&](Manifest manifest) {
+    if (manifest.independent_since && manifest.files.size() < manifest.local_world_size) {
+      std::vector<CheckpointFile>& files = parts[{manifest.run, manifest.files.front().peer}];
+      files.push_back(manifest.files.front());
+      if (files.size() < manifest.local_world_size) return;
+      manifest.files = files;
+    }
+    listing.manifests.push_back(std::move(manifest));
+  };
   for (const std::string& name : names) {
     if (!is_manifest(name)) continue;
     const std::string path = checkpoint_path(root, step, name);
     const auto text = read_file(path, kManifestSizeMax);
     auto manifest = text ? parse_manifest(*text) : Failure(text.error());
     if (manifest && manifest->step == step && !manifest->files.empty())
-      listing.manifests.push_back(std::move(*manifest));
+      add(std::move(*manifest));
     else
       listing.errors.push_back(text ? fmt::format("{} is damaged", path) : text.error().message);
   }
@@ -169,9 +181,12 @@ CheckpointListing list_checkpoints(const std::string& root) {
 }
 
 Result<> write_manifest(const std::string& root, const Manifest& manifest) {
-  const std::string name = manifest.independent_since
-                               ? fmt::format("manifest-{}.json", manifest.files.front().peer)
-                               : kManifestName;
+  std::string name = kManifestName;
+  if (manifest.independent_since) {
+    const CheckpointFile& file = manifest.files.front();
+    name = file.local_rank == 0 ? fmt::format("manifest-{}.json", file.peer)
+                                : fmt::format("manifest-{}.local-{}.json", file.peer, file.local_rank);
+  }
   const std::string path = checkpoint_path(root, manifest.step, name), text = to_json(manifest);
   // On a shared file system another peer has usually written it already.
   if (read_file(path, kManifestSizeMax).value_or("") == text) return {};

@@ -307,6 +307,37 @@ def test_stop_and_resume_is_bitwise(tmp_path, wrap):
             launch(lambda: run(gossamer.node_group(3), "resumed", stop), 3)
 
 
+@pytest.mark.parametrize(("wrap", "fault"), [(replicate, "disk"), (shard, "disk"), (replicate, "process")])
+def test_failed_export_loses_no_training(tmp_path, wrap, fault):
+    """If a process fails, only the other node has a complete checkpoint."""
+
+    def run(node, name, fault=None):
+        model = wrap(mlp(), node)
+        optimizer = adamw(model)
+        gossip = join(model, optimizer, "d-psgd", node_group=node, out=tmp_path / name)
+        gossip.resume(tmp_path / "checkpoints")
+        first, local_model = gossip.step, flat(model)
+        for step in gossip.steps(STEPS):
+            train(model, optimizer, 1, step)
+            local_model = flat(model)
+        if fault == "disk":
+            (tmp_path / name / "model.safetensors").mkdir(exist_ok=True)
+        if fault == "process" and rank() == 3:
+            gossip._replica.finalize = mock.Mock(side_effect=RuntimeError)
+            gossip._state.export_state = mock.Mock(side_effect=OSError)
+        with pytest.raises((gossamer.Error, RuntimeError, OSError)) if fault else contextlib.nullcontext():
+            gossip.finish()
+        return first, local_model
+
+    trained = on_nodes(run, "failed", fault)
+    resumed = on_nodes(run, "resumed")
+    assert [first for first, _ in resumed] == [STEPS] * 4
+    assert_identical([model for _, model in resumed[:2]], [model for _, model in resumed[2:]])
+    own, mean = trained[0][1], (trained[0][1] + trained[2][1]) / 2
+    expected = mean if fault == "disk" else torch.where(resumed[0][1] == own, own, mean)  # a partial average
+    assert_close(resumed[0][1], expected)
+
+
 def steps_saved(directory):
     return [int(path.name) for path in directory.iterdir() if path.is_dir()]
 

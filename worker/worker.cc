@@ -14,6 +14,7 @@
 #include "runtime/checkpoint/identity.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
+#include "runtime/launcher/restart_policy.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/update_guard.h"
 #include "topologies/topology_spec.h"
@@ -765,6 +766,7 @@ Result<std::optional<PeerId>> Worker::final_source() {
 
 Result<FinalModel> Worker::finalize(std::optional<Vector> result) {
   if (!finished_) return fail(Errc::invalid_argument, "call finish() before finalize()");
+  if (!output_dir().empty()) report_to_launcher({.exporting = true}, process_environment());
   GOSSAMER_TRY_ASSIGN(const auto source, final_source());
   const auto combined =
       combine_models(*session_, device_stream_.get(), model(), result.value_or(model()), source);
@@ -844,8 +846,7 @@ Result<> Worker::leave() {
 // A peer that has not been admitted yet may hold a partially received state. With fixed membership, the
 // algorithm state needs the other peers, but it does not matter once all have finished.
 void Worker::save_emergency() {
-  const bool can_save_alone = elastic() || (finished_ && options_.local_group.size == 1);
-  if (can_save_alone && !model_saved_ && saves_checkpoints() && state_ && state_->can_save() &&
+  if ((elastic() || finished_) && !model_saved_ && saves_checkpoints() && state_ && state_->can_save() &&
       !received_state_ && session_->member(session_->rank()) && check_weights_and_state())
     checkpoints_->save_emergency(checkpoint_dir_, keep_.value_or(config_.checkpoint.keep), describe_run(),
                                  [this](StateFileWriter& file) { return write_state(file, elastic()); });

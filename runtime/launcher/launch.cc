@@ -149,9 +149,10 @@ class Launcher {
   std::string policy_variable_;
   SignalReader signals_;
   std::vector<Child> children_;
-  std::vector<std::size_t> failed_;  // in order of exit
-  std::optional<Time> kill_at_;      // when the remaining children are killed
-  Time stop_requested_at_;           // valid if kill_at_ is set
+  std::vector<std::size_t> failed_;          // in order of exit
+  std::vector<std::size_t> lost_in_export_;  // these count as failed unless all others succeed
+  std::optional<Time> kill_at_;              // when the remaining children are killed
+  Time stop_requested_at_;                   // valid if kill_at_ is set
   // When to request a stop: at the end of a grace period or of LaunchOptions::timeout.
   std::optional<Time> stop_at_;
   std::optional<Time> interrupted_at_;  // time of the first stop signal
@@ -164,7 +165,7 @@ class Launcher {
 };
 
 Result<> Launcher::start() {
-  if (options_.user_program && options_.hosts.empty()) GOSSAMER_TRY(open_policy_pipe());
+  if (options_.hosts.empty()) GOSSAMER_TRY(open_policy_pipe());
   children_.resize(options_.arguments.size());
   for (std::size_t i = 0; i < children_.size(); ++i) GOSSAMER_TRY(start(i, children_[i]));
   if (options_.timeout) stop_at_ = clock_.now() + *options_.timeout;
@@ -183,11 +184,13 @@ Result<> Launcher::open_policy_pipe() {
 }
 
 void Launcher::read_policies() {
-  const bool was_elastic = policy_.elastic;
-  for (RestartPolicy policy; ::read(policies_.number(), &policy, sizeof policy) == sizeof policy;)
-    policy_ = policy;
-  if (has_parent_ && policy_.elastic != was_elastic)
-    print(fmt::format("{0}{0}{1:d}\n", kReportMark, policy_.elastic));
+  const RestartPolicy before = policy_;
+  for (RestartPolicy policy; ::read(policies_.number(), &policy, sizeof policy) == sizeof policy;) {
+    if (!policy.exporting) policy_ = policy;
+    policy_.exporting = policy.exporting;
+  }
+  if (has_parent_ && (policy_.elastic != before.elastic || policy_.exporting != before.exporting))
+    print(fmt::format("{0}{0}{1:d}{2:d}\n", kReportMark, policy_.exporting, policy_.elastic));
 }
 
 // Creates the stdin pipe of a remote launcher and writes the request to it.
@@ -410,6 +413,7 @@ void Launcher::forward_line(std::size_t index, std::string_view line) {
   if (is_report(line)) children_[index].last_ack = clock_.now();
   if (is_report(line) && line.size() == 1) return;
   if (is_report(line) && line[1] == kReportMark) {
+    policy_.exporting = line.substr(2).starts_with('1');
     policy_.elastic = line.ends_with('1');
     return;
   }
@@ -519,6 +523,11 @@ void Launcher::reap(std::size_t index, Child& child) {
                   : fmt::format("not restarting it (membership.restarts: {})", policy_.restarts)));
     return;
   }
+  if (policy_.exporting && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
+    lost_in_export_.push_back(index);
+    return print(fmt::format("gossamer: {} after the last step; waiting for the other peers' results\n",
+                             describe(index, child.status)));
+  }
   failed_.push_back(index);
   const bool aborted = child.status.code == exit_code(Errc::aborted);
   if (policy_.elastic || !is_secondary_failure(child.status) || !(options_.user_program || aborted))
@@ -604,7 +613,10 @@ LaunchReport Launcher::report() const {
   const auto cause_rank = [&](std::size_t i) {
     return is_root_cause(i) ? 0 : options_.user_program && children_[i].status.code == 1 ? 1 : 2;
   };
-  if (!failed_.empty()) report.failed = *std::ranges::min_element(failed_, {}, cause_rank);
+  std::vector<std::size_t> failed = failed_;
+  if (!failed.empty() || lost_in_export_.size() == children_.size())
+    failed.insert(failed.begin(), lost_in_export_.begin(), lost_in_export_.end());
+  if (!failed.empty()) report.failed = *std::ranges::min_element(failed, {}, cause_rank);
   // Peers on other hosts may detect a lost host before the launcher does.
   for (std::size_t i = 0; report.failed && cause_rank(*report.failed) > 0 && i < children_.size(); ++i)
     if (is_lost(i)) report.failed = i;

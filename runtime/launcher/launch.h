@@ -5,6 +5,8 @@
 //   killed after `stop_timeout`, or immediately on a second signal.
 // - If a child fails, the others are stopped in the same way. If that child only reacted to another's
 //   failure, the stop is delayed by a few seconds, so that the root cause can still be reported.
+// - A child that is killed after the last step does not fail the job if all others succeed, because they then
+//   have the final model on disk.
 // - In an elastic run, a failed child is restarted unless its exit code is fatal: invalid input, version
 //   mismatch, divergence or too few peers. Once one child succeeds, none is restarted. Built-in peers then
 //   have two seconds to exit, and user programs run to completion.
@@ -37,8 +39,8 @@ struct HostLink {
 
 // A remote launcher exits with the code of the first failed peer, or with kSignalCode plus the signal that
 // killed it. Its last line is kReportMark followed by the failure message. It acknowledges each signal or
-// heartbeat with a line that contains only kReportMark. Two marks, followed by 1 or 0, tell whether its peers
-// are elastic.
+// heartbeat with a line that contains only kReportMark. Two marks, followed by two binary digits, report
+// RestartPolicy::exporting and RestartPolicy::elastic.
 inline constexpr int kSignalCode = 128;
 inline constexpr char kReportMark = '\x1e';
 

@@ -20,6 +20,9 @@ struct RestartPolicy {
   bool elastic = false;
   std::uint32_t restarts = 0;  // maximum per child
   Duration restart_after{};
+  // Training is over, and the peers can write the final model without each other. A report that sets this
+  // leaves the other fields unchanged.
+  bool exporting = false;
 };
 
 // Holds "PATH INODE" of the pipe. A path also works behind wrappers that close inherited descriptors.

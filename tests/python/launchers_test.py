@@ -12,6 +12,8 @@ import time
 from pathlib import Path
 
 import pytest
+import safetensors.numpy
+import torch.distributed
 
 from gossamer._launch import reserve_port
 
@@ -111,9 +113,39 @@ def test_without_launcher():
     assert "gossamer run --peers 4" in output
 
 
-def test_warns_about_missing_finish():
-    script = "import gossamer, numpy; gossamer.Session(numpy.zeros(1, 'float32'), out=None)"
-    assert "without finish()" in run(sys.executable, "-c", script)
+@pytest.mark.parametrize(
+    ("out", "end", "status"),
+    [(None, "", 0), ("out", "", 1), ("out", "with session: sys.exit()", 1), ("out", "sys.exit(7)", 7)],
+)
+def test_missing_finish_fails_if_a_model_is_expected(out, end, status):
+    script = f"""
+import atexit, sys, gossamer, numpy
+atexit.register(print, "cleaned up")
+session = gossamer.Session(numpy.zeros(1, "float32"), out={out!r})
+{end}
+"""
+    output = run(sys.executable, "-c", script, status=status)
+    assert "without finish()" in output and "cleaned up" in output
+
+
+@pytest.mark.parametrize(("end", "status"), [("os.kill(os.getpid(), 9)", 0), ("raise LookupError", 1)])
+def test_fixed_job_with_its_model_survives_a_killed_peer(end, status):
+    """Rank 0 fails while it writes the final model. An error in the script still fails the job."""
+    script = f"""
+import os, gossamer, numpy
+from gossamer import session as module
+model = numpy.zeros(4, "float32")
+session = gossamer.Session(model, out="out", report={{"save_models": False}})
+def fail(array):
+    {end}
+if session.rank == 0:
+    module._bytes_of = fail
+model += session.rank
+session.finish(model)
+"""
+    run(*gossamer_run(3), sys.executable, "-c", script, status=status)
+    if status == 0:
+        assert safetensors.numpy.load_file("out/model.safetensors")["model"].tolist() == [1] * 4
 
 
 @pytest.mark.parametrize(
@@ -137,6 +169,24 @@ def test_torchrun(port):
     options = "--nnodes=2", "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={port}"
     agents = [start(*TORCHRUN, *options, f"--node-rank={node}", *SHORT[1:]) for node in range(2)]
     assert_converged("".join(map(output_of, agents)), 4)
+
+
+def test_forged_address_in_torchrun_store(port):
+    """Any client can list and overwrite the store's keys, so the only defence is to bypass it."""
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
+    job = {
+        "WORLD_SIZE": "2",
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(store.port),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+    }
+    with socket.create_server(("127.0.0.1", 0)) as decoy:
+        forged = f"127.0.0.1:{decoy.getsockname()[1]}"
+        store.set("gossamer-1", forged)
+        misled = start(*SHORT, RANK="1", GOSSAMER_TIMEOUTS_JOIN="1 s", **job)
+        peers = [start(*SHORT, RANK=rank, GOSSAMER_RENDEZVOUS=f"127.0.0.1:{port}", **job) for rank in "01"]
+        assert f"found no run at {forged}" in output_of(misled, status=6)
+        assert_converged("".join(map(output_of, peers)), 2)
 
 
 @pytest.mark.skipif(not shutil.which("mpirun"), reason="Open MPI is not installed")

@@ -32,10 +32,12 @@ Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchroniz
 }
 
 void Elastic::died(PeerId peer, Incarnation incarnation) {
+  // The worker leaves as if it were evicted. A server that was only cut off forms the run again.
   if (engine_.traits().server == peer && !error_)
-    error_ = Error{Errc::peer_gone, fmt::format("the parameter server (peer {}) was lost; restart the run, "
-                                                "or use a decentralized algorithm such as ad-psgd",
-                                                peer)};
+    error_ = Error{Errc::timed_out,
+                   fmt::format("the parameter server (peer {}) was lost; if it has exited, "
+                               "restart the run, or use a decentralized algorithm such as ad-psgd",
+                               peer)};
   requesters_.erase(peer);
   membership_.died(peer, incarnation);
   if (source_ && source_->peer == peer) source_.reset();

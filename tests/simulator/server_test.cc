@@ -115,6 +115,28 @@ TEST(Servers, ServerFailureEndsRun) {
     EXPECT_LT(outcome.peers[worker].finished_s, 0.2) << "must fail without waiting for a timeout";
 }
 
+TEST(Servers, ServerFormsTheRunAgainAfterAnOutage) {
+  using std::chrono::milliseconds;
+  sim::SimulationSetup setup{.run = small_run("parameter-server-async", "star", 6, 60)};
+  setup.run.synchronization.mode = Synchronization::async;
+  setup.run.membership.mode = MembershipMode::elastic;
+  setup.run.timeouts.heartbeat = milliseconds(100);
+  setup.network.compute = {.base = milliseconds(10)};
+  for (const std::vector<PeerId>& cut_off : {std::vector<PeerId>{0}, {0, 1, 2, 3, 4, 5}}) {
+    setup.faults.partitions = {{.from = milliseconds(103),
+                                .until = milliseconds(600),
+                                .peers = cut_off,
+                                .control = true,
+                                .isolated = true}};
+    const auto outcome = must_simulate(setup);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
+    for (const sim::PeerOutcome& peer : outcome.peers) {
+      EXPECT_EQ(peer.steps, 60u);
+      EXPECT_GE(peer.incarnations, 2u);
+    }
+  }
+}
+
 // A slow server replies while it computes.
 TEST(Servers, SlowServerDoesNotDelayWorkers) {
   const auto outcome = serve("parameter-server-async", 10, 0);

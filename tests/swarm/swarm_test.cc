@@ -248,7 +248,7 @@ void draw_churn(Draw& draw, double length, sim::SimulationSetup* setup) {
 void draw_growth_and_outage(Draw draw, double length, sim::SimulationSetup* setup) {
   const std::size_t peers = setup->run.topology.peers;
   const bool grows = draw.chance(0.3);
-  const bool splits = draw.chance(0.3) && find_algorithm(setup->run.algorithm)->shape != Shape::star;
+  const bool splits = draw.chance(0.3);
   // The crashes were drawn for the full membership, and would often leave no quorum.
   if ((grows || splits) && draw.chance(0.6)) setup->faults.crashes.clear();
   if (grows) {
@@ -269,7 +269,7 @@ void draw_growth_and_outage(Draw draw, double length, sim::SimulationSetup* setu
 void draw_links_and_blackout(Draw draw, double length, sim::SimulationSetup* setup) {
   sim::FaultPlan& faults = setup->faults;
   const std::size_t peers = setup->run.topology.peers;
-  const bool blackout = draw.chance(0.25) && find_algorithm(setup->run.algorithm)->shape != Shape::star;
+  const bool blackout = draw.chance(0.25);
   if (!blackout && !draw.chance(0.5)) return;
   if (draw.chance(0.6)) faults.crashes.clear();
   const auto interval = [&] {

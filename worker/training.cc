@@ -8,6 +8,7 @@
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/config_fields.h"
+#include "runtime/session/update_guard.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -181,6 +182,17 @@ Result<> TrainingPeer::begin() {
   return worker_->claim_checkpoint_dir(setup_.checkpoints && run_.checkpoint.enabled() ? directory : "");
 }
 
+Result<std::vector<StateMagnitude>> TrainingPeer::measure() {
+  std::vector<StateMagnitude> state;
+  std::vector<VectorView> moments;
+  for (const std::span<float> moment : optimizer_->moments()) moments.emplace_back(moment);
+  if (moments.empty()) return state;
+  GOSSAMER_TRY_ASSIGN(const auto magnitudes, largest_magnitudes(stream_, moments));
+  for (const float magnitude : magnitudes)
+    state.push_back({fmt::format("moment {} of the optimizer", state.size() + 1), magnitude});
+  return state;
+}
+
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   trainer_->save(saved_);
   lr_scale_.save(saved_);
@@ -258,7 +270,10 @@ Result<> TrainingPeer::train() {
     GOSSAMER_TRY(adapt_local_steps());
     worker_->count_step(last_loss_, computed);
     if (run_.trainer.optimizer.name == "adamw") worker_->log("lr_scale", lr_scale);
-    if (worker_->optimizer_average_due()) GOSSAMER_TRY(average_optimizer_state());
+    if (worker_->optimizer_average_due())
+      GOSSAMER_TRY(average_optimizer_state());
+    else if (worker_->steps() % StateGuard::kInterval == 0)
+      GOSSAMER_TRY(worker_->check_state());
     // Records describe the model after the exchange. Steps after the final checkpoint are not recorded,
     // because the resumed run repeats them.
 
@@ -302,8 +317,7 @@ bool TrainingPeer::is_lagging() {
 
 Result<> TrainingPeer::average_optimizer_state() {
   GOSSAMER_TRY(wait_pending_buckets());
-  GOSSAMER_TRY(
-      worker_->session().check_model(vector(trainer_->model())));  // a bad update also corrupts the moments
+  GOSSAMER_TRY(worker_->check_weights_and_state());
   for (const std::span<float> moment : optimizer_->moments())
     GOSSAMER_TRY(worker_->session().average(vector(moment), vector(moment)));
   return {};

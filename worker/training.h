@@ -90,6 +90,7 @@ class TrainingPeer final : private TrainingState {
   Vector model() override { return vector(trainer_->model()); }
   void step_restored(std::uint64_t step) override { trainer_->set_step(step); }
   Result<> update_model() override { return wait_pending_buckets(); }
+  Result<std::vector<StateMagnitude>> measure() override;
   LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
   Result<StateDict> save(bool with_parameters) override;
   void release() override { saved_ = {}; }

@@ -156,6 +156,10 @@ class Worker final : private ModelState {
   // In an elastic run, a rejected model is replaced with a neighbour's, as in step().
   Result<> check_model();
   Result<> accept_model();
+  // For loops that do not call step(). These check TrainingState::measure(), and the second one also the
+  // weights. They do not rejoin. Errors: diverged.
+  Result<> check_state();
+  Result<> check_weights_and_state();
 
   // Whether rejoin() can repair the error: an eviction, which includes the loss of the quorum, or a bad
   // update.
@@ -257,8 +261,6 @@ class Worker final : private ModelState {
   Result<> wait_for_min_peers();
   void disconnect(const Error& cause);
   Result<> start_clocks();
-  Result<> check_state();
-  Result<> check_weights_and_state();
   Result<> accept_state();
   Result<> report_bad_update(const Error& cause);
   Stream* device_stream();

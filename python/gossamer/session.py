@@ -36,7 +36,8 @@ class Session:
     Args:
         model: A writable, contiguous float32 array.
         state: Other arrays that checkpoints and rejoining peers need, such as the momentum. They are restored
-            in place, as is the model that was last passed to the session.
+            in place, as is the model that was last passed to the session. Floating-point arrays that start
+            finite are checked for bad updates, like optimizer state.
         algorithm: See ``Gossip``, which also describes the remaining arguments.
 
     Attributes:
@@ -229,6 +230,11 @@ class _State:
                 raise ConfigError(f"state[{name!r}] must be a writable, contiguous array of numbers")
         self._peer, self.model = peer, model
         self._arrays = {f"state.{name}": array for name, array in arrays.items()}
+        self._checked = {
+            f"state[{name!r}]": array
+            for name, array in arrays.items()
+            if array.dtype.kind == "f" and math.isfinite(_magnitude(array))
+        }
 
     def checksum(self) -> list[int]:
         return [zlib.crc32(_bytes_of(array)) for array in (self.model, *self._arrays.values())]
@@ -241,8 +247,8 @@ class _State:
         """Does nothing, because the worker reads the array itself."""
 
     def measure_state(self) -> list[tuple[str, float, bool]]:
-        """Returns nothing, because the meaning of registered arrays is unknown."""
-        return []
+        """Returns the largest magnitude in each checked array, which counts as optimizer state."""
+        return [(name, _magnitude(array), False) for name, array in self._checked.items()]
 
     def export_state(
         self, with_parameters: bool
@@ -271,6 +277,10 @@ class _State:
             (version, words, gauss), numpy_state = saved["generators"]
             random.setstate((version, tuple(words), gauss))
             numpy.random.set_state(tuple(numpy_state))
+
+
+def _magnitude(array: NDArray[Any]) -> float:
+    return float(numpy.maximum(array.max(initial=0), -array.min(initial=0)))
 
 
 def _bytes_of(array: NDArray[Any]) -> Any:

@@ -74,3 +74,16 @@ def test_rejects_unsuitable_arrays():
         with raises("shape (4,)"):
             session.exchange(model[:2], 0.1)
         session.finish(model)
+
+
+@pytest.mark.parametrize("bad", [numpy.nan, -numpy.inf, -1e12])
+def test_rejects_bad_state(bad):
+    model, momentum = numpy.zeros(4, "float32"), numpy.ones(4)
+    session = gossamer.Session(
+        model, state={"momentum": momentum, "best": numpy.full(1, numpy.inf)}, out=None
+    )
+    with raises("state['momentum']"):
+        for step in range(32):
+            momentum[1] = bad if step > 20 else 1
+            session.exchange(model, 0.1)
+    assert step == 31

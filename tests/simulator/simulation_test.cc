@@ -433,6 +433,20 @@ TEST(Simulation, ScalesToThousandPeers) {
   EXPECT_LT(outcome.consensus_distance, 0.5);
 }
 
+// The squared gradient overflows. AdamW then stops updating the weights, which stay finite.
+TEST(Simulation, RejectsInfiniteOptimizerState) {
+  SimulationSetup setup{.run = small_run("d-psgd", "ring", 3, 40)};
+  setup.run.trainer.optimizer.name = "adamw";
+  setup.run.trainer.optimizer.lr_scale = 1;
+  setup.run.trainer.task.heterogeneity = 1e25;
+  const auto outcome = must_simulate(setup);
+  ASSERT_TRUE(outcome.error);
+  EXPECT_NE(outcome.error->message.find("moment 2 of the optimizer became NaN or infinite"),
+            std::string::npos)
+      << outcome.error->message;
+  EXPECT_EQ(outcome.peers[0].steps, StateGuard::kInterval);
+}
+
 TEST(Simulation, RejectsUnknownRank) {
   SimulationSetup setup{.run = small_run("d-psgd", "ring", 4)};
   setup.network.stragglers = {{.peer = 4, .factor = 2}};

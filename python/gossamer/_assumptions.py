@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import dataclasses
+import time
 import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -167,6 +168,8 @@ class PerStepCollectiveCheck:
         self._comm, self._remedy = comm, remedy
         self._active = comm.rank == 0
         self._counts: list[int] = []  # at the ends of consecutive steps with collectives
+        self._timer = comm.peer.cleanup.enter_context(contextlib.ExitStack())
+        self._timed_since = self._blocked_s = 0.0
 
     def end_step(self) -> None:
         """Call after each step that does not average gradients."""
@@ -174,14 +177,38 @@ class PerStepCollectiveCheck:
             return
         count = self._comm.count_collectives()
         self._counts = [*self._counts, count] if self._counts and count > self._counts[-1] else [count]
-        if len(self._counts) > self._STEPS:
+        if len(self._counts) == 1:
+            self._timer.close()
+        elif len(self._counts) == self._STEPS // 2:
+            self._start_timer()
+        elif len(self._counts) > self._STEPS:
             self._active = False
+            self._timer.close()
+            share = self._blocked_s / (time.perf_counter() - self._timed_since)
+            # On a GPU, a collective blocks the stream instead of the process.
+            cost = f"They take at least {share:.0%} of the step time. " if share >= 0.01 else ""
             warnings.warn(
                 f"the script or a library runs {(count - self._counts[0]) / self._STEPS:.3g} torch.distributed "
-                f"collectives per step. Each makes all {self._comm.world_size} processes wait for the slowest, "
+                f"collectives per step. {cost}Each makes all {self._comm.world_size} processes wait for the slowest, "
                 f"which cancels the benefit of gossip and is not included in waited_s; {self._remedy}",
                 stacklevel=1,
             )
+
+    def _start_timer(self) -> None:
+        """Times ``Work.wait()``, in which collectives block. PyTorch records their durations only in a profiler."""
+        work: Any = torch.distributed.Work
+        wait = work.wait
+
+        def timed_wait(*args: Any, **kwargs: Any) -> Any:
+            start = time.perf_counter()
+            try:
+                return wait(*args, **kwargs)
+            finally:
+                self._blocked_s += time.perf_counter() - start
+
+        self._timed_since, self._blocked_s = time.perf_counter(), 0.0
+        self._timer.callback(setattr, work, "wait", vars(work)["wait"])
+        work.wait = timed_wait
 
 
 class LocalModelCheck:

@@ -405,6 +405,11 @@ class StepHooks:
     def pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if not self._optimizers.indices(optimizer) or self._call.enter_nested():
             return None
+        if torch._C._current_graph_task_id() != -1 and self._reducer.needs_all_gradients:
+            raise ConfigError(
+                "optimizer.step() runs during backward(), before the gradients are reduced; step after "
+                "backward(), or use an algorithm that only mixes models, with exact_steps=0"
+            )
         self._lr_scale.restore()  # in case the previous step raised
         self._initializing = not (self._backward_passes or self._optimizers.stepped) and _is_null_step(
             optimizer

@@ -52,6 +52,11 @@ class Reducer:
         self._collecting = False
         self._reset()
 
+    @property
+    def needs_all_gradients(self) -> bool:
+        """Whether an update must wait for the end of the backward pass."""
+        return self.exchanges_in_backward or self.exchanges_in_step or self._comm.node is not None
+
     def _allocate(self) -> None:
         if self._segmented:
             self._vector = self._flat.new_header()

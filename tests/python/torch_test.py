@@ -724,3 +724,29 @@ def test_warns_that_gossip_does_not_broadcast_buffers():
             join(model, sgd(model), "d-psgd", broadcast_buffers=True).finish()
 
     launch(run, 2)
+
+
+def test_optimizers_inside_backward():
+    def fit(in_backward, algorithm, **settings):
+        model = mlp()
+        optimizers = {parameter: torch.optim.SGD([parameter], 0.1) for parameter in model.parameters()}
+
+        def update(parameter):
+            optimizers[parameter].step()
+            parameter.grad = None
+
+        for parameter in optimizers if in_backward else ():
+            parameter.register_post_accumulate_grad_hook(update)
+        with join(model, list(optimizers.values()), algorithm, **settings):
+            for step in range(5):
+                loss_of(model, step).backward()
+                for parameter in () if in_backward else optimizers:
+                    update(parameter)
+        return flat(model)
+
+    def run():
+        assert_identical(fit(True, "auto", exact_steps=0), fit(False, "auto", exact_steps=0))
+        fit(True, "auto")
+
+    with raises("optimizer.step() runs during backward()", "exact_steps=0"):
+        launch(run, 2)

@@ -244,7 +244,7 @@ class Communicator:
         groups: dict[Any, Any] = dist.distributed_c10d._world.pg_map if has_process_group() else {}
         count = 0
         for group in groups:
-            if group.size() > (self.node.size if self.node else 1):
+            if not self.node.contains(group) if self.node else group.size() > 1:
                 with contextlib.suppress(RuntimeError):  # some backends, such as MPI, do not count
                     count += group._get_sequence_number_for_group()
         return count

@@ -187,6 +187,10 @@ class Node:
         )
         self._check_model(model)
 
+    def contains(self, group: dist.ProcessGroup) -> bool:
+        """Returns whether all processes of a group belong to this node."""
+        return group.size() <= self.size and set(dist.get_process_group_ranks(group)) <= set(self._ranks)
+
     def _check_model(self, model: nn.Module) -> None:
         if any(dist.get_process_group_ranks(ddp.process_group) != self._ranks for ddp in self.wrappers):
             raise ConfigError(

@@ -27,7 +27,7 @@ from training import (
     train,
 )
 
-from gossamer import GossipDataParallel, launch, register_optimizer
+from gossamer import GossipDataParallel, launch, node_group, register_optimizer
 
 
 @contextlib.contextmanager
@@ -76,6 +76,22 @@ def test_optimizer_that_communicates_needs_all_reduce(make_optimizer):
 
     with raises("step() or one of its hooks runs torch.distributed collectives", "single-device"):
         launch(run, 2)
+
+
+def test_groups_across_nodes_count_whatever_their_size():
+    def run():
+        dist.init_process_group("gloo")
+        node, (across, _) = node_group(2), dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
+        model = mlp()
+        optimizer, groups = sgd(model), [node]
+        optimizer.register_step_pre_hook(lambda *_: dist.barrier(groups[-1]))
+        with join(model, optimizer, node_group=node):
+            train(model, optimizer, 3)
+            groups.append(across)
+            with raises("runs torch.distributed collectives"):
+                train(model, optimizer, 3)
+
+    launch(run, 4)
 
 
 @pytest.mark.parametrize(("every", "exact_steps", "count"), [(1, 5, 1), (2, 5, 0), (1, 40, 0)])

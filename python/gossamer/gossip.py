@@ -98,7 +98,8 @@ class Gossip:
         out: Directory for metrics and final models. The default is ``out/<script>-<time>``. None disables it.
         force: Whether to overwrite existing results in ``out``.
         evaluate: Returns the model's loss or ``(loss, accuracy)``. For the report, ``finish()`` calls it on
-            every process, with the local model and then with the averaged model.
+            every process, with the local model and then with the averaged model. If it raises, the model is
+            still saved.
         lr_scale: Learning-rate multiplier for adaptive optimizers; see ``register_optimizer()``. If the
             algorithm mixes models, ``"auto"`` measures it, between 1 and the square root of the peer count.
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
@@ -806,12 +807,14 @@ class Gossip:
             self._hooks.batch_check.poll()
             self._local_model_check.finish()
             self._replica.copies.select_result()
-            local_result = self._run_evaluation()
-            if self.output_dir and self.mixes_models:
-                worker.save_local_model(*self._state.model_file())
-            distance = self._replica.finalize()
+            try:
+                local_result = self._run_evaluation()
+            except Exception:  # a fault in the script's evaluation must not lose the model
+                if self.active:
+                    self._save_results()
+                raise
+            distance = self._save_results()
             if self.output_dir:
-                worker.save_final_model(*self._state.model_file())
                 worker.write_results(distance, local_result, self._run_evaluation())
             self._peer.leave()
         self._finished = True
@@ -820,12 +823,23 @@ class Gossip:
         """Leaves the run without averaging and reports ``error`` to the other peers."""
         self._peer.abort(error)
 
+    def _save_results(self) -> float:
+        """Saves the local model, replaces it with the final one and saves that. Returns their distance."""
+        if self.output_dir and self.mixes_models:
+            self._peer.worker.save_local_model(*self._state.model_file())
+        distance = self._replica.finalize()
+        if self.output_dir:
+            self._peer.worker.save_final_model(*self._state.model_file())
+        return distance
+
     def _run_evaluation(self) -> tuple[float, float]:
         if self._evaluate is None or not self.output_dir:
             return math.nan, math.nan
-        with torch.no_grad():
-            result = self._evaluate()
-        self._comm.flat.reshard()
+        try:
+            with torch.no_grad():
+                result = self._evaluate()
+        finally:
+            self._comm.flat.reshard()
         loss, accuracy = result if isinstance(result, tuple | list) else (result, math.nan)
         return to_float(loss), to_float(accuracy)
 

@@ -410,3 +410,35 @@ def test_average_ignores_non_finite_buffers():
         return model.level.tolist()
 
     assert launch(run, 3) == [pytest.approx([1.5, 1, -math.inf])] * 3
+
+
+def test_accepts_buffers_that_grow_after_joining():
+    """Quantization observers resize their buffers in place, and attention masks are often built on first use."""
+
+    def run():
+        model = mlp()
+        model.register_buffer("mask", None)
+        model.register_buffer("levels", torch.ones(1))
+        with join(model, None) as gossip:
+            model.mask = nn.Transformer.generate_square_subsequent_mask(2)
+            model.levels.resize_(100).fill_(1)
+            train(model, sgd(model), 16)
+            with gossip.averaged_model():
+                pass
+            model.levels.resize_(200).fill_(1)
+        return model.mask.tolist()
+
+    assert launch(run, 2) == [[[0, -math.inf], [0, 0]]] * 2
+
+
+@both_kinds
+def test_failed_evaluation_keeps_the_model(tmp_path, algorithm):
+    def run():
+        model = scalar_model()
+        with join(model, None, algorithm, out=tmp_path, evaluate=lambda: 1 / rank()):
+            model.weight.grad = torch.full((1, 1), -2.0 * rank())
+            sgd(model, 1).step()
+
+    with raises("ZeroDivisionError"):
+        launch(run, 2)
+    assert safetensors.torch.load_file(tmp_path / "model.safetensors")["weight"].item() == 1

@@ -313,6 +313,16 @@ class TrainingState:
 
         return headers, read, {"format": "pt"}
 
+    def check_optimizers(self) -> None:
+        """Raises ConfigError now if the first checkpoint or joining peer would, so that no training is lost."""
+        for name, optimizer in self._optimizers.by_name().items():
+            try:
+                encode(optimizer.state_dict(), name, {})
+            except ConfigError as error:
+                raise ConfigError(
+                    f"{error}, or train with fixed membership and checkpoint={{'every': 'never'}}"
+                ) from None
+
     def warn_about_unused(self) -> None:
         """Warns if loaded state never found its owner."""
         if unused := [*self._pending_optimizers, *self._pending_objects]:

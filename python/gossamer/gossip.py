@@ -488,6 +488,12 @@ class Gossip:
                 self._state.warn_about_unregistered_scheduler()
         self._lr_scale.end_step()
         worker = self._peer.worker
+        if (
+            self._steps_taken == 2
+            and self._loop.in_iteration
+            and (worker.elastic or worker.saves_checkpoints)
+        ):
+            self._state.check_optimizers()
         gossips = self._comm.has_local_model and not worker.in_exact_start
         mixes = self._comm.has_local_model and worker.next_step_reads_model
         with (

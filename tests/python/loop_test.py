@@ -9,7 +9,19 @@ import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
-from training import adamw, assert_identical, flat, join, loss_of, mlp, raises, rank, sgd, train
+from training import (
+    adamw,
+    assert_identical,
+    flat,
+    join,
+    loss_of,
+    mlp,
+    raises,
+    rank,
+    sgd,
+    train,
+    train_in_loop,
+)
 
 import gossamer
 from gossamer import launch
@@ -346,3 +358,16 @@ def test_numpy_session_resumes_bitwise():
         assert_identical(actual[2], expected[2])
     with raises("same model and state"):
         gossamer.Session(numpy.zeros((2, 3), "float32"), "choco-sgd", out=None).resume("resumed")
+
+
+def test_rejects_unsavable_optimizer_before_the_first_checkpoint(tmp_path):
+    def run(**settings):
+        model = mlp()
+        optimizer = sgd(model)
+        optimizer.param_groups[0]["schedule"] = abs
+        with join(model, optimizer, out=tmp_path, force=True, **settings) as gossip:
+            train_in_loop(gossip, optimizer, 3)
+
+    with raises("param_groups/0/schedule", "checkpoint={'every': 'never'}"):
+        launch(run, 1)
+    launch(run, 1, checkpoint={"every": "never"})

@@ -10,6 +10,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+import numpy
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.parametrizations import _SpectralNorm
@@ -470,7 +471,9 @@ def _digest(tensor: Tensor) -> str:
     if not is_dense(tensor):
         coo = tensor.detach().to_sparse_coo().coalesce()
         parts = [coo.indices(), coo.values()]
-    return "".join(hashlib.sha256(as_bytes(part).cpu().numpy().data).hexdigest()[:16] for part in parts)
+    # Tensor.numpy() would make the storage fixed in size, but quantization observers resize their buffers.
+    arrays = (numpy.from_dlpack(as_bytes(part).cpu()) for part in parts)
+    return "".join(hashlib.sha256(array.data).hexdigest()[:16] for array in arrays)
 
 
 class Anchor:

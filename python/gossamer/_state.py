@@ -2,6 +2,7 @@
 
 import copy
 import json
+import math
 import warnings
 import weakref
 from collections.abc import Callable, Mapping
@@ -240,6 +241,11 @@ class TrainingState:
                     if isinstance(value, Tensor):
                         groups.setdefault((f"'{key}' of optimizer {name}", False), []).append(value)
         magnitudes = largest_magnitudes(list(groups.values()))
+        for index, ((_, is_buffer), (first, *_)) in enumerate(groups.items()):
+            if is_buffer and magnitudes[index] == math.inf:  # a mask may gain -inf at any time
+                magnitudes[index] = largest_magnitudes(
+                    [[local(first).nan_to_num(posinf=math.inf, neginf=0)]]
+                )[0]
         return [(name, value, kind) for (name, kind), value in zip(groups, magnitudes, strict=True)]
 
     def export_state(

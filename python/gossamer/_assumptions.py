@@ -272,7 +272,8 @@ class LocalModelCheck:
                 self._hooks.enter_context(module.register_state_dict_pre_hook(LocalHook(self._saving)))
         for module in self._model if isinstance(self._model, nn.ModuleList) else [self._model]:
             if not isinstance(module, torch.jit.ScriptModule):
-                self._hooks.enter_context(module.register_forward_pre_hook(LocalHook(self._forward)))
+                hook = LocalHook(self._forward, on_copy=lambda: self._read("the script is saving or copying"))
+                self._hooks.enter_context(module.register_forward_pre_hook(hook))
 
     def _saving(self, *_: object) -> None:
         self._copies_every_step |= self._last_reads.get("state_dict() returns") == self._steps - 1

@@ -551,14 +551,15 @@ class Anchor:
 
 
 class LocalHook:
-    """A module hook that does not follow the model into copies and pickles."""
+    """A module hook that does not follow the model into copies and pickles, which it reports to ``on_copy``."""
 
-    def __init__(self, callback: Callable[..., None]) -> None:
-        self._callback = callback
+    def __init__(self, callback: Callable[..., None], on_copy: Callable[[], None] = lambda: None) -> None:
+        self._callback, self._on_copy = callback, on_copy
 
     def __call__(self, *args: object) -> None:
         self._callback(*args)
 
     def __reduce__(self) -> tuple[Any, ...]:
+        self._on_copy()
         # sys.audit() serves as a standard-library no-op, so a pickled model loads without Gossamer.
         return functools.partial, (sys.audit, "gossamer.hook")

@@ -2,6 +2,7 @@
 
 import contextlib
 import copy
+import pickle
 import time
 import warnings
 
@@ -276,7 +277,7 @@ def evaluate(model):
     model.train()
 
 
-@pytest.mark.parametrize("use", [evaluate, nn.Module.state_dict])
+@pytest.mark.parametrize("use", [evaluate, nn.Module.state_dict, pickle.dumps])
 def test_warns_once_about_local_model(use):
     def count(averages=False, **settings):
         model = GossipDataParallel(mlp(), out=None, **settings)

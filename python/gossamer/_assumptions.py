@@ -56,6 +56,7 @@ class _Evidence:
     stepped: Tensor | None = None  # the sample after the previous step
     probe: float = 0.0  # the size of the next probe, if the optimizer is suspected
     lost_probes: int = 0
+    support: int = 0  # not negative if three quarters of the moves went in the direction of their shift
 
 
 class DiscardedMixingCheck:
@@ -64,7 +65,8 @@ class DiscardedMixingCheck:
     It samples the optimizer's largest parameter after the first exchanges. A step that returns to the values
     from before the mixing is only a suspicion, because the gradient of skewed data can do the same. The next
     steps then start from shifted values, which the gradient has not seen. An ordinary update keeps the shift,
-    which is removed again.
+    which is removed again. Clipping, rounding or strong decay may erase most of it, but unlike with a private
+    copy, the weights then still move in its direction.
     """
 
     _SAMPLE_SIZE = 256
@@ -109,13 +111,16 @@ class DiscardedMixingCheck:
         if shift is None:
             self._observe(evidence, before.float().cpu(), sample.to("cpu", torch.float32, copy=True))
             return
-        lost = (sample - before).abs() < evidence.probe / 8
-        sample.sub_(shift.masked_fill(lost, 0))
-        if lost.float().mean() < 0.75:  # a projection onto a bound can remove half of the shifts
-            evidence.exchanges_left = 0
-            return
+        move = sample - before
+        kept = (move - shift).abs() < evidence.probe / 4
+        sample.copy_(torch.where(kept, sample - shift, before))
+        direction = move.sign() * shift.sign()
+        evidence.support += int((direction > 0).sum() - 3 * (direction < 0).sum())
         evidence.lost_probes += 1
-        if evidence.lost_probes >= self._PROBES:
+        probed = evidence.lost_probes >= self._PROBES
+        if kept.float().mean() > 0.25 or (probed and evidence.support >= 0):
+            evidence.exchanges_left = 0
+        elif probed:
             raise ConfigError(
                 f"{type(optimizer).__name__}.step() overwrites the weights from its own copy, which discards the "
                 "mixing; name the copy's key in optimizer.state with gossamer.register_optimizer(..., "

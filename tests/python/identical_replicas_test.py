@@ -169,6 +169,35 @@ def test_rejects_optimizer_that_discards_mixing(registered):
         launch(fit_own_rank, 3, MasterSgd)
 
 
+class Clipped(torch.optim.SGD):
+    def step(self):
+        super().step()
+        self.param_groups[0]["params"][0].data.clamp_(-0.01, 0.01)
+
+
+def test_accepts_optimizers_that_erase_most_of_a_probe():
+    """The peers have opposite gradients, so every step undoes the mixing."""
+
+    def fit(kind, dtype, **options):
+        torch.manual_seed(0)
+        model, gradient = nn.ParameterList([torch.randn(16, 16)]).to(dtype), torch.randn(16, 16).to(dtype)
+        model[0].data[0] *= 1e-5  # only these weights notice a tiny update
+        optimizer = kind(model.parameters(), **options)
+        with join(model, optimizer, "d-psgd", "ring"):
+            for _ in range(30):
+                model[0].grad = gradient * (2 * rank() - 1)
+                optimizer.step()
+                assert kind is not Clipped or model[0].abs().max() <= 0.0101
+
+    def run():
+        fit(Unknown, torch.bfloat16, lr=1e-6)
+        fit(Unknown, torch.float32, lr=0.5, weight_decay=1.9)
+        for lr in 0.1, 0.003:
+            fit(Clipped, torch.float32, lr=lr)
+
+    launch(run, 2)
+
+
 def test_master_weights_and_unknown_optimizers_match_sgd():
     def run():
         register_optimizer(MasterSgd, adaptive=False, weight_copy="master")

@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import copy
 import functools
 import hashlib
 import sys
@@ -120,7 +121,10 @@ class Replica:
             originals = [_fingerprint(value) for _, value in swapped]
             self._swapped = self._swap(swapped)
             try:
-                with _buffers_kept_in_place(self._model, {id(tensor) for tensor, _ in swapped}):
+                with (
+                    _extra_state_kept(self._model, was_loaded),
+                    _buffers_kept_in_place(self._model, {id(tensor) for tensor, _ in swapped}),
+                ):
                     yield
             finally:
                 swapped, self._swapped = self._swap(self._swapped), None
@@ -144,7 +148,7 @@ class Replica:
             A set that receives the indices of the modified parameters when the block ends.
         """
         flat, modified = self._flat, set[int]()
-        if not self._comm.has_local_model:
+        if not (self._comm.has_local_model or self.copies.pairs()):
             yield modified
             return
         with torch.inference_mode(False):
@@ -155,8 +159,9 @@ class Replica:
         state_dicts = _StateDictViews(flat.model)
         self._modes = self.copies.modes()
         try:
-            with self._comm.updating_model() as worker:
-                worker.average_model()
+            if self._comm.has_local_model:
+                with self._comm.updating_model() as worker:
+                    worker.average_model()
             originals = [_fingerprint(local(parameter)) for parameter in flat.parameters]
             yield modified
             modified.update(i for i, p in enumerate(flat.parameters) if _was_modified(local(p), originals[i]))
@@ -397,25 +402,45 @@ def _is_mask(tensor: Tensor) -> bool:
 
 @contextlib.contextmanager
 def _buffers_kept_in_place(model: nn.Module, tracked: set[int]) -> Iterator[None]:
-    """Turns the block's assignments to persistent buffers into changes of the tensors with these ids."""
+    """Turns the block's assignments to persistent buffers into changes of the tensors with these ids.
+
+    It also undoes their conversion, as by ``model.half()`` or ``model.cpu()`` before an export.
+    """
     slots = [
         (module, name, buffer)
         for module in model.modules()
         for name, buffer in module.named_buffers(recurse=False)
-        if id(buffer) in tracked and name not in module._non_persistent_buffers_set
+        if id(buffer) in tracked
     ]
     try:
         yield
     finally:
         for module, name, old in slots:
             new = getattr(module, name, None)
-            if (
-                new is not old
-                and isinstance(new, Tensor)
-                and (new.shape, new.dtype) == (old.shape, old.dtype)
-            ):
+            if new is old or not isinstance(new, Tensor) or new.shape != old.shape:
+                continue
+            if (new.dtype, new.device) != (old.dtype, old.device):
+                setattr(module, name, old)
+            elif name not in module._non_persistent_buffers_set:
                 assign(old, new.detach())
                 setattr(module, name, old)
+
+
+@contextlib.contextmanager
+def _extra_state_kept(model: nn.Module, was_loaded: Callable[[], bool]) -> Iterator[None]:
+    """Undoes the block's changes of ``get_extra_state()``, such as fp8 scales, unless it loaded weights."""
+    saved = [
+        (module, copy.deepcopy(module.get_extra_state()))
+        for module in model.modules()
+        if type(module).get_extra_state is not nn.Module.get_extra_state
+        and type(module).set_extra_state is not nn.Module.set_extra_state
+        and not isinstance(module, torch.jit.ScriptModule)
+    ]
+    try:
+        yield
+    finally:
+        for module, state in () if was_loaded() else saved:
+            module.set_extra_state(state)
 
 
 def _singular_vectors(model: nn.Module) -> set[str]:

@@ -408,7 +408,7 @@ class Gossip:
         other buffers come from rank 0. Under all-reduce, all buffers come from rank 0. Except with FSDP2, a
         ``state_dict()`` taken inside the block keeps the averaged values afterwards; clone any other view of a
         parameter that must. Weights and masks that the block loads or modifies are kept. Other changes of
-        buffers are undone, and so is the ``eval()`` of a schedule-free optimizer.
+        buffers and extra state are undone, and so is the ``eval()`` of a schedule-free optimizer.
         Nested blocks and blocks after ``finish()`` do nothing.
 
         The average overwrites the parameters in place. Meanwhile, the local model of a GPU is kept in host memory,

@@ -268,6 +268,31 @@ def test_schedule_free_optimizer(tmp_path):
     )
 
 
+def test_schedule_free_variants_agree_after_averaging():
+    schedulefree = pytest.importorskip("schedulefree")
+
+    def fit(name, algorithm):
+        model = mlp()
+        optimizer = getattr(schedulefree, name)(model.parameters(), lr=0.01)
+        with join(model, optimizer, algorithm) as gossip:
+            getattr(optimizer, "train", int)()
+            for _ in range(8):
+                optimizer.zero_grad()
+                optimizer.step(torch.enable_grad()(lambda: loss_of(model, gossip.step).backward()))
+                before = flat(model)
+                with gossip.averaged_model():
+                    getattr(optimizer, "eval", int)()
+                assert_identical(flat(model), before)
+        return flat(model), optimizer.state[model[0].weight]["z"]
+
+    def run():
+        closures = [f"{base}ScheduleFreeClosure" for base in ("AdamW", "RAdam", "SGD")]
+        results = [fit(name, "d-psgd") for name in ("AdamWScheduleFreePaper", *closures)]
+        return [*results, fit("AdamWScheduleFree", "all-reduce")]
+
+    assert_identical(*launch(run, 2))
+
+
 def test_parameter_groups_may_follow_different_rules():
     """As in Muon with an auxiliary Adam, whose groups have different keys."""
 
@@ -376,3 +401,35 @@ def test_averaged_model_restores_reassigned_buffers():
             return model.level.tolist()
 
     assert launch(run, 2) == [[0, 0], [2, 2]]
+
+
+class Counter(nn.Identity):
+    calls = 0
+
+    def forward(self, x):
+        self.calls += 1
+        return x
+
+    def get_extra_state(self):
+        return self.calls
+
+    def set_extra_state(self, state):
+        self.calls = state
+
+
+def test_averaged_model_restores_extra_state_and_conversions():
+    def run():
+        model = nn.Sequential(mlp(norm=True), Counter())
+        model.register_buffer("frequencies", torch.rand(3), persistent=False)
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", "empty") as gossip:
+            train(model, optimizer, 3)
+            before = flat(model), [buffer.clone() for buffer in model.buffers()]
+            with gossip.averaged_model():
+                evaluate(model)
+                model.bfloat16()
+            assert_identical((flat(model), list(model.buffers())), before)
+            train(model, optimizer, 1)
+        return model[1].calls
+
+    assert launch(run, 2) == [4, 4]

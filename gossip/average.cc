@@ -66,6 +66,7 @@ void Average::begin(const View& view, std::span<const float> vector, std::span<f
   members_ = members.size();
   if (members_ == 1) {
     if (vector.data() != mean.data()) copy(stream_, vector, mean);
+    outcome_ = Errc::ok;  // the previous call may have failed
     return;
   }
   links_ = links_of(view, members, position_);

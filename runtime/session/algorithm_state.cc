@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <map>
 
 #include "kernels/vector.h"
@@ -27,6 +28,13 @@ Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
 
 Result<> AlgorithmState::flush(double lr) {
   if (!is_free_running(options_) || data_.exchanges_gradients()) return {};
+  if (data_.engine().traits().asynchronous) {
+    // A peer cannot reply before it has published, which it may not have done yet if it takes local steps.
+    GOSSAMER_TRY_ASSIGN(const auto flags,
+                        collectives_.all_gather(exchange_.outstanding() ? "outstanding" : ""));
+    if (!exchange_.outstanding() && !std::ranges::all_of(flags, &std::string::empty))
+      GOSSAMER_TRY(exchange_.mix_model(lr));
+  }
   GOSSAMER_TRY(exchange_.drain(lr));
   GOSSAMER_TRY(exchange_.prepare_save());
   GOSSAMER_TRY(collectives_.barrier());

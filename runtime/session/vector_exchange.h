@@ -30,6 +30,9 @@ class VectorExchange {
   // Blocks until the next round can start.
   Result<> wait_until_ready();
 
+  // Whether a round has been published and not yet drained or applied.
+  bool outstanding() const { return outstanding_; }
+
   // Runs one round to completion, whatever the overlap mode.
   Result<> blocking_round(VectorView vector, double lr);
   // Completes the rounds in flight and applies them to the model. A delayed gradient is dropped.

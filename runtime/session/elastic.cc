@@ -64,19 +64,22 @@ void Elastic::set_reachable(PeerId peer, Incarnation incarnation, bool reachable
   advance();
 }
 
-void Elastic::skip_source() {
+void Elastic::skip_source(std::optional<PeerId> suggested) {
   skipped_.insert(source_->peer);
   stop_receiving();
-  request_state();
+  request_state(suggested);
 }
 
 // Asks one live peer at a time, preferring neighbours, and then the peers that have restarted least often.
-void Elastic::request_state() {
+// If most peers are joining, each would try all others. It therefore follows their suggestions, which lead to
+// peers that have connected earlier, and so to a member.
+void Elastic::request_state(std::optional<PeerId> suggested) {
   if (member_ || has_state_ || source_) return;
   std::vector<PeerId> peers = potential_neighbours(data_.topology(), self_);
   for (PeerId peer = 0; peer < peers_; ++peer) peers.push_back(peer);
   std::ranges::stable_sort(std::span(peers).last(peers_), {},
                            [this](PeerId peer) { return roster_.peers[peer].incarnation; });
+  if (suggested && *suggested < peers_) peers.insert(peers.begin(), *suggested);
   const auto is_candidate = [&](PeerId peer) {
     return peer != self_ && membership_.alive(peer) && !skipped_.contains(peer);
   };
@@ -86,6 +89,7 @@ void Elastic::request_state() {
     return;
   }
   source_ = Source{*found};
+  last_asked_ = *found;
   messages_.push_back({*found, kStateRequest, std::to_string(roster_.peers[self_].incarnation)});
 }
 
@@ -98,10 +102,13 @@ Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view 
   } else if (topic == kStateRequest) {
     // The sender may have failed since.
     if (!membership_.alive(from) || bytes != std::to_string(roster_.peers[from].incarnation)) return {};
-    if (member_)
+    if (member_) {
       requesters_.insert(from);
-    else
-      messages_.push_back({from, kStateOffer, ""});
+    } else {
+      Writer suggestion;
+      suggestion.put(last_asked_);
+      messages_.push_back({from, kStateOffer, suggestion.string()});
+    }
   } else if (topic == kStateOffer && source_ && source_->peer == from) {
     return accept_offer(bytes);
   }
@@ -111,11 +118,11 @@ Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view 
 // A peer receives the state once per incarnation, which therefore serves as the tag.
 Result<> Elastic::accept_offer(std::string_view bytes) {
   const Roster::Entry& sender = roster_.peers[source_->peer];
-  if (bytes.empty()) {
-    skip_source();
+  Reader reader(bytes);
+  if (bytes.size() <= sizeof(PeerId)) {
+    skip_source(bytes.empty() ? std::nullopt : std::optional(reader.get<PeerId>()));
     return {};
   }
-  Reader reader(bytes);
   source_->step = reader.get<std::uint64_t>();
   source_->base_step = reader.get<std::uint64_t>();
   if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);

@@ -33,7 +33,8 @@ class Elastic {
   // Message topics.
   static constexpr std::string_view kViews = "view";  // the Membership protocol
   static constexpr std::string_view kStateRequest = "state-request";
-  // Announces the transfer; empty if the sender has no state or cannot deliver it.
+  // Announces the transfer. A sender that is joining itself names the peer that it has asked instead. Empty
+  // if the sender cannot deliver the state.
   static constexpr std::string_view kStateOffer = "state-offer";
 
   // The references, except `synchronization`, must outlive this object.
@@ -96,8 +97,8 @@ class Elastic {
     AlignedBuffer<std::byte> saved = {};
   };
 
-  void request_state();
-  void skip_source();
+  void request_state(std::optional<PeerId> suggested = {});
+  void skip_source(std::optional<PeerId> suggested = {});
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
   void enter(const View& view);
@@ -119,6 +120,7 @@ class Elastic {
   // Used on joining peers only.
   bool overwrote_model_ = false, has_state_ = false;
   std::optional<Source> source_;
+  PeerId last_asked_ = self_;
   std::set<PeerId> skipped_;     // peers that are joining themselves, or are unreachable
   std::set<PeerId> requesters_;  // joining peers that wait for this peer's state
   std::vector<Message> messages_;

@@ -87,6 +87,10 @@ Result<> Worker::join() {
   };
   reporter_ = std::make_unique<Reporter>(config_, *topology_, full_layout_, options_.reporter, clock_, log_);
   GOSSAMER_TRY(connect());
+  // Each local rank has its own rendezvous, but all belong to one run.
+  GOSSAMER_TRY_ASSIGN(const auto runs,
+                      options_.local_group.all_gather(fmt::format("{:016x}", session_->rendezvous_id())));
+  run_ = runs.front();
   if (const auto choice = is_root() ? describe_default(config_) : std::nullopt) log_.info("{}", *choice);
   if (options_.session.device) {
     GOSSAMER_TRY_ASSIGN(device_stream_,
@@ -114,7 +118,6 @@ Result<> Worker::connect() {
   started_with_.clear();
   for (PeerId peer = 0; peer < session->peers(); ++peer)
     if (session->member(peer)) started_with_.insert(peer);
-  if (run_.empty()) run_ = fmt::format("{:016x}", session->rendezvous_id());
   checkpoints_ =
       std::make_unique<CheckpointCoordinator>(config_, *session, options_.local_group, clock_, log_);
   if (options_.synchronous_checkpoints) checkpoints_->make_synchronous();
@@ -788,6 +791,8 @@ Result<> Worker::average_model() {
 
 Result<> Worker::save_local_model(TensorSource model) {
   if (!config_.report.save_models) return {};
+  // If this peer fails while it writes, the others must have left finish(), or they could not save alone.
+  if (!elastic() && config_.checkpoint.enabled()) GOSSAMER_TRY(session_->barrier());
   return ModelExport(config_, *session_, options_.local_group, output_dir(), std::move(model), log_)
       .save_local();
 }

@@ -58,6 +58,7 @@ class Communicator:
                 options.add_tensor(name, shape, name in bf16)
             self.peer = Peer(options, node)
         worker = self.peer.worker
+        self._elastic = worker.elastic
         self.mixes_models = not worker.exchanges_gradients
         self.has_local_model = self.mixes_models and worker.peers > 1
         self.ranks_by_node = node.ranks_by_node if node else [[rank] for rank in range(worker.peers)]
@@ -108,7 +109,7 @@ class Communicator:
         if self._stages_on_host:
             _copy_segments(self._model, self._slice)
         # With fixed membership, the processes of a node abort and save independently.
-        if self.node and (not self.peer.aborting or self.peer.worker.elastic):
+        if self.node and (self._elastic or not self.peer.aborting):
             self.node.gather_slices(self.flat.segments)
         self.flat.write()
 

@@ -6,6 +6,7 @@ import re
 import shutil
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import time
@@ -182,7 +183,9 @@ def test_forged_address_in_torchrun_store(port):
     }
     with socket.create_server(("127.0.0.1", 0)) as decoy:
         forged = f"127.0.0.1:{decoy.getsockname()[1]}"
-        store.set("gossamer-1", forged)
+        with socket.create_connection(("127.0.0.1", store.port)) as client:  # TCPStore.set() adds a prefix
+            texts = [struct.pack("<Q", len(text)) + text.encode() for text in ("gossamer-1", forged)]
+            client.sendall(struct.pack("<BIB", 0, 0x3C85F7CE, 1) + b"".join(texts))
         misled = start(*SHORT, RANK="1", GOSSAMER_TIMEOUTS_JOIN="1 s", **job)
         peers = [start(*SHORT, RANK=rank, GOSSAMER_RENDEZVOUS=f"127.0.0.1:{port}", **job) for rank in "01"]
         assert f"found no run at {forged}" in output_of(misled, status=6)

@@ -400,7 +400,11 @@ bool lost_quorum(const sim::SimulationSetup& setup, const sim::SimulationOutcome
   if (cause.code == Errc::peer_gone && (cause.message.find("members are left") != std::string::npos ||
                                         cause.message.find("membership.min_peers") != std::string::npos))
     return true;
-  return outcome.error->message.find("did not admit this peer") != std::string::npos &&
+  // Which of these a joining peer reports depends on whether another one is still waiting.
+  const std::string& message = outcome.error->message;
+  return (message.find("did not admit this peer") != std::string::npos ||
+          message.find("no running peer could send the training state to this peer; cannot rejoin: no other "
+                       "member is still training") != std::string::npos) &&
          std::all_of(outcome.peers.begin(), outcome.peers.end(),
                      [](const sim::PeerOutcome& peer) { return peer.crashed || peer.error; });
 }
@@ -625,6 +629,12 @@ TEST(Swarm, RandomRunsSatisfyInvariants) {
              tally.views, tally.returns, tally.lost);
   fmt::print("completed: {} with late starts, {} with a partition, {} with broken links, {} formed again\n",
              tally.grown, tally.partitioned, tally.rerouted, tally.reformed);
+}
+
+// Seeds that have found defects.
+TEST(Swarm, Regressions) {
+  Tally tally;
+  for (const std::uint64_t seed : {247, 599, 619, 1182, 1192, 1255}) one(seed, &tally);
 }
 
 // The random runs are too small to tell O(log N) from O(N) clearly.

@@ -82,6 +82,9 @@ Result<std::string> identify_run(Session& session, const std::string& root, bool
   if (!std::ranges::all_of(places, is_replaced)) std::erase_if(places, is_replaced);
   if (places.size() <= 1) return places.empty() ? "" : places.begin()->first;
 
+  // In an elastic run, a peer that had not received the records when the others left would gather them
+  // again, find only its own, and continue that run alone.
+  (void)session.barrier();
   std::vector<std::string> descriptions;
   for (const auto& [run, where] : places)
     descriptions.push_back(fmt::format("run {} on {} peer{} ({})", escape_controls(run), where.size(),

@@ -404,7 +404,9 @@ TEST_F(ChannelZeroCopyHostile, RejectsInvalidNotification) {
 }
 
 TEST_F(ChannelZeroCopyHostile, DeclinesUnknownRegion) {
-  RemoteRegion other = attacker_.fabric->allocate(128).value()->remote();  // destroyed immediately
+  const std::unique_ptr<Region> smaller = attacker_.fabric->allocate(64).value();
+  RemoteRegion other = smaller->remote();
+  other.size = 128;
   attacker_.notify(attacker_.zero_copy(1, 100, 0, other));
   other.key = "an invalid key";
   attacker_.notify(attacker_.zero_copy(2, 100, 0, other));

@@ -20,7 +20,7 @@ from ._assumptions import CommunicatingOptimizerCheck, DiscardedMixingCheck
 from ._communicator import Communicator
 from ._diagnostics import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck
 from ._lr_scale import LrScale
-from ._optimizers import parameters_of
+from ._optimizers import is_hooked_wrapper, parameters_of
 from ._parameters import FlatParameters
 from ._peer import Peer
 from ._reducer import ExactReducer, Reducer
@@ -585,11 +585,11 @@ def _observe_compiled_autograd() -> Iterator[None]:
 
 def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     hooks = _hooks_by_peer.get(Peer.current())
-    return hooks.pre_step(optimizer, args, kwargs) if hooks else None
+    return hooks.pre_step(optimizer, args, kwargs) if hooks and not is_hooked_wrapper(optimizer) else None
 
 
 def _post_step(optimizer: Optimizer, *_: object) -> None:
-    if hooks := _hooks_by_peer.get(Peer.current()):
+    if (hooks := _hooks_by_peer.get(Peer.current())) and not is_hooked_wrapper(optimizer):
         hooks.post_step(optimizer)
 
 

@@ -170,12 +170,18 @@ def weight_copies_of(optimizer: Optimizer) -> dict[Tensor, Tensor]:
     return copies
 
 
+def is_hooked_wrapper(optimizer: object) -> bool:
+    """Returns whether ``step()`` may run hooks although an inner optimizer has the state and takes the step."""
+    return is_instance(optimizer, "timm.optim.Lookahead")  # PyTorch adds the hooks in its first zero_grad()
+
+
 def unwrap_optimizer(optimizer: Any) -> Optimizer:
-    """Returns the optimizer inside wrappers, such as Accelerate's, whose ``step()`` runs no hooks."""
+    """Returns the optimizer inside wrappers. Most, such as Accelerate's, have a ``step()`` without hooks."""
+    if is_hooked_wrapper(optimizer):
+        return unwrap_optimizer(optimizer._base_optimizer)
     if isinstance(optimizer, Optimizer) and getattr(type(optimizer).step, "hooked", False):
         return optimizer
-    attribute = "_base_optimizer" if is_instance(optimizer, "timm.optim.Lookahead") else "optimizer"
-    if isinstance(inner := getattr(optimizer, attribute, None), Optimizer):
+    if isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
         return unwrap_optimizer(inner)
     raise TypeError(
         f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}; if it wraps one, pass that instead"

@@ -312,6 +312,23 @@ def test_does_not_change_coupled_weight_decay(name):
 
 
 @pytest.mark.full
+@pytest.mark.parametrize("attached", [True, False])
+def test_scales_the_optimizer_inside_lookahead(attached):
+    """zero_grad() makes the wrapper's step() run hooks too, which must not make it a second optimizer."""
+    model = scalar_model(1.0)
+    create = pytest.importorskip("timm.optim").create_optimizer_v2
+    optimizer = create(list(model.parameters()), "lookahead_adamw", lr=0.01, weight_decay=0)
+    with join(model, optimizer if attached else None, lr_scale=2) as gossip:
+        for _ in range(12):
+            optimizer.zero_grad()
+            model.weight.sum().backward()
+            optimizer.step()
+        assert gossip.step == 12
+    # The first six steps set the slow weights, and Lookahead keeps half of the next six.
+    assert model.weight.item() == pytest.approx(1 - 9 * 0.02, abs=1e-5)
+
+
+@pytest.mark.full
 def test_table_names_existing_classes():
     for path in _BUILT_IN.keys() - {"torch.optim.Muon"}:  # which older versions of PyTorch lack
         module, _, name = path.rpartition(".")

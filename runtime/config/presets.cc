@@ -22,8 +22,7 @@ struct HopsUpTo {
 constexpr HopsUpTo kHopsByPeers[] = {{1, {.total = 1, .blocking = 1}},
                                      {2, {.total = 1, .blocking = 0}},
                                      {8, {.total = 2, .blocking = 0}},
-                                     {32, {.total = 2, .blocking = 1}},
-                                     {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 2}}};
+                                     {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}}};
 
 std::string_view simplest_family(Shape shape) {
   return shape == Shape::tree ? "binary-tree" : shape == Shape::star ? "star" : "ring";

@@ -37,8 +37,7 @@ TEST(Defaults, DependOnPeerCount) {
   for (const auto& [peers, hops] : {std::pair(2, "1, overlap: delayed"),
                                     {8, "2, overlap: delayed"},
                                     {9, "2, overlap: delayed, mixing.blocking_hops: 1"},
-                                    {32, "2, overlap: delayed, mixing.blocking_hops: 1"},
-                                    {33, "2, overlap: none"}})
+                                    {100, "2, overlap: delayed, mixing.blocking_hops: 1"}})
     EXPECT_EQ(
         describe_default(default_run(static_cast<std::size_t>(peers), "algorithm: auto")),
         fmt::format(
@@ -92,7 +91,8 @@ TEST(Defaults, YieldToExplicitSettings) {
   EXPECT_EQ(hops(default_run(12, "mixing: {hops: 1}")), 1u);
   EXPECT_EQ(default_run(12, "mixing: {hops: 1}").overlap, Overlap::none);
   EXPECT_EQ(default_run(12, "overlap: delayed").mixing.blocking_hops, 0u);
-  EXPECT_EQ(default_run(64, "mixing: {blocking_hops: 1}").overlap, Overlap::delayed);
+  EXPECT_EQ(default_run(8, "mixing: {blocking_hops: 1}").overlap, Overlap::delayed);
+  EXPECT_EQ(default_run(8, "mixing: {blocking_hops: 1}").mixing.blocking_hops, 1u);
   EXPECT_EQ(default_run(12, "compression: {codec: none}").compression.codec, CodecId::none);
 }
 
@@ -224,10 +224,15 @@ TEST(Defaults, CombineWithOtherOptions) {
 }
 
 TEST(Defaults, BoundMemory) {
-  const RunConfig run = default_run(64);
-  const auto topology = make_topology(run.topology).value();
-  EXPECT_LE(BufferPlan(run, *topology, Layout::flat(16 << 20)).estimate().value().total(), 32u << 20);
-  EXPECT_LE(BufferPlan(run, *topology, Layout::flat(1'200'000'000)).estimate().value().total(), 512u << 20);
+  // A delayed hop needs one copy of the model.
+  for (const auto& [yaml, bytes_per_parameter] : {std::pair("overlap: none", 0u), {"", 4u}}) {
+    const RunConfig run = default_run(64, yaml);
+    const auto topology = make_topology(run.topology).value();
+    for (const auto& [size, buffers] :
+         {std::pair<std::size_t, std::size_t>(16 << 20, 32 << 20), {1'200'000'000, 512 << 20}})
+      EXPECT_LE(BufferPlan(run, *topology, Layout::flat(size)).estimate().value().total(),
+                size * bytes_per_parameter + buffers);
+  }
 }
 
 // In the Base-2 graph of 5 peers, some peers have no neighbour in some hops.

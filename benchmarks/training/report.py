@@ -106,7 +106,7 @@ def draw(results: dict[str, Quality], timings: Timings, path: Path) -> None:
     scenarios, ddp = list(timings["ddp"]), results["ddp"].loss
     figure = Figure(figsize=(10, 1 + 0.22 * len(results)), layout="constrained")
     panels = figure.subplots(1, len(scenarios), sharey=True, squeeze=False)[0]
-    order = sorted(results, key=lambda method: METHODS[method].package != "gossamer")
+    order = sorted(results, key=lambda method: (method != "default", METHODS[method].package != "gossamer"))
     for panel, scenario in zip(panels, scenarios):
         for row, method in enumerate(order):
             steps = steps_to_target(results[method].curve, ddp + MARGIN)

@@ -49,7 +49,7 @@ class Setup:
     peers: int = 8
     parameters: int = 1_000_000
     compute_ms: int = 90
-    timed_steps: int = 12
+    timed_steps: int = 24
 
 
 class EmulatedModel(nn.Module):

@@ -10,6 +10,8 @@ namespace gossamer {
 
 #ifdef GOSSAMER_HAVE_CUDA
 NvtxRange::NvtxRange(const char* name) {
+  // NVTX's own lazy initialization writes its function pointers while other threads read them.
+  [[maybe_unused]] static const bool initialized = (nvtxInitialize(nullptr), true);
   char text[64];
   std::snprintf(text, sizeof text, "gossamer::%s", name);
   nvtxRangePushA(text);

@@ -207,6 +207,16 @@ void Membership::report_links() {
   send(report.proposer, writer);
 }
 
+// A member that knows of a failure waits for the prepare. If it started an overlapped round and returned to
+// its computation, all others would wait a whole step for its promise.
+bool Membership::frozen() const {
+  if (!fresh_.empty()) return true;
+  if (!setup_.rounds_shared || !member_) return false;
+  for (PeerId peer = 0; peer < view_.incarnations.size(); ++peer)
+    if (view_.has(peer) && !survives(peer)) return true;
+  return promised_.number > view_.number;
+}
+
 void Membership::advance(Round next_round) {
   if (!member_ || error_) return;
   report_view();

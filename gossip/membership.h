@@ -99,11 +99,9 @@ class Membership {
   std::vector<Message> take_messages();
 
   // Whether this peer must not start a round: a view is being decided, or take_views() has yet to return it.
-  bool frozen() const {
-    return !fresh_.empty() || (setup_.rounds_shared && member_ && promised_.number > view_.number);
-  }
+  bool frozen() const;
 
-  // Like frozen(), but also for asynchronous algorithms.
+  // Whether this peer has promised a view that take_views() has not returned yet.
   bool changing() const { return !fresh_.empty() || promised_.number > view_.number; }
 
   // Returns the views installed since the last call, in order. A view is withheld until the control plane has

@@ -451,6 +451,22 @@ TEST(ElasticSimulation, KeepsThroughputWithABrokenLink) {
   }
 }
 
+// With delayed overlap, a peer that ends its step before the proposer could start the next one unprompted.
+TEST(ElasticSimulation, CrashDoesNotCostAStep) {
+  SimulationSetup setup = with_slow_steps(elastic("d-psgd", "one-peer-exponential", 8));
+  setup.run.overlap = Overlap::delayed;
+  setup.run.trainer.steps = 12;
+  setup.network.compute = {
+      .kind = sim::Delay::Kind::uniform, .base = seconds(1), .spread = milliseconds(1020)};
+  const auto baseline = must_simulate(setup);
+  for (const PeerId peer : {0, 3, 6}) {
+    setup.faults.crashes = {{.peer = peer, .at = milliseconds(5500)}};
+    const auto outcome = must_simulate(setup);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
+    EXPECT_LT(outcome.seconds, baseline.seconds + 0.3) << "peer " << peer;
+  }
+}
+
 // Two peers have no third one to route through.
 TEST(ElasticSimulation, RejoinsBackOff) {
   SimulationSetup setup = with_slow_steps(elastic("d-psgd", "complete", 2));

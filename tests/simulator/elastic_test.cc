@@ -124,8 +124,9 @@ TEST(ElasticSimulation, EveryAlgorithmSurvivesChurn) {
     const auto baseline = must_simulate(jittery_setup(run, 1));
     EXPECT_TRUE(baseline.good()) << name << ": " << describe(baseline);
     EXPECT_EQ(baseline.view, 0u) << name;
-    // In GoSGD finished peers stop pushing, so the last peer trains alone.
-    const double gap = run.algorithm == "gosgd" ? 0.15 : 0.05;
+    // In GoSGD finished peers stop pushing, so the last peer trains alone. An AD-PSGD peer ends last if it
+    // rejoins with the step count of a slow peer.
+    const double gap = run.algorithm == "gosgd" ? 0.15 : run.algorithm == "ad-psgd" ? 0.075 : 0.05;
     for (const Scenario& scenario : scenarios()) {
       SimulationSetup setup = jittery_setup(run, 1);  // the swarm test covers other seeds
       setup.faults.crashes = scenario.crashes;

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cerrno>
 #include <charconv>
 #include <filesystem>
 #include <map>
@@ -25,7 +26,8 @@ std::set<std::string> list_names(const std::string& directory, std::vector<std::
   std::error_code error;
   for (fs::directory_iterator entry(directory, error), end; !error && entry != end; entry.increment(error))
     names.insert(entry->path().filename());
-  if (errors && error && error != std::errc::no_such_file_or_directory && error != std::errc::not_a_directory)
+  // std::errc would also compare the category, of which PyTorch 2.6 brings a second copy into the process.
+  if (errors && error && error.value() != ENOENT && error.value() != ENOTDIR)
     errors->push_back(system_failure("cannot read", directory, error.value()).value().message);
   return names;
 }

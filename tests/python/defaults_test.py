@@ -220,9 +220,11 @@ def test_multiplier_matches_the_true_mean_gradient(settings):
 
 @pytest.mark.parametrize("name", ["AdamW", "Muon"])
 def test_multiplier_does_not_depend_on_timing(name):
+    create = optimizer_class(name)
+
     def run():
         model = nn.ParameterList([torch.zeros(16, 32)])
-        optimizer, scales = optimizer_class(name)(model.parameters()), []
+        optimizer, scales = create(model.parameters()), []
         with gossamer.join(model, optimizer, exact_steps=3) as gossip:
             for step in range(15):
                 model[0].grad = torch.from_numpy(gradients_of_all_peers(step, 4)[gossip.rank]).view(16, 32)

@@ -52,6 +52,9 @@ def replicate(model, node):
     return DistributedDataParallel(model, process_group=node)
 
 
+needs_fsdp = pytest.mark.skipif(torch.__version__ < "2.7", reason="FSDP2 cannot train on CPUs")
+
+
 def shard(model, node):
     mesh = DeviceMesh.from_group(node, "cpu")
     for layer in model:
@@ -183,7 +186,7 @@ def test_averages_combine_small_tensors(wrap):
     on_nodes(run)
 
 
-@pytest.mark.parametrize("wrap", [unwrapped, replicate, shard])
+@pytest.mark.parametrize("wrap", [unwrapped, replicate, pytest.param(shard, marks=needs_fsdp)])
 @pytest.mark.parametrize(("algorithm", "rounds"), [("all-reduce", 4), ("auto", 0)])
 def test_averaged_gradients_with_clipping_equal_ddp(wrap, algorithm, rounds):
     def fit(model, no_sync):
@@ -206,7 +209,10 @@ def test_averaged_gradients_with_clipping_equal_ddp(wrap, algorithm, rounds):
     on_nodes(run)
 
 
-@pytest.mark.parametrize(("wrap", "mode"), [(shard, "fixed"), (replicate, "fixed"), (replicate, "elastic")])
+@pytest.mark.parametrize(
+    ("wrap", "mode"),
+    [pytest.param(shard, "fixed", marks=needs_fsdp), (replicate, "fixed"), (replicate, "elastic")],
+)
 def test_processes_of_a_node_share_the_multiplier(wrap, mode):
     def run(node):
         model = wrap(mlp(), node)
@@ -285,7 +291,7 @@ def test_collectives_and_results(tmp_path):
         assert sent[2 * node] < total <= sent[2 * node] + sent[2 * node + 1]
 
 
-@pytest.mark.parametrize("wrap", [replicate, shard])
+@pytest.mark.parametrize("wrap", [replicate, pytest.param(shard, marks=needs_fsdp)])
 def test_stop_and_resume_is_bitwise(tmp_path, wrap):
     def run(node, name, until):
         model = wrap(mlp(norm=True), node)
@@ -307,7 +313,10 @@ def test_stop_and_resume_is_bitwise(tmp_path, wrap):
             launch(lambda: run(gossamer.node_group(3), "resumed", stop), 3)
 
 
-@pytest.mark.parametrize(("wrap", "fault"), [(replicate, "disk"), (shard, "disk"), (replicate, "process")])
+@pytest.mark.parametrize(
+    ("wrap", "fault"),
+    [(replicate, "disk"), pytest.param(shard, "disk", marks=needs_fsdp), (replicate, "process")],
+)
 def test_failed_export_loses_no_training(tmp_path, wrap, fault):
     """If a process fails, only the other node has a complete checkpoint."""
 
@@ -343,7 +352,11 @@ def steps_saved(directory):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("wrap", [shard, replicate, lambda model, node: model], ids=["fsdp", "ddp", "plain"])
+@pytest.mark.parametrize(
+    "wrap",
+    [pytest.param(shard, marks=needs_fsdp), replicate, lambda model, node: model],
+    ids=["fsdp", "ddp", "plain"],
+)
 def test_bfloat16_follows_float32(wrap):
     def run(node):
         for algorithm in "d-psgd", "all-reduce":
@@ -360,6 +373,7 @@ def test_bfloat16_follows_float32(wrap):
     on_nodes(run)
 
 
+@needs_fsdp
 def test_sharded_equals_replicated():
     cases = [
         ("d-psgd", {}),
@@ -386,6 +400,7 @@ def test_sharded_equals_replicated():
     assert_close(on_nodes(run, shard), on_nodes(run, replicate))
 
 
+@needs_fsdp
 def test_sharded_results(tmp_path):
     def run(node):
         model = shard(mlp(norm=True), node)

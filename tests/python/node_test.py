@@ -142,6 +142,7 @@ def test_torch_connects_only_the_processes_of_a_node():
         share_address(1234, 0)
         sockets = count_sockets() - before
         dist.barrier()  # the default group still works
+        dist.barrier()  # the store must outlive the first barrier, in which the others look up addresses
         return sockets
 
     assert launch(run, 6)[1:] == [2] * 5  # the store, which rank 0 hosts, and the node's other process

@@ -3,8 +3,10 @@
 
 #include <algorithm>
 #include <bit>
+#include <deque>
 #include <map>
 #include <mutex>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -14,6 +16,109 @@
 
 namespace gossamer {
 namespace {
+
+// A stream with an event after each copy.
+class CudaCopyQueue final : public CopyQueue {
+ public:
+  explicit CudaCopyQueue(const cuda::PrimaryContext& context) : context_(context) {}
+
+  ~CudaCopyQueue() override {
+    wait();
+    if (stream_ == nullptr) return;
+    const cuda::ContextScope scope(context_);
+    for (const cuda::EventHandle event : idle_events_) (void)api_.cuEventDestroy_v2(event);
+    (void)api_.cuStreamDestroy_v2(stream_);
+  }
+
+  Result<> start(const std::byte* from, std::byte* to, std::size_t size,
+                 std::shared_ptr<const void> owner) override {
+    const cuda::ContextScope scope(context_);
+    const std::lock_guard lock(mutex_);
+    collect();  // frees buffers even if nobody asks for their copies
+    if (failure_) return Failure(*failure_);
+    const auto check = [&](cuda::Status status) -> Result<> {
+      if (status == cuda::kSuccess) return {};
+      return context_.check(status, "copying " + std::to_string(size) + " bytes", Errc::io);
+    };
+    if (stream_ == nullptr) GOSSAMER_TRY(check(api_.cuStreamCreate(&stream_, cuda::kStreamNonBlocking)));
+    if (cuda::EventHandle event = nullptr; idle_events_.empty()) {
+      GOSSAMER_TRY(check(api_.cuEventCreate(&event, cuda::kEventDisableTiming)));
+      idle_events_.push_back(event);
+    }
+    if (size > 0) GOSSAMER_TRY(check(api_.cuMemcpyAsync(to, from, size, stream_)));
+    if (const cuda::Status status = api_.cuEventRecord(idle_events_.back(), stream_);
+        status != cuda::kSuccess) {
+      (void)api_.cuStreamSynchronize(stream_);  // the caller may now free the memory
+      return check(status);
+    }
+    in_flight_.push_back({idle_events_.back(), std::move(owner)});
+    idle_events_.pop_back();
+    ++started_;
+    return {};
+  }
+
+  Ticket last() override {
+    const std::lock_guard lock(mutex_);
+    return started_;
+  }
+
+  Result<bool> is_complete(Ticket ticket) override {
+    const std::lock_guard lock(mutex_);
+    if (ticket <= completed_) return true;
+    const cuda::ContextScope scope(context_);
+    collect();
+    if (ticket > completed_ && failure_) return Failure(*failure_);
+    return ticket <= completed_;
+  }
+
+  void wait() override {
+    const std::lock_guard lock(mutex_);
+    if (in_flight_.empty()) return;
+    const cuda::ContextScope scope(context_);
+    end_all(api_.cuStreamSynchronize(stream_));
+  }
+
+ private:
+  struct Copy {
+    cuda::EventHandle event;
+    std::shared_ptr<const void> owner;
+  };
+
+  // The following methods require the lock and the context.
+
+  void collect() {
+    while (!in_flight_.empty()) {
+      const cuda::Status status = api_.cuEventQuery(in_flight_.front().event);
+      if (status == cuda::kNotReady) return;
+      if (status != cuda::kSuccess) {
+        (void)api_.cuStreamSynchronize(stream_);
+        return end_all(status);
+      }
+      end_oldest();
+    }
+  }
+
+  void end_all(cuda::Status status) {
+    if (const Result<> copied = context_.check(status, "copying a payload", Errc::io); !copied)
+      failure_ = copied.error();
+    while (!in_flight_.empty()) end_oldest();
+  }
+
+  void end_oldest() {
+    idle_events_.push_back(in_flight_.front().event);
+    in_flight_.pop_front();
+    if (!failure_) ++completed_;
+  }
+
+  const cuda::PrimaryContext context_;
+  const cuda::Api& api_ = context_.api();
+  std::mutex mutex_;
+  cuda::StreamHandle stream_ = nullptr;  // created by the first copy
+  std::deque<Copy> in_flight_;
+  std::vector<cuda::EventHandle> idle_events_;
+  Ticket started_ = 0, completed_ = 0;
+  std::optional<Error> failure_;  // permanent, like the failure of a CUDA context
+};
 
 class CudaMemory final : public DeviceMemory, public std::enable_shared_from_this<CudaMemory> {
  public:
@@ -96,6 +201,8 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
     return context_.check(status, "copying " + std::to_string(size) + " bytes", Errc::io);
   }
 
+  std::unique_ptr<CopyQueue> make_queue() override { return std::make_unique<CudaCopyQueue>(context_); }
+
   Result<> flush_remote_writes() override {
     if (!flushes_) return {};
     const cuda::ContextScope scope(context_);
@@ -120,8 +227,8 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
   using ExportRange = cuda::Status(void* handle, void* memory, std::size_t size, int type,
                                    unsigned long long flags);
 
-  // Calls enqueue(stream) and waits for its work. Concurrent calls get different streams, so that uploads and
-  // downloads overlap. A blocking stream would wait for the training work on the default stream.
+  // Calls enqueue(stream) and waits for its work. Concurrent calls get different streams, so that they
+  // overlap. A blocking stream would wait for the training work on the default stream.
   template <class Enqueue>
   cuda::Status run(const Enqueue& enqueue) {
     cuda::StreamHandle stream = nullptr;

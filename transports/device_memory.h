@@ -1,7 +1,7 @@
 // The GPU memory operations that fabrics need: allocate, release and copy.
 //
 // Code in transports/ never dereferences a device pointer; the CPU accesses device memory only through
-// copy(). The tests enforce this with a fake device whose memory faults on direct access.
+// copies. The tests enforce this with a fake device whose memory faults on direct access.
 #pragma once
 
 #include <cstddef>
@@ -16,6 +16,28 @@
 #include "base/result.h"
 
 namespace gossamer {
+
+// Copies that run in the background, in the order in which they were started. They wait for no other device
+// work. Thread-safe.
+class CopyQueue {
+ public:
+  using Ticket = std::uint64_t;  // copies are numbered from 1
+
+  // Waits for all copies.
+  virtual ~CopyQueue() = default;
+
+  // Starts a copy as in DeviceMemory::copy(), and holds `owner` until it is complete. It may block if the
+  // host memory is not pinned. Errors: io.
+  virtual Result<> start(const std::byte* from, std::byte* to, std::size_t size,
+                         std::shared_ptr<const void> owner) = 0;
+  // The most recently started copy, or 0.
+  virtual Ticket last() = 0;
+  // Returns whether all copies up to `ticket` are complete, without blocking. Errors: io if the device has
+  // failed during one of them, which also ends all later ones.
+  virtual Result<bool> is_complete(Ticket ticket) = 0;
+  // Blocks until no copy is in flight.
+  virtual void wait() = 0;
+};
 
 // Manages the memory of one GPU. Thread-safe.
 class DeviceMemory {
@@ -46,6 +68,9 @@ class DeviceMemory {
   // Synchronously copies `size` bytes between any combination of host and device memory. Device work that
   // writes to `from` must have finished. Errors: io.
   virtual Result<> copy(const std::byte* from, std::byte* to, std::size_t size) = 0;
+
+  // Returns a queue whose copies can overlap with those of other queues.
+  virtual std::unique_ptr<CopyQueue> make_queue() = 0;
 
   // Makes completed RDMA writes visible to subsequent device work. Errors: io.
   virtual Result<> flush_remote_writes() = 0;

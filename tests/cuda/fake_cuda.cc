@@ -39,6 +39,7 @@ std::vector<std::string> unlaunched_kernels() {
   return names;
 }
 void fail_after(int copies) { GOSSAMER_HOOK(fake_cuda_fail_after)(copies); }
+void set_event_status(int status) { GOSSAMER_HOOK(fake_cuda_set_event_status)(status); }
 void only_count() { GOSSAMER_HOOK(fake_cuda_only_count)(); }
 void set_stalled(void* stream) { GOSSAMER_HOOK(fake_cuda_set_stalled)(stream); }
 void enqueue(void* stream, std::function<void()> kernel) {

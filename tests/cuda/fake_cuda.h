@@ -21,6 +21,8 @@ std::vector<std::string> unlaunched_kernels();  // those that were loaded but ne
 
 // Lets the next `copies` copies succeed and all later ones fail. Pass -1 to disable failures.
 void fail_after(int copies);
+// Makes every query of an event return a CUDA error without running any work. Pass 0 to undo this.
+void set_event_status(int status);
 // Skips all further kernels and lifts the memory limit, so that calls can be counted for a large model.
 void only_count();
 // Blocks the work that is enqueued on `stream` from now on, as a long kernel would. Null unblocks it.
@@ -32,6 +34,13 @@ void enqueue(void* stream, std::function<void()> kernel);
 struct FailingCopies {
   FailingCopies() { fail_after(0); }
   ~FailingCopies() { fail_after(-1); }
+};
+
+// Asynchronous copies stay in flight during the lifetime of this object, unless a thread blocks on them.
+struct HeldCopies {
+  HeldCopies() { set_event_status(600); }  // CUDA_ERROR_NOT_READY
+  ~HeldCopies() { set_event_status(0); }
+  void fail() const { set_event_status(719); }  // CUDA_ERROR_LAUNCH_FAILED
 };
 
 }  // namespace gossamer::testing::fake_cuda

@@ -85,6 +85,7 @@ struct DriverState {
   std::deque<LoadedKernel> kernels;
   Counters counters;
   int copies_until_failure = -1;
+  Status event_status = kSuccess;  // replaces the result of every query if it is not kSuccess
   bool only_counts = false;
   int running = 0;  // nesting depth of run_until()
   Marker stall;     // its stream does not advance beyond it
@@ -240,6 +241,10 @@ void fake_cuda_counters(Counters* counters) {
 void fake_cuda_fail_after(int copies) {
   const std::lock_guard lock(state.mutex);
   state.copies_until_failure = copies;
+}
+void fake_cuda_set_event_status(int status) {
+  const std::lock_guard lock(state.mutex);
+  state.event_status = status;
 }
 void fake_cuda_only_count() {
   const std::lock_guard lock(state.mutex);
@@ -461,6 +466,7 @@ Status cuEventRecord(Event* event, WorkQueue* stream) {
 }
 Status cuEventQuery(Event* event) {
   const std::lock_guard lock(state.mutex);
+  if (state.event_status != kSuccess) return state.event_status;
   const bool first = !std::exchange(event->queried, true);
   if (state.eager) return query(event->clock, first);
   // A real kernel does not finish at once, so a session has to come back.

@@ -31,6 +31,7 @@ struct Counters {
 extern "C" {
 void fake_cuda_counters(Counters* counters);
 void fake_cuda_fail_after(int copies);
+void fake_cuda_set_event_status(int status);
 void fake_cuda_only_count();
 void fake_cuda_set_stalled(void* stream);
 bool fake_cuda_owns(const void* data, std::size_t size);

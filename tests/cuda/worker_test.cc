@@ -258,6 +258,7 @@ TEST_P(StagedTraining, CopiesWholePayloadsThroughPinnedMemory) {
   job.overlapped = true;
   for (const Outcome& peer : check_job(job, "staged")) {
     EXPECT_EQ(peer.steady(&Counters::pageable_copies), 0u);
+    EXPECT_EQ(peer.steady(&Counters::synchronizations), peer.steady(&Counters::session_synchronizations));
     EXPECT_LE(peer.steady(&Counters::pinned_allocations), 2u);
     // The measured steps may also include the last round of the warm-up.
     EXPECT_LT(peer.steady(&Counters::downloaded_bytes), (kSteps + 2) * kModelBytes);
@@ -337,7 +338,7 @@ TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
     const auto outcomes = run_job(job, "staged"), reference = run_job(job, "");
     for (std::size_t rank = 0; rank < job.peers; ++rank) {
       const Outcome& peer = outcomes[rank];
-      EXPECT_LE(peer.steady(&Counters::session_synchronizations), 4 * kSteps);
+      EXPECT_LE(peer.steady(&Counters::synchronizations), 4 * kSteps);
       // The weight check adds one launch per step.
       EXPECT_LE(peer.steady(&Counters::session_launches), (launches_per_chunk * kChunks + 1) * kSteps);
       EXPECT_GE(peer.steady(&Counters::session_launches), 2 * hops * kChunks * kSteps);
@@ -362,7 +363,7 @@ TEST(ExactStep, MatchesHostWithoutWaitingForSlices) {
     job.peers = 3;
     job.settings.insert(job.settings.end(), {{"buffer_mib", "0.0625"}, {"transport.backend", "tcp"}});
     for (const Outcome& peer : check_job(job, "staged")) {
-      EXPECT_LE(peer.steady(&Counters::session_synchronizations), 4 * kSteps);
+      EXPECT_LE(peer.steady(&Counters::synchronizations), 4 * kSteps);
       EXPECT_GE(peer.steady(&Counters::session_launches), 50 * kSteps);
     }
   }
@@ -373,11 +374,10 @@ void expect_few_synchronizations(std::vector<Job> jobs, std::size_t floats) {
     job.floats = floats;
     job.settings.insert(job.settings.end(), {{"transport.backend", "tcp"}, {"timeouts.heartbeat", "5 min"}});
     for (const Outcome& peer : run_job(job, "staged")) {
-      const std::uint64_t count = peer.steady(&Counters::session_synchronizations);
+      const std::uint64_t count = peer.steady(&Counters::synchronizations);
       EXPECT_GE(count, 1u) << job.name << ": the weight check needs one";
       EXPECT_LE(count, 4u) << job.name;
-      fmt::print("{}: {} synchronizations per step, and {} for staging\n", job.name, count,
-                 peer.steady(&Counters::synchronizations) - count);
+      fmt::print("{}: {} synchronizations per step\n", job.name, count);
     }
   }
 }

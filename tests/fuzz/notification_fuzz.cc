@@ -52,6 +52,7 @@ class StubDevice final : public DeviceMemory {
     if (size > 0) std::memcpy(to, from, size);
     return {};
   }
+  std::unique_ptr<CopyQueue> make_queue() override { return nullptr; }  // only backends stage
   Result<> flush_remote_writes() override { return {}; }
 };
 

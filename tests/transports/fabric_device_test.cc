@@ -1,6 +1,8 @@
 // Fabrics with device memory: the cases that the general suites do not cover.
 #include <gtest/gtest.h>
 
+#include <optional>
+
 #include "tests/cuda/fake_cuda.h"
 #include "tests/transports/fabric_fixture.h"
 #include "transports/libfabric/ofi.h"
@@ -116,14 +118,7 @@ TEST_P(FabricDevice, ReadErrorSendsNothing) {
                   .token = 1};
     {
       const fake_cuda::FailingCopies broken;
-      Errc status = link->put(put);
-      if (GetParam().name == "tcp_staged") {  // it copies in the background
-        ASSERT_EQ(status, Errc::ok);
-        ASSERT_TRUE(wait_until({&sender, &receiver}, [&] { return !sender.events.completions.empty(); }));
-        status = sender.events.completions.front().status;
-        sender.events.completions.clear();
-      }
-      EXPECT_EQ(status, Errc::io);
+      EXPECT_EQ(link->put(put), Errc::io);
     }
     EXPECT_NE(sender.fabric->description().find("unspecified launch failure"), std::string::npos)
         << sender.fabric->description();
@@ -160,6 +155,183 @@ TEST_P(FabricDevice, WriteErrorBreaksLink) {
 }
 
 INSTANTIATE_TEST_SUITE_P(OnDevice, FabricDevice, ::testing::ValuesIn(device_backends()),
+                         [](const auto& info) { return info.param.name; });
+
+// Two connected fabrics, and regions of both kinds on each.
+class FabricStaging : public FabricDevice {
+ protected:
+  static constexpr std::size_t kSlot = 1'100'000;  // more than one frame or batch of fragments
+  static constexpr std::array<std::size_t, 3> kSizes{100, 100'000, kSlot};
+
+  void SetUp() override {
+    FabricDevice::SetUp();
+    if (IsSkipped()) return;
+    sender_ = make_side();
+    receiver_ = make_side();
+    link_ = connect(sender_, receiver_);
+    for (const bool on_device : {false, true}) {
+      const auto make = on_device ? allocate : allocate_host;
+      sources_[on_device] = make(sender_, kSizes.size() * kSlot);
+      sinks_[on_device] = make(receiver_, kSizes.size() * kSlot);
+      exchange(sender_, receiver_, *link_, *sources_[on_device], *sinks_[on_device], 100);
+      for (std::size_t i = 0; i < kSizes.size(); ++i)
+        fill_region(*sources_[on_device], i * kSlot, kSizes[i], i);
+    }
+  }
+
+  // Starts one put of each size. The puts outlive their Target and their notification.
+  void put_all(bool from_device, bool to_device) {
+    const auto target = open(*link_, sinks_[to_device]->remote());
+    for (std::uint64_t i = 0; i < kSizes.size(); ++i)
+      ASSERT_EQ(link_->put({.source = sources_[from_device].get(),
+                            .source_offset = i * kSlot,
+                            .size = kSizes[i],
+                            .target = target.get(),
+                            .target_offset = i * kSlot,
+                            .notification = as_notification(i),
+                            .token = i}),
+                Errc::ok);
+  }
+  bool wait(const std::function<bool()>& done) { return wait_until({&sender_, &receiver_}, done); }
+  bool all_completed() const { return sender_.events.completions.size() == kSizes.size(); }
+  bool all_notified() const { return receiver_.events.notifications.size() == kSizes.size(); }
+
+  // Waits until the receiver has started to upload all puts from host memory.
+  void start_uploads() {
+    std::uint64_t bytes = receiver_.fabric->traffic().bytes_received;
+    for (const std::size_t size : kSizes) bytes += size + sizeof(std::uint64_t);
+    put_all(false, true);
+    ASSERT_TRUE(wait([&] { return all_completed() && receiver_.fabric->traffic().bytes_received >= bytes; }));
+  }
+
+  void expect_delivery(bool to_device) {
+    ASSERT_TRUE(wait([&] { return all_completed() && all_notified(); }));
+    for (const Completion& completion : sender_.events.completions) EXPECT_EQ(completion.status, Errc::ok);
+    for (std::size_t i = 0; i < kSizes.size(); ++i)
+      EXPECT_EQ(first_mismatch(*sinks_[to_device], i * kSlot, kSizes[i], i), kSizes[i]);
+  }
+
+  // Arms a fabric, lets the copies complete, and returns whether that wakes it.
+  bool wakes(Side& side) {
+    while (!side.fabric->arm()) side.poll();
+    held_.reset();
+    pollfd descriptor{side.fabric->wait_fd(), POLLIN, 0};
+    return ::poll(&descriptor, 1, static_cast<int>(1000 * kTimeout.count())) == 1;
+  }
+
+  Side sender_, receiver_;
+  std::array<std::unique_ptr<Region>, 2> sources_, sinks_;  // on the host, and on the device
+  std::unique_ptr<Link> link_;
+  std::optional<fake_cuda::HeldCopies> held_;
+};
+
+TEST_P(FabricStaging, NeverSynchronizes) {
+  const fake_cuda::Counters before = fake_cuda::counters();
+  put_all(true, true);
+  ASSERT_TRUE(wait([&] { return all_completed() && all_notified(); }));
+  const fake_cuda::Counters after = fake_cuda::counters();
+  EXPECT_EQ(after.synchronizations, before.synchronizations);
+  EXPECT_EQ(after.pageable_copies, before.pageable_copies);
+  EXPECT_GE(after.host_copies, before.host_copies + 2 * kSizes.size());
+  expect_delivery(true);
+}
+
+TEST_P(FabricStaging, SendsAndWakesAfterDownload) {
+  held_.emplace();
+  const std::uint64_t sent = sender_.fabric->traffic().puts_sent;
+  put_all(true, false);
+  sender_.poll();
+  EXPECT_TRUE(sender_.events.empty());
+  EXPECT_EQ(sender_.fabric->traffic().puts_sent, sent);
+  EXPECT_TRUE(wakes(sender_));
+  // The sender is not polled, as when it computes.
+  EXPECT_TRUE(wait_until({}, [&] { return sender_.fabric->traffic().puts_sent == sent + kSizes.size(); }));
+  expect_delivery(false);
+}
+
+TEST_P(FabricStaging, NotifiesAndWakesAfterUpload) {
+  held_.emplace();
+  start_uploads();
+  EXPECT_TRUE(receiver_.events.empty());
+  EXPECT_TRUE(wakes(receiver_));
+  expect_delivery(true);
+}
+
+TEST_P(FabricStaging, LossOfSenderDoesNotOvertakeUploads) {
+  const auto back = connect(receiver_, sender_);
+  exchange(receiver_, sender_, *back, *allocate_host(receiver_, 1), *allocate_host(sender_, 1), 1);
+  held_.emplace();
+  start_uploads();
+  link_.reset();
+  sender_.fabric.reset();
+  ASSERT_TRUE(wait_until({&receiver_}, [&] { return back->notify({}) == Errc::peer_gone; }));
+  receiver_.poll();
+  EXPECT_TRUE(receiver_.events.empty());
+  held_.reset();
+  ASSERT_TRUE(wait_until({&receiver_}, [&] { return !receiver_.events.down.empty(); }));
+  EXPECT_TRUE(all_notified());
+}
+
+TEST_P(FabricStaging, DownloadsCountTowardsLimit) {
+  held_.emplace();
+  const auto target = open(*link_, sinks_[0]->remote());
+  const Put put{.source = sources_[1].get(), .size = 1, .target = target.get()};
+  const std::size_t limit = sender_.fabric->limits().puts_in_flight_max;
+  for (std::size_t i = 0; i < limit; ++i) ASSERT_EQ(link_->put(put), Errc::ok);
+  EXPECT_EQ(link_->put(put), Errc::would_block);
+  held_.reset();
+  EXPECT_TRUE(wait([&] {
+    return sender_.events.completions.size() == limit && receiver_.events.notifications.size() == limit;
+  }));
+}
+
+TEST_P(FabricStaging, ClosedLinkCompletesItsDownloads) {
+  held_.emplace();
+  put_all(true, false);
+  link_.reset();
+  EXPECT_TRUE(wait([&] { return all_completed(); }));
+}
+
+// The fake device would fault if a copy outlived its memory.
+TEST_P(FabricStaging, TearsDownWithCopiesInFlight) {
+  held_.emplace();
+  start_uploads();
+  put_all(true, true);
+  sinks_[1].reset();
+  receiver_.fabric.reset();  // first, because UCX over TCP aborts on a write from a peer that has left
+  sender_.fabric.reset();
+  sources_[1].reset();
+  EXPECT_EQ(link_->notify({}), Errc::peer_gone);
+}
+
+TEST_P(FabricStaging, FailedDownloadSendsNothing) {
+  held_.emplace();
+  const std::uint64_t sent = sender_.fabric->traffic().puts_sent;
+  put_all(true, false);
+  held_->fail();
+  ASSERT_TRUE(wait([&] { return all_completed(); }));
+  for (const Completion& completion : sender_.events.completions) EXPECT_EQ(completion.status, Errc::io);
+  EXPECT_EQ(sender_.fabric->traffic().puts_sent, sent);
+  EXPECT_NE(sender_.fabric->last_error().find("unspecified launch failure"), std::string::npos);
+}
+
+TEST_P(FabricStaging, FailedUploadBreaksLinks) {
+  const auto back = connect(receiver_, sender_);
+  held_.emplace();
+  start_uploads();
+  held_->fail();
+  ASSERT_TRUE(wait([&] { return !receiver_.events.down.empty(); }));
+  EXPECT_TRUE(receiver_.events.notifications.empty());
+  EXPECT_NE(receiver_.fabric->last_error().find("unspecified launch failure"), std::string::npos);
+}
+
+std::vector<Backend> staging_backends() {
+  std::vector<Backend> backends = device_backends();
+  std::erase_if(backends, [](const Backend& backend) { return !backend.name.ends_with("_staged"); });
+  return backends;
+}
+
+INSTANTIATE_TEST_SUITE_P(OnDevice, FabricStaging, ::testing::ValuesIn(staging_backends()),
                          [](const auto& info) { return info.param.name; });
 
 class FabricWithoutDevice : public FabricFixture {};

@@ -1,7 +1,8 @@
 // The Fabric implementation shared by the TCP, UCX and libfabric backends. Internal.
 //
 // CoreFabric validates each request and routes it either through the network library (the Core) or, for peers
-// on the same host, through shared memory (see shm_transport.h).
+// on the same host, through shared memory (see shm_transport.h). Device memory that the route cannot access
+// is staged (see stager.h).
 //
 // A Core provides the member functions used below, and these types:
 // - RegionState and LinkState: see core_state.h.
@@ -13,6 +14,7 @@
 
 #include <algorithm>
 #include <memory>
+#include <mutex>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -20,8 +22,10 @@
 #include <utility>
 
 #include "base/check.h"
+#include "transports/common/core_state.h"
 #include "transports/common/shared_memory.h"
 #include "transports/common/shm_transport.h"
+#include "transports/common/stager.h"
 #include "transports/common/wire.h"
 #include "transports/fabric.h"
 
@@ -37,6 +41,12 @@ class CoreFabric final : public Fabric {
   struct Shared {
     std::shared_ptr<Core> core;
     std::shared_ptr<ShmTransport> shm;  // null if all puts go through the library
+    std::shared_ptr<Stager> stager;     // null if there is no device
+
+    // Hold the result while using any member. The stager's thread also sends puts.
+    std::unique_lock<std::mutex> lock() const {
+      return stager ? stager->lock() : std::unique_lock<std::mutex>();
+    }
   };
 
   class CoreRegion final : public Region {
@@ -44,10 +54,11 @@ class CoreFabric final : public Fabric {
     CoreRegion(Shared shared, std::shared_ptr<RegionState> state)
         : shared_(std::move(shared)), state_(std::move(state)) {
       if (shared_.shm && (!state_->device || !state_->shared.bytes().empty()))
-        shared_.shm->add_region(state_->id, state_->memory, state_->device.get(),
-                                state_->shared.bytes().data());
+        shared_.shm->add_region(state_->id, state_->memory, state_->device ? state_.get() : nullptr);
     }
     ~CoreRegion() override {
+      const auto lock = shared_.lock();
+      if (state_->device) shared_.stager->flush();
       GOSSAMER_CHECK(state_->pending_puts == 0, "region destroyed while a put from it is in flight");
       if (shared_.shm) shared_.shm->remove_region(state_->id);
       const DeviceScope scope = shared_.core->select_device();
@@ -56,6 +67,7 @@ class CoreFabric final : public Fabric {
 
     MemoryView memory() const override { return state_->memory; }
     RemoteRegion remote() const override {
+      const auto lock = shared_.lock();
       const wire::RegionKey key = shared_.core->key(*state_);
       return {wire::pack(key), key.address, key.size};
     }
@@ -78,32 +90,31 @@ class CoreFabric final : public Fabric {
 
   class CoreLink;
 
-  // A peer's region, accessed either through shared memory or through the library.
+  // A peer's region, accessed either through shared memory or through the library. A staged put may outlive
+  // its Target, and shares this with it.
+  struct Destination {
+    wire::RegionKey key;
+    SharedMemory mapped;
+    std::optional<RemoteState> remote;         // set if puts use the library
+    std::optional<std::shared_ptr<void>> pin;  // of `mapped`, from the first download on
+  };
+
   class CoreTarget final : public Target {
    public:
-    CoreTarget(CoreLink& link, const wire::RegionKey& key, SharedMemory mapped,
-               std::optional<RemoteState> remote_state)
-        : link_(link), key_(key), mapped_(std::move(mapped)), remote_state_(std::move(remote_state)) {
+    CoreTarget(CoreLink& link, Destination destination)
+        : link_(link), destination_(std::make_shared<Destination>(std::move(destination))) {
       ++link_.targets_;
-      if (const auto& device = link_.shared_.core->options().device.memory;
-          device && key.on_device && !remote_state_)
-        pin_ = device->pin(bytes());
     }
     ~CoreTarget() override { --link_.targets_; }
 
-    std::uint64_t size() const override { return key_.size; }
-    bool mapped() const override { return !remote_state_ && !key_.on_device; }
+    std::uint64_t size() const override { return destination_->key.size; }
+    bool mapped() const override { return !destination_->remote && !destination_->key.on_device; }
     const CoreLink* link() const { return &link_; }
-    std::uint64_t region() const { return key_.region; }
-    std::span<std::byte> bytes() const { return mapped_.bytes(); }
-    const RemoteState* remote_state() const { return remote_state_ ? &*remote_state_ : nullptr; }
+    const std::shared_ptr<Destination>& destination() const { return destination_; }
 
    private:
     CoreLink& link_;
-    wire::RegionKey key_;
-    SharedMemory mapped_;
-    std::shared_ptr<void> pin_;
-    std::optional<RemoteState> remote_state_;  // set if puts use the library
+    std::shared_ptr<Destination> destination_;
   };
 
   // A link to a local peer uses its ring. It falls back to the library for device memory that the library can
@@ -119,6 +130,8 @@ class CoreFabric final : public Fabric {
           library_(std::move(library)) {}
     ~CoreLink() override {
       GOSSAMER_CHECK(targets_ == 0, "a link was destroyed before its targets");
+      const auto lock = shared_.lock();
+      if (shared_.stager) shared_.stager->forget(this);
       if (shm_link_) shared_.shm->forget(shm_link_);
       if (library_) shared_.core->forget(library_);
     }
@@ -127,6 +140,7 @@ class CoreFabric final : public Fabric {
       const auto gone = [] {
         return fail(Errc::peer_gone, "cannot open the region: the peer has disconnected");
       };
+      const auto lock = shared_.lock();
       if (down()) return gone();
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
       if (shm_link_ && key.memory.size != 0 && !(key.on_device && shared_.core->options().device.is_direct()))
@@ -134,7 +148,7 @@ class CoreFabric final : public Fabric {
           shared_.core->routes().insert(
               {.transport = "shared memory",
                .staging_cause = key.on_device ? shared_.core->staging_cause() : ""});
-          return std::make_unique<CoreTarget>(*this, key, std::move(mapped), std::nullopt);
+          return std::make_unique<CoreTarget>(*this, Destination{.key = key, .mapped = std::move(mapped)});
         }
       if (!library_) {
         const DeviceScope scope = shared_.core->select_device();
@@ -145,11 +159,12 @@ class CoreFabric final : public Fabric {
       if (shared_.core->options().device.is_direct() && !route.direct)
         return cannot_be_direct(route.staging_cause);
       shared_.core->routes().insert(route);
-      return std::make_unique<CoreTarget>(*this, key, SharedMemory(),
-                                          shared_.core->open_remote(*library_, key));
+      return std::make_unique<CoreTarget>(
+          *this, Destination{.key = key, .remote = shared_.core->open_remote(*library_, key)});
     }
 
     Result<std::unique_ptr<Mapping>> map(const RemoteRegion& remote) override {
+      const auto lock = shared_.lock();
       if (down()) return fail(Errc::peer_gone, "cannot map the region: the peer has disconnected");
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
       if (!shm_link_)
@@ -170,19 +185,23 @@ class CoreFabric final : public Fabric {
           (source && source->core() != shared_.core.get()) || (target && target->link() != this) ||
           !within_bounds(put))
         return Errc::invalid_argument;
-      const DeviceScope scope = shared_.core->select_device();
-      if (!shm_link_ || (put.size > 0 && target->remote_state()))
-        return down() ? Errc::peer_gone
-                      : shared_.core->put(library_, put, source ? source->state() : nullptr,
-                                          target ? target->remote_state() : nullptr);
-      return shared_.shm->put(shm_link_, put,
-                              put.size > 0 ? source->state()->memory.data + put.source_offset : nullptr,
-                              source ? source->state()->device.get() : nullptr, target ? target->region() : 0,
-                              target ? target->bytes() : std::span<std::byte>());
+      const auto lock = shared_.lock();
+      const Destination* const to = target ? target->destination().get() : nullptr;
+      if (shared_.stager) {
+        const bool by_library = uses_library(put, to);
+        if (down() || (by_library && library_->down)) return Errc::peer_gone;
+        const std::size_t sent = by_library ? library_->puts : shm_link_->puts;
+        if (sent + shared_.stager->unsent(this) >= shared_.core->options().puts_in_flight_max)
+          return Errc::would_block;
+        if (put.size > 0 && source->state()->device)
+          return put_from_device(put, source->state(), target->destination());
+      }
+      return send(put, source ? source->state() : nullptr, to, nullptr);
     }
 
     Errc notify(std::span<const std::byte> notification) override {
       if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
+      const auto lock = shared_.lock();
       return shm_link_ ? shared_.shm->notify(shm_link_, notification)
                        : shared_.core->notify(library_, notification);
     }
@@ -194,6 +213,49 @@ class CoreFabric final : public Fabric {
     friend class CoreTarget;
 
     bool down() const { return shm_link_ ? shm_link_->down : library_->down; }
+
+    bool uses_library(const Put& put, const Destination* to) const {
+      return !shm_link_ || (put.size > 0 && to->remote);
+    }
+
+    // Passes a put to its backend. `staged` holds its data if that was downloaded.
+    Errc send(const Put& put, const std::shared_ptr<RegionState>& source, const Destination* to,
+              const std::shared_ptr<std::byte[]>& staged) {
+      if (down()) return Errc::peer_gone;
+      if (!uses_library(put, to))
+        return shared_.shm->put(shm_link_, put, data_of(put, source.get(), staged), to ? to->key.region : 0,
+                                to ? to->mapped.bytes() : std::span<std::byte>());
+      const DeviceScope scope = shared_.core->select_device();
+      return shared_.core->put(library_, put, source, to && to->remote ? &*to->remote : nullptr, staged);
+    }
+
+    Staging staging_for(const Put& put, RegionState& source, const std::shared_ptr<Destination>& to) {
+      if (uses_library(put, to.get())) {
+        const DeviceScope scope = shared_.core->select_device();
+        return shared_.core->staging_for(*library_, put, source, *to->remote);
+      }
+      if (ShmTransport::is_inline(put)) return source.device->staging_buffer(put.size);
+      if (!to->pin) to->pin = source.device->pin(to->mapped.bytes());
+      return std::shared_ptr<std::byte[]>(to, to->mapped.bytes().data() + put.target_offset);
+    }
+
+    Errc put_from_device(const Put& put, const std::shared_ptr<RegionState>& source,
+                         const std::shared_ptr<Destination>& to) {
+      const Staging staging = staging_for(put, *source, to);
+      if (!staging) return staging.error().code;
+      if (!*staging) return send(put, source, to.get(), nullptr);
+      // By then, the objects that `put` refers to may be gone.
+      const auto send_staged = [this, put, source, to, staged = *staging,
+                                notification = Notification(put.notification)] {
+        Put own = put;
+        own.source = nullptr;
+        own.target = nullptr;
+        own.notification = notification.bytes();
+        return send(own, source, to.get(), staged);
+      };
+      return shared_.stager->download(source->memory.data + put.source_offset, staging->get(), put.size,
+                                      {.link = this, .token = put.token, .send = send_staged});
+    }
 
     // Downcasts the source or target of a put. Returns false if it belongs to another backend.
     template <class Kind, class Interface>
@@ -225,9 +287,15 @@ class CoreFabric final : public Fabric {
         GOSSAMER_TRY(core->watch(shm->fd()));
       }
     }
-    return std::unique_ptr<Fabric>(new CoreFabric(std::move(core), std::move(shm)));
+    std::shared_ptr<Stager> stager;
+    if (const auto& device = core->options().device.memory) {
+      GOSSAMER_TRY_ASSIGN(stager, Stager::make(*device, core->uploads()));
+      GOSSAMER_TRY(core->watch(stager->fd()));
+    }
+    return std::unique_ptr<Fabric>(new CoreFabric({std::move(core), std::move(shm), std::move(stager)}));
   }
   ~CoreFabric() override {
+    if (stager_) stager_->close();
     if (shm_) shm_->close();
     const DeviceScope scope = core_->select_device();
     core_->shutdown();
@@ -235,8 +303,10 @@ class CoreFabric final : public Fabric {
 
   std::string_view name() const override { return Core::kName; }
   std::string description() const override {
+    const auto lock = shared_.lock();
     const DeviceScope scope = core_->select_device();
     std::string text = core_->description();
+    if (stager_ && !stager_->error().empty()) text += " (last device error: " + stager_->error() + ")";
     if (!shm_) return text;
     // The text before the first semicolon summarizes the transports in use.
     if (shm_->traffic().notifications_sent > 0)
@@ -247,10 +317,15 @@ class CoreFabric final : public Fabric {
     return text;
   }
   std::vector<FabricRoute> routes() const override {
+    const auto lock = shared_.lock();
     return {core_->routes().begin(), core_->routes().end()};
   }
-  std::string last_error() const override { return core_->last_error(); }
+  std::string last_error() const override {
+    const auto lock = shared_.lock();
+    return stager_ && !stager_->error().empty() ? stager_->error() : core_->last_error();
+  }
   std::string tcp_fallback_cause() const override {
+    const auto lock = shared_.lock();
     const DeviceScope scope = core_->select_device();
     return core_->tcp_fallback_cause();
   }
@@ -261,6 +336,7 @@ class CoreFabric final : public Fabric {
             .reliable = true};
   }
   Traffic traffic() const override {
+    const auto lock = shared_.lock();
     Traffic total = core_->traffic();
     if (!shm_) return total;
     const Traffic& local = shm_->traffic();
@@ -272,6 +348,7 @@ class CoreFabric final : public Fabric {
   }
   DeviceMemory* device() const override { return core_->options().device.memory.get(); }
   std::string address() const override {
+    const auto lock = shared_.lock();
     const DeviceScope scope = core_->select_device();
     return core_->address(shm_ ? shm_->address() : std::string());
   }
@@ -284,18 +361,45 @@ class CoreFabric final : public Fabric {
   }
   Result<std::unique_ptr<Link>> connect(std::string_view bytes) override {
     GOSSAMER_TRY_ASSIGN(const wire::Address address, wire::unpack(bytes));
+    const auto lock = shared_.lock();
     GOSSAMER_TRY(wire::check_reachable(address, core_->protocol_id()));
     if (shm_)
       if (auto state = shm_->connect(address)) {
         core_->on_shm_connect(address);
-        return std::make_unique<CoreLink>(shared(), address, std::move(state), nullptr);
+        return std::make_unique<CoreLink>(shared_, address, std::move(state), nullptr);
       }
     const DeviceScope scope = core_->select_device();
     GOSSAMER_TRY_ASSIGN(auto state, core_->connect(address, next_link_++));
-    return std::make_unique<CoreLink>(shared(), address, nullptr, std::move(state));
+    return std::make_unique<CoreLink>(shared_, address, nullptr, std::move(state));
   }
 
   void poll(FabricEvents* events) override {
+    if (!stager_) return poll_backends(events);
+    const auto lock = shared_.lock();
+    stager_->poll([this](FabricEvents* polled) { poll_backends(polled); }, events);
+    // Dropping a put without a failure would violate exactly-once delivery.
+    if (!stager_->lost_uploads()) return;
+    core_->lose_links();
+    if (shm_) shm_->lose_links();
+  }
+  int wait_fd() const override { return core_->wait_fd(); }
+  bool arm() override {
+    const auto lock = shared_.lock();
+    armed_ = true;
+    if (stager_ && stager_->has_events()) return false;
+    if (shm_ && !shm_->arm()) return false;
+    const DeviceScope scope = core_->select_device();
+    if (core_->arm()) return true;
+    if (shm_) shm_->disarm();
+    return false;
+  }
+
+ private:
+  static constexpr unsigned kPollsPerLibrary = 256;
+
+  explicit CoreFabric(Shared shared) : shared_(std::move(shared)) {}
+
+  void poll_backends(FabricEvents* events) {
     if (shm_) {
       shm_->poll(events);
       // Close the library connections of departed local peers, because the library may not detect their exit.
@@ -313,30 +417,18 @@ class CoreFabric final : public Fabric {
                                       [&](std::uint32_t link) { return shm_->lose_link(link); }),
                        events->down.end());
   }
-  int wait_fd() const override { return core_->wait_fd(); }
-  bool arm() override {
-    armed_ = true;
-    if (shm_ && !shm_->arm()) return false;
-    const DeviceScope scope = core_->select_device();
-    if (core_->arm()) return true;
-    if (shm_) shm_->disarm();
-    return false;
-  }
 
- private:
-  static constexpr unsigned kPollsPerLibrary = 256;
-
-  CoreFabric(std::shared_ptr<Core> core, std::shared_ptr<ShmTransport> shm)
-      : core_(std::move(core)), shm_(std::move(shm)) {}
   Result<std::unique_ptr<Region>> new_region(std::size_t size, MemoryKind kind) {
+    const auto lock = shared_.lock();
     const DeviceScope scope = core_->select_device();
     GOSSAMER_TRY_ASSIGN(auto state, core_->allocate(size, kind));
-    return std::make_unique<CoreRegion>(shared(), std::move(state));
+    return std::make_unique<CoreRegion>(shared_, std::move(state));
   }
-  Shared shared() const { return {core_, shm_}; }
 
-  std::shared_ptr<Core> core_;
-  std::shared_ptr<ShmTransport> shm_;
+  const Shared shared_;
+  Core* const core_ = shared_.core.get();
+  ShmTransport* const shm_ = shared_.shm.get();
+  Stager* const stager_ = shared_.stager.get();
   std::uint32_t next_link_ = 0;  // ShmTransport uses the upper half of the ID range
   unsigned polls_ = 0;
   bool armed_ = false;

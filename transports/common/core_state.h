@@ -12,7 +12,7 @@
 #include <vector>
 
 #include "transports/common/fragment_writer.h"
-#include "transports/common/shared_memory.h"
+#include "transports/common/region_memory.h"
 #include "transports/common/waiter.h"
 #include "transports/common/wire.h"
 #include "transports/device_memory.h"
@@ -46,26 +46,15 @@ struct LinkTo {
   bool reported_down = false;
 };
 
-// Registered memory. The backends add what their library needs.
-//
-// Device memory that the network cannot access gets a shadow: a region of the same size in pinned host
-// memory. The sender copies a put into the shadow of its source and writes it to the shadow of the target,
-// from which the receiver copies it to the device.
-struct RegionMemory {
-  RegionMemory() = default;
-  RegionMemory(const RegionMemory&) = delete;
-  RegionMemory& operator=(const RegionMemory&) = delete;
-  ~RegionMemory() {
-    if (device && memory.data != nullptr) device->release(memory.data);
-  }
+// The host memory into which a put from device memory is downloaded. Null if the network reads the device.
+using Staging = Result<std::shared_ptr<std::byte[]>>;
 
-  std::uint64_t id = 0;
-  MemoryView memory;
-  std::shared_ptr<DeviceMemory> device;  // null for host memory
-  SharedMemory shared;                   // backs `memory` on the host; see also wire::RegionKey::memory
-  std::shared_ptr<std::byte[]> pinned;   // backs `memory` in a shadow
-  std::size_t pending_puts = 0;          // puts from this region that poll() has not reported as complete
-};
+// The bytes that a backend sends for a put. Null if there are none.
+inline const std::byte* data_of(const Put& put, const RegionMemory* source,
+                                const std::shared_ptr<std::byte[]>& staged) {
+  if (staged) return staged.get();
+  return put.size > 0 ? source->memory.data + put.source_offset : nullptr;
+}
 
 // Events that poll() has not returned yet.
 template <class LinkState, class RegionState>
@@ -137,9 +126,16 @@ class CoreState {
   }
   // Why no connection can access device memory. Empty if some may.
   const std::string& staging_cause() const { return staging_cause_; }
+  // The queue of RegionMemory::upload(). Null if there is no device.
+  const std::shared_ptr<CopyQueue>& uploads() const { return uploads_; }
+  // Reports all links as down.
+  void lose_links() {
+    for (const auto& [id, link] : links_) pending_.mark_lost(*link);
+  }
 
  protected:
   explicit CoreState(Options options) : options_(std::move(options)) {
+    if (options_.device.memory) uploads_ = options_.device.memory->make_queue();
     if (options_.device.memory && !options_.device.allows_direct()) staging_cause_ = kStagedBySetting;
   }
 
@@ -148,7 +144,10 @@ class CoreState {
     auto region = std::make_shared<Region>();
     region->id = next_region_++;
     region->memory = {nullptr, size, kind};
-    if (kind != MemoryKind::host) region->device = options_.device.memory;
+    if (kind != MemoryKind::host) {
+      region->device = options_.device.memory;
+      region->uploads = uploads_;
+    }
     if (size == 0) return region;
     if (region->device) {
       GOSSAMER_TRY_ASSIGN(region->memory.data, region->device->allocate(size));
@@ -180,13 +179,12 @@ class CoreState {
     return header.offset <= size && header.size <= size - header.offset ? found->second.get() : nullptr;
   }
 
-  // Makes `size` bytes at `offset` visible to the device after a peer has written them to `region`, or to its
-  // `shadow` if that is not null. On failure, returns false and sets device_error_.
+  // Makes `size` bytes at `offset` visible to the device after a peer has written them to `region`, or starts
+  // their upload if it has written them to a `shadow`. On failure, returns false and sets device_error_.
   bool finish_write(const Region& region, const Region* shadow, std::size_t offset, std::size_t size) {
     if (!region.device) return true;
-    const Result<> done =
-        shadow ? region.device->copy(shadow->memory.data + offset, region.memory.data + offset, size)
-               : region.device->flush_remote_writes();
+    if (shadow) return region.upload(shadow->pinned_from(offset), offset, size, &device_error_);
+    const Result<> done = region.device->flush_remote_writes();
     if (!done) device_error_ = done.error().message;
     return done.has_value();
   }
@@ -242,6 +240,7 @@ class CoreState {
   std::deque<std::shared_ptr<Region>> retired_;                             // see keep_registered()
   std::set<FabricRoute> routes_;
   std::string staging_cause_;
+  std::shared_ptr<CopyQueue> uploads_;
   PendingEvents<LinkState, Region> pending_;
   FragmentWriter fragment_writer_;
   Traffic traffic_;

@@ -4,7 +4,7 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <array>
+#include <cstring>
 #include <utility>
 
 #include "base/serial.h"
@@ -173,6 +173,10 @@ bool ShmTransport::lose_link(std::uint32_t id) {
   return found != links_.end();
 }
 
+void ShmTransport::lose_links() {
+  for (const auto& [id, link] : links_) mark_lost(*link);
+}
+
 // Marks a local peer as recently active, so that every poll reads its ring.
 void ShmTransport::mark_active(LocalPeer& peer) {
   LocalPeer*& entry = active_[next_active_++ % active_.size()];
@@ -328,7 +332,7 @@ Errc ShmTransport::check_space(LocalPeer& peer) {
 }
 
 Errc ShmTransport::put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
-                       DeviceMemory* device, std::uint64_t region, std::span<std::byte> to) {
+                       std::uint64_t region, std::span<std::byte> to) {
   if (link->down || !open_) return Errc::peer_gone;
   if (link->puts >= puts_in_flight_max_) return Errc::would_block;
   LocalPeer& peer = *link->endpoint;
@@ -338,17 +342,12 @@ Errc ShmTransport::put(const std::shared_ptr<LinkState>& link, const Put& put, c
                         .region = region,
                         .offset = put.target_offset,
                         .size = put.size};
-  std::array<std::byte, ring::kBytesMax> staged;
-  // Inline small puts in the ring. Copying them to the target would move more cache lines between cores.
-  if (put.size <= ring::kBytesMax - put.notification.size()) {
+  if (is_inline(put)) {
     message.body_size = static_cast<std::uint32_t>(put.size);
-    if (device != nullptr && put.size > 0) {
-      if (!copy_bytes(device, data, staged.data(), put.size, &device_error_)) return Errc::io;
-      data = staged.data();
-    }
   } else {
     message.kind = wire::Kind::written;
-    if (!copy_bytes(device, data, to.data() + put.target_offset, put.size, &device_error_)) return Errc::io;
+    if (std::byte* const target = to.data() + put.target_offset; target != data)
+      std::memcpy(target, data, put.size);
   }
   peer.out->write(message, put.notification, {data, message.body_size});
   peer.bell->ring();
@@ -419,8 +418,15 @@ bool ShmTransport::deliver(const ring::Message& message, std::span<const std::by
                            FabricEvents* events) {
   const auto notification = bytes.first(message.notification_size),
              body = bytes.subspan(message.notification_size);
-  const auto store = [&](const Destination& to, const std::byte* from) {
-    return copy_bytes(to.device, from, to.memory.data + message.offset, message.size, &device_error_);
+  const auto store_body = [&](const Destination& to) {
+    if (!to.on_device) {
+      std::memcpy(to.memory.data + message.offset, body.data(), body.size());
+      return true;
+    }
+    // The ring's slot is reused before the upload is complete.
+    const std::shared_ptr<std::byte[]> staged = to.on_device->device->staging_buffer(body.size());
+    std::memcpy(staged.get(), body.data(), body.size());
+    return to.on_device->upload(staged, message.offset, body.size(), &device_error_);
   };
   switch (message.kind) {
     case wire::Kind::notification:
@@ -429,17 +435,20 @@ bool ShmTransport::deliver(const ring::Message& message, std::span<const std::by
     case wire::Kind::written: {
       const Destination* const to = destination(message);
       if (!body.empty() || !to) return false;
-      if (!to->device) break;
+      if (!to->on_device) break;
+      const std::span<std::byte> staging = to->on_device->shared.bytes();
       // Pinning commits the pages, which regions that only remote peers write do not need.
-      if (!pins_.contains(message.region))
-        pins_[message.region] = to->device->pin({to->staging, to->memory.size});
-      if (!store(*to, to->staging + message.offset)) return false;
+      const auto [pin, is_first] = pins_.try_emplace(message.region);
+      if (is_first) pin->second = to->on_device->device->pin(staging);
+      if (!to->on_device->upload({pin->second, staging.data() + message.offset}, message.offset, message.size,
+                                 &device_error_))
+        return false;
       break;
     }
     case wire::Kind::put:
       if (message.size != body.size()) return false;
       if (body.empty()) break;
-      if (const Destination* const to = destination(message); to && store(*to, body.data())) break;
+      if (const Destination* const to = destination(message); to && store_body(*to)) break;
       return false;
     default: return false;
   }

@@ -3,7 +3,7 @@
 //
 // The sender's thread copies a put directly into the receiver's mapped region. The notification, and the data
 // of a small put, go through a ring (ring.h). A put into device memory goes to a staging area in shared
-// memory, from which the receiver's poll() copies it.
+// memory, from which the receiver's poll() starts its upload (stager.h).
 //
 // Two fabrics use one ring per direction, regardless of the number of links. The sender owns the ring, so it
 // can write before the receiver has opened it, and rings are only allocated where there is traffic.
@@ -77,12 +77,13 @@ class ShmTransport {
   void forget(const std::shared_ptr<LinkState>& link);
   // Marks a link as down after its library connection broke. False if this is not a link to a local peer.
   bool lose_link(std::uint32_t id);
+  // Reports all links as down.
+  void lose_links();
 
-  // Registers a target for puts from local peers. If `memory` belongs to `device`, they write to `staging`,
-  // which has the same size.
-  void add_region(std::uint64_t id, MemoryView memory, DeviceMemory* device = nullptr,
-                  std::byte* staging = nullptr) {
-    regions_.emplace(id, Destination{memory, device, staging});
+  // Registers a target for puts from local peers. For device memory, they write to `on_device->shared`, and
+  // no upload from there may be in flight when the region is removed.
+  void add_region(std::uint64_t id, MemoryView memory, const RegionMemory* on_device = nullptr) {
+    regions_.emplace(id, Destination{memory, on_device});
   }
   void remove_region(std::uint64_t id) {
     regions_.erase(id);
@@ -90,10 +91,13 @@ class ShmTransport {
     last_region_ = {};
   }
 
-  // `to` is the mapped target region, and may be empty for an empty put. `device` owns `data`, or is null for
-  // host memory. REQUIRES: the caller has checked all bounds.
+  // Whether the data of a put goes through the ring. Copying a small put to its target would move more cache
+  // lines between cores.
+  static bool is_inline(const Put& put) { return put.size <= ring::kBytesMax - put.notification.size(); }
+  // `to` is the mapped target region, and may be empty for an empty put. `data` is in host memory. Unless the
+  // put is inline, it may be the target itself. REQUIRES: the caller has checked all bounds.
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::byte* data,
-           DeviceMemory* device, std::uint64_t region, std::span<std::byte> to);
+           std::uint64_t region, std::span<std::byte> to);
   Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
 
   void poll(FabricEvents* events);
@@ -121,8 +125,7 @@ class ShmTransport {
  private:
   struct Destination {
     MemoryView memory;
-    DeviceMemory* device;
-    std::byte* staging;
+    const RegionMemory* on_device;
   };
   struct CompletedPut {
     Completion completion;

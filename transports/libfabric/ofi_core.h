@@ -114,7 +114,7 @@ struct Outgoing {
   // Data to send before the message, as one-sided writes to `remote` or as fragments.
   const std::byte* data = nullptr;
   std::size_t size = 0, posted = 0;
-  std::shared_ptr<std::byte[]> staged;  // a host copy of `data`, if the bytes come from a device
+  std::shared_ptr<std::byte[]> staged;  // owns `data` if the bytes were downloaded from a device
   bool by_writes = false;
   RemoteState remote;
   Outgoing* parent = nullptr;  // the put that this fragment belongs to
@@ -149,8 +149,9 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   RemoteState open_remote(const LinkState& link, const wire::RegionKey& key);
   FabricRoute route(const Endpoint& endpoint) const;
 
+  Staging staging_for(const LinkState& link, const Put& put, RegionState& source, const RemoteState& remote);
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
-           const RemoteState* remote);
+           const RemoteState* remote, const std::shared_ptr<std::byte[]>& staged);
   Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
 
   void poll(FabricEvents* events);
@@ -212,7 +213,8 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
                std::span<const std::byte> body);
   bool post_receive(Operation& operation);
   void reject(const wire::Header& header);
-  bool load_data(Outgoing& outgoing, const Put& put);
+  bool uses_writes(const Put& put, const RegionState& source, const RemoteState& remote) const;
+  void load_data(Outgoing& outgoing, const Put& put);
 
   // Returns null if no message buffer is free and libfabric cannot register more.
   Outgoing* prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,

@@ -70,13 +70,24 @@ void Core::recycle(Outgoing* outgoing) {
   spare_.push_back(outgoing);
 }
 
+bool Core::uses_writes(const Put& put, const RegionState& source, const RemoteState& remote) const {
+  // A message would need copies from and to the device.
+  const bool direct = source.device && accesses_device();
+  return (direct || put.size > body_max_) && provider_.writes && remote.rails > 0;
+}
+
+Staging Core::staging_for(const LinkState&, const Put& put, RegionState& source, const RemoteState& remote) {
+  if (!uses_writes(put, source, remote)) return source.device->staging_buffer(put.size);
+  if (accesses_device()) return nullptr;
+  return source.shadow->pinned_from(put.source_offset);
+}
+
 Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
-               const std::shared_ptr<RegionState>& source, const RemoteState* remote) {
+               const std::shared_ptr<RegionState>& source, const RemoteState* remote,
+               const std::shared_ptr<std::byte[]>& staged) {
   if (link->down || !open_) return Errc::peer_gone;
   if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
-  // A message would need blocking copies from and to the device.
-  const bool direct = put.size > 0 && source->device && accesses_device();
-  const bool by_writes = (direct || put.size > body_max_) && provider_.writes && remote->rails > 0;
+  const bool by_writes = put.size > 0 && uses_writes(put, *source, *remote);
   Outgoing* outgoing = prepare(link->endpoint,
                                {.kind = by_writes ? wire::Kind::written : wire::Kind::put,
                                 .region = remote != nullptr ? remote->region : 0,
@@ -88,10 +99,8 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   outgoing->source = source;
   outgoing->token = put.token;
   outgoing->by_writes = by_writes;
-  if (put.size > 0 && !load_data(*outgoing, put)) {
-    recycle(outgoing);
-    return Errc::io;
-  }
+  outgoing->staged = staged;
+  if (put.size > 0) load_data(*outgoing, put);
   if (by_writes) outgoing->remote = *remote;
   ++link->puts;
   if (source) ++source->pending_puts;
@@ -99,24 +108,16 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   return send(outgoing);
 }
 
-// Copies a small put into its message, or prepares a large one for writes or fragmentation. Returns false if
-// the device copy fails.
-bool Core::load_data(Outgoing& outgoing, const Put& put) {
-  DeviceMemory* const device = outgoing.source->device.get();
-  const std::byte* const data = outgoing.source->memory.data + put.source_offset;
+// Copies a small put into its message, or prepares a large one for writes or fragmentation.
+void Core::load_data(Outgoing& outgoing, const Put& put) {
+  const std::byte* const data = data_of(put, outgoing.source.get(), outgoing.staged);
   if (outgoing.header.kind == wire::Kind::put && put.size <= body_max_) {
-    std::byte* const to = outgoing.message.bytes + outgoing.message_size;
+    std::memcpy(outgoing.message.bytes + outgoing.message_size, data, put.size);
     outgoing.message_size += put.size;
-    return copy_bytes(device, data, to, put.size, &device_error_);
+  } else {
+    outgoing.data = data;
+    outgoing.size = put.size;
   }
-  outgoing.data = data;
-  outgoing.size = put.size;
-  if (device == nullptr || (outgoing.by_writes && accesses_device())) return true;
-  if (!outgoing.by_writes) outgoing.staged = device->staging_buffer(put.size);
-  std::byte* const staged =
-      outgoing.by_writes ? outgoing.source->shadow->memory.data + put.source_offset : outgoing.staged.get();
-  outgoing.data = staged;
-  return copy_bytes(device, data, staged, put.size, &device_error_);
 }
 
 Errc Core::notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification) {
@@ -422,8 +423,7 @@ void Core::deliver(const wire::Header& header, std::span<const std::byte> notifi
     case wire::Kind::fragment:
       if (!body.empty()) {
         const RegionState* const region = target_of(header);
-        if (region == nullptr || !fragment_writer_.write(header.from, region->device.get(), body,
-                                                         region->memory.data + header.offset,
+        if (region == nullptr || !fragment_writer_.write(header.from, *region, header.offset, body,
                                                          header.kind == wire::Kind::put, &device_error_))
           return reject(header);
       }

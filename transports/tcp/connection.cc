@@ -84,11 +84,6 @@ void Connection::read() {
 }
 
 void Connection::send(OutgoingMessage message) {
-  if (message.device && !closed_) {
-    const Result<> copied = message.device->copy(message.body.data(), message.staging, message.body.size());
-    if (!copied) return state_.report_unreadable(message.id, copied.error().message);
-    message.body = {message.staging, message.body.size()};
-  }
   queue_.push_back(message);
   write();
 }

@@ -36,8 +36,7 @@ Result<> FrameParser::finish_part() {
       buffer_ = {body_.get(), header_.size};
       break;
     case Part::body:
-      if (header_.kind != wire::Kind::hello)
-        GOSSAMER_TRY(state_.deliver(header_, notification_, body_.get()));
+      if (header_.kind != wire::Kind::hello) GOSSAMER_TRY(state_.deliver(header_, notification_, body_));
       body_.reset();
       part_ = Part::header;
       buffer_ = std::as_writable_bytes(std::span(&header_, 1));

@@ -3,6 +3,7 @@
 #include <sys/eventfd.h>
 
 #include <algorithm>
+#include <cstring>
 
 namespace gossamer::tcp {
 namespace {
@@ -15,6 +16,7 @@ bool is_stored(const RegionMemory& region, const wire::Header& header, const std
   const std::byte* stored = region.memory.data + header.offset;
   std::shared_ptr<std::byte[]> staged;
   if (region.device) {
+    region.uploads->wait();
     staged = region.device->staging_buffer(header.size);
     if (!region.device->copy(stored, staged.get(), header.size)) return false;
     stored = staged.get();
@@ -53,16 +55,17 @@ Result<std::shared_ptr<std::byte[]>> IoState::body_buffer(const wire::Header& he
 }
 
 Result<> IoState::deliver(const wire::Header& header, const Notification& notification,
-                          const std::byte* body) {
+                          const std::shared_ptr<std::byte[]>& body) {
   std::unique_lock lock(mutex_);
   if (header.size > 0) {
     GOSSAMER_TRY_ASSIGN(const auto region, target_of(header));
     lock.unlock();  // a copy to the device must not hold up the other threads
     std::byte* const target = region->memory.data + header.offset;
-    const bool stored =
-        body == target || (header.sequence == kRetransmission && is_stored(*region, header, body));
+    const bool stored = body.get() == target ||
+                        (header.sequence == kRetransmission && is_stored(*region, header, body.get()));
+    if (!stored && !region->device) std::memcpy(target, body.get(), header.size);
     std::string error;
-    const bool copied = stored || copy_bytes(region->device.get(), body, target, header.size, &error);
+    const bool copied = stored || !region->device || region->upload(body, header.offset, header.size, &error);
     lock.lock();
     if (!copied) {
       events_.device_error = error;
@@ -83,13 +86,6 @@ void IoState::report_sent(Completion completion, bool wake) {
   const std::lock_guard lock(mutex_);
   events_.sent.push_back(completion);
   if (wake) signal();
-}
-
-void IoState::report_unreadable(std::uint64_t message, std::string cause) {
-  const std::lock_guard lock(mutex_);
-  events_.sent.push_back({message, Errc::io});
-  events_.device_error = std::move(cause);
-  signal();
 }
 
 void IoState::report_closed(std::uint64_t connection, std::string reason) {

@@ -36,10 +36,9 @@ class IoState {
   // otherwise a staging buffer. Errors: corrupt if the target is outside every region.
   Result<std::shared_ptr<std::byte[]>> body_buffer(const wire::Header& header);
   // Delivers a frame. Errors: corrupt as above; io if the device fails or too many notifications are unread.
-  Result<> deliver(const wire::Header& header, const Notification& notification, const std::byte* body);
+  Result<> deliver(const wire::Header& header, const Notification& notification,
+                   const std::shared_ptr<std::byte[]>& body);
   void report_sent(Completion completion, bool wake);
-  // Completes a message whose body could not be copied from the device.
-  void report_unreadable(std::uint64_t message, std::string cause);
   void report_closed(std::uint64_t connection, std::string reason);
 
   Events take_events();

@@ -20,9 +20,6 @@ struct OutgoingMessage {
   std::span<const std::byte> body;  // must stay valid until the completion
   Notification notification;
   bool retransmission = false;  // see Put::retransmission
-  // If `device` is set, `body` is in its memory. The I/O thread copies it to `staging` and sends that.
-  DeviceMemory* device = nullptr;
-  std::byte* staging = nullptr;
 };
 
 // The methods return immediately, and results appear in the IoState.

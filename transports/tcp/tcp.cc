@@ -99,13 +99,15 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
   void on_shm_connect(const wire::Address&) {}
   void on_peer_left(std::uint64_t nonce, bool /*died*/) { disconnect(nonce, false); }
 
+  Staging staging_for(const LinkState&, const Put& put, RegionState& source, const RemoteState&) {
+    return source.device->staging_buffer(put.size);
+  }
+
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
-           const RemoteState* remote) {
+           const RemoteState* remote, const std::shared_ptr<std::byte[]>& staged) {
     if (link->down) return Errc::peer_gone;
     if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
-    const std::byte* data = put.size > 0 ? source->memory.data + put.source_offset : nullptr;
-    DeviceMemory* const device = data != nullptr ? source->device.get() : nullptr;
-    const std::shared_ptr<std::byte[]> staged = device ? device->staging_buffer(put.size) : nullptr;
+    const std::byte* const data = data_of(put, source.get(), staged);
     ++link->puts;
     if (source) ++source->pending_puts;
     traffic_.count(put);
@@ -116,9 +118,7 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
                                            .offset = put.target_offset,
                                            .body = {data, put.size},
                                            .notification = Notification(put.notification),
-                                           .retransmission = put.retransmission,
-                                           .device = device,
-                                           .staging = staged.get()});
+                                           .retransmission = put.retransmission});
     return Errc::ok;
   }
 

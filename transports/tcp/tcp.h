@@ -2,7 +2,7 @@
 //
 // A fabric opens one connection to each peer that it sends to, and spreads large puts over up to four. Up to
 // four background threads encrypt directly from the source of a put and decrypt into its target, so transfers
-// continue while the caller computes. They also stage device memory through the host.
+// continue while the caller computes.
 //
 // A successful Completion means that the source may be reused, not that the peer has seen the notification. A
 // link goes down if a connection is reset, fails an integrity check or times out.

@@ -221,8 +221,9 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   RemoteState open_remote(const LinkState&, const RegionKey& key) { return {key.region}; }
   const FabricRoute& route(const Endpoint& endpoint) const { return endpoint.route; }
 
+  Staging staging_for(const LinkState& link, const Put& put, RegionState& source, const RemoteState& remote);
   Errc put(const std::shared_ptr<LinkState>& link, const Put& put, const std::shared_ptr<RegionState>& source,
-           const RemoteState* remote);
+           const RemoteState* remote, const std::shared_ptr<std::byte[]>& staged);
   Errc notify(const std::shared_ptr<LinkState>& link, std::span<const std::byte> notification);
 
   void poll(FabricEvents* events);

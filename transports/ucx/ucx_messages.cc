@@ -17,6 +17,10 @@ static_assert(sizeof(Header) + kNotificationSizeMax + 256 <= 1024);
 // A write needs a round trip before its notification, so smaller puts from host memory are messages.
 constexpr std::size_t kWriteSizeMin = 16 << 10;
 
+bool writes_from_host(const Endpoint& endpoint, const Put& put) {
+  return put.size >= kWriteSizeMin && endpoint.writes_host_memory;
+}
+
 }  // namespace
 
 Outgoing* Core::prepare(Header header, std::span<const std::byte> notification) {
@@ -99,8 +103,17 @@ void Core::send_control(Kind kind, Endpoint& endpoint, std::uint64_t value) {
   if (send(outgoing, endpoint, nullptr, 0) != Errc::ok) recycle(outgoing);
 }
 
+Staging Core::staging_for(const LinkState& link, const Put& put, RegionState& source, const RemoteState&) {
+  if (link.endpoint->route.direct) return nullptr;
+  if (!writes_from_host(*link.endpoint, put)) return source.device->staging_buffer(put.size);
+  const RegionState* const shadow = shadow_of(source);
+  if (shadow == nullptr) return fail(Errc::io, device_error_);
+  return shadow->pinned_from(put.source_offset);
+}
+
 Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
-               const std::shared_ptr<RegionState>& source, const RemoteState* remote) {
+               const std::shared_ptr<RegionState>& source, const RemoteState* remote,
+               const std::shared_ptr<std::byte[]>& staged) {
   if (link->down || worker_ == nullptr) return Errc::peer_gone;
   if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
   Outgoing* outgoing = prepare({.kind = Kind::put,
@@ -111,11 +124,12 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
                                put.notification);
   outgoing->link = link;
   outgoing->source = source;
+  outgoing->staged = staged;
   outgoing->token = put.token;
   ++link->puts;
   if (source) ++source->pending_puts;
-  const bool direct = put.size > 0 && source->device && link->endpoint->route.direct;
-  const bool one_sided = direct || (put.size >= kWriteSizeMin && link->endpoint->writes_host_memory);
+  const bool direct = put.size > 0 && source->device && !staged;
+  const bool one_sided = direct || writes_from_host(*link->endpoint, put);
   const Errc status = one_sided ? write(outgoing, put, direct) : send_data(outgoing, put);
   if (status != Errc::ok) {
     --link->puts;
@@ -130,12 +144,7 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
 
 // Sends a put as messages. Unless it returns ok, nothing was sent.
 Errc Core::send_data(Outgoing* outgoing, const Put& put) {
-  const std::byte* data = put.size > 0 ? outgoing->source->memory.data + put.source_offset : nullptr;
-  if (DeviceMemory* const device = data != nullptr ? outgoing->source->device.get() : nullptr) {
-    outgoing->staged = device->staging_buffer(put.size);
-    if (!copy_bytes(device, data, outgoing->staged.get(), put.size, &device_error_)) return Errc::io;
-    data = outgoing->staged.get();
-  }
+  const std::byte* const data = data_of(put, outgoing->source.get(), outgoing->staged);
   if (put.size <= kFragmentSize) return send(outgoing, *outgoing->link->endpoint, data, put.size);
   // UCX reassembles multi-segment messages in a temporary buffer, whereas a single segment is copied directly
   // while it is still in the cache. A put has at most 2^16 fragments.
@@ -314,9 +323,9 @@ ucs_status_t Core::receive_put(const Header& header, std::span<const std::byte> 
     return UCS_OK;
   }
   const RegionState* const region = target_of(header);
-  if (region == nullptr ||
-      !fragment_writer_.write(header.from, region->device.get(), {static_cast<const std::byte*>(data), size},
-                              region->memory.data + header.offset, header.kind == Kind::put, &device_error_))
+  if (region == nullptr || !fragment_writer_.write(header.from, *region, header.offset,
+                                                   {static_cast<const std::byte*>(data), size},
+                                                   header.kind == Kind::put, &device_error_))
     return reject(header, param);
   if (header.kind == Kind::fragment) {
     receive_fragment(header);

@@ -37,15 +37,8 @@ RegionState* Core::shadow_of(RegionState& region) {
 
 // Starts a one-sided put. Unless it returns ok, nothing was sent.
 Errc Core::write(Outgoing* outgoing, const Put& put, bool direct) {
-  RegionState& source = *outgoing->source;
-  outgoing->written_from = &source;
+  outgoing->written_from = outgoing->staged ? outgoing->source->shadow.get() : outgoing->source.get();
   outgoing->source_offset = put.source_offset;
-  if (source.device && !direct) {
-    const RegionState* const shadow = outgoing->written_from = shadow_of(source);
-    if (shadow == nullptr || !copy_bytes(source.device.get(), source.memory.data + put.source_offset,
-                                         shadow->memory.data + put.source_offset, put.size, &device_error_))
-      return Errc::io;
-  }
   Endpoint& endpoint = *outgoing->link->endpoint;
   const std::pair id(outgoing->message.header.region, direct);
   if (!endpoint.keys.contains(id)) {

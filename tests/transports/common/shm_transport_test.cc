@@ -229,7 +229,7 @@ TEST(ShmTransport, DataIsVisibleAfterNotification) {
        {std::size_t{0}, std::size_t{1}, ring::kBytesMax - 8, ring::kBytesMax - 7, from.size() - 1}) {
     std::ranges::fill(to, std::byte{0});
     ASSERT_EQ(a.transport->put(link, {.size = size, .notification = as_notification(label), .token = ++token},
-                               from.data(), nullptr, 9, to),
+                               from.data(), 9, to),
               Errc::ok);
     ASSERT_TRUE(wait_for({&a, &b}, [&] {
       return !b.events.notifications.empty() && !a.events.completions.empty();

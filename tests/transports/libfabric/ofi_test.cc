@@ -73,6 +73,22 @@ FakeEfa& efa = *reinterpret_cast<decltype(&fake_efa)>(::dlsym(::dlopen(FAKE_EFA,
 
 // Host memory that poses as a device, so that the provider behind the fake EFA can access it.
 struct CountingDevice final : DeviceMemory {
+  // Completes each copy at once.
+  struct Queue final : CopyQueue {
+    explicit Queue(DeviceMemory& device) : device(device) {}
+    Result<> start(const std::byte* from, std::byte* to, std::size_t size,
+                   std::shared_ptr<const void>) override {
+      ++started;
+      return device.copy(from, to, size);
+    }
+    Ticket last() override { return started; }
+    Result<bool> is_complete(Ticket) override { return true; }
+    void wait() override {}
+
+    DeviceMemory& device;
+    Ticket started = 0;
+  };
+
   int device() const override { return 0; }
   std::string name() const override { return "counting device"; }
   Result<std::byte*> allocate(std::size_t size) override { return new std::byte[size](); }
@@ -82,6 +98,7 @@ struct CountingDevice final : DeviceMemory {
     std::memcpy(to, from, size);
     return {};
   }
+  std::unique_ptr<CopyQueue> make_queue() override { return std::make_unique<Queue>(*this); }
   Result<> flush_remote_writes() override {
     ++flushes;
     return {};

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 import socket
 import time
 import warnings
@@ -28,8 +29,8 @@ from training import (
     train,
 )
 
-from gossamer import GossipDataParallel, launch
-from gossamer._comm import node_reducer
+from gossamer import GossipDataParallel, PeerLostError, launch, node_group
+from gossamer._comm import local_group, node_reducer
 
 
 @pytest.fixture(autouse=True)
@@ -336,3 +337,59 @@ def test_all_reduce_is_grouped_beyond_its_ring():
         (sum(loss_of(model, step, shard) for shard in range(shards)) / 35).backward()
         optimizer.step()
     assert_close(on_hosts("abcde" * 7, run), [(5, flat(model))] * 35)
+
+
+class StalledSibling:
+    """Rank 1 stalls in ``arrive()`` until rank 0, which gets Ctrl-C soon after it, has left the block."""
+
+    def __init__(self, directory):
+        os.mkfifo(directory / "pipe")
+        self._pipe, self._cleanup = directory / "pipe", contextlib.ExitStack()
+
+    def arrive(self, *_):
+        if rank() == 1:
+            self._pipe.read_bytes()
+            raise InterruptedError
+        if rank() == 0:
+            self._cleanup.enter_context(self._pipe.open("wb"))
+            signal.signal(signal.SIGALRM, signal.default_int_handler)
+            signal.setitimer(signal.ITIMER_REAL, 0.3)
+
+    def error_of(self, function):
+        with self._cleanup, pytest.raises((KeyboardInterrupt, InterruptedError, PeerLostError)) as caught:
+            function()
+        return caught.type
+
+
+@pytest.mark.parametrize("place", ["backward", "gather"])
+@pytest.mark.parametrize("own_group", [False, *long(True)])
+def test_ctrl_c_does_not_wait_for_stalled_process(tmp_path, place, own_group):
+    sibling, gather = StalledSibling(tmp_path), local_group._gather
+
+    def gather_after_arrival(group, output, own):
+        if output.dtype == torch.float32:  # the processes have already met
+            sibling.arrive()
+        return gather(group, output, own)
+
+    def run():
+        model = mlp()
+        with join(model, optimizer := sgd(model), **{"node_group": node_group(2)} if own_group else {}):
+            if place == "backward":  # leaves buckets in flight
+                model[0].weight.register_hook(sibling.arrive)
+            else:
+                local_group._gather = gather_after_arrival
+            train(model, optimizer, 3)
+
+    errors = on_hosts("aabb", sibling.error_of, run)
+    assert errors == [KeyboardInterrupt, InterruptedError, PeerLostError, PeerLostError]
+
+
+def test_ctrl_c_interrupts_creation_of_node_group(tmp_path):
+    sibling = StalledSibling(tmp_path)
+
+    def run():
+        dist.init_process_group("gloo")
+        sibling.arrive()
+        node_group()
+
+    assert launch(sibling.error_of, 2, run) == [KeyboardInterrupt, InterruptedError]

@@ -3,6 +3,7 @@
 import contextlib
 import datetime
 import enum
+import itertools
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ from .._runtime.errors import ConfigError, Error, PeerLostError
 from .serialization import dumps, loads
 
 _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
+_UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
 
 
 class Call(enum.IntEnum):
@@ -41,7 +43,7 @@ _DESCRIPTIONS = {
 
 
 class PendingSum(NamedTuple):
-    """An all-reduce in progress."""
+    """An all-reduce, or another collective, in progress."""
 
     wait: Callable[[], None]  # makes the result visible to the current stream; may be called repeatedly
     would_block: Callable[[], bool]  # whether wait() would block the host
@@ -67,17 +69,20 @@ class LocalGroup:
     def __init__(self, tensors: Any, messages: Any, ranks: list[int], owned: bool) -> None:
         self._tensors, self._messages, self._owned = tensors, messages, owned
         self.ranks, self.rank, self.size = ranks, messages.rank(), len(ranks)
+        self._message_backend = _backend_for(messages, torch.device("cpu"))
         self._pids: dict[int, int] = {}
+        self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
         namespace = os.stat("/proc/self/ns/pid").st_ino
         processes = zip(ranks, self.all_gather((os.getpid(), namespace)), strict=True)
         self._pids = {rank: pid for rank, (pid, theirs) in processes if theirs == namespace}
 
     def close(self, aborted: bool) -> None:
         """Releases the connections, which fails the calls in which other processes wait for this one."""
+        self._cancel_unfinished()
         if self._owned and self._tensors is not self._messages:
             names = ["abort"] if aborted else ["shutdown", "_shutdown"]  # the latter before PyTorch 2.7
             next(getattr(self._tensors, name) for name in names if hasattr(self._tensors, name))()
-        self._tensors = self._messages = None
+        self._tensors = self._messages = self._message_backend = None
 
     def meet(
         self,
@@ -129,18 +134,7 @@ class LocalGroup:
 
     def start_sum(self, tensor: Tensor) -> PendingSum:
         """Starts an in-place all-reduce. The processes must have met."""
-        with self._explain_failures():
-            work = self._tensors.allreduce([tensor])
-
-        def complete() -> None:
-            with self._explain_failures():
-                work.wait()
-
-        backend = self._tensors
-        if isinstance(backend, dist.ProcessGroup):
-            backend = backend._get_backend(tensor.device)
-        waits_on_device = "nccl" in backend.name().lower()
-        return PendingSum(complete, lambda: not (waits_on_device or work.is_completed()))
+        return self._start(tensor, lambda: self._tensors.allreduce([tensor]))
 
     def average(self, tensor: Tensor) -> None:
         self._begin_collective()
@@ -149,14 +143,12 @@ class LocalGroup:
 
     def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
         self._begin_collective()
-        with self._explain_failures():
-            _broadcast(self._tensors, tensor, local_rank).wait()
+        self._start(tensor, lambda: _broadcast(self._tensors, tensor, local_rank)).wait()
 
     def gather_in_place(self, tensor: Tensor) -> None:
         """Fills in the other processes' parts of a tensor that consists of one equal part per process."""
         self._begin_collective()
-        with self._explain_failures():
-            _gather(self._tensors, tensor, tensor.chunk(self.size)[self.rank]).wait()
+        self._start(tensor, lambda: _gather(self._tensors, tensor, tensor.chunk(self.size)[self.rank])).wait()
 
     def explain_failure(self, error: BaseException) -> PeerLostError | None:
         """Identifies the exited process, if any, that may have caused a torch.distributed error."""
@@ -175,6 +167,31 @@ class LocalGroup:
             raise self.mismatch(calls)
         return values
 
+    def _start(self, tensor: Tensor, start: Callable[[], Any]) -> PendingSum:
+        """Starts a collective on a tensor of the model's device."""
+        with self._explain_failures():
+            work = start()
+        backend = _backend_for(self._tensors, tensor.device)
+        if is_gloo := _is_gloo(backend):
+            self._unfinished[work] = backend
+
+        def complete() -> None:
+            if is_gloo:
+                self._wait(lambda: work)
+            else:  # NCCL makes only the stream wait, and would fail after a timeout
+                with self._explain_failures():
+                    work.wait()
+
+        waits_on_device = "nccl" in backend.name().lower()
+        return PendingSum(complete, lambda: not (waits_on_device or work.is_completed()))
+
+    def _cancel_unfinished(self) -> None:
+        """Fails the collectives that this process abandons. Gloo's destructor would wait for them."""
+        unfinished, self._unfinished = self._unfinished, {}
+        for backend in {backend for work, backend in unfinished.items() if not work.is_completed()}:
+            if _is_gloo(backend):
+                _disconnect(backend)
+
     def _wait(
         self,
         start: Callable[[], Any],
@@ -182,13 +199,15 @@ class LocalGroup:
     ) -> None:
         """Waits in short intervals, between which Python handles signals such as Ctrl-C."""
         try:
-            work = start()
+            self._unfinished.setdefault(work := start(), self._message_backend)
             if not _completes_soon(work):
                 with while_late():
                     while not _completes_soon(work):
                         pass
-        except RuntimeError as error:
-            if isinstance(error, Error):
+            self._unfinished.pop(work, None)
+        except BaseException as error:
+            self._cancel_unfinished()
+            if not isinstance(error, RuntimeError) or isinstance(error, Error):
                 raise
             # A process that has left the run closes its connections, but may take a while to exit.
             unknown = PeerLostError(
@@ -204,6 +223,29 @@ class LocalGroup:
             if lost := self.explain_failure(error):
                 raise lost from error
             raise
+
+
+def _backend_for(group: Any, device: torch.device) -> Any:
+    return group._get_backend(device) if isinstance(group, dist.ProcessGroup) else group
+
+
+def _is_gloo(backend: Any) -> bool:
+    return bool(backend.name() == "gloo")
+
+
+def _disconnect(backend: Any) -> None:
+    """Fails all collectives of a Gloo backend, in all of its processes.
+
+    Its ``abort()`` does nothing, but a receive that times out closes all connections of one network device.
+    The tag selects the device.
+    """
+    backend = getattr(backend, "wrapped_pg", backend)  # with TORCH_DISTRIBUTED_DEBUG
+    devices = len(backend.options._devices)
+    others = set(range(backend.size())) - {backend.rank()}
+    for device, source in itertools.product(range(devices), others):
+        with contextlib.suppress(RuntimeError):  # the timeout, or a connection that is already closed
+            work = backend.recv([torch.empty(1, device="cpu")], source, _UNUSED_TAG + device)
+            work.wait(datetime.timedelta(milliseconds=1))
 
 
 def _completes_soon(work: Any) -> bool:

@@ -6,12 +6,14 @@ processes that have the same local rank on the other nodes. See docs/gpu.md.
 
 import contextlib
 import dataclasses
+import datetime
 import itertools
 import json
 import math
 import os
 import resource
 import socket
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -107,16 +109,27 @@ def _reduce(value: Any, reduce: Callable[[list[Any]], Any]) -> Any:
     rank, world_size = dist.get_rank(), dist.get_world_size()
     store.set(str(rank), json.dumps(value))
     if rank == 0:
-        values = [json.loads(store.get(str(other))) for other in range(world_size)]
+        values = [json.loads(_get(store, str(other))) for other in range(world_size)]
         store.set("result", cast(str, zlib.compress(json.dumps(reduce(values)).encode())))
-    result = json.loads(zlib.decompress(store.get("result")))
+    result = json.loads(zlib.decompress(_get(store, "result")))
     if store.add("readers", 1) == world_size:
         store.set("done", "")
     if rank == 0:  # if it exits now, so may the store
-        store.wait(["done"])
+        _get(store, "done")
         for key in [*map(str, range(world_size)), "result", "readers", "done"]:
             store.delete_key(key)  # torchrun's store outlives a restart
     return result
+
+
+def _get(store: dist.Store, key: str) -> bytes:
+    """Like ``store.get()``, but Python can handle signals such as Ctrl-C while the key is missing."""
+    start = time.monotonic()
+    while not store.check([key]):
+        waited = time.monotonic() - start
+        if 0 < cast(Any, store).timeout.total_seconds() < waited:
+            store.wait([key], datetime.timedelta(milliseconds=1))  # raises PyTorch's error
+        time.sleep(min(0.001 + waited / 10, 0.2))
+    return store.get(key)
 
 
 def has_process_group() -> bool:

@@ -4,8 +4,10 @@ import contextlib
 import json
 import math
 import os
+import runpy
 import signal
 import sys
+from pathlib import Path
 
 import pytest
 import torch
@@ -396,6 +398,18 @@ def test_asynchronous_peer_mixes_in_every_step_if_host_runs_ahead():
 
     for rounds, waits in launch(run, 3):
         assert rounds >= 24 and waits <= 10
+
+
+@needs_fake_gpus
+def test_step_benchmark_prints_every_method(monkeypatch, capsys):
+    benchmark = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/gpu_step.py"))
+    monkeypatch.setattr(sys, "argv", ["gpu_step.py", "--gpu-ms", "2", "--host-ms", "1", "--steps", "2"])
+    monkeypatch.setenv("GOSSAMER_LOG", "warn")
+    benchmark["main"]()  # its status depends on the times
+    lines = capsys.readouterr().out.splitlines()
+    rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| ")]
+    assert [row[0] for row in rows] == ["Method", "DDP", "Default", "Exact start"]
+    assert rows[1][2] == "1.00" and all(float(row[2]) > 0 for row in rows[1:])
 
 
 @pytest.mark.parametrize("check_overflow", [None, True])

@@ -271,10 +271,12 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
   sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
   // The chunk being mixed needs up to three more. Those of a whole bucket are too large to round up.
+  // An asynchronous peer may first need them in any step, when it serves a request during its own.
+  const bool rounds_up = is_split || (asynchronous_ && model_bytes_ <= budget_);
   const bool sums_in_flight = algorithm->exchanges == Exchanges::gradient || only_averages_;
-  std::vector<std::size_t> all(is_split || traffic_.converts_state ? 3
-                               : direct_                           ? 2
-                                                                   : !sums_in_flight,
+  std::vector<std::size_t> all(rounds_up || traffic_.converts_state ? 3
+                               : direct_                            ? 2
+                                                                    : !sums_in_flight,
                                largest);
   for (std::size_t i = 0; i < temporaries_per_chunk(options_, traffic_); ++i)
     all.insert(all.end(), sizes.begin(), sizes.end());

@@ -175,8 +175,7 @@ std::vector<Outcome> check_job(const Job& job, const std::string& gpu_memory) {
     EXPECT_EQ(peer.at_exit.calls_without_context, 0u);
     EXPECT_EQ(peer.at_exit.context_depth, 0u);
     EXPECT_EQ(peer.at_exit.bytes_in_use, 0u);
-    // An asynchronous peer may first need a pooled buffer after the warm-up.
-    EXPECT_LE(peer.steady(&Counters::allocations), job.deterministic ? 0u : 2u);
+    EXPECT_EQ(peer.steady(&Counters::allocations), 0u);
     if (job.overlapped) {
       EXPECT_EQ(peer.steady(&Counters::thread_synchronizations), 0u);
     }

@@ -30,6 +30,7 @@ METHODS: dict[str, dict[str, Any] | None] = {
     "DDP, bf16 hook": None,
     "Default": {"exact_steps": 0},
     "Exact start": {},
+    "All-reduce": {"algorithm": "all-reduce"},
 }
 
 

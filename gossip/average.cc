@@ -15,7 +15,6 @@ namespace {
 
 // Each slice costs a GPU a launch and an event, so slices are as large as the payloads of the largest models.
 constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
-constexpr std::uint16_t kDiscarded = 1;  // PayloadHeader::kind
 constexpr Duration kRequestAfter = std::chrono::milliseconds(10), kRequestAfterMax = std::chrono::seconds(1);
 
 // Small blocks would have slices that do not fill the payloads, whose size grows with the model's. The number
@@ -69,8 +68,8 @@ void Average::begin(const View& view, AverageTask task, std::optional<Round> num
                  "average() requires a member, and input and output of equal size");
   call_ = {view.number, number.value_or(call_.view == view.number ? call_.number + 1 : 1)};
   task_ = std::move(task);
-  usable_from_ = task_.incomplete ? task_.vector.size() : 0;
-  earlier_discards_ += std::exchange(discarded_, false);
+  incomplete_ = task_.speculative;
+  usable_from_ = incomplete_ ? task_.vector.size() : 0;
   std::vector<PeerId> members;
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
     if (peer == self_) position_ = members.size();
@@ -189,23 +188,12 @@ std::vector<PeerId> Average::waiting_for() const {
 }
 
 void Average::provide(std::size_t first, std::function<bool()> written) {
-  GOSSAMER_CHECK(task_.incomplete, "provide() requires an incomplete vector");
-  task_.incomplete = first > 0;
+  GOSSAMER_CHECK(incomplete_, "provide() requires an incomplete vector");
+  incomplete_ = first > 0;
   if (!outcome_) provided_.push_back({first, std::move(written)});
 }
 
-// The first slice has not been sent. It passes through all members and then reaches all of them, so they all
-// receive a marked payload.
-void Average::discard() {
-  if (!std::exchange(task_.incomplete, false)) return;
-  discarded_ = true;
-  zeros_ = {.count = task_.vector.size()};
-  task_.vector = task_.mean = VectorView(std::span<const VectorSegment>(&zeros_, 1));
-  provided_.clear();
-  usable_from_ = 0;
-}
-
-void Average::members_changed() {
+void Average::abort() {
   if (!outcome_) end(Errc::peer_gone);
 }
 
@@ -222,6 +210,7 @@ void Average::end(Errc outcome) {
   flows_.clear();
   provided_.clear();
   temporaries_.clear();
+  incomplete_ = false;
   outcome_ = outcome;
 }
 
@@ -240,7 +229,9 @@ Result<> Average::take(const Arrival& arrival) {
   } else if (const auto source = sources_.find(arrival.from);
              source != sources_.end() && source->second.received++ < messages_) {
     source->second.arrivals.push_back(arrival);
-    discarded_ |= arrival.header.kind == kDiscarded;
+  } else if (task_.speculative) {
+    transport_.release(arrival);
+    abort();
   } else {
     return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
   }
@@ -255,8 +246,9 @@ Result<> Average::advance() {
   Result<> moved = request();
   for (Flow& flow : flows_)
     if (moved) moved = advance(flow);
-  if (!moved && moved.error().code == Errc::peer_gone) {
-    end(Errc::peer_gone);
+  if (!moved &&
+      (moved.error().code == Errc::peer_gone || (task_.speculative && moved.error().code == Errc::corrupt))) {
+    abort();
     return {};
   }
   const auto is_done = [](const Flow& flow) { return flow.done == flow.hops && flow.unsent.empty(); };
@@ -316,7 +308,6 @@ Result<bool> Average::run(const Hop& hop, Flow& flow) {
                            {.codec = static_cast<std::uint16_t>(CodecId::none),
                             .view = call_.view,
                             .phase = hop.sent_phase,
-                            .kind = discarded_ ? kDiscarded : std::uint16_t{0},
                             .round = call_.number,
                             .count = hop.count,
                             .used = sends_sum ? sum_size : mean_size,

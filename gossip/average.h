@@ -44,9 +44,9 @@ struct AverageTask {
   bool shares_hosts = false;  // see reduces_on_ring()
   // A ring reduces a large vector in consecutive blocks, which changes the order of summation.
   bool in_blocks = false;
-  // The vector's values arrive later, through Average::provide(). Requires segments. Members may differ in
-  // this.
-  bool incomplete = false;
+  // The vector's values arrive later, through Average::provide(), and the members have not agreed on the
+  // call. It is aborted if their vectors turn out to differ in size or format. Requires segments.
+  bool speculative = false;
 };
 
 class Average {
@@ -69,15 +69,10 @@ class Average {
   // Declares that the elements from `first` on can be used once `written`, if set, returns true. The vector
   // is complete if `first` is 0. REQUIRES: incomplete().
   void provide(std::size_t first, std::function<bool()> written = {});
-  bool incomplete() const { return task_.incomplete; }
-  // If incomplete(), stops using the vector and lets the call run to its end without it. Every member then
-  // finds that the call was discarded(), and has an undefined mean.
-  void discard();
-  bool discarded() const { return discarded_; }
-  std::size_t discarded_calls() const { return earlier_discards_ + discarded_; }
+  bool incomplete() const { return incomplete_; }
 
-  // Aborts the call in progress, if any.
-  void members_changed();
+  // Ends the call in progress, if any, with the outcome peer_gone. The other members must abort it too.
+  void abort();
 
   // Called by Engine::step(). Fail on protocol violations.
   void take(const Request& request);
@@ -169,9 +164,7 @@ class Average {
   std::deque<Enqueued> enqueued_;
   std::size_t usable_from_ = 0;    // the first element that hops may access
   std::deque<Provided> provided_;  // not yet known to be written
-  VectorSegment zeros_;            // replaces a discarded vector
-  bool discarded_ = false;
-  std::size_t earlier_discards_ = 0;
+  bool incomplete_ = false;
   std::map<PeerId, Call> requests_;  // the latest call that each peer has requested
   Duration timeout_{};
   Time request_due_;

@@ -84,7 +84,7 @@ void Engine::enter(const View& view, Round first_round) {
 }
 
 void Engine::install(const View& view) {
-  average_->members_changed();
+  average_->abort();
   for (const PeerId peer : this->view().unreachable(setup_.self)) transport_.set_excluded(peer, false);
   for (const PeerId peer : view.unreachable(setup_.self)) {
     transport_.set_excluded(peer, true);
@@ -147,7 +147,7 @@ void Engine::apply(VectorView vector) {
 }
 
 void Engine::cancel() {
-  average_->members_changed();
+  average_->abort();
   for (auto& engine : engines_) engine->cancel();
 }
 

@@ -26,6 +26,8 @@ class GradientFormat {
   explicit GradientFormat(Reader& from);
   void save(Writer& to) const;
 
+  friend bool operator==(const GradientFormat&, const GradientFormat&) = default;
+
   bool is_fp32() const { return runs_.empty(); }
   // The format of `count` elements from `begin`.
   GradientFormat slice(std::size_t begin, std::size_t count) const;
@@ -40,6 +42,7 @@ class GradientFormat {
  private:
   struct Run {
     std::uint64_t begin = 0, end = 0;
+    friend bool operator==(const Run&, const Run&) = default;
   };
 
   void add(std::uint64_t begin, std::uint64_t end);

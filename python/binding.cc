@@ -342,6 +342,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
       .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
+      .def_prop_ro("averages_exactly", [](Self self) { return self.session().averages_exactly(); })
       .def_prop_ro("optimizer_average_due", [](Self self) { return self.worker().optimizer_average_due(); })
       .def_prop_ro("loop_requirement", [](Self self) { return self.worker().loop_requirement(); })
       .def_prop_ro("has_pending_state", [](Self self) { return self.worker().has_pending_state(); })
@@ -408,8 +409,7 @@ void bind_training(nb::class_<PythonWorker>& type) {
         });
       },
       "part"_a.noconvert(), "missing"_a);
-  type.def("discard_gradient",
-           [](Self self) { self.call([](Worker& worker) { return worker.session().discard_gradient(); }); });
+  type.def("discard_gradient", [](Self self) { self.session().discard_gradient(); });
   type.def("step", [](Self self, double lr, double loss) {
     self.call([&, host = self.script().host.get()](Worker& worker) {
       if (host) host->before_step();

@@ -17,14 +17,18 @@ class GradientReducer {
   bool has(std::size_t index) const { return added_[index]; }
   bool has_any() const;
 
-  // For overlap: layerwise. Takes a gradient, and sends the buckets that are complete.
+  // Takes a gradient, and sends what the session can use before the others exist.
   Result<> add(Session& session, std::size_t index, void* gradient, double lr);
   // Overwrites the gradients with the result of the algorithm, if it uses them. `node` may be null.
   Result<> reduce(Session& session, Node* node, std::span<void* const> gradients, double lr);
+  // Forgets the calls of add().
+  void reset();
   // Returns the sample for LrScaleEstimator of the gradients of the last reduce().
   Result<std::vector<float>> sample();
 
  private:
+  Result<> add_parts(Session& session);
+
   const TensorMemory& memory_;
   TensorList gradients_;
   Buffer<float> sample_;

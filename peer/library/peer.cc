@@ -278,7 +278,7 @@ void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
   require(index < parameters.size(), "index {} is out of range for {} parameters", index, parameters.size());
   require(gradient || element_count(parameters[index]) == 0, "the gradient of {} is null",
           parameters[index].name);
-  if (!impl_->layerwise()) return;
+  if (impl_->node()) return;
   require(!impl_->reducer->has(index),
           "the gradient of {} was already announced; announce only its final value", parameters[index].name);
   impl_->call([&] { return impl_->reducer->add(session, index, gradient, lr); });
@@ -312,6 +312,7 @@ void Peer::end_step(double lr, double loss) {
           impl_->node() ? std::string("a node") : impl_->config().algorithm);
   impl_->stage = Impl::Stage::between_steps;
   impl_->last_lr = lr;
+  impl_->reducer->reset();  // the step may have been skipped after some gradients were announced
   impl_->call([&]() -> Result<> {
     GOSSAMER_TRY(worker.step(lr, loss));
     return worker.optimizer_average_due() ? impl_->model->average_moments(worker.session(), impl_->node())

@@ -50,6 +50,7 @@ class TensorList {
 
   std::size_t size() const { return segments_.empty() ? 0 : VectorView(segments_).size(); }
   const VectorSegment& operator[](std::size_t index) const { return segments_[index]; }
+  std::span<const VectorSegment> segments() const { return segments_; }
   void set_data(std::size_t index, void* data) { segments_[index].data = data; }
 
   // Returns the tensors in place. The result has no segments if they are one array of float32.

@@ -285,6 +285,7 @@ class Worker:
     exchanged: bool
     next_step_reads_model: bool
     in_exact_start: bool
+    averages_exactly: bool
     record_due: bool  # the last step has a metrics record
     fixed_lr_scale: float | None  # None for `auto`
     max_lr_scale: float

@@ -219,7 +219,7 @@ bool BufferPlan::in_place() const {
   // The session keeps a private copy of a delayed gradient.
   if (options_.overlap == Overlap::delayed)
     return find_algorithm(options_.algorithm)->exchanges == Exchanges::gradient;
-  return options_.overlap == Overlap::none && options_.mixing.order != MixingOrder::combine_then_adapt;
+  return options_.overlap != Overlap::layerwise && options_.mixing.order != MixingOrder::combine_then_adapt;
 }
 
 std::size_t BufferPlan::mailboxes(const BufferLimits& limits, PeerId rank) const {
@@ -303,7 +303,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   std::size_t snapshots = 0;
   if (asynchronous_)
     snapshots = 2;
-  else if (late || options_.overlap == Overlap::layerwise || max_open_rounds(options_) > 1)
+  else if (late || options_.overlap != Overlap::none || max_open_rounds(options_) > 1)
     snapshots = max_open_rounds(options_);
 
   std::size_t snapshot_bytes = 0;

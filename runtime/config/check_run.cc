@@ -41,6 +41,9 @@ Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& tr
                   fmt::format("synchronization.mode: {} already overlaps communication with computation",
                               name(run.synchronization.mode)),
                   "remove one of the two settings");
+  if (run.overlap == Overlap::backward && !supports_backward_overlap(run))
+    return reject(overlap, "it requires all-reduce without a codec or backup workers, and fixed membership",
+                  "use overlap: layerwise or delayed");
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (run.overlap == Overlap::delayed && !gradients && algorithm && algorithm->own_momentum)
     return reject(overlap, "each step needs the completed exchange of the previous step",
@@ -185,6 +188,9 @@ Result<> check_optimizer(const RunConfig& run) {
     return fail(Errc::invalid_argument,
                 "cannot use trainer.optimizer.clip with overlap: layerwise: buckets are sent before the "
                 "gradient norm is known; use overlap: delayed");
+  if (run.overlap == Overlap::backward && !run.external_loop)
+    return fail(Errc::invalid_argument,
+                "overlap: backward is only for scripts; use overlap: layerwise with the built-in trainer");
   if (algorithm == nullptr || !algorithm->own_momentum ||
       (optimizer.name == "sgd" && optimizer.momentum == 0))
     return {};

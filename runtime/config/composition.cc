@@ -136,6 +136,12 @@ bool averages_gradients(const ExchangeOptions& options) {
          (options.compression.codec == CodecId::none || algorithm.propagates_overflow);
 }
 
+bool supports_backward_overlap(const ExchangeOptions& options) {
+  return options.algorithm == all_reduce_algorithm().name && options.compression.codec == CodecId::none &&
+         options.synchronization.mode == Synchronization::sync &&
+         options.synchronization.backup_workers == 0 && options.membership.mode == MembershipMode::fixed;
+}
+
 bool supports_segments(const ExchangeOptions& options) {
   const Algorithm* const algorithm = find_algorithm(options.algorithm);
   if (!algorithm || algorithm->state_vectors > 0 || algorithm->graph_state_vectors) return false;

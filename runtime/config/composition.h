@@ -63,6 +63,9 @@ double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples,
 // overflow.
 bool averages_gradients(const ExchangeOptions& options);
 
+// Whether the run is an uncompressed, synchronous `all-reduce` with fixed membership.
+bool supports_backward_overlap(const ExchangeOptions& options);
+
 // Whether the algorithm keeps no state about earlier vectors, so that a Session accepts Vector::segments.
 bool supports_segments(const ExchangeOptions& options);
 

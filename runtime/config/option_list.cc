@@ -99,10 +99,12 @@ void add_run(RunConfig& run, Options& options) {
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
               "default for all `seeds`; does not affect `topology.seed`");
-  options.add("overlap", choice(run.overlap),
-              "overlap of communication and computation. `delayed` applies each result one exchange late; "
-              "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
-              "`none` blocks");
+  options.add(
+      "overlap", choice(run.overlap),
+      "overlap of communication and computation. `delayed` applies each result one exchange late; "
+      "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
+      "`backward` [does that](algorithms.md#overlap-with-the-backward-pass) for any backward pass, and is "
+      "the default of a script's plain `all-reduce`; `none` blocks");
   options.add("bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
               "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
               "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "

@@ -30,7 +30,9 @@ std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
 }
 
 std::string_view name(Synchronization mode) { return enum_name(mode, {"sync", "stale", "async"}); }
-std::string_view name(Overlap overlap) { return enum_name(overlap, {"none", "delayed", "layerwise"}); }
+std::string_view name(Overlap overlap) {
+  return enum_name(overlap, {"none", "delayed", "layerwise", "backward"});
+}
 std::string_view name(MembershipMode mode) { return enum_name(mode, {"fixed", "elastic"}); }
 std::string_view name(MixingOrder order) {
   return enum_name(order, {"adapt-then-combine", "combine-then-adapt"});

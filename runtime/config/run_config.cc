@@ -240,6 +240,12 @@ void apply_default_hops(const YamlMap& top, RunConfig& run) {
   run.mixing.blocking_hops = hops.blocking;
 }
 
+// With more peers, halving and doubling sends fewer bytes than the tree of an overlapped all-reduce.
+bool prefers_backward_overlap(const RunConfig& run) {
+  return run.external_loop && supports_backward_overlap(run) && run.topology.peers > 1 &&
+         run.topology.peers <= kMaxRingPeers;
+}
+
 // Errors are recorded in `document`.
 RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides) {
   RunConfig run;
@@ -281,6 +287,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
     if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, unused);
   for (auto option = options.begin(); option != options.end(); ++option) {
     if (option == transport && is_default) apply_default_hops(top, run);
+    if (option == transport && !top.has("overlap") && prefers_backward_overlap(run))
+      run.overlap = Overlap::backward;
     if (!option->key.starts_with("trainer.")) read_option(top, paths, *option, options, unused);
   }
   run.membership.initial_peers = initial_peers;

@@ -294,14 +294,18 @@ Result<> Collectives::average_gradient(VectorView gradient, const GradientFormat
   return average_in_place(gradient, format, contributes);
 }
 
-Result<> Collectives::begin_gradient(VectorView gradient, const GradientFormat& format) {
-  return begin_average(
-      {.vector = gradient, .mean = gradient, .gradient = format, .in_blocks = true, .incomplete = true});
+Result<> Collectives::speculate(VectorView gradient) {
+  return begin_average({.vector = gradient,
+                        .mean = gradient,
+                        .gradient = GradientFormat(gradient),
+                        .in_blocks = true,
+                        .speculative = true},
+                       speculated_ = ring_calls_ + 1);
 }
 
-Result<bool> Collectives::end_gradient() {
-  GOSSAMER_TRY(end_average());
-  return !data_.lock()->current_average().discarded();
+Result<> Collectives::end_speculation() {
+  ring_calls_ += 2;
+  return end_average();
 }
 
 Result<> Collectives::average_in_place(VectorView vector, const std::optional<GradientFormat>& gradient,
@@ -329,7 +333,7 @@ Result<> Collectives::average_in_place(VectorView vector, const std::optional<Gr
 // An elastic run repeats the average among the survivors of a failure.
 Result<> Collectives::run_average(AverageTask task) {
   if (!peers_.is_elastic()) {
-    GOSSAMER_TRY(begin_average(std::move(task)));
+    GOSSAMER_TRY(begin_average(std::move(task), ring_calls_ += 2));
     return end_average();
   }
   task.shares_hosts = data_.shares_hosts();
@@ -343,16 +347,14 @@ Result<> Collectives::run_average(AverageTask task) {
   }
 }
 
-Result<> Collectives::begin_average(AverageTask task) {
+Result<> Collectives::begin_average(AverageTask task, Round number) {
   task.shares_hosts = data_.shares_hosts();
   GOSSAMER_TRY(peers_.poll());
-  // Nobody has waited for the end of a discarded average.
-  GOSSAMER_TRY(
-      wait_.for_engine([](Engine& engine) { return engine.open_rounds() == 0 && engine.average_status(); }));
+  GOSSAMER_TRY(wait_.for_rounds());
   LockedEngine engine = data_.lock();
   for (const PeerId peer : Average::neighbours(peers_.rank(), peers_.size(), task.shares_hosts))
     GOSSAMER_TRY(connect(peer));
-  engine->average(std::move(task));
+  engine->average(std::move(task), engine->view(), number);
   const Result<> status = wait_.progress(std::move(engine));
   if (!status) data_.lock()->cancel();  // as in wait_for_average()
   return status;

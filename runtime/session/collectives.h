@@ -31,11 +31,13 @@ class Collectives {
   // Replaces `gradient` with the mean. Unless `contributes` is set, which only an elastic run may omit, this
   // peer's gradient counts as zero. All peers must pass the same format.
   Result<> average_gradient(VectorView gradient, const GradientFormat& format, bool contributes = true);
-  // The two halves of average_gradient() for a gradient that is incomplete (gossip/average.h). The second
-  // returns whether it has the mean, which it does unless a peer has discarded the call. Both require fixed
-  // membership.
-  Result<> begin_gradient(VectorView gradient, const GradientFormat& format);
-  Result<bool> end_gradient();
+  // The same for an incomplete gradient (Average::provide()), with fixed membership. speculate() does not
+  // wait for the other peers, which may not call it at all. Once they agree that all have completed their
+  // vectors, all call end_speculation(), and otherwise they abort the average. REQUIRES: can_speculate().
+  Result<> speculate(VectorView gradient);
+  Result<> end_speculation();
+  // False after speculate() until the next average has ended.
+  bool can_speculate() const { return speculated_ <= ring_calls_; }
 
   // Sends `bytes` to the peers in `send_to`, and returns the bytes of those in `receive_from`. All peers must
   // make this call, but each waits only for the listed ones. An elastic run skips peers that are absent or
@@ -59,7 +61,7 @@ class Collectives {
   Result<> average_in_place(VectorView vector, const std::optional<GradientFormat>& gradient,
                             bool contributes);
   Result<> run_average(AverageTask task);
-  Result<> begin_average(AverageTask task);
+  Result<> begin_average(AverageTask task, Round number);
   Result<> end_average();
   Result<bool> try_average(const AverageTask& task);
   Result<bool> wait_for_average(LockedEngine engine);
@@ -75,7 +77,9 @@ class Collectives {
   PeerTracker& peers_;
   WaitLoop& wait_;
   const CallChecker& calls_;
-  Round ring_calls_ = 0;  // elastic: the number of the latest call on the data transport
+  // The numbers of the latest calls on the data transport. With fixed membership, those that all peers make
+  // are even, and leave the odd ones for speculation.
+  Round ring_calls_ = 0, speculated_ = 0;
   CallId send_receive_id_;
 };
 

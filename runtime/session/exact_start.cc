@@ -31,7 +31,11 @@ constexpr float kGradientRatioMax = 1e5f;
 constexpr float kDivergenceMax = 1e-4f;
 
 // A discarded copy doubles the traffic of its step, and a loop that causes one usually does so in every step.
-constexpr std::size_t kDiscardsMax = 3;
+// After this many in a row, only an occasional step tries again.
+constexpr std::uint64_t kWastedCopiesMax = 3, kRetryPeriod = 64;
+
+// Up to this many elements, a copy costs less than waiting for the reduction on the control plane.
+constexpr std::size_t kSmallGradient = std::size_t{1} << 20;
 
 using ModelSketch = std::array<double, 16>;
 
@@ -58,7 +62,8 @@ enum ExactFlag : std::uint16_t {
   kAgreesOnEnd = 64,  // the peer needs a reduction at the end of the step
   kSameStep = 128,    // the peer is still in a step that ends without a reduction
   kOtherStep = 256,   // the peer is not
-  kOverlaps = 512,    // the peer's gradient is incomplete, so all need a copy that they can discard
+  kBeganCopy = 512,   // the peer has begun to average a copy of its gradient
+  kNoCopy = 1024,     // the peer is not averaging a complete copy
 };
 
 }  // namespace
@@ -88,6 +93,7 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
       if (theirs & kEndsStep) sources.emplace((theirs & kFollows) != 0, peer);
     }
     std::ranges::sort(magnitudes);
+    if (formats.size() > 1) all |= kNoCopy;
     Writer result;
     result.put(all);
     result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.begin());
@@ -156,30 +162,31 @@ Result<ExactStart::Status> ExactStart::agree_on_gradient(std::uint16_t flags, Ve
 
 // Notes the outcome of a gradient that will not be averaged again.
 void ExactStart::record(const Status& status) {
+  if (all_reduces_) {  // each gradient is a step
+    ++position_.step;
+    ++all_reduce_rounds_;
+    return;
+  }
   averaged_ = !(status.flags & kEndsStep);
   ends_alone_ = averaged_ && !(status.flags & (kAgreesOnEnd | kFollows));
 }
 
 // An elastic run must check the whole gradient before it sends any of it.
+bool ExactStart::may_copy() const {
+  return may_copy_ && !peers_.is_elastic() && peers_.size() > 1 && collectives_.can_speculate() &&
+         (wasted_copies_ < kWastedCopiesMax || position_.step % kRetryPeriod == 0);
+}
+
 bool ExactStart::overlaps_gradient(std::size_t size) const {
-  return !peers_.is_elastic() && Average::has_blocks(size, peers_.size(), data_.shares_hosts()) &&
-         data_.lock()->current_average().discarded_calls() < kDiscardsMax;
+  return may_copy() && Average::has_blocks(size, peers_.size(), data_.shares_hosts());
 }
 
 bool ExactStart::is_overlapping() const { return data_.lock()->current_average().incomplete(); }
 
 Result<> ExactStart::begin_gradient(VectorView layout) {
-  const CallChecker::Scope call(calls_, kExactCall);
-  GOSSAMER_TRY_ASSIGN(const Status status, agree_on_gradient(kOverlaps, layout));
-  return status.flags & kEndsStep ? Result<>() : begin_copy(layout, status);
-}
-
-Result<> ExactStart::begin_copy(VectorView layout, const Status& status) {
-  // The device may still be working on the previous copy, if that was discarded.
-  GOSSAMER_TRY(wait_.for_engine([](Engine& engine) { return engine.average_status().has_value(); }));
   GOSSAMER_TRY(copy_.prepare(layout));
-  copy_status_ = status;
-  return collectives_.begin_gradient(copy_.view(), status.format);
+  began_copy_ = true;
+  return collectives_.speculate(copy_.view());
 }
 
 Result<> ExactStart::add_gradient(const Vector& part) {
@@ -194,34 +201,38 @@ Result<> ExactStart::add_gradient(const Vector& part) {
   return wait_.progress(std::move(engine));
 }
 
-// Returns whether `gradient` was replaced with the mean.
-Result<bool> ExactStart::end_copy(VectorView gradient) {
-  LockedEngine engine = data_.lock();
+// Adds the rest of the gradient to the copy. Returns false if there is none, or it has another layout.
+bool ExactStart::complete_copy(VectorView gradient) {
+  const LockedEngine engine = data_.lock();
+  if (!engine->current_average().incomplete() || gradient.size() != copy_.view().size() ||
+      GradientFormat(gradient) != GradientFormat(copy_.view()))
+    return false;
   copy_view(data_.stream(), gradient.subspan(0, copy_.missing()), copy_.view().subspan(0, copy_.missing()));
   engine->current_average().provide(0);
-  engine.unlock();
-  GOSSAMER_TRY_ASSIGN(const bool has_mean, collectives_.end_gradient());
-  if (!has_mean) return false;
-  engine.lock();
-  copy_view(data_.stream(), copy_.view(), gradient);
-  record(copy_status_);
   return true;
 }
 
 Result<> ExactStart::average_gradient(VectorView gradient) {
-  if (is_overlapping() && gradient.size() == copy_.view().size()) {
-    GOSSAMER_TRY_ASSIGN(const bool has_mean, end_copy(gradient));
-    if (has_mean) return {};
-  }
+  if (gradient.size() > 0 && gradient.size() <= kSmallGradient && may_copy())
+    GOSSAMER_TRY(begin_gradient(gradient));
+  const bool has_copy = complete_copy(gradient);
+  if (has_copy) GOSSAMER_TRY(wait_.progress(data_.lock()));
   const CallChecker::Scope call(calls_, kExactCall);
   GOSSAMER_TRY_ASSIGN(const float magnitude, magnitude_of(gradient));
-  GOSSAMER_TRY_ASSIGN(const Status status, agree_on_gradient(0, gradient, magnitude));
-  if ((status.flags & (kOverlaps | kEndsStep)) == kOverlaps) {
-    GOSSAMER_TRY(begin_copy(gradient, status));
-    return average_gradient(gradient);
-  }
+  const Result<Status> agreed = agree_on_gradient(
+      (std::exchange(began_copy_, false) ? kBeganCopy : 0) | (has_copy ? 0 : kNoCopy), gradient, magnitude);
+  const bool uses_copy = agreed && !(agreed->flags & kNoCopy);
+  if (!uses_copy) data_.lock()->current_average().abort();
+  GOSSAMER_TRY_ASSIGN(const Status status, agreed);
+  if (status.flags & kBeganCopy) wasted_copies_ = uses_copy ? 0 : wasted_copies_ + 1;
   record(status);
-  if (!averaged_) return {};
+  if (status.flags & kEndsStep) return {};
+  if (uses_copy) {
+    GOSSAMER_TRY(collectives_.end_speculation());
+    const auto guard = data_.lock();
+    copy_view(data_.stream(), copy_.view(), gradient);
+    return {};
+  }
   const bool contributes = magnitude <= kGradientRatioMax * std::max(status.median_magnitude, 1.f);
   if (!contributes)
     peers_.notify(
@@ -258,7 +269,7 @@ bool ExactStart::compares_models() const {
 }
 
 Result<> ExactStart::end_step() {
-  GOSSAMER_TRY(wait_.discard_incomplete_average());
+  wait_.abort_incomplete_average();
   if (!std::exchange(ends_alone_, false)) GOSSAMER_TRY(agree_on_end());
   common_steps_ += std::exchange(averaged_, false);
   ++position_.step;
@@ -281,6 +292,7 @@ Result<> ExactStart::agree_on_end() {
 // A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
 // run therefore stops admitting peers, and then checks once more that all have finished.
 Result<> ExactStart::finish() {
+  if (all_reduces_) return complete_step(0).map([this](const Status&) { copy_.release(); });
   averaged_ = ends_alone_ = false;
   for (bool admits = peers_.is_elastic(); active(); ++position_.step) {
     GOSSAMER_TRY_ASSIGN(const Status status, complete_step(admits ? kFollows | kAdmits : kFollows));
@@ -297,11 +309,12 @@ Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags,
                                                      std::span<const double> model_sketch) {
   for (;;) {
     const CallChecker::Scope call(calls_, kExactCall);
-    GOSSAMER_TRY_ASSIGN(const Status status, agree(flags, {}, 0, model_sketch));
+    GOSSAMER_TRY_ASSIGN(const Status status, agree(flags | kNoCopy, {}, 0, model_sketch));
     if (status.flags & kHasGradient) {
       const VectorSegment zeros[] = {{.count = status.gradient_size}};
       if (!(status.flags & kEndsStep))
         GOSSAMER_TRY(collectives_.average_gradient(VectorView(zeros), status.format));
+      if (all_reduces_) record(status);
       continue;
     }
     const Result<> reconciled = status.flags & kEndsStep ? reconcile_models(status) : Result<>();

@@ -4,10 +4,13 @@
 // all have a gradient, they average it in one pipeline. Peers that have finished contribute zeros, as with
 // DDP's join().
 //
-// The pipeline may begin during the backward pass, and then averages a copy to which the caller adds the
-// parts that are ready. That is speculative. A peer discards the copy if a part changes again, or if it
-// blocks in any other call, and all peers then average their final gradients in place. Both ways give the
-// same bits.
+// The pipeline may begin before that reduction, even during the backward pass. It then averages a copy to
+// which the caller adds the parts that are ready, and no peer waits for another. A peer discards its copy if
+// a part changes again, or if it blocks in any other call. Unless all peers have a copy in the end, they
+// average their final gradients in place. Both ways give the same bits.
+//
+// `all-reduce` with `overlap: backward` averages the gradients of all its steps in this way. Nothing below
+// applies to it.
 //
 // Gossip lets peers skip updates, so these steps must too. A step in which some peer has no gradient ends
 // with the exact average of the models instead. The optimizers' states may differ from then on, so later
@@ -37,9 +40,13 @@ namespace gossamer {
 class ExactStart {
  public:
   // The references must outlive this object.
-  ExactStart(std::uint64_t steps, SessionPosition& position, DataPlane& data, PeerTracker& peers,
+  ExactStart(const ExchangeOptions& options, SessionPosition& position, DataPlane& data, PeerTracker& peers,
              CallChecker& calls, WaitLoop& wait, Collectives& collectives)
-      : steps_(steps),
+      : steps_(options.synchronization.exact_steps),
+        all_reduces_(options.overlap == Overlap::backward),
+        // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
+        may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
+                  options.synchronization.fragments == 1),
         position_(position),
         data_(data),
         peers_(peers),
@@ -47,8 +54,13 @@ class ExactStart {
         wait_(wait),
         collectives_(collectives) {}
 
-  // Whether the current step belongs to the start. The other methods require this.
+  // Whether the current step belongs to the start.
   bool active() const { return position_.step < steps_; }
+  // Whether this class averages the gradients of the current step. The other methods require this, and
+  // end_step() requires active().
+  bool averages() const { return all_reduces_ || active(); }
+  // The number of averages that `all-reduce` has completed, including those of finish().
+  std::uint64_t all_reduce_rounds() const { return all_reduce_rounds_; }
 
   // See the Session methods of the same names.
   bool overlaps_gradient(std::size_t size) const;
@@ -79,9 +91,9 @@ class ExactStart {
                        std::span<const double> model_sketch = {});
   Result<Status> agree_on_gradient(std::uint16_t flags, VectorView gradient, float magnitude = 0);
   void record(const Status& status);
+  bool may_copy() const;
   bool is_overlapping() const;
-  Result<> begin_copy(VectorView layout, const Status& status);
-  Result<bool> end_copy(VectorView gradient);
+  bool complete_copy(VectorView gradient);
   Result<float> magnitude_of(VectorView gradient);
   bool compares_models() const;
   Result<std::vector<double>> sketch_model();
@@ -92,6 +104,7 @@ class ExactStart {
   Result<> start_gossip();
 
   const std::uint64_t steps_;
+  const bool all_reduces_, may_copy_;
   SessionPosition& position_;
   DataPlane& data_;
   PeerTracker& peers_;
@@ -99,7 +112,9 @@ class ExactStart {
   WaitLoop& wait_;
   Collectives& collectives_;
   GradientCopy copy_{data_};
-  Status copy_status_;       // what the peers were doing when the copy began
+  bool began_copy_ = false;          // since the last reduction
+  std::uint64_t wasted_copies_ = 0;  // consecutive reductions in which the peers did not use their copies
+  std::uint64_t all_reduce_rounds_ = 0;
   bool averaged_ = false;    // this step has averaged a gradient
   bool ends_alone_ = false;  // all peers have averaged it, and none needs a reduction at the end of the step
   std::uint64_t common_steps_ = 0;  // steps of this session in which this peer applied averaged gradients

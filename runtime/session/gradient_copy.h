@@ -1,7 +1,7 @@
-// The copy of a gradient that the exact start averages during the backward pass.
+// The copy of a gradient that ExactStart averages during the backward pass.
 //
-// No round runs at that time, so the copy lives in the engine's snapshots. Only what does not fit there is
-// allocated.
+// No round runs at that time, so the copy lives in the engine's snapshots, if it has any. Only what does
+// not fit there is allocated.
 #pragma once
 
 #include <vector>

@@ -53,7 +53,7 @@ Session::Session(SessionOptions options, Layout layout, SessionWorld world)
                                            peers_->is_elastic())),
       wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
-      exact_(std::make_unique<ExactStart>(schedule_.exact_steps, position_, *data_, *peers_, *calls_, *wait_,
+      exact_(std::make_unique<ExactStart>(options_.exchange, position_, *data_, *peers_, *calls_, *wait_,
                                           *collectives_)),
       exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_)),
       state_(std::make_unique<AlgorithmState>(options_.exchange, layout_, *data_, *exchange_, *collectives_)),
@@ -103,6 +103,8 @@ const SynchronizationOptions& Session::schedule() const { return schedule_; }
 
 bool Session::in_exact_start() const { return exact_->active(); }
 
+bool Session::averages_exactly() const { return exact_->averages(); }
+
 bool Session::next_step_exchanges() const {
   return exact_->active() || (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
 }
@@ -121,12 +123,8 @@ Result<> Session::start(std::span<float> model) {
   return start(model, nullptr);
 }
 
-// The copy of the gradient needs a thread that drives the engine, and the snapshots of the whole model.
 bool Session::overlaps_gradient(std::size_t size) const {
-  const ExchangeOptions& exchange = options_.exchange;
-  return position_.stage == SessionStage::training && exact_->active() &&
-         (exchange.overlap != Overlap::none || is_free_running(exchange)) &&
-         exchange.synchronization.fragments == 1 && exact_->overlaps_gradient(size);
+  return position_.stage == SessionStage::training && exact_->averages() && exact_->overlaps_gradient(size);
 }
 
 Result<> Session::begin_gradient(VectorView layout) {
@@ -142,11 +140,11 @@ Result<> Session::add_gradient(Vector part) {
   return exact_->add_gradient(part);
 }
 
-Result<> Session::discard_gradient() { return wait_->discard_incomplete_average(); }
+void Session::discard_gradient() { wait_->abort_incomplete_average(); }
 
 Result<> Session::gradient(Vector gradient, double lr) {
   const auto turn = peers_->exclude_background();
-  if (exact_->active()) return average_exact_gradient(gradient);
+  if (exact_->averages()) return average_exact_gradient(gradient);
   GOSSAMER_TRY(check_step_call("gradient()", gradient));
   if (overlaps_on_device() && exchanges_gradients()) GOSSAMER_TRY(exchange_->wait_until_ready());
   const StreamGuard stream(*data_, gradient);
@@ -261,7 +259,7 @@ Result<> Session::finish(Vector model, double lr, bool* stopped) {
   data_->set_model(model.view());
   GOSSAMER_TRY(data_->check_update(model.view(), 0, true));
   GOSSAMER_TRY(admit_former_members());
-  if (exact_->active()) GOSSAMER_TRY(exact_->finish());
+  if (exact_->averages()) GOSSAMER_TRY(exact_->finish());
   position_.stage = SessionStage::finishing;
   calls_->neighbours().close();
   GOSSAMER_TRY(peers_->poll());
@@ -379,6 +377,7 @@ SessionStats Session::stats() const {
   const Messenger::Bytes samples = messenger_->bytes(Group::application_topic(kTrainingTopic));
   stats.bytes_sent += samples.sent;
   stats.bytes_received += samples.received;
+  stats.rounds += exact_->all_reduce_rounds();
   stats.waiting = wait_->current_wait();
   stats.waited = wait_->completed_waits() + stats.waiting;
   return stats;
@@ -513,6 +512,8 @@ Result<> Session::average_exact_gradient(Vector gradient) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "gradient()"));
   GOSSAMER_TRY(data_->check_memory_kind(gradient));
   const StreamGuard stream(*data_, gradient);
+  position_.has_gradient = exchanges_gradients();
+  if (exchanges_gradients()) state_->mark_modified();
   const Result<> status = exact_->average_gradient(gradient.view());
   return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
 }
@@ -563,7 +564,7 @@ Result<> Session::serve_remaining_rounds(double lr) {
 // The fabric knows which transports it uses only after the first round.
 void Session::log_transport() {
   const LockedEngine engine = data_->lock();
-  if (engine->rounds_closed() == 0) return;
+  if (engine->rounds_closed() + exact_->all_reduce_rounds() == 0) return;
   logs_transport_ = false;
   log_transport_choice(*world_->fabric, peers_->roster(), group_->rank(), *options_.log);
 }

@@ -212,19 +212,22 @@ class Session {
   // may be called any number of times, with segments, and with any size that is equal on all peers. A step
   // without that call ends with the exact average of the models.
   bool in_exact_start() const;
+  // Whether gradient() works like that in the current step: in the exact start, or with `overlap: backward`.
+  bool averages_exactly() const;
 
   // Whether this step can average a gradient of `size` elements while the backward pass computes it. That
-  // requires the exact start, a large model, fixed membership and an algorithm that runs in the background.
+  // requires averages_exactly(), a large model, fixed membership and an algorithm that runs in the
+  // background.
   bool overlaps_gradient(std::size_t size) const;
-  // Optional, at the start of a backward pass. Waits until the other peers have begun or ended theirs, and
-  // starts an average that gradient() completes, with the same result as without this call. Only the sizes
-  // and types of `layout` are used. Errors: invalid_argument unless overlaps_gradient().
+  // Optional, at the start of a backward pass. Does not wait for other peers. Starts an average that
+  // gradient() completes, with the same result as without this call. Only the sizes and types of `layout` are
+  // used. Errors: invalid_argument unless overlaps_gradient().
   Result<> begin_gradient(VectorView layout);
   // Copies the part of the gradient that ends where the previous one began, and does not wait. The first part
   // is the end of the gradient. Does nothing if no average is waiting for parts.
   Result<> add_gradient(Vector part);
   // Call before gradient() if a part has changed since it was added. Any call that waits implies it.
-  Result<> discard_gradient();
+  void discard_gradient();
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
   Result<> gradient(Vector gradient, double lr);

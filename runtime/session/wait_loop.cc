@@ -14,20 +14,17 @@ Result<> WaitLoop::progress(LockedEngine engine) {
   return {};
 }
 
-Result<> WaitLoop::discard_incomplete_average() {
-  LockedEngine engine = data_.lock();
-  if (!engine->current_average().incomplete()) return {};
-  engine->current_average().discard();
-  return progress(std::move(engine));
+void WaitLoop::abort_incomplete_average() {
+  const LockedEngine engine = data_.lock();
+  if (engine->current_average().incomplete()) engine->current_average().abort();
 }
 
 Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condition& done_unlocked) {
   constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
   const Duration stall = options_.exchange.timeouts.stall;
   const Time start = clock_.now();
-  // Other peers may be waiting for the rest of a gradient, which the caller cannot add while it waits for
-  // them.
-  GOSSAMER_TRY(discard_incomplete_average());
+  // Its slices occupy receive buffers until the caller adds the rest, which it cannot do while it waits.
+  abort_incomplete_average();
   for (Time next_report = start + stall;;) {
     if (done_unlocked && done_unlocked()) break;
     LockedEngine engine = data_.lock();

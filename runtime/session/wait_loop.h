@@ -42,8 +42,8 @@ class WaitLoop {
 
   // Drives the engine without blocking so that queued payloads are sent. Releases the lock.
   Result<> progress(LockedEngine engine);
-  // See Average::discard(). Every wait begins with this.
-  Result<> discard_incomplete_average();
+  // Aborts a speculative average whose vector is incomplete. Every wait begins with this.
+  void abort_incomplete_average();
 
   void stop_reporting_stalls() { reports_stalls_ = false; }
   Duration current_wait() const { return waiting_since_ ? clock_.now() - *waiting_since_ : Duration{}; }

@@ -182,7 +182,7 @@ TEST(Average, SendsGradientsInTheirOwnTypes) {
 
 // The peers are stepped in descending order, so a payload for a higher rank advances by one hop per sweep.
 // The values that have not been provided are NaN, so reading one too early would spoil the mean.
-TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeDiscarded) {
+TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeAborted) {
   for (const auto& [n, size] : {std::pair<PeerId, std::size_t>{2, 1'600'003}, {3, 1'600'003}, {33, 40'001}}) {
     const auto topology = graph(n == 2 ? "complete" : "ring", n);
     Vectors inputs = numbers(n, size);
@@ -197,7 +197,7 @@ TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeDiscarded) {
         std::ranges::equal(expected[0], exact, [](float a, float b) { return std::abs(a - b) < 1e-4; }));
 
     EngineGroup group(*topology, {.dimension = size / 40, .window = 1 + n % 3});
-    for (const PeerId discarding : {PeerId{0}, n, n - 1, n}) {  // n stands for none
+    for (const PeerId aborting : {PeerId{0}, n, n - 1, n}) {  // n stands for none
       Vectors vectors(n, std::vector<float>(size, NAN));
       std::deque<VectorSegment> segments;
       for (PeerId peer = 0; peer < n; ++peer) {
@@ -210,21 +210,37 @@ TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeDiscarded) {
         for (PeerId peer = 0; peer < n; ++peer) {
           Average& average = group[peer].engine->current_average();
           std::copy(&inputs[peer][first], inputs[peer].data() + end, &vectors[peer][first]);
-          peer == discarding&& first == 0 ? average.discard() : average.provide(first);
+          (peer == aborting && first == 0) ? average.abort() : average.provide(first);
         }
         end = first;
-        drive(group, all(group), first, first > 0 ? 400 * n : 400'000);
+        const bool completes = first == 0 && aborting == n;
+        drive(group, all(group), first, completes ? 400'000 : 400 * n);
         EXPECT_EQ(vectors[1].back(), expected[1].back()) << n << " peers";
-        EXPECT_EQ(group[1].engine->average_status().has_value(), first == 0);
+        for (PeerId peer = 0; peer < n; ++peer)
+          EXPECT_EQ(group[peer].engine->average_status() == Errc::ok, completes) << peer << " of " << n;
       }
       for (PeerId peer = 0; peer < n; ++peer) {
-        ASSERT_EQ(group[peer].engine->average_status(), Errc::ok);
-        EXPECT_EQ(group[peer].engine->current_average().discarded(), discarding < n) << peer << " of " << n;
-        EXPECT_TRUE(discarding < n || vectors[peer] == expected[0]) << peer << " of " << n;
+        group[peer].engine->current_average().abort();
+        EXPECT_TRUE(aborting < n || vectors[peer] == expected[0]) << peer << " of " << n;
       }
     }
-    EXPECT_EQ(group[1].engine->current_average().discarded_calls(), 2u);
   }
+}
+
+TEST(Average, AbortsASpeculationOnVectorsOfDifferentSizes) {
+  const auto topology = graph("complete", 2);
+  EngineGroup group(*topology, {.dimension = 64});
+  Vectors vectors = {std::vector<float>(100), std::vector<float>(1000)};
+  std::deque<VectorSegment> segments;
+  for (PeerId peer = 0; peer < 2; ++peer) {
+    const VectorView view(std::span<const VectorSegment>(
+        &segments.emplace_back(vectors[peer].data(), 0, vectors[peer].size()), 1));
+    group[peer].engine->average({view, view, GradientFormat(), false, true, true});
+    group[peer].engine->current_average().provide(0);
+  }
+  drive(group, all(group), 1, 1000);
+  EXPECT_TRUE(group[0].engine->average_status() == Errc::peer_gone ||
+              group[1].engine->average_status() == Errc::peer_gone);
 }
 
 TEST(Average, TakesLogarithmicallyManyHops) {

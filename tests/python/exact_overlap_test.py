@@ -1,4 +1,4 @@
-"""The exact start averages the gradients of a large model during the backward pass."""
+"""The exact start and all-reduce average the gradients of a large model during the backward pass."""
 
 import contextlib
 import itertools
@@ -6,6 +6,7 @@ import time
 
 import pytest
 import torch
+import torch.distributed as dist
 from ddp_test import compare_with_ddp
 from devices import DEVICE
 from hosts_test import move_to
@@ -18,6 +19,10 @@ from gossamer import launch
 from gossamer._comm import local_group, node_reducer
 
 WIDTH = 512
+WITH_AND_WITHOUT_OVERLAP = {"exact_steps": 20}, {"exact_steps": 20, "overlap": "none"}
+EXACT = pytest.mark.parametrize(
+    "settings", [{"exact_steps": 20}, {"algorithm": "all-reduce"}], ids=["exact start", "all-reduce"]
+)
 
 
 def on_hosts(hosts, function):
@@ -67,8 +72,9 @@ def wait_until(condition):
         time.sleep(0.005)
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])
 @pytest.mark.any_device
-def test_equals_ddp_with_accumulation_and_clipping():
+def test_equals_ddp_with_accumulation_and_clipping(algorithm):
     def script(wrap):
         model = wrap(Chain())
         optimizer, norms = sgd(model), []
@@ -81,12 +87,13 @@ def test_equals_ddp_with_accumulation_and_clipping():
             optimizer.step()
         return model, norms
 
-    compare_with_ddp(script, 3, atol=1e-3, algorithm="auto")
+    compare_with_ddp(script, 3, atol=1e-3, algorithm=algorithm)
 
 
+@EXACT
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 @pytest.mark.any_device
-def test_sends_before_the_backward_pass_ends(hosts):
+def test_sends_before_the_backward_pass_ends(hosts, settings):
     """From the second step on, nothing waits for the unused layer."""
 
     def run():
@@ -95,7 +102,7 @@ def test_sends_before_the_backward_pass_ends(hosts):
         model = Chain()
         model.layers.append(torch.ones(3, device=DEVICE))
         optimizer = sgd(model)
-        with join(model, optimizer, exact_steps=9) as gossip:
+        with join(model, optimizer, node_group=hosts == "aabb", **settings) as gossip:
             has_last_layers = hosts == "ab" or rank() % 2 == 1
             for step in range(3):
                 before = gossip.stats()["bytes_sent"]
@@ -111,17 +118,18 @@ def test_sends_before_the_backward_pass_ends(hosts):
     assert on_hosts(hosts, run) == pytest.approx([8 / len(hosts)] * len(hosts), rel=0.02)
 
 
-def test_hides_the_transfer_in_simulated_time():
-    def seconds(**settings):
+@EXACT
+def test_hides_the_transfer_in_simulated_time(settings):
+    def seconds(**overlap):
         def run():
             model = Chain()
-            with join(model, optimizer := sgd(model), exact_steps=9, **settings) as gossip:
-                for step in range(2):
+            with join(model, optimizer := sgd(model), **settings, **overlap) as gossip:
+                for step in range(4):
                     model(sample(step, gossip.rank)).backward()
                     optimizer.step()
 
         network = {"compute": "3 s", "nic_bandwidth": "67 Mbit/s"}  # the transfer takes 1 s
-        return gossamer.simulate(run, 2, network=network).runs.seconds[0] / 2
+        return gossamer.simulate(run, 2, network=network).runs.seconds[0] / 4
 
     assert seconds(overlap="none") == pytest.approx(4, abs=0.1)
     assert seconds() < 3.5
@@ -159,7 +167,7 @@ def fit(quirks, dtype, settings):
     """Returns a sample of the weights after each step, and the bytes sent per parameter."""
     model, history = Chain(dtype), []
     optimizer = sgd(model)
-    with join(model, optimizer, exact_steps=20, **settings) as gossip:
+    with join(model, optimizer, **settings) as gossip:
         for step in gossip.steps(len(quirks) + (gossip.rank == 0)):
             optimizer.zero_grad()
             if irregular_step(gossip, model, step, [*quirks, None][step]):
@@ -188,7 +196,7 @@ def test_overlap_never_changes_the_result(quirks, dtype):
     """The first process takes one more step than the others."""
 
     def run():
-        return [fit(quirks, dtype, settings)[0] for settings in ({}, {"overlap": "none"})]
+        return [fit(quirks, dtype, settings)[0] for settings in WITH_AND_WITHOUT_OVERLAP]
 
     for overlapped, expected in launch(run, 3):
         assert_identical(overlapped, expected)
@@ -199,7 +207,7 @@ def test_overlap_never_changes_the_result(quirks, dtype):
 )
 def test_overlap_never_changes_the_result_of_nodes(quirks):
     def run():
-        return [fit(quirks, torch.float32, settings)[0] for settings in ({}, {"overlap": "none"})]
+        return [fit(quirks, torch.float32, settings)[0] for settings in WITH_AND_WITHOUT_OVERLAP]
 
     for overlapped, expected in on_hosts("aabb", run):
         assert_identical(overlapped, expected)
@@ -223,10 +231,50 @@ def test_nodes_overlap_while_different_processes_have_finished():
     assert_close(on_hosts("aabb", run), [flat(reference)] * 4)
 
 
+def test_all_reduce_equals_the_exact_start():
+    quirks = [None, "unused", "sparse", "reentrant", None, "assigned", "retried", "collective", None]
+
+    def run():
+        return [fit(quirks, torch.bfloat16, s)[0] for s in ({"algorithm": "all-reduce"}, {"exact_steps": 20})]
+
+    for all_reduce, exact_start in launch(run, 3):
+        assert_identical(all_reduce, exact_start)
+
+
+@EXACT
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_the_backward_pass_may_block_in_a_collective(hosts, settings):
+    """One process has a gradient before the collective, and the others only after it."""
+
+    def run():
+        node_reducer.BUCKET_BYTES = 1 << 22
+        dist.init_process_group("gloo")
+        model = Chain()
+        model.layers.append(torch.ones((), device=DEVICE))
+        with join(model, optimizer := sgd(model), node_group=hosts == "aabb", **settings):
+            for step in range(3):
+                optimizer.zero_grad()
+                loss = model(sample(step, rank()))
+                loss.register_hook(lambda _: dist.barrier())
+                (loss * model.layers[8] if rank() == 0 else loss).backward()
+                optimizer.step()
+        return flat(model)[::97]
+
+    results = on_hosts(hosts, run)
+    assert_identical(results, results[:1] * len(hosts))
+
+
 def test_stops_overlapping_if_gradients_keep_changing():
-    """Each of the first three steps sends its gradients twice."""
-    sent = launch(fit, 2, ["reentrant"] * 6, torch.float32, {})[1][1]
-    assert sent == pytest.approx(4 * (6 + 3), rel=0.02)
+    def run():
+        model, overlaps = Chain(), []
+        with join(model, optimizer := sgd(model), "all-reduce") as gossip:
+            for step in range(6):
+                overlaps.append(gossip._peer.worker.overlaps_gradient(len(flat(model))))
+                model(sample(step, rank()), "reentrant").backward()
+                optimizer.step()
+        return overlaps
+
+    assert launch(run, 2) == [[True] * 3 + [False] * 3] * 2
 
 
 @pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd")])

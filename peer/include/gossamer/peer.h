@@ -128,7 +128,8 @@ class GOSSAMER_EXPORT Peer {
   void reduce_gradients(const std::vector<void*>& gradients, double lr);
 
   /// Announces during the backward pass that a gradient is final, so that it is sent while others are being
-  /// computed. The setting `overlap: layerwise` requires these calls, and without it they do nothing.
+  /// computed. The setting `overlap: layerwise` requires these calls. They are optional for the exact start
+  /// and `all-reduce`, and have no effect on gossip steps or in a node.
   ///
   /// @param index An index into Model::parameters. Gradients are sent from the last parameter to the first.
   /// @param gradient The array that reduce_gradients() will receive for this parameter.

@@ -189,7 +189,7 @@ class Communicator:
                 self.node.gather_slices(gradient)
 
     def average_gradient(self, gradient: list[Tensor]) -> None:
-        """During the exact start, averages segments of any size in place."""
+        """Averages segments of any size in place, if the worker averages exactly."""
         with self.worker() as worker:
             part = self._local_slice(gradient)
             staged = [segment.to(self._runtime_device) for segment in part]

@@ -1,4 +1,4 @@
-"""Passes gradients to the exact start while the backward pass is still running."""
+"""Passes gradients to an exact average while the backward pass is still running."""
 
 import itertools
 from collections.abc import Callable
@@ -68,13 +68,12 @@ class EarlyGradients:
         self._streams: dict[int, torch.cuda.Stream | None] = {}  # of the gradients that are ready
         self._versions: dict[int, GradientVersion] = {}  # of those that were taken
 
-    def begin(self, before: Callable[[], None] = lambda: None) -> None:
-        """Collective, unless this reduction has begun or cannot overlap. Otherwise calls ``before`` first."""
+    def begin(self) -> None:
+        """Starts the average, unless it has begun or cannot overlap. Does not wait for other peers."""
         if self._begun:
             return
         self._begun = True
         if self._comm.peer.worker.overlaps_gradient(self._size):
-            before()
             with self._comm.worker() as worker:
                 worker.begin_gradient(self._layout)
             self._missing = [] if self._comm.stages_on_host else [r for r in self._ranges if r.parameter >= 0]
@@ -102,8 +101,6 @@ class EarlyGradients:
 
     def end_backward(self) -> None:
         """Discards the average if a gradient has changed since ``gradient_ready()`` took it."""
-        if not self._streams:
-            return
         parameters = self._flat.parameters
         unused = {index for index, parameter in enumerate(parameters) if parameter.grad is None}
         self._unused = unused if self._unused is None else unused & self._unused

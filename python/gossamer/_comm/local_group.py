@@ -49,6 +49,13 @@ class PendingSum(NamedTuple):
     would_block: Callable[[], bool]  # whether wait() would block the host
 
 
+class Meeting(NamedTuple):
+    """An exchange of calls in progress."""
+
+    work: Any
+    rows: Tensor  # receives the call and the value of each process
+
+
 class LocalGroup:
     """The processes of a node.
 
@@ -84,20 +91,26 @@ class LocalGroup:
             next(getattr(self._tensors, name) for name in names if hasattr(self._tensors, name))()
         self._tensors = self._messages = self._message_backend = None
 
-    def meet(
+    def start_meeting(self, call: Call, value: int = 0) -> Meeting:
+        """Announces this process's call without waiting for the others."""
+        rows = torch.zeros(self.size, 2, dtype=torch.int64, device="cpu")
+        own = torch.tensor([int(call), value], device="cpu")
+        with self._explain_failures():
+            work = _gather(self._messages, rows.view(-1), own)
+        self._unfinished[work] = self._message_backend
+        return Meeting(work, rows)
+
+    def complete_meeting(
         self,
-        call: Call,
-        value: int = 0,
+        meeting: Meeting,
         while_late: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
     ) -> tuple[list[Call], list[int]]:
         """Returns the call and the value of every process.
 
         A long wait takes place inside ``while_late()``.
         """
-        rows = torch.zeros(self.size, 2, dtype=torch.int64, device="cpu")
-        own = torch.tensor([int(call), value], device="cpu")
-        self._wait(lambda: _gather(self._messages, rows.view(-1), own), while_late)
-        calls, values = rows.t().tolist()
+        self._wait(lambda: meeting.work, while_late)
+        calls, values = meeting.rows.t().tolist()
         return list(map(Call, calls)), values
 
     def mismatch(self, calls: list[Call]) -> ConfigError:
@@ -162,7 +175,7 @@ class LocalGroup:
         return None
 
     def _begin_collective(self, value: int = 0) -> list[int]:
-        calls, values = self.meet(Call.COLLECTIVE, value)
+        calls, values = self.complete_meeting(self.start_meeting(Call.COLLECTIVE, value))
         if len(set(calls)) > 1:
             raise self.mismatch(calls)
         return values

@@ -1,7 +1,7 @@
 """Averages the gradients within a node during the backward pass, if neither DDP nor FSDP2 does."""
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
@@ -33,10 +33,15 @@ class NodeReducer:
     All processes send the buckets in the same order, each as soon as it is complete. Unlike with DDP, they
     may use different parameters, and a parameter may receive several gradients in one pass, as under
     reentrant checkpointing. A bucket whose gradients change afterwards, also in a hook, is sent again.
+
+    Args:
+        group: The processes of the node.
+        parameters: The trainable parameters.
+        meet: Runs before the first bucket of a reduction is sent, and returns once the processes have met.
     """
 
-    def __init__(self, group: LocalGroup, parameters: Sequence[Tensor]) -> None:
-        self._group, self._parameters = group, parameters
+    def __init__(self, group: LocalGroup, parameters: Sequence[Tensor], meet: Callable[[], None]) -> None:
+        self._group, self._parameters, self._meet = group, parameters, meet
         self._buckets = _plan_buckets(parameters)
         self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
         self._unused: set[int] = set()  # never had a gradient here, so no bucket waits for them
@@ -51,7 +56,7 @@ class NodeReducer:
         return bool(self._waiting)
 
     def start(self) -> None:
-        """Begins a reduction, for which the node's processes must have met."""
+        """Begins a reduction."""
         self._waiting = [
             {index for index in bucket if self._parameters[index].requires_grad} - self._unused
             for bucket in self._buckets
@@ -64,6 +69,8 @@ class NodeReducer:
             self._sent[number].accumulated = True
         self._waiting[number].add(index)
         while len(self._sent) < len(self._buckets) and not self._waiting[len(self._sent)]:
+            if not self._sent:
+                self._meet()
             self._sent.append(self._send(self._buckets[len(self._sent)]))
         self._waiting[number].remove(index)
 
@@ -85,6 +92,8 @@ class NodeReducer:
         Returns:
             The indices of the gradients that are not what ``early_mean()`` would have returned.
         """
+        if not self._sent:
+            self._meet()
         sent = self._sent + [self._send(bucket) for bucket in self._buckets[len(self._sent) :]]
         self._sent, self._waiting = [], []
         gradients = [parameter.grad for parameter in self._parameters]

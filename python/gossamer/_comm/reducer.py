@@ -221,7 +221,7 @@ class Reducer:
 
 
 class ExactReducer(Reducer):
-    """Averages the gradients during the exact start of a gossip run, as all-reduce does.
+    """Averages the gradients during the exact start of a gossip run, and with ``overlap="backward"``.
 
     The gradients stay where they are, and nothing is kept between two reductions.
 
@@ -246,7 +246,7 @@ class ExactReducer(Reducer):
 
     def gradient_ready(self, index: int, sync: bool) -> None:
         if sync and not (self._comm.node or self._flat.sharded):
-            self.early.begin(self._before_reduce)
+            self.early.begin()
             self.early.gradient_ready(index)
 
     def reduce(self) -> None:

@@ -628,6 +628,10 @@ class Anchor:
         """Returns whether the script has loaded weights since the last check."""
         return bool(self._loads)
 
+    def needs_collective(self) -> bool:
+        """Returns whether ``check()`` may have to wait for the other peers."""
+        return self._comm.mixes_models and (self._verify or bool(self._loads))
+
     def forget_undone_loads(self) -> None:
         """Ignores weights that were loaded only temporarily, which one rank may do alone to evaluate them."""
         reloaded = any(count > self._visits[module] for module, count in self._loads.items())

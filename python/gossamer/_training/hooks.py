@@ -212,6 +212,7 @@ class StepHooks:
         broadcast_buffers: bool,
         check_overflow: bool | None,
         check_model: Callable[[], None],
+        check_blocks: Callable[[], bool],
         before_update: Callable[[], None],
         end_step: Callable[[], None],
         personal_step: Callable[[Optimizer], None],
@@ -226,8 +227,10 @@ class StepHooks:
         self.batch_check = IdenticalBatchCheck(comm)
         self._comm, self._flat = comm, comm.flat
         self._optimizers, self._lr_scale, self._statistics = optimizers, lr_scale, statistics
-        self._algorithm_reducer = Reducer(comm)
         self._exact_reducer = ExactReducer(comm, broadcast_buffers, check_model)
+        always_exact = comm.peer.worker.averages_exactly and not comm.mixes_models
+        self._algorithm_reducer = self._exact_reducer if always_exact else Reducer(comm)
+        self._check_blocks = check_blocks
         self.lockstep = Lockstep(comm, check_model, lambda: self._reducer.reduce(), self._exact_reducer.early)
         self._accumulation_steps = accumulation_steps
         self._check_overflow = False if comm.peer.worker.averages_gradients else check_overflow
@@ -279,7 +282,8 @@ class StepHooks:
 
     def _on_gradient(self, index: int) -> None:
         self.batch_check.observe(self._flat.parameters[index].grad)
-        if sync := self._should_sync():
+        # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
+        if sync := self._should_sync() and not self._check_blocks():
             self.lockstep.gradient_ready(index)
         self._reducer.gradient_ready(index, sync)
         self._reduction_check.observe(self._flat.parameters[index])

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
-from .._comm.local_group import Call
+from .._comm.local_group import Call, Meeting
 from .._comm.node_reducer import NodeReducer
 from .._comm.tensors import float_chunks
 
@@ -40,7 +40,9 @@ class Lockstep:
         node = comm.node
         self.reduces = node is not None and not node.reduces_gradients
         if node and self.reduces:
-            self._group, self._reducer = node.group, NodeReducer(node.group, comm.flat.parameters)
+            self._group = node.group
+            self._reducer = NodeReducer(node.group, comm.flat.parameters, self._complete_pending)
+        self._pending: Meeting | None = None  # announces a reduction that has not sent anything yet
         # The buckets of a wrapped submodule could interleave with these in a different order in each process.
         self._overlaps = self.reduces and not (node and node.wrappers)
         # Every call of an elastic node's worker is collective, so its processes cannot stand in for each
@@ -99,35 +101,49 @@ class Lockstep:
             return
         if self._follows:
             self._check_model()
-        self._meet(Call.GRADIENTS)
+        # The others may be waiting for this process in a collective of the script's backward pass.
+        with self._comm.peer.guard(recoverable=False):
+            self._pending = self._announce(Call.GRADIENTS)
         self._begin()
 
+    def _complete_pending(self) -> None:
+        meeting, self._pending = self._pending, None
+        if meeting:
+            with self._comm.peer.guard(recoverable=False):
+                self._complete(meeting)
+
     def _begin(self) -> None:
-        # Even a process without gradients must begin now. Its counterparts on other nodes wait for it.
+        # A process without gradients begins too, or its counterparts on other nodes could not overlap.
         if self._overlaps:
             self._early.begin()
         self._reducer.start()
 
     def _meet(self, own: Call) -> tuple[Call, list[int]]:
         """Takes part in others' reductions, and returns the node's next call and the lagging processes."""
-        peer = self._comm.peer
-        with peer.guard(recoverable=False):
+        with self._comm.peer.guard(recoverable=False):
             if self._reducer.started:  # an exception has ended the backward pass
                 self._early.discard()
                 self._reduce_for_others()
             while True:
-                # The watchdog of the process that is late decides whether it hangs.
-                calls, behind = self._group.meet(
-                    own, self._behind or self._finishing, lambda: peer.extend_timeout(math.inf)
-                )
-                leading, others = max(calls), set(calls) - {max(calls)}
-                may_follow = {Call.FINISH, Call.LOOP_END, *([Call.STEP] if leading == Call.GRADIENTS else [])}
-                if leading == Call.COLLECTIVE or others - (may_follow if self._follows else set()):
-                    raise self._group.mismatch(calls)
-                if leading != Call.GRADIENTS or own == leading:
+                leading, behind = self._complete(self._announce(own))
+                if leading != Call.GRADIENTS:
                     return leading, behind
                 self._begin()
                 self._reduce_for_others()
+
+    def _announce(self, own: Call) -> Meeting:
+        return self._group.start_meeting(own, self._behind or self._finishing)
+
+    def _complete(self, meeting: Meeting) -> tuple[Call, list[int]]:
+        # The watchdog of the process that is late decides whether it hangs.
+        calls, behind = self._group.complete_meeting(
+            meeting, lambda: self._comm.peer.extend_timeout(math.inf)
+        )
+        leading, others = max(calls), set(calls) - {max(calls)}
+        may_follow = {Call.FINISH, Call.LOOP_END, *([Call.STEP] if leading == Call.GRADIENTS else [])}
+        if leading == Call.COLLECTIVE or others - (may_follow if self._follows else set()):
+            raise self._group.mismatch(calls)
+        return leading, behind
 
     def _reduce_for_others(self) -> None:
         self._behind = True

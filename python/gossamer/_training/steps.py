@@ -83,6 +83,7 @@ class Steps:
             broadcast_buffers=broadcast_buffers,
             check_overflow=check_overflow,
             check_model=self.check_model,
+            check_blocks=anchor.needs_collective,
             before_update=self._before_update,
             end_step=self._end_step,
             personal_step=self.evaluations.check_personal_optimizer,

@@ -318,6 +318,30 @@ TEST_F(PeerTest, ExactStartAveragesGradients) {
   });
 }
 
+TEST_F(PeerTest, ExactAveragesOverlapWithTheBackwardPass) {
+  constexpr std::size_t kLayer = 600'000;
+  for (const char* algorithm : {"auto", "all-reduce"})
+    run_peers(2, {{"algorithm", algorithm}}, [](PeerOptions options) {
+      Peer peer(options);
+      std::vector<Floats> weights(2, Floats(kLayer));
+      peer.join(
+          {.parameters = {{"first", weights[0].data(), {kLayer}}, {"last", weights[1].data(), {kLayer}}}});
+      while (peer.next_step(2)) {
+        const auto rank = static_cast<float>(peer.rank());
+        Floats first(kLayer, NAN), last(kLayer, 2 * rank);
+        const std::uint64_t before = peer.metrics().bytes_sent;
+        peer.gradient_ready(1, last.data(), kLr);
+        while (peer.metrics().bytes_sent < before + kLayer) std::this_thread::yield();
+        first.assign(kLayer, 4 * rank);
+        peer.gradient_ready(0, first.data(), kLr);
+        peer.reduce_gradients({first.data(), last.data()}, kLr);
+        EXPECT_TRUE(first == Floats(kLayer, 2) && last == Floats(kLayer, 1));
+        peer.end_step(kLr);
+      }
+      peer.finish();
+    });
+}
+
 TEST_F(PeerTest, EveryAlgorithmTreatsSeparateTensorsAsOneVector) {
   for (const Algorithm& algorithm : algorithms()) {
     SCOPED_TRACE(algorithm.name);

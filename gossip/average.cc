@@ -21,7 +21,7 @@ constexpr Duration kRequestAfter = std::chrono::milliseconds(10), kRequestAfterM
 // must not depend on the buffers, because the result does.
 std::size_t count_blocks(std::size_t size, std::size_t members) {
   constexpr std::size_t kBlocksMax = 16;
-  const std::size_t segment = std::clamp<std::size_t>(size / 64, 1 << 18, 1 << 22);
+  const std::size_t segment = std::clamp<std::size_t>(size / 64, 1 << 15, 1 << 22);
   return std::clamp<std::size_t>(size / (members * segment), 1, kBlocksMax);
 }
 

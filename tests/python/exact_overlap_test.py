@@ -294,3 +294,64 @@ def test_gossip_follows_and_resumes_bitwise(algorithm, tmp_path):
         return flat(model)
 
     assert_close(launch(run, 2), launch(run, 2), 0 if algorithm == "auto" else 1e-2)
+
+
+AVERAGING = [
+    {"exact_steps": 9},
+    {"algorithm": "choco-sgd", "exact_steps": 9},
+    {"algorithm": "all-reduce"},
+    {"algorithm": "all-reduce", "overlap": "none"},
+    {"algorithm": "all-reduce", "overlap": "layerwise", "bucket_mib": 0.01},
+]
+
+
+@pytest.mark.parametrize("settings", AVERAGING, ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_gradients_that_share_memory(settings, dtype):
+    """Autograd passes views of one tensor to both terms of a sum. The last peer takes only one step."""
+
+    def gradient(peer):
+        return torch.randint(8, (1 << 20,), generator=torch.Generator().manual_seed(peer)).to(dtype)
+
+    def run():
+        model = nn.ParameterList(torch.zeros(1024, 1024, dtype=dtype) for _ in range(2))
+        optimizer = torch.optim.SGD(model.parameters(), 0)
+        with join(model, optimizer, **settings) as gossip:
+            for step in gossip.steps(1 if rank() == 3 else 2):
+                optimizer.zero_grad()
+                (model[0].view(-1) + model[1].view(-1)).backward(gradient(rank()))
+                expected = sum(map(gradient, range(4 - step))) / 4
+                assert all(torch.equal(parameter.grad.view(-1), expected) for parameter in model)
+                optimizer.step()
+
+    gossamer.simulate(run, 4)
+
+
+@pytest.mark.parametrize(
+    ("settings", "node_size"), [*itertools.product(AVERAGING[:-1], [1, 2]), (AVERAGING[-1], 1)], ids=str
+)
+def test_weights_that_are_swapped_for_the_backward_pass(settings, node_size):
+    """This is straight-through quantization."""
+
+    def train(model, optimizer, peers):
+        for step in range(3):
+            optimizer.zero_grad()
+            real, model.weight.data = model.weight.data, model.weight.data.sign()
+            model(torch.tensor([[1.0 + step, peer] for peer in peers])).square().mean().backward()
+            model.weight.data = real
+            optimizer.step()
+
+    def run(distributed=True):
+        torch.manual_seed(0)
+        model = nn.Linear(2, 4)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        if not distributed:
+            train(model, optimizer, range(2 * node_size))
+            return flat(model)
+        group = gossamer.node_group(node_size) if node_size > 1 else False
+        with join(model, optimizer, node_group=group, **settings):
+            train(model, optimizer, [rank()])
+        return flat(model)
+
+    for weights in launch(run, 2 * node_size):
+        assert_close(weights, run(distributed=False))

@@ -1,6 +1,7 @@
 """Maps a model's trainable parameters to the vector that the runtime exchanges."""
 
 import collections
+import contextlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
@@ -10,7 +11,17 @@ from torch import Tensor, nn
 
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
-from .tensors import CHUNK_SIZE, alias, clean_name, flatten, has_strides_of, is_sharded, local, storage_users
+from .tensors import (
+    CHUNK_SIZE,
+    alias,
+    clean_name,
+    find_overlapping,
+    flatten,
+    has_strides_of,
+    is_sharded,
+    local,
+    storage_users,
+)
 
 _ALIGNMENT = 4  # elements; vectorized GPU kernels need 16 bytes
 
@@ -87,6 +98,7 @@ class FlatParameters:
         self.segmented = allow_segments and bool(immovable or misaligned) and self._are_disjoint_arrays()
         self._converts_in_place = self.segmented and bool(immovable)
         self._addresses: list[int] = []
+        self._spares_aliases = False
         if self.segmented:
             self._copied: set[int] = set()
             self.views = [local(parameter) for parameter in self.parameters]
@@ -177,8 +189,17 @@ class FlatParameters:
                     f"{self.names[index]} changed to {parameter.dtype} {list(parameter.shape)} on "
                     f"{parameter.device}; convert, move or resize the model before joining"
                 )
-            if index not in self._copied:
+            if index not in self._copied and not (self._spares_aliases and storage_users(view) > 1):
                 parameter.data = view.copy_(parameter.data)
+
+    @contextlib.contextmanager
+    def sparing_aliases(self) -> Iterator[None]:
+        """Keeps ``validate()`` from overwriting former ``.data`` tensors that the script still holds."""
+        self._spares_aliases = True
+        try:
+            yield
+        finally:
+            self._spares_aliases = False
 
     def read(self, keep_rounding_error: bool) -> None:
         """Updates the vector from the parameters that do not alias it."""
@@ -210,9 +231,7 @@ class FlatParameters:
 
     def _are_disjoint_arrays(self) -> bool:
         tensors = [local(parameter) for parameter in self.parameters]
-        ranges = sorted((t.data_ptr(), t.data_ptr() + t.nbytes) for t in tensors if t.numel())
-        disjoint = all(first[1] <= second[0] for first, second in itertools.pairwise(ranges))
-        return disjoint and all(map(has_strides_of, tensors, self._formats))
+        return not find_overlapping(tensors) and all(map(has_strides_of, tensors, self._formats))
 
     def _follow_parameters(self) -> None:
         """Updates the segments after ``share_memory()`` or FSDP2 has reallocated a parameter."""

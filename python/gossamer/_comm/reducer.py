@@ -11,7 +11,15 @@ from .._runtime.errors import ConfigError
 from .communicator import Communicator
 from .early_gradients import EarlyGradients
 from .header import GradientHeader
-from .tensors import flatten, has_strides_of, local, reduced_dtype, shard_like, storage_users
+from .tensors import (
+    find_overlapping,
+    flatten,
+    has_strides_of,
+    local,
+    reduced_dtype,
+    shard_like,
+    storage_users,
+)
 
 # Stands in for zeros in a sparse gradient, so that their rows survive the reduction in dense form. SparseAdam
 # updates a row whose gradient is zero, but not a missing row.
@@ -176,8 +184,16 @@ class Reducer:
             if gradient.dtype == view.dtype and not gradient.requires_grad:
                 parameter.grad = shard_like(parameter, view.detach())
 
+    def _separate_gradients(self) -> None:
+        """Copies gradients that share memory, as autograd's for ``a.t() + b.t()`` do."""
+        dense = [p for p in self._flat.parameters if p.grad is not None and not p.grad.is_sparse]
+        for index in find_overlapping([local(p.grad) for p in dense]):
+            dense[index].grad = dense[index].grad.clone()
+
     def _collect_all(self) -> Tensor:
         """Fills the vector and returns, per parameter, whether it has a (dense, sparse) gradient."""
+        if self._segmented:
+            self._separate_gradients()
         usage = []
         for index, parameter in enumerate(self._flat.parameters):
             if not self._was_sent(index):

@@ -193,6 +193,17 @@ def storage_users(tensor: Tensor) -> int:
     return torch._C._storage_Use_Count(storage._cdata) - 1  # the Python storage object also counts
 
 
+def find_overlapping(tensors: Sequence[Tensor]) -> list[int]:
+    """Returns the indices of dense tensors without which the others share no memory."""
+    found, end = [], 0
+    for start, index in sorted((t.data_ptr(), i) for i, t in enumerate(tensors) if t.numel()):
+        if start < end:
+            found.append(index)
+        else:
+            end = start + tensors[index].nbytes
+    return found
+
+
 def clean_name(name: str) -> str:
     """Removes the prefix that ``torch.compile`` adds to parameter names."""
     return name.replace("_orig_mod.", "")

@@ -82,7 +82,7 @@ class Steps:
             accumulation_steps=accumulation_steps,
             broadcast_buffers=broadcast_buffers,
             check_overflow=check_overflow,
-            check_model=self.check_model,
+            check_model=self._check_model_in_backward,
             check_blocks=anchor.needs_collective,
             before_update=self._before_update,
             end_step=self._end_step,
@@ -106,6 +106,11 @@ class Steps:
             return
         self._state.check_progress()
         self._anchor.check()
+
+    def _check_model_in_backward(self) -> None:
+        # Straight-through quantization, for example, swaps the weights out until the pass has ended.
+        with self._comm.flat.sparing_aliases():
+            self.check_model()
 
     def require_local_model(self, operation: str) -> None:
         if self._replica.is_averaged:

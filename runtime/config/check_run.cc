@@ -43,7 +43,7 @@ Result<> check_synchronization(const ExchangeOptions& run, const MixerTraits& tr
                   "remove one of the two settings");
   if (run.overlap == Overlap::backward && !supports_backward_overlap(run))
     return reject(overlap, "it requires all-reduce without a codec or backup workers, and fixed membership",
-                  "use overlap: layerwise or delayed");
+                  gradients ? "use overlap: layerwise or delayed" : "use overlap: delayed");
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (run.overlap == Overlap::delayed && !gradients && algorithm && algorithm->own_momentum)
     return reject(overlap, "each step needs the completed exchange of the previous step",

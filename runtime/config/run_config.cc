@@ -241,9 +241,10 @@ void apply_default_hops(const YamlMap& top, RunConfig& run) {
 }
 
 // With more peers, halving and doubling sends fewer bytes than the tree of an overlapped all-reduce.
-bool prefers_backward_overlap(const RunConfig& run) {
+// Polling applies only to a peer that waits.
+bool prefers_backward_overlap(const YamlMap& top, const RunConfig& run) {
   return run.external_loop && supports_backward_overlap(run) && run.topology.peers > 1 &&
-         run.topology.peers <= kMaxRingPeers;
+         run.topology.peers <= kMaxRingPeers && !value_at(top, "transport.spin").present();
 }
 
 // Errors are recorded in `document`.
@@ -287,7 +288,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
     if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, unused);
   for (auto option = options.begin(); option != options.end(); ++option) {
     if (option == transport && is_default) apply_default_hops(top, run);
-    if (option == transport && !top.has("overlap") && prefers_backward_overlap(run))
+    if (option == transport && !top.has("overlap") && prefers_backward_overlap(top, run))
       run.overlap = Overlap::backward;
     if (!option->key.starts_with("trainer.")) read_option(top, paths, *option, options, unused);
   }

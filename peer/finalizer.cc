@@ -50,7 +50,9 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   if (const Result<> healthy = peer_.check_state(); !healthy) return peer_.check_weights_and_state();
   GOSSAMER_TRY(checkpoints_.begin_finish());
   if (const auto* const estimator = peer_.state->lr_scale_estimator())
-    GOSSAMER_TRY(peer_.samples->finish(*estimator, peer_.state->batch_statistics()));
+    GOSSAMER_TRY(peer_.samples->finish(*estimator));
+  if (const auto* const statistics = peer_.state->batch_statistics())
+    GOSSAMER_TRY(peer_.samples->sums().finish(*statistics, peer_.steps));
   // A script's last record describes its last step, and not the rounds that slower peers may still need. It
   // has that step's learning rate, because a scheduler may already have changed `lr`.
   const bool deferred = peer_.options.reporter.defer_records;

@@ -30,41 +30,20 @@ SamplePartners sample_partners(const Session& session, std::uint64_t number) {
 
 }  // namespace
 
-std::vector<PeerId> sampling_members(const Session& session) {
-  std::vector<PeerId> members;
-  for (PeerId peer = 0; peer < session.group().size(); ++peer)
-    if (peer == session.group().rank() || session.group().member(peer)) members.push_back(peer);
-  return members;
-}
-
-SampleExchange::Samples SampleExchange::pending(const LrScaleEstimator& estimator,
-                                                const BatchStatistics* statistics) {
-  Samples samples;
-  for (const auto& [number, bytes] : estimator.pending()) samples[number] = {number, bytes};
-  if (statistics)
-    for (const auto& [number, bytes] : statistics->pending())
-      samples.try_emplace(number, Sample{number}).first->second.statistics = bytes;
-  return samples;
-}
-
-bool SampleExchange::waits() const {
-  return session_.schedule().mode == Synchronization::sync && session_.schedule().backup_workers == 0;
-}
-
-Result<> SampleExchange::send(PeerId to, bool is_request, const Sample& sample) {
+Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes) {
   if (to == session_.group().rank()) return {};
   Writer message;
   message.put<std::uint8_t>(is_request);
-  message.put(sample.number);
-  message.text(sample.gradients);
-  if (!sample.statistics.empty()) message.text(sample.statistics);
+  message.put(number);
+  message.text(bytes);
   return session_.group().send(to, kTrainingTopic, message.string());
 }
 
 // After resuming, this also repeats the samples that were in flight.
-Result<> SampleExchange::send_pending(const Samples& samples, std::uint64_t through) {
-  for (const auto& [number, sample] : samples)
-    if (number > sent_through_) GOSSAMER_TRY(send(sample_partners(session_, number).to, false, sample));
+Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::uint64_t through) {
+  for (const auto& [number, bytes] : estimator.pending())
+    if (number > sent_through_)
+      GOSSAMER_TRY(send(sample_partners(session_, number).to, false, number, bytes));
   sent_through_ = through;
   return poll();
 }
@@ -72,32 +51,33 @@ Result<> SampleExchange::send_pending(const Samples& samples, std::uint64_t thro
 Result<> SampleExchange::poll() {
   for (const auto& [peer, message] : session_.group().receive(kTrainingTopic)) {
     Reader reader(message);
-    const bool is_request = reader.get<std::uint8_t>() != 0;
-    Sample sample{reader.get<std::uint64_t>(), reader.text()};
-    if (reader.left() > 0) sample.statistics = reader.text();
+    const auto tag = reader.get<std::uint8_t>();
+    if (tag == BackgroundSum::kTag) {
+      sums_.receive(reader);
+    } else if (Sample sample{reader.get<std::uint64_t>(), reader.text()}; tag != 0) {
+      requests_[peer] = sample.number;
+    } else if (sent_through_ != kNoMoreSamples) {
+      received_.push_back(std::move(sample));
+    }
     if (!reader.ok())
       return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
-    if (is_request)
-      requests_[peer] = sample.number;
-    else if (sent_through_ != kNoMoreSamples)
-      received_.push_back(std::move(sample));
   }
   while (!waits() && received_.size() > 2 * kSampleLag) received_.pop_front();
   // Messages stay in order, so a sample that was sent arrives before this empty one.
   for (const auto& [peer, number] : std::exchange(requests_, {})) {
     if (number <= sent_through_)
-      GOSSAMER_TRY(send(peer, false, {number}));
+      GOSSAMER_TRY(send(peer, false, number));
     else
       requests_[peer] = number;
   }
-  return {};
+  return sums_.advance();
 }
 
-// Returns the sample to compare with this peer's, or an empty one.
-Result<SampleExchange::Sample> SampleExchange::take(std::uint64_t number, PeerId from) {
+// Returns the sample to compare with this peer's, or an empty string.
+Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
   const auto find = [&] { return std::ranges::find(received_, number, &Sample::number); };
   if (waits() && find() == received_.end() && from != session_.group().rank()) {
-    GOSSAMER_TRY(send(from, true, {number}));
+    GOSSAMER_TRY(send(from, true, number));
     const std::uint32_t view = session_.group().view();
     Result<> status;
     GOSSAMER_TRY(session_.group().wait([&] {
@@ -108,24 +88,20 @@ Result<SampleExchange::Sample> SampleExchange::take(std::uint64_t number, PeerId
   }
   auto found = find();
   if (found == received_.end() && !waits() && !received_.empty()) --found;
-  if (found == received_.end()) return Sample();
-  Sample sample = std::move(*found);
+  if (found == received_.end()) return std::string();
+  std::string bytes = std::move(found->bytes);
   received_.erase(found);
-  return sample;
+  return bytes;
 }
 
-Result<> SampleExchange::exchange(LrScaleEstimator& estimator, BatchStatistics* statistics,
-                                  std::uint64_t number) {
+Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t number) {
   estimator.publish(number);
-  if (statistics) statistics->publish(number, session_.group().rank());
-  const Samples samples = pending(estimator, statistics);
-  GOSSAMER_TRY(send_pending(samples, number));
-  for (const auto& [oldest, own] : samples) {
-    if (oldest + kSampleLag > number) break;
+  GOSSAMER_TRY(send_pending(estimator, number));
+  while (!estimator.pending().empty() && estimator.pending().begin()->first + kSampleLag <= number) {
+    const std::uint64_t oldest = estimator.pending().begin()->first;
     const SamplePartners partners = sample_partners(session_, oldest);
-    GOSSAMER_TRY_ASSIGN(const Sample other, take(oldest, partners.from));
-    if (!own.gradients.empty()) estimator.compare(other.gradients, partners.members);
-    if (!own.statistics.empty()) statistics->compare(other.statistics);
+    GOSSAMER_TRY_ASSIGN(const std::string other, take(oldest, partners.from));
+    estimator.compare(other, partners.members);
   }
   if (waits()) std::erase_if(received_, [&](const Sample& old) { return old.number + kSampleLag <= number; });
 
@@ -133,13 +109,13 @@ Result<> SampleExchange::exchange(LrScaleEstimator& estimator, BatchStatistics* 
   constexpr std::uint64_t kGroupInterval = 4;
   const bool due = group_.size == 1 || session_.schedule().local_steps > 1 || number % kGroupInterval == 0;
   if (!due || estimator.empty()) return {};
-  GOSSAMER_TRY_ASSIGN(const auto processes, group_.all_gather(estimator.statistics()));
-  estimator.update(processes);
+  GOSSAMER_TRY_ASSIGN(const auto statistics, group_.all_gather(estimator.statistics()));
+  estimator.update(statistics);
   return {};
 }
 
-Result<> SampleExchange::finish(const LrScaleEstimator& estimator, const BatchStatistics* statistics) {
-  return send_pending(pending(estimator, statistics), kNoMoreSamples);
+Result<> SampleExchange::finish(const LrScaleEstimator& estimator) {
+  return send_pending(estimator, kNoMoreSamples);
 }
 
 }  // namespace gossamer

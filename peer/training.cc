@@ -7,8 +7,8 @@
 #include <utility>
 
 #include "kernels/vector.h"
+#include "peer/background_sum.h"
 #include "peer/checkpointer.h"
-#include "peer/sample_exchange.h"
 #include "runtime/config/composition.h"
 #include "runtime/node/node.h"
 #include "runtime/session/config_fields.h"
@@ -21,7 +21,7 @@ namespace {
 constexpr std::uint64_t kLiveSamples = 2000;  // test samples per evaluation during training
 constexpr const char* kOnlyGroup = "model";   // all parameters share one learning-rate multiplier
 // Peers compare their gradients for clipping by a sketch of a sample, which spares a GPU a full download.
-constexpr std::size_t kClippingSample = 4096, kClippingSketch = 128;
+constexpr std::size_t kClippingSample = 4096;
 
 // The fraction of a step that has elapsed at a point of the forward or backward pass. Assumes equal cost per
 // element, and a backward pass that takes twice as long as the forward pass.
@@ -445,10 +445,9 @@ double TrainingPeer::combined_squared_norm(double own) {
     statistics_.observe_averaged(kOnlyGroup, own);
     return own;
   }
-  const auto estimate =
-      statistics_.squared_norm(kOnlyGroup, session.group().rank(), sampling_members(session));
+  const auto estimate = statistics_.squared_norm(kOnlyGroup, sampling_members(session).size());
   gossamer::sample_gradient(stream_, trainer_->gradient(), clipping_sample_.span());
-  std::array<double, kClippingSketch> sums{};
+  std::array<double, BatchStatistics::kSketchSize> sums{};
   sketch(OnHost<float>(&stream_, clipping_sample_.span()).span(), 0, sums);
   statistics_.observe(kOnlyGroup, own, std::vector<float>(sums.begin(), sums.end()));
   return estimate.at(own);

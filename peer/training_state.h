@@ -41,7 +41,7 @@ class TrainingState {
   // The estimator in which the loop records its gradients, if any. It is part of the state that save()
   // returns.
   virtual LrScaleEstimator* lr_scale_estimator() { return nullptr; }
-  // The same for statistics of the combined batch. They are exchanged only if there is an estimator.
+  // The same for statistics of the combined batch.
   virtual BatchStatistics* batch_statistics() { return nullptr; }
 
   // Returns views that stay valid until release(). `with_parameters` is true for a checkpoint. It is false

@@ -111,7 +111,7 @@ Result<> Worker::connect() {
                                   : Session::join(std::move(options), peer.options.layout);
   if (!joined) return Failure(peer.reporter->run_finished() ? finished : joined.error());
   peer.session = std::move(*joined);
-  peer.samples = std::make_unique<SampleExchange>(session(), peer.options.local_group);
+  peer.samples = std::make_unique<SampleExchange>(session(), peer.options.local_group, peer.elastic());
   checkpoints_->attach();
   return {};
 }
@@ -238,12 +238,15 @@ Result<> Worker::exchange(double lr) {
   peer.last_lr = lr;
   GOSSAMER_TRY(peer.combine_sketch());
   const SynchronizationOptions& schedule = session().schedule();
-  auto* const estimator = peer.state->lr_scale_estimator();
-  if (estimator && schedule.exchanges_after(peer.steps + 1))
-    GOSSAMER_TRY(peer.samples->exchange(*estimator, peer.state->batch_statistics(),
-                                        schedule.exchanges_in(peer.steps + 1)));
+  const std::uint64_t step = peer.steps + 1;
+  const bool exchanges = schedule.exchanges_after(step);
+  auto* const statistics = exchanges || session().in_exact_start() ? peer.state->batch_statistics() : nullptr;
+  if (statistics) GOSSAMER_TRY(peer.samples->sums().begin(*statistics, step));
+  if (auto* const estimator = peer.state->lr_scale_estimator(); estimator && exchanges)
+    GOSSAMER_TRY(peer.samples->exchange(*estimator, schedule.exchanges_in(step)));
   GOSSAMER_TRY(session().exchange(peer.model(), lr));
-  return session().exchanged() ? peer.gather_model() : Result<>();
+  if (session().exchanged()) GOSSAMER_TRY(peer.gather_model());
+  return statistics ? peer.samples->sums().end(*statistics, step) : Result<>();
 }
 
 bool Worker::blocks_stop() const {

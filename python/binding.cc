@@ -12,10 +12,10 @@
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
+#include "peer/background_sum.h"
 #include "peer/evaluator.h"
 #include "peer/framework_job.h"
 #include "peer/host_survey.h"
-#include "peer/sample_exchange.h"
 #include "peer/script.h"
 #include "peer/state_guard.h"
 #include "runtime/checkpoint/stop_policy.h"
@@ -284,26 +284,32 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
   });
 }
 
-// Adapts an estimate of BatchStatistics, for the current members.
-auto estimating(decltype(&BatchStatistics::mean) method) {
-  return [method](Self self, const std::string& name) {
-    const auto [weight, offset, spike] = (self.state().batch_statistics()->*method)(
-        name, self.session().group().rank(), sampling_members(self.session()));
-    return std::tuple(weight, offset, spike);
-  };
+auto pieces_of(const BatchStatistics::Estimate& estimate) {
+  std::vector<std::tuple<double, double, double, double>> pieces;
+  for (const auto& [start, weight, offset, spike] : estimate.pieces)
+    pieces.emplace_back(start, weight, offset, spike);
+  return pieces;
 }
 
 // The state provider calls save_statistics() and load_statistics() while another call is in progress.
 void bind_statistics(nb::class_<PythonWorker>& type) {
   using Values = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
-  type.def("estimate_mean", estimating(&BatchStatistics::mean));
-  type.def("estimate_squared_norm", estimating(&BatchStatistics::squared_norm));
-  type.def("observe_statistic", [](Self self, const std::string& name, const Values& values, bool averaged) {
+  type.attr("SKETCH_SIZE") = BatchStatistics::kSketchSize;
+  type.attr("MAX_PIECES") = BatchStatistics::kHistory;
+  type.def("estimate_mean", [](Self self, const std::string& name) {
+    return pieces_of(self.state().batch_statistics()->mean(name, sampling_members(self.session()).size()));
+  });
+  type.def("estimate_squared_norm", [](Self self, const std::string& name, std::uint32_t subset) {
+    const std::size_t peers = sampling_members(self.session()).size();
+    return pieces_of(self.state().batch_statistics()->squared_norm(name, peers, subset));
+  });
+  type.def("observe_statistic", [](Self self, const std::string& name, const Values& values, bool averaged,
+                                   std::uint32_t subset) {
     self.script();  // a call in progress may be using the statistics
     if (values.size() == 0) throw nb::value_error("expected a value, followed by its sketch");
     BatchStatistics& statistics = *self.state().batch_statistics();
     averaged ? statistics.observe_averaged(name, *values.data())
-             : statistics.observe(name, *values.data(), {values.data() + 1, values.size() - 1});
+             : statistics.observe(name, *values.data(), {values.data() + 1, values.size() - 1}, subset);
   });
   type.def("save_statistics", [](Self self) {
     Writer writer;

@@ -1,15 +1,21 @@
 #include "trainer/batch_statistics.h"
 
 #include <algorithm>
+#include <array>
 #include <cmath>
+#include <numbers>
 #include <numeric>
 
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kStatisticsWindow = 16;
-constexpr double kSpikeFactor = 4;    // a squared norm this many times the peak is a spike
-constexpr double kPeakDecay = 0.998;  // per step, so that a size stays familiar for 700 steps
+constexpr double kSpikeFactor = 4;            // a squared norm this many times the peak is a spike
+constexpr double kPeakDecay = 0.998;          // per step, so that a size stays familiar for 700 steps
+constexpr std::size_t kValuesPerMessage = 8;  // of one quantity; earlier local steps are left out
+constexpr std::size_t kStepsPerSubset = 4;
+constexpr std::size_t kLevelSteps = 4;
+constexpr double kSketchLevels = 127;
+constexpr double kOtherSubsetWeight = 1e-4;
 
 template <class T>
 std::vector<T> read_statistics(Reader& from) {
@@ -19,180 +25,225 @@ std::vector<T> read_statistics(Reader& from) {
   return values;
 }
 
-// Returns 2 a.b / (a.a + b.b), or NaN if the sketches cannot be compared.
-double sketch_correlation(std::span<const float> a, std::span<const float> b) {
-  if (a.size() != b.size()) return NAN;
-  double product = 0, power = 0;
-  for (std::size_t i = 0; i < a.size(); ++i) {
-    const double x = a[i], y = b[i];
-    product += 2 * x * y;
-    power += x * x + y * y;
-  }
-  return power > 0 ? product / power : NAN;
+double sketch_power(std::span<const double> sketch) {
+  return std::inner_product(sketch.begin(), sketch.end(), sketch.begin(), 0.);
+}
+
+// Is 1 for equal values, 0.3 if one is 1.5 times the other, and 0.02 if it is twice as large.
+double similarity_of(double a, double b) {
+  const double distance = a == b ? 0 : (a - b) / (std::abs(a) + std::abs(b));
+  double result = 1 - distance * distance;
+  for (int i = 0; i < 5; ++i) result *= result;
+  return result;
 }
 
 }  // namespace
 
-// Under DDP, a spike affects one step. Here it stays in the window, so it may add only as much to the mean as
-// the largest earlier value.
-void BatchStatistics::Window::add(double value) {
-  double limit = 0;
-  for (const double earlier : values) limit = std::max(limit, kStatisticsWindow * std::abs(earlier));
-  if (values.size() >= kStatisticsWindow) values.erase(values.begin());
-  values.push_back(limit > 0 ? std::clamp(value, -limit, limit) : value);
+double BatchStatistics::Estimate::at(double own) const {
+  const Piece& piece = std::ranges::upper_bound(pieces, own, {}, &Piece::start)[-1];
+  return piece.weight * own + piece.offset + (1 - piece.weight) * std::max(own - piece.spike, 0.);
 }
 
-double BatchStatistics::Window::mean() const {
-  return values.empty()
-             ? 0
-             : std::accumulate(values.begin(), values.end(), 0.) / static_cast<double>(values.size());
+void BatchStatistics::Sum::add(const Sum& other) {
+  value += other.value;
+  peers += other.peers;
+  largest = std::max(largest, other.largest);
+  sketch.resize(std::max(sketch.size(), other.sketch.size()));
+  for (std::size_t i = 0; i < other.sketch.size(); ++i) sketch[i] += other.sketch[i];
 }
 
-BatchStatistics::Row BatchStatistics::Quantity::own_row(std::uint32_t version) const {
-  return {version, static_cast<float>(values.mean()), static_cast<float>(products.mean()),
-          static_cast<float>(powers.mean())};
+// The rounding error of 8 bits is far below the sampling error of the sketch.
+void BatchStatistics::Sum::save(Writer& to) const {
+  double unit = 0;
+  for (const double element : sketch) unit = std::max(unit, std::abs(element) / kSketchLevels);
+  std::vector<std::int8_t> levels;
+  for (const double element : sketch)
+    levels.push_back(static_cast<std::int8_t>(unit > 0 ? std::lround(element / unit) : 0));
+  for (const double number : {value, largest, unit, level}) to.put(number);
+  for (const std::uint32_t number : {peers, subset}) to.put(number);
+  to.array<std::int8_t>(levels);
 }
 
-void BatchStatistics::observe(const std::string& name, double value, std::span<const float> sketch) {
-  if (!std::isfinite(value)) return;
+BatchStatistics::Sum BatchStatistics::Sum::load(Reader& from) {
+  Sum sum{from.get<double>(), from.get<double>()};
+  const auto unit = from.get<double>();
+  sum.level = from.get<double>();
+  for (std::uint32_t* number : {&sum.peers, &sum.subset}) *number = from.get<std::uint32_t>();
+  for (const std::int8_t levels : read_statistics<std::int8_t>(from)) sum.sketch.push_back(unit * levels);
+  if (!std::isfinite(sum.value + sum.largest + sketch_power(sum.sketch))) from.fail();
+  return sum;
+}
+
+void BatchStatistics::observe(const std::string& name, double value, std::span<const float> sketch,
+                              std::uint32_t subset) {
   Quantity& quantity = quantities_[name];
-  // A spike raises the peak only by kSpikeFactor, so a size has to recur to become familiar.
-  const double familiar = kSpikeFactor * std::max(quantity.peak, quantity.values.mean());
-  std::vector<double>& candidates = quantity.candidates.values;
-  candidates.push_back(familiar > 0 ? std::min(value, familiar) : value);
-  const bool due = candidates.size() > kStatisticsWindow;
-  quantity.peak = std::max(kPeakDecay * quantity.peak, due ? candidates.front() : candidates.back());
-  if (due) candidates.erase(candidates.begin());
-
-  quantity.values.add(value);
-  quantity.latest = value;
-  quantity.sketch.assign(sketch.begin(), sketch.end());
   ++quantity.count;
+  Sum own{value, value, {sketch.begin(), sketch.end()}, 1, subset, quantity.level()};
+  const double power = sketch_power(own.sketch);
+  if (!std::isfinite(value + power)) return;
+  for (double& element : own.sketch) element *= power > 0 ? std::sqrt(std::abs(value) / power) : 0;
+
+  if (value > 0) quantity.recent.push_back(std::log(value));
+  if (quantity.recent.size() > kLevelSteps) quantity.recent.erase(quantity.recent.begin());
+  if (quantity.recent.size() == 1) own.level = quantity.level();
+  if (std::exchange(quantity.idle, 0) > 0) quantity.latest.clear();
+  if (quantity.latest.size() >= kValuesPerMessage) quantity.latest.erase(quantity.latest.begin());
+  quantity.latest.push_back(std::move(own));
 }
 
 void BatchStatistics::observe_averaged(const std::string& name, double value) {
-  if (std::isfinite(value)) quantities_[name].averaged.add(value);
+  if (std::isfinite(value)) quantities_[name].averaged = value;
 }
 
-// Members that have not been heard from count as the mean of the others.
-BatchStatistics::Totals BatchStatistics::total(const Quantity& quantity, PeerId self,
-                                               std::span<const PeerId> members) {
-  Totals totals;
-  double known = 0, others = 0, missing = 0;
-  for (const PeerId peer : members) {
-    const Row row = peer == self                  ? quantity.own_row(quantity.count > 0)
-                    : peer < quantity.rows.size() ? quantity.rows[peer]
-                                                  : Row();
-    if (row.version == 0) {
-      missing += peer != self;
-      continue;
-    }
-    ++known;
-    totals.value += row.value;
-    totals.product += row.product;
-    totals.power += row.power;
-    if (peer != self) others += row.value;
+// The median ignores a single spike.
+double BatchStatistics::Quantity::level() const {
+  std::vector<double> sorted = recent;
+  std::ranges::sort(sorted);
+  return sorted.empty() ? 0 : (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
+}
+
+// A ridge regression of the others' logarithms on this peer's level. It gives about 1 while all gradients
+// shrink or grow together, and 0 if the level is only noise.
+double BatchStatistics::Quantity::trend_exponent() const {
+  double steps = 0, x = 0, y = 0, xx = 0, xy = 0;
+  for (const Record& record : history) {
+    if (record.others <= 0) continue;
+    const double logarithm = std::log(record.others);
+    ++steps;
+    x += record.level;
+    y += logarithm;
+    xx += record.level * record.level;
+    xy += record.level * logarithm;
   }
-  if (known == 0) return totals;
-  const auto peers = static_cast<double>(members.size());
-  totals.known = known / peers;
-  totals.value /= known;
-  totals.mean = {1 / peers, (others + missing * totals.value) / peers};
-  return totals;
+  return steps > 0 ? std::clamp((xy - x * y / steps) / (xx - x * x / steps + 1), 0., 1.) : 0;
 }
 
-BatchStatistics::Estimate BatchStatistics::mean(const std::string& name, PeerId self,
-                                                std::span<const PeerId> members) const {
-  const auto found = quantities_.find(name);
-  if (found == quantities_.end()) return {};
-  const Quantity& quantity = found->second;
-  const bool complete = std::ranges::all_of(members, [&](PeerId peer) {
-    return peer == self || (peer < quantity.rows.size() && quantity.rows[peer].version > 0);
-  });
-  if (complete || quantity.averaged.values.empty()) return total(quantity, self, members).mean;
-  // Rows travel only after the exact start, whose means stand in until all have arrived.
-  const double share = 1 / static_cast<double>(members.size());
-  return {share, quantity.averaged.mean() - share * quantity.values.mean()};
-}
-
-BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name, PeerId self,
-                                                        std::span<const PeerId> members) const {
-  const auto found = quantities_.find(name);
-  if (found == quantities_.end()) return {};
-  const Quantity& quantity = found->second;
-  const Totals totals = total(quantity, self, members);
-  const double share = 1 / static_cast<double>(members.size()), averaged = quantity.averaged.mean();
-  double ratio = 1;
-  if (totals.power > 0)
-    ratio = share + (1 - share) * totals.product / totals.power;
-  else if (averaged > 0 && totals.value > 0)
-    ratio = averaged / totals.value;
-  ratio = std::clamp(ratio, share, 1.);
-
-  // The norms of the exact start fade out while the windows fill and the rows arrive.
-  const double filled = std::min(totals.known * static_cast<double>(quantity.count) / kStatisticsWindow, 1.);
-  const double measured = averaged > 0 && members.size() > 1 ? filled : 1;
-  // They include this peer's share. Its current value replaces that as soon as its usual one is known.
-  const double weight = quantity.count > 0 ? share * share : 0;
-  const double rest = std::max(averaged - weight * quantity.values.mean(), 0.);
-  const double alone = averaged / (share * share);  // the gradient of a peer that accounts for all of them
-  return {std::lerp(weight, ratio * totals.mean.weight, measured),
-          std::lerp(rest, ratio * totals.mean.offset, measured),
-          kSpikeFactor * std::max({quantity.peak, totals.mean.offset, (1 - measured) * alone})};
-}
-
-void BatchStatistics::publish(std::uint64_t number, PeerId self) {
-  Writer message;
-  for (auto& [name, quantity] : quantities_) {
-    if (quantity.published == quantity.count) continue;
-    quantity.published = quantity.count;
-    if (quantity.rows.size() <= self) quantity.rows.resize(std::size_t{self} + 1);
-    // After a restart, compare() brings back the version that the other peers know.
-    quantity.rows[self] = quantity.own_row(quantity.rows[self].version + 1);
-    message.text(name);
-    message.put(quantity.latest);
-    message.put(quantity.peak);
-    message.array<float>(quantity.sketch);
-    message.array<Row>(quantity.rows);
+// Prefers recent steps, the more so while there are few, because gradients change fastest at the start.
+const BatchStatistics::Record& BatchStatistics::Quantity::draw(double own, std::uint32_t subset) const {
+  const auto size = static_cast<double>(history.size());
+  std::array<double, kHistory> cumulative;
+  double total = 0, recency = 1;
+  for (std::size_t age = 0; age < history.size(); ++age, recency *= size / (size + 12)) {
+    const Record& record = history.rbegin()[age];
+    total += recency * similarity_of(own, record.own) * (record.subset == subset ? 1 : kOtherSubsetWeight);
+    cumulative[age] = total;
   }
-  if (!message.view().empty()) pending_[number] = message.string();
+  // This sequence is uniform over the steps of any period, and peers tend to draw the same step.
+  const double target = total * std::fmod(static_cast<double>(count) * std::numbers::phi, 1);
+  const auto drawn = std::upper_bound(cumulative.begin(), cumulative.begin() + history.size() - 1, target);
+  return history.rbegin()[drawn - cumulative.begin()];
 }
 
-std::map<std::string, BatchStatistics::Message> BatchStatistics::decode(std::string_view bytes) {
-  const auto is_valid = [](const Row& row) {
-    return std::isfinite(0. + row.value + row.product + row.power);
-  };
-  std::map<std::string, Message> messages;
+// Has one piece for the values that are closest to each recorded one.
+BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers, bool is_norm,
+                                                              std::uint32_t subset) const {
+  const auto n = static_cast<double>(peers);
+  if (history.empty() || peers == 1) {
+    if (averaged == 0 || peers == 1) return {};
+    // A peer that accounts for the whole mean has n times its norm.
+    return {{{.weight = 0, .offset = averaged, .spike = kSpikeFactor * n * n * averaged}}};
+  }
+  std::vector<double> values;
+  for (const Record& record : history)
+    if (record.subset == subset) values.push_back(record.own);
+  // A few steps would not cover the range of the values.
+  if (values.size() < kStepsPerSubset)
+    for (const Record& record : history)
+      if (record.subset != subset) values.push_back(record.own);
+  std::ranges::sort(values);
+  const double exponent = is_norm ? trend_exponent() : 0, now = level();
+  Estimate result{{}};
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const Record& record = draw(values[i], subset);
+    Estimate::Piece& piece = result.pieces.emplace_back();
+    if (i > 0)
+      piece.start =
+          values[i - 1] > 0 ? std::sqrt(values[i - 1] * values[i]) : (values[i - 1] + values[i]) / 2;
+    piece.weight = is_norm ? record.coherence / (n * n) : 1 / n;
+    piece.offset = piece.weight * (n - 1) * record.others * std::exp(exponent * (now - record.level));
+    if (is_norm) piece.spike = kSpikeFactor * std::max(peak, record.own);
+  }
+  return result;
+}
+
+BatchStatistics::Estimate BatchStatistics::mean(const std::string& name, std::size_t peers) const {
+  const auto found = quantities_.find(name);
+  return found == quantities_.end() ? Estimate() : found->second.estimate(peers, false, 0);
+}
+
+BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name, std::size_t peers,
+                                                        std::uint32_t subset) const {
+  const auto found = quantities_.find(name);
+  return found == quantities_.end() ? Estimate() : found->second.estimate(peers, true, subset);
+}
+
+std::string BatchStatistics::encode(const Message& message) {
+  Writer to;
+  for (const auto& [key, sum] : message) {
+    to.text(key.first);
+    to.put(key.second);
+    sum.save(to);
+  }
+  return to.string();
+}
+
+BatchStatistics::Message BatchStatistics::decode(std::string_view bytes) {
+  Message message;
   for (Reader from(bytes); from.left() > 0;) {
-    const std::string name = from.text();
-    Message message{from.get<double>(), from.get<double>(), read_statistics<float>(from),
-                    read_statistics<Row>(from)};
-    if (from.ok() && std::isfinite(message.latest + message.peak) &&
-        std::ranges::all_of(message.rows, is_valid))
-      messages[name] = std::move(message);
+    Message::key_type key{from.text(), from.get<std::uint8_t>()};
+    Sum sum = Sum::load(from);
+    if (from.ok()) message.emplace(std::move(key), std::move(sum));
   }
-  return messages;
+  return message;
 }
 
-void BatchStatistics::compare(std::string_view other) {
-  const auto own = decode(pending_.begin()->second);
-  pending_.erase(pending_.begin());
-  for (const auto& [name, theirs] : decode(other)) {
-    const auto found = quantities_.find(name);
-    if (found == quantities_.end()) continue;
-    Quantity& quantity = found->second;
-    quantity.peak = std::max(quantity.peak, theirs.peak);
-    if (quantity.rows.size() < theirs.rows.size()) quantity.rows.resize(theirs.rows.size());
-    for (std::size_t peer = 0; peer < theirs.rows.size(); ++peer)
-      if (theirs.rows[peer].version > quantity.rows[peer].version) quantity.rows[peer] = theirs.rows[peer];
+std::string BatchStatistics::add(std::string_view first, std::string_view second) {
+  if (first.empty() || second.empty()) return std::string(first.empty() ? second : first);
+  Message message = decode(first);
+  for (const auto& [key, sum] : decode(second)) message[key].add(sum);
+  return encode(message);
+}
 
-    const auto mine = own.find(name);
-    if (mine == own.end()) continue;
-    const double correlation = sketch_correlation(mine->second.sketch, theirs.sketch);
-    if (!std::isfinite(correlation)) continue;
-    const double power = (mine->second.latest + theirs.latest) / 2;
-    quantity.products.add(correlation * power);
-    quantity.powers.add(power);
+void BatchStatistics::publish(std::uint64_t step, bool aligned) {
+  const auto is_due = [&](const auto& entry) {
+    return aligned ? entry.second.count > 0 : entry.second.idle == 0;
+  };
+  if (std::ranges::none_of(quantities_, is_due)) return;
+  Message message;
+  for (auto& [name, quantity] : quantities_) {
+    if (quantity.idle++ >= (aligned ? 1 : kHistory)) continue;
+    for (std::uint8_t later = 0; later < quantity.latest.size(); ++later)
+      message[{name, later}] = quantity.latest.rbegin()[later];
+  }
+  pending_[step] = encode(message);
+}
+
+void BatchStatistics::complete(std::string_view others, std::size_t training, std::size_t peers) {
+  const Message mine = decode(pending_.begin()->second);
+  abandon();
+  if (peers == 1) return;
+  Message theirs = decode(others);
+  for (auto entry = mine.rbegin(); entry != mine.rend(); ++entry) {
+    const auto& [key, own] = *entry;
+    Sum& sum = theirs[key];
+    const double known = sum.peers, expected = static_cast<double>(training - 1);
+    const double mean = known > 0 ? sum.value / known : own.value;
+    Record record{own.value, mean * expected / static_cast<double>(peers - 1), 1 + expected, own.subset,
+                  own.level};
+    sum.add(own);
+    if (known > 0 && sum.value > 0) {
+      const double measured = sketch_power(sum.sketch) / sum.value;
+      record.coherence =
+          std::min(measured + std::max(measured - 1, 0.) * (expected / known - 1), 1 + expected);
+    }
+
+    Quantity& quantity = quantities_[key.first];
+    if (std::exchange(quantity.training, training) != training) quantity.history.clear();
+    if (quantity.history.size() >= kHistory) quantity.history.erase(quantity.history.begin());
+    quantity.history.push_back(record);
+    // A spike raises the peak only by kSpikeFactor, so a size has to recur to become familiar.
+    const double familiar = quantity.peak > 0 ? kSpikeFactor * quantity.peak : sum.largest;
+    quantity.peak = std::max(kPeakDecay * quantity.peak, std::min(sum.largest, familiar));
   }
 }
 
@@ -200,19 +251,21 @@ void BatchStatistics::save(Writer& to) const {
   to.put<std::uint64_t>(quantities_.size());
   for (const auto& [name, quantity] : quantities_) {
     to.text(name);
-    for (const Window* window :
-         {&quantity.values, &quantity.averaged, &quantity.products, &quantity.powers, &quantity.candidates})
-      to.array<double>(window->values);
-    to.array<Row>(quantity.rows);
-    to.array<float>(quantity.sketch);
-    to.put(quantity.peak);
-    to.put(quantity.latest);
-    to.put(quantity.count);
-    to.put(quantity.published);
+    to.put<std::uint64_t>(quantity.latest.size());
+    for (const Sum& own : quantity.latest) {
+      to.put(own.value);
+      to.put(own.subset);
+      to.put(own.level);
+      to.array<double>(own.sketch);
+    }
+    to.array<Record>(quantity.history);
+    to.array<double>(quantity.recent);
+    for (const double number : {quantity.averaged, quantity.peak}) to.put(number);
+    for (const std::uint64_t number : {quantity.count, quantity.idle, quantity.training}) to.put(number);
   }
   to.put<std::uint64_t>(pending_.size());
-  for (const auto& [number, message] : pending_) {
-    to.put(number);
+  for (const auto& [step, message] : pending_) {
+    to.put(step);
     to.text(message);
   }
 }
@@ -221,19 +274,22 @@ BatchStatistics BatchStatistics::load(Reader& from) {
   BatchStatistics loaded;
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
     Quantity& quantity = loaded.quantities_[from.text()];
-    for (Window* window :
-         {&quantity.values, &quantity.averaged, &quantity.products, &quantity.powers, &quantity.candidates})
-      window->values = read_statistics<double>(from);
-    quantity.rows = read_statistics<Row>(from);
-    quantity.sketch = read_statistics<float>(from);
-    quantity.peak = from.get<double>();
-    quantity.latest = from.get<double>();
-    quantity.count = from.get<std::uint64_t>();
-    quantity.published = from.get<std::uint64_t>();
+    for (auto values = from.get<std::uint64_t>(); values > 0 && from.ok(); --values) {
+      const auto value = from.get<double>();
+      const auto subset = from.get<std::uint32_t>();
+      const auto level = from.get<double>();
+      quantity.latest.push_back({value, value, read_statistics<double>(from), 1, subset, level});
+    }
+    quantity.history = read_statistics<Record>(from);
+    quantity.recent = read_statistics<double>(from);
+    if (quantity.latest.size() > kValuesPerMessage || quantity.history.size() > kHistory) from.fail();
+    for (double* number : {&quantity.averaged, &quantity.peak}) *number = from.get<double>();
+    for (std::uint64_t* number : {&quantity.count, &quantity.idle, &quantity.training})
+      *number = from.get<std::uint64_t>();
   }
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto number = from.get<std::uint64_t>();
-    loaded.pending_[number] = from.text();
+    const auto step = from.get<std::uint64_t>();
+    loaded.pending_[step] = from.text();
   }
   return loaded;
 }

@@ -2,114 +2,130 @@
 // gradient, without waiting for a collective.
 //
 // A peer that divides by a statistic of its own batch changes the objective: local clipping suppresses the
-// batches that contain a rare class, and a local token count favours short sequences. Here, a peer's current
-// value has only the weight that it has under DDP, and recent means stand in for the other peers.
+// batches that contain a rare class, and a local token count favours short sequences. The objective is DDP's
+// if, for any batch of this peer, the divisor has the distribution that it has under DDP. A running mean of
+// the other peers does not give that, because division is not linear, and because their batches may be
+// correlated with this one, as when a sampler groups by length.
 //
-// Each peer keeps a table with the mean of every peer's last few values, and passes it on with its gradient
-// sample. Newer rows replace older ones. All peers therefore use nearly the same sum even if their data
-// differ, and a peer stops counting as soon as it is no longer a member.
+// The peers therefore add up their values in the background. A few steps later, each knows what the others
+// had in the same step. The estimate combines this peer's current value with theirs from one recent step,
+// which is drawn from those in which its own value was similar. For gradients, they also add up sketches,
+// which are random projections, and so learn how much the gradients have reinforced or cancelled each other.
+// The peer's own latest norms tell how far the others' have risen or fallen since that step.
 //
-// The squared norm of the mean of n gradients is the mean of their squared norms times c + (1 - c) / n, where
-// c is the correlation between two peers' gradients. Partners measure c by comparing sketches, which are
-// random projections of their gradients. A negative correlation counts as 0, which errs towards clipping.
+// A gradient far above those of similar steps counts as this peer's alone if some peer has had one of that
+// size before, as with a rare class. Otherwise, all peers are assumed to have one.
 //
-// A peer cannot tell whether the others have a large gradient in the same step. It assumes that they do not
-// if some peer has had one of that size before, as with a rare class, and otherwise that they all do.
-//
-// This class does no I/O; peer/sample_exchange.h delivers the messages. Not thread-safe.
+// This class does no I/O; peer/background_sum.h adds up the messages. Not thread-safe.
 #pragma once
 
-#include <algorithm>
+#include <cstddef>
 #include <cstdint>
 #include <limits>
 #include <map>
 #include <span>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
-#include "base/ids.h"
 #include "base/serial.h"
 
 namespace gossamer {
 
 class BatchStatistics {
  public:
+  static constexpr std::size_t kSketchSize = 512;
+  static constexpr std::size_t kHistory = 64;  // steps
+
   // The statistic as a function of this peer's value in the current step. The caller can evaluate that on a
   // device, and observe the value later.
   struct Estimate {
-    double weight = 1, offset = 0;
-    double spike = std::numeric_limits<double>::infinity();  // all peers are taken to share any excess
+    struct Piece {
+      double start = -std::numeric_limits<double>::infinity();  // it applies from here to the next piece
+      double weight = 1, offset = 0;
+      double spike = std::numeric_limits<double>::infinity();  // all peers are taken to share any excess
+    };
+    std::vector<Piece> pieces = {Piece()};  // at most kHistory, in ascending order
 
-    double at(double own) const { return weight * own + offset + (1 - weight) * std::max(own - spike, 0.); }
+    double at(double own) const;
   };
 
   // Records this peer's value of a quantity in one step. For a gradient, that is its squared norm, and
-  // `sketch` is a projection that is the same on all peers. Non-finite values are ignored.
-  void observe(const std::string& name, double value, std::span<const float> sketch = {});
-  // Records an exact mean, or the squared norm of an averaged gradient. Later estimates start from it.
+  // `sketch` is a projection of any scale that is the same on all peers. `subset` identifies the parameters,
+  // which may differ between steps and peers. A non-finite value counts as missing.
+  void observe(const std::string& name, double value, std::span<const float> sketch = {},
+               std::uint32_t subset = 0);
+  // Records the squared norm of an averaged gradient, which stands in until the first sum arrives.
   void observe_averaged(const std::string& name, double value);
 
-  // The mean of a quantity over the `members`, which include `self`.
-  Estimate mean(const std::string& name, PeerId self, std::span<const PeerId> members) const;
-  // The squared norm of the mean of their gradients.
-  Estimate squared_norm(const std::string& name, PeerId self, std::span<const PeerId> members) const;
+  // The mean of a quantity over all `peers`.
+  Estimate mean(const std::string& name, std::size_t peers) const;
+  // The squared norm of the mean of their gradients. It prefers steps with the same `subset`.
+  Estimate squared_norm(const std::string& name, std::size_t peers, std::uint32_t subset = 0) const;
 
-  // Encodes the quantities that have new local values, if any, as a message in pending().
-  void publish(std::uint64_t number, PeerId self);
-  // The messages that have not been compared yet, by number.
+  // Encodes the new values as a message in pending(). If the peers' steps are `aligned`, every step from the
+  // first value on has a message, so that all peers wait for the same sums. Otherwise, only steps with new
+  // values do, and they repeat the latest values of the other quantities.
+  void publish(std::uint64_t step, bool aligned);
+  // The messages whose sums are outstanding, by step.
   const std::map<std::uint64_t, std::string>& pending() const { return pending_; }
-  // Compares the first pending message with that of another peer, and removes it. Quantities that are missing
-  // or malformed in `other` are skipped. REQUIRES: pending() is not empty.
-  void compare(std::string_view other);
+  // Returns the sum of two messages. An empty one is neutral, and malformed parts are skipped.
+  static std::string add(std::string_view first, std::string_view second);
+  // Removes the first pending message, and records the sum of those of the other peers. `training` of all
+  // `peers` had not finished. If that number changes, the earlier steps are forgotten. Finished peers count
+  // as 0, as under DDP's join(), and missing values of the others as the mean of the known ones. REQUIRES:
+  // pending() is not empty.
+  void complete(std::string_view others, std::size_t training, std::size_t peers);
+  // Removes the first pending message, whose sum will not arrive.
+  void abandon() { pending_.erase(pending_.begin()); }
 
   void save(Writer& to) const;
   // The state is valid only for the peer that saved it, and only if from.ok() afterwards.
   static BatchStatistics load(Reader& from);
 
  private:
-  // The last few values. Unlike a moving average, it forgets the large gradients of the first steps entirely.
-  struct Window {
-    std::vector<double> values;
+  // The values of one or more peers in one step.
+  struct Sum {
+    double value = 0, largest = 0;
+    std::vector<double> sketch = {};  // each peer's has the norm of its gradient
+    std::uint32_t peers = 0;
+    // These describe only one peer.
+    std::uint32_t subset = 0;
+    double level = 0;
 
-    void add(double value);
-    double mean() const;  // 0 if empty
+    void add(const Sum& other);
+    void save(Writer& to) const;
+    static Sum load(Reader& from);
   };
+  // By name and, with local steps, by the number of later values in the same message.
+  using Message = std::map<std::pair<std::string, std::uint8_t>, Sum>;
 
-  // The means of one peer's windows.
-  struct Row {
-    std::uint32_t version = 0;  // 0 if the peer has not been heard from
-    float value = 0, product = 0, power = 0;
+  struct Record {
+    double own = 0, others = 0;  // the latter is a mean
+    double coherence = 1;        // the squared norm of the gradients' sum, divided by the sum of theirs
+    std::uint64_t subset = 0;
+    double level = 0;  // before that step
   };
 
   struct Quantity {
-    Window values, averaged;
-    Window products, powers;  // of pairs of gradients: their inner product and their mean squared norm
-    std::vector<Row> rows;    // by rank
-    std::vector<float> sketch;
-    Window candidates;  // for `peak`, which they reach once the rows have had time to follow a lasting rise
-    double peak = 0;    // the largest value of any peer, which fades slowly
-    double latest = 0;
-    std::uint64_t count = 0, published = 0;  // local values, in total and at the last publish()
+    std::vector<Sum> latest;      // the values of one message, oldest first
+    std::vector<Record> history;  // oldest first
+    std::vector<double> recent;   // the logarithms of the last few positive values
+    double averaged = 0;
+    double peak = 0;             // the largest value of any peer, which fades slowly
+    std::uint64_t count = 0;     // of local values
+    std::uint64_t idle = 1;      // messages since `latest` has changed
+    std::uint64_t training = 0;  // peers during `history`
 
-    Row own_row(std::uint32_t version) const;
+    double level() const;
+    double trend_exponent() const;
+    const Record& draw(double own, std::uint32_t subset) const;
+    Estimate estimate(std::size_t peers, bool is_norm, std::uint32_t subset) const;
   };
 
-  struct Totals {
-    Estimate mean;
-    double known = 0;               // the share of the members that have a row
-    double value = 0;               // the mean over the known rows
-    double product = 0, power = 0;  // their sums
-  };
-
-  struct Message {
-    double latest = 0, peak = 0;
-    std::vector<float> sketch;
-    std::vector<Row> rows;
-  };
-
-  static Totals total(const Quantity& quantity, PeerId self, std::span<const PeerId> members);
-  static std::map<std::string, Message> decode(std::string_view bytes);
+  static std::string encode(const Message& message);
+  static Message decode(std::string_view bytes);
 
   std::map<std::string, Quantity> quantities_;
   std::map<std::uint64_t, std::string> pending_;

@@ -2,7 +2,7 @@
 
 import enum
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol, TypeAlias
 
 # A contiguous tensor, array or buffer. Arguments with the wrong dtype or strides raise TypeError.
 _Floats: TypeAlias = Any
@@ -325,10 +325,14 @@ class Worker:
     def forget_lr_scale(self, group: str, /) -> None: ...
     def save_lr_scale(self) -> bytes: ...
     def load_lr_scale(self, state: bytes, own: bool, /) -> None: ...
-    def estimate_mean(self, name: str, /) -> tuple[float, float, float]:
-        """Returns the weight, offset and spike of a C++ ``BatchStatistics::Estimate``."""
-    def estimate_squared_norm(self, name: str, /) -> tuple[float, float, float]: ...
-    def observe_statistic(self, name: str, value_and_sketch: _Floats, averaged: bool, /) -> None: ...
+    SKETCH_SIZE: ClassVar[int]
+    MAX_PIECES: ClassVar[int]
+    def estimate_mean(self, name: str, /) -> list[tuple[float, float, float, float]]:
+        """Returns the start, weight, offset and spike of each piece of a ``BatchStatistics::Estimate``."""
+    def estimate_squared_norm(self, name: str, subset: int, /) -> list[tuple[float, float, float, float]]: ...
+    def observe_statistic(
+        self, name: str, value_and_sketch: _Floats, averaged: bool, subset: int, /
+    ) -> None: ...
     def save_statistics(self) -> bytes: ...
     def load_statistics(self, state: bytes, /) -> None:
         """Starts again if ``state`` is empty."""

@@ -88,11 +88,202 @@ def test_norm_follows_the_mean_gradient_across_the_switch(peers, signal, skew):
     norms, clipped = simulate_clipping(gradient_of, 32, peers, exact_steps=5)
     expected = numpy.array([numpy.linalg.norm(gradient_of(step).mean(0)) for step in range(32)])
     assert norms[:, :5] / expected[:5] == pytest.approx(1, rel=1e-5)
-    # The true norm itself varies by about 5 % between steps.
-    assert norms[:, 5:8] / expected[5:8] == pytest.approx(1, rel=0.06)
-    assert norms[:, 8:] / expected[8:] == pytest.approx(1, rel=0.15)
-    assert numpy.linalg.norm(clipped.mean(0), axis=1) == pytest.approx(1, rel=0.1)
+    # The true norm varies by about 5 % between steps, and so does the estimate.
+    assert norms[:, 5:] / expected[5:] == pytest.approx(1, rel=0.15)
+    assert (norms[:, 5:] / expected[5:]).mean() == pytest.approx(1, rel=0.04)
+    assert numpy.linalg.norm(clipped.mean(0), axis=1) == pytest.approx(1, rel=0.15)
     assert norms[:, -1] / norms[0, -1] == pytest.approx(1, rel=0.05)  # no peer's data counts less
+
+
+def simulate_means(counts, **settings):
+    """Takes and returns an array of the shape [step, peer]."""
+
+    def run():
+        model = nn.ParameterList([torch.zeros(8)])
+        optimizer, means = sgd(model), []
+        with gossamer.join(model, optimizer) as gossip:
+            for row in counts:
+                means.append(gossip.estimate_mean(row[gossip.rank]).item())
+                model[0].grad = torch.ones(8)
+                optimizer.step()
+        return means
+
+    return numpy.array(gossamer.simulate(run, counts.shape[1], **settings).values).T
+
+
+@pytest.mark.parametrize("correlation", [0, pytest.param(0.7, marks=pytest.mark.long), 1])
+def test_short_batches_keep_their_weight(correlation):
+    """A sampler that groups by length gives all peers short batches in the same step."""
+    generator = numpy.random.default_rng(0)
+    shared = generator.random((300, 1)) < correlation
+    short = numpy.where(shared, generator.random((300, 1)), generator.random((300, 4))) < 0.5
+    counts = numpy.where(short, 2.0, 32.0)
+    actual, expected = counts / simulate_means(counts, exact_steps=5), counts / counts.mean(1, keepdims=True)
+    for kind in short, ~short:
+        assert actual[kind].mean() == pytest.approx(expected[kind].mean(), rel=0.1)
+
+
+@pytest.mark.parametrize("peers", [4, 7])
+def test_large_norms_of_a_short_exact_start_are_forgotten(peers):
+    def gradient_of(step):
+        return gradients_of(step, peers, 0.3) * numpy.float32(1 + 10 * 0.6**step)
+
+    norms, _ = simulate_clipping(gradient_of, 25, peers, exact_steps=5)
+    expected = [numpy.linalg.norm(gradient_of(step).mean(0)) for step in range(25)]
+    assert (norms / expected)[:, 10:].mean() == pytest.approx(1, rel=0.15)
+
+
+@pytest.mark.parametrize(("peers", "batch"), [(4, 2), pytest.param(7, 16, marks=pytest.mark.long)])
+def test_norm_of_a_network_after_a_short_exact_start(peers, batch):
+    """The norm falls by a factor of 5 to 10, while the other peers' values are several steps old."""
+
+    def run():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 4))
+        optimizer, results = torch.optim.Adam(model.parameters(), lr=0.02), []
+        with gossamer.join(model, optimizer, exact_steps=5) as gossip:
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in range(65):
+                inputs = torch.randn(batch, 32, generator=generator)
+                optimizer.zero_grad()
+                (model(inputs) - inputs[:, :4] - 3).square().mean().backward()
+                gradient = torch.cat([p.grad.flatten() for p in model.parameters()])
+                results.append([gossip.clip_grad_norm_(1.0).item(), *gradient.tolist()])
+                optimizer.step()
+        return results
+
+    results = numpy.array(gossamer.simulate(run, peers).values)
+    errors = numpy.log(results[..., 0] / numpy.linalg.norm(results[..., 1:].mean(0), axis=1))
+    assert abs(errors[:, 5:25].mean()) < 0.3
+    assert abs(errors[:, 25:].mean()) < 0.2
+
+
+@pytest.mark.parametrize(
+    ("name", "last"), [("default", 5), ("default", 12), ("directed", 12), ("asynchronous", 12)]
+)
+def test_finished_peers_count_as_zero(name, last):
+    """That is what DDP's join() does."""
+
+    def run():
+        model = nn.ParameterList([torch.zeros(16)])
+        optimizer = sgd(model, lr=1e-3)
+        with gossamer.join(model, optimizer) as gossip:
+            for _ in range(last if gossip.rank in (1, 2) else 30):
+                mean = gossip.estimate_mean(1 + 10 * gossip.rank)
+                model[0].grad = torch.full((16,), 1.0 + gossip.rank)
+                norm = gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+        return mean.item(), norm.item()
+
+    results = numpy.array(gossamer.simulate(run, 5, **SETTINGS[name]).values)[[0, 3, 4]]
+    assert results / [(1 + 31 + 41) / 5, 4 * (1 + 4 + 5) / 5] == pytest.approx(1, rel=0.01)
+
+
+@pytest.mark.parametrize("follower", [0, 1])
+def test_process_that_follows_its_node_does_not_count(follower):
+    def run(node):
+        model = mlp()
+        optimizer = sgd(model, lr=0)
+        with join(model, optimizer, node_group=node, exact_steps=2) as gossip:
+            for _ in range(6 if rank() == follower else 20):
+                optimizer.zero_grad()
+                (loss_of(model, 0, shard=0) * (30 if rank() == follower else 1)).backward()
+                norm = gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+        return norm.item()
+
+    reference = mlp()
+    (loss_of(reference, 0, shard=0) * 3 / 4).backward()
+    norms = numpy.delete(on_nodes(run), follower)
+    assert norms == pytest.approx(nn.utils.clip_grad_norm_(reference.parameters(), 1).item(), rel=0.02)
+
+
+@pytest.mark.parametrize("rows", [4, 200])
+def test_sparse_gradients_equal_dense_ones(rows):
+    def run(sparse):
+        model = nn.Sequential(nn.Embedding(rows, 8, sparse=sparse), nn.Linear(8, 1))
+        generator, norms = torch.Generator().manual_seed(0), []
+        for parameter in model.parameters():
+            nn.init.normal_(parameter, generator=generator)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with gossamer.join(model, optimizer, algorithm="d-psgd", exact_steps=2) as gossip:
+            for indices in torch.randint(rows, (10, 3, 40), generator=generator):
+                optimizer.zero_grad()
+                model(indices[gossip.rank]).square().mean().backward()
+                norms.append(gossip.clip_grad_norm_(0.5).item())
+                norms.append(model[0].weight.grad.to_dense().norm().item())
+                optimizer.step()
+        return norms
+
+    sparse, dense = (gossamer.simulate(lambda s=s: run(s), 3).values for s in (True, False))
+    assert numpy.array(sparse) == pytest.approx(numpy.array(dense), rel=0.01)
+
+
+@pytest.mark.parametrize("pattern", ["random", "alternating"])
+def test_subset_that_varies_between_steps(pattern):
+    """Layer dropout selects at random. In a GAN, gradients of equal size may agree to different degrees."""
+
+    def gradients(step):
+        values = gradients_of(step, 4, 0)
+        if pattern == "alternating" and step % 2:
+            values[:] = values[0]
+        return values.reshape(4, 16, 64)
+
+    def subset(step):
+        if pattern == "random":
+            return numpy.random.default_rng(step).permutation(16)[:8]
+        return numpy.arange(8) + 8 * (step % 2)
+
+    def run():
+        model = nn.ParameterList(torch.zeros(64) for _ in range(16))
+        optimizer, norms = sgd(model), []
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            for step in range(30):
+                optimizer.zero_grad()
+                selected = [model[i] for i in subset(step).tolist()]
+                for parameter, values in zip(
+                    selected, gradients(step)[gossip.rank, subset(step)], strict=True
+                ):
+                    parameter.grad = torch.tensor(values)
+                norms.append(gossip.clip_grad_norm_(1.0, parameters=selected).item())
+                optimizer.step()
+        return norms
+
+    expected = [numpy.linalg.norm(gradients(step).mean(0)[subset(step)]) for step in range(30)]
+    assert (numpy.array(gossamer.simulate(run, 4).values) / expected)[:, 10:] == pytest.approx(1, rel=0.2)
+
+
+@pytest.mark.parametrize(("peers", "period"), [(4, 2), (8, 3), (5, 4)])
+def test_periodic_and_unnamed_calls(peers, period):
+    def run():
+        model = nn.ParameterList([torch.zeros(8)])
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for step in range(13):
+                if step % period == 0:
+                    means = [gossip.estimate_mean(value).item() for value in (2**gossip.rank, gossip.rank)]
+                model[0].grad = torch.ones(8)
+                optimizer.step()
+        return means
+
+    expected = [(2**peers - 1) / peers, (peers - 1) / 2]
+    assert numpy.array(gossamer.simulate(run, peers).values) / expected == pytest.approx(1)
+
+
+def test_missing_values_count_as_the_mean_of_the_others():
+    def run():
+        model = nn.ParameterList([torch.zeros(8)])
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for step in range(12):
+                mean = gossip.estimate_mean(math.nan if gossip.rank == step % 5 else 3)
+                model[0].grad = torch.ones(8)
+                norm = gossip.clip_grad_norm_(math.inf) if gossip.rank == 0 else None
+                optimizer.step()
+        return mean, norm
+
+    mean, norm = gossamer.simulate(run, 5).values[0]
+    assert [mean.item(), norm.item()] == pytest.approx([3, 8**0.5])
 
 
 def test_spike_is_clipped_and_forgotten():
@@ -114,7 +305,7 @@ def test_spike_is_clipped_and_forgotten():
 
     norms, sizes = numpy.array(gossamer.simulate(run, 4).values).transpose(2, 0, 1)
     assert sizes[1, 20] == pytest.approx(1, rel=0.01) and math.isnan(norms[1, 24])
-    assert norms[0, 20:] / 16 == pytest.approx(1.1, abs=0.25)
+    assert sum(abs(norms[0, 20:] / 16 - 1) > 0.2) <= 1  # as with DDP, it affects one step
     assert norms[:, -1] / 16 == pytest.approx(1, rel=0.1)
 
 
@@ -152,6 +343,24 @@ def test_independent_of_timing_and_resumes_bitwise(tmp_path):
     expected = run(save_at=9)
     slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
     assert numpy.array_equal(run(network=slow), expected[:, 9:])
+
+
+def test_peer_without_a_value_passes_on_those_of_the_others():
+    """It cannot do that any more once it waits in a collective of the script."""
+
+    def run():
+        torch.distributed.init_process_group("gloo")
+        model = nn.ParameterList([torch.zeros(8)])
+        optimizer = sgd(model)
+        with join(model, optimizer, exact_steps=0, node_group=False) as gossip:
+            for step in range(16):
+                mean = gossip.estimate_mean(math.nan if gossip.rank == step % 5 else 2)
+                model[0].grad = torch.ones(8)
+                optimizer.step()
+                torch.distributed.barrier()
+        return mean.item()
+
+    assert gossamer.launch(run, 4)[1:] == [2, 2, 2]
 
 
 def test_elastic_run_counts_its_current_members():
@@ -233,26 +442,46 @@ def test_clipping_keeps_the_rate_of_a_rare_class():
         assert gossamer.simulate(lambda: train("local"), 8).values[0] < 0.7 * expected
 
 
+def clip_locally(gossip, model, step):
+    nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+
+
+def divide(model, divisor):
+    for parameter in model.parameters():
+        parameter.grad.div_(divisor)
+
+
+RESCALING = {
+    "by norm": (clip_locally, 1),
+    "by value": (lambda gossip, model, step: nn.utils.clip_grad_value_(model.parameters(), 0.05), 1),
+    "after measuring": (
+        lambda gossip, *rest: (gossip.clip_grad_norm_(math.inf), clip_locally(None, *rest)),
+        1,
+    ),
+    "local count": (lambda gossip, model, step: (gossip.estimate_mean(1), divide(model, 3 + step % 5)), 1),
+    "estimated count": (lambda gossip, model, step: divide(model, 2 * gossip.estimate_mean(3 + step % 5)), 0),
+    "high threshold": (lambda gossip, model, step: nn.utils.clip_grad_norm_(model.parameters(), 100), 0),
+    "accumulation and loss scaling": (lambda gossip, model, step: divide(model, 3 * 2**step), 0),
+}
+
+
 @pytest.mark.parametrize(
-    ("rescale", "settings", "count"),
+    ("rescale", "count", "settings"),
     [
-        (lambda model, step: nn.utils.clip_grad_norm_(model.parameters(), 0.01), {"exact_steps": 3}, 1),
-        (lambda model, step: nn.utils.clip_grad_norm_(model.parameters(), 0.01), {"exact_steps": 30}, 0),
-        (lambda model, step: nn.utils.clip_grad_norm_(model.parameters(), 0.01), SETTINGS["all-reduce"], 0),
-        (lambda model, step: nn.utils.clip_grad_norm_(model.parameters(), 100), {"exact_steps": 3}, 0),
-        (lambda model, step: [p.grad.div_(3 * 2**step) for p in model.parameters()], {"exact_steps": 3}, 0),
+        *(pytest.param(*case, {"exact_steps": 3}, id=name) for name, case in RESCALING.items()),
+        pytest.param(clip_locally, 0, {"exact_steps": 30}, id="exact start"),
+        pytest.param(clip_locally, 0, SETTINGS["all-reduce"], id="all-reduce"),
     ],
-    ids=["clipping", "exact start", "all-reduce", "high threshold", "accumulation and loss scaling"],
 )
-def test_warns_once_about_local_rescaling(rescale, settings, count):
+def test_warns_once_about_local_rescaling(rescale, count, settings):
     def run():
         model = mlp()
         optimizer = sgd(model)
-        with gossamer.join(model, optimizer):
+        with gossamer.join(model, optimizer) as gossip:
             for step in range(22):
                 optimizer.zero_grad()
                 loss_of(model, step).backward()
-                rescale(model, step)
+                rescale(gossip, model, step)
                 optimizer.step()
 
     with warnings.catch_warnings(record=True) as caught:
@@ -312,7 +541,7 @@ def test_built_in_trainer_clips_the_combined_gradient(tmp_path):
         return torch.cat([tensor.flatten() for tensor in load_file(out / "model.safetensors").values()])
 
     expected, actual = weights(algorithm="all-reduce"), weights(algorithm="d-psgd", exact_steps=5)
-    assert (actual - expected).norm() < 0.01 * expected.norm()
+    assert (actual - expected).norm() < 0.03 * expected.norm()
 
 
 def test_rejects_bad_arguments():

@@ -475,12 +475,12 @@ class Gossip:
         """Returns the mean of a number over all processes, such as their token counts, without waiting.
 
         Dividing a summed loss by the mean count gives all tokens the same weight. Call it on all processes
-        in every step. Recent values stand in for the current ones of the other peers. If gradients are
+        in the same order. Recent values stand in for the current ones of the other peers. If gradients are
         averaged and the run is not elastic, as in the exact start, it is a collective with an exact result.
 
         Args:
             value: This process's value in the current step.
-            name: Distinguishes several quantities.
+            name: Distinguishes quantities if the order of the calls differs between steps.
 
         Returns:
             A float32 scalar on the device of ``value``, without a gradient.

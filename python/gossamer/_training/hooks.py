@@ -231,7 +231,9 @@ class StepHooks:
         always_exact = comm.peer.worker.averages_exactly and not comm.mixes_models
         self._algorithm_reducer = self._exact_reducer if always_exact else Reducer(comm)
         self._check_blocks = check_blocks
-        self.lockstep = Lockstep(comm, check_model, lambda: self._reducer.reduce(), self._exact_reducer.early)
+        self.lockstep = Lockstep(
+            comm, check_model, lambda: self._reducer.reduce(), self._exact_reducer.early, statistics
+        )
         self._accumulation_steps = accumulation_steps
         self._check_overflow = False if comm.peer.worker.averages_gradients else check_overflow
         if self._check_overflow is None and (self._flat.device.type == "cpu" or Peer.simulated):

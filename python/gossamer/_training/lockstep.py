@@ -9,6 +9,7 @@ from .._comm.early_gradients import EarlyGradients
 from .._comm.local_group import Call, Meeting
 from .._comm.node_reducer import NodeReducer
 from .._comm.tensors import float_chunks
+from .._optim.batch_statistics import BatchStatistics
 
 
 class Lockstep:
@@ -23,6 +24,7 @@ class Lockstep:
         check_model: Runs the collectives that other processes may reach without a backward pass.
         reduce_over_peers: Completes a reduction, once the gradients are the node's mean.
         early: Starts that reduction during the backward pass, if possible.
+        statistics: Those of the combined batch.
 
     Attributes:
         reduces: Whether this object averages the gradients.
@@ -34,8 +36,9 @@ class Lockstep:
         check_model: Callable[[], None],
         reduce_over_peers: Callable[[], None],
         early: EarlyGradients,
+        statistics: BatchStatistics,
     ) -> None:
-        self._early = early
+        self._early, self._statistics = early, statistics
         self._comm, self._check_model, self._reduce_over_peers = comm, check_model, reduce_over_peers
         node = comm.node
         self.reduces = node is not None and not node.reduces_gradients
@@ -178,3 +181,4 @@ class Lockstep:
             estimator = self._group.all_gather(worker.save_lr_scale())[source]
             if behind[self._group.rank]:
                 worker.load_lr_scale(estimator, True)
+            self._statistics.copy_norms(source, bool(behind[self._group.rank]))

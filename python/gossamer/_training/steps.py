@@ -128,6 +128,7 @@ class Steps:
                 with self._comm.worker(recoverable=False) as worker:
                     worker.end_loop(worker.steps, worker.steps, "steps")
                 continue
+            self._statistics.end_step()
             self._comm.step(self._optimizers.lr(), math.nan)
             self._state.epochs.end_step()
             if self._peer.worker.optimizer_average_due:

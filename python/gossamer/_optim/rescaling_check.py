@@ -1,0 +1,113 @@
+"""Detects loops that clip or normalize their gradients by statistics of the local batch."""
+
+import itertools
+import math
+import warnings
+from collections.abc import Callable, Iterable
+
+import torch
+from torch import Tensor
+
+from .._comm.communicator import Communicator
+from .._comm.tensors import local, start_download
+
+
+class LocalRescalingCheck:
+    """Warns once, on rank 0, if the loop rescales most of its local gradients by a factor that varies.
+
+    It follows the largest element of each gradient from the backward pass to the optimizer, because any kind
+    of clipping changes that one. A constant factor is harmless, and so are the powers of two of a loss scaler
+    and factors that come from statistics of the combined batch.
+    """
+
+    _STEPS, _PERIOD = 16, 256  # it watches the first steps of each period, and reads the factors a step later
+    _TOLERANCE = 0.02  # in the logarithm to base 2; it exceeds the rounding error of bfloat16
+
+    def __init__(self, comm: Communicator) -> None:
+        self._flat = comm.flat
+        self._active = comm.rank == 0 and comm.peer.worker.peers > 1
+        self._steps = 0
+        # By position: the row and column of the element, and the value that the optimizer should get.
+        self._watched: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
+        # By step and either the position of a parameter, for its factor, or the name of an estimated mean.
+        self._values: dict[tuple[int, int | str], Tensor] = {}
+        self._download: Callable[[], Tensor] | None = None
+
+    @property
+    def _watches(self) -> bool:
+        return self._active and self._steps < self._STEPS
+
+    def end_backward(self, indices: Iterable[int]) -> None:
+        """Takes the positions of the parameters that have new local gradients."""
+        for index in indices if self._watches else ():
+            if (rows := self._rows(index)) is not None:
+                row = torch.maximum(rows.amax(1), -rows.amin(1)).argmax(0, keepdim=True)
+                values = rows.index_select(0, row)[0]
+                column = values.abs().argmax(0, keepdim=True)
+                self._watched[index] = row, column, values.index_select(0, column)[0].float()
+
+    def allow_factor(self, indices: Iterable[int], factor: Tensor) -> None:
+        """Takes the factor by which ``Gossip.clip_grad_norm_()`` has scaled some gradients."""
+        for index in self._watched.keys() & indices:
+            self._watched[index][2].mul_(factor)
+
+    def allow_divisor(self, name: str, mean: Tensor) -> None:
+        """Takes a result of ``Gossip.estimate_mean()``. Those of the micro-batches of a step add up."""
+        if self._watches:
+            mean = mean.to(self._flat.device, non_blocking=self._flat.device.type == "cuda")
+            self._values[self._steps, name] = mean + self._values.get((self._steps, name), 0)
+
+    def before_update(self, indices: Iterable[int]) -> None:
+        """Takes the positions of the parameters that an optimizer is about to update."""
+        for index in self._watched.keys() & indices:
+            row, column, expected = self._watched.pop(index)
+            if (rows := self._rows(index)) is not None:
+                actual = rows.index_select(0, row)[0].index_select(0, column)[0]
+                self._values[self._steps, index] = actual / expected
+
+    def end_step(self) -> None:
+        """Call after each step that does not average gradients."""
+        self._watched.clear()
+        self._steps = (self._steps + 1) % self._PERIOD
+        download, self._download = self._download, None
+        if download:
+            values, self._values = dict(zip(self._values, download().tolist(), strict=True)), {}
+            self._judge(values)
+        if self._steps == self._STEPS and self._values:
+            self._download = start_download(torch.stack([value.float() for value in self._values.values()]))
+
+    def _judge(self, values: dict[tuple[int, int | str], float]) -> None:
+        factors: dict[int | str, dict[int, float]] = {}
+        divisors: dict[int | str, dict[int, float]] = {}
+        for (step, key), value in values.items():
+            if 0 < value < math.inf:
+                (divisors if isinstance(key, str) else factors).setdefault(key, {})[step] = math.log2(value)
+        if any(
+            all(
+                self._varies([factor + divisor.get(step, 0) for step, factor in series.items()])
+                for divisor in [{}, *divisors.values()]
+            )
+            for series in factors.values()
+        ):
+            self._active = False
+            warnings.warn(
+                "the loop rescales most gradients by a factor that depends on this peer's batch, as clipping "
+                "by norm or by value does, so it learns a different model than with DDP, for example one "
+                "that rarely predicts rare classes; clip with gossip.clip_grad_norm_() instead, and get "
+                "token counts from gossip.estimate_mean()",
+                stacklevel=1,
+            )
+
+    def _varies(self, logarithms: list[float]) -> bool:
+        changes = sum(
+            abs(math.remainder(a - b, 1)) > self._TOLERANCE for a, b in itertools.pairwise(logarithms)
+        )
+        rescaled = sum(abs(math.remainder(value, 1)) > self._TOLERANCE for value in logarithms)
+        return rescaled > self._STEPS // 2 and changes >= self._STEPS // 4
+
+    def _rows(self, index: int) -> Tensor | None:
+        """Returns a dense gradient as a matrix. Unlike ``argmax()``, the maximum of each row is fast."""
+        gradient = self._flat.parameters[index].grad
+        if gradient is None or gradient.is_sparse or not (values := local(gradient)).numel():
+            return None
+        return values.flatten(1) if values.ndim > 1 else values.reshape(1, -1)

@@ -268,6 +268,17 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
     estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment, flags},
                             averaged);
   });
+  type.def_prop_ro("usage", [](Self self) {
+    nb::dict usage;
+    for (const auto& [parameter, estimate] : estimator(self).usage().estimates())
+      usage[nb::int_(parameter)] = nb::make_tuple(estimate.overlap, estimate.updates, estimate.due());
+    return usage;
+  });
+  type.def("observe_usage", [](Self self, std::uint64_t step, const std::vector<std::uint32_t>& unused) {
+    self.script();
+    const double limit = self.worker().max_lr_scale();
+    estimator(self).usage().observe(step, unused, limit * limit);
+  });
   type.def("forget_lr_scale", [](Self self, const std::string& group) { estimator(self).forget(group); });
   type.def("save_lr_scale", [](Self self) {
     Writer writer;

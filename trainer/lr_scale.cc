@@ -40,9 +40,9 @@ struct DecodedSample {
   std::vector<float> values;
 };
 
-std::map<std::string, DecodedSample> decode_samples(std::string_view message) {
+std::map<std::string, DecodedSample> decode_samples(Reader& from) {
   std::map<std::string, DecodedSample> samples;
-  for (Reader from(message); from.left() > 0;) {
+  while (from.left() > 0) {
     const std::string group = from.text();
     DecodedSample sample{from.get<std::uint64_t>(), {}};
     for (const std::uint32_t bits : read_values<std::uint16_t>(from))
@@ -106,6 +106,7 @@ void LrScaleEstimator::publish(std::uint64_t number) {
   Writer message;
   for (auto& [name, group] : groups_) {
     if (group.steps == 0) continue;
+    if (message.view().empty()) message.text(usage_.message());
     message.text(name);
     message.put(std::exchange(group.steps, 0));
     write_sample(group.sample, message);
@@ -114,8 +115,10 @@ void LrScaleEstimator::publish(std::uint64_t number) {
 }
 
 void LrScaleEstimator::compare(std::string_view other, std::size_t peers) {
-  const auto theirs = decode_samples(other);
-  for (const auto& [name, own] : decode_samples(pending_.begin()->second)) {
+  Reader from_own(pending_.begin()->second), from_other(other);
+  usage_.compare(from_own.text(), from_other.text());
+  const auto theirs = decode_samples(from_other);
+  for (const auto& [name, own] : decode_samples(from_own)) {
     const auto group = groups_.find(name);
     const auto match = theirs.find(name);
     if (group != groups_.end() && match != theirs.end() && match->second.values.size() == own.values.size() &&
@@ -127,6 +130,7 @@ void LrScaleEstimator::compare(std::string_view other, std::size_t peers) {
 
 std::string LrScaleEstimator::statistics() const {
   Writer to;
+  to.text(usage_.statistics());
   for (const auto& [name, group] : groups_) {
     double sum = 0, count = 0;
     for (std::size_t i = 0; i < group.local.size();) {
@@ -148,12 +152,15 @@ std::string LrScaleEstimator::statistics() const {
 
 void LrScaleEstimator::update(std::span<const std::string> statistics) {
   std::map<std::string, std::pair<double, double>> totals;
-  for (const std::string& process : statistics)
-    for (Reader from(process); from.left() > 0;) {
+  for (const std::string& process : statistics) {
+    Reader from(process);
+    usage_.update(from.text());  // all processes use the same parameters, so any one of them will do
+    while (from.left() > 0) {
       auto& [sum, count] = totals[from.text()];
       sum += from.get<double>();
       count += from.get<double>();
     }
+  }
   for (auto& [name, group] : groups_)
     if (const auto [sum, count] = totals[name]; count > 0) group.ratio = sum / count;
 }
@@ -182,6 +189,7 @@ void LrScaleEstimator::save(Writer& to) const {
     to.put(number);
     to.text(message);
   }
+  usage_.save(to);
 }
 
 LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
@@ -197,6 +205,7 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
     const auto number = from.get<std::uint64_t>();
     loaded.pending_[number] = from.text();
   }
+  loaded.usage_ = ParameterUsage::load(from);
   if (!own) loaded.pending_.clear();
   return loaded;
 }

@@ -23,6 +23,7 @@
 #include "base/memory.h"
 #include "base/serial.h"
 #include "base/vector_view.h"
+#include "trainer/parameter_usage.h"
 
 namespace gossamer {
 
@@ -60,11 +61,14 @@ class LrScaleEstimator {
   // malformed in `other` are skipped. REQUIRES: pending() is not empty.
   void compare(std::string_view other, std::size_t peers);
 
-  // The multipliers change only in update(), which takes the statistics() of all processes of this peer.
+  // The results change only in update(), which takes the statistics() of all processes of this peer.
   std::string statistics() const;
   void update(std::span<const std::string> statistics);
   // The multiplier of each group, between 1 and `limit`.
   std::map<std::string, double> scales(double limit) const;
+
+  // Its messages and statistics are part of this object's.
+  ParameterUsage& usage() { return usage_; }
 
   void save(Writer& to) const;
   // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
@@ -86,6 +90,7 @@ class LrScaleEstimator {
 
   std::map<std::string, Group> groups_;
   std::map<std::uint64_t, std::string> pending_;
+  ParameterUsage usage_;
 };
 
 }  // namespace gossamer

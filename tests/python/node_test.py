@@ -231,6 +231,26 @@ def test_processes_of_a_node_share_the_multiplier(wrap, mode):
     assert scales[::2] == scales[1::2] and 1.05 < min(scales) <= max(scales) <= 2**0.5
 
 
+@pytest.mark.parametrize(
+    ("wrap", "mode"), [pytest.param(shard, "fixed", marks=needs_fsdp), (replicate, "elastic")]
+)
+def test_processes_of_a_node_update_unused_parameters_together(wrap, mode):
+    def run(node):
+        model = wrap(mlp(), node)
+        optimizer, parameter = adamw(model), next(model.parameters())
+        with join(model, optimizer, node_group=node, exact_steps=0, membership={"mode": mode}) as gossip:
+            for step in gossip.steps(30):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                if step % 2 != rank() // 2:
+                    parameter.grad = None
+                optimizer.step()
+        return int(optimizer.state[parameter]["step"])
+
+    updates = on_nodes(run)
+    assert updates[::2] == updates[1::2] and 20 < min(updates) <= max(updates) <= 30  # DDP makes 30
+
+
 def test_algorithms():
     cases = [
         ("all-reduce", {}),

@@ -1,5 +1,6 @@
-"""Embedding rows that few batches use, compared with one process that trains on the combined batch."""
+"""Parameters and rows that few batches use, compared with one process that trains on the combined batch."""
 
+import contextlib
 import warnings
 
 import pytest
@@ -15,19 +16,14 @@ BATCHES = torch.randint(1, ROWS, (80, PEERS, 16), generator=torch.Generator().ma
 BATCHES[..., 0] = 0  # every batch uses this row
 
 
-def train(name, distributed, steps=80, directory=None):
+def train(name, distributed, steps=80):
     """Returns how far each row has moved since step 10. A row's gradient is constant whenever it is used."""
     model = nn.Embedding.from_pretrained(torch.zeros(ROWS, 2), freeze=False, sparse=name != "Adam")
     optimizer, start = OPTIMIZERS[name](model.parameters(), lr=1e-3), 0
     gossip = distributed and gossamer.join(model, optimizer, exact_steps=10)
-    if directory:
-        gossip.resume(directory, read_only=True)
-    first = gossip.step if gossip else 0
-    for step in range(first, steps):
-        if step == 10 and not directory:
+    for step in range(steps):
+        if step == 10:
             start = model.weight.detach().clone()
-        if step == 15 and directory and not first:
-            gossip.save(directory)
         optimizer.zero_grad()
         model(BATCHES[step, gossip.rank] if gossip else BATCHES[step]).mean().backward()
         optimizer.step()
@@ -43,27 +39,175 @@ def test_rare_rows_move_as_under_ddp(name):
     assert actual[0] / expected[0] == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.parametrize("name", ["SparseAdam", "Adagrad"])
-@pytest.mark.parametrize("noise", [0, 3])
-def test_rows_of_any_frequency_move_as_under_ddp(name, noise):
-    generator = torch.Generator().manual_seed(0)
-    frequencies = torch.tensor([1, 0.3, 0.05]).repeat_interleave(32)
-    used = torch.rand(100, 4, 96, generator=generator) < frequencies
-    gradients = (1 + noise * torch.randn(100, 4, 96, 8, generator=generator)) * used[..., None]
+# The gradients are about 1, so the large constants make an optimizer partly or nearly linear.
+SETTINGS = {
+    "SparseAdam": lambda p: torch.optim.SparseAdam(p),
+    "SparseAdam, short memory": lambda p: torch.optim.SparseAdam(p, betas=(0.5, 0.95), maximize=True),
+    "SparseAdam, no momentum": lambda p: torch.optim.SparseAdam(p, betas=(0.0, 0.99)),
+    "SparseAdam, eps": lambda p: torch.optim.SparseAdam(p, eps=1.0),
+    "Adagrad": lambda p: torch.optim.Adagrad(p, lr=1e-3),
+    "Adagrad, eps": lambda p: torch.optim.Adagrad(p, eps=10.0),
+    "Adagrad, small sum": lambda p: torch.optim.Adagrad(p, initial_accumulator_value=1.0),
+    "Adagrad, large sum": lambda p: torch.optim.Adagrad(p, initial_accumulator_value=1000.0),
+}
+# The probability that a batch uses a row, in the first and in the second half of the run.
+FREQUENCIES = [(1, 1), (0.3, 0.3), (0.05, 0.05), (0.01, 0.01), (0, 1), (0.02, 1), (1, 0.05)]
+
+
+def long_cases(*cases):
+    return [pytest.param(*case, marks=pytest.mark.long) for case in cases]
+
+
+def displacements(optimizers, gradients, present, *, sparse=1):
+    """Trains one table per optimizer. Returns the tables' movement in the second half, and that under DDP.
+
+    ``gradients`` and ``present`` are indexed by step and peer. The latter says whether there is a gradient.
+    ``sparse`` is its number of sparse dimensions.
+    """
+    steps, peers, *shape = gradients.shape
+    gradients = gradients * present[..., None, None]
 
     def fit(distributed):
-        model = nn.Embedding.from_pretrained(torch.zeros(96, 8), freeze=False, sparse=True)
-        optimizer = OPTIMIZERS[name](model.parameters(), lr=1e-3)
-        gossip = distributed and gossamer.join(model, optimizer, exact_steps=10)
-        for batches in gradients:
-            model.weight.grad = (batches[gossip.rank] if gossip else batches.mean(0)).to_sparse(1)
-            optimizer.step()
+        model = nn.ParameterList(torch.zeros(shape) for _ in optimizers)
+        instances = [make([table]) for make, table in zip(optimizers, model, strict=True)]
+        gossip = distributed and gossamer.join(model, instances, exact_steps=10)
+        for step in range(steps):
+            if step == steps // 2:
+                with gossip.averaged_model() if gossip else contextlib.nullcontext():
+                    start = torch.stack(list(model)).detach()
+            gradient = gradients[step, gossip.rank] if gossip else gradients[step].mean(0)
+            gradient = gradient.to_sparse(sparse) if sparse else gradient
+            used = present[step, gossip.rank] if gossip else present[step].any()
+            for table in model:
+                table.grad = gradient.clone() if used else None
+            for optimizer in instances:
+                optimizer.step()
         if gossip:
             gossip.finish()
-        return model.weight.detach().view(3, -1).mean(1)
+        return torch.stack(list(model)).detach() - start
 
-    ratios = gossamer.simulate(lambda: fit(True), 4).values[0] / fit(False)
-    assert ratios == pytest.approx(1, abs=0.15)
+    return gossamer.simulate(lambda: fit(True), peers).values[0], fit(False)
+
+
+def random_gradients(frequencies, peers, noise, steps=240):
+    """Returns the gradients of a table with 32 rows for each pair of frequencies."""
+    generator = torch.Generator().manual_seed(0)
+    by_step = torch.tensor(frequencies).T.repeat_interleave(steps // 2, 0).repeat_interleave(32, 1)
+    used = torch.rand(steps, peers, by_step.shape[1], generator=generator) < by_step[:, None]
+    return (1 + noise * torch.randn(*used.shape, 8, generator=generator)) * used[..., None]
+
+
+def random_steps(probability, peers, *, together=False, steps=240):
+    draws = torch.rand(steps, 1 if together else peers, generator=torch.Generator().manual_seed(1))
+    return (draws < probability).expand(steps, peers)
+
+
+def assert_like_ddp(names, actual, expected):
+    actual, expected = (tables.view(len(names), -1, 32 * 8).mean(2) for tables in (actual, expected))
+    ratios = dict(zip(names, (actual / expected).tolist(), strict=True))
+    assert ratios == {name: pytest.approx([1] * actual.shape[1], abs=0.25) for name in names}
+
+
+@pytest.mark.parametrize(
+    ("peers", "noise", "names"),
+    [
+        (3, 2, ["SparseAdam, eps", "Adagrad, small sum"]),
+        *long_cases((2, 0, SETTINGS), (8, 0, SETTINGS), (8, 2, SETTINGS)),
+    ],
+)
+def test_rows_of_any_frequency_move_as_under_ddp(peers, noise, names):
+    gradients = random_gradients(FREQUENCIES, peers, noise)
+    assert_like_ddp(
+        names, *displacements([SETTINGS[name] for name in names], gradients, random_steps(1, peers))
+    )
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize(("peers", "probability"), [(4, 0.15), *long_cases((8, 0.1), (8, 0.5))])
+def test_rarely_used_table_moves_as_under_ddp(peers, probability, together):
+    names = ["SparseAdam", "Adagrad", "Adagrad, large sum"]
+    gradients = random_gradients([(1, 1), (0.2, 0.2)], peers, noise=0.5)
+    present = random_steps(probability, peers, together=together)
+    assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present))
+
+
+def test_dense_gradients_with_large_constants():
+    settings = {name: make for name, make in SETTINGS.items() if name.startswith("Adagrad")}
+    settings["Adam, eps"] = lambda p: torch.optim.Adam(p, eps=10.0)
+    gradients = random_gradients([(1, 1)], 4, noise=3, steps=100)
+    present = random_steps(1, 4, steps=100)
+    assert_like_ddp(settings, *displacements(settings.values(), gradients, present, sparse=0))
+
+
+@pytest.mark.parametrize(
+    ("peers", "probability", "together", "noise"),
+    [
+        (4, 0.15, False, 0.5),
+        (4, 0.15, True, 0.5),
+        *long_cases((8, 0.1, False, 0), (8, 0.1, False, 3), (8, 0.5, False, 1)),
+    ],
+)
+def test_rarely_used_dense_parameter_moves_as_under_ddp(peers, probability, together, noise, recwarn):
+    settings = {
+        "Adam": torch.optim.Adam,
+        "AdamW, strong decay": lambda p: torch.optim.AdamW(p, lr=0.01, weight_decay=1.0),
+        "RMSprop": torch.optim.RMSprop,
+        "Adagrad": torch.optim.Adagrad,
+    }
+    gradients = random_gradients([(1, 1)], peers, noise)
+    present = random_steps(probability, peers, together=together)
+    assert_like_ddp(settings, *displacements(settings.values(), gradients, present, sparse=0))
+    assert not any("in different steps" in str(warning.message) for warning in recwarn)
+
+
+@pytest.mark.parametrize("cause", ["only one peer uses it", "its group has cleaner gradients"])
+def test_warns_about_dense_parameters_that_stay_slow(cause, recwarn):
+    present = random_steps(0.1, 4, steps=200) if "group" in cause else (torch.arange(4) == 1).expand(100, 4)
+
+    def fit():
+        model = nn.ParameterList([torch.zeros(512), torch.zeros(4)])
+        groups = [{"params": model}] if "group" in cause else [{"params": [p]} for p in model]
+        optimizer = torch.optim.Adam(groups)
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for used in present[:, gossip.rank]:
+                model[0].grad, model[1].grad = torch.ones(512), torch.ones(4) if used else None
+                optimizer.step()
+                assert (model[1].grad is not None) == used
+
+    gossamer.simulate(fit, 4)
+    assert any("'1' in different steps" in str(warning.message) for warning in recwarn)
+
+
+def test_gradient_with_two_sparse_dimensions():
+    gradients = random_gradients([(0.05, 0.05)], 3, noise=0, steps=100)
+    names = ["SparseAdam", "Adagrad"]
+    present = random_steps(1, 3, steps=100)
+    assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present, sparse=2))
+
+
+@pytest.mark.parametrize("sharded", [False, True])
+def test_warns_if_peers_use_different_rows(sharded, recwarn):
+    gradients = random_gradients([(0.5, 0.5), (0.02, 0.02)] * 8, 4, noise=0, steps=70)
+    if sharded:  # half of the rows belong to one peer each
+        gradients[:, :, :256] *= (torch.arange(256) % 4 == torch.arange(4)[:, None])[..., None]
+        gradients[:, :, 320:] = 0
+    displacements([SETTINGS["Adagrad"]], gradients, random_steps(1, 4, steps=70))
+    assert sum("different rows" in str(warning.message) for warning in recwarn) == sharded
+
+
+def test_leaves_the_gradient_as_it_was():
+    def fit():
+        model = nn.Embedding(ROWS, 2, sparse=True)
+        optimizer = torch.optim.SparseAdam(model.parameters())
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for batch in BATCHES[:4, gossip.rank]:
+                optimizer.zero_grad()
+                model(batch).sum().backward()
+                before = model.weight.grad.to_dense()
+                optimizer.step()
+                assert torch.equal(model.weight.grad.to_dense(), before)
+
+    gossamer.simulate(fit, 2)
 
 
 @pytest.mark.parametrize("maximize", [False, True])
@@ -86,9 +230,21 @@ def test_momentum_of_a_rare_row_lags_no_more_than_under_ddp(maximize):
     assert expected / 2 <= gossamer.simulate(lambda: fit(True), 4).values[0] <= expected
 
 
-def test_resumes_bitwise(tmp_path):
+@pytest.mark.parametrize("name", ["SparseAdam", "Adam"])
+def test_resumes_bitwise(name, tmp_path):
     def run():
-        return train("SparseAdam", True, 20, tmp_path / "saved")
+        model = nn.Embedding.from_pretrained(torch.zeros(32, 2), freeze=False, sparse=name != "Adam")
+        optimizer = OPTIMIZERS[name](model.parameters())
+        with gossamer.join(model, optimizer, exact_steps=5) as gossip:
+            gossip.resume(tmp_path / "saved", read_only=True)
+            for step in range(first := gossip.step, 30):
+                if step == 20 and not first:
+                    gossip.save(tmp_path / "saved")
+                optimizer.zero_grad()
+                if step % (2 + gossip.rank) == 0:
+                    model(BATCHES[step, gossip.rank] % 32).exp().sum().backward()
+                optimizer.step()
+        return model.weight.detach()
 
     assert_identical(gossamer.simulate(run, 2).values, gossamer.simulate(run, 2).values)
 

@@ -36,6 +36,7 @@ _LEADER_ONLY = {
     "log",
     "observe_gradient",
     "observe_statistic",
+    "observe_usage",
     "receive",
     "save_lr_scale",
     "save_statistics",

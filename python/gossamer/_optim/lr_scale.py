@@ -26,7 +26,7 @@ from .._comm.tensors import local
 from .._core import gradient_sample_size
 from .._runtime.errors import ConfigError
 from .optimizers import LR_POWERS, Traits, parameters_of, traits_of
-from .rare_rows import DenseTableCheck, SparseRowScale
+from .rare_rows import DenseTableCheck, SparseRowScale, UnusedParameters
 
 # Each sampled tensor costs a kernel launch per step.
 _MAX_TENSORS = 16  # per parameter group
@@ -130,6 +130,8 @@ class LrScale:
             None  # marks when the samples of the previous step are complete
         )
         self._rows, self._table_check = SparseRowScale(comm), DenseTableCheck(comm)
+        self._unused = UnusedParameters(comm, self._rows)
+        self._accumulators: list[tuple[Tensor, float]] = []  # and what has been added to them
         self._step_scales: list[float] = []
         self._overrides: list[_Override] = []
         self._restore_hook: RemovableHandle | None = None
@@ -154,7 +156,10 @@ class LrScale:
         limit = worker.max_lr_scale if self._setting == "auto" else self._setting
         if limit == 1:
             self.value = 1.0
-        if limit == 1 or optimizer in self._disabled:
+            return
+        if measures := self._measures_local_gradients():
+            self._unused.observe(parameters_of(optimizer))
+        if optimizer in self._disabled:
             return
         traits = traits_of(optimizer)
         if problem := _why_not_scalable(optimizer, traits):
@@ -163,7 +168,7 @@ class LrScale:
         if not (traits and traits.adaptive):
             return
         measured = worker.lr_scales
-        if self._setting == "auto" and not worker.in_exact_start:
+        if measures:
             self._table_check.observe(parameters_of(optimizer))
         for unit in _scaling_units(optimizer, traits):
             scale = limit
@@ -175,14 +180,19 @@ class LrScale:
             for index in unit:
                 group = optimizer.param_groups[index]
                 self._scale_group(group, traits, scale)
-                if self._setting == "auto":
-                    decays = traits.first_moment_of(group), traits.second_moment_of(group)
-                    self._rows.begin(optimizer, group, decays, scale, peers=limit**2)
+                if measures:
+                    self._rows.begin(optimizer, group, traits, scale, peers=limit**2)
+                    self._unused.begin(group, scale, peers=limit**2)
+                self._scale_accumulators(optimizer, group, scale)
         # The optimizer's own hooks run before the global ones, and may step a scheduler.
         if hooks := optimizer._optimizer_step_post_hooks:
             hook = torch.compiler.disable(lambda *_: self._undo_overrides(optimizer))
             self._restore_hook = optimizer.register_step_post_hook(hook)
             hooks.move_to_end(self._restore_hook.id, last=False)  # type: ignore[attr-defined]
+
+    def _measures_local_gradients(self) -> bool:
+        worker = self._comm.peer.worker
+        return self._setting == "auto" and worker.max_lr_scale > 1 and not worker.in_exact_start
 
     def _sample(self, optimizer: Optimizer, traits: Traits, unit: list[int]) -> str:
         """Starts copying a sample of the unit's gradients to the host, and returns the unit's name."""
@@ -223,17 +233,34 @@ class LrScale:
             scaled["weight_decay"] = group["weight_decay"] / scale ** LR_POWERS[decay]
         self._overrides += [_Override(group, key, value, scale) for key, value in scaled.items()]
 
+    def _scale_accumulators(self, optimizer: Optimizer, group: dict[str, Any], scale: float) -> None:
+        """Adagrad's initial sum of squares acts as epsilon does, so it has to grow in the same way."""
+        # Adagrad ignores the value of an individual group.
+        if offset := optimizer.defaults.get("initial_accumulator_value", 0) * (scale**2 - 1):
+            for parameter in group["params"]:
+                if parameter.grad is None or (parameter.grad.is_sparse and self._setting == "auto"):
+                    continue
+                if (total := optimizer.state.get(parameter, {}).get("sum")) is not None:
+                    self._accumulators.append((local(total).add_(offset), offset))
+
+    def _restore_tensors(self) -> None:
+        self._unused.finish()
+        while self._accumulators:
+            total, offset = self._accumulators.pop()
+            total.sub_(offset)
+
     def finish_update(self, optimizer: Optimizer) -> None:
         """Ends an optimizer's step.
 
         Raises:
             ConfigError: The step changed a hyperparameter while it was scaled.
         """
-        self._rows.finish()
         self._undo_overrides(optimizer)
         self.restore()
 
     def _undo_overrides(self, optimizer: Optimizer) -> None:
+        self._rows.finish()
+        self._restore_tensors()
         overrides, self._overrides = self._overrides, []
         modified = [override for override in overrides if override.modified()]
         for override in overrides:
@@ -266,6 +293,8 @@ class LrScale:
 
     def end_step(self) -> None:
         """Passes the previous step's samples to the estimator. Call it before the exchange."""
+        if self._measures_local_gradients():
+            self._unused.end_step()
         if self._copied:
             self._copied.synchronize()
         for name, sample, momentum, decay, shared, averaged in self._previous:
@@ -302,6 +331,7 @@ class LrScale:
     def restore(self) -> None:
         """Undoes ``apply()``, also after a step that raised an exception."""
         self._rows.cancel()
+        self._restore_tensors()
         while self._overrides:
             self._overrides.pop().undo()
         if self._restore_hook:

@@ -252,7 +252,7 @@ _adafactor = functools.partial(Traits, True, second_moment=0.99, factored=True)
 _BUILT_IN: dict[str, Traits] = {
     "torch.optim.ASGD": _PLAIN,
     "torch.optim.Adafactor": _adafactor("decoupled"),
-    "torch.optim.Adagrad": _adaptive("coupled", second_moment=1),
+    "torch.optim.Adagrad": _adaptive("coupled", second_moment=1, epsilon="eps"),
     "torch.optim.Adam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.AdamW": _adam("decoupled"),
     "torch.optim.Adamax": _adam("coupled"),

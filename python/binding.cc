@@ -360,6 +360,11 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
       .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
       .def_prop_ro("averages_exactly", [](Self self) { return self.session().averages_exactly(); })
+      .def_prop_ro("compares_gradients", [](Self self) { return self.session().compares_gradients(); })
+      .def("applied_gradient",
+           [](Self self, const std::vector<float>& magnitudes) {
+             self.session().applied_gradient(magnitudes);
+           })
       .def_prop_ro("optimizer_average_due", [](Self self) { return self.worker().optimizer_average_due(); })
       .def_prop_ro("loop_requirement", [](Self self) { return self.worker().loop_requirement(); })
       .def_prop_ro("has_pending_state", [](Self self) { return self.worker().has_pending_state(); })

@@ -13,7 +13,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStateFormat = "gossamer algorithm state 2";
+constexpr std::string_view kStateFormat = "gossamer algorithm state 3";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
 
@@ -90,6 +90,7 @@ Result<> AlgorithmState::save(PeerId rank, const Schedule& schedule, Writer& to)
     to.put(schedule.local_steps);
     to.put(schedule.local_sgd_start_step);
     to.text(schedule.topology);
+    to.put<std::uint8_t>(schedule.optimizers_agree);
     for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
     exchange_.save(*engine, to);
     GOSSAMER_TRY(data_.stream().finish());
@@ -101,7 +102,7 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
   Result<> valid = check_fingerprint(rank, from);
   const auto round = from.get<std::uint64_t>();
   const Schedule schedule{from.get<std::uint64_t>(), from.get<std::uint32_t>(), from.get<std::uint64_t>(),
-                          from.text()};
+                          from.text(), from.get<std::uint8_t>() != 0};
   if (valid && (!from.ok() || schedule.local_steps == 0)) valid = truncated_state();
 
   // Agree before changing anything, so that either all peers load their state or none does.

@@ -8,12 +8,13 @@ namespace gossamer {
 
 class AlgorithmState {
  public:
-  // The part of the state that determines which steps end with an exchange, and with whom.
+  // The part of the state that determines which steps end with an exchange, of what kind, and with whom.
   struct Schedule {
     std::uint64_t step = 0;
     std::uint32_t local_steps = 1;
     std::uint64_t local_sgd_start_step = 0;
-    std::string topology = {};  // see TopologyUpdater::saved()
+    std::string topology = {};      // see TopologyUpdater::saved()
+    bool optimizers_agree = false;  // see ExactStart
   };
 
   // The references must outlive this object.

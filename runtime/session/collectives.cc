@@ -4,6 +4,7 @@
 #include <xxhash.h>
 
 #include <algorithm>
+#include <set>
 
 #include "base/random.h"
 #include "kernels/buffer.h"
@@ -110,14 +111,14 @@ std::string Collectives::hash(const Transfers::Buffers& buffers) {
 }
 
 Result<bool> Collectives::all_equal(const Transfers::Buffers& buffers) {
-  const std::string local = hash(buffers);
-  const auto find_other = [&](const Contributions& hashes) {
+  const auto compare = [](const Contributions& hashes) {
+    std::set<std::string> distinct;
     for (const auto& [peer, other] : hashes)
-      if (other != local) return other;
-    return std::string();
+      if (!other.empty()) distinct.insert(other);
+    return std::string(distinct.size() > 1 ? "different" : "");
   };
-  GOSSAMER_TRY_ASSIGN(const std::string other, all_reduce(local, find_other));
-  return other.empty();
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(buffers.empty() ? "" : hash(buffers), compare));
+  return result.empty();
 }
 
 // Peers often have the data already, from a common seed or file, so only the others form the chain. If one of

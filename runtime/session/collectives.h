@@ -45,7 +45,7 @@ class Collectives {
   Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
                                                      std::span<const PeerId> receive_from);
 
-  // Whether the buffers of all peers have the same hash.
+  // Whether the buffers of all peers have the same hash. Peers that pass no buffers are left out.
   Result<bool> all_equal(const Transfers::Buffers& buffers);
   // A barrier that survives the failure of any member. Returns the largest `value`.
   Result<std::uint64_t> all_max(std::uint64_t value);

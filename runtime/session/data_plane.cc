@@ -176,6 +176,12 @@ Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait
   return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
 }
 
+std::vector<float> DataPlane::checked_magnitudes() {
+  const auto guard = lock();
+  const std::span<const float> magnitudes = update_guard_->magnitudes();
+  return {magnitudes.begin(), magnitudes.end()};
+}
+
 Result<> DataPlane::check_local_step(const Vector& model) {
   const auto guard = lock();
   if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());

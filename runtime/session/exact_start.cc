@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <bit>
 #include <cmath>
 #include <optional>
@@ -27,9 +26,6 @@ constexpr const char* kExactCall = "a training step or finish()";
 // exactly.
 constexpr float kGradientRatioMax = 1e5f;
 
-// Relative to the norm of the model. It allows for optimizers that round differently on different hardware.
-constexpr float kDivergenceMax = 1e-4f;
-
 // A discarded copy doubles the traffic of its step, and a loop that causes one usually does so in every step.
 // After this many in a row, only an occasional step tries again.
 constexpr std::uint64_t kWastedCopiesMax = 3, kRetryPeriod = 64;
@@ -37,46 +33,33 @@ constexpr std::uint64_t kWastedCopiesMax = 3, kRetryPeriod = 64;
 // Up to this many elements, a copy costs less than waiting for the reduction on the control plane.
 constexpr std::size_t kSmallGradient = std::size_t{1} << 20;
 
-using ModelSketch = std::array<double, 16>;
-
-float largest_divergence(const std::vector<ModelSketch>& sketches) {
-  double largest = 0;
-  for (const ModelSketch& other : sketches) {
-    double norm = 0, distance = 0;
-    for (std::size_t i = 0; i < other.size(); ++i) {
-      norm = std::hypot(norm, std::max(std::abs(sketches[0][i]), std::abs(other[i])));
-      distance = std::hypot(distance, sketches[0][i] - other[i]);
-    }
-    if (norm > 0) largest = std::fmax(largest, distance / norm);
-  }
-  return static_cast<float>(largest);
-}
-
 enum ExactFlag : std::uint16_t {
   kHasGradient = 1,
   kEndsStep = 2,
-  kLocalUpdate = 4,   // the peer's update is not based on averaged gradients
-  kFollows = 8,       // the peer copies the model
-  kAdmits = 16,       // the peer has finished, but may have admitted a member that it has not heard from
-  kMayDiffer = 32,    // an earlier step had a local update, or preceded a checkpoint
-  kAgreesOnEnd = 64,  // the peer needs a reduction at the end of the step
-  kSameStep = 128,    // the peer is still in a step that ends without a reduction
-  kOtherStep = 256,   // the peer is not
-  kBeganCopy = 512,   // the peer has begun to average a copy of its gradient
-  kNoCopy = 1024,     // the peer is not averaging a complete copy
+  kLocalUpdate = 4,    // the peer's gradient was not averaged
+  kFollows = 8,        // the peer copies the model
+  kAdmits = 16,        // the peer has finished, but may have admitted a member that it has not heard from
+  kMayDiffer = 32,     // the optimizers' states are not known to be equal
+  kAgreesOnEnd = 64,   // the peer needs a reduction at the end of the step
+  kSameStep = 128,     // the peer is still in a step that ends without a reduction
+  kOtherStep = 256,    // the peer is not
+  kBeganCopy = 512,    // the peer has begun to average a copy of its gradient
+  kNoCopy = 1024,      // the peer is not averaging a complete copy
+  kNoGradient = 2048,  // the peer has skipped the step, or has updated its model without passing a gradient
+  kUncompared = 4096,  // the peer has finished, and its last step has not compared the models
 };
 
 }  // namespace
 
-Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gradient, float magnitude,
-                                             std::span<const double> model_sketch) {
-  const auto combine = [](const Agreement::Values& values) {
+Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gradient, float magnitude) {
+  const auto combine = [this](const Agreement::Values& values) {
     std::uint16_t all = 0;
     std::set<std::uint64_t> sizes;
     std::set<std::string> formats;
     std::vector<float> magnitudes;
-    std::vector<ModelSketch> sketches;
-    std::set<std::pair<bool, PeerId>> sources;  // those that do not follow come first
+    Agreement::Values digests;
+    // Peers that train come first, and of them those that do not follow.
+    std::set<std::pair<int, PeerId>> sources;
     for (const auto& [peer, value] : values) {
       Reader reader(value);
       const auto theirs = reader.get<std::uint16_t>();
@@ -89,7 +72,8 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
         formats.insert(std::move(their_format));
         magnitudes.push_back(std::fmin(their_magnitude, HUGE_VALF));  // NaN cannot be sorted
       }
-      if (reader.left() > 0) reader.array<double>(sketches.emplace_back());
+      digests[peer] = reader.text();
+      if (theirs & kUncompared) sources.emplace(2, peer);
       if (theirs & kEndsStep) sources.emplace((theirs & kFollows) != 0, peer);
     }
     std::ranges::sort(magnitudes);
@@ -99,12 +83,12 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
     result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.begin());
     result.put<PeerId>(sources.empty() ? 0 : sources.begin()->second);
     result.put<float>(magnitudes.empty() ? 0 : magnitudes[(magnitudes.size() - 1) / 2]);
-    result.put(largest_divergence(sketches));
     if (formats.size() == 1)
       result.bytes(std::as_bytes(std::span(*formats.begin())));
     else
       GradientFormat().save(result);
     result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.rbegin());
+    result.text(replicas_.find_difference(digests));
     return result.string();
   };
   Writer own, format;
@@ -113,13 +97,14 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
   own.put<std::uint64_t>(gradient.size());
   own.put(magnitude);
   own.text(format.string());
-  if (!model_sketch.empty()) own.array(model_sketch);
+  own.text(replicas_.digest(averaged_ && (flags & (kEndsStep | kFollows)) == kEndsStep));
   const auto result = collectives_.all_reduce(own.string(), combine);
   if (!result) return tl::unexpected(result.error());
   Reader reader(*result);
   const Status status{reader.get<std::uint16_t>(), reader.get<std::uint64_t>(), reader.get<PeerId>(),
-                      reader.get<float>(),         reader.get<float>(),         GradientFormat(reader)};
+                      reader.get<float>(), GradientFormat(reader)};
   const auto largest_size = reader.get<std::uint64_t>();
+  const std::string difference = reader.text();
   if (!reader.ok() || status.source >= peers_.size())
     return fail(Errc::corrupt, "received a malformed collective result");
   if (largest_size != status.gradient_size)
@@ -133,16 +118,18 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
                             "steps average each one, as DDP does; run the others under no_sync(), or set "
                             "exact_steps to 0",
                             position_.step + (ends_alone_ || !has(kSameStep)), steps_));
-  if (status.divergence > kDivergenceMax)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format(
-            "the replicas have diverged by step {} (relative distance {:.2g}), but the first {} steps "
-            "average the gradients and require identical models, as DDP does; the peers use different "
-            "optimizer settings, or modify their weights or reduced gradients on their own, as Opacus "
-            "does; if that is intended, pass exact_steps=0",
-            position_.step + 1, status.divergence, steps_));
+  // A digest describes the weights after the previous step, or the gradients of this one.
+  if (!difference.empty()) return diverged(position_.step + (has(kMayDiffer) ? 1 : 0), difference);
   return status;
+}
+
+Failure ExactStart::diverged(std::uint64_t step, std::string_view difference) const {
+  return fail(Errc::invalid_argument,
+              fmt::format("the replicas have diverged by step {} ({}), but the first {} steps average the "
+                          "gradients and require identical models, as DDP does; the peers use different "
+                          "optimizer settings, or modify their weights or reduced gradients on their own, as "
+                          "Opacus does; if that is intended, pass exact_steps=0",
+                          step, difference, steps_));
 }
 
 // With fixed membership, gradients are averaged unchecked, as with DDP.
@@ -156,7 +143,7 @@ Result<float> ExactStart::magnitude_of(VectorView gradient) {
 Result<ExactStart::Status> ExactStart::agree_on_gradient(std::uint16_t flags, VectorView gradient,
                                                          float magnitude) {
   // New members enter at the end of a step.
-  const bool agrees_on_end = peers_.is_elastic() || common_steps_ != position_.step || compares_models();
+  const bool agrees_on_end = peers_.is_elastic() || !optimizers_agree() || compares_models();
   return agree(flags | kHasGradient | (agrees_on_end ? kAgreesOnEnd : 0), gradient, magnitude);
 }
 
@@ -167,6 +154,7 @@ void ExactStart::record(const Status& status) {
     ++all_reduce_rounds_;
     return;
   }
+  has_gradient_ = true;
   averaged_ = !(status.flags & kEndsStep);
   ends_alone_ = averaged_ && !(status.flags & (kAgreesOnEnd | kFollows));
 }
@@ -243,25 +231,6 @@ Result<> ExactStart::average_gradient(VectorView gradient) {
   return collectives_.average_gradient(gradient, status.format, contributes);
 }
 
-// Sketches are linear, so blocks with independent seeds can be added up.
-Result<std::vector<double>> ExactStart::sketch_model() {
-  constexpr std::size_t kBlockSize = 1 << 18;
-  const auto guard = data_.lock();
-  Stream& stream = data_.stream();
-  const VectorView model = data_.model();
-  Buffer<float> staged(&stream, std::min(kBlockSize, model.size()));
-  ModelSketch part;
-  std::vector<double> sum(part.size());
-  for (std::size_t at = 0; at < model.size(); at += kBlockSize) {
-    const std::span<float> block = staged.span().first(std::min(kBlockSize, model.size() - at));
-    read_view(stream, model.subspan(at, block.size()), block);
-    sketch(OnHost<float>(&stream, block).span(), mix_seed(position_.step, at), part);
-    for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += part[i];
-  }
-  GOSSAMER_TRY(stream.finish());
-  return sum;
-}
-
 // Each comparison reads the whole model, and most causes show in the first steps.
 bool ExactStart::compares_models() const {
   const std::uint64_t number = position_.step + 1;
@@ -270,22 +239,25 @@ bool ExactStart::compares_models() const {
 
 Result<> ExactStart::end_step() {
   wait_.abort_incomplete_average();
-  if (!std::exchange(ends_alone_, false)) GOSSAMER_TRY(agree_on_end());
-  common_steps_ += std::exchange(averaged_, false);
+  if (std::exchange(ends_alone_, false)) {
+    replicas_.record_weights();
+    ++common_steps_;
+  } else {
+    GOSSAMER_TRY(agree_on_end());
+  }
+  has_gradient_ = averaged_ = false;
   ++position_.step;
   return active() ? Result<>() : start_gossip();
 }
 
 Result<> ExactStart::agree_on_end() {
   std::uint16_t flags = kEndsStep;
-  if (!averaged_) flags |= kLocalUpdate;
-  if (common_steps_ != position_.step) flags |= kMayDiffer;
-  if (peers_.roster().started) flags |= kFollows;
-  std::vector<double> model_sketch;
-  if (compares_models() && flags == kEndsStep && peers_.size() > 1) {
-    GOSSAMER_TRY_ASSIGN(model_sketch, sketch_model());
-  }
-  GOSSAMER_TRY(complete_step(flags, model_sketch));
+  if (!averaged_) flags |= has_gradient_ ? kLocalUpdate : kNoGradient;
+  if (peers_.roster().started)
+    flags |= kFollows;
+  else if (!optimizers_agree())
+    flags |= kMayDiffer;
+  GOSSAMER_TRY(complete_step(flags));
   return {};
 }
 
@@ -295,7 +267,8 @@ Result<> ExactStart::finish() {
   if (all_reduces_) return complete_step(0).map([this](const Status&) { copy_.release(); });
   averaged_ = ends_alone_ = false;
   for (bool admits = peers_.is_elastic(); active(); ++position_.step) {
-    GOSSAMER_TRY_ASSIGN(const Status status, complete_step(admits ? kFollows | kAdmits : kFollows));
+    GOSSAMER_TRY_ASSIGN(const Status status, complete_step(kFollows | (admits ? kAdmits : 0) |
+                                                           (replicas_.has_weights() ? kUncompared : 0)));
     if (status.flags & kEndsStep) continue;
     if (!(status.flags & kAdmits)) break;
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.elastic()->close(); }));
@@ -305,11 +278,10 @@ Result<> ExactStart::finish() {
 }
 
 // Returns once no peer has another gradient in this step.
-Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags,
-                                                     std::span<const double> model_sketch) {
+Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags) {
   for (;;) {
     const CallChecker::Scope call(calls_, kExactCall);
-    GOSSAMER_TRY_ASSIGN(const Status status, agree(flags | kNoCopy, {}, 0, model_sketch));
+    GOSSAMER_TRY_ASSIGN(const Status status, agree(flags | kNoCopy, {}));
     if (status.flags & kHasGradient) {
       const VectorSegment zeros[] = {{.count = status.gradient_size}};
       if (!(status.flags & kEndsStep))
@@ -317,23 +289,47 @@ Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags,
       if (all_reduces_) record(status);
       continue;
     }
-    const Result<> reconciled = status.flags & kEndsStep ? reconcile_models(status) : Result<>();
+    replicas_.clear();
+    Result<> reconciled;
+    if (status.flags & kEndsStep)
+      reconciled = reconcile_models(status, flags);
+    else if (status.flags & kUncompared)
+      reconciled = compare_models(status.source, flags & kUncompared, position_.step);
     if (reconciled) return status;
     if (reconciled.error().code != Errc::not_found) return Failure(reconciled.error());  // the source failed
   }
 }
 
-Result<> ExactStart::reconcile_models(const Status& status) {
-  if (status.flags & kLocalUpdate) return average_models();
+Result<> ExactStart::compare_models(PeerId source, bool takes_part, std::uint64_t step) {
+  GOSSAMER_TRY_ASSIGN(const std::string difference, replicas_.compare(source, takes_part));
+  if (!difference.empty()) return diverged(step, difference);
+  return {};
+}
+
+// Also counts the step as a common one if the optimizers still agree after it.
+Result<> ExactStart::reconcile_models(const Status& status, std::uint16_t own_flags) {
   const Transfers::Buffers model = buffers_of(data_.model(), data_.stream().kind());
-  if (status.flags & kFollows) {
-    GOSSAMER_TRY(collectives_.broadcast(model, status.source));
-    return peers_.roster().started ? data_.accept_model(data_.model(), true) : Result<>();
+  const bool agreed = !(status.flags & (kLocalUpdate | kMayDiffer));
+  if (status.flags & (kLocalUpdate | kNoGradient)) {
+    if (!agreed) return average_models();
+    GOSSAMER_TRY_ASSIGN(const bool all_skipped, collectives_.all_equal(model));
+    if (!all_skipped) return average_models();
+  } else {
+    const bool copies = status.flags & kFollows;
+    if (agreed && (copies || compares_models()))
+      GOSSAMER_TRY(compare_models(status.source, !(own_flags & kFollows), position_.step + 1));
+    else if (agreed)
+      replicas_.record_weights();
+    if (copies) {
+      GOSSAMER_TRY(collectives_.broadcast(model, status.source));
+      if (peers_.roster().started) GOSSAMER_TRY(data_.accept_model(data_.model(), true));
+    } else if (!agreed || position_.step + 1 == steps_) {  // gossip must start from bitwise identical models
+      GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model));
+      if (!equal) GOSSAMER_TRY(average_models());
+    }
   }
-  // The last step always compares, because replicas must start from bitwise identical models.
-  if (!(status.flags & kMayDiffer) && position_.step + 1 < steps_) return {};
-  GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model));
-  return equal ? Result<>() : average_models();
+  if (agreed) ++common_steps_;
+  return {};
 }
 
 // Works in chunks, which bounds the memory for measuring the change. They depend only on the model's size.

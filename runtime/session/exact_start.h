@@ -17,8 +17,10 @@
 // steps compare the models and average them if necessary. Peers that have finished, or have joined with older
 // state, copy another peer's model after each step.
 //
-// Otherwise, the models must stay equal by themselves. Steps 1, 4, 16, ... and the last one compare sketches
-// of them, so that a loop that replaces the averaged gradient with a local one does not go unnoticed.
+// Otherwise, the models must stay equal by themselves (replica_check.h), so that a loop that replaces the
+// averaged gradient with a local one does not go unnoticed. Every reduction compares digests. The whole
+// models are compared in steps 1, 4, 16, ..., at the end of the start or the run, and before a peer copies
+// one.
 //
 // In an elastic run, one peer's bad gradient must not end the job. A peer contributes zeros if its gradient
 // is non-finite or far above the median. If most are non-finite, so is the mean, which lets loss scalers back
@@ -34,14 +36,15 @@
 
 #include "runtime/session/collectives.h"
 #include "runtime/session/gradient_copy.h"
+#include "runtime/session/replica_check.h"
 
 namespace gossamer {
 
 class ExactStart {
  public:
   // The references must outlive this object.
-  ExactStart(const ExchangeOptions& options, SessionPosition& position, DataPlane& data, PeerTracker& peers,
-             CallChecker& calls, WaitLoop& wait, Collectives& collectives)
+  ExactStart(const ExchangeOptions& options, const Layout& layout, SessionPosition& position, DataPlane& data,
+             PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives)
       : steps_(options.synchronization.exact_steps),
         all_reduces_(options.overlap == Overlap::backward),
         // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
@@ -52,7 +55,8 @@ class ExactStart {
         peers_(peers),
         calls_(calls),
         wait_(wait),
-        collectives_(collectives) {}
+        collectives_(collectives),
+        replicas_(layout, data, peers, collectives) {}
 
   // Whether the current step belongs to the start.
   bool active() const { return position_.step < steps_; }
@@ -62,16 +66,22 @@ class ExactStart {
   // The number of averages that `all-reduce` has completed, including those of finish().
   std::uint64_t all_reduce_rounds() const { return all_reduce_rounds_; }
 
+  // Whether all optimizers are known to have the same state. A checkpoint keeps this.
+  bool optimizers_agree() const { return common_steps_ == position_.step; }
+  void set_optimizers_agree() { common_steps_ = position_.step; }
+
   // See the Session methods of the same names.
   bool overlaps_gradient(std::size_t size) const;
   Result<> begin_gradient(VectorView layout);
   Result<> add_gradient(const Vector& part);
+  void applied_gradient(std::span<const float> magnitudes) { replicas_.add_gradients(magnitudes); }
 
   // Replaces the gradient with the mean, unless some peer has skipped the step. Fails with invalid_argument
   // on all peers if one ends the step after fewer gradients, because they may have been paired wrongly.
   Result<> average_gradient(VectorView gradient);
-  // Makes DataPlane::model() equal on all peers, if necessary, and counts the step. Fails with
-  // invalid_argument on all peers if their models have diverged although they applied the same gradients.
+  // Makes DataPlane::model() equal on all peers, if necessary, and counts the step. REQUIRES: a
+  // check_update() of that model has just passed. This call, and any other that communicates, fails with
+  // invalid_argument on all peers if the replicas have diverged.
   Result<> end_step();
   // Takes part in the steps of the other peers, until the start is over or they have finished too.
   Result<> finish();
@@ -83,12 +93,10 @@ class ExactStart {
     std::uint64_t gradient_size = 0;
     PeerId source = 0;           // the peer whose model the others copy
     float median_magnitude = 0;  // of the gradients
-    float divergence = 0;        // the largest relative distance between the first sketch and another
     GradientFormat format = {};  // fp32 unless the gradients of all peers have the same types
   };
 
-  Result<Status> agree(std::uint16_t flags, VectorView gradient, float magnitude = 0,
-                       std::span<const double> model_sketch = {});
+  Result<Status> agree(std::uint16_t flags, VectorView gradient, float magnitude = 0);
   Result<Status> agree_on_gradient(std::uint16_t flags, VectorView gradient, float magnitude = 0);
   void record(const Status& status);
   bool may_copy() const;
@@ -96,10 +104,11 @@ class ExactStart {
   bool complete_copy(VectorView gradient);
   Result<float> magnitude_of(VectorView gradient);
   bool compares_models() const;
-  Result<std::vector<double>> sketch_model();
+  Failure diverged(std::uint64_t step, std::string_view difference) const;
   Result<> agree_on_end();
-  Result<Status> complete_step(std::uint16_t flags, std::span<const double> model_sketch = {});
-  Result<> reconcile_models(const Status& status);
+  Result<Status> complete_step(std::uint16_t flags);
+  Result<> reconcile_models(const Status& status, std::uint16_t own_flags);
+  Result<> compare_models(PeerId source, bool takes_part, std::uint64_t step);
   Result<> average_models();
   Result<> start_gossip();
 
@@ -111,13 +120,15 @@ class ExactStart {
   CallChecker& calls_;
   WaitLoop& wait_;
   Collectives& collectives_;
+  ReplicaCheck replicas_;
   GradientCopy copy_{data_};
   bool began_copy_ = false;          // since the last reduction
   std::uint64_t wasted_copies_ = 0;  // consecutive reductions in which the peers did not use their copies
   std::uint64_t all_reduce_rounds_ = 0;
-  bool averaged_ = false;    // this step has averaged a gradient
+  bool has_gradient_ = false;  // this peer has passed a gradient in this step
+  bool averaged_ = false;      // this step has averaged a gradient
   bool ends_alone_ = false;  // all peers have averaged it, and none needs a reduction at the end of the step
-  std::uint64_t common_steps_ = 0;  // steps of this session in which this peer applied averaged gradients
+  std::uint64_t common_steps_ = 0;  // steps in which all optimizers received the same gradient, or none
 };
 
 }  // namespace gossamer

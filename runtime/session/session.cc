@@ -53,8 +53,8 @@ Session::Session(SessionOptions options, Layout layout, SessionWorld world)
                                            peers_->is_elastic())),
       wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
-      exact_(std::make_unique<ExactStart>(options_.exchange, position_, *data_, *peers_, *calls_, *wait_,
-                                          *collectives_)),
+      exact_(std::make_unique<ExactStart>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
+                                          *wait_, *collectives_)),
       exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_)),
       state_(std::make_unique<AlgorithmState>(options_.exchange, layout_, *data_, *exchange_, *collectives_)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
@@ -104,6 +104,12 @@ const SynchronizationOptions& Session::schedule() const { return schedule_; }
 bool Session::in_exact_start() const { return exact_->active(); }
 
 bool Session::averages_exactly() const { return exact_->averages(); }
+
+bool Session::compares_gradients() const { return exact_->active() && !exact_->optimizers_agree(); }
+
+void Session::applied_gradient(std::span<const float> magnitudes) {
+  if (compares_gradients()) exact_->applied_gradient(magnitudes);
+}
 
 bool Session::next_step_exchanges() const {
   return exact_->active() || (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
@@ -329,9 +335,10 @@ Result<> Session::save(Vector model, double lr, Writer& to) {
   const CallChecker::Scope call(*calls_, "save()");
   data_->set_model(model.view());
   GOSSAMER_TRY(state_->flush(lr));
-  GOSSAMER_TRY(state_->save(
-      group_->rank(),
-      {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step, topology_->saved()}, to));
+  GOSSAMER_TRY(state_->save(group_->rank(),
+                            {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step,
+                             topology_->saved(), exact_->optimizers_agree()},
+                            to));
   GOSSAMER_TRY(confirm(calls_->graphs()));
   saved_step_ = position_.step;
   return {};
@@ -346,6 +353,7 @@ Result<> Session::load(Reader& from) {
   if (peers_->is_elastic()) return load_momentum(options_.exchange, layout_, *data_, *collectives_, from);
   GOSSAMER_TRY_ASSIGN(const auto saved, state_->load(group_->rank(), from));
   position_.step = saved.step;
+  if (saved.optimizers_agree) exact_->set_optimizers_agree();
   schedule_.local_steps = saved.local_steps;
   schedule_.local_sgd_start_step = saved.local_sgd_start_step;
   return topology_->restore(saved.topology);

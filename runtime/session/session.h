@@ -214,6 +214,11 @@ class Session {
   bool in_exact_start() const;
   // Whether gradient() works like that in the current step: in the exact start, or with `overlap: backward`.
   bool averages_exactly() const;
+  // Whether this step of the exact start cannot tell diverging replicas by their weights, because the
+  // optimizers' states may differ. The caller should then pass the largest magnitude in each gradient tensor
+  // to applied_gradient(), just before each optimizer runs.
+  bool compares_gradients() const;
+  void applied_gradient(std::span<const float> magnitudes);
 
   // Whether this step can average a gradient of `size` elements while the backward pass computes it. That
   // requires averages_exactly(), a large model, fixed membership and an algorithm that runs in the

@@ -52,6 +52,10 @@ class UpdateGuard {
   // Waits for the measurements. `mixed` bounds how far a mixing correction has moved any weight, which is not
   // this peer's fault. Errors: diverged, which all later calls repeat.
   Result<> check(double mixed);
+  // The largest magnitude in each tensor, as of the latest measurement that check() has seen.
+  std::span<const float> magnitudes() const {
+    return std::span(magnitudes_).subspan(row_of(checked_ - 1), history_.size());
+  }
 
  private:
   struct History {

@@ -59,12 +59,13 @@ class Trainer final : public TrainingState {
   Result<StateDict> save(bool) override { return StateDict(); }
   Result<> load(const StateDict&, StateSource) override { return {}; }
 
+  Result<> pass_gradient() { return worker.session().gradient(vector(gradient_), 0.1); }
+
   Result<> train(std::uint64_t steps) {
     for (; steps > 0; --steps) {
       add_difference(*stream_, 0, 1, model_.span(), target_.span(), gradient_.span());
       GOSSAMER_TRY(worker.between_steps());
-      if (worker.session().needs_gradients() || job_.exact_gradients)
-        GOSSAMER_TRY(worker.session().gradient(vector(gradient_), 0.1));
+      if (worker.session().needs_gradients() || job_.exact_gradients) GOSSAMER_TRY(pass_gradient());
       axpy(*stream_, -0.1f, gradient_.span(), model_.span());
       GOSSAMER_TRY(worker.step(0.1, 1));
     }
@@ -110,6 +111,10 @@ Result<> run_peer(const Job& job, const ScriptOptions& options, const Body& body
   Worker& worker = *script->worker;
   Trainer trainer(worker, options.device, job);
   GOSSAMER_TRY(worker.start(trainer));
+  // Counted kernels leave the models equal, as if all peers had skipped every step, which each step would
+  // verify. One local update ends that.
+  if (large && worker.session().in_exact_start() && !job.exact_gradients && options.launch.rank == 0u)
+    GOSSAMER_TRY(trainer.pass_gradient());
   GOSSAMER_TRY(trainer.train(large ? 1 : kWarmupSteps));
   // Asynchronous steps do not wait for exchanges, so the warm-up may not have included one yet.
   if (script->config.synchronization.mode == Synchronization::async)

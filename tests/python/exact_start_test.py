@@ -224,35 +224,6 @@ def test_peer_that_rejoins_during_the_start_gets_the_common_model(algorithm):
     assert_identical(models[1:], models[:-1])
 
 
-@pytest.mark.parametrize("mode", ["fixed", "elastic"])
-@pytest.mark.parametrize(("first_local_step", "detected"), [(1, 1), (2, 4), (17, 20)])
-def test_diverged_replicas_are_an_error(first_local_step, detected, mode):
-    """The loop replaces the averaged gradient with a local one, as Opacus does."""
-
-    def run():
-        model = scalar_model(1)
-        optimizer = sgd(model)
-        with gossamer.join(model, optimizer) as gossip:
-            for step in gossip.steps(25):
-                model.weight.sum().backward()
-                model.weight.grad.fill_(gossip.rank == 2 and step + 1 >= first_local_step)
-                optimizer.step()
-
-    with raises(f"replicas have diverged by step {detected} ", "reduced gradients", "exact_steps=0"):
-        gossamer.simulate(run, 3, exact_steps=20, membership={"mode": mode})
-    gossamer.simulate(run, 3, exact_steps=0, membership={"mode": mode})
-
-
-def test_rounding_differences_are_no_error():
-    def run():
-        model = mlp()
-        with gossamer.join(model, exact_steps=5) as gossip:
-            train(model, sgd(model, lr=0.1 + 1e-7 * gossip.rank), 5)
-            return flat(model)
-
-    assert_identical(*gossamer.simulate(run, 2).values)
-
-
 def test_ordinary_step_ends_without_a_message():
     """Counts one-way latencies in simulated time. Steps 4 and 16 compare the models."""
 

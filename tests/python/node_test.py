@@ -251,6 +251,26 @@ def test_processes_of_a_node_update_unused_parameters_together(wrap, mode):
     assert updates[::2] == updates[1::2] and 20 < min(updates) <= max(updates) <= 30  # DDP makes 30
 
 
+@pytest.mark.parametrize("wrap", [pytest.param(shard, marks=needs_fsdp), replicate])
+@pytest.mark.parametrize("skips", [False, True])
+def test_exact_start_compares_the_nodes(wrap, skips):
+    def run(node):
+        model = wrap(mlp(), node)
+        optimizer = adamw(model)
+        with join(model, optimizer, node_group=node, exact_steps=20) as gossip:
+            for step in gossip.steps(7):
+                if skips and step == 1 and rank() < 2:
+                    continue
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                if step == 6 and rank() >= 2:
+                    local(next(model.parameters()).grad).mul_(-5)
+                optimizer.step()
+
+    with raises("replicas have diverged by step 7 ", "exact_steps=0", kind=Exception):
+        on_nodes(run)
+
+
 def test_algorithms():
     cases = [
         ("all-reduce", {}),

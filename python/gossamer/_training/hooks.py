@@ -18,7 +18,7 @@ from torch.utils.hooks import RemovableHandle
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
 from .._comm.reducer import ExactReducer, Reducer
-from .._comm.tensors import local
+from .._comm.tensors import local, measure_magnitudes
 from .._optim.batch_statistics import BatchStatistics
 from .._optim.lr_scale import LrScale
 from .._optim.optimizer_set import OptimizerSet
@@ -419,6 +419,10 @@ class StepHooks:
                 self._reduced = True
             if self._reducer.exchanges_in_step:
                 self._exchange_gradients(optimizer)
+            if (worker := self._comm.peer.worker).compares_gradients:
+                gradients = [self._flat.parameters[i].grad for i in self._optimizers.indices(optimizer)]
+                groups = [[] if gradient is None else [_values(gradient)] for gradient in gradients]
+                worker.applied_gradient(measure_magnitudes(groups)())
         self._backward_passes = 0
         self._lr_scale.apply(optimizer)
         self._communication_check.begin()

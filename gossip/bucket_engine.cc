@@ -239,8 +239,7 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
   const bool first = !std::exchange(published_, true);
   if (traits_.asynchronous) {
-    for (Chunk& chunk : chunks_)
-      read_view(stream_, vector.subspan(chunk.offset, chunk.size), chunk.snapshot.span());
+    update_snapshots(vector);
     owed_ = !open_.empty();
     if (owed_) {
       ++stats_.skipped;
@@ -267,8 +266,34 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
   round.opened = clock_.now();
   round.exchanges.resize(chunks_.size());
   begin_hops(round, 0, vector);
+  if (first && traits_.asynchronous) serve_early_requests();
+}
 
-  if (!first || !traits_.asynchronous) return;
+void BucketEngine::offer(VectorView vector) {
+  GOSSAMER_CHECK(needs_snapshot(), "offer() requires an asynchronous engine that has not published");
+  published_ = true;
+  update_snapshots(vector);
+  const Neighbourhood no_edges;
+  for (std::uint32_t index = 0; index < chunks_.size(); ++index) {
+    Exchange exchange;
+    exchange.info = {.round = next_round_,
+                     .self = setup_.self,
+                     .peers = setup_.peers,
+                     .edges = &no_edges,
+                     .view = view().number,
+                     .chunk = index};
+    mixer_.begin(stream_, exchange.info, chunks_[index].snapshot.span());
+    collect_result(exchange);
+  }
+  serve_early_requests();
+}
+
+void BucketEngine::update_snapshots(VectorView vector) {
+  for (Chunk& chunk : chunks_)
+    read_view(stream_, vector.subspan(chunk.offset, chunk.size), chunk.snapshot.span());
+}
+
+void BucketEngine::serve_early_requests() {
   while (const Arrival* const early = inbox_.first_from_round(0)) {
     if (!gone_.contains(early->from))
       if (const auto served = serve_request(*early); !served) failed_ = served.error();

@@ -52,9 +52,8 @@ class BucketEngine {
   const View& view() const { return views_.back().view; }
   bool routable() const { return views_.back().routable; }
   std::vector<PeerId> neighbours() const;
-  bool needs_publish() const {
-    return traits_.asynchronous && !published_ && (setup_.elastic || requested_ || inbox_.latest_round());
-  }
+  bool needs_snapshot() const { return traits_.asynchronous && !published_; }
+  void offer(VectorView vector);
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
   void publish(VectorView vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
@@ -188,6 +187,8 @@ class BucketEngine {
   Result<bool> receive(OpenRound& round, Exchange& exchange);
   Result<> mix(Exchange& exchange, std::span<const Arrival> arrivals);
   void collect_result(Exchange& exchange);
+  void update_snapshots(VectorView vector);
+  void serve_early_requests();
   Result<> serve_request(const Arrival& arrival);
   static bool needs_request(const OpenRound& round);
   void request(OpenRound& round);
@@ -241,7 +242,7 @@ class BucketEngine {
   std::vector<Chunk> chunks_;
   VectorView vector_;            // in place: the trainer's vector, while a round is open
   std::deque<ViewGraph> views_;  // the front applies to the next round
-  bool published_ = false;       // publish() has been called
+  bool published_ = false;       // publish() or offer() has been called
   bool owed_ = false;            // the last publish() was skipped
   bool correction_ready_ = false;
   double largest_correction_ = 0;

@@ -103,7 +103,12 @@ bool Engine::routable() const { return engines_.front()->routable(); }
 
 std::vector<PeerId> Engine::neighbours() const { return engines_.front()->neighbours(); }
 
-bool Engine::needs_publish() const { return engines_.front()->needs_publish(); }
+bool Engine::needs_snapshot() const { return std::ranges::all_of(engines_, &BucketEngine::needs_snapshot); }
+
+void Engine::offer(VectorView vector) {
+  for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
+    engines_[bucket]->offer(vector.subspan(buckets_[bucket].offset, buckets_[bucket].count));
+}
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 

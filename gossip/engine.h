@@ -156,10 +156,11 @@ class Engine {
   // All peers that this peer may exchange payloads with in the latest view.
   std::vector<PeerId> neighbours() const;
 
-  // Async: whether this peer has never published but must do so to reply to requests. A joining peer may
-  // finish training without publishing. In elastic runs this holds even without a pending request, because a
-  // later joiner may send one.
-  bool needs_publish() const;
+  // Async: whether this peer cannot reply to requests yet, because it has no snapshot.
+  bool needs_snapshot() const;
+  // Async: takes the first snapshot without opening a round, so that this peer replies but waits for nobody.
+  // REQUIRES: needs_snapshot().
+  void offer(VectorView vector);
   // Async parameter server: whether the last publish() was skipped, so that the server lacks this peer's
   // latest steps, and a new exchange can now start.
   bool needs_exchange() const;

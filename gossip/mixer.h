@@ -149,6 +149,7 @@ class Mixer {
 
   // Starts a round. `snapshot` is the published vector. It holds the same values in every call up to this
   // round's result(). For asynchronous mixers it stays valid and changes with every correction.
+  // These may also get one call without edges before the first round, whose plan is ignored.
   virtual Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) = 0;
 
   virtual Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,

@@ -184,11 +184,9 @@ Result<bool> Worker::between_steps() {
   in_step_since_.reset();
   GOSSAMER_TRY(status);
   GOSSAMER_TRY(recovery_->repair(checkpoints_->save_if_due()));
-  // The script may enter a collective before its next step, while others still need this peer. Saving alone
-  // has interrupted nothing, and the neighbours may not expect an additional exchange.
-  if (!peer.elastic() && peer.steps > 0 && checkpoints_->saved_step_ == peer.steps &&
-      !checkpoints_->stopping() && !checkpoints_->coordinator().saved_alone())
-    GOSSAMER_TRY(session().reopen(peer.model(), peer.last_lr.value_or(0)));
+  // A resumed script may enter a collective before its next step, while others still need this peer.
+  if (!peer.elastic() && peer.steps > 0 && !checkpoints_->stopping())
+    GOSSAMER_TRY(session().offer(peer.model()));
   peer.step_started = step_started + (peer.clock.now() - entered);  // this call is not compute time
   return !checkpoints_->coordinator().should_stop();
 }

@@ -55,8 +55,6 @@ class CheckpointCoordinator {
   bool stopping() const { return stopping_; }
   // Whether the checkpoint that should_checkpoint() has asked for, or the final one, lacks a fixed member.
   bool saves_alone() const { return alone_; }
-  // Whether the last checkpoint of this job was written without the other peers.
-  bool saved_alone() const { return saved_alone_; }
   // Call while the session waits during training. Fails with Errc::interrupted if other fixed members keep a
   // stop request from being served in time. save_emergency() must then be used.
   Result<> check_stop_deadline() const;

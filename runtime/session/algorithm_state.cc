@@ -28,11 +28,13 @@ Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
 Result<> AlgorithmState::flush(double lr) {
   if (!is_free_running(options_) || data_.exchanges_gradients()) return {};
   if (data_.traits().asynchronous) {
-    // A peer cannot reply before it has published, which it may not have done yet if it takes local steps.
+    // A peer that has not stepped yet must reply to those that have. If none has, load() remains possible.
     GOSSAMER_TRY_ASSIGN(const auto flags,
                         collectives_.all_gather(exchange_.outstanding() ? "outstanding" : ""));
-    if (!exchange_.outstanding() && !std::ranges::all_of(flags, &std::string::empty))
-      GOSSAMER_TRY(exchange_.mix_model(lr));
+    if (!std::ranges::all_of(flags, &std::string::empty)) {
+      mark_modified();
+      GOSSAMER_TRY(exchange_.offer_model());
+    }
   }
   GOSSAMER_TRY(exchange_.drain(lr));
   GOSSAMER_TRY(exchange_.prepare_save());

@@ -169,7 +169,7 @@ Result<> Session::exchange(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "exchange()"));
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
-  if (exact_->active()) return end_exact_step(model, lr);
+  if (exact_->active()) return end_exact_step(model);
   if (needs_gradients() && !std::exchange(position_.has_gradient, false))
     return fail(Errc::invalid_argument,
                 fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
@@ -178,7 +178,8 @@ Result<> Session::exchange(Vector model, double lr) {
   data_->set_model(model.view());
   exchanged_ = false;
   std::optional<StreamGuard> stream;
-  if (!overlaps_on_device() || next_step_exchanges()) {
+  const bool offers = !next_step_exchanges() && needs_snapshot();
+  if (!overlaps_on_device() || next_step_exchanges() || offers) {
     if (overlaps_on_device()) {
       exchange_->use_idle_time(model.stream);
       GOSSAMER_TRY(exchange_->wait_until_ready());
@@ -200,7 +201,7 @@ Result<> Session::exchange(Vector model, double lr) {
     GOSSAMER_TRY(exchange_->mix_model(lr));
     if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
   }
-  return {};
+  return offers ? exchange_->offer_model() : Result<>();
 }
 
 Result<> Session::check_model(Vector model) {
@@ -269,6 +270,7 @@ Result<> Session::finish(Vector model, double lr, bool* stopped) {
   position_.stage = SessionStage::finishing;
   calls_->neighbours().close();
   GOSSAMER_TRY(peers_->poll());
+  GOSSAMER_TRY(exchange_->offer_model());
   GOSSAMER_TRY(exchange_->drain(lr));
   GOSSAMER_TRY(serve_remaining_rounds(lr));
   GOSSAMER_TRY(confirm(calls_->graphs()));
@@ -316,15 +318,14 @@ Result<> Session::flush(Vector model, double lr) {
   return group_->is_isolated(status) ? Result<>() : status;
 }
 
-Result<> Session::reopen(Vector model, double lr) {
+Result<> Session::offer(Vector model) {
   const auto turn = peers_->exclude_background();
-  if (!data_->traits().asynchronous || exact_->active() || exchange_->outstanding()) return {};
-  GOSSAMER_TRY(check_step_call("reopen()", model));
+  if (exact_->active() || !needs_snapshot()) return {};
+  GOSSAMER_TRY(check_step_call("offer()", model));
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
-  GOSSAMER_TRY(topology_->prepare_round());
   state_->mark_modified();
-  return exchange_->mix_model(lr);
+  return exchange_->offer_model();
 }
 
 Result<> Session::save(Vector model, double lr, Writer& to) {
@@ -429,6 +430,10 @@ bool Session::overlaps_on_device() const {
          (options_.exchange.overlap == Overlap::delayed || is_free_running(options_.exchange));
 }
 
+bool Session::needs_snapshot() const {
+  return data_->traits().asynchronous && data_->lock()->needs_snapshot();
+}
+
 // Waits until the other peers have confirmed this peer's choices, and fails if they made other ones.
 Result<> Session::confirm(ChoiceChecker& choices) {
   choices.flush();
@@ -526,7 +531,7 @@ Result<> Session::average_exact_gradient(Vector gradient) {
   return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
 }
 
-Result<> Session::end_exact_step(Vector model, double lr) {
+Result<> Session::end_exact_step(Vector model) {
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
   exchanged_ = false;
@@ -534,12 +539,12 @@ Result<> Session::end_exact_step(Vector model, double lr) {
   state_->mark_modified();
   GOSSAMER_TRY(exact_->end_step());
   exchanged_ = true;
-  // An asynchronous peer cannot reply before it has published, and it may now pause while others continue.
-  return !exact_->active() && data_->traits().asynchronous ? exchange_->mix_model(lr) : Result<>();
+  return exact_->active() ? Result<>() : exchange_->offer_model();  // it may now pause while others continue
 }
 
 // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The
-// barrier yields the last round of any peer, so the result does not depend on timing.
+// barrier yields the last round of any peer, so the result does not depend on timing. An asynchronous
+// peer only replies, because its neighbours may stop doing so once the barrier is released.
 Result<> Session::serve_remaining_rounds(double lr) {
   const bool asynchronous = data_->traits().asynchronous;
   Barrier& barrier = peers_->barrier();
@@ -550,8 +555,7 @@ Result<> Session::serve_remaining_rounds(double lr) {
     bool needed = false;
     GOSSAMER_TRY(wait_->for_control([&](Engine& engine) {
       const bool behind = barrier.released() && engine.next_round() < barrier.result();
-      needed = engine.can_publish() &&
-               (asynchronous ? engine.needs_publish() : behind || engine.requested_round().has_value());
+      needed = !asynchronous && engine.can_publish() && (behind || engine.requested_round().has_value());
       return needed || (barrier.released() && !behind && !engine.held());
     }));
     if (!needed) break;

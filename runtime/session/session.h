@@ -287,10 +287,10 @@ class Session {
   // models form a consistent snapshot. In sync mode, it only waits for this peer's rounds and applies
   // nothing.
   Result<> flush(Vector model, double lr);
-  // After flush(), save() or load(), an asynchronous peer answers its neighbours only from its next exchange
-  // on. This starts one without a step, so that they do not stall if the caller blocks. Otherwise it does
+  // After load() or reset_algorithm(), an asynchronous peer replies to its neighbours only from its next step
+  // on. This lets it reply at once, so that they do not stall if the caller blocks. Otherwise it does
   // nothing.
-  Result<> reopen(Vector model, double lr);
+  Result<> offer(Vector model);
   // Collective. Call it after replacing the weights. Discards pending corrections and restarts the algorithm
   // state (replicas, trackers, outer optimizer) from the new models, which may differ and are not modified.
   // `step` replaces the step count. Elastic runs support it only before the first step.
@@ -322,9 +322,10 @@ class Session {
   Result<> admit_former_members();
   Result<> wait_for_admission();
   bool overlaps_on_device() const;
+  bool needs_snapshot() const;
   Result<> check_step_call(std::string_view call, Vector vector) const;
   Result<> average_exact_gradient(Vector gradient);
-  Result<> end_exact_step(Vector model, double lr);
+  Result<> end_exact_step(Vector model);
   Result<> serve_remaining_rounds(double lr);
   Result<> confirm(ChoiceChecker& choices);
   void log_transport();

@@ -93,6 +93,13 @@ Result<> VectorExchange::mix_model(double lr) {
   return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();
 }
 
+Result<> VectorExchange::offer_model() {
+  LockedEngine engine = data_.lock();
+  if (!engine->needs_snapshot()) return {};
+  engine->offer(data_.model());
+  return wait_.progress(std::move(engine));
+}
+
 Result<> VectorExchange::drain(double lr) {
   while (std::exchange(outstanding_, false)) {
     GOSSAMER_TRY(wait_.for_rounds());

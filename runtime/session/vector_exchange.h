@@ -27,6 +27,8 @@ class VectorExchange {
   // zero in the first step.
   Result<> reduce_gradient(VectorView gradient, double lr);
   Result<> mix_model(double lr);
+  // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
+  Result<> offer_model();
   // Blocks until the next round can start.
   Result<> wait_until_ready();
   // Lets an asynchronous exchange in flight continue for as long as the GPU is busy with the caller's

@@ -369,7 +369,10 @@ class WatchedMixer final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    if (info.first_hop == 0) checkers_.begun(self_, info.round, info.edges);
+    // Engine::offer() makes a call without edges, with the number of the round that follows.
+    const bool follows_offer = std::exchange(offered_, std::nullopt) == info.round;
+    if (asynchronous_ && live_.empty() && info.edges->out.empty()) offered_ = info.round;
+    if (info.first_hop == 0 && !follows_offer) checkers_.begun(self_, info.round, info.edges);
     hop_ = info.first_hop;
     if (!asynchronous_) snapshots_[info.round] = snapshot;
     live_ = snapshot;
@@ -466,7 +469,8 @@ class WatchedMixer final : public Mixer {
   std::map<Round, std::vector<Await>> awaits_;         // expected in the current phase
   std::span<const float> live_;
   std::optional<PeerId> partner_;  // peer of the latest payload
-  Phase hop_ = 0;                  // of the next mix()
+  std::optional<Round> offered_;
+  Phase hop_ = 0;  // of the next mix()
   bool view_is_new_ = false;
 };
 

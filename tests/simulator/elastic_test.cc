@@ -230,8 +230,8 @@ TEST(ElasticSimulation, RestartRequiresElasticMode) {
       << rejected.error().message;
 }
 
-// A peer that joins near the end may have no steps left. It must still publish, because the straggler waits
-// for its reply.
+// A peer that joins near the end may have no steps left. It must still offer its model, because the straggler
+// waits for its reply.
 TEST(ElasticSimulation, LateJoinerStillReplies) {
   SimulationSetup setup = jittery_setup(elastic("ad-psgd", "complete", 4, 20), 1);
   setup.network.stragglers = {{.peer = 3, .factor = 4}};
@@ -241,7 +241,7 @@ TEST(ElasticSimulation, LateJoinerStillReplies) {
   EXPECT_EQ(outcome.peers[1].incarnations, 2u);
   EXPECT_EQ(outcome.peers[1].steps, 20u);
   EXPECT_EQ(outcome.peers[1].compute_s, 0);
-  EXPECT_EQ(outcome.peers[1].rounds, 1u);
+  EXPECT_EQ(outcome.peers[1].rounds, 0u);
   EXPECT_GT(outcome.peers[3].finished_s, outcome.peers[1].finished_s + 0.2);
 }
 

@@ -1,0 +1,60 @@
+"""Peers that finish, or call a collective, at different steps never block each other."""
+
+import random
+
+import numpy
+import pytest
+
+import gossamer
+
+ASYNCHRONOUS = ["ad-psgd", "gosgd", "parameter-server-async"]
+COLLECTIVES = ["barrier", "average", "averaged_model"]
+
+
+def simulate(steps, call=None, **settings):
+    """Each step adds 1 to the model. Returns the final models."""
+
+    def run():
+        model = numpy.zeros(4, numpy.float32)
+        session = gossamer.Session(model)
+        count = steps[session.rank]
+        for _ in range(count) if call else session.steps(count):  # elastic runs require steps()
+            model += 1
+            session.exchange(model, 0.1)
+        if call == "barrier":
+            session.barrier()
+        elif call == "average":
+            session.average(model)
+        elif call == "averaged_model":
+            with session.averaged_model():
+                pass
+        session.finish(model)
+        return model
+
+    return gossamer.simulate(run, len(steps), compression="none", **{"exact_steps": 0, **settings}).values
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_finish_with_a_chain_of_peers_that_have_never_exchanged(seed):
+    settings = {"algorithm": "ad-psgd", "topology": "path", "synchronization.local_steps": 5}
+    numpy.testing.assert_allclose(simulate([6] + [2] * 9, seed=seed, **settings), 2.4, rtol=1e-5)
+
+
+@pytest.mark.parametrize("algorithm", ASYNCHRONOUS)
+@pytest.mark.parametrize("call", [None, *COLLECTIVES])
+def test_asynchronous_peers_take_any_number_of_steps(algorithm, call):
+    for seed in range(6 if call is None else 2):
+        draw = random.Random(f"{algorithm} {call} {seed}").choice
+        steps = [draw([1, 2, 6, 70] if call else [0, 1, 2, 6, 70]) for _ in range(draw([2, 3, 7]))]
+        settings = {
+            "synchronization.local_steps": draw([1, 5]),
+            "exact_steps": 0 if call else draw([0, 0, 1]),
+        }
+        if "server" not in algorithm:
+            settings["topology"] = draw(["path", "ring", "complete"])
+        if not call:
+            settings["membership.mode"] = draw(["fixed", "elastic"])
+        models = simulate(steps, call, algorithm=algorithm, seed=seed, **settings)
+        assert all((model == models[0]).all() for model in models)
+        if algorithm == "ad-psgd":  # which preserves the mean
+            numpy.testing.assert_allclose(models, numpy.mean(steps), rtol=1e-4)

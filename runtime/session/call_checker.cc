@@ -7,7 +7,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStalledCallTopic = "stalled-call";
+constexpr std::string_view kStalledCallTopic = "stalled-call", kBlockedTopic = "blocked";
 
 // The directions in which a pair of peers transfers data.
 constexpr std::uint64_t kToHigherRank = 1, kToLowerRank = 2;
@@ -36,6 +36,31 @@ void CallChecker::announce(PeerId peer) {
   writer.text(latest_.name);
   writer.text(latest_.label);
   messenger_.send(peer, kStalledCallTopic, writer.string());
+}
+
+void CallChecker::announce_blocked(PeerId peer) {
+  if (lockstep_) return;
+  Writer writer;
+  writer.put(latest_.id.step);
+  writer.put(latest_.id.number);
+  messenger_.send(peer, kBlockedTopic, writer.string());
+}
+
+Result<> CallChecker::check_blocked() {
+  for (const auto& [peer, bytes] : messenger_.take(kBlockedTopic)) {
+    Reader reader(bytes);
+    const CallId id{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
+    if (reader.ok()) blocked_[peer] = id;
+  }
+  for (const auto& [peer, id] : blocked_)
+    if (active_ && could_reply_ <= id && id < latest_.id)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("this peer waits in {}, while peer {} waits for its model, which it shares only "
+                      "from its next step on; let every peer take a step before this call, or make "
+                      "the call before any peer does",
+                      latest_.label, peer));
+  return {};
 }
 
 // Returns an empty string if this peer has made, or can still make, the matching call.
@@ -88,6 +113,7 @@ Result<> CallChecker::check_choices() {
 
 Result<> CallChecker::check() {
   GOSSAMER_TRY(check_choices());
+  GOSSAMER_TRY(check_blocked());
   for (const auto& [peer, bytes] : messenger_.take(kStalledCallTopic)) {
     Reader reader(bytes);
     Call call{{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()},

@@ -3,6 +3,9 @@
 // A peer that stalls in a collective announces the call to the peers that it waits for. A blocked peer that
 // has skipped this call, or is in a different one, then fails. No messages are sent unless a call stalls.
 //
+// Asynchronous peers may make a call at different steps, because they reply to their neighbours meanwhile.
+// One that has no snapshot yet cannot, so it fails if a neighbour reports that it is blocked.
+//
 // The graphs of a topology function and the neighbours of send_receive() are chosen without a collective, so
 // they are compared in the background (choice_checker.h).
 #pragma once
@@ -50,6 +53,12 @@ class CallChecker {
   void set_caller(std::string name) { caller_ = std::move(name); }
   // Sends the call in progress, if any, to `peer`.
   void announce(PeerId peer);
+  // Tells `peer` that this one has stalled for lack of its reply.
+  void announce_blocked(PeerId peer);
+  // Call before blocking. See Engine::needs_snapshot().
+  void set_can_reply(bool can_reply) {
+    if (can_reply) could_reply_ = latest_.id;
+  }
   // Call while blocked. Errors: invalid_argument.
   Result<> check();
 
@@ -68,6 +77,7 @@ class CallChecker {
 
   std::string describe_conflict(const Call& other) const;
   Result<> check_choices();
+  Result<> check_blocked();
 
   const SessionPosition& position_;
   Messenger& messenger_;
@@ -77,6 +87,8 @@ class CallChecker {
   std::string caller_;
   bool active_ = false;
   std::map<PeerId, Call> announced_;
+  std::map<PeerId, CallId> blocked_;  // the latest call of each peer at the time when it waited for this one
+  CallId could_reply_;                // the latest call in or after which this peer could reply
   ChoiceChecker graphs_{messenger_, "graphs"}, neighbours_{messenger_, "neighbours"};
   PeerId self_ = 0;
   std::size_t peers_ = 0;

@@ -28,6 +28,7 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   for (Time next_report = start + stall;;) {
     if (done_unlocked && done_unlocked()) break;
     LockedEngine engine = data_.lock();
+    calls_.set_can_reply(!engine->needs_snapshot());
     if (done && done(*engine)) break;
     waiting_since_ = start;
     Result<> status;
@@ -59,6 +60,7 @@ void WaitLoop::report_stall(Duration waited) {
     peers_.notify({Event::Kind::stalled, missing.front(),
                    fmt::format("round {} has waited for peer{} {} for {:.0f} s", round,
                                missing.size() > 1 ? "s" : "", fmt::join(missing, ", "), seconds(waited))});
+  for (const PeerId peer : missing) calls_.announce_blocked(peer);
   // Only the coordinator of collectives has a connection to every participant.
   const View participants = peers_.participants();
   PeerId coordinator = 0;

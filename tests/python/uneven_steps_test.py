@@ -4,6 +4,7 @@ import random
 
 import numpy
 import pytest
+from training import raises
 
 import gossamer
 
@@ -58,3 +59,25 @@ def test_asynchronous_peers_take_any_number_of_steps(algorithm, call):
         assert all((model == models[0]).all() for model in models)
         if algorithm == "ad-psgd":  # which preserves the mean
             numpy.testing.assert_allclose(models, numpy.mean(steps), rtol=1e-4)
+
+
+@pytest.mark.parametrize("call", COLLECTIVES)
+@pytest.mark.parametrize("steps", [[0, 30], [30, 0], [1, 30, 0]])
+def test_collective_before_the_first_step_that_blocks_a_neighbour_is_an_error(steps, call):
+    with raises("waits for its model", "take a step before this call"):
+        simulate(steps, call, algorithm="ad-psgd")
+
+
+@pytest.mark.parametrize("call", COLLECTIVES)
+@pytest.mark.parametrize("stale", [1, 4])
+def test_stale_peers_must_call_collectives_at_the_same_step(stale, call):
+    settings = {
+        "algorithm": "d-psgd",
+        "topology": "ring",
+        "synchronization": {"mode": "stale", "stale": stale},
+    }
+    for steps in [2, 12], [12, 12, 0, 12], [3, 3, 3, 12]:
+        with raises("same collective calls at the same step"):
+            simulate(steps, call, **settings)
+    slow = {"compute": "8 s", "stragglers": [{"peer": 1, "factor": 3}]}  # the others report stalls
+    numpy.testing.assert_allclose(simulate([6] * 4, call, network=slow, **settings), 6, rtol=1e-5)

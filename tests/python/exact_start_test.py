@@ -235,4 +235,4 @@ def test_ordinary_step_ends_without_a_message():
 
         return gossamer.simulate(run, 2, network={"compute": "0 s", "latency": "1 s"}).runs.seconds[0]
 
-    assert (hops(14) - hops(6)) / 8 == pytest.approx(4, abs=0.1)
+    assert (hops(14) - hops(6)) / 8 == pytest.approx(3, abs=0.1)

@@ -186,9 +186,10 @@ class Reducer:
 
     def _separate_gradients(self) -> None:
         """Copies gradients that share memory, as autograd's for ``a.t() + b.t()`` do."""
-        dense = [p for p in self._flat.parameters if p.grad is not None and not p.grad.is_sparse]
-        for index in find_overlapping([local(p.grad) for p in dense]):
-            dense[index].grad = dense[index].grad.clone()
+        dense = [(p, p.grad) for p in self._flat.parameters if p.grad is not None and not p.grad.is_sparse]
+        for index in find_overlapping([local(gradient) for _, gradient in dense]):
+            parameter, gradient = dense[index]
+            parameter.grad = gradient.clone()
 
     def _collect_all(self) -> Tensor:
         """Fills the vector and returns, per parameter, whether it has a (dense, sparse) gradient."""

@@ -139,7 +139,7 @@ def transformer() -> Workload:
     )
 
 
-def gpt(batch_size: int = 1) -> Workload:
+def gpt() -> Workload:
     """nanoGPT's architecture with 3.2M parameters, from scratch."""
     example = runpy.run_path(str(EXAMPLES / "gpt.py"))
     corpus = Corpus(example["CONTEXT"])
@@ -148,15 +148,10 @@ def gpt(batch_size: int = 1) -> Workload:
         loss=lambda model, tokens: model(tokens[:, :-1], tokens[:, 1:]),
         training=(corpus.training,),
         validation=(corpus.validation[::4],),
-        batch_size=batch_size,
+        batch_size=1,
         make_optimizers=lambda model: [make_optimizer(model, 0, weight_decay=0.1)],
         max_norm=1,
     )
-
-
-def gpt_512() -> Workload:
-    """The same model with 512 tokens per peer and step."""
-    return gpt(batch_size=8)
 
 
 def _pretrained(name: str, **config: Any) -> Any:
@@ -313,6 +308,4 @@ def recommender() -> Workload:
     )
 
 
-WORKLOADS = {
-    make.__name__: make for make in (minilm, distilgpt2, lora, vit, recommender, gpt, gpt_512, transformer)
-}
+WORKLOADS = {make.__name__: make for make in (minilm, distilgpt2, lora, vit, recommender, gpt, transformer)}

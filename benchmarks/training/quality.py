@@ -60,7 +60,6 @@ CASES = {
     "vit": _real("vit", 8, 120, 1e-4),
     "recommender": _real("recommender", 8, 500, 0.04),
     "gpt": _real("gpt", 8, 400, 0.001),
-    "gpt-512": _real("gpt_512", 8, 600, 0.001),
     "transformer-8": Case("transformer", 8, 800, 0.01, points=10),
     "transformer-16": Case("transformer", 16, 800, 0.02),
     "transformer-64": Case("transformer", 64, 500, 0.04),

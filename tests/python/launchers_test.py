@@ -129,6 +129,11 @@ session = gossamer.Session(numpy.zeros(1, "float32"), out={out!r})
     assert "without finish()" in output and "cleaned up" in output
 
 
+def test_all_reduce_without_output_needs_no_finish():
+    script = "import gossamer, numpy; gossamer.Session(numpy.zeros(1, 'float32'), 'all-reduce', out=None)"
+    assert "without finish()" not in run(sys.executable, "-c", script)
+
+
 @pytest.mark.parametrize(("end", "status"), [("os.kill(os.getpid(), 9)", 0), ("raise LookupError", 1)])
 def test_fixed_job_with_its_model_survives_a_killed_peer(end, status):
     """Rank 0 fails while it writes the final model. An error in the script still fails the job."""

@@ -410,8 +410,11 @@ class Peer:
                 directory,
             )
             _core.exit_with_failure_later()
-        else:
-            logger.warning("the script exited without finish(), so the models were not averaged")
+        elif not self.worker.averages_gradients:  # otherwise the models are equal
+            logger.warning(
+                "the script exited without finish(), or Accelerate's end_training(), so the models were not "
+                "averaged"
+            )
 
     def _close(self) -> None:
         self.worker.close()

@@ -78,6 +78,7 @@ void BackgroundSum::contribute(const BatchStatistics& statistics, std::uint64_t 
 }
 
 Result<> BackgroundSum::begin(BatchStatistics& statistics, std::uint64_t step) {
+  const auto turn = session_.group().exclude_background();
   if (step <= last_ && !elastic_) {
     for (auto& [_, reduction] : reductions_) reduction.own.reset();
     rewinds_ += samples_are_aligned(session_);  // otherwise, only some peers may go back
@@ -90,6 +91,7 @@ Result<> BackgroundSum::begin(BatchStatistics& statistics, std::uint64_t step) {
 }
 
 Result<> BackgroundSum::end(BatchStatistics& statistics, std::uint64_t step) {
+  const auto turn = session_.group().exclude_background();
   const bool aligned = samples_are_aligned(session_);
   while (!statistics.pending().empty()) {
     GOSSAMER_TRY(poll_());
@@ -112,6 +114,7 @@ Result<> BackgroundSum::end(BatchStatistics& statistics, std::uint64_t step) {
 }
 
 Result<> BackgroundSum::finish(const BatchStatistics& statistics, std::uint64_t steps) {
+  const auto turn = session_.group().exclude_background();
   contribute(statistics, steps);
   finished_ = true;
   for (auto& [_, reduction] : reductions_) {

@@ -11,7 +11,7 @@
 // latest messages that have arrived. There, the last message of a finished peer counts until all others have
 // reached its step, so that being slow does not change the weight of a peer's data.
 //
-// Not thread-safe.
+// receive() and advance() require Group::exclude_background(). The other methods take it themselves.
 #pragma once
 
 #include <cstddef>

@@ -21,8 +21,8 @@ void Recovery::disconnect(const Error& cause) {
   peer_.session->abort(cause);
   peer_.reporter->detach();
   checkpoints_.detach();
-  peer_.samples.reset();
   peer_.session.reset();
+  peer_.samples.reset();
 }
 
 bool Recovery::can_rejoin(const Error& error) const {

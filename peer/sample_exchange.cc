@@ -7,6 +7,8 @@
 #include <limits>
 #include <vector>
 
+#include "kernels/buffer.h"
+
 namespace gossamer {
 namespace {
 
@@ -30,6 +32,13 @@ SamplePartners sample_partners(const Session& session, std::uint64_t number) {
 
 }  // namespace
 
+SampleExchange::SampleExchange(Session& session, const LocalGroup& group, bool elastic)
+    : session_(session), group_(group), sums_(session, elastic, [this] { return poll(); }) {
+  if (waits())
+    session.group().serve_in_background(
+        [this] { background_status_ = catch_out_of_memory([this] { return poll(); }); });
+}
+
 Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes) {
   if (to == session_.group().rank()) return {};
   Writer message;
@@ -41,6 +50,7 @@ Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, 
 
 // After resuming, this also repeats the samples that were in flight.
 Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::uint64_t through) {
+  const auto turn = session_.group().exclude_background();
   for (const auto& [number, bytes] : estimator.pending())
     if (number > sent_through_)
       GOSSAMER_TRY(send(sample_partners(session_, number).to, false, number, bytes));
@@ -49,6 +59,8 @@ Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::ui
 }
 
 Result<> SampleExchange::poll() {
+  const auto turn = session_.group().exclude_background();
+  GOSSAMER_TRY(background_status_);
   for (const auto& [peer, message] : session_.group().receive(kTrainingTopic)) {
     Reader reader(message);
     const auto tag = reader.get<std::uint8_t>();
@@ -95,6 +107,7 @@ Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
 }
 
 Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t number) {
+  auto turn = session_.group().exclude_background();
   estimator.publish(number);
   GOSSAMER_TRY(send_pending(estimator, number));
   while (!estimator.pending().empty() && estimator.pending().begin()->first + kSampleLag <= number) {
@@ -104,6 +117,7 @@ Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t num
     estimator.compare(other, partners.members);
   }
   if (waits()) std::erase_if(received_, [&](const Sample& old) { return old.number + kSampleLag <= number; });
+  turn = {};
 
   // The processes of a peer share one multiplier. Their collective blocks, so not every step runs it.
   constexpr std::uint64_t kGroupInterval = 4;

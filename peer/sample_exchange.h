@@ -8,6 +8,8 @@
 // sample, because it has skipped the step or has finished, says so. Other runs never wait, and compare with
 // the latest sample that has arrived.
 //
+// A peer also answers between its steps, where it may be waiting for the asker in a collective of the script.
+//
 // Not thread-safe.
 #pragma once
 
@@ -25,9 +27,9 @@ namespace gossamer {
 
 class SampleExchange {
  public:
-  // The references must outlive this object.
-  SampleExchange(Session& session, const LocalGroup& group, bool elastic)
-      : session_(session), group_(group), sums_(session, elastic, [this] { return poll(); }) {}
+  // `group` must outlive this object. `session` must not have started, and must be destroyed first, because
+  // its background thread calls poll().
+  SampleExchange(Session& session, const LocalGroup& group, bool elastic);
 
   // The messages of the batch statistics have the same topic, so poll() also serves those.
   BackgroundSum& sums() { return sums_; }
@@ -53,6 +55,7 @@ class SampleExchange {
   Session& session_;
   const LocalGroup& group_;
   BackgroundSum sums_;
+  Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be
   std::map<PeerId, std::uint64_t> requests_;  // unanswered
   std::deque<Sample> received_;               // in order of arrival

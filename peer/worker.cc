@@ -51,8 +51,8 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, const Clock& cloc
 // written.
 Worker::~Worker() {
   checkpoints_->detach();
-  peer_->samples.reset();
   peer_->session.reset();
+  peer_->samples.reset();
 }
 
 Result<> Worker::join() {

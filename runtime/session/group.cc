@@ -116,6 +116,14 @@ Result<> Group::wait(const std::function<bool()>& done) {
   return leave_if_run_missed();
 }
 
+void Group::serve_in_background(std::function<void()> handler) {
+  peers_.set_background_handler(std::move(handler));
+}
+
+std::unique_lock<std::recursive_mutex> Group::exclude_background() const {
+  return peers_.exclude_background();
+}
+
 Result<> Group::require_fixed(std::string_view operation, Errc code) const {
   if (!peers_.is_elastic()) return {};
   return fail(code,

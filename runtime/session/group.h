@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <functional>
 #include <map>
+#include <mutex>
 #include <optional>
 #include <span>
 #include <string>
@@ -82,6 +83,14 @@ class Group {
 
   // Blocks until `done` returns true, while still responding to peers. Polls it on events and every 100 ms.
   Result<> wait(const std::function<bool()>& done);
+
+  // Makes another thread call `handler` about every 50 ms during training, so that this peer can answer
+  // messages while its program computes or is blocked elsewhere. Simulations have no such thread. The handler
+  // may call receive(), send() and the accessors of this class, and must stay valid as long as the session.
+  // Call it before Session::start().
+  void serve_in_background(std::function<void()> handler);
+  // Keeps the handler from running. The lock is recursive.
+  [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
 
  private:
   friend class Session;

@@ -1,8 +1,9 @@
-// Buffers control-plane messages: incoming ones by topic, outgoing ones until there is room. Not thread-safe.
+// Buffers control-plane messages: incoming ones by topic, outgoing ones until there is room. Thread-safe.
 #pragma once
 
 #include <deque>
 #include <map>
+#include <mutex>
 #include <string>
 #include <vector>
 
@@ -20,7 +21,7 @@ class Messenger {
   void send(PeerId to, std::string_view topic, std::string bytes);
   // Retries the messages that flow control has delayed.
   void flush();
-  bool flushed() const { return outbox_.empty(); }
+  bool flushed() const;
 
   // Moves newly arrived messages into the inbox.
   void fetch();
@@ -40,6 +41,7 @@ class Messenger {
   };
 
   ControlPlane& control_;
+  mutable std::recursive_mutex mutex_;
   std::map<std::string, Messages, std::less<>> inbox_;
   std::deque<Queued> outbox_;
   std::map<std::string, Bytes, std::less<>> bytes_;  // by topic

@@ -75,7 +75,7 @@ void PeerTracker::update_known() {
 }
 
 void PeerTracker::start_background() {
-  if (!elastic_ || world_.control->wake_fd() < 0) return;
+  if (!(elastic_ || (background_handler_ && size() > 1)) || world_.control->wake_fd() < 0) return;
   stop_fd_ = eventfd(0, EFD_CLOEXEC);
   GOSSAMER_CHECK(stop_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
   background_ = start_background_thread([this] { run_background(); });
@@ -94,16 +94,32 @@ std::unique_lock<std::recursive_mutex> PeerTracker::exclude_background() const {
 
 void PeerTracker::run_background() {
   constexpr int kIntervalMs = 50;  // departures and outages signal no descriptor
-  for (bool listens = true;;) {
+  // With fixed membership, the caller normally handles each message soon, so none wakes this thread.
+  for (bool listens = elastic_ != nullptr;;) {
     std::array<pollfd, 2> descriptors{
         {{stop_fd_, POLLIN, 0}, {listens ? world_.control->wake_fd() : -1, POLLIN, 0}}};
     ::poll(descriptors.data(), descriptors.size(), kIntervalMs);
     if (descriptors[0].revents != 0) return;
     const std::lock_guard turn(turn_);
     if (position_.stage != SessionStage::training) return;
-    listens = !publishing_ && !background_error_;
+    listens = elastic_ && !publishing_ && !background_error_;
     if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
+    if (!elastic_) fetch_in_background();
+    if (background_handler_) background_handler_();
   }
+}
+
+void PeerTracker::fetch_in_background() {
+  messenger_.flush();
+  if (!world_.control->has_events()) return;
+  is_ahead_ = true;
+  messenger_.fetch();
+  pass_replies_to_watchdog();
+}
+
+// Probes stay unanswered, because they ask about the training thread.
+void PeerTracker::pass_replies_to_watchdog() {
+  if (!messenger_.take(Watchdog::kReply).empty() && world_.watchdog) world_.watchdog->record_reply();
 }
 
 void PeerTracker::poll_in_background() {
@@ -186,9 +202,11 @@ void PeerTracker::notify(const Event& event) const {
 }
 
 Result<> PeerTracker::poll(bool between_steps) {
+  const auto turn = exclude_background();
   if (world_.watchdog) world_.watchdog->record_activity();
   const bool was_ahead = std::exchange(is_ahead_, false);
-  const bool has_events = world_.control->has_events() || data_.transport().has_outages();
+  const bool has_events =
+      (was_ahead && !elastic_) || world_.control->has_events() || data_.transport().has_outages();
   if (!has_events && !elastic_ && messenger_.flushed() && barrier_.released() && !barrier_.has_messages())
     return check_interrupted();
   LockedEngine engine = data_.lock();
@@ -219,8 +237,8 @@ Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool betwee
   if (!in_background) {
     GOSSAMER_TRY(handle_hangs());
     GOSSAMER_TRY(check_interrupted());
-  } else if (!messenger_.take(Watchdog::kReply).empty() && world_.watchdog) {
-    world_.watchdog->record_reply();  // probes stay unanswered, because they ask about the training thread
+  } else {
+    pass_replies_to_watchdog();
   }
   GOSSAMER_TRY(handle_aborts(engine));
   for (const PeerId peer : departed) GOSSAMER_TRY(handle_departure(engine, peer));

@@ -4,8 +4,11 @@
 // While the caller of an elastic run computes, a background thread handles the events, so that membership
 // changes do not wait for the end of a step. The two threads take turns: every session call holds
 // exclude_background(). Observer events, errors and known() reach the caller only in its own poll().
+//
+// With fixed membership, that thread only fetches messages for the handler of Group::serve_in_background().
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -38,7 +41,9 @@ class PeerTracker {
   // without exclude_background(). The thread must be stopped before the session is destroyed.
   void start_background();
   void stop_background();
-  // All methods require this lock, except rank(), size(), is_elastic() and known(). It is recursive.
+  void set_background_handler(std::function<void()> handler) { background_handler_ = std::move(handler); }
+  // In an elastic run, all methods require this lock, except poll(), rank(), size(), is_elastic() and
+  // known(). It is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
   // Keeps views from changing between the calls that publish the buckets of one round.
   void set_publishing(bool publishing) { publishing_ = publishing; }
@@ -109,6 +114,8 @@ class PeerTracker {
   void update_known();
   void run_background();
   void poll_in_background();
+  void fetch_in_background();
+  void pass_replies_to_watchdog();
   Result<> handle_events(Engine& engine, bool has_events, bool between_steps, bool in_background = false);
   Result<> handle_death(Engine& engine, const Death& death);
   void handle_restart(Engine& engine, const Roster::Entry& peer);
@@ -145,6 +152,7 @@ class PeerTracker {
   mutable std::recursive_mutex turn_;
   bool publishing_ = false, is_ahead_ = false;
   std::optional<Error> background_error_;  // returned by the next poll()
+  std::function<void()> background_handler_;
   int stop_fd_ = -1;
   std::thread background_;
 };

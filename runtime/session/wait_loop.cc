@@ -21,6 +21,7 @@ void WaitLoop::abort_incomplete_average() {
 
 Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condition& done_unlocked) {
   constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
+  const auto turn = peers_.exclude_background();
   const Duration stall = options_.exchange.timeouts.stall;
   const Time start = clock_.now();
   // Its slices occupy receive buffers until the caller adds the rest, which it cannot do while it waits.

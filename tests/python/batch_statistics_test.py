@@ -363,6 +363,24 @@ def test_peer_without_a_value_passes_on_those_of_the_others():
     assert gossamer.launch(run, 4)[1:] == [2, 2, 2]
 
 
+@pytest.mark.parametrize(("peers", "first"), [(2, 0), (4, 0), (3, 20)])
+def test_one_peer_measures_while_the_others_wait_in_a_collective_of_the_script(peers, first):
+    def run():
+        torch.distributed.init_process_group("gloo")
+        model = nn.ParameterList([torch.zeros(9)])
+        optimizer, norm = sgd(model), None
+        with join(model, optimizer, exact_steps=2, node_group=False) as gossip:
+            for step in range(first + 12):
+                model[0].grad = torch.ones(9)
+                if gossip.rank == 0 and step >= first:
+                    norm = gossip.clip_grad_norm_(math.inf).item()
+                optimizer.step()
+                torch.distributed.barrier()
+        return norm
+
+    assert gossamer.launch(run, peers)[0] == pytest.approx(3)
+
+
 def test_elastic_run_counts_its_current_members():
     def run():
         model = mlp()

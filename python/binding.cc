@@ -506,6 +506,13 @@ void bind_collectives(nb::class_<PythonWorker>& type) {
         self.call([&](Worker& worker) { return worker.session().average(from, to); });
       },
       "input"_a.noconvert(), "output"_a.noconvert());
+  type.def(
+      "average_statistic",
+      [](Self self, const FloatArray& input, const FloatArray& output) {
+        const Vector from = self.state().vector(input), to = self.state().vector(output);
+        self.call([&](Worker& worker) { return worker.session().average_statistic(from, to); });
+      },
+      "input"_a.noconvert(), "output"_a.noconvert());
   type.def("barrier",
            [](Self self) { self.call([](Worker& worker) { return worker.session().group().barrier(); }); });
   type.def(

@@ -47,6 +47,7 @@ enum ExactFlag : std::uint16_t {
   kNoCopy = 1024,      // the peer is not averaging a complete copy
   kNoGradient = 2048,  // the peer has skipped the step, or has updated its model without passing a gradient
   kUncompared = 4096,  // the peer has finished, and its last step has not compared the models
+  kHasStatistic = 8192,
 };
 
 }  // namespace
@@ -112,6 +113,12 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
                 fmt::format("the peers' gradients have {} and {} elements; use the same model on all peers",
                             status.gradient_size, largest_size));
   const auto has = [&](int both) { return (status.flags & both) == both; };
+  if (has(kHasStatistic) && (status.flags & (kHasGradient | kEndsStep)))
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("only some peers called estimate_mean() at step {}, where it is a collective; all "
+                    "peers must make the same collective calls in the same order",
+                    position_.step));
   if (has(kSameStep | kOtherStep) || (averaged_ && has(kHasGradient | kEndsStep)))
     return fail(Errc::invalid_argument,
                 fmt::format("the peers ran different numbers of backward passes in step {}, but the first {} "
@@ -231,6 +238,22 @@ Result<> ExactStart::average_gradient(VectorView gradient) {
   return collectives_.average_gradient(gradient, status.format, contributes);
 }
 
+Result<> ExactStart::average_statistic(std::span<const float> own, std::span<float> mean) {
+  const CallChecker::Scope call(calls_, kExactCall);
+  GOSSAMER_TRY(agree(kHasStatistic, {}));
+  return collectives_.average(own, mean);
+}
+
+Result<> ExactStart::contribute_zero_statistic() {
+  auto guard = data_.lock();
+  Buffer<float> own(&data_.stream(), 1), mean(&data_.stream(), 1);
+  clear(data_.stream(), own.span());
+  guard.unlock();
+  const Result<> status = collectives_.average(own.span(), mean.span());
+  guard.lock();
+  return status;
+}
+
 // Each comparison reads the whole model, and most causes show in the first steps.
 bool ExactStart::compares_models() const {
   const std::uint64_t number = position_.step + 1;
@@ -282,6 +305,10 @@ Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags) {
   for (;;) {
     const CallChecker::Scope call(calls_, kExactCall);
     GOSSAMER_TRY_ASSIGN(const Status status, agree(flags | kNoCopy, {}));
+    if (status.flags & kHasStatistic) {
+      GOSSAMER_TRY(contribute_zero_statistic());
+      continue;
+    }
     if (status.flags & kHasGradient) {
       const VectorSegment zeros[] = {{.count = status.gradient_size}};
       if (!(status.flags & kEndsStep))

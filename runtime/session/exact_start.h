@@ -79,6 +79,8 @@ class ExactStart {
   // Replaces the gradient with the mean, unless some peer has skipped the step. Fails with invalid_argument
   // on all peers if one ends the step after fewer gradients, because they may have been paired wrongly.
   Result<> average_gradient(VectorView gradient);
+  // Averages one number. Fails with invalid_argument on all peers unless all others do so or have finished.
+  Result<> average_statistic(std::span<const float> own, std::span<float> mean);
   // Makes DataPlane::model() equal on all peers, if necessary, and counts the step. REQUIRES: a
   // check_update() of that model has just passed. This call, and any other that communicates, fails with
   // invalid_argument on all peers if the replicas have diverged.
@@ -106,6 +108,7 @@ class ExactStart {
   bool compares_models() const;
   Failure diverged(std::uint64_t step, std::string_view difference) const;
   Result<> agree_on_end();
+  Result<> contribute_zero_statistic();
   Result<Status> complete_step(std::uint16_t flags);
   Result<> reconcile_models(const Status& status, std::uint16_t own_flags);
   Result<> compare_models(PeerId source, bool takes_part, std::uint64_t step);

@@ -308,6 +308,18 @@ Result<> Session::average(Vector own, Vector mean) {
   return {};
 }
 
+Result<> Session::average_statistic(Vector own, Vector mean) {
+  const auto turn = peers_->exclude_background();
+  if (position_.stage != SessionStage::training || !exact_->averages() || peers_->is_elastic())
+    return average(own, mean);
+  if (!own.segments.empty() || !mean.segments.empty())
+    return fail(Errc::invalid_argument, "average_statistic() needs fp32 arrays");
+  GOSSAMER_TRY(data_->check_vector(own, 1));
+  GOSSAMER_TRY(data_->check_vector(mean, 1));
+  const StreamGuard stream(*data_, own);
+  return exact_->average_statistic(own.span(), mean.span());
+}
+
 Result<> Session::flush(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("flush()", model));
@@ -383,7 +395,6 @@ Result<> Session::reset_algorithm(Vector model, std::optional<std::uint64_t> ste
 
 SessionStats Session::stats() const {
   SessionStats stats = data_->stats();
-  const auto guard = data_->lock();  // the background thread holds it while it uses the messenger
   const Messenger::Bytes samples = messenger_->bytes(Group::application_topic(kTrainingTopic));
   stats.bytes_sent += samples.sent;
   stats.bytes_received += samples.received;

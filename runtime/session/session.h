@@ -282,6 +282,9 @@ class Session {
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
   // alias `own`. Call it between steps.
   Result<> average(Vector own, Vector mean);
+  // The same for one number that describes the current batch, such as its size. If averages_exactly() and the
+  // membership is fixed, peers that have finished contribute zero, as they do to the gradient.
+  Result<> average_statistic(Vector own, Vector mean);
 
   // Collective. In the stale and async modes, completes and applies all exchanges in flight, so that the
   // models form a consistent snapshot. In sync mode, it only waits for this peer's rounds and applies

@@ -179,6 +179,59 @@ def test_finished_peers_count_as_zero(name, last):
     assert results / [(1 + 31 + 41) / 5, 4 * (1 + 4 + 5) / 5] == pytest.approx(1, rel=0.01)
 
 
+def means_of_uneven_loops(gossip, model, optimizer, last):
+    means = []
+    for step in range(last[gossip.rank]):
+        optimizer.zero_grad()
+        means.append(gossip.estimate_mean(1 + 10 * gossip.rank, "tokens").item())
+        loss_of(model, step, shard=0).backward()
+        optimizer.step()
+    return means
+
+
+def true_means(last):
+    return [sum(1 + 10 * r for r, end in enumerate(last) if s < end) / len(last) for s in range(max(last))]
+
+
+@pytest.mark.parametrize("settings", [{"exact_steps": 8}, SETTINGS["all-reduce"]], ids=str)
+@pytest.mark.parametrize("last", [[20, 4, 20], [0, 20, 7], [5, 1, 3]], ids=str)
+def test_peers_that_finish_while_means_are_exact_count_as_zero(settings, last):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer) as gossip:
+            return means_of_uneven_loops(gossip, model, optimizer, last)
+
+    means, expected = max(gossamer.simulate(run, 3, **settings).values, key=len), true_means(last)
+    assert means[:8] + means[-1:] == pytest.approx(expected[:8] + expected[-1:])
+
+
+def test_exact_mean_on_only_some_peers_is_an_error():
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, exact_steps=5) as gossip:
+            if gossip.rank == 0:
+                gossip.estimate_mean(1)
+            loss_of(model, 0).backward()
+            optimizer.step()
+
+    with raises("only some peers called estimate_mean"):
+        gossamer.simulate(run, 2)
+
+
+@pytest.mark.parametrize("last", [[2, 20, 20, 8], [2, 3, 20, 20]], ids=str)
+def test_finished_processes_of_a_node_count_as_zero_in_means(last):
+    def run(node):
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, node_group=node, exact_steps=5) as gossip:
+            return means_of_uneven_loops(gossip, model, optimizer, last)
+
+    means, expected = on_nodes(run)[2], true_means(last)
+    assert means[:5] + means[-1:] == pytest.approx(expected[:5] + expected[-1:])
+
+
 @pytest.mark.parametrize("follower", [0, 1])
 def test_process_that_follows_its_node_does_not_count(follower):
     def run(node):

@@ -230,6 +230,14 @@ class Communicator:
             self.node.average(values)
         return self._average_over_peers(values.view(-1)).view(values.shape).to(tensor.device)
 
+    def average_statistic(self, value: Tensor) -> Tensor:
+        """Returns the mean of one float32 number over the peers. Those that have finished count as zero."""
+        own = value.to(self._runtime_device)
+        mean = torch.empty_like(own)
+        with self.worker() as worker:
+            worker.average_statistic(own, mean)
+        return mean.to(value.device)
+
     def broadcast_tensor(self, tensor: Tensor, src: int, sharded: bool = False) -> None:
         """Overwrites a dense tensor with that of rank ``src``. Shards come from that rank's node."""
         source = next(node for node, ranks in enumerate(self.ranks_by_node) if src in ranks)

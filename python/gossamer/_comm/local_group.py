@@ -29,7 +29,8 @@ class Call(enum.IntEnum):
     BOUNDARY = 2  # the checkpoints and stop requests between two steps
     STEP = 3
     GRADIENTS = 4
-    COLLECTIVE = 5
+    MEAN = 5
+    COLLECTIVE = 6
 
 
 _DESCRIPTIONS = {
@@ -38,6 +39,7 @@ _DESCRIPTIONS = {
     Call.BOUNDARY: "is between two iterations of steps() or epochs()",
     Call.STEP: "ends a step",
     Call.GRADIENTS: "reduces gradients",
+    Call.MEAN: "has called estimate_mean()",
     Call.COLLECTIVE: "is in a collective",
 }
 

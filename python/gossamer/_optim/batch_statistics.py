@@ -118,7 +118,7 @@ class BatchStatistics:
         exact = self._averages_gradients() and not worker.elastic
         if comm.is_node_leader and (worker.in_exact_start or not exact):
             self._observe(call, own, averaged=False)
-        mean = comm.average(own, sharded=True)[0] if exact else _evaluate(pieces, own[0])
+        mean = comm.average_statistic(own)[0] if exact else _evaluate(pieces, own[0])
         if not self._averages_gradients():
             self.rescaling_check.allow_divisor(name, mean)
         return mean.to(value.device)

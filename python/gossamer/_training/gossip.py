@@ -491,6 +491,7 @@ class Gossip:
         tensor = value if isinstance(value, Tensor) else torch.tensor(float(value), device="cpu")
         if tensor.numel() != 1:
             raise ConfigError(f"value must have one element, got the shape {list(tensor.shape)}")
+        self._hooks.lockstep.begin_mean(name)
         return self._statistics.mean(tensor, name)
 
     def extend_timeout(self, seconds: float) -> contextlib.AbstractContextManager[None]:

@@ -4,6 +4,8 @@ import contextlib
 import math
 from collections.abc import Callable, Iterator
 
+import torch
+
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
 from .._comm.local_group import Call, Meeting
@@ -73,6 +75,13 @@ class Lockstep:
             self._reduced = True
         self._reduce_over_peers()
 
+    def begin_mean(self, name: str) -> None:
+        """Call before ``BatchStatistics.mean()``, so that processes that have finished take part in it."""
+        if self._follows:
+            self._complete_pending()
+            if any(self._complete(self._group.start_meeting(Call.MEAN))[1]):
+                self._group.all_gather(name)
+
     def end_step(self) -> None:
         """Call before the exchange. Afterwards, all processes of the node have the same model."""
         if self._follows:
@@ -129,10 +138,14 @@ class Lockstep:
                 self._reduce_for_others()
             while True:
                 leading, behind = self._complete(self._announce(own))
-                if leading != Call.GRADIENTS:
+                if leading == Call.GRADIENTS:
+                    self._begin()
+                    self._reduce_for_others()
+                elif leading == Call.MEAN:
+                    name = next(name for name in self._group.all_gather(None) if name is not None)
+                    self._statistics.mean(torch.zeros((), device="cpu"), name)
+                else:
                     return leading, behind
-                self._begin()
-                self._reduce_for_others()
 
     def _announce(self, own: Call) -> Meeting:
         return self._group.start_meeting(own, self._behind or self._finishing)

@@ -1,5 +1,6 @@
 """Clipping and means over the combined batch, compared with the true values from NumPy or one process."""
 
+import contextlib
 import json
 import math
 import subprocess
@@ -321,6 +322,30 @@ def test_periodic_and_unnamed_calls(peers, period):
 
     expected = [(2**peers - 1) / peers, (peers - 1) / 2]
     assert numpy.array(gossamer.simulate(run, peers).values) / expected == pytest.approx(1)
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+def test_call_between_steps_leaves_the_next_step_alone_and_resumes(in_block, tmp_path):
+    def run(save_at):
+        model = nn.ParameterList([torch.zeros(8)])
+        optimizer, means = sgd(model), []
+        with gossamer.join(model, optimizer, exact_steps=3) as gossip:
+            gossip.resume(tmp_path, read_only=True)
+            for step in gossip.steps(24):
+                values = [[2, 30][gossip.rank], [1 + step % 3, 7][gossip.rank]]
+                means.append([gossip.estimate_mean(value).item() for value in values[: 1 + in_block]])
+                model[0].grad = torch.ones(8)
+                optimizer.step()
+                if gossip.step % 5 == 0:
+                    with gossip.averaged_model() if in_block else contextlib.nullcontext():
+                        gossip.estimate_mean(500)
+                if gossip.step == save_at:
+                    gossip.save(tmp_path)
+        return means
+
+    first, resumed = (numpy.array(gossamer.simulate(lambda s=s: run(s), 2).values) for s in (15, None))
+    assert first[..., 0] == pytest.approx(16)
+    assert numpy.array_equal(resumed, first[:, 15:])
 
 
 def test_missing_values_count_as_the_mean_of_the_others():

@@ -105,15 +105,29 @@ class BatchStatistics:
         return worker.in_exact_start or worker.averages_gradients or bool(worker.buckets) or worker.peers == 1
 
     def _name_call(self, series: str) -> str:
+        if self._comm.peer.evaluating:  # its calls must not shift those of the next training step
+            series = f"evaluation/{series}"
         self._calls[series] += 1
         return f"{series}/{self._calls[series]}"
+
+    def _estimate_mean(self, call: str) -> _Pieces:
+        """Until a call has its own history, that of the one before it stands in.
+
+        A step has more calls than usual if it has more micro-batches, or if the script made one before it.
+        """
+        series, _, last = call.rpartition("/")
+        for number in range(int(last), 0, -1):
+            pieces = self._comm.peer.worker.estimate_mean(f"{series}/{number}")
+            if len(pieces) > 1:
+                break
+        return pieces
 
     def mean(self, value: Tensor, name: str) -> Tensor:
         comm, worker = self._comm, self._comm.peer.worker
         call = self._name_call(f"mean/{name}")
         device = comm.flat.device if comm.node else value.device
         own = value.detach().to(device, torch.float32, non_blocking=device.type == "cuda").reshape(1)
-        own, pieces = self._prepare(own, worker.estimate_mean(call) if comm.is_node_leader else [], True)
+        own, pieces = self._prepare(own, self._estimate_mean(call) if comm.is_node_leader else [], True)
         # A member that joins an elastic run would miss a collective.
         exact = self._averages_gradients() and not worker.elastic
         if comm.is_node_leader and (worker.in_exact_start or not exact):
@@ -230,11 +244,13 @@ class BatchStatistics:
         return {
             "estimator": self._comm.peer.worker.save_statistics(),
             "values": [self._previous, self._current],
+            "calls": dict(self._calls),
         }
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         """Loads the state if it is this process's ``own``. Otherwise, the estimates start again."""
         self._comm.peer.worker.load_statistics(state["estimator"] if own else b"")
+        self._calls = collections.Counter(state["calls"] if own else {})
         self._previous, self._current = (
             [(name, values.cpu(), averaged, subset) for name, values, averaged, subset in step if own]
             for step in state["values"]

@@ -547,7 +547,25 @@ def divide(model, divisor):
         parameter.grad.div_(divisor)
 
 
+def divide_by_first_of_two_means(gossip, model, step):
+    divide(model, gossip.estimate_mean(3 + step % 5))
+    gossip.estimate_mean(step * 7 % 11)
+
+
+def divide_by_previous_mean(gossip, model, step):
+    divide(model, getattr(model, "count", 3))
+    model.count = gossip.estimate_mean(3 + step % 5)
+
+
+def decay(gossip, model, step):
+    for parameter in model.parameters():
+        parameter.grad.add_(parameter.detach(), alpha=1e-4)
+
+
 RESCALING = {
+    "two means": (divide_by_first_of_two_means, 0),
+    "previous mean": (divide_by_previous_mean, 0),
+    "manual weight decay": (decay, 0),
     "by norm": (clip_locally, 1),
     "by value": (lambda gossip, model, step: nn.utils.clip_grad_value_(model.parameters(), 0.05), 1),
     "after measuring": (
@@ -572,6 +590,7 @@ RESCALING = {
 def test_warns_once_about_local_rescaling(rescale, count, settings):
     def run():
         model = mlp()
+        model[0].bias.register_hook(lambda gradient: gradient * 1e-6)  # as before a normalization layer
         optimizer = sgd(model)
         with gossamer.join(model, optimizer) as gossip:
             for step in range(22):
@@ -584,6 +603,25 @@ def test_warns_once_about_local_rescaling(rescale, count, settings):
         warnings.simplefilter("always")
         gossamer.simulate(run, 2, **settings)
     assert sum("rescales most gradients" in str(warning.message) for warning in caught) == count
+
+
+@pytest.mark.parametrize("clipping", ["local", "gossip"])
+def test_rescaling_check_covers_sparse_gradients(clipping):
+    def run():
+        model = nn.Embedding(10, 4, sparse=True)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with gossamer.join(model, optimizer, exact_steps=3) as gossip:
+            for step in range(22):
+                optimizer.zero_grad()
+                model(torch.randint(10, (5 + step % 7,))).square().sum().backward()
+                model.weight.grad = model.weight.grad.coalesce()
+                clip_locally(gossip, model, step) if clipping == "local" else gossip.clip_grad_norm_(0.01)
+                optimizer.step()
+
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        gossamer.simulate(run, 2)
+    assert any("rescales most" in str(warning.message) for warning in caught) == (clipping == "local")
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)

@@ -134,7 +134,7 @@ class BatchStatistics:
             self._observe(call, own, averaged=False)
         mean = comm.average_statistic(own)[0] if exact else _evaluate(pieces, own[0])
         if not self._averages_gradients():
-            self.rescaling_check.allow_divisor(name, mean)
+            self.rescaling_check.allow_divisor(name, call, mean)
         return mean.to(value.device)
 
     @torch.no_grad()

@@ -27,9 +27,10 @@ class LocalRescalingCheck:
         self._flat = comm.flat
         self._active = comm.rank == 0 and comm.peer.worker.peers > 1
         self._steps = 0
-        # By position: the row and column of the element, and the value that the optimizer should get.
+        # By position: the row and column of the element, and the value that the optimizer should get. The row
+        # of a sparse gradient is a column of its indices.
         self._watched: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
-        # By step and either the position of a parameter, for its factor, or the name of an estimated mean.
+        # By step and either the position of a parameter, for its factor, or the name or call of a mean.
         self._values: dict[tuple[int, int | str], Tensor] = {}
         self._download: Callable[[], Tensor] | None = None
 
@@ -40,30 +41,40 @@ class LocalRescalingCheck:
     def end_backward(self, indices: Iterable[int]) -> None:
         """Takes the positions of the parameters that have new local gradients."""
         for index in indices if self._watches else ():
-            if (rows := self._rows(index)) is not None:
+            if (gradient := self._gradient(index)) is not None:
+                rows = _rows(gradient)
                 row = torch.maximum(rows.amax(1), -rows.amin(1)).argmax(0, keepdim=True)
-                values = rows.index_select(0, row)[0]
-                column = values.abs().argmax(0, keepdim=True)
-                self._watched[index] = row, column, values.index_select(0, column)[0].float()
+                column = rows.index_select(0, row)[0].abs().argmax(0, keepdim=True)
+                if gradient.is_sparse:
+                    row = gradient._indices().index_select(1, row)
+                self._watched[index] = row, column, _element(gradient, row, column)
 
     def allow_factor(self, indices: Iterable[int], factor: Tensor) -> None:
         """Takes the factor by which ``Gossip.clip_grad_norm_()`` has scaled some gradients."""
         for index in self._watched.keys() & indices:
             self._watched[index][2].mul_(factor)
 
-    def allow_divisor(self, name: str, mean: Tensor) -> None:
-        """Takes a result of ``Gossip.estimate_mean()``. Those of the micro-batches of a step add up."""
+    def allow_divisor(self, name: str, call: str, mean: Tensor) -> None:
+        """Takes a result of ``Gossip.estimate_mean()``. A loop may divide by it, or by a step's sum."""
         if self._watches:
             mean = mean.to(self._flat.device, non_blocking=self._flat.device.type == "cuda")
-            self._values[self._steps, name] = mean + self._values.get((self._steps, name), 0)
+            for key in (self._steps, call), (self._steps, f"sum/{name}"):
+                self._values[key] = mean + self._values.get(key, 0)
 
     def before_update(self, indices: Iterable[int]) -> None:
         """Takes the positions of the parameters that an optimizer is about to update."""
+        pairs = {}
         for index in self._watched.keys() & indices:
             row, column, expected = self._watched.pop(index)
-            if (rows := self._rows(index)) is not None:
-                actual = rows.index_select(0, row)[0].index_select(0, column)[0]
-                self._values[self._steps, index] = actual / expected
+            if (gradient := self._gradient(index)) is not None and gradient.is_sparse == (row.ndim > 1):
+                pairs[index] = torch.stack([_element(gradient, row, column), expected])
+        if not pairs:
+            return
+        actual, expected = torch.stack(list(pairs.values())).t()
+        # A small addition, such as weight decay, changes a gradient that is nearly zero by any factor.
+        matters = (actual - expected).abs() > (2**self._TOLERANCE - 1) * expected.abs().max()
+        for index, factor in zip(pairs, torch.where(matters, actual / expected, math.nan), strict=True):
+            self._values[self._steps, index] = factor
 
     def end_step(self) -> None:
         """Call after each step that does not average gradients."""
@@ -84,8 +95,9 @@ class LocalRescalingCheck:
                 (divisors if isinstance(key, str) else factors).setdefault(key, {})[step] = math.log2(value)
         if any(
             all(
-                self._varies([factor + divisor.get(step, 0) for step, factor in series.items()])
+                self._varies([factor + divisor.get(step - age, 0) for step, factor in series.items()])
                 for divisor in [{}, *divisors.values()]
+                for age in (0, 1)  # a loop may count the tokens of its next batch
             )
             for series in factors.values()
         ):
@@ -105,9 +117,23 @@ class LocalRescalingCheck:
         rescaled = sum(abs(math.remainder(value, 1)) > self._TOLERANCE for value in logarithms)
         return rescaled > self._STEPS // 2 and changes >= self._STEPS // 4
 
-    def _rows(self, index: int) -> Tensor | None:
-        """Returns a dense gradient as a matrix. Unlike ``argmax()``, the maximum of each row is fast."""
+    def _gradient(self, index: int) -> Tensor | None:
         gradient = self._flat.parameters[index].grad
-        if gradient is None or gradient.is_sparse or not (values := local(gradient)).numel():
+        if gradient is None:
             return None
-        return values.flatten(1) if values.ndim > 1 else values.reshape(1, -1)
+        gradient = gradient if gradient.is_sparse else local(gradient)
+        return gradient if _rows(gradient).numel() else None
+
+
+def _rows(gradient: Tensor) -> Tensor:
+    """Returns the stored values as a matrix. Unlike ``argmax()``, the maximum of each row is fast."""
+    if gradient.is_sparse:
+        return gradient._values().unsqueeze(-1).flatten(1)
+    return gradient.flatten(1) if gradient.ndim > 1 else gradient.reshape(1, gradient.numel())
+
+
+def _element(gradient: Tensor, row: Tensor, column: Tensor) -> Tensor:
+    if gradient.is_sparse:  # coalescing its duplicates would wait for the device
+        matches = (gradient._indices() == row).all(0)
+        return (_rows(gradient).index_select(1, column)[:, 0].float() * matches).sum()
+    return _rows(gradient).index_select(0, row)[0].index_select(0, column)[0].float()

@@ -118,7 +118,7 @@ class BatchStatistics:
         series, _, last = call.rpartition("/")
         for number in range(int(last), 0, -1):
             pieces = self._comm.peer.worker.estimate_mean(f"{series}/{number}")
-            if len(pieces) > 1:
+            if pieces[0][1] < 1:  # without a history, this peer's value has all the weight
                 break
         return pieces
 

@@ -105,7 +105,9 @@ Result<> BackgroundSum::end(BatchStatistics& statistics, std::uint64_t step) {
         GOSSAMER_TRY(session_.group().wait([&] { return !(status = poll_()) || settled(); }));
       GOSSAMER_TRY(status);
     }
-    if (const Part* const others = oldest > interrupted_ ? result(oldest) : nullptr)
+    // A step before the first one of a new member does not describe the current members.
+    const Part* const others = oldest > interrupted_ ? result(oldest) : nullptr;
+    if (others && others->slowest > 0)
       statistics.complete(others->message, others->training + 1, members_);
     else
       statistics.abandon();
@@ -188,9 +190,9 @@ Result<> BackgroundSum::advance() {
 
 Result<> BackgroundSum::advance(const Key& key, Reduction& reduction) {
   if (!reduction.own) {
-    const bool training =
-        samples_are_aligned(session_) ? first_ <= key.second && key.second <= last_ : !finished_;
-    reduction.own = Part{training};
+    const bool aligned = samples_are_aligned(session_);
+    reduction.own = Part{aligned ? key.second <= last_ : !finished_};
+    if (aligned && key.second < first_) reduction.own->slowest = 0;  // it had not started
     reduction.wanted = true;  // the peers before this one may have no values either
   }
   std::vector<Part>& sums = reduction.sums;

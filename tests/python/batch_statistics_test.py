@@ -185,7 +185,7 @@ def means_of_uneven_loops(gossip, model, optimizer, last):
     for step in range(last[gossip.rank]):
         optimizer.zero_grad()
         means.append(gossip.estimate_mean(1 + 10 * gossip.rank, "tokens").item())
-        loss_of(model, step, shard=0).backward()
+        (loss_of(model, step, shard=0) * (1 + gossip.rank)).backward()
         optimizer.step()
     return means
 
@@ -195,7 +195,7 @@ def true_means(last):
 
 
 @pytest.mark.parametrize("settings", [{"exact_steps": 8}, SETTINGS["all-reduce"]], ids=str)
-@pytest.mark.parametrize("last", [[20, 4, 20], [0, 20, 7], [5, 1, 3]], ids=str)
+@pytest.mark.parametrize("last", [[20, 4, 20], [1, 20, 7], [5, 1, 3]], ids=str)
 def test_peers_that_finish_while_means_are_exact_count_as_zero(settings, last):
     def run():
         model = mlp()
@@ -212,10 +212,11 @@ def test_exact_mean_on_only_some_peers_is_an_error():
         model = mlp()
         optimizer = sgd(model)
         with gossamer.join(model, optimizer, exact_steps=5) as gossip:
-            if gossip.rank == 0:
-                gossip.estimate_mean(1)
-            loss_of(model, 0).backward()
-            optimizer.step()
+            for step in range(2):
+                if step == 1 and gossip.rank == 0:
+                    gossip.estimate_mean(1)
+                loss_of(model, step).backward()
+                optimizer.step()
 
     with raises("only some peers called estimate_mean"):
         gossamer.simulate(run, 2)
@@ -449,7 +450,8 @@ def test_one_peer_measures_while_the_others_wait_in_a_collective_of_the_script(p
         optimizer, norm = sgd(model), None
         with join(model, optimizer, exact_steps=2, node_group=False) as gossip:
             for step in range(first + 12):
-                model[0].grad = torch.ones(9)
+                optimizer.zero_grad()
+                model[0].sum().backward()
                 if gossip.rank == 0 and step >= first:
                     norm = gossip.clip_grad_norm_(math.inf).item()
                 optimizer.step()
@@ -457,6 +459,23 @@ def test_one_peer_measures_while_the_others_wait_in_a_collective_of_the_script(p
         return norm
 
     assert gossamer.launch(run, peers)[0] == pytest.approx(3)
+
+
+def test_new_member_does_not_count_as_zero_before_its_first_step():
+    def run():
+        model = nn.ParameterList([torch.zeros(8)])
+        optimizer, means = sgd(model), []
+        with gossamer.join(model, optimizer) as gossip:
+            for _ in gossip.steps(60):
+                means.append(gossip.estimate_mean(3).item())
+                model[0].grad = torch.ones(8)
+                optimizer.step()
+        return means
+
+    faults = {"crashes": [{"peer": 2, "at": "1500 ms", "restart_after": "1 s"}]}
+    network = {"compute": "100 ms", "latency": "20 ms"}
+    settings = {"exact_steps": 0, "membership": {"mode": "elastic"}, "network": network}
+    assert numpy.concatenate(gossamer.simulate(run, 4, faults=faults, **settings).values) == pytest.approx(3)
 
 
 def test_elastic_run_counts_its_current_members():

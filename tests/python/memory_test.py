@@ -71,7 +71,7 @@ def test_gradients_round_like_pytorch(dtype):
             model[0].backward(gradients[rank()].clone())
             return model[0].grad
 
-    expected = ((gradients[0].float() + gradients[1].float()) / 2).to(dtype)
+    expected = (gradients[0].float() / 2 + gradients[1].float() / 2).to(dtype)  # DDP divides first
     torch.testing.assert_close(launch(run, 2), [expected] * 2, rtol=0, atol=0, equal_nan=True)
 
 

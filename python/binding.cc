@@ -274,10 +274,23 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
       usage[nb::int_(parameter)] = nb::make_tuple(estimate.overlap, estimate.updates, estimate.due());
     return usage;
   });
-  type.def("observe_usage", [](Self self, std::uint64_t step, const std::vector<std::uint32_t>& unused) {
+  type.def("observe_usage", [](Self self, std::uint64_t step, const std::vector<std::uint32_t>& unused,
+                               const std::vector<std::uint32_t>& updated) {
     self.script();
     const double limit = self.worker().max_lr_scale();
-    estimator(self).usage().observe(step, unused, limit * limit);
+    estimator(self).usage().observe(step, unused, updated, limit * limit);
+  });
+  type.def_prop_ro("row_sample_size", [](Self) { return RowOverlap::kSampleSize; });
+  type.def("observe_rows",
+           [](Self self, std::uint32_t table, std::uint64_t step, const RowOverlap::Sample& rows) {
+             self.script();
+             estimator(self).usage().rows().observe(table, step, rows);
+           });
+  type.def_prop_ro("row_overlaps", [](Self self) {
+    nb::dict overlaps;
+    for (const auto& [table, estimate] : estimator(self).usage().rows().estimates())
+      overlaps[nb::int_(table)] = nb::make_tuple(estimate.shared, estimate.correlation);
+    return overlaps;
   });
   type.def("forget_lr_scale", [](Self self, const std::string& group) { estimator(self).forget(group); });
   type.def("save_lr_scale", [](Self self) {

@@ -3,12 +3,23 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <limits>
 
 namespace gossamer {
 namespace {
 
 // Per comparison. It averages over the partners, which take turns.
 constexpr double kUsageDecay = 0.95;
+
+// Takes the place of a parameter and precedes the part of RowOverlap, so that dense models send nothing for
+// it.
+constexpr std::uint32_t kRowsFollow = std::numeric_limits<std::uint32_t>::max();
+
+void append_rows(std::string_view rows, Writer& to) {
+  if (rows.empty()) return;
+  to.put(kRowsFollow);
+  to.text(rows);
+}
 
 // Converts a mask that ends at step `from` into one that ends at `to`.
 std::uint64_t shift_steps(std::uint64_t mask, std::uint64_t from, std::uint64_t to) {
@@ -17,7 +28,8 @@ std::uint64_t shift_steps(std::uint64_t mask, std::uint64_t from, std::uint64_t 
 
 }  // namespace
 
-void ParameterUsage::observe(std::uint64_t step, std::span<const std::uint32_t> unused, double peers) {
+void ParameterUsage::observe(std::uint64_t step, std::span<const std::uint32_t> unused,
+                             std::span<const std::uint32_t> updated, double peers) {
   if (step <= history_.step) history_ = {};
   history_.observed = shift_steps(history_.observed, history_.step, step) | 1;
   for (auto& [parameter, mask] : history_.unused) mask = shift_steps(mask, history_.step, step);
@@ -31,9 +43,9 @@ void ParameterUsage::observe(std::uint64_t step, std::span<const std::uint32_t> 
     // The limit keeps the updates from going on long after the last use.
     if ((history_.uses(parameter, step) & 1) != 0)
       estimate.owed = std::min(estimate.owed + estimate.updates - 1, 2 * peers);
-    else if (estimate.due())
-      estimate.owed -= 1;
   }
+  for (const std::uint32_t parameter : updated)
+    if (const auto found = estimates_.find(parameter); found != estimates_.end()) found->second.owed -= 1;
 }
 
 std::string ParameterUsage::message() const {
@@ -44,6 +56,7 @@ std::string ParameterUsage::message() const {
     to.put(parameter);
     to.put(mask);
   }
+  append_rows(rows_.message(), to);
   return to.string();
 }
 
@@ -52,7 +65,10 @@ ParameterUsage::History ParameterUsage::History::decode(std::string_view message
   History history{from.get<std::uint64_t>(), from.get<std::uint64_t>(), {}};
   while (from.left() > 0) {
     const auto parameter = from.get<std::uint32_t>();
-    history.unused[parameter] = from.get<std::uint64_t>();
+    if (parameter == kRowsFollow)
+      history.rows = from.text();
+    else
+      history.unused[parameter] = from.get<std::uint64_t>();
   }
   return from.ok() ? history : History();
 }
@@ -64,6 +80,7 @@ std::uint64_t ParameterUsage::History::uses(std::uint32_t parameter, std::uint64
 
 void ParameterUsage::compare(std::string_view own, std::string_view other) {
   const History ours = History::decode(own), theirs = History::decode(other);
+  rows_.compare(theirs.rows);
   const std::uint64_t last = std::max(ours.step, theirs.step);
   const std::uint64_t common =
       shift_steps(ours.observed, ours.step, last) & shift_steps(theirs.observed, theirs.step, last);
@@ -83,13 +100,16 @@ std::string ParameterUsage::statistics() const {
     to.put(parameter);
     to.put(counts.both / counts.own);
   }
+  append_rows(rows_.statistics(), to);
   return to.string();
 }
 
 void ParameterUsage::update(std::string_view statistics) {
   for (Reader from(statistics); from.left() > 0;) {
-    Estimate& estimate = estimates_[from.get<std::uint32_t>()];
-    estimate.overlap = from.get<double>();
+    if (const auto parameter = from.get<std::uint32_t>(); parameter == kRowsFollow)
+      rows_.update(from.text());
+    else
+      estimates_[parameter].overlap = from.get<double>();
   }
 }
 
@@ -106,6 +126,7 @@ void ParameterUsage::save(Writer& to) const {
     to.put(parameter);
     for (const double value : {estimate.overlap, estimate.updates, estimate.owed}) to.put(value);
   }
+  rows_.save(to);
 }
 
 ParameterUsage ParameterUsage::load(Reader& from) {
@@ -119,6 +140,7 @@ ParameterUsage ParameterUsage::load(Reader& from) {
     Estimate& estimate = loaded.estimates_[from.get<std::uint32_t>()];
     estimate = {from.get<double>(), from.get<double>(), from.get<double>()};
   }
+  loaded.rows_ = RowOverlap::load(from);
   return loaded;
 }
 

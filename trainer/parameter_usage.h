@@ -14,6 +14,7 @@
 #include <string_view>
 
 #include "base/serial.h"
+#include "trainer/row_overlap.h"
 
 namespace gossamer {
 
@@ -28,10 +29,10 @@ class ParameterUsage {
     bool due() const { return owed >= 1; }
   };
 
-  // Records the indices of the parameters that have no gradient in a step, and assumes that those that were
-  // due got their update. Steps may be skipped, and one that is not later than the previous one restarts the
-  // history.
-  void observe(std::uint64_t step, std::span<const std::uint32_t> unused, double peers);
+  // Records the parameters that have no gradient in a step, and those among them that got a due update. Steps
+  // may be skipped, and one that is not later than the previous one restarts the history.
+  void observe(std::uint64_t step, std::span<const std::uint32_t> unused,
+               std::span<const std::uint32_t> updated, double peers);
 
   std::string message() const;
   // Compares the steps that two messages have in common. Ignores malformed ones.
@@ -43,6 +44,9 @@ class ParameterUsage {
   // Omits the parameters that other peers have never been seen to skip.
   const std::map<std::uint32_t, Estimate>& estimates() const { return estimates_; }
 
+  // Its messages and statistics are part of this object's.
+  RowOverlap& rows() { return rows_; }
+
   void save(Writer& to) const;
   // The result is valid only if from.ok() afterwards.
   static ParameterUsage load(Reader& from);
@@ -52,6 +56,7 @@ class ParameterUsage {
   struct History {
     std::uint64_t step = 0, observed = 0;
     std::map<std::uint32_t, std::uint64_t> unused;  // without empty masks
+    std::string rows = {};                          // of a decoded message
 
     static History decode(std::string_view message);
     // The steps in which the parameter was used, as a mask that ends at `last`.
@@ -66,6 +71,7 @@ class ParameterUsage {
   History history_;
   std::map<std::uint32_t, Counts> counts_;
   std::map<std::uint32_t, Estimate> estimates_;
+  RowOverlap rows_;
 };
 
 }  // namespace gossamer

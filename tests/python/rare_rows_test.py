@@ -131,6 +131,69 @@ def test_rarely_used_table_moves_as_under_ddp(peers, probability, together):
     assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present))
 
 
+@pytest.mark.parametrize(("peers", "noise"), [(4, 2), *long_cases((8, 0), (8, 2))])
+def test_rows_that_all_peers_use_together_move_as_under_ddp(peers, noise, recwarn):
+    names = ["SparseAdam", "Adagrad"]
+    used = random_gradients([(0.05, 0.05), (0.3, 0.3), (1, 1), (0.1, 0.1)] * 2, 1, noise=0, steps=100)
+    gradients = used * random_gradients([(1, 1)] * 8, peers, noise, steps=100)
+    present = random_steps(1, peers, steps=100)
+    assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present))
+    assert not any("rows" in str(warning.message) for warning in recwarn)
+
+
+def test_rows_that_peers_sometimes_use_together(recwarn):
+    names = ["SparseAdam", "Adagrad"]
+    own = random_gradients([(0.1, 0.1)] * 2, 4, noise=0, steps=100)
+    gradients = own.maximum(random_gradients([(0.05, 0.05)] * 2, 1, noise=0, steps=100))
+    present = random_steps(1, 4, steps=100)
+    assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present))
+    assert sum("share some rows" in str(warning.message) for warning in recwarn) == 1
+
+
+def train_head(style, distributed, steps=100):
+    """Returns how far a trunk and a head move. Each of 4 peers uses the head in a quarter of its steps."""
+    generator = torch.Generator().manual_seed(0)
+    gradients, present = (
+        1 + torch.randn(2, steps, 4, 64, generator=generator),
+        random_steps(0.25, 4, steps=steps),
+    )
+    model = nn.ParameterList([torch.zeros(64), torch.zeros(64)])
+    trunk, head = model
+    owned = [model, model] if style == "shared parameters" else [[trunk], [head]]
+    first, second = (torch.optim.AdamW([{"params": [p]} for p in parameters]) for parameters in owned)
+    gossip = distributed and gossamer.join(model, [first, second], exact_steps=0)
+    ranks = [gossip.rank] if gossip else [0, 1, 2, 3]
+    for step in range(steps):
+        frozen = style == "frozen later" and step >= steps // 2
+        used = present[step, ranks].any() and not frozen
+        head.requires_grad_(not frozen and bool(style != "frozen if unused" or present[step].any()))
+        head.grad = (gradients[1, step] * present[step, :, None])[ranks].mean(0) if used else None
+        if used or style != "idle optimizer":
+            updates = int(second.state[head].get("step", 0))
+            second.step()
+            assert head.requires_grad or second.state[head].get("step", 0) == updates
+        head.requires_grad_(style != "toggled")
+        trunk.grad, head.grad = gradients[0, step, ranks].mean(0), None
+        first.step()
+        trunk.grad = None
+    assert head not in first.state
+    if gossip:
+        gossip.finish()
+    return torch.stack([trunk.mean(), head.mean()]).detach()
+
+
+@pytest.mark.parametrize("style", ["toggled", "frozen if unused", "frozen later", "shared parameters"])
+def test_rarely_used_head_moves_as_under_ddp(style):
+    ratios = gossamer.simulate(lambda: train_head(style, True), 4).values[0] / train_head(style, False)
+    assert ratios.tolist() == [pytest.approx(1, abs=0.1), pytest.approx(1, abs=0.25)]
+
+
+def test_warns_once_about_an_optimizer_that_steps_only_with_gradients(recwarn):
+    gossamer.simulate(lambda: train_head("idle optimizer", True, steps=160), 4)
+    (message,) = (str(warning.message) for warning in recwarn if "different steps" in str(warning.message))
+    assert "step() in every iteration" in message and "parameter group" not in message
+
+
 def test_dense_gradients_with_large_constants():
     settings = {name: make for name, make in SETTINGS.items() if name.startswith("Adagrad")}
     settings["Adam, eps"] = lambda p: torch.optim.Adam(p, eps=10.0)
@@ -175,7 +238,8 @@ def test_warns_about_dense_parameters_that_stay_slow(cause, recwarn):
                 assert (model[1].grad is not None) == used
 
     gossamer.simulate(fit, 4)
-    assert any("'1' in different steps" in str(warning.message) for warning in recwarn)
+    (message,) = (str(warning.message) for warning in recwarn if "'1' in different" in str(warning.message))
+    assert "their own parameter group" in message
 
 
 def test_gradient_with_two_sparse_dimensions():

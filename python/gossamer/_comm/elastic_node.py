@@ -35,6 +35,7 @@ _LEADER_ONLY = {
     "load_statistics",
     "log",
     "observe_gradient",
+    "observe_rows",
     "observe_statistic",
     "observe_usage",
     "receive",

@@ -25,6 +25,7 @@ from .._comm.parameters import FlatParameters
 from .._comm.tensors import local
 from .._core import gradient_sample_size
 from .._runtime.errors import ConfigError
+from .optimizer_set import OptimizerSet
 from .optimizers import LR_POWERS, Traits, parameters_of, traits_of
 from .rare_rows import DenseTableCheck, SparseRowScale, UnusedParameters
 
@@ -118,9 +119,9 @@ class LrScale:
         value: The largest multiplier of any parameter group in the last step that used one.
     """
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         self.value = 1.0
-        self._comm = comm
+        self._comm, self._optimizers = comm, optimizers
         self._setting: float | Literal["auto"] = comm.peer.worker.fixed_lr_scale or "auto"
         self._samplers: dict[str, _Sampler] = {}
         # The samples of the previous and the current step. The delay keeps the host from waiting for the GPU.
@@ -130,7 +131,7 @@ class LrScale:
             None  # marks when the samples of the previous step are complete
         )
         self._rows, self._table_check = SparseRowScale(comm), DenseTableCheck(comm)
-        self._unused = UnusedParameters(comm, self._rows)
+        self._unused = UnusedParameters(comm, optimizers, self._rows)
         self._accumulators: list[tuple[Tensor, float]] = []  # and what has been added to them
         self._step_scales: list[float] = []
         self._overrides: list[_Override] = []
@@ -157,8 +158,8 @@ class LrScale:
         if limit == 1:
             self.value = 1.0
             return
-        if measures := self._measures_local_gradients():
-            self._unused.observe(parameters_of(optimizer))
+        measures = self._measures_local_gradients()
+        keys = self._unused.observe(optimizer) if measures else {}
         if optimizer in self._disabled:
             return
         traits = traits_of(optimizer)
@@ -181,8 +182,8 @@ class LrScale:
                 group = optimizer.param_groups[index]
                 self._scale_group(group, traits, scale)
                 if measures:
-                    self._rows.begin(optimizer, group, traits, scale, peers=limit**2)
-                    self._unused.begin(group, scale, peers=limit**2)
+                    self._rows.begin(optimizer, keys, group, traits, scale, peers=limit**2)
+                    self._unused.begin(keys, group, scale, peers=limit**2)
                 self._scale_accumulators(optimizer, group, scale)
         # The optimizer's own hooks run before the global ones, and may step a scheduler.
         if hooks := optimizer._optimizer_step_post_hooks:
@@ -219,10 +220,17 @@ class LrScale:
     def _unit_name(self, optimizer: Optimizer, unit: list[int]) -> str:
         """Returns a name that survives restarts and ``add_param_group()``.
 
-        Optimizers may share parameters.
+        Optimizers may share parameters, also with others of the same class.
         """
-        positions = self._positions(optimizer, unit[:1])
-        return f"{type(optimizer).__name__}/{zlib.crc32(str(positions).encode()):08x}"
+        kind, positions = type(optimizer).__name__, self._positions(optimizer, unit[:1])
+        earlier = itertools.takewhile(lambda other: other is not optimizer, self._optimizers.attached)
+        twins = sum(
+            self._positions(other, [index]) == positions
+            for other in earlier
+            if type(other).__name__ == kind
+            for index in range(len(other.param_groups))
+        )
+        return f"{kind}/{zlib.crc32(str(positions).encode()):08x}{'+' * twins}"
 
     def _scale_group(self, group: dict[str, Any], traits: Traits, scale: float) -> None:
         scaled = {"lr": group["lr"] * scale}
@@ -297,6 +305,7 @@ class LrScale:
             self._unused.end_step()
         if self._copied:
             self._copied.synchronize()
+        self._rows.end_step()
         for name, sample, momentum, decay, shared, averaged in self._previous:
             self._comm.peer.worker.observe_gradient(name, sample, momentum, decay, shared or b"", averaged)
         self._previous, self._current, self._copied = self._current, [], None
@@ -322,7 +331,7 @@ class LrScale:
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         """Loads the state. Unless it is this process's ``own``, the samples in flight are dropped."""
         self._comm.peer.worker.load_lr_scale(state["estimator"], own)
-        self._rows.load_state_dict(state["rows"])
+        self._rows.load_state_dict(state["rows"], own=own)
         self._previous, self._current = (
             [(name, sample.cpu(), *rest) for name, sample, *rest in samples if own]
             for samples in state["samples"]

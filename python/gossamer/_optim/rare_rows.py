@@ -6,6 +6,7 @@ import functools
 import json
 import math
 import warnings
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -14,9 +15,20 @@ from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import local
+from .optimizer_set import OptimizerSet
 from .optimizers import Traits
 
-_CORRELATION_DECAY = 0.95
+# The key of each of an optimizer's parameters, by index. See usage_keys().
+Keys = dict[int, int]
+
+
+def usage_keys(optimizers: OptimizerSet, parameters: int) -> Iterator[tuple[Optimizer, Keys]]:
+    """Numbers the pairs of an optimizer and a parameter, because each pair has its own steps of use."""
+    earlier: collections.Counter[int] = collections.Counter()
+    for optimizer in optimizers.attached:
+        keys = {index: index + parameters * earlier[index] for index in optimizers.indices(optimizer)}
+        earlier.update(keys.keys())
+        yield optimizer, keys
 
 
 @functools.lru_cache(maxsize=16)
@@ -34,22 +46,15 @@ class _Table:
     """The local use of a table. Its clock counts its gradients since the exact start."""
 
     last_use: Tensor  # of each row, or 0
-    cosines: Tensor  # between successive gradients of a row: moving averages of their sum and their number
-    rows: Tensor  # of the last gradient
-    directions: Tensor  # of those rows
     clock: int = 0
 
-    def correlation(self, rows: Tensor, values: Tensor) -> Tensor:
-        """Takes a gradient with sorted rows. The result is 1 until there is evidence for less."""
-        directions = nn.functional.normalize(values.reshape(len(rows), -1).float(), eps=1e-30).nan_to_num()
-        if len(self.rows):
-            match = torch.searchsorted(self.rows, rows).clamp(max=len(self.rows) - 1)
-            cosines = (directions * self.directions[match]).sum(1) * (self.rows[match] == rows)
-            self.cosines = _CORRELATION_DECAY * self.cosines + torch.stack(
-                [cosines.sum(), cosines.count_nonzero()]
-            )
-        self.rows, self.directions = rows.clone(), directions
-        return (self.cosines[0] / self.cosines[1].clamp(min=1e-30)).clamp(0, 1)
+
+def _sample_rows(numbers: Tensor, values: Tensor, size: int) -> Tensor:
+    """Starts copying a ``RowOverlap::Sample`` (trainer/row_overlap.h) of a coalesced gradient to the host."""
+    hashes, chosen = (numbers * 1327217885 % 2**31).topk(min(size, len(numbers)), largest=False)  # Fibonacci
+    bits, rows = torch.arange(32, device=numbers.device), values[chosen].unsqueeze(-1).flatten(1)
+    signs = (rows[:, bits * rows.shape[1] // 32] < 0).long() << bits
+    return (hashes << 32 | signs.sum(1)).to("cpu", non_blocking=numbers.is_cuda)
 
 
 @dataclasses.dataclass
@@ -77,44 +82,58 @@ class SparseRowScale:
     g scaled to that size, its moments decay as in u updates, and its update is lengthened accordingly.
 
     The number d of steps since the row's last use gives unbiased estimates that follow a change at once:
-    min(d, n) for u, and whether d is 1 for p. Their noise averages out in the moments. Each table has one c,
-    from the rows that two consecutive local batches share, which are those for which it matters.
+    min(d, n) for u, and whether d is 1 for p. Their noise averages out in the moments.
+
+    That holds if the peers choose their rows independently. For each table, they measure c and the
+    probability s that another peer has the same row beyond chance. It takes the place of p if d > 1, and
+    limits u to n / (1 + (n - 1) s), which is its smallest mean however the peers share rows.
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._tables: dict[str, _Table] = {}  # by parameter name
+        self._tables: dict[int, _Table] = {}  # by key
+        # The arguments of Worker.observe_rows(), delayed to keep the host from waiting for the GPU.
+        self._previous: list[tuple[int, int, Tensor]] = []
+        self._current: list[tuple[int, int, Tensor]] = []
         self._updates: list[_Update] = []
-        self._check = _UnevenRowsCheck(comm)
+        self._check, self._sharing_check = _UnevenRowsCheck(comm), _PartlySharedRowsCheck(comm)
 
     @torch.no_grad()
     def begin(
-        self, optimizer: Optimizer, group: dict[str, Any], traits: Traits, scale: float, peers: float
+        self,
+        optimizer: Optimizer,
+        keys: Keys,
+        group: dict[str, Any],
+        traits: Traits,
+        scale: float,
+        peers: float,
     ) -> None:
         """Call before the update of a parameter group, once the exact start is over.
 
         Args:
             optimizer: The optimizer.
+            keys: Those of its parameters.
             group: One of its parameter groups.
             traits: The optimizer's.
             scale: The multiplier that the group's learning rate and epsilon have, and that rows do not use.
             peers: The number of members.
         """
-        flat = self._comm.flat
+        flat, worker = self._comm.flat, self._comm.peer.worker
         for parameter in group["params"]:
             if parameter.grad is None or not parameter.grad.is_sparse or id(parameter) not in flat.index:
                 continue
             index, weights, gradient = flat.index[id(parameter)], local(parameter), parameter.grad.coalesce()
             # With several sparse dimensions, each of their elements counts as a row.
-            name, shape = flat.names[index], weights.shape[: gradient.sparse_dim()]
+            key, shape = keys[index], weights.shape[: gradient.sparse_dim()]
             rows, values = tuple(gradient.indices()), gradient.values()
             numbers = sum((row * shape[i + 1 :].numel() for i, row in enumerate(rows[:-1])), rows[-1])
-            if name not in self._tables or len(self._tables[name].last_use) != shape.numel():
-                last_use, empty = numbers.new_zeros(shape.numel(), dtype=torch.int32), numbers.new_empty(0)
-                self._tables[name] = _Table(last_use, values.new_ones(2).float(), empty, empty)
-            table = self._tables[name]
+            if key not in self._tables or len(self._tables[key].last_use) != shape.numel():
+                self._tables[key] = _Table(numbers.new_zeros(shape.numel(), dtype=torch.int32))
+            table = self._tables[key]
             table.clock += 1
-            self._check.observe(name, table)
+            if key == index:
+                self._check.observe(flat.names[index], table)
+            self._current.append((key, worker.steps, _sample_rows(numbers, values, worker.row_sample_size)))
             if not len(numbers):
                 continue
             last_use = table.last_use[numbers].view(-1, *[1] * gradient.dense_dim())
@@ -122,11 +141,13 @@ class SparseRowScale:
             gaps = (table.clock - last_use).float()
 
             # Other peers may use the table in steps that its clock does not count.
-            overlap, table_updates, _ = self._comm.peer.worker.usage.get(index, (1.0, 1.0, False))
-            updates = (gaps * table_updates).clamp(max=peers)
-            power = (1 + (peers - 1) * overlap * table.correlation(numbers, values) * (gaps == 1)) / (
-                peers * updates
-            )
+            overlap, table_updates, _ = worker.usage.get(key, (1.0, 1.0, False))
+            shared, correlation = worker.row_overlaps.get(key, (1.0, 1.0))
+            limit = max(peers / (1 + (peers - 1) * overlap * shared), table_updates)
+            self._sharing_check.observe(flat.names[index], shared, limit / table_updates)
+            updates = (gaps * table_updates).clamp(max=limit)
+            others = (peers - 1) * overlap * torch.where(gaps == 1, 1.0, shared)
+            power = (1 + others * correlation) / (peers * updates)
             state = optimizer.state[parameter]
             first, second = traits.first_moment_of(group), traits.second_moment_of(group)
             # A row's first use may be DDP's first, too.
@@ -173,9 +194,15 @@ class SparseRowScale:
             weights[rows] = update.old_values + (weights[rows] - update.old_values).mul_(factors)
         self.cancel()
 
-    def covers(self, name: str) -> bool:
+    def covers(self, key: int) -> bool:
         """Whether the parameter has had a sparse gradient."""
-        return name in self._tables
+        return key in self._tables
+
+    def end_step(self) -> None:
+        """Passes on the previous step's samples, whose copies must be complete."""
+        for key, step, sample in self._previous:
+            self._comm.peer.worker.observe_rows(key, step, sample.tolist())
+        self._previous, self._current = self._current, []
 
     def cancel(self) -> None:
         while self._updates:
@@ -184,16 +211,18 @@ class SparseRowScale:
                 update.parameter.grad = update.gradient
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: vars(table) for name, table in self._tables.items()}
+        tables = [(key, table.last_use, table.clock) for key, table in self._tables.items()]
+        return {"tables": tables, "samples": [self._previous, self._current]}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        def restore(value: Any) -> Any:
-            return value.to(self._comm.flat.device, copy=True) if isinstance(value, Tensor) else value
-
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._tables = {
-            name: _Table(**{key: restore(value) for key, value in table.items()})
-            for name, table in state.items()
+            key: _Table(last_use.to(self._comm.flat.device, copy=True), clock)
+            for key, last_use, clock in state["tables"]
         }
+        self._previous, self._current = (
+            [(key, step, sample.cpu()) for key, step, sample in samples if own]
+            for samples in state["samples"]
+        )
 
 
 class _UnevenRowsCheck:
@@ -252,6 +281,32 @@ class _UnevenRowsCheck:
                 return
 
 
+class _PartlySharedRowsCheck:
+    """Warns on rank 0 if one estimate of how the peers share rows may not fit all rows of a table."""
+
+    _STEPS = 48  # longer than the estimate takes to follow a change
+    _MIN_SHARED = 0.15  # above its noise
+    _MAX_EXCESS = 1.4
+
+    def __init__(self, comm: Communicator) -> None:
+        self._active = comm.rank == 0
+        self._steps: collections.Counter[str] = collections.Counter()
+
+    def observe(self, name: str, shared: float, excess: float) -> None:
+        """``excess`` is how many times too far a row can move if the peers always share it."""
+        self._steps[name] = (
+            self._steps[name] + 1 if shared > self._MIN_SHARED and excess > self._MAX_EXCESS else 0
+        )
+        if self._active and self._steps[name] >= self._STEPS:
+            self._active = False
+            warnings.warn(
+                f"the peers share some rows of '{name}' in each step and choose others independently, so "
+                "rows may move further or less far than with DDP; shuffle the data and draw negatives per "
+                "peer, use a table for each kind of row, or use algorithm='all-reduce'",
+                stacklevel=1,
+            )
+
+
 class UnusedParameters:
     """Updates a dense parameter as often as DDP would, which does so whenever any peer has a gradient for it.
 
@@ -259,53 +314,72 @@ class UnusedParameters:
     under DDP with any optimizer, and the moments differ from DDP's only by what the multiplier measures.
     """
 
+    _TOPIC = "unused-parameters"
     _WINDOW = 32  # updates per check
     _MAX_SHORTFALL = 1.4
 
-    def __init__(self, comm: Communicator, rows: SparseRowScale) -> None:
-        self._comm, self._rows = comm, rows
-        self._used: set[int] = set()  # the parameters that have had a gradient in this step
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet, rows: SparseRowScale) -> None:
+        self._comm, self._optimizers, self._rows = comm, optimizers, rows
+        # The keys that have had a gradient in this step, and those that were updated without one.
+        self._used: set[int] = set()
+        self._updated: set[int] = set()
         self._filled: list[Tensor] = []
         self._steps = 0
-        self._windows: dict[int, list[bool]] = collections.defaultdict(list)  # whether each update was a use
+        # By key: the step of each update, and whether it was a use.
+        self._windows: dict[int, list[tuple[int, bool]]] = collections.defaultdict(list)
         self._warns = comm.is_node_leader
 
-    def observe(self, parameters: list[Tensor]) -> None:
-        """Takes the parameters of any optimizer before its step, once the exact start is over."""
-        self._used.update(self._comm.flat.positions(p for p in parameters if p.grad is not None))
+    def observe(self, optimizer: Optimizer) -> Keys:
+        """Takes any optimizer before its step, once the exact start is over. Returns its keys."""
+        parameters = self._comm.flat.parameters
+        keys = next(
+            keys for owner, keys in usage_keys(self._optimizers, len(parameters)) if owner is optimizer
+        )
+        self._used.update(key for index, key in keys.items() if parameters[index].grad is not None)
+        return keys
 
-    def begin(self, group: dict[str, Any], scale: float, peers: float) -> None:
+    def begin(self, keys: Keys, group: dict[str, Any], scale: float, peers: float) -> None:
         """Call before the update of an adaptive optimizer's parameter group, which has this multiplier."""
         flat, usage = self._comm.flat, self._comm.peer.worker.usage
         for index in flat.positions(group["params"]) if usage else ():
-            parameter = flat.parameters[index]
-            if index not in usage or not parameter.requires_grad or self._rows.covers(flat.names[index]):
+            parameter, key = flat.parameters[index], keys[index]
+            if key not in usage or self._rows.covers(key):
                 continue
-            overlap, updates, due = usage[index]
-            if parameter.grad is None and due:
+            overlap, updates, due = usage[key]
+            # What a frozen parameter is owed waits until it is trainable again.
+            if parameter.grad is None and due and parameter.requires_grad:
                 parameter.grad = torch.zeros_like(parameter)
                 self._filled.append(parameter)
+                self._updated.add(key)
             if parameter.grad is not None and self._warns:
-                self._check(index, overlap, updates, scale, peers)
+                self._check(flat.names[index], key, overlap, updates, scale, peers)
 
-    def _check(self, index: int, overlap: float, updates: float, scale: float, peers: float) -> None:
-        window = self._windows[index]
-        window.append(index in self._used)
-        if len(window) < self._WINDOW:
+    def _check(self, name: str, key: int, overlap: float, updates: float, scale: float, peers: float) -> None:
+        self._windows[key].append((self._steps, key in self._used))
+        if len(self._windows[key]) < self._WINDOW:
             return
+        steps, uses = zip(*self._windows.pop(key), strict=True)
         # The smallest multiplier that it can need, while the moments still remember the exact start.
         share = self._steps / max(self._comm.peer.worker.steps, self._steps, 1)
         needed = (1 - share + share * (1 + (peers - 1) * overlap) / peers) ** -0.5
-        shortfall = needed / scale * math.sqrt(updates * sum(window) / len(window))
-        window.clear()
-        if shortfall > self._MAX_SHORTFALL:
-            self._warns = False
-            warnings.warn(
-                f"the peers have gradients for '{self._comm.flat.names[index]}' in different steps, and it "
-                "learns more slowly than with DDP; shuffle the data across the peers and give such "
-                "parameters their own parameter group, or use algorithm='all-reduce'",
-                stacklevel=1,
-            )
+        if needed / scale * math.sqrt(updates * sum(uses) / len(uses)) <= self._MAX_SHORTFALL:
+            return
+        remedy = "shuffle the data across the peers and give such parameters their own parameter group"
+        if all(uses) and steps[-1] - steps[0] >= len(steps):  # there was no chance for the additional updates
+            remedy = "keep it trainable and call its optimizer's step() in every iteration"
+        self._warn(
+            f"the peers have gradients for '{name}' in different steps, and it learns more slowly than with "
+            f"DDP; {remedy}, or use algorithm='all-reduce'"
+        )
+
+    def _warn(self, message: str) -> None:
+        """Warns once on rank 0, which may never use the parameter itself."""
+        self._warns = False
+        if self._comm.rank == 0:
+            warnings.warn(message, stacklevel=1)
+        else:
+            with self._comm.worker() as worker:
+                worker.send(0, self._TOPIC, message)
 
     def finish(self) -> None:
         """Removes the gradients that ``begin()`` has added."""
@@ -313,12 +387,15 @@ class UnusedParameters:
             self._filled.pop().grad = None
 
     def end_step(self) -> None:
-        worker, parameters = self._comm.peer.worker, enumerate(self._comm.flat.parameters)
-        worker.observe_usage(
-            worker.steps, [i for i, p in parameters if p.requires_grad and i not in self._used]
-        )
+        worker, count = self._comm.peer.worker, len(self._comm.flat.parameters)
+        # Another peer may know an optimizer that has not stepped here yet.
+        known = set(range(count)).union(*(keys.values() for _, keys in usage_keys(self._optimizers, count)))
+        worker.observe_usage(worker.steps, sorted(known - self._used), sorted(self._updated))
         self._used.clear()
+        self._updated.clear()
         self._steps += 1
+        if self._warns and self._comm.rank == 0 and (messages := worker.receive(self._TOPIC)):
+            self._warn(messages[0][1])
 
 
 class DenseTableCheck:

@@ -236,7 +236,7 @@ class Gossip:
             self._optimizers = OptimizerSet(comm)
             self._replica = Replica(comm, WeightCopies(self._optimizers))
             self._anchor = Anchor(comm)
-            self._lr_scale = LrScale(comm)
+            self._lr_scale = LrScale(comm, self._optimizers)
             self._statistics = BatchStatistics(comm)
             self._state = TrainingState(
                 comm, self._replica, self._optimizers, self._lr_scale, self._statistics

@@ -1,0 +1,66 @@
+// Measures whether the peers use the rows of a sparse gradient in the same steps.
+//
+// A peer's own history cannot tell: a rare row looks the same if each peer draws its own rows, and if all
+// peers draw the same negatives or take turns through sorted data. Each peer therefore sends the rows with
+// the smallest hashes. The receiver counts how many of them it has used in the same step, and how many in its
+// previous gradient, which is what chance accounts for.
+//
+// This class does no I/O; its messages travel with those of ParameterUsage. Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/serial.h"
+
+namespace gossamer {
+
+class RowOverlap {
+ public:
+  // One sorted entry per row: a hash of its number in the upper half, and the signs of 32 of its elements in
+  // the lower one. If there are more than kSampleSize rows, it has the smallest entries.
+  using Sample = std::vector<std::uint64_t>;
+  static constexpr std::size_t kSampleSize = 64;
+
+  // The defaults lengthen no update, so they are safe until there is evidence.
+  struct Estimate {
+    double shared = 1;       // the probability, beyond chance, that another peer's gradient has the same row
+    double correlation = 1;  // of two peers' gradients for one row
+  };
+
+  // A step that is not later than the previous one replaces the history from there on.
+  void observe(std::uint32_t table, std::uint64_t step, Sample sample);
+
+  // Empty if there is no table.
+  std::string message() const;
+  // Samples of steps that this peer has not reached yet are compared once it has. Ignores malformed ones.
+  void compare(std::string_view other);
+
+  // As in ParameterUsage.
+  std::string statistics() const;
+  void update(std::string_view statistics);
+  std::map<std::uint32_t, Estimate> estimates() const;
+
+  void save(Writer& to) const;
+  // The result is valid only if from.ok() afterwards.
+  static RowOverlap load(Reader& from);
+
+ private:
+  struct Table {
+    std::map<std::uint64_t, Sample> own, waiting;  // by step
+    // Moving sums over the other peers' rows. Each ratio starts with one row that agrees with its default.
+    double shared = 1, rows = 1;
+    double different_signs = 0, signs = 32;
+    Estimate estimate;
+
+    void add(const Sample& theirs, const Sample& same_step, const Sample& previous);
+  };
+
+  std::map<std::uint32_t, Table> tables_;
+};
+
+}  // namespace gossamer

@@ -64,6 +64,7 @@ struct Call {
 
 struct Shared {
   std::atomic<int> here, arrived, sequence;
+  std::atomic<long> launched[kRanksMax];  // the number of each rank's latest call
   Call calls[kRanksMax];
   float data[kRanksMax][kChunk];
 };
@@ -75,6 +76,11 @@ struct Communicator {
   long calls = 0;
   std::atomic<int> state{nccl::kInProgress}, inside{0};
   std::atomic<bool> aborted{false}, enqueuing{false};
+
+  void wait_for_launches(long number) const {
+    for (int other = 0; other < ranks; ++other)
+      while (all->launched[other] < number && !aborted) ::usleep(20);
+  }
 
   // Blocks until all ranks arrive. Returns false if this rank has aborted.
   bool barrier() {
@@ -145,12 +151,15 @@ int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std:
   if (result == nccl::kSuccess) {
     const Job job{
         self, {++self->calls, kind, root, count}, static_cast<const float*>(from), static_cast<float*>(to)};
+    self->all->launched[self->rank] = job.call.number;
     if (stream != nullptr) {
       fake_cuda_enqueue(stream, [job] { run(&job); });
     } else {  // the fake driver's default stream is synchronous, but this call must not block
       self->enqueuing = true;
       result = nccl::kInProgress;
       std::thread([job] {
+        // A running kernel locks the fake driver, which other threads may need before the other ranks arrive.
+        job.communicator->wait_for_launches(job.call.number);
         fake_cuda_enqueue(nullptr, [job] { run(&job); });
         job.communicator->enqueuing = false;
       }).detach();

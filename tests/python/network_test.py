@@ -44,10 +44,10 @@ def test_gradients_travel_in_their_own_dtype(settings):
             return means, gossip.stats()["bytes_sent"] / len(means)
 
     results = gossamer.simulate(run, 4).values
-    # A plain all-reduce has sent its first hop, 0.5 bytes in one of two steps, when it misses the last peer.
-    discarded = 0.25 if settings["algorithm"] == "all-reduce" and "overlap" not in settings else 0
+    # DDP sends 3 bytes, or 6 in fp32. An overlapped ring may send 3 hops of 0.5 bytes in the second step,
+    # before it misses the last peer.
     for means, sent in results:
-        assert 2.5 < sent / sum(size for size, _ in SHAPES) <= 3.3 + discarded  # DDP sends 3
+        assert 2.5 < sent / sum(size for size, _ in SHAPES) <= 3.3 + (len(means) - 1) * 0.75
         assert_identical(means, results[0][0][: len(means)])
     for mean, peers in zip(results[0][0], (4, 3), strict=True):
         for actual, *terms in zip(mean, *map(gradients_of, range(peers)), strict=True):

@@ -372,7 +372,7 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "overlap: delay",
             "run.yaml:2:10: overlap: unknown value `delay`; did you mean `delayed`? choose one of: none, "
             "delayed, "
-            "layerwise"},
+            "layerwise, backward"},
         Bad{QUADRATIC "bucket_mib: 4",
             "run.yaml:2:13: bucket_mib: does not apply to overlap: none; remove it, or set overlap: "
             "layerwise"},

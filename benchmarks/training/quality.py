@@ -160,7 +160,9 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
     if run.method.package == "gossamer" and not run.workload.trainer:
         straggler = {"peer": case.peers - 1, "factor": SCENARIOS["straggler"].slowdown}
         network = {"stragglers": [straggler]} if run.method.asynchronous else None
-        ranks = list(gossamer.simulate(run.train, run.ranks, network=network, seed=seed).peers.value)
+        # With a bound method, each peer would get its own copy of the run, and so take all batches.
+        results = gossamer.simulate(lambda: run.train(), run.ranks, network=network, seed=seed)
+        ranks = list(results.peers.value)
     else:
         ranks = gossamer.launch(run.train, run.ranks)
     torch.manual_seed(seed)

@@ -104,6 +104,14 @@ def test_case_sets_the_exact_start():
     assert loss("default", 12) == pytest.approx(loss("ddp", 12), rel=1e-5) != loss("default", 1)
 
 
+@pytest.mark.parametrize("method", ["default", "ad-psgd"])
+def test_ranks_take_as_many_batches_as_ddp(method, monkeypatch):
+    steps = []
+    monkeypatch.setattr("benchmarks.training.quality.lr_factor", lambda step, *_: steps.append(step) or 1)
+    train(method, Case("transformer", 2, 6, lr=0.003, exact_steps=2), 0.003, 1, {})
+    assert sorted(steps) == sorted([*range(6)] * 2)
+
+
 @pytest.mark.full
 @pytest.mark.parametrize("method", ["ddp", "powersgd"])
 def test_linear_methods_equal_one_process(method, monkeypatch):

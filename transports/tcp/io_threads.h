@@ -9,8 +9,9 @@ namespace gossamer::tcp {
 // A link has up to this many connections, its lanes, and a fabric has as many threads. One flow is limited by
 // its window and by the core that encrypts it, and many clouds limit its rate.
 inline constexpr std::size_t kLanes = 4;
-// Smaller puts all use the first lane, so a link opens the others only if it carries bulk data.
-inline constexpr std::size_t kStripedPutMin = 32 << 10;
+// Smaller puts all use the first lane, so a link opens the others only if it carries bulk data. This includes
+// the 8-bit chunks of small models. Those have so few that sending four at once would delay the next hop.
+inline constexpr std::size_t kStripedPutMin = 160 << 10;
 
 // A put or a notification.
 struct OutgoingMessage {

@@ -130,7 +130,7 @@ TEST_F(TcpBackend, KeepsNewestConnectionOfSender) {
 }
 
 TEST_F(TcpBackend, SpreadsLargePutsOverConnectionsThatFailTogether) {
-  constexpr std::size_t kPuts = 8, kSize = 100'000;
+  constexpr std::size_t kPuts = 8, kSize = 200'000;
   start(kKey, kKey);
   ASSERT_TRUE(delivers());
   pollfd incoming{listener_.number(), POLLIN, 0};

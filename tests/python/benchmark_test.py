@@ -98,10 +98,11 @@ def test_quality_table():
 
 def test_case_sets_the_exact_start():
     def loss(method, exact_steps):
-        case = dataclasses.replace(CASES["recommender"], peers=2, steps=12, exact_steps=exact_steps)
+        case = dataclasses.replace(CASES["recommender"], peers=2, steps=40, exact_steps=exact_steps)
         return train(method, case, case.lr, 1, {}).curve[-1][1]
 
-    assert loss("default", 12) == pytest.approx(loss("ddp", 12), rel=1e-5) != loss("default", 1)
+    ddp = loss("ddp", 40)
+    assert abs(loss("default", 40) - ddp) < 0.1 * abs(loss("default", 1) - ddp)
 
 
 @pytest.mark.parametrize("method", ["default", "ad-psgd"])

@@ -1,5 +1,7 @@
 #include "transports/tcp/connection.h"
 
+#include <netinet/tcp.h>
+
 #include <boost/asio/write.hpp>
 
 namespace gossamer::tcp {
@@ -105,6 +107,7 @@ void Connection::write() {
   header_.region = message.region;
   header_.offset = message.offset;
   header_.size = std::min(message.body.size(), kFrameBodyMax);
+  if (header_.size > largest_frame_) limit_unsent_bytes(largest_frame_ = header_.size);
   const std::array<asio::const_buffer, 3> buffers{
       {{&header_, sizeof header_},
        {message.notification.data.data(), header_.notification_size},
@@ -120,6 +123,14 @@ void Connection::write() {
     }
     write();
   });
+}
+
+// The kernel would accept megabytes at once, so puts would complete long before they are sent. The caller
+// could then not give an earlier round priority over the next one on another connection. This does not limit
+// the bytes in flight. Without the option, connections only share a slow link less well.
+void Connection::limit_unsent_bytes(std::size_t frame_size) {
+  const int bytes = static_cast<int>(std::max(frame_size / 4, kUnsentBytesMin));
+  ::setsockopt(stream_.socket().native_handle(), IPPROTO_TCP, TCP_NOTSENT_LOWAT, &bytes, sizeof bytes);
 }
 
 void Connection::complete_front(Errc status) {

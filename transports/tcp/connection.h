@@ -45,6 +45,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
 
  private:
   static constexpr unsigned kTicksPerTimeout = 4;
+  static constexpr std::size_t kUnsentBytesMin = 16 << 10;
 
   // Sends keepalives, and closes the connection after kTicksPerTimeout ticks without input. Counting ticks
   // instead of time prevents a spurious timeout after this process was suspended.
@@ -52,6 +53,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   bool failed(const boost::system::error_code& error);
   void handshake(SocketStream::Encrypted::handshake_type side);
   void write();
+  void limit_unsent_bytes(std::size_t frame_size);
   void complete_front(Errc status);
 
   const SocketStream::executor_type executor_;
@@ -65,6 +67,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   FrameParser parser_;
   unsigned char preamble_ = SharedPort::kPreamble;
   unsigned silent_ticks_ = 0;
+  std::size_t largest_frame_ = 0;  // bytes of the body
 
   std::deque<OutgoingMessage> queue_;
   wire::Header header_;  // of the frame that is being written

@@ -4,8 +4,9 @@
 // four background threads encrypt directly from the source of a put and decrypt into its target, so transfers
 // continue while the caller computes.
 //
-// A successful Completion means that the source may be reused, not that the peer has seen the notification. A
-// link goes down if a connection is reset, fails an integrity check or times out.
+// A successful Completion means that most of the put has left the host and that its source may be reused, not
+// that the peer has seen the notification. A link goes down if a connection is reset, fails an integrity
+// check or times out.
 #pragma once
 
 #include <chrono>

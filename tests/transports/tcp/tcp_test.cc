@@ -2,6 +2,7 @@
 #include "transports/tcp/tcp.h"
 
 #include <arpa/inet.h>
+#include <sys/ioctl.h>
 #include <sys/socket.h>
 
 #include "tests/transports/fabric_harness.h"
@@ -165,6 +166,27 @@ TEST_F(TcpBackend, SpreadsLargePutsOverConnectionsThatFailTogether) {
   flows.pop_back();
   EXPECT_TRUE(wait_until({&sender_}, [&] { return !sender_.events.down.empty(); }));
   for (const Flow& flow : flows) EXPECT_TRUE(closed_by_receiver(flow.from_sender));
+}
+
+TEST_F(TcpBackend, CompletesPutsOnlyAsTheyLeaveTheHost) {
+  constexpr std::size_t kPuts = 16, kSize = 128 << 10;
+  start(kKey, kKey);
+  ASSERT_TRUE(delivers());
+  const auto from = sender_.fabric->allocate(kSize).value();
+  const auto to = receiver_.fabric->allocate(kSize).value();
+  const auto target = link_->open(to->remote()).value();
+  for (std::size_t put = 0; put < kPuts; ++put)
+    ASSERT_EQ(link_->put({from.get(), 0, kSize, target.get(), 0, as_notification(put), put}), Errc::ok);
+
+  std::size_t forwarded = 0;
+  ASSERT_TRUE(wait_until({&sender_, &receiver_}, [&] {
+    int unread = 0;
+    EXPECT_EQ(::ioctl(from_sender_.number(), FIONREAD, &unread), 0);
+    const std::size_t completed = sender_.events.completions.size();
+    EXPECT_LE(completed * kSize, forwarded + static_cast<std::size_t>(unread) + 2 * kSize);
+    forwarded += forward(from_sender_, to_receiver_).size();
+    return completed == kPuts || HasFailure();
+  }));
 }
 
 TEST_F(TcpBackend, NewerLinkReplacesAllConnectionsOfSender) {

@@ -240,11 +240,9 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   if (!reader.ok())
     return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
   lr_scale_ = std::move(estimator);
-  statistics_ = {};
-  if (source != StateSource::exact) return {};
-  first_loss_ = reader.get<double>();
-  losses_ = reader.get<double>();
-  statistics_ = BatchStatistics::load(reader);
+  for (double* const loss : {&first_loss_, &losses_})
+    if (const auto saved = reader.get<double>(); source == StateSource::exact) *loss = saved;
+  statistics_ = BatchStatistics::load(reader, source == StateSource::exact);
   if (!reader.ok())
     return fail(Errc::corrupt, "the batch statistics are truncated; the checkpoint is incomplete");
   return {};

@@ -340,9 +340,9 @@ void bind_statistics(nb::class_<PythonWorker>& type) {
     self.state().batch_statistics()->save(writer);
     return nb::bytes(writer.view().data(), writer.view().size());
   });
-  type.def("load_statistics", [](Self self, const nb::bytes& state) {
+  type.def("load_statistics", [](Self self, const nb::bytes& state, bool own) {
     Reader reader(std::string_view(state.c_str(), state.size()));
-    BatchStatistics loaded = state.size() > 0 ? BatchStatistics::load(reader) : BatchStatistics();
+    BatchStatistics loaded = BatchStatistics::load(reader, own);
     if (!reader.ok())
       raise_error({Errc::corrupt, "the saved batch statistics are corrupt; resume from another checkpoint"});
     *self.state().batch_statistics() = std::move(loaded);

@@ -151,7 +151,7 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
     for (const Record& record : history)
       if (record.subset != subset) values.push_back(record.own);
   std::ranges::sort(values);
-  const double exponent = is_norm ? trend_exponent() : 0, now = level();
+  const double exponent = is_norm && training > 0 ? trend_exponent() : 0, now = level();
   Estimate result{{}};
   for (std::size_t i = 0; i < values.size(); ++i) {
     const Record& record = draw(values[i], subset);
@@ -270,7 +270,7 @@ void BatchStatistics::save(Writer& to) const {
   }
 }
 
-BatchStatistics BatchStatistics::load(Reader& from) {
+BatchStatistics BatchStatistics::load(Reader& from, bool own) {
   BatchStatistics loaded;
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
     Quantity& quantity = loaded.quantities_[from.text()];
@@ -286,11 +286,15 @@ BatchStatistics BatchStatistics::load(Reader& from) {
     for (double* number : {&quantity.averaged, &quantity.peak}) *number = from.get<double>();
     for (std::uint64_t* number : {&quantity.count, &quantity.idle, &quantity.training})
       *number = from.get<std::uint64_t>();
+    if (!own)
+      quantity = {
+          .history = std::move(quantity.history), .averaged = quantity.averaged, .peak = quantity.peak};
   }
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
     const auto step = from.get<std::uint64_t>();
     loaded.pending_[step] = from.text();
   }
+  if (!own) loaded.pending_.clear();
   return loaded;
 }
 

@@ -81,8 +81,9 @@ class BatchStatistics {
   void abandon() { pending_.erase(pending_.begin()); }
 
   void save(Writer& to) const;
-  // The state is valid only for the peer that saved it, and only if from.ok() afterwards.
-  static BatchStatistics load(Reader& from);
+  // The state is valid only if from.ok() afterwards. Unless it is this peer's `own`, the steps that it has
+  // recorded stand in only until the first sum arrives.
+  static BatchStatistics load(Reader& from, bool own);
 
  private:
   // The values of one or more peers in one step.
@@ -109,14 +110,14 @@ class BatchStatistics {
   };
 
   struct Quantity {
-    std::vector<Sum> latest;      // the values of one message, oldest first
-    std::vector<Record> history;  // oldest first
-    std::vector<double> recent;   // the logarithms of the last few positive values
+    std::vector<Sum> latest = {};      // the values of one message, oldest first
+    std::vector<Record> history = {};  // oldest first
+    std::vector<double> recent = {};   // the logarithms of the last few positive values
     double averaged = 0;
     double peak = 0;             // the largest value of any peer, which fades slowly
     std::uint64_t count = 0;     // of local values
     std::uint64_t idle = 1;      // messages since `latest` has changed
-    std::uint64_t training = 0;  // peers during `history`
+    std::uint64_t training = 0;  // peers during `history`, or 0 if another peer has recorded that
 
     double level() const;
     double trend_exponent() const;

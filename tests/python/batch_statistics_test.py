@@ -496,6 +496,28 @@ def test_elastic_run_counts_its_current_members():
     for means in first, second:
         assert [means[15], means[absent], means[89]] == pytest.approx([11, 1.5, 11])
     assert restarted[89] == pytest.approx(11)
+    assert list(restarted.values()) == pytest.approx([11] * len(restarted), rel=0.05)
+
+
+@pytest.mark.parametrize(("peers", "settings"), [(4, {}), (6, {}), (4, {"algorithm": "ad-psgd"})], ids=str)
+def test_restarted_peer_estimates_from_its_first_step(peers, settings):
+    def run():
+        model = nn.ParameterList([torch.zeros(2000)])
+        optimizer, results = sgd(model, lr=1e-6), []
+        with gossamer.join(model, optimizer) as gossip:
+            for step in gossip.steps(70):
+                generator = torch.Generator().manual_seed(peers * step + gossip.rank)
+                model[0].grad = torch.randn(2000, generator=generator) / 2000**0.5
+                results.append([gossip.estimate_mean(20 * (gossip.rank != 1)), gossip.clip_grad_norm_(1)])
+                optimizer.step()
+        return numpy.array(results)
+
+    faults = {"crashes": [{"peer": 1, "at": "2 s", "restart_after": "2 s"}]}
+    settings = {"membership": {"mode": "elastic"}, "network": {"compute": "100 ms"}, **settings}
+    means, norms = gossamer.simulate(run, peers, faults=faults, exact_steps=3, **settings).values[1].T
+    assert 10 < len(means) < 50
+    assert means == pytest.approx(20 * (peers - 1) / peers, rel=0.01)
+    assert norms == pytest.approx(peers**-0.5, rel=0.15)
 
 
 @pytest.mark.parametrize(

@@ -248,8 +248,8 @@ class BatchStatistics:
         }
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
-        """Loads the state if it is this process's ``own``. Otherwise, the estimates start again."""
-        self._comm.peer.worker.load_statistics(state["estimator"] if own else b"")
+        """Loads the state. Unless it is this process's ``own``, it serves until the first sums arrive."""
+        self._comm.peer.worker.load_statistics(state["estimator"], own)
         self._calls = collections.Counter(state["calls"] if own else {})
         self._previous, self._current = (
             [(name, values.cpu(), averaged, subset) for name, values, averaged, subset in step if own]

@@ -85,11 +85,12 @@ void PeerTracker::stop_background() {
   if (!background_.joinable()) return;
   eventfd_write(stop_fd_, 1);
   background_.join();
-  close(stop_fd_);
+  close(std::exchange(stop_fd_, -1));
 }
 
+// The handler calls this too, so it must not read background_, which changes while that thread runs.
 std::unique_lock<std::recursive_mutex> PeerTracker::exclude_background() const {
-  return background_.joinable() ? std::unique_lock(turn_) : std::unique_lock<std::recursive_mutex>();
+  return stop_fd_ >= 0 ? std::unique_lock(turn_) : std::unique_lock<std::recursive_mutex>();
 }
 
 void PeerTracker::run_background() {

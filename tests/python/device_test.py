@@ -547,6 +547,22 @@ def test_launch_and_sweep_work_after_cuda_was_used(tmp_path, monkeypatch):
     assert rows.value.notna().any()
 
 
+def test_node_group_uses_the_gpus_of_its_tensors():
+    """NCCL rejects a group that connects before its first use, because LOCAL_RANK names one GPU for all."""
+    needs_gpus(2)
+
+    def run():
+        os.environ["LOCAL_RANK"] = "0"
+        node = gossamer.node_group(2)
+        dist.barrier()
+        value = torch.ones(1, device="cuda")
+        for group in node, None:
+            dist.all_reduce(value, group=group)
+        return value.item()
+
+    assert launch(run, 2) == [4, 4]
+
+
 @pytest.mark.long
 def test_dead_process_of_nccl_node_is_reported(tmp_path):
     """NCCL alone would wait for its watchdog."""

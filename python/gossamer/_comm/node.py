@@ -66,14 +66,32 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
         nodes = group_ranks([rank // local_world_size for rank in range(dist.get_world_size())])
     else:
         nodes = _reduce(f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}", group_ranks)
-    return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(nodes, backend=backend)[0])
+    with _connect_on_first_use() if backend else contextlib.nullcontext():
+        return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(nodes, backend=backend)[0])
+
+
+@contextlib.contextmanager
+def _connect_on_first_use() -> Iterator[None]:
+    """Makes new NCCL groups wait for their first collective, and use the GPU of its tensors.
+
+    PyTorch's newer implementation would otherwise connect at once, on a GPU that it derives from the rank.
+    """
+    c10d: Any = dist.distributed_c10d
+    if not hasattr(c10d, "_nccl2_device"):
+        yield
+        return
+    guess_device, c10d._nccl2_device = c10d._nccl2_device, lambda _: None
+    try:
+        yield
+    finally:
+        c10d._nccl2_device = guess_device
 
 
 def _init_process_group() -> str:
     """Creates a default group that connects its processes only if it is used. Returns the nodes' backend."""
     global _master_host
     backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
-    # NCCL always connects on first use, and Gloo can from PyTorch 2.8 on.
+    # Gloo can connect on first use only from PyTorch 2.8 on.
     lazy_backend = "nccl" if torch.cuda.is_available() and torch.__version__ < "2.8" else backend
     arguments: dict[str, Any] = {}
     if not {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
@@ -88,7 +106,7 @@ def _init_process_group() -> str:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     sockets = arguments.get("world_size") or int(os.environ["WORLD_SIZE"])
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + sockets, hard), hard))
-    with contextlib.ExitStack() as cleanup:
+    with _connect_on_first_use(), contextlib.ExitStack() as cleanup:
         if "TORCH_GLOO_LAZY_INIT" not in os.environ:
             os.environ["TORCH_GLOO_LAZY_INIT"] = "1"
             cleanup.callback(os.environ.pop, "TORCH_GLOO_LAZY_INIT")

@@ -101,8 +101,7 @@ def test_case_sets_the_exact_start():
         case = dataclasses.replace(CASES["recommender"], peers=2, steps=40, exact_steps=exact_steps)
         return train(method, case, case.lr, 1, {}).curve[-1][1]
 
-    ddp = loss("ddp", 40)
-    assert abs(loss("default", 40) - ddp) < 0.1 * abs(loss("default", 1) - ddp)
+    assert loss("default", 40) == pytest.approx(loss("ddp", 40), rel=1e-5) != loss("default", 1)
 
 
 @pytest.mark.parametrize("method", ["default", "ad-psgd"])

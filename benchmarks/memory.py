@@ -34,7 +34,7 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "all-reduce": Case(0.6, "all-reduce", "ring"),
+    "all-reduce": Case(0.5, "all-reduce", "ring"),
     "ring": Case(0.5, "d-psgd", "ring"),
     "complete": Case(0.5, "d-psgd", "complete"),
     "one-peer": Case(0.5, "d-psgd", "one-peer-exponential"),

@@ -49,6 +49,58 @@ void append_entry(device::SegmentTable& table, const VectorSegment& from, void* 
   table.entries[table.size++] = {from.data, to, end, from.type, to_type};
 }
 
+// Launches `work` once per full table. REQUIRES: its table is empty.
+void launch_update(Stream& stream, device::UpdateSegments& work, VectorView from, VectorView to) {
+  const auto launch = [&] {
+    static_cast<DeviceStream&>(stream).launch(work);
+    work.counter += work.table.elements();
+    work.table.size = 0;
+  };
+  for_each_entry(to, [&](const VectorSegment& target) {
+    from.subspan(target.offset, target.count).for_each_segment([&](const VectorSegment& source) {
+      if (!has_room(work.table, source.count)) launch();
+      std::byte* const first = static_cast<std::byte*>(target.data);
+      append_entry(work.table, source, first ? first + source.offset * target.element_size() : nullptr,
+                   target.type);
+    });
+  });
+  launch();
+}
+
+// Returns `count` elements of a host segment from `at` on: in place if they are fp32, and otherwise in
+// `buffer`.
+float* as_floats(const VectorSegment& segment, std::size_t at, std::size_t count, float* buffer) {
+  if (!segment.data)
+    std::fill_n(buffer, count, 0.0f);
+  else if (segment.type == FloatType::fp32)
+    return static_cast<float*>(segment.data) + at;
+  else
+    best_kernels().load_16bit({.bf16 = segment.type == FloatType::bf16,
+                               .from = static_cast<const std::uint16_t*>(segment.data) + at,
+                               .to = buffer},
+                              0, count);
+  return buffer;
+}
+
+// `x` is the part of the current vector that begins at x.offset within `previous`.
+void extrapolate_on_host(float factor, const VectorSegment& x, const VectorSegment& previous) {
+  constexpr std::size_t kBlock = 1024;
+  alignas(64) float x_buffer[kBlock], previous_buffer[kBlock];
+  const std::uint32_t limit = device::overflow_bits(previous.type);
+  for (std::size_t done = 0; done < x.count; done += kBlock) {
+    const std::size_t count = std::min(kBlock, x.count - done), at = x.offset + done;
+    const float* const now = as_floats(x, done, count, x_buffer);
+    float* const values = as_floats(previous, at, count, previous_buffer);
+    for (std::size_t i = 0; i < count; ++i)
+      values[i] = device::extrapolated(factor, now[i], values[i], limit);
+    if (previous.type != FloatType::fp32)
+      best_kernels().store_16bit({.bf16 = previous.type == FloatType::bf16,
+                                  .from = values,
+                                  .to = static_cast<std::uint16_t*>(previous.data) + at},
+                                 0, count);
+  }
+}
+
 }  // namespace
 
 void read_view(Stream& stream, VectorView from, std::span<float> to) {
@@ -92,20 +144,23 @@ void update_view(Stream& stream, float a, VectorView from, VectorView to,
   GOSSAMER_CHECK(stream.kind() != MemoryKind::host, "expected a device stream");
   device::UpdateSegments work{
       .a = a, .stochastic = counter.has_value(), .counter = static_cast<std::uint32_t>(counter.value_or(0))};
-  const auto launch = [&] {
-    static_cast<DeviceStream&>(stream).launch(work);
-    work.counter += work.table.elements();
-    work.table.size = 0;
-  };
-  for_each_entry(to, [&](const VectorSegment& target) {
-    from.subspan(target.offset, target.count).for_each_segment([&](const VectorSegment& source) {
-      if (!has_room(work.table, source.count)) launch();
-      std::byte* const first = static_cast<std::byte*>(target.data);
-      append_entry(work.table, source, first ? first + source.offset * target.element_size() : nullptr,
-                   target.type);
+  launch_update(stream, work, from, to);
+}
+
+void extrapolate(Stream& stream, float factor, VectorView x, VectorView previous) {
+  GOSSAMER_CHECK(x.size() == previous.size(), "vector sizes must match");
+  if (stream.kind() != MemoryKind::host) {
+    device::UpdateSegments work{.a = factor, .extrapolates = true};
+    return launch_update(stream, work, x, previous);
+  }
+  parallel_for(stream, x.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
+    previous.subspan(begin, end - begin).for_each_segment([&](const VectorSegment& target) {
+      if (!target.data) return;
+      x.subspan(begin + target.offset, target.count).for_each_segment([&](const VectorSegment& source) {
+        extrapolate_on_host(factor, source, target);
+      });
     });
   });
-  launch();
 }
 
 void copy_view(Stream& stream, VectorView from, VectorView to) {

@@ -27,6 +27,10 @@ void write_view(Stream& stream, std::span<const float> from, VectorView to,
 void update_view(Stream& stream, float a, VectorView from, VectorView to,
                  std::optional<std::uint64_t> counter = {});
 
+// previous = x + (factor (x - previous)) in one pass, computed in fp32 and rounded to nearest even. Where
+// that is not finite in the type of `previous`, x is stored instead.
+void extrapolate(Stream& stream, float factor, VectorView x, VectorView previous);
+
 // to = from, rounded to nearest even.
 void copy_view(Stream& stream, VectorView from, VectorView to);
 

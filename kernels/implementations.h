@@ -20,6 +20,9 @@ struct Load16Bit;
 struct Store16Bit;
 }  // namespace device
 
+struct MixSignTiles;  // kernels/reference_tiles.h
+struct ReferenceTiles;
+
 struct WeightedVector {
   float weight = 0;
   std::span<const float> x;
@@ -64,6 +67,14 @@ struct Kernels {
   // Convert the elements begin .. end-1 from and to bf16 or fp16.
   void (*load_16bit)(const device::Load16Bit& work, std::size_t begin, std::size_t end) = nullptr;
   void (*store_16bit)(const device::Store16Bit& work, std::size_t begin, std::size_t end) = nullptr;
+
+  // The operations of kernels/edge_reference.h on consecutive tiles of one chunk. They return false if a
+  // value is not finite or too large. mix_signs() adds the squares of d to *squares, one tile at a time.
+  bool (*pack_reference)(const float* x, std::size_t count, const ReferenceTiles& to) = nullptr;
+  bool (*unpack_reference)(const ReferenceTiles& from, std::size_t count, float* x) = nullptr;
+  bool (*encode_signs)(const float* x, const ReferenceTiles& reference, std::size_t count, std::byte* codes,
+                       std::byte* scales) = nullptr;
+  bool (*mix_signs)(const MixSignTiles& job, double* squares) = nullptr;
 
   // Finds the elements of x - y (x if y is null) with a magnitude of at least `min_bits`. Writes their
   // indices and values in index order and returns their number.

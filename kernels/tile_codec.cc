@@ -68,7 +68,7 @@ class TileCodec final : public Compressor {
     const bool check_output =
         floats && (into.target == DecodeTo::assign || into.target == DecodeTo::difference);
     for (const WeightedPayload& payload : payloads) {
-      GOSSAMER_TRY(check(payload.encoded, layout, chunks));
+      GOSSAMER_TRY(format_.check(payload.encoded, layout, chunks));
       if (floats && !check_output && !values_are_finite(stream, payload.encoded, layout, chunks))
         return format_.non_finite();
     }
@@ -115,7 +115,6 @@ class TileCodec final : public Compressor {
   double mix_parts(Stream& stream, std::span<const MixedPayload> payloads, const ChunkTable& chunks,
                    const MixInto& into) const;
   float measure(Stream& stream, const EncodeInput& input, const Chunk& chunk) const;
-  Result<> check(std::span<const std::byte> encoded, const Layout& layout, const ChunkTable& chunks) const;
   bool values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,
                          const ChunkTable& chunks) const;
 
@@ -210,18 +209,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& stream, const EncodeInput& 
   if (policy)
     policy->record(((std::chrono::steady_clock::now() - start) / static_cast<double>(size)).count());
 
-  if (!format_.has_header()) return size;
-  const CodecHeader head = format_.header(layout, chunks);
-  std::memcpy(encoded.data(), &head, sizeof head);
-  const std::size_t scales_end = kCodecHeaderSize + 4 * format_.scales_of(chunks);
-  std::memset(encoded.data() + scales_end, 0, format_.codes_at(chunks) - scales_end);
-  for (const Chunk& chunk : chunks.chunks()) {
-    const Code code = chunk.code(quantizer_.code);
-    const std::size_t tail = chunk.count % kTile;
-    const std::size_t end =
-        chunk.count / kTile * tile_stride(code, kTile) + (tail != 0 ? tile_stride(code, tail) : 0);
-    std::memset(codes + chunk.codes + end, 0, chunk_code_bytes(code, chunk.count) - end);
-  }
+  format_.write_header_and_padding(layout, chunks, encoded);
   return size;
 }
 
@@ -274,7 +262,7 @@ Result<> TileCodec::mix(Stream& stream, std::span<const MixedPayload> payloads, 
                         const MixInto& into) const {
   if (!into.wide.empty()) return Compressor::mix(stream, payloads, layout, into);
   const ChunkTable chunks = format_.table(layout);
-  for (const MixedPayload& payload : payloads) GOSSAMER_TRY(check(payload.encoded, layout, chunks));
+  for (const MixedPayload& payload : payloads) GOSSAMER_TRY(format_.check(payload.encoded, layout, chunks));
 
   double moved = 0;
   if (quantizer_.code == Code::f32 && into.own.empty() && into.origin.empty()) {
@@ -292,22 +280,6 @@ Result<> TileCodec::mix(Stream& stream, std::span<const MixedPayload> payloads, 
     if (!has_scale(quantizer_.code) && !values_are_finite(stream, payload.encoded, layout, chunks))
       return format_.non_finite();
   return fail(Errc::diverged, "the difference to a neighbour's model overflows fp32");
-}
-
-// Validates the length, header and scales, but not the values.
-Result<> TileCodec::check(std::span<const std::byte> encoded, const Layout& layout,
-                          const ChunkTable& chunks) const {
-  const CodecHeader expected = format_.header(layout, chunks);
-  GOSSAMER_TRY(check_size(name(), encoded.size(), expected.used));
-  if (format_.has_header()) GOSSAMER_TRY(check_header(name(), encoded, expected));
-
-  std::size_t bad = format_.scales_of(chunks);
-  for (std::size_t s = 0; s < format_.scales_of(chunks); ++s)
-    if (!valid_scale(quantizer_.code, load<float>(encoded.data() + kCodecHeaderSize + 4 * s)))
-      bad = std::min(bad, s);
-  if (bad < format_.scales_of(chunks))
-    return format_.bad_scale(bad, load<float>(encoded.data() + kCodecHeaderSize + 4 * bad));
-  return {};
 }
 
 bool TileCodec::values_are_finite(Stream& stream, std::span<const std::byte> encoded, const Layout& layout,

@@ -2,6 +2,9 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <cstring>
+
 #include "kernels/codes.h"
 
 namespace gossamer {
@@ -18,6 +21,36 @@ CodecHeader TilePayload::header(const Layout& layout, const ChunkTable& chunks) 
           .used = size_of(chunks),
           .layout = chunks.hash(),
           .chunks = static_cast<std::uint32_t>(chunks.chunks().size())};
+}
+
+void TilePayload::write_header_and_padding(const Layout& layout, const ChunkTable& chunks,
+                                           std::span<std::byte> encoded) const {
+  if (!has_header()) return;
+  const CodecHeader head = header(layout, chunks);
+  std::memcpy(encoded.data(), &head, sizeof head);
+  std::memset(encoded.data() + scales_end(chunks), 0, codes_at(chunks) - scales_end(chunks));
+  for (const Chunk& chunk : chunks.chunks()) {
+    const Code format = chunk.code(code());
+    const std::size_t tail = chunk.count % kTile;
+    const std::size_t end =
+        chunk.count / kTile * tile_stride(format, kTile) + (tail != 0 ? tile_stride(format, tail) : 0);
+    std::memset(encoded.data() + codes_at(chunks) + chunk.codes + end, 0,
+                chunk_code_bytes(format, chunk.count) - end);
+  }
+}
+
+Result<> TilePayload::check(std::span<const std::byte> encoded, const Layout& layout,
+                            const ChunkTable& chunks) const {
+  const CodecHeader expected = header(layout, chunks);
+  GOSSAMER_TRY(check_size(codec_name(codec), encoded.size(), expected.used));
+  if (has_header()) GOSSAMER_TRY(check_header(codec_name(codec), encoded, expected));
+
+  std::size_t bad = scales_of(chunks);
+  for (std::size_t s = 0; s < scales_of(chunks); ++s)
+    if (!valid_scale(code(), load<float>(encoded.data() + kCodecHeaderSize + 4 * s))) bad = std::min(bad, s);
+  if (bad < scales_of(chunks))
+    return bad_scale(bad, load<float>(encoded.data() + kCodecHeaderSize + 4 * bad));
+  return {};
 }
 
 Failure TilePayload::bad_scale(std::size_t index, float scale) const {

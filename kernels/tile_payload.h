@@ -41,12 +41,13 @@ struct TilePayload {
   std::size_t scales_of(const ChunkTable& chunks) const {
     return !has_scale(code()) ? 0 : options.one_scale ? chunks.chunks().size() : chunks.tiles();
   }
-  // Byte offsets of a tile's scale and of the code section.
+  // Byte offsets of a tile's scale, of the end of the scales and of the code section.
   std::size_t scale_at(const ChunkTable& chunks, const Chunk& chunk, std::uint64_t tile) const {
     const std::size_t index = options.one_scale ? static_cast<std::size_t>(&chunk - chunks.chunks().data())
                                                 : chunk.first_tile + tile;
     return kCodecHeaderSize + 4 * index;
   }
+  std::size_t scales_end(const ChunkTable& chunks) const { return kCodecHeaderSize + 4 * scales_of(chunks); }
   std::size_t codes_at(const ChunkTable& chunks) const {
     return has_header() ? kCodecHeaderSize + padded(4 * scales_of(chunks), 64) : 0;
   }
@@ -56,6 +57,12 @@ struct TilePayload {
     return codes_at(chunks) + chunks.code_bytes();
   }
   CodecHeader header(const Layout& layout, const ChunkTable& chunks) const;
+
+  // Completes a payload in host memory whose scales and codes have been written.
+  void write_header_and_padding(const Layout& layout, const ChunkTable& chunks,
+                                std::span<std::byte> encoded) const;
+  // Validates the length, header and scales of a payload in host memory, but not its values.
+  Result<> check(std::span<const std::byte> encoded, const Layout& layout, const ChunkTable& chunks) const;
 
   Failure bad_scale(std::size_t index, float scale) const;
   Failure non_finite() const;

@@ -10,6 +10,7 @@
 #include "kernels/compressor.h"
 #include "kernels/device/scratch.h"
 #include "kernels/device/stream.h"
+#include "kernels/tile_payload.h"
 
 namespace gossamer::device {
 
@@ -59,6 +60,9 @@ inline DeviceStream& stream_of(Stream& stream) { return static_cast<DeviceStream
 inline Chunks on_device(const ChunkTable& chunks, const Chunk* device_ptr) {
   return {device_ptr, static_cast<std::uint32_t>(chunks.chunks().size()), chunks.tiles(), chunks.parts()};
 }
+
+// Returns the chunk table of a dense payload on the device, with the offsets of codes and scales filled in.
+Result<Chunks> payload_table(DeviceStream& stream, const TilePayload& format, const ChunkTable& chunks);
 
 // Synchronizes the stream and returns the status that the kernels wrote to `device_ptr`.
 inline Result<Status> status_of(DeviceStream& stream, const Status* device_ptr) {

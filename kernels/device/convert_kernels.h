@@ -107,9 +107,25 @@ GOSSAMER_HD inline float load_as_float(const void* data, FloatType type, std::ui
   return decode_16bit(type == FloatType::bf16, static_cast<const std::uint16_t*>(data)[i]);
 }
 
+// Returns the bit pattern of the smallest magnitude that rounds to infinity in `type`.
+GOSSAMER_HD inline std::uint32_t overflow_bits(FloatType type) {
+  return type == FloatType::fp32   ? kInfinityBits
+         : type == FloatType::bf16 ? kTooLargeBf16Bits
+                                   : float_bits(65520.0f);
+}
+
+// One element of extrapolate() (kernels/convert.h). `limit` is the overflow_bits() of the result's type.
+GOSSAMER_HD inline float extrapolated(float factor, float x, float previous, std::uint32_t limit) {
+  const float result = x + factor * (x - previous);
+  // Compilers do not vectorize a conditional choice here, because they move the arithmetic into a branch.
+  const std::uint32_t keep = magnitude_bits(result) < limit ? ~0u : 0u;
+  return float_of((float_bits(result) & keep) | (float_bits(x) & ~keep));
+}
+
 // to = (a to) + from, computed in fp32 and stored like Store16Bit. With a = 0, `to` need not be initialized.
 struct UpdateSegments {
   float a = 0;
+  bool extrapolates = false;  // to = extrapolated(a, from, to) instead
   bool stochastic = false;
   std::uint32_t counter = 0;
   SegmentTable table;
@@ -125,7 +141,10 @@ struct UpdateSegments {
       warp.each([&](unsigned lane) {
         for (std::uint32_t i = first + lane; i < last; i += kLanes) {
           float x = entry.from ? load_as_float(entry.from, entry.from_type, i) : 0;
-          if (a != 0) x = a * load_as_float(entry.to, entry.to_type, i) + x;
+          if (extrapolates || a != 0) {
+            const float old = load_as_float(entry.to, entry.to_type, i);
+            x = extrapolates ? extrapolated(a, x, old, overflow_bits(entry.to_type)) : a * old + x;
+          }
           if (entry.to_type == FloatType::fp32)
             static_cast<float*>(entry.to)[i] = x;
           else

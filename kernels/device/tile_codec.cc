@@ -22,19 +22,6 @@ class TileCodec final : public DeviceCodec {
   Result<> decode_payloads(Stream& stream, std::span<const WeightedPayload> payloads, const Layout& layout,
                            const DecodeInto& into) const override;
 
-  // Returns the chunk table on the device, with the payload offsets of codes and scales filled in.
-  Result<Chunks> placed(DeviceStream& stream, const ChunkTable& chunks) const {
-    std::vector<Chunk> table;
-    for (const Chunk& chunk : chunks.chunks()) {
-      Chunk& one = table.emplace_back(chunk);
-      one.codes += format_.codes_at(chunks);
-      one.scales = format_.scale_at(chunks, chunk, 0);
-      one.divisor = quantizer_for(format_.options, chunk.count).divisor;
-    }
-    GOSSAMER_TRY_ASSIGN(const std::byte* const copy, stream.constant(std::as_bytes(std::span(table))));
-    return on_device(chunks, reinterpret_cast<const Chunk*>(copy));
-  }
-
   // Validates the lengths, and returns the status for a kernel that validates the rest.
   Result<Status*> defer(DeviceStream& stream, std::vector<WeightedPayload> payloads, const Layout& layout,
                         const ChunkTable& chunks) const {
@@ -59,7 +46,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeIn
   const std::size_t size = format_.size_of(chunks);
   GOSSAMER_CHECK(encoded.size() >= size, "the output buffer is smaller than capacity()");
 
-  GOSSAMER_TRY_ASSIGN(const Chunks table, placed(stream, chunks));
+  GOSSAMER_TRY_ASSIGN(const Chunks table, payload_table(stream, format_, chunks));
   const bool one_scale = format_.options.one_scale && has_scale(quantizer_.code);
   EncodeWork work{.quantizer = quantizer_,
                   .v = {input.source, input.x.data(), input.memory.data()},
@@ -73,7 +60,7 @@ Result<std::size_t> TileCodec::encode_vector(Stream& base_stream, const EncodeIn
                   .wide = input.wide.empty() ? nullptr : input.wide.data(),
                   .wide_weight = input.wide_weight,
                   .header = format_.header(layout, chunks),
-                  .scales_end = kCodecHeaderSize + 4 * format_.scales_of(chunks),
+                  .scales_end = format_.scales_end(chunks),
                   .codes_at = format_.codes_at(chunks)};
   if (work.deferred) {
     work.status = stream.defer(
@@ -141,7 +128,7 @@ Result<> TileCodec::decode_payloads(Stream& base_stream, std::span<const Weighte
                                     const Layout& layout, const DecodeInto& into) const {
   DeviceStream& stream = stream_of(base_stream);
   const ChunkTable chunks = format_.table(layout);
-  GOSSAMER_TRY_ASSIGN(const Chunks table, placed(stream, chunks));
+  GOSSAMER_TRY_ASSIGN(const Chunks table, payload_table(stream, format_, chunks));
   DecodeWork work{.quantizer = quantizer_,
                   .one_scale = format_.options.one_scale,
                   .chunks = table,
@@ -193,7 +180,7 @@ Result<> TileCodec::mix(Stream& base_stream, std::span<const MixedPayload> paylo
            .code = quantizer_.code,
            .one_scale = format_.options.one_scale,
            .expected = format_.header(layout, chunks)};
-  GOSSAMER_TRY_ASSIGN(work.chunks, placed(stream, chunks));
+  GOSSAMER_TRY_ASSIGN(work.chunks, payload_table(stream, format_, chunks));
   std::vector<WeightedPayload> encoded;
   for (const MixedPayload& payload : payloads) encoded.push_back({payload.encoded});
 
@@ -221,6 +208,18 @@ Result<> TileCodec::mix(Stream& base_stream, std::span<const MixedPayload> paylo
 }
 
 }  // namespace
+
+Result<Chunks> payload_table(DeviceStream& stream, const TilePayload& format, const ChunkTable& chunks) {
+  std::vector<Chunk> table;
+  for (const Chunk& chunk : chunks.chunks()) {
+    Chunk& one = table.emplace_back(chunk);
+    one.codes += format.codes_at(chunks);
+    one.scales = format.scale_at(chunks, chunk, 0);
+    one.divisor = quantizer_for(format.options, chunk.count).divisor;
+  }
+  GOSSAMER_TRY_ASSIGN(const std::byte* const copy, stream.constant(std::as_bytes(std::span(table))));
+  return on_device(chunks, reinterpret_cast<const Chunk*>(copy));
+}
 
 std::unique_ptr<Compressor> make_tile_codec(const CompressionOptions& options,
                                             std::unique_ptr<Compressor> host) {

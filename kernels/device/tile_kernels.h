@@ -400,6 +400,18 @@ GOSSAMER_HD inline std::uint64_t warps_for(const Chunks& chunks) {
   return chunks.tiles == 0 ? 1 : ceil_div(chunks.tiles, kTilesPerWarp);
 }
 
+// Also clears the padding between the scales and the codes.
+template <class Warp>
+GOSSAMER_HD void write_header(Warp& warp, const CodecHeader& header, std::uint64_t scales_end,
+                              std::uint64_t codes_at, std::byte* payload) {
+  warp.each([&](unsigned lane) {
+    const std::size_t at = 4 * lane;
+    if (at < kCodecHeaderSize)
+      store_any(load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&header) + at), payload + at);
+    if (scales_end + at < codes_at) store_any(std::uint32_t{0}, payload + scales_end + at);
+  });
+}
+
 template <Code kCode>
 struct Encode {
   EncodeWork work;
@@ -411,14 +423,7 @@ struct Encode {
     // Stop if ChunkScale (which runs before `memory` is modified) or another tile has flagged an error.
     if (!work.deferred && warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
     if (index == 0 && work.codes_at != 0)
-      warp.each([&](unsigned lane) {
-        const std::size_t at = 4 * lane;
-        if (at < kCodecHeaderSize)
-          store_any(load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&work.header) + at),
-                    work.payload + at);
-        if (work.scales_end + at < work.codes_at)
-          store_any(std::uint32_t{0}, work.payload + work.scales_end + at);
-      });
+      write_header(warp, work.header, work.scales_end, work.codes_at, work.payload);
     run_tiles<EncodeTile, kCode>(warp, index, work);
   }
 };

@@ -9,6 +9,7 @@
 #include "kernels/device/low_rank_kernels.h"
 #include "kernels/device/mix_kernel.h"
 #include "kernels/device/positions_kernels.h"
+#include "kernels/device/reference_kernels.h"
 #include "kernels/device/select_kernels.h"
 #include "kernels/device/sketch_kernels.h"
 #include "kernels/device/sparse_kernels.h"
@@ -22,6 +23,8 @@ using Work = std::variant<
     // Tiles and vectors.
     EncodeWork, DecodeWork, Check, WeightedSum, Mix, CopyAndSquare<float>, CopyAndSquare<double>, Sum, Fold,
     ChunkScale, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
+    // References of edges.
+    PackReference, UnpackReference, EncodeSigns, MixSigns,
     // Metrics.
     SketchRows, FoldSketch,
     // Top-k and threshold selection.

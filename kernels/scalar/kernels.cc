@@ -9,6 +9,7 @@
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
 #include "kernels/scalar/factors.h"
+#include "kernels/scalar/reference.h"
 #include "kernels/scalar/tile.h"
 #include "kernels/wire.h"
 
@@ -249,6 +250,10 @@ void convert_range(const Step& work, std::size_t begin, std::size_t end) {
   for (std::size_t i = begin; i < end; ++i) step(i);
 }
 
+bool mix_sign_tiles(const MixSignTiles& job, double* squares) {
+  return scalar::mix_signs_from(job, 0, squares);
+}
+
 std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_t min_bits,
                  std::uint32_t* indices, float* values) {
   std::size_t found = 0;
@@ -279,6 +284,10 @@ const Kernels& scalar_kernels() {
                                       .narrow = narrow,
                                       .load_16bit = convert_range,
                                       .store_16bit = convert_range,
+                                      .pack_reference = scalar::pack_reference,
+                                      .unpack_reference = scalar::unpack_reference,
+                                      .encode_signs = scalar::encode_signs,
+                                      .mix_signs = mix_sign_tiles,
                                       .find = find,
                                       .matmul = scalar::matmul,
                                       .transposed_matmul = scalar::transposed_matmul,

@@ -28,6 +28,7 @@
 #include "kernels/draws.h"
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
+#include "kernels/scalar/reference.h"
 #include "kernels/scalar/tile.h"
 #include "kernels/wire.h"
 
@@ -123,6 +124,8 @@ inline bool use_non_temporal(bool streaming, const void* to) {
 #include "kernels/simd/vectors.cc"
 // Depends on the reductions defined in the files above.
 #include "kernels/simd/tiles.cc"
+// Depends on the sign codec in the file above.
+#include "kernels/simd/reference.cc"
 
 constexpr const char* kName = kLanes == 16 ? "AVX-512" : kLanes == 8 ? "AVX2" : "NEON";
 constexpr Kernels kKernels = {.name = kName,
@@ -140,6 +143,10 @@ constexpr Kernels kKernels = {.name = kName,
                               .narrow = narrow,
                               .load_16bit = load_16bit,
                               .store_16bit = store_16bit,
+                              .pack_reference = pack_reference,
+                              .unpack_reference = unpack_reference,
+                              .encode_signs = encode_signs,
+                              .mix_signs = mix_signs,
                               .find = find,
                               .matmul = matmul,
                               .transposed_matmul = transposed_matmul,

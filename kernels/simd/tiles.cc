@@ -321,6 +321,20 @@ HWY_INLINE void write_dithered(Draws& draws, std::uint64_t tile, const float* v,
   }
 }
 
+HWY_INLINE void write_signs(const float* v, std::byte* codes) {
+  auto* bytes = reinterpret_cast<std::uint8_t*>(codes);
+  const auto negative = [v](std::size_t i) HWY_ATTR {
+    const VU flipped = hn::Xor(bits_of(load(v + i)), set(0x80000000u));  // positive iff x < 0
+    return hn::Gt(ints(flipped), hn::Zero(I()));
+  };
+  if constexpr (kLanes >= 8) {
+    for (std::size_t i = 0; i < kTile; i += kLanes) hn::StoreMaskBits(I(), negative(i), bytes + i / 8);
+  } else {
+    for (std::size_t i = 0; i < kTile; i += 8)
+      bytes[i / 8] = static_cast<std::uint8_t>(bits_of(negative(i)) | bits_of(negative(i + 4)) << 4);
+  }
+}
+
 template <Code kCode>
 HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, const Scaling& by,
                             std::byte* codes) {
@@ -328,16 +342,7 @@ HWY_INLINE void write_codes(Draws& draws, std::uint64_t tile, const float* v, co
   if constexpr (kCode == Code::f32) {
     std::memcpy(bytes, v, kTile * sizeof(float));
   } else if constexpr (kCode == Code::sign) {
-    const auto negative = [v](std::size_t i) HWY_ATTR {
-      const VU flipped = hn::Xor(bits_of(load(v + i)), set(0x80000000u));  // positive iff x < 0
-      return hn::Gt(ints(flipped), hn::Zero(I()));
-    };
-    if constexpr (kLanes >= 8) {
-      for (std::size_t i = 0; i < kTile; i += kLanes) hn::StoreMaskBits(I(), negative(i), bytes + i / 8);
-    } else {
-      for (std::size_t i = 0; i < kTile; i += 8)
-        bytes[i / 8] = static_cast<std::uint8_t>(bits_of(negative(i)) | bits_of(negative(i + 4)) << 4);
-    }
+    write_signs(v, codes);
   } else if constexpr (kCode == Code::dither16) {
     write_dithered<kCode>(draws, tile, v, by, codes);
   } else if constexpr (code_bits(kCode) == 16) {

@@ -1,0 +1,63 @@
+// Kernels of one-bit gossip, in which two peers exchange the signs of their distances from a shared vector.
+//
+// That vector is the reference of their edge. Both ends hold it bitwise identically, packed into 16-bit block
+// floating point (kernels/reference_tiles.h). Packing an unpacked reference reproduces its values.
+//
+// All spans are in the stream's memory, and the results are bitwise identical for any CPU, GPU and thread
+// count. On a device, each call is one launch and is deferred (kernels/compressor.h): only a wrong size is
+// reported at once, and the arguments, including the layout, must outlive the stream's work. Outputs are
+// unspecified after an error.
+//
+// REQUIRES: vectors have layout.size() elements. References are aligned to 2 bytes and have
+// reference_size(layout) bytes, except in unpack_reference().
+#pragma once
+
+#include <cstddef>
+#include <span>
+
+#include "base/layout.h"
+#include "base/memory.h"
+#include "base/result.h"
+
+namespace gossamer {
+
+// Returns the size in bytes of a packed reference, which is a multiple of 16.
+std::size_t reference_size(const Layout& layout);
+
+// Rounds x to a reference, and writes all bytes of `packed`. Errors: diverged if x is not finite.
+Result<> pack_reference(Stream& stream, const Layout& layout, std::span<const float> x,
+                        std::span<std::byte> packed);
+
+// Reads a reference, which may be untrusted. Never writes a value that is not finite.
+// Errors: corrupt if `packed` has the wrong size or encodes such a value.
+Result<> unpack_reference(Stream& stream, const Layout& layout, std::span<const std::byte> packed,
+                          std::span<float> x);
+
+// Writes the payload that the `sign` codec with default options gives for x - reference, in one pass, and
+// returns its size. Errors: diverged if the difference is not finite or too large for that codec.
+// REQUIRES: `payload` has at least the capacity() of that codec.
+Result<std::size_t> encode_signs(Stream& stream, const Layout& layout, std::span<const float> x,
+                                 std::span<const std::byte> reference, std::span<std::byte> payload);
+
+// Operands of mix_signs().
+struct SignMix {
+  std::span<const std::byte> own, theirs;  // untrusted payloads of encode_signs(), which decode to q and p
+  float weight = 0;
+  std::span<std::byte> reference;
+  std::span<const float> x, origin;  // an empty `origin` counts as zeros
+  std::span<float> out;              // may be x
+  double* squared_norm = nullptr;    // optional; on a device, its last bits depend on the order of warps
+};
+
+// Completes an exchange in one pass:
+//
+//   reference = pack(reference + ((0.5 q) + (0.5 p)))
+//   d = weight (p - q)
+//   out = (x - origin) + d
+//   *squared_norm += |d|^2
+//
+// The first line is symmetric in q and p, so the references of both ends stay identical.
+// Errors: corrupt or version if a payload is invalid; diverged if d or the reference overflows.
+Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix);
+
+}  // namespace gossamer

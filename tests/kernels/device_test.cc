@@ -3,10 +3,15 @@
 
 #include <algorithm>
 #include <cctype>
+#include <cmath>
+#include <limits>
 
+#include "kernels/compressor.h"
 #include "kernels/cuda/cuda.h"
+#include "kernels/edge_reference.h"
 #include "tests/cuda/fake_cuda.h"
 #include "tests/kernels/device_cases.h"
+#include "tests/kernels/on_device.h"
 
 namespace gossamer::device_test {
 namespace {
@@ -44,6 +49,62 @@ TEST_P(Device, CudaMatchesHost) {
     GTEST_SKIP() << stream.error().message;
   }
   EXPECT_EQ(GetParam().run(**stream), "");
+}
+
+// A deferred error ends a stream, so these cases cannot share one like those of device_cases().
+TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
+  Layout layout;
+  layout.add("bias", {3});
+  layout.add("weight", {300});
+  Stream host;
+  std::vector<float> valid_x(layout.size(), 1);
+  std::vector<std::byte> valid_reference(reference_size(layout)),
+      valid_payload(must(make_compressor({.codec = CodecId::sign}))->capacity(layout));
+  must(encode_signs(host, layout, valid_x, valid_reference, valid_payload));
+
+  enum class Call { pack, unpack, encode, mix_own, mix_theirs };
+  // Damages the operands, and expects the same error from the host and the device.
+  const auto check = [&](Call call, const auto& damage, float weight = 0.5f) {
+    std::vector<float> x = valid_x;
+    std::vector<std::byte> reference = valid_reference, payload = valid_payload;
+    damage(x, reference, payload);
+    const auto run = [&](Stream& stream, std::span<float> v, std::span<std::byte> packed,
+                         std::span<std::byte> signs, std::span<const std::byte> other) -> Result<> {
+      if (call == Call::pack) return pack_reference(stream, layout, v, packed);
+      if (call == Call::unpack) return unpack_reference(stream, layout, packed, v);
+      if (call == Call::encode) return encode_signs(stream, layout, v, packed, signs).map([](std::size_t) {});
+      SignMix mix{signs, other, weight, packed, v, {}, v};
+      if (call == Call::mix_theirs) std::swap(mix.own, mix.theirs);
+      return mix_signs(stream, layout, mix);
+    };
+    const auto stream = make_cuda_stream(0, {.driver = testing::fake_cuda::driver()}).value();
+    const OnDevice<float> x_device(*stream, x, 0);
+    const OnDevice<std::byte> reference_device(*stream, reference, 0), payload_device(*stream, payload, 0),
+        other_device(*stream, valid_payload, 0);
+    ASSERT_TRUE(
+        run(*stream, x_device.span(), reference_device.span(), payload_device.span(), other_device.span()));
+    const Result<> got = stream->finish(), expected = run(host, x, reference, payload, valid_payload);
+    ASSERT_FALSE(expected);
+    ASSERT_FALSE(got) << expected.error().message;
+    EXPECT_EQ(got.error().code, expected.error().code) << expected.error().message;
+    // Mixing overwrites the operands that would explain an overflow.
+    if (call < Call::mix_own || expected.error().code != Errc::diverged) {
+      EXPECT_EQ(got.error().message, expected.error().message);
+    }
+  };
+
+  for (const Call call : {Call::pack, Call::encode})
+    for (const float value : {std::nanf(""), -std::numeric_limits<float>::infinity()})
+      check(call, [&](auto& x, auto&, auto&) { x[290] = value; });
+  check(Call::encode, [](auto& x, auto&, auto&) { x[20] = 0x1p121f; });
+  for (const Call call : {Call::unpack, Call::encode, Call::mix_own})
+    check(call, [&](auto&, auto& reference, auto&) { reference[2 * layout.size() + 1] = std::byte{0xff}; });
+  constexpr std::size_t kLastScale = kCodecHeaderSize + 8;
+  for (const Call call : {Call::mix_own, Call::mix_theirs})
+    for (const std::size_t at : {std::size_t{0}, offsetof(CodecHeader, version), kLastScale + 3})
+      check(call, [&](auto&, auto&, auto& payload) { payload[at] = std::byte{0xff}; });
+  check(
+      Call::mix_own, [&](auto&, auto&, auto& payload) { store(0x1p119f, &payload[kLastScale]); }, 1e6f);
 }
 
 std::string case_name(const ::testing::TestParamInfo<DeviceCase>& info) {

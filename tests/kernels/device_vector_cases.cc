@@ -4,8 +4,10 @@
 #include <limits>
 #include <numeric>
 
+#include "kernels/compressor.h"
 #include "kernels/convert.h"
 #include "kernels/device/vector.h"
+#include "kernels/edge_reference.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
 #include "tests/kernels/device_cases.h"
@@ -355,6 +357,13 @@ std::string check_segment_tables(DeviceStream& stream) {
     if (auto found = difference("update_view", to_device.to_host(), to_memory); !found.empty()) return found;
   }
 
+  // The last factors overflow fp16, and then all formats.
+  for (const float factor : {0.9f, 1e5f, 1e38f}) {
+    extrapolate(host, factor, from, to);
+    extrapolate(stream, factor, VectorView(device_from), VectorView(device_to));
+    if (auto found = difference("extrapolate", to_device.to_host(), to_memory); !found.empty()) return found;
+  }
+
   std::vector<VectorView> parts, device_parts;
   for (const VectorSegment& part : to_segments) {
     parts.push_back(from.subspan(part.offset, part.count));
@@ -365,6 +374,68 @@ std::string check_segment_tables(DeviceStream& stream) {
   update_max_magnitudes(host, parts, expected.data());
   update_max_magnitudes(stream, device_parts, largest.span().data());
   return difference("largest magnitudes", largest.to_host(), expected);
+}
+
+// Runs one exchange over an edge. With a shift, nothing is aligned more than it must be.
+std::string check_edge(DeviceStream& stream, const Layout& layout, std::size_t kind, std::size_t shift) {
+  Stream host;
+  const std::size_t n = layout.size();
+  const auto vector = [&](std::uint64_t seed) { return edge_case_vector(n, kind, seed, 0x1p118f); };
+  std::vector<float> start = vector(1), x = vector(2), y = vector(3), out(n);
+  if (kind == 5 && n > 0) x[n / 2] = y[n / 2] = start[n / 2] = -std::numeric_limits<float>::max();
+  std::vector<std::byte> reference(reference_size(layout), std::byte{0xa5}),
+      own(must(make_compressor({.codec = CodecId::sign}))->capacity(layout), std::byte{0xa5}), theirs(own);
+  const OnDevice<float> start_device(stream, start, shift), x_device(stream, x, shift),
+      y_device(stream, y, 0), out_device(stream, out, shift);
+  const OnDevice<std::byte> reference_device(stream, reference, 2 * shift), own_device(stream, own, shift);
+
+  must(pack_reference(host, layout, start, reference));
+  must(pack_reference(stream, layout, start_device.span(), reference_device.span()));
+  must(unpack_reference(host, layout, reference, start));
+  must(unpack_reference(stream, layout, reference_device.span(), start_device.span()));
+  must(encode_signs(host, layout, y, reference, theirs));
+  if (must(encode_signs(host, layout, x, reference, own)) !=
+      must(encode_signs(stream, layout, x_device.span(), reference_device.span(), own_device.span())))
+    return "wrong payload size";
+  for (const auto& found : {difference("packed", reference_device.to_host(), reference),
+                            difference("unpacked", start_device.to_host(), start),
+                            difference("signs", own_device.to_host(), own)})
+    if (!found.empty()) return found;
+  if (kind == 5) return {};  // mixing could overflow
+
+  double squares = 0;
+  const OnDevice<double> squares_device(stream, {squares}, 0);
+  const OnDevice<std::byte> theirs_device(stream, theirs, 3 * shift);
+  must(mix_signs(host, layout, {own, theirs, 0.3f, reference, x, y, out, nullptr}));
+  must(mix_signs(host, layout, {theirs, own, 0.5f, reference, x, {}, x, &squares}));
+  must(mix_signs(stream, layout,
+                 {own_device.span(), theirs_device.span(), 0.3f, reference_device.span(), x_device.span(),
+                  y_device.span(), out_device.span(), nullptr}));
+  must(mix_signs(stream, layout,
+                 {theirs_device.span(),
+                  own_device.span(),
+                  0.5f,
+                  reference_device.span(),
+                  x_device.span(),
+                  {},
+                  x_device.span(),
+                  squares_device.span().data()}));
+  for (const auto& found :
+       {difference("mixed reference", reference_device.to_host(), reference),
+        difference("correction", out_device.to_host(), out), difference("model", x_device.to_host(), x)})
+    if (!found.empty()) return found;
+  return std::abs(squares_device.to_host()[0] - squares) <= 1e-12 * squares ? "" : "wrong norm";
+}
+
+std::string check_edge_references(DeviceStream& stream) {
+  Layout tensors;
+  for (const std::size_t n : {1u, 0u, 7u, 32u, 33u, 300u, 64u, 65u, 256u, 255u, 2u, 1025u})
+    tensors.add("t" + std::to_string(n), {n});
+  for (const Layout& layout : {Layout(), Layout::flat(1), Layout::flat(512), tensors})
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind)
+      if (auto found = check_edge(stream, layout, kind, (kind + layout.size()) % 2); !found.empty())
+        return found + " for size " + std::to_string(layout.size()) + " and kind " + std::to_string(kind);
+  return {};
 }
 
 // Sums of small integers are exact, so the order of summation does not matter.
@@ -392,6 +463,7 @@ std::vector<DeviceCase> vector_cases() {
           {"power iterations", check_power_iteration},
           {"16-bit vectors", check_16_bit_vectors},
           {"segment tables", check_segment_tables},
+          {"edge references", check_edge_references},
           {"gathers", check_gather},
           {"trains", check_training_kernels}};
 }

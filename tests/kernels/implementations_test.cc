@@ -12,6 +12,7 @@
 #include "kernels/draws.h"
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
+#include "kernels/reference_tiles.h"
 #include "tests/kernels/codec_cases.h"
 #include "tests/kernels/edge_cases.h"
 
@@ -477,6 +478,67 @@ TEST(Implementations, Convert16BitValues) {
     for (const Kernels* kernels : all_kernels().subspan(1))
       EXPECT_TRUE(converted(*kernels, bf16) == converted(scalar_kernels(), bf16))
           << kernels->name << " " << bf16;
+}
+
+// Runs one exchange over an edge, and returns the bytes of all outputs.
+std::vector<std::byte> exchanged_by(const Kernels& kernels, const std::vector<float>& start,
+                                    std::vector<float> x, const std::vector<float>& y) {
+  const std::size_t n = start.size();
+  std::vector<std::byte> all;
+  const auto record = [&all](const auto& values) {
+    for (const std::byte byte : std::as_bytes(std::span(values))) all.push_back(byte);
+  };
+  std::vector<std::int16_t> codes(n);
+  std::vector<std::uint8_t> exponents(tile_count(n));
+  const ReferenceTiles reference{codes.data(), exponents.data()};
+  std::vector<float> values(n);
+  EXPECT_TRUE(kernels.pack_reference(start.data(), n, reference));
+  EXPECT_TRUE(kernels.unpack_reference(reference, n, values.data()));
+  record(values);
+
+  // Each payload is one byte that misaligns it, the scales and the signs.
+  const std::size_t signs_at = 1 + 4 * tile_count(n);
+  std::vector<std::byte> own(signs_at + chunk_code_bytes(Code::sign, n)), theirs(own);
+  if (!kernels.encode_signs(x.data(), reference, n, &own[signs_at], &own[1]) ||
+      !kernels.encode_signs(y.data(), reference, n, &theirs[signs_at], &theirs[1]))
+    return all;
+  record(own);
+  for (const float* origin : {y.data(), static_cast<const float*>(nullptr)}) {
+    double squares[] = {0};
+    EXPECT_TRUE(kernels.mix_signs({.own = {&own[signs_at], &own[1]},
+                                   .theirs = {&theirs[signs_at], &theirs[1]},
+                                   .weight = 0.3f,
+                                   .reference = reference,
+                                   .x = x.data(),
+                                   .origin = origin,
+                                   .out = x.data(),
+                                   .count = n},
+                                  squares));
+    record(x);
+    record(codes);
+    record(exponents);
+    record(squares);
+  }
+  return all;
+}
+
+TEST(Implementations, ExchangeSignsOverAnEdge) {
+  for (const std::size_t n : {1u, 255u, 256u, 257u, 1100u})
+    for (std::size_t kind = 0; kind <= kEdgeCaseKinds; ++kind) {
+      const auto vector = [&](std::uint64_t seed) {
+        return edge_case_vector(n, kind % kEdgeCaseKinds, seed, 0x1p118f);
+      };
+      std::vector<float> start = vector(1);
+      if (kind == kEdgeCaseKinds) {  // saturates, and is too far from x to be encoded
+        start.front() = -std::numeric_limits<float>::max();
+        start[n / 2] = std::numeric_limits<float>::max();
+      }
+      const auto expected = exchanged_by(scalar_kernels(), start, vector(2), vector(3));
+      EXPECT_EQ(expected.size() == 4 * n, kind == kEdgeCaseKinds);
+      for (const Kernels* kernels : all_kernels().subspan(1))
+        EXPECT_TRUE(exchanged_by(*kernels, start, vector(2), vector(3)) == expected)
+            << kernels->name << ", size " << n << ", kind " << kind;
+    }
 }
 
 TEST(Implementations, FindLargestEncodedFloat) {

@@ -1,0 +1,307 @@
+// Compares kernels/edge_reference.h and extrapolate() with plain definitions and with the sign codec.
+#include "kernels/edge_reference.h"
+
+#include <algorithm>
+#include <cfloat>
+
+#include "kernels/codes.h"
+#include "kernels/convert.h"
+#include "kernels/parallel.h"
+#include "kernels/vector.h"
+#include "tests/kernels/codec_cases.h"
+#include "tests/kernels/edge_cases.h"
+
+namespace gossamer::edge_reference_test {
+namespace {
+
+using Bytes = std::vector<std::byte>;
+using Floats = std::vector<float>;
+
+constexpr float kInfinity = std::numeric_limits<float>::infinity();
+
+std::vector<Layout> layouts() {
+  std::vector<Layout> all = {Layout(), edge_case_layout()};
+  for (const std::size_t n : {1u, 65u, 255u, 256u, 257u, 4096u, 4353u}) all.push_back(Layout::flat(n));
+  Layout small;
+  for (std::size_t t = 0; t < 150; ++t) small.add("t" + std::to_string(t), {t % 50 == 7 ? 600 : t % 11});
+  all.push_back(small);
+  return all;
+}
+
+// Rounds each tile to multiples of the smallest power of two for which 32767 steps cover it.
+Floats block_rounded(const Layout& layout, Floats x) {
+  for (const Tensor& tensor : layout.tensors())
+    for (std::size_t first = 0; first < tensor.count; first += 256) {
+      const auto tile =
+          std::span(x).subspan(tensor.offset + first, std::min<std::size_t>(256, tensor.count - first));
+      double step = 0x1p-126;
+      for (const double value : tile)
+        while (std::abs(value) > 32767 * step && step < 0x1p113) step *= 2;
+      for (float& value : tile) {
+        const long code = std::clamp(std::lrint(value / step), -32767L, 32767L);
+        value = static_cast<float>(static_cast<double>(code) * step);
+      }
+    }
+  return x;
+}
+
+Bytes packed(Stream& stream, const Layout& layout, const Floats& x, std::byte garbage = std::byte{0xa5}) {
+  Bytes reference(reference_size(layout), garbage);
+  EXPECT_TRUE(pack_reference(stream, layout, x, reference));
+  return reference;
+}
+
+Floats unpacked(Stream& stream, const Layout& layout, const Bytes& reference) {
+  Floats x(layout.size());
+  EXPECT_TRUE(unpack_reference(stream, layout, reference, x));
+  return x;
+}
+
+Bytes signs(Stream& stream, const Layout& layout, const Floats& x, const Bytes& reference) {
+  Bytes payload(compressor({.codec = CodecId::sign})->capacity(layout) + 8, std::byte{0xa5});
+  payload.resize(encode_signs(stream, layout, x, reference, payload).value());
+  return payload;
+}
+
+// One end of an edge.
+struct End {
+  Result<> mix(Stream& stream, const Layout& layout, const Bytes& own, const Bytes& theirs,
+               float weight = 0.5f) {
+    return mix_signs(stream, layout, {own, theirs, weight, reference, x, {}, x, &squares});
+  }
+
+  Floats x;
+  Bytes reference;
+  double squares = 0;
+};
+
+TEST(EdgeReference, RoundsToBlockFloatingPoint) {
+  Stream stream;
+  const auto check = [&](const Layout& layout, const Floats& x) {
+    const Bytes reference = packed(stream, layout, x);
+    EXPECT_EQ(reference.size() % 16, 0u);
+    EXPECT_TRUE(reference == packed(stream, layout, x, std::byte{0x5a})) << "a byte was not written";
+    const Floats values = unpacked(stream, layout, reference);
+    EXPECT_TRUE(bitwise_equal(values, block_rounded(layout, x)));
+    EXPECT_TRUE(bitwise_equal(unpacked(stream, layout, packed(stream, layout, values)), values));
+  };
+  for (const Layout& layout : layouts())
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
+      SCOPED_TRACE("size " + std::to_string(layout.size()) + ", kind " + std::to_string(kind));
+      check(layout, edge_case_vector(layout.size(), kind, 1, kInfinity));
+    }
+  // The limits of the range and of a scale, next to rounding ties, in a full and in a partial tile.
+  for (const float largest : {FLT_MAX, 32767 * 0x1p113f, FLT_MIN, 32767 * FLT_MIN, 32768 * FLT_MIN, 32767.0f,
+                              std::nextafter(32767.0f, kInfinity), 32767.5f, 32768.0f})
+    for (const float sign : {1.0f, -1.0f}) {
+      SCOPED_TRACE(sign * largest);
+      Floats x(300);
+      for (std::size_t i = 0; i < x.size(); ++i) x[i] = largest / 32767 * (static_cast<float>(i) / 2 - 70);
+      x[3] = x[299] = sign * largest;
+      check(Layout::flat(x.size()), x);
+    }
+}
+
+TEST(EdgeReference, MatchesTheSignCodecAtBothEnds) {
+  Stream stream;
+  const auto codec = compressor({.codec = CodecId::sign});
+  for (const Layout& layout : layouts())
+    for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
+      SCOPED_TRACE("size " + std::to_string(layout.size()) + ", kind " + std::to_string(kind));
+      const std::size_t n = layout.size();
+      const auto vector = [&](std::uint64_t seed) { return edge_case_vector(n, kind, seed, 0x1p118f); };
+      const Floats x = vector(1), origin = vector(2);
+      Bytes reference = packed(stream, layout, vector(3));
+      End other{vector(4), reference};
+      const Floats before = unpacked(stream, layout, reference);
+      Floats difference(n);
+      for (std::size_t i = 0; i < n; ++i) difference[i] = x[i] - before[i];
+      const Bytes own = signs(stream, layout, x, reference),
+                  theirs = signs(stream, layout, other.x, reference);
+      ASSERT_TRUE(own == encoded(*codec, difference, layout));
+
+      const Floats q = decoded(*codec, own, layout), p = decoded(*codec, theirs, layout);
+      Floats moved(n), d(n), expected(n), expected_other(n), out(n);
+      for (std::size_t i = 0; i < n; ++i) {
+        moved[i] = before[i] + (0.5f * q[i] + 0.5f * p[i]);
+        d[i] = 0.3f * (p[i] - q[i]);
+        expected[i] = (x[i] - origin[i]) + d[i];
+        expected_other[i] = other.x[i] - d[i];
+      }
+      ASSERT_TRUE(mix_signs(stream, layout, {own, theirs, 0.3f, reference, x, origin, out, nullptr}));
+      other.squares = squared(d);
+      ASSERT_TRUE(other.mix(stream, layout, theirs, own, 0.3f));
+      EXPECT_TRUE(bitwise_equal(unpacked(stream, layout, reference), block_rounded(layout, moved)));
+      EXPECT_TRUE(reference == other.reference);
+      EXPECT_TRUE(bitwise_equal(out, expected));
+      EXPECT_TRUE(other.x == expected_other);
+      EXPECT_NEAR(other.squares, 2 * squared(d), 1e-12 * squared(d));
+    }
+}
+
+TEST(EdgeReference, DoesNotDependOnThreadsOrSlices) {
+  Layout layout = edge_case_layout();
+  layout.add("large", {50'001});
+  const Floats start = normal_vector(layout.size(), 1), x = normal_vector(layout.size(), 2),
+               y = normal_vector(layout.size(), 3);
+  const auto exchange = [&](Stream& stream, std::size_t begin, std::size_t end) {
+    const Layout slice = layout.slice(begin, end - begin);
+    const auto part = [&](const Floats& all) { return Floats(all.data() + begin, all.data() + end); };
+    End local{part(x), packed(stream, slice, part(start))};
+    EXPECT_TRUE(local.mix(stream, slice, signs(stream, slice, local.x, local.reference),
+                          signs(stream, slice, part(y), local.reference)));
+    return local;
+  };
+  Stream serial;
+  ThreadedStream threads(3);
+  const End whole = exchange(serial, 0, layout.size()), threaded = exchange(threads, 0, layout.size());
+  EXPECT_TRUE(bitwise_equal(threaded.x, whole.x));
+  EXPECT_TRUE(threaded.reference == whole.reference);
+  EXPECT_EQ(threaded.squares, whole.squares);
+
+  const Floats reference = unpacked(threads, layout, whole.reference);
+  for (std::size_t begin = 0, end = 0; begin < layout.size(); begin = end) {
+    end = next_split_point({.codec = CodecId::sign}, layout, begin + 7000);
+    const End part = exchange(serial, begin, end);
+    EXPECT_TRUE(bitwise_equal(part.x, std::span(whole.x).subspan(begin, end - begin)));
+    EXPECT_TRUE(bitwise_equal(unpacked(serial, layout.slice(begin, end - begin), part.reference),
+                              std::span(reference).subspan(begin, end - begin)));
+  }
+}
+
+template <class T>
+void expect_error(const Result<T>& result, Errc code, const std::string& text) {
+  ASSERT_FALSE(result) << text;
+  EXPECT_EQ(result.error().code, code) << result.error().message;
+  EXPECT_NE(result.error().message.find(text), std::string::npos) << result.error().message;
+}
+
+TEST(EdgeReference, NamesTheTensorThatDiverged) {
+  Stream stream;
+  const Layout layout = edge_case_layout();
+  const Bytes reference = packed(stream, layout, normal_vector(layout.size()));
+  Bytes output(reference.size());
+  for (const std::size_t element : {5u, 290u})
+    for (const float value : {kInfinity, -kInfinity, std::nanf(""), 0x1p121f}) {
+      Floats x(layout.size());
+      x[layout.tensors()[5].offset + element] = value;
+      const std::string where = "element " + std::to_string(element) + " of tensor 'tiles'";
+      expect_error(encode_signs(stream, layout, x, reference, output), Errc::diverged, where);
+      if (!std::isfinite(value))
+        expect_error(pack_reference(stream, layout, x, output), Errc::diverged, where);
+    }
+}
+
+TEST(EdgeReference, ReportsOverflow) {
+  Stream stream;
+  for (const std::size_t n : {3u, 256u}) {
+    const Layout layout = Layout::flat(n);
+    const auto codec = compressor({.codec = CodecId::sign});
+    const Bytes up = encoded(*codec, Floats(n, 0x1p119f), layout),
+                down = encoded(*codec, Floats(n, -0x1p119f), layout);
+    End end{Floats(n), packed(stream, layout, Floats(n, FLT_MAX))};
+    expect_error(End(end).mix(stream, layout, up, up), Errc::diverged, "overflows");
+    expect_error(End(end).mix(stream, layout, up, down, 1e6f), Errc::diverged, "overflows");
+    EXPECT_TRUE(end.mix(stream, layout, down, down, 1e6f));
+    EXPECT_EQ(end.squares, 0);
+  }
+}
+
+TEST(EdgeReference, UnpacksOnlyFiniteValues) {
+  Stream stream;
+  for (const std::size_t n : {3u, 256u}) {
+    const Layout layout = Layout::flat(n);
+    const Bytes zeros(reference_size(layout));
+    Floats x(n);
+    for (const std::size_t size : {std::size_t{0}, zeros.size() - 1, zeros.size() + 16})
+      expect_error(unpack_reference(stream, layout, Bytes(size), x), Errc::corrupt, "bytes");
+    for (int exponent = 0; exponent < 256; ++exponent)
+      for (const int code : {0, 1, -300, 32767, -32768}) {
+        const Bytes bytes = with_word(with_word(zeros, 4, static_cast<std::int16_t>(code)), 2 * n,
+                                      static_cast<std::uint8_t>(exponent));
+        const auto done = unpack_reference(stream, layout, bytes, x);
+        EXPECT_TRUE(all_finite(x));
+        if (exponent < 255 && std::abs(std::ldexp(code, exponent - 127)) <= FLT_MAX)
+          EXPECT_TRUE(done) << exponent << " " << code;
+        else
+          expect_error(done, Errc::corrupt, "NaN or infinite");
+      }
+  }
+}
+
+TEST(EdgeReference, ValidatesPayloadsLikeTheSignCodec) {
+  Stream stream;
+  const Layout layout = edge_case_layout();
+  const auto codec = compressor({.codec = CodecId::sign});
+  const End start{normal_vector(layout.size(), 1), packed(stream, layout, normal_vector(layout.size(), 2))};
+  const Bytes valid = signs(stream, layout, start.x, start.reference);
+  std::vector<Bytes> payloads = {{}, Bytes(valid.begin(), valid.end() - 1), Bytes(valid.size() + 1)};
+  for (std::size_t at = 0; at < valid.size(); ++at)
+    payloads.push_back(with_word(valid, at, std::uint8_t{0xff}));
+  for (const Bytes& payload : payloads) {
+    const std::string status = decode_status(*codec, payload, layout);
+    End first = start, second = start;
+    for (const auto& done :
+         {first.mix(stream, layout, valid, payload), second.mix(stream, layout, payload, valid)})
+      ASSERT_EQ(done ? "accepted" : done.error().message, status);
+    EXPECT_TRUE(first.reference == second.reference);
+    if (status != "accepted") continue;
+    // Bits beyond the end of a tile must not count.
+    const double expected =
+        squared_error(decoded(*codec, payload, layout), decoded(*codec, valid, layout)) / 4;
+    EXPECT_NEAR(first.squares, expected, 1e-6 * expected);
+  }
+}
+
+// A vector with segments of all formats, some of which are null. Each element has four bytes of room.
+struct Segmented {
+  Segmented(const Floats& values, std::size_t period) : memory(values.size()) {
+    for (std::size_t i = 0, offset = 0; offset < values.size(); offset += segments.back().count, ++i) {
+      const std::size_t count = std::min(i % period == 1 ? 2500 : 1 + i % 37, values.size() - offset);
+      segments.push_back({i % 20 == 3 ? nullptr : &memory[offset], offset, count, FloatType(i % 3)});
+    }
+    Stream stream;
+    write_view(stream, values, view());
+  }
+  VectorView view() { return segments.empty() ? VectorView(memory) : VectorView(segments); }
+  Floats read() {
+    Stream stream;
+    Floats values(memory.size());
+    read_view(stream, view(), values);
+    return values;
+  }
+
+  Floats memory;
+  std::vector<VectorSegment> segments;
+};
+
+TEST(Extrapolate, MatchesItsDefinitionForAnySegments) {
+  constexpr std::size_t kCount = 40'000;
+  Floats now = normal_vector(kCount, 1), before = normal_vector(kCount, 2);
+  const float special[] = {kInfinity, std::nanf(""), 60000, -60000, 3.3e38f, -3.3e38f, 1.7e38f};
+  for (std::size_t i = 0; i < kCount; i += 5) now[i] = special[i % 7];
+  for (std::size_t i = 0; i < kCount; i += 4) before[i] = special[i / 7 % 7];
+  ThreadedStream stream(2);
+  for (const float factor : {0.0f, 0.9f})
+    for (int flat = 0; flat < 4; ++flat) {
+      Segmented x(now, 7), previous(before, 11), expected(before, 11);
+      if (flat & 1) x.segments.clear(), x.memory = now;
+      if (flat & 2)
+        for (Segmented* vector : {&previous, &expected}) vector->segments.clear(), vector->memory = before;
+      const Floats a = x.read(), b = previous.read();
+      Floats values(kCount);
+      for (std::size_t i = 0; i < kCount; ++i) values[i] = a[i] + factor * (a[i] - b[i]);
+      write_view(stream, values, expected.view());
+      values = expected.read();
+      for (std::size_t i = 0; i < kCount; ++i)
+        if (!std::isfinite(values[i])) values[i] = a[i];
+      write_view(stream, values, expected.view());
+
+      extrapolate(stream, factor, x.view(), previous.view());
+      EXPECT_TRUE(bitwise_equal(previous.memory, expected.memory)) << factor << " " << flat;
+      EXPECT_TRUE(bitwise_equal(x.read(), a));
+    }
+}
+
+}  // namespace
+}  // namespace gossamer::edge_reference_test

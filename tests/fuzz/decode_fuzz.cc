@@ -1,4 +1,4 @@
-// Fuzzes every codec's decoder.
+// Fuzzes every codec's decoder, and the kernels that read the payloads of an edge.
 //
 // Input: byte 0 selects the codec, the scope, and whether to mutate a valid payload. Byte 1 selects the
 // layout and whether to resize the payload so that it passes the length check. The rest is the payload or the
@@ -10,9 +10,39 @@
 #include <vector>
 
 #include "kernels/compressor.h"
+#include "kernels/edge_reference.h"
 #include "kernels/vector.h"
 
 using namespace gossamer;
+
+namespace {
+
+// Reads `bytes` as the first payload of an edge. If it is accepted, packing it must reach a fixed point.
+void fuzz_reference(const Layout& layout, std::vector<std::byte> bytes, bool resize) {
+  Stream stream;
+  if (resize) bytes.resize(reference_size(layout));
+  std::vector<float> x(layout.size()), again(layout.size());
+  const auto done = unpack_reference(stream, layout, bytes, x);
+  if (!all_finite(x)) std::abort();
+  if (!done) return;
+  if (!pack_reference(stream, layout, x, bytes) || !unpack_reference(stream, layout, bytes, x) ||
+      !pack_reference(stream, layout, x, bytes) || !unpack_reference(stream, layout, bytes, again) ||
+      x != again)
+    std::abort();
+}
+
+// mix_signs() must accept the same payloads as the sign codec, and keep the model and the reference finite.
+void fuzz_signs(const Layout& layout, std::span<const std::byte> payload, std::size_t capacity, bool valid) {
+  Stream stream;
+  std::vector<float> x(layout.size(), 0.5f);
+  std::vector<std::byte> reference(reference_size(layout)), own(capacity);
+  if (!encode_signs(stream, layout, x, reference, own)) std::abort();
+  const auto done = mix_signs(stream, layout, {own, payload, 0.5f, reference, x, {}, x});
+  if (done.has_value() != valid || !all_finite(x) || !unpack_reference(stream, layout, reference, x))
+    std::abort();
+}
+
+}  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   if (size < 2) return 0;
@@ -61,6 +91,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   // A separate copy, so that AddressSanitizer detects a read past its end.
   std::vector<std::byte> payload(size - 2);
   if (size > 2) std::memcpy(payload.data(), data + 2, size - 2);
+  fuzz_reference(layout, payload, (data[1] & 1) != 0);
   if ((data[1] & 1) != 0) payload.resize((*codec)->capacity(layout));
 
   Stream stream;
@@ -82,5 +113,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (done ? !all_finite(target)
            : std::any_of(target.begin(), target.end(), [](float x) { return x != 0.5f; }))
     std::abort();
+  if (options.codec == CodecId::sign && !options.one_scale && options.scope == Scope::tensor)
+    fuzz_signs(layout, payload, (*codec)->capacity(layout), done.has_value());
   return 0;
 }

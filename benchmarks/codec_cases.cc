@@ -4,6 +4,9 @@
 #include <cmath>
 #include <utility>
 
+#include "kernels/convert.h"
+#include "kernels/edge_reference.h"
+
 namespace gossamer {
 
 std::vector<NamedCodec> measured_codecs() {
@@ -100,6 +103,45 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
     };
   }
   cases->push_back(std::move(choco));
+}
+
+void add_one_bit_cases(Stream& stream, const KernelVectors& vectors, std::vector<KernelCase>* cases) {
+  const auto layout = std::make_shared<Layout>(Layout::flat(vectors.x.size()));
+  const std::span<std::byte> reference = vectors.payload.first(reference_size(*layout)),
+                             signs = vectors.payload.subspan(reference.size());
+  const auto used = std::make_shared<std::size_t>(0);
+  const auto encode = [=, &stream]() -> Result<> {
+    GOSSAMER_TRY_ASSIGN(*used, encode_signs(stream, *layout, vectors.x, reference, signs));
+    return stream.finish();
+  };
+  const auto prepare = [=, &stream]() -> Result<> {
+    GOSSAMER_TRY(pack_reference(stream, *layout, vectors.z, reference));
+    return encode();
+  };
+  const auto mix = [=, &stream]() -> Result<> {
+    const std::span<const std::byte> payload = signs.first(*used);
+    GOSSAMER_TRY(
+        mix_signs(stream, *layout, {payload, payload, 0.5f, reference, vectors.out, {}, vectors.out}));
+    return stream.finish();
+  };
+  const auto look_ahead = [=, &stream] {
+    extrapolate(stream, 0.9f, vectors.x, vectors.out);
+    return stream.finish();
+  };
+  cases->push_back({.name = "one-bit encode",
+                    .bytes = 6,
+                    .read_bound = true,
+                    .run = encode,
+                    .payload = used,
+                    .payload_passes = 1,
+                    .prepare = prepare});
+  cases->push_back({.name = "one-bit mix",
+                    .bytes = 12,
+                    .run = mix,
+                    .payload = used,
+                    .payload_passes = 1,
+                    .prepare = prepare});
+  cases->push_back({.name = "one-bit lookahead", .bytes = 12, .run = look_ahead});
 }
 
 Result<KernelRow> measure_case(const KernelCase& entry, const KernelCase& limit, std::size_t elements,

@@ -57,6 +57,9 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
                      const CompressionOptions& options, Stream& stream, const KernelVectors& vectors,
                      std::vector<KernelCase>* cases);
 
+// Appends the cases for the kernels of one-bit gossip. `vectors` must be in the memory of `stream`.
+void add_one_bit_cases(Stream& stream, const KernelVectors& vectors, std::vector<KernelCase>* cases);
+
 // Appends the cases for the vector kernels. `stream` is a host Stream or a DeviceStream.
 template <class AnyStream>
 void add_vector_cases(AnyStream& stream, const KernelVectors& v, std::vector<KernelCase>* cases) {

@@ -10,7 +10,8 @@
 
 #include "runtime/session/bucket_mixers.h"
 #include "runtime/session/dynamic_topology.h"
-#include "runtime/session/session.h"
+#include "runtime/session/position.h"
+#include "runtime/session/session_options.h"
 #include "runtime/session/update_guard.h"
 #include "runtime/session/world.h"
 #include "transports/channel.h"

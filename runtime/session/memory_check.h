@@ -5,7 +5,7 @@
 #include <string>
 
 #include "runtime/config/buffer_plan.h"
-#include "runtime/session/session.h"
+#include "runtime/session/session_options.h"
 #include "runtime/session/world.h"
 
 namespace gossamer {

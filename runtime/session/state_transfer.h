@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "gossip/transfers.h"
-#include "runtime/session/session.h"
+#include "runtime/session/session_options.h"
 
 namespace gossamer {
 

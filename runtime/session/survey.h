@@ -4,7 +4,8 @@
 #include <functional>
 #include <string>
 
-#include "runtime/session/session.h"
+#include "base/layout.h"
+#include "runtime/session/session_options.h"
 
 namespace gossamer {
 

@@ -11,7 +11,7 @@
 #include <mutex>
 #include <thread>
 
-#include "runtime/session/session.h"
+#include "runtime/session/session_options.h"
 
 namespace gossamer {
 

@@ -65,7 +65,7 @@ enum class Overlap : std::uint8_t {
   none,
   delayed,    // results are applied one exchange late, so communication overlaps the next steps
   layerwise,  // each bucket is sent as soon as its gradients are ready
-  backward,   // the exact all-reduce of a script begins during the backward pass (session/exact_start.h)
+  backward,   // the exact all-reduce of a script begins during the backward pass (session/exact_steps.h)
 };
 
 struct TransportOptions {

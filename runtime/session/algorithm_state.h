@@ -14,7 +14,7 @@ class AlgorithmState {
     std::uint32_t local_steps = 1;
     std::uint64_t local_sgd_start_step = 0;
     std::string topology = {};      // see TopologyUpdater::saved()
-    bool optimizers_agree = false;  // see ExactStart
+    bool optimizers_agree = false;  // see ExactSteps
   };
 
   // The references must outlive this object.

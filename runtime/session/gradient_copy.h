@@ -1,4 +1,4 @@
-// The copy of a gradient that ExactStart averages during the backward pass.
+// The copy of a gradient that ExactSteps averages during the backward pass.
 //
 // No round runs at that time, so the copy lives in the engine's snapshots, if it has any. Only what does
 // not fit there is allocated.

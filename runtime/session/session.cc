@@ -10,7 +10,7 @@
 #include "runtime/config/composition.h"
 #include "runtime/session/algorithm_state.h"
 #include "runtime/session/bucket_tuner.h"
-#include "runtime/session/exact_start.h"
+#include "runtime/session/exact_steps.h"
 #include "runtime/session/handshake.h"
 #include "runtime/session/link_probe.h"
 #include "runtime/session/memory_check.h"
@@ -54,7 +54,7 @@ Session::Session(SessionOptions options, Layout layout, SessionWorld world)
                                            peers_->is_elastic())),
       wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
-      exact_(std::make_unique<ExactStart>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
+      exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_)),
       exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_)),
       state_(std::make_unique<AlgorithmState>(options_.exchange, layout_, *data_, *exchange_, *collectives_)),

@@ -54,7 +54,7 @@
 namespace gossamer {
 
 class ChoiceChecker;
-class ExactStart;
+class ExactSteps;
 class VectorExchange;
 struct SessionWorld;  // runtime/session/world.h
 
@@ -90,7 +90,7 @@ class Session {
   // Convenience overload for fixed membership.
   Result<> start(std::span<float> model);
 
-  // Whether the current step is one of the first `exact_steps` (exact_start.h). gradient() then averages, and
+  // Whether the current step is one of the first `exact_steps` (exact_steps.h). gradient() then averages, and
   // may be called any number of times, with segments, and with any size that is equal on all peers. A step
   // without that call ends with the exact average of the models.
   bool in_exact_start() const;
@@ -233,7 +233,7 @@ class Session {
   const std::unique_ptr<CallChecker> calls_;
   const std::unique_ptr<WaitLoop> wait_;
   const std::unique_ptr<Collectives> collectives_;
-  const std::unique_ptr<ExactStart> exact_;
+  const std::unique_ptr<ExactSteps> exact_;
   const std::unique_ptr<VectorExchange> exchange_;
   const std::unique_ptr<AlgorithmState> state_;
   const std::unique_ptr<TopologyUpdater> topology_;

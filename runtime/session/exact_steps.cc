@@ -1,4 +1,4 @@
-#include "runtime/session/exact_start.h"
+#include "runtime/session/exact_steps.h"
 
 #include <fmt/format.h>
 
@@ -52,7 +52,7 @@ enum ExactFlag : std::uint16_t {
 
 }  // namespace
 
-Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gradient, float magnitude) {
+Result<ExactSteps::Status> ExactSteps::agree(std::uint16_t flags, VectorView gradient, float magnitude) {
   const auto combine = [this](const Agreement::Values& values) {
     std::uint16_t all = 0;
     std::set<std::uint64_t> sizes;
@@ -130,7 +130,7 @@ Result<ExactStart::Status> ExactStart::agree(std::uint16_t flags, VectorView gra
   return status;
 }
 
-Failure ExactStart::diverged(std::uint64_t step, std::string_view difference) const {
+Failure ExactSteps::diverged(std::uint64_t step, std::string_view difference) const {
   return fail(Errc::invalid_argument,
               fmt::format("the replicas have diverged by step {} ({}), but the first {} steps average the "
                           "gradients and require identical models, as DDP does; the peers use different "
@@ -140,14 +140,14 @@ Failure ExactStart::diverged(std::uint64_t step, std::string_view difference) co
 }
 
 // With fixed membership, gradients are averaged unchecked, as with DDP.
-Result<float> ExactStart::magnitude_of(VectorView gradient) {
+Result<float> ExactSteps::magnitude_of(VectorView gradient) {
   if (!peers_.is_elastic()) return 0.f;
   const auto guard = data_.lock();
   GOSSAMER_TRY_ASSIGN(const auto magnitudes, largest_magnitudes(data_.stream(), {&gradient, 1}));
   return std::fmin(magnitudes.front(), HUGE_VALF);
 }
 
-Result<ExactStart::Status> ExactStart::agree_on_gradient(std::uint16_t flags, VectorView gradient,
+Result<ExactSteps::Status> ExactSteps::agree_on_gradient(std::uint16_t flags, VectorView gradient,
                                                          float magnitude) {
   // New members enter at the end of a step.
   const bool agrees_on_end = peers_.is_elastic() || !optimizers_agree() || compares_models();
@@ -155,7 +155,7 @@ Result<ExactStart::Status> ExactStart::agree_on_gradient(std::uint16_t flags, Ve
 }
 
 // Notes the outcome of a gradient that will not be averaged again.
-void ExactStart::record(const Status& status) {
+void ExactSteps::record(const Status& status) {
   if (all_reduces_) {  // each gradient is a step
     ++position_.step;
     ++all_reduce_rounds_;
@@ -167,24 +167,24 @@ void ExactStart::record(const Status& status) {
 }
 
 // An elastic run must check the whole gradient before it sends any of it.
-bool ExactStart::may_copy() const {
+bool ExactSteps::may_copy() const {
   return may_copy_ && !peers_.is_elastic() && peers_.size() > 1 && collectives_.can_speculate() &&
          (wasted_copies_ < kWastedCopiesMax || position_.step % kRetryPeriod == 0);
 }
 
-bool ExactStart::overlaps_gradient(std::size_t size) const {
+bool ExactSteps::overlaps_gradient(std::size_t size) const {
   return may_copy() && Average::has_blocks(size, peers_.size(), data_.shares_hosts());
 }
 
-bool ExactStart::is_overlapping() const { return data_.lock()->current_average().incomplete(); }
+bool ExactSteps::is_overlapping() const { return data_.lock()->current_average().incomplete(); }
 
-Result<> ExactStart::begin_gradient(VectorView layout) {
+Result<> ExactSteps::begin_gradient(VectorView layout) {
   GOSSAMER_TRY(copy_.prepare(layout));
   began_copy_ = true;
   return collectives_.speculate(copy_.view());
 }
 
-Result<> ExactStart::add_gradient(const Vector& part) {
+Result<> ExactSteps::add_gradient(const Vector& part) {
   if (!is_overlapping()) return {};
   if (part.size > copy_.missing())
     return fail(Errc::invalid_argument,
@@ -197,7 +197,7 @@ Result<> ExactStart::add_gradient(const Vector& part) {
 }
 
 // Adds the rest of the gradient to the copy. Returns false if there is none, or it has another layout.
-bool ExactStart::complete_copy(VectorView gradient) {
+bool ExactSteps::complete_copy(VectorView gradient) {
   const LockedEngine engine = data_.lock();
   if (!engine->current_average().incomplete() || gradient.size() != copy_.view().size() ||
       GradientFormat(gradient) != GradientFormat(copy_.view()))
@@ -207,7 +207,7 @@ bool ExactStart::complete_copy(VectorView gradient) {
   return true;
 }
 
-Result<> ExactStart::average_gradient(VectorView gradient) {
+Result<> ExactSteps::average_gradient(VectorView gradient) {
   if (gradient.size() > 0 && gradient.size() <= kSmallGradient && may_copy())
     GOSSAMER_TRY(begin_gradient(gradient));
   const bool has_copy = complete_copy(gradient);
@@ -238,13 +238,13 @@ Result<> ExactStart::average_gradient(VectorView gradient) {
   return collectives_.average_gradient(gradient, status.format, contributes);
 }
 
-Result<> ExactStart::average_statistic(std::span<const float> own, std::span<float> mean) {
+Result<> ExactSteps::average_statistic(std::span<const float> own, std::span<float> mean) {
   const CallChecker::Scope call(calls_, kExactCall);
   GOSSAMER_TRY(agree(kHasStatistic, {}));
   return collectives_.average(own, mean);
 }
 
-Result<> ExactStart::contribute_zero_statistic() {
+Result<> ExactSteps::contribute_zero_statistic() {
   auto guard = data_.lock();
   Buffer<float> own(&data_.stream(), 1), mean(&data_.stream(), 1);
   clear(data_.stream(), own.span());
@@ -255,12 +255,12 @@ Result<> ExactStart::contribute_zero_statistic() {
 }
 
 // Each comparison reads the whole model, and most causes show in the first steps.
-bool ExactStart::compares_models() const {
+bool ExactSteps::compares_models() const {
   const std::uint64_t number = position_.step + 1;
   return number == steps_ || (std::has_single_bit(number) && std::countr_zero(number) % 2 == 0);
 }
 
-Result<> ExactStart::end_step() {
+Result<> ExactSteps::end_step() {
   wait_.abort_incomplete_average();
   if (std::exchange(ends_alone_, false)) {
     replicas_.record_weights();
@@ -273,7 +273,7 @@ Result<> ExactStart::end_step() {
   return active() ? Result<>() : start_gossip();
 }
 
-Result<> ExactStart::agree_on_end() {
+Result<> ExactSteps::agree_on_end() {
   std::uint16_t flags = kEndsStep;
   if (!averaged_) flags |= has_gradient_ ? kLocalUpdate : kNoGradient;
   if (peers_.roster().started)
@@ -286,7 +286,7 @@ Result<> ExactStart::agree_on_end() {
 
 // A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
 // run therefore stops admitting peers, and then checks once more that all have finished.
-Result<> ExactStart::finish() {
+Result<> ExactSteps::finish() {
   if (all_reduces_) return complete_step(0).map([this](const Status&) { copy_.release(); });
   averaged_ = ends_alone_ = false;
   for (bool admits = peers_.is_elastic(); active(); ++position_.step) {
@@ -301,7 +301,7 @@ Result<> ExactStart::finish() {
 }
 
 // Returns once no peer has another gradient in this step.
-Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags) {
+Result<ExactSteps::Status> ExactSteps::complete_step(std::uint16_t flags) {
   for (;;) {
     const CallChecker::Scope call(calls_, kExactCall);
     GOSSAMER_TRY_ASSIGN(const Status status, agree(flags | kNoCopy, {}));
@@ -327,14 +327,14 @@ Result<ExactStart::Status> ExactStart::complete_step(std::uint16_t flags) {
   }
 }
 
-Result<> ExactStart::compare_models(PeerId source, bool takes_part, std::uint64_t step) {
+Result<> ExactSteps::compare_models(PeerId source, bool takes_part, std::uint64_t step) {
   GOSSAMER_TRY_ASSIGN(const std::string difference, replicas_.compare(source, takes_part));
   if (!difference.empty()) return diverged(step, difference);
   return {};
 }
 
 // Also counts the step as a common one if the optimizers still agree after it.
-Result<> ExactStart::reconcile_models(const Status& status, std::uint16_t own_flags) {
+Result<> ExactSteps::reconcile_models(const Status& status, std::uint16_t own_flags) {
   const Transfers::Buffers model = buffers_of(data_.model(), data_.stream().kind());
   const bool agreed = !(status.flags & (kLocalUpdate | kMayDiffer));
   if (status.flags & (kLocalUpdate | kNoGradient)) {
@@ -360,7 +360,7 @@ Result<> ExactStart::reconcile_models(const Status& status, std::uint16_t own_fl
 }
 
 // Works in chunks, which bounds the memory for measuring the change. They depend only on the model's size.
-Result<> ExactStart::average_models() {
+Result<> ExactSteps::average_models() {
   constexpr std::size_t kChunks = 16, kMinChunkSize = 1 << 20, kMaxChunkSize = 1 << 24;
   const VectorView model = data_.model();
   const std::size_t chunk_size = std::clamp(model.size() / kChunks, kMinChunkSize, kMaxChunkSize);
@@ -390,7 +390,7 @@ Result<> ExactStart::average_models() {
 }
 
 // The other members treat a peer that joined as one that knows no common model.
-Result<> ExactStart::start_gossip() {
+Result<> ExactSteps::start_gossip() {
   const LockedEngine engine = data_.lock();
   copy_.release();
   if (!peers_.roster().started && data_.model().is_flat()) engine->start(data_.model().flat());

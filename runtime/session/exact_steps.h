@@ -1,4 +1,5 @@
-// The first steps of a gossip run (`exact_steps`), which average gradients as DistributedDataParallel does.
+// Runs the steps that average gradients as DistributedDataParallel does: the exact start of a gossip run
+// (`exact_steps`), and all steps of an overlapped all-reduce.
 //
 // Each call starts with a reduction on the control plane, which tells all peers what the others are doing. If
 // all have a gradient, they average it in one pipeline. Peers that have finished contribute zeros, as with
@@ -40,10 +41,10 @@
 
 namespace gossamer {
 
-class ExactStart {
+class ExactSteps {
  public:
   // The references must outlive this object.
-  ExactStart(const ExchangeOptions& options, const Layout& layout, SessionPosition& position, DataPlane& data,
+  ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position, DataPlane& data,
              PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives)
       : steps_(options.synchronization.exact_steps),
         all_reduces_(options.overlap == Overlap::backward),

@@ -53,6 +53,7 @@ class Named final : public Topology {
   std::size_t period() const override { return graph_->period(); }
   Neighbourhood at(Round round, PeerId self) const override { return graph_->at(round, self); }
   TopologyProperties properties() const override { return graph_->properties(); }
+  std::unique_ptr<Topology> resized(std::size_t peers) const override { return graph_->resized(peers); }
 
  private:
   std::string name_;
@@ -144,6 +145,7 @@ std::span<const Family> families() {
       static_exponential_family(),
       one_peer_exponential_family(),
       one_peer_hypercube_family(),
+      matchings_family(),
       base_family(),
       random_regular_family(),
       erdos_renyi_family(),

@@ -18,6 +18,7 @@ Family circulant_family();
 Family static_exponential_family();
 Family one_peer_exponential_family();
 Family one_peer_hypercube_family();
+Family matchings_family();
 Family base_family();
 Family random_regular_family();
 Family erdos_renyi_family();

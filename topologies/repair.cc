@@ -184,6 +184,9 @@ class RepairedTopology final : public Topology {
     remaining.symmetric = certain(properties_.symmetric);
     remaining.doubly_stochastic = certain(properties_.doubly_stochastic);
     properties_ = remaining;
+    for (PeerId peer = 0; peer < absent_.size(); ++peer)
+      if (!absent_[peer]) live_.push_back(peer);
+    if (!live_.empty()) resized_ = base.resized(live_.size());
   }
 
   std::string_view name() const override { return name_; }
@@ -194,6 +197,7 @@ class RepairedTopology final : public Topology {
   Neighbourhood at(Round round, PeerId self) const override {
     GOSSAMER_CHECK(self < absent_.size(), "peer rank is out of range for the topology");
     if (absent_[self]) return {};
+    if (resized_) return resized_edges(round, self);
     Neighbourhood local = base_.at(round, self);
     const auto gaps = adjacent_gaps(round, local);
     if (gaps.empty()) return local;
@@ -208,6 +212,14 @@ class RepairedTopology final : public Topology {
   }
 
  private:
+  Neighbourhood resized_edges(Round round, PeerId self) const {
+    const auto position = static_cast<PeerId>(std::ranges::lower_bound(live_, self) - live_.begin());
+    Neighbourhood local = resized_->at(round % period(), position);
+    for (auto* edges : {&local.in, &local.out})
+      for (Edge& edge : *edges) edge.peer = live_[edge.peer];
+    return local;
+  }
+
   // Returns the adjacent gaps sorted by lowest rank, so that both endpoints of an edge sum in the same order.
   std::vector<Gap> adjacent_gaps(Round round, const Neighbourhood& local) const {
     std::vector<Gap> gaps;
@@ -286,6 +298,8 @@ class RepairedTopology final : public Topology {
   std::vector<bool> absent_;
   std::string name_;
   TopologyProperties properties_;
+  std::vector<PeerId> live_;           // sorted; empty if no peer is absent
+  std::unique_ptr<Topology> resized_;  // the graph of the live peers, if `base` provides one
 };
 
 }  // namespace

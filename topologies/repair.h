@@ -16,6 +16,9 @@
 // Leftover weight is added to the self weight, and parallel edges are merged. Symmetry, row stochasticity and
 // column stochasticity are preserved, as is the (strong) connectivity of a static graph. A time-varying
 // schedule can become disconnected if two peers were linked only through an absent peer in different rounds.
+//
+// A graph that supports Topology::resized() is instead built anew for the live peers, which keeps it
+// connected and its degree bounded.
 #pragma once
 
 #include <memory>

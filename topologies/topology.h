@@ -11,6 +11,7 @@
 #pragma once
 
 #include <cstddef>
+#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -70,6 +71,10 @@ class Topology {
   virtual Neighbourhood at(Round round, PeerId self) const = 0;
 
   virtual TopologyProperties properties() const { return {}; }
+
+  // Returns the same kind of graph for fewer peers, if that is better than bridging the gaps that absent
+  // peers leave (repair.h). Its period must not be longer. Most graphs return null. REQUIRES: peers > 0.
+  virtual std::unique_ptr<Topology> resized(std::size_t /*peers*/) const { return nullptr; }
 };
 
 }  // namespace gossamer

@@ -36,6 +36,9 @@ class DynamicTopology final : public Topology {
   TopologyProperties properties() const override {
     return replaced_ ? TopologyProperties() : graphs_.back()->properties();
   }
+  std::unique_ptr<Topology> resized(std::size_t peers) const override {
+    return replaced_ ? nullptr : graphs_.back()->resized(peers);
+  }
 
  private:
   Graphs graphs_;

@@ -159,7 +159,8 @@ Command algorithms_command() {
     const auto rejected = [](const std::string& message) {
       return reject("gossamer algorithms", {Errc::invalid_argument, message});
     };
-    const Algorithm* one = find_algorithm(flags->name == "auto" ? ExchangeOptions{}.algorithm : flags->name);
+    const Algorithm* one =
+        find_algorithm(flags->name == "auto" ? kDefaultAlgorithm : std::string_view(flags->name));
     if (!flags->name.empty() && !one) {
       Names known;
       for (const Algorithm& algorithm : algorithms()) known.emplace_back(algorithm.name);

@@ -81,6 +81,8 @@ struct Preset {
 
 // The length of the exact start in tuned presets. Most of the gap to all-reduce would arise in these steps.
 inline constexpr std::uint64_t kTunedExactSteps = 100;
+// The same for `algorithm: auto`, whose gossip steps are so cheap that the start is much of a run's traffic.
+inline constexpr std::uint64_t kDefaultExactSteps = 100;
 
 // How an algorithm communicates in a particular run. Buffers are planned from this before any mixer exists.
 struct TrafficPlan {
@@ -92,8 +94,11 @@ struct TrafficPlan {
     hypercube,   // log2(peers) partners in turn
   };
   Pattern pattern = Pattern::graph;
-  std::uint32_t hops = 1;       // as in MixerTraits
-  bool converts_state = false;  // the state is not stored in fp32, so a round needs temporaries for it
+  std::uint32_t hops = 1;          // as in MixerTraits
+  bool converts_state = false;     // the state is not stored in fp32, so a round needs temporaries for it
+  bool keeps_own_payload = false;  // a chunk holds what it has sent until its neighbours' payloads arrive
+  // If set, returns the size in bytes of the payloads that are not the codec's.
+  std::size_t (*largest_payload)(const Layout&) = nullptr;
   // For an algorithm that compresses by itself: a codec whose payloads have the same size.
   std::optional<CompressionOptions> equivalent_codec = {};
 };
@@ -121,6 +126,10 @@ struct Algorithm {
   bool unbiased_codec = false;       // always uses the unbiased variant of a codec
   bool propagates_overflow = false;  // a non-finite input makes the result non-finite, with every codec
   bool memory_bound = false;         // without a codec, a round is one pass over the neighbours' payloads
+  bool looks_ahead = false;          // supports mixing.lookahead (lookahead.h)
+  // Although it has state, the vector need not be an fp32 array: begin() only records the snapshot, and the
+  // algorithm tolerates the rounding of its corrections.
+  bool reads_segments = false;
   // Applies MixerSetup::outer itself instead of being wrapped, and supports synchronization.fragments.
   bool own_outer_optimizer = false;
   std::span<const AlgorithmOption> options = {};

@@ -31,6 +31,29 @@ void append_segments(VectorView part, std::vector<VectorSegment>& segments) {
   });
 }
 
+// previous = x + momentum (x - previous). Ranges with the same momentum share one launch on a device.
+void extrapolate_ranges(Stream& stream, std::span<const MomentumRange> ranges, VectorView x,
+                        VectorView previous) {
+  struct Operands {
+    std::vector<VectorSegment> x, previous;
+  };
+  std::map<float, Operands> by_momentum;
+  std::size_t done = 0;
+  const auto add_until = [&](std::size_t end, float momentum) {
+    if (end == done) return;
+    append_segments(x.subspan(done, end - done), by_momentum[momentum].x);
+    append_segments(previous.subspan(done, end - done), by_momentum[momentum].previous);
+    done = end;
+  };
+  for (const MomentumRange& range : ranges) {
+    add_until(range.offset, 0);
+    add_until(range.offset + range.count, range.momentum);
+  }
+  add_until(x.size(), 0);
+  for (const auto& [momentum, operands] : by_momentum)
+    extrapolate(stream, momentum, VectorView(operands.x), VectorView(operands.previous));
+}
+
 }  // namespace
 
 BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size,
@@ -234,6 +257,42 @@ bool BucketEngine::can_publish() const {
   return open_.empty() || next_round_ - open_.begin()->first < setup_.max_open_rounds;
 }
 
+std::vector<VectorSegment> BucketEngine::segments_before_update() {
+  std::vector<VectorSegment> segments;
+  for (Chunk& chunk : chunks_) append_segments(chunk.store.view(chunk.before_update), segments);
+  return segments;
+}
+
+void BucketEngine::prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum) {
+  GOSSAMER_CHECK(!in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0 && setup_.fragments == 1,
+                 "lookahead requires rounds that are wholly delayed");
+  GOSSAMER_CHECK(open_.empty() && !correction_ready_,
+                 "prepare_lookahead() before the last round was applied");
+  for (Chunk& chunk : chunks_)
+    if (chunk.before_update.size() == 0) chunk.before_update = chunk.store.allocate();
+  const std::vector<VectorSegment> copy = segments_before_update();
+  copy_view(stream_, vector, VectorView(copy));
+  momentum_.assign(momentum.begin(), momentum.end());
+}
+
+// Turns the copies of prepare_lookahead() into the snapshots of the round.
+void BucketEngine::predict_snapshots(OpenRound& round, VectorView vector) {
+  const std::vector<VectorSegment> segments = segments_before_update();
+  extrapolate_ranges(stream_, momentum_, vector, VectorView(segments));
+  // One launch unpacks all chunks that can be staged now.
+  std::vector<VectorSegment> packed, staged;
+  for (std::size_t index = 0; index < chunks_.size(); ++index) {
+    Chunk& chunk = chunks_[index];
+    Exchange& exchange = round.exchanges[index];
+    exchange.snapshot = std::exchange(chunk.before_update, {});
+    if (!converts_on_device(vector) || !stages_at_once() || !chunk.store.packed()) continue;
+    exchange.staged = scratch_->take(&stream_, chunk.size);
+    append_segments(chunk.store.view(exchange.snapshot), packed);
+    append_segments(exchange.staged.span().first(chunk.size), staged);
+  }
+  if (!staged.empty()) update_view(stream_, 0, VectorView(packed), VectorView(staged));
+}
+
 void BucketEngine::publish(VectorView vector, double learning_rate) {
   GOSSAMER_CHECK(can_publish(), "publish() while too many rounds are open");
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
@@ -313,21 +372,32 @@ void BucketEngine::begin_hops(OpenRound& round, std::uint32_t first, VectorView 
   round.next_deferred = round.first_unfinished = 0;
   round.timeout = kRequestAfter;
   round.request_due = clock_.now() + round.timeout;
-  if (!round.in_place && !traits_.asynchronous && converts_on_device(vector))
-    convert_snapshots(round, vector);
+  if (!round.in_place && !traits_.asynchronous) take_snapshots(round, vector);
   for (std::uint32_t index = 0; index < chunks_.size(); ++index) begin(round, index, vector);
+}
+
+void BucketEngine::take_snapshots(OpenRound& round, VectorView vector) {
+  if (chunks_.front().before_update.size() > 0) return predict_snapshots(round, vector);
+  if (converts_on_device(vector)) return convert_snapshots(round, vector);
+  for (std::size_t index = 0; index < chunks_.size(); ++index)
+    if (Chunk& chunk = chunks_[index]; chunk.fragment == round.info.round % setup_.fragments)
+      round.exchanges[index].snapshot = chunk.store.snapshot(vector.subspan(chunk.offset, chunk.size));
+}
+
+// Whether all chunks of a round are in flight at once, so that staging them together needs no more memory.
+bool BucketEngine::stages_at_once() const {
+  return chunks_.size() <= setup_.max_active_chunks && setup_.max_open_rounds == 1 &&
+         chunks_.back().offset + chunks_.back().size == setup_.vector_size;
 }
 
 // Takes the snapshots of all chunks in one launch. If they will all be in flight at once, they are staged
 // directly.
 void BucketEngine::convert_snapshots(OpenRound& round, VectorView vector) {
-  const bool start_at_once = chunks_.size() <= setup_.max_active_chunks && setup_.max_open_rounds == 1 &&
-                             vector.size() == setup_.vector_size;
   std::vector<VectorSegment> copies;
   for (std::size_t index = 0; index < chunks_.size(); ++index) {
     Chunk& chunk = chunks_[index];
     Exchange& exchange = round.exchanges[index];
-    if (start_at_once && chunk.store.packed()) {
+    if (stages_at_once() && chunk.store.packed()) {
       exchange.staged = scratch_->take(&stream_, chunk.size);
       append_segments(exchange.staged.span().first(chunk.size), copies);
     } else {
@@ -351,8 +421,6 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, VectorView vecto
     return;
   }
   const VectorView values = vector.subspan(chunk.offset, chunk.size);
-  if (!round.in_place && !traits_.asynchronous && !converts_on_device(vector))
-    exchange.snapshot = chunk.store.snapshot(values);
   Scratch placeholder(scratch_, &stream_, chunk.size);  // only the plan is needed until stage()
   const std::span<const float> snapshot = traits_.asynchronous ? chunk.snapshot.span()
                                           : exchange.staged.size() > 0

@@ -55,6 +55,7 @@ class BucketEngine {
   bool needs_snapshot() const { return traits_.asynchronous && !published_; }
   void offer(VectorView vector);
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
+  void prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
   void publish(VectorView vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
   void add_idle_memory(std::vector<std::span<float>>& blocks) const {
@@ -105,10 +106,11 @@ class BucketEngine {
   struct Chunk {
     std::size_t offset, size;
     ChunkStore store;
-    Buffer<float> snapshot = {};  // async only: persists between rounds
-    double squared_norm = 0;      // of the last correction
-    double unapplied_norm = 0;    // bounds the norm of the corrections since the last apply()
-    bool norm_unread = false;     // the new value of `squared_norm` is in norms_
+    Buffer<float> snapshot = {};       // async only: persists between rounds
+    Buffer<float> before_update = {};  // lookahead only: from prepare_lookahead() to publish()
+    double squared_norm = 0;           // of the last correction
+    double unapplied_norm = 0;         // bounds the norm of the corrections since the last apply()
+    bool norm_unread = false;          // the new value of `squared_norm` is in norms_
     std::size_t fragment = 0;
   };
   struct Pending {  // a payload not yet sent to all of its receivers
@@ -176,6 +178,7 @@ class BucketEngine {
   // Rounds.
   void begin_hops(OpenRound& round, std::uint32_t first, VectorView vector);
   bool has_delayed_hops_left(const OpenRound& round) const { return round.in_place && !in_place_; }
+  void take_snapshots(OpenRound& round, VectorView vector);
   void begin(OpenRound& round, std::uint32_t index, VectorView vector);
   static void set_plan(Exchange& exchange, Plan plan);
   static void find_unaware_senders(OpenRound& round, const Exchange& exchange);
@@ -193,6 +196,10 @@ class BucketEngine {
   static bool needs_request(const OpenRound& round);
   void request(OpenRound& round);
 
+  // Lookahead.
+  std::vector<VectorSegment> segments_before_update();
+  void predict_snapshots(OpenRound& round, VectorView vector);
+
   // Work on a device.
   Result<bool> reached(Stream::Mark mark);
   Result<> release_consumed();
@@ -207,6 +214,7 @@ class BucketEngine {
   bool converts_on_device(VectorView vector) const {
     return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments == 1;
   }
+  bool stages_at_once() const;
   void convert_snapshots(OpenRound& round, VectorView vector);
   void convert_corrections(VectorView vector);
   void stage(Exchange& exchange);
@@ -240,10 +248,11 @@ class BucketEngine {
   std::shared_ptr<ScratchPool> scratch_;
 
   std::vector<Chunk> chunks_;
-  VectorView vector_;            // in place: the trainer's vector, while a round is open
-  std::deque<ViewGraph> views_;  // the front applies to the next round
-  bool published_ = false;       // publish() or offer() has been called
-  bool owed_ = false;            // the last publish() was skipped
+  VectorView vector_;                    // in place: the trainer's vector, while a round is open
+  std::deque<ViewGraph> views_;          // the front applies to the next round
+  bool published_ = false;               // publish() or offer() has been called
+  bool owed_ = false;                    // the last publish() was skipped
+  std::vector<MomentumRange> momentum_;  // of the last prepare_lookahead()
   bool correction_ready_ = false;
   double largest_correction_ = 0;
   Round next_round_ = 0;

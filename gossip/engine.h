@@ -51,6 +51,7 @@
 #include "base/result.h"
 #include "base/vector_view.h"
 #include "gossip/average.h"
+#include "gossip/lookahead.h"
 #include "gossip/mixer.h"
 #include "gossip/view.h"
 #include "topologies/topology.h"
@@ -164,6 +165,11 @@ class Engine {
   // Async parameter server: whether the last publish() was skipped, so that the server lacks this peer's
   // latest steps, and a new exchange can now start.
   bool needs_exchange() const;
+
+  // Copies `vector` before the optimizer changes it, so that the next publish() can send the vector that
+  // `momentum` predicts (lookahead.h). REQUIRES: a single bucket, synchronous rounds without blocking hops or
+  // fragments, no open round, no pending correction, and ranges that are sorted and within the vector.
+  void prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
   // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
   // the snapshot. REQUIRES: can_publish() and no pending correction.

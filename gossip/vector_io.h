@@ -11,12 +11,17 @@ namespace gossamer {
 
 inline constexpr std::size_t kVectorIoBlockBytes = std::size_t{4} << 20;
 
-// Copies `from` to the start of `to`, both in the stream's memory, and waits for completion.
-inline Result<> copy_bytes(Stream& stream, std::span<const std::byte> from, std::span<std::byte> to) {
+// Copies `from` to the start of `to`, both in the stream's memory. Does not wait for a device.
+inline void enqueue_copy(Stream& stream, std::span<const std::byte> from, std::span<std::byte> to) {
   if (stream.kind() == MemoryKind::host)
     std::copy(from.begin(), from.end(), to.begin());
   else
     static_cast<DeviceStream&>(stream).copy(from.data(), to.data(), from.size());
+}
+
+// Like enqueue_copy(), but waits for completion.
+inline Result<> copy_bytes(Stream& stream, std::span<const std::byte> from, std::span<std::byte> to) {
+  enqueue_copy(stream, from, to);
   return stream.finish();
 }
 

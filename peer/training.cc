@@ -528,6 +528,10 @@ Result<> TrainingPeer::update_and_exchange(double lr_scale, Duration compute_tim
     if (clips_first) clip_gradient();
     GOSSAMER_TRY(reduce_gradient(lr));
     if (!clips_first) clip_gradient();
+    const OptimizerOptions& optimizer = run_.trainer.optimizer;
+    const auto momentum =
+        static_cast<float>(optimizer.name == "adamw" ? optimizer.beta1 : optimizer.momentum);
+    GOSSAMER_TRY(worker_->begin_update(std::array{MomentumRange{0, trainer_->model().size(), momentum}}));
     pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
   }
   if (gradient_sample_.size() > 0 && !catching_up_ && worker_->max_lr_scale() > 1) sample_gradient();

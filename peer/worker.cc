@@ -25,6 +25,18 @@ bool averages_optimizer_after(const ExchangeOptions& options, std::uint64_t step
   return options.mixing.optimizer_state_every > 0 && step % options.mixing.optimizer_state_every == 0;
 }
 
+// Returns the parts of `ranges` within the `size` elements from `first` on, relative to `first`.
+std::vector<MomentumRange> slice_ranges(std::span<const MomentumRange> ranges, std::size_t first,
+                                        std::size_t size) {
+  std::vector<MomentumRange> sliced;
+  for (const MomentumRange& range : ranges) {
+    const std::size_t begin = std::max(range.offset, first);
+    const std::size_t end = std::min(range.offset + range.count, first + size);
+    if (begin < end) sliced.push_back({begin - first, end - begin, range.momentum});
+  }
+  return sliced;
+}
+
 }  // namespace
 
 Result<> use_node(Node& node, WorkerOptions& options) {
@@ -111,6 +123,7 @@ Result<> Worker::connect() {
                                   : Session::join(std::move(options), peer.options.layout);
   if (!joined) return Failure(peer.reporter->run_finished() ? finished : joined.error());
   peer.session = std::move(*joined);
+  began_update_ = {};
   peer.samples = std::make_unique<SampleExchange>(session(), peer.options.local_group, peer.elastic());
   checkpoints_->attach();
   return {};
@@ -200,6 +213,24 @@ Result<> Worker::poll() {
   return peer_->options.local_group.size > 1 ? checkpoints_->coordinator().poll_group() : Result<>();
 }
 
+Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
+  PeerContext& peer = *peer_;
+  if (!began_update_ || !session().looks_ahead()) return {};
+  const Vector slice = peer.model();
+  std::vector<MomentumRange> ranges(momentum.begin(), momentum.end());
+  if (peer.options.node)
+    ranges =
+        slice_ranges(momentum, static_cast<std::size_t>(slice.data - peer.state->model().data), slice.size);
+  const Time entered = peer.clock.now();
+  in_step_since_ = entered;
+  const Result<> status = session().begin_update(slice, ranges);
+  in_step_since_.reset();
+  update_wait_ += peer.clock.now() - entered;
+  if (!status && status.error().code == Errc::invalid_argument) return status;
+  began_update_ = status;
+  return {};
+}
+
 Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   PeerContext& peer = *peer_;
   const bool plain_loop = !std::exchange(passed_boundary_, false);
@@ -208,8 +239,10 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
   in_step_since_ = peer.clock.now();
-  const Duration compute_time = options.compute_time.value_or(peer.clock.now() - peer.step_started);
-  Result<> status = exchange(lr);
+  const Duration waited = std::exchange(update_wait_, {});
+  const Duration compute_time = options.compute_time.value_or(peer.clock.now() - peer.step_started - waited);
+  Result<> status = std::exchange(began_update_, {});
+  if (status) status = exchange(lr);
   recovery_->exchanged(status);
   if (status) {
     ++peer.steps;

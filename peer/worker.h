@@ -142,6 +142,10 @@ class Worker {
   // The setting or request that only between_steps() can fulfil, or an empty string if the call is optional.
   std::string_view loop_requirement() const;
 
+  // Optional, just before the optimizer runs; see Session::begin_update(). The ranges refer to
+  // TrainingState::model(). It changes only this process's slice, which step() gathers, so the processes of a
+  // node may call it independently. If the run fails meanwhile, step() returns the error or recovers from it.
+  Result<> begin_update(std::span<const MomentumRange> momentum);
   // Ends a step after the optimizer has run: exchanges the model, and records the metrics if they are due.
   // `loss` may be NaN if it is unknown. A peer that is evicted or has a bad update rejoins. It has a member's
   // model and step count at once, and the rest of that member's state after between_steps().
@@ -213,6 +217,8 @@ class Worker {
   const std::unique_ptr<Finalizer> finalizer_;
   const std::unique_ptr<Evaluator> evaluator_;
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
+  Result<> began_update_;              // the outcome of begin_update() in this step
+  Duration update_wait_{};             // the time that it has taken
   bool passed_boundary_ = false;       // between_steps() has been called since the last step
 };
 

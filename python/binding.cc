@@ -372,6 +372,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
       .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
+      .def_prop_ro("looks_ahead", [](Self self) { return self.session().looks_ahead(); })
       .def_prop_ro("averages_exactly", [](Self self) { return self.session().averages_exactly(); })
       .def_prop_ro("compares_gradients", [](Self self) { return self.session().compares_gradients(); })
       .def("applied_gradient",
@@ -445,6 +446,15 @@ void bind_training(nb::class_<PythonWorker>& type) {
       },
       "part"_a.noconvert(), "missing"_a);
   type.def("discard_gradient", [](Self self) { self.session().discard_gradient(); });
+  type.def("begin_update",
+           [](Self self, const std::vector<std::tuple<std::size_t, std::size_t, float>>& ranges) {
+             std::vector<MomentumRange> momentum;
+             for (const auto& [offset, count, value] : ranges) momentum.push_back({offset, count, value});
+             self.call([&, host = self.script().host.get()](Worker& worker) {
+               if (host && worker.session().looks_ahead()) host->before_update();
+               return worker.begin_update(momentum);
+             });
+           });
   type.def("step", [](Self self, double lr, double loss) {
     self.call([&, host = self.script().host.get()](Worker& worker) {
       if (host) host->before_step();

@@ -272,6 +272,8 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
     compute(1 - 2. / 3 * static_cast<double>(buckets[*bucket].offset) / size);
   }
 
+  void before_update() override { compute_and_wait_for_rounds(); }
+
   void before_step() override {
     session_->next_step_exchanges() ? compute_and_wait_for_rounds() : compute(1);
     computed_ = 0;

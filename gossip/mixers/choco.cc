@@ -299,6 +299,7 @@ Algorithm choco_algorithm() {
           .keeps_mean = true,
           .lossy_codecs = true,
           .elastic = true,
+          .looks_ahead = true,
           .options = kChocoOptions,
           .preset = {.compression = kChocoCodec},
           .tuned = Preset{.family = "one-peer-exponential",

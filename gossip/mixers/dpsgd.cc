@@ -23,21 +23,12 @@
 
 #include "base/random.h"
 #include "gossip/algorithms.h"
+#include "gossip/mixers/hops.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
-
-constexpr AlgorithmOption kHops{.name = "hops",
-                                .help =
-                                    "averaging steps per round, each on the next graph of the schedule; "
-                                    "traffic and latency are proportional to it",
-                                .type = AlgorithmOption::Type::integer,
-                                .default_value = 1,
-                                .range = {.min = 1, .max = 8}};
-
-std::uint32_t hops_of(const MixerSetup& setup) { return static_cast<std::uint32_t>(kHops.integer(setup)); }
 
 class Dpsgd final : public Mixer {
  public:
@@ -75,7 +66,7 @@ class Dpsgd final : public Mixer {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     OpenRound& round = rounds_[info.slot];
-    const bool is_last = round.hop == info.later_hops.size();
+    const bool is_last = is_last_hop(info, round.hop);
     return mix_hop(stream, info, arrivals, is_last ? round.snapshot : std::span<const float>(),
                    round.mixed.span());
   }
@@ -105,12 +96,11 @@ class Dpsgd final : public Mixer {
   };
 
   const Neighbourhood& edges(const RoundInfo& info) const {
-    const std::size_t hop = rounds_[info.slot].hop;
-    return hop == 0 ? *info.edges : info.later_hops[hop - 1];
+    return edges_of_hop(info, rounds_[info.slot].hop);
   }
 
   Plan plan(const RoundInfo& info) const {
-    const auto phase = static_cast<Phase>(info.first_hop + rounds_[info.slot].hop);
+    const Phase phase = phase_of_hop(info, rounds_[info.slot].hop);
     Plan plan = exchange_with_neighbours(edges(info));
     for (Outgoing& outgoing : plan.send) outgoing.phase = phase;
     for (Await& await : plan.await) await.phase = phase;
@@ -137,7 +127,7 @@ class Dpsgd final : public Mixer {
     }
     round.own.release();
     round.model = out;
-    return round.hop++ == info.later_hops.size() ? Plan{} : plan(info);
+    return is_last_hop(info, round.hop++) ? Plan{} : plan(info);
   }
 
   const MixerSetup setup_;
@@ -161,11 +151,12 @@ Algorithm dpsgd_algorithm() {
           .codecs = kModelCodecs,
           .elastic = true,
           .memory_bound = true,
+          .looks_ahead = true,
           .options = {&kHops, 1},
-          // This is `algorithm: auto`.
+          // This is `algorithm: auto` where one-bit gossip is not possible.
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = {.codec = CodecId::dither8},
-                          .exact_steps = kTunedExactSteps,
+                          .exact_steps = kDefaultExactSteps,
                           .adapts_to_peers = true},
           .traffic = [](const MixerSetup& setup) { return TrafficPlan{.hops = hops_of(setup)}; },
           .make = make_dpsgd};

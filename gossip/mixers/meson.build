@@ -1,9 +1,9 @@
 # All algorithms, in display order. NAME refers to NAME_algorithm(), usually defined in NAME.cc.
 algorithms = [
   'all_reduce', 'halving_doubling', 'all_gather', 'parameter_server', 'parameter_server_models',
-  'parameter_server_async', 'dpsgd', 'choco', 'diloco', 'deep_squeeze', 'power_gossip', 'ad_psgd', 'sgp',
-  'relay_sgd', 'gradient_tracking', 'd2', 'qg_dsgdm', 'clipped_gossip', 'dcd_psgd', 'ecd_psgd', 'beer',
-  'motef', 'ada_gossip', 'moniqua', 'decentlam', 'saps_psgd', 'gosgd', 'gossip_grad',
+  'parameter_server_async', 'dpsgd', 'choco', 'one_bit', 'diloco', 'deep_squeeze', 'power_gossip', 'ad_psgd',
+  'sgp', 'relay_sgd', 'gradient_tracking', 'd2', 'qg_dsgdm', 'clipped_gossip', 'dcd_psgd', 'ecd_psgd',
+  'beer', 'motef', 'ada_gossip', 'moniqua', 'decentlam', 'saps_psgd', 'gosgd', 'gossip_grad',
 ]
 
 mixer_files = files('common.cc', 'replica_store.cc')

@@ -303,6 +303,18 @@ double Peer::lr_scale(double second_moment, double momentum) {
   return scale;
 }
 
+void Peer::begin_update(double momentum) {
+  Worker& worker = impl_->worker();
+  require(impl_->stage != Impl::Stage::between_steps,
+          "call begin_update() between next_step() and end_step()");
+  require(momentum >= 0 && momentum <= 1, "the momentum must be from 0 to 1, got {}", momentum);
+  if (!worker.session().looks_ahead()) return;
+  impl_->call([&] {
+    const MomentumRange all{0, impl_->model->model().size, static_cast<float>(momentum)};
+    return worker.begin_update({&all, 1});
+  });
+}
+
 void Peer::end_step(double lr, double loss) {
   Worker& worker = impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,

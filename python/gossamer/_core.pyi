@@ -285,6 +285,7 @@ class Worker:
     exchanged: bool
     next_step_reads_model: bool
     in_exact_start: bool
+    looks_ahead: bool
     averages_exactly: bool
     compares_gradients: bool
     record_due: bool  # the last step has a metrics record
@@ -315,6 +316,9 @@ class Worker:
         """``missing`` is the share of the gradient that precedes ``part``, for the simulator's clock."""
 
     def discard_gradient(self) -> None: ...
+    def begin_update(self, momentum: list[tuple[int, int, float]], /) -> None:
+        """``momentum`` has the offset, size and momentum of ranges of the model, in order."""
+
     def step(self, lr: float, loss: float, /) -> None: ...
     def observe_gradient(
         self,

@@ -30,15 +30,20 @@ bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
   return !algorithm.needs_full_vector && !algorithm.needs_full_tensors;
 }
 
-// The number of temporaries that a chunk holds while it waits for its neighbours: its own rounded values, and
-// the partly mixed values between hops. Algorithms for lossy codecs keep such values in their state.
+// Most algorithms for lossy codecs keep what they have sent in their state.
+bool keeps_own_payload(const ExchangeOptions& options, const Algorithm& algorithm,
+                       const TrafficPlan& traffic) {
+  return traffic.keeps_own_payload || (!algorithm.lossy_codecs && options.compression.codec != CodecId::none);
+}
+
+// The number of temporaries that a chunk holds while it waits for its neighbours: its own payload, and the
+// partly mixed values between hops.
 std::size_t temporaries_per_chunk(const ExchangeOptions& options, const TrafficPlan& traffic) {
   const Algorithm* const algorithm = find_algorithm(options.algorithm);
   if (!algorithm || algorithm->asynchronous || algorithm->exchanges == Exchanges::gradient ||
       algorithm->own_outer_optimizer || options.synchronization.average_every > 0)
     return 1;
-  const bool rounds_own = !algorithm->lossy_codecs && options.compression.codec != CodecId::none;
-  return std::size_t{rounds_own} + (traffic.hops > 1);
+  return std::size_t{keeps_own_payload(options, *algorithm, traffic)} + (traffic.hops > 1);
 }
 
 // The engine holds an fp32 copy of each bf16 chunk in flight.
@@ -59,7 +64,7 @@ std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_byte
 std::uint32_t window_scale(const ExchangeOptions& options, std::size_t model_bytes, Duration round_trip) {
   constexpr double kBytesPerSecond = 1.25e9, kMaxScale = 4;
   if (options.buffer_mib > 0) return options.network.window_scale;
-  // The default algorithm has the least in flight: 8 chunks, with one byte per element.
+  // D-PSGD with 8-bit models has 8 chunks in flight, with one byte per element.
   const double in_flight = static_cast<double>(buffer_budget(options, model_bytes)) / 16;
   return static_cast<std::uint32_t>(
       std::clamp(std::ceil(seconds(round_trip) * kBytesPerSecond / in_flight), 1.0, kMaxScale));
@@ -83,8 +88,8 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
   only_ring_ = only_averages_ && uses_ring_;
   if (const Algorithm* const algorithm = find_algorithm(options.algorithm)) {
     asynchronous_ = algorithm->asynchronous;
-    senders_vary_ = topology.period() != 1 && algorithm->exchanges == Exchanges::model && !asynchronous_ &&
-                    !only_averages_;
+    senders_vary_ =
+        !has_static_rounds() && algorithm->exchanges == Exchanges::model && !asynchronous_ && !only_averages_;
     streams_ = can_stream(options, *algorithm);
   }
   // Every peer computes the plan, so large graphs are sampled. For a tiny model the degree is irrelevant.
@@ -103,11 +108,16 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
     for (const Bucket& chunk : bucket) largest_chunk_ = std::max(largest_chunk_, chunk.layout.size());
 }
 
+bool BufferPlan::has_static_rounds() const {
+  return topology_.period() > 0 && traffic_.hops % topology_.period() == 0;
+}
+
 std::size_t BufferPlan::count_senders(PeerId rank) const {
   const std::size_t others = topology_.peer_count() - 1;
   if (only_averages_) return uses_ring_ ? 1 : 0;
   if (direct_ || traffic_.pattern == TrafficPlan::Pattern::all_gather) return others;
-  if (asynchronous_) return potential_neighbours(topology_, rank).size();
+  if (asynchronous_ || (has_static_rounds() && topology_.period() > 1))
+    return potential_neighbours(topology_, rank).size();
   std::size_t senders = 0;
   for (Round round = 0; round < (senders_vary_ ? kSampledRounds : 1); ++round)
     senders = std::max(senders, topology_.at(round, rank).in.size());
@@ -240,6 +250,7 @@ std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compresso
           std::min(chunk.layout.size(), chunk.layout.full_size() / topology_.peer_count());
       if (uses_ring_) payload = std::max(payload, slice * sizeof(float));
       if (partners_ > 0) payload = std::max(payload, chunk.layout.size() * sizeof(float));
+      if (traffic_.largest_payload) payload = std::max(payload, traffic_.largest_payload(chunk.layout));
       if (!only_averages_)
         payload = std::max(payload, algorithm.payload_vectors * codec.capacity(chunk.layout));
     }
@@ -264,8 +275,7 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   // These algorithms keep their temporaries in their state.
   if (algorithm->needs_full_vector || algorithm->needs_full_tensors) return {};
   const bool is_split = chunk_count_ > chunks_.size();
-  const bool keeps_own_payload = !algorithm->lossy_codecs && options_.compression.codec != CodecId::none;
-  if (mixes_in_one_pass(**codec) && !keeps_own_payload)
+  if (mixes_in_one_pass(**codec) && !keeps_own_payload(options_, *algorithm, traffic_))
     return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
 
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());

@@ -65,6 +65,8 @@ class BufferPlan {
   bool preallocates(MemoryKind memory) const {
     return topology_.peer_count() > 1 && (memory != MemoryKind::host || model_bytes_ > budget_);
   }
+  // Whether the hops of every round cover the whole schedule, so that all rounds have the same edges.
+  bool has_static_rounds() const;
   // The number of mailboxes that `rank` uses.
   std::size_t mailboxes(const BufferLimits& limits, PeerId rank) const;
   // The sizes, in elements, of the temporaries that the mixers hold at the same time.

@@ -168,6 +168,10 @@ Result<> check_mixing(const ExchangeOptions& run, const MixerTraits& traits) {
           "cannot use mixing.blocking_hops with outer, synchronization.average_every or mixing.order: "
           "combine-then-adapt, which apply to whole rounds; remove it");
   }
+  if (run.mixing.lookahead && !supports_lookahead(run))
+    return fail(Errc::invalid_argument,
+                "mixing.lookahead requires an algorithm that supports it, overlap: delayed, and no blocking "
+                "hops, local steps, outer optimizer or periodic average; remove it");
   if (run.mixing.optimizer_state_every == 0) return {};
   if (traits.exchanges == Exchanges::gradient)
     return fail(Errc::invalid_argument,

@@ -38,6 +38,13 @@ bool supports_blocking_hops(const ExchangeOptions& options) {
          options.mixing.order == MixingOrder::adapt_then_combine;
 }
 
+bool supports_lookahead(const ExchangeOptions& options) {
+  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  return algorithm && algorithm->looks_ahead && options.overlap == Overlap::delayed &&
+         options.mixing.blocking_hops == 0 && options.synchronization.local_steps == 1 &&
+         supports_blocking_hops(options);
+}
+
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers) {
   constexpr std::size_t kMaxPeersWithGossip = 8;
   return options.synchronization.average_every > 1 ? peers <= kMaxPeersWithGossip
@@ -144,7 +151,9 @@ bool supports_backward_overlap(const ExchangeOptions& options) {
 
 bool supports_segments(const ExchangeOptions& options) {
   const Algorithm* const algorithm = find_algorithm(options.algorithm);
-  if (!algorithm || algorithm->state_vectors > 0 || algorithm->graph_state_vectors) return false;
+  if (!algorithm) return false;
+  if ((algorithm->state_vectors > 0 || algorithm->graph_state_vectors) && !algorithm->reads_segments)
+    return false;
   if (options.overlap == Overlap::layerwise && options.bucket_mib == 0)
     return false;  // fuses adjacent memory
   const bool late =

@@ -23,6 +23,9 @@ bool supports_hops(const ExchangeOptions& options);
 // Whether a round may have both blocking and delayed hops.
 bool supports_blocking_hops(const ExchangeOptions& options);
 
+// Whether `mixing.lookahead` can have an effect: every step starts a round, which is wholly delayed.
+bool supports_lookahead(const ExchangeOptions& options);
+
 // Whether an all-reduce uses a ring instead of halving and doubling. A larger ring needs smaller chunks,
 // which would slow down the gossip rounds between the averages of `average_every`.
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers);
@@ -66,7 +69,7 @@ bool averages_gradients(const ExchangeOptions& options);
 // Whether the run is an uncompressed, synchronous `all-reduce` with fixed membership.
 bool supports_backward_overlap(const ExchangeOptions& options);
 
-// Whether the algorithm keeps no state about earlier vectors, so that a Session accepts Vector::segments.
+// Whether a Session accepts Vector::segments. Most algorithms with state about earlier vectors do not.
 bool supports_segments(const ExchangeOptions& options);
 
 }  // namespace gossamer

@@ -318,6 +318,16 @@ void add_exchange(RunConfig& run, Options& options) {
               "how many of `mixing.hops` a step waits for; the others overlap with the next step",
               {when_algorithm([](const Algorithm& each) { return each.find_option("hops") != nullptr; }),
                when("overlap", "delayed")});
+  options.add(
+      "mixing.lookahead", flag(mixing.lookahead),
+      "send the model that the optimizer's momentum [predicts](algorithms.md#lookahead) for the next step",
+      {when_algorithm([](const Algorithm& each) { return each.looks_ahead; }),
+       when("overlap", "delayed"),
+       {{"mixing.blocking_hops", "mixing.order", "synchronization.local_steps",
+         "synchronization.average_every", "outer.lr", "outer.momentum", "outer.pull"},
+        "if every step starts a wholly delayed round of plain gossip",
+        [&run] { return supports_lookahead(run); }}},
+      "true with `algorithm: auto` or `preset: tuned`, otherwise false");
 
   options.add("outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),
               "learning rate of the outer optimizer, applied to the model's change since the previous round. "

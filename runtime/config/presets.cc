@@ -3,9 +3,11 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <bit>
 #include <limits>
 
 #include "gossip/algorithms.h"
+#include "gossip/requirements.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/options.h"
 
@@ -14,8 +16,12 @@ namespace {
 
 constexpr std::size_t kPeers = 4;  // enough to demonstrate gossip, and small enough for a laptop
 
-// Delayed hops cost no time, but the loss of model quality from the delay grows with the number of peers. So
-// does the gap to DDP, which a longer exact start reduces more than further hops do.
+// One-bit gossip keeps a reference of half a model's size for each neighbour, and sends at most this many
+// payloads per step.
+constexpr std::size_t kMaxOneBitNeighbours = 4;
+
+// The gap to DDP grows with the number of peers, and a longer exact start reduces it more than further hops
+// do. The hops are those of D-PSGD, whose delayed ones cost no time, but more quality with more peers.
 struct DefaultsUpTo {
   std::size_t peers;
   Hops hops;
@@ -31,8 +37,35 @@ const DefaultsUpTo& defaults_for(const ExchangeOptions& options) {
   return *std::ranges::lower_bound(kDefaultsByPeers, options.topology.peers, {}, &DefaultsUpTo::peers);
 }
 
+// As many hops as an exact average would need, unless they exceed the limit on payloads.
+Hops one_bit_hops(const TopologySpec& spec) {
+  const auto topology = make_topology(spec);
+  if (!topology || spec.peers == 1) return {};
+  constexpr Round kSampledRounds = 8;
+  std::size_t degree = 1;
+  for (Round round = 0; round < kSampledRounds && degree < kMaxOneBitNeighbours; ++round) {
+    if (round > 0 && round == (*topology)->period()) break;
+    for (PeerId peer = 0; peer < spec.peers && degree < kMaxOneBitNeighbours; ++peer)
+      degree = std::max(degree, (*topology)->at(round, peer).out.size());
+  }
+  const std::size_t total =
+      std::clamp<std::size_t>(kMaxOneBitNeighbours / degree, 1, std::bit_width(spec.peers - 1));
+  return {.total = static_cast<std::uint32_t>(total), .blocking = 0};
+}
+
 std::string_view simplest_family(Shape shape) {
   return shape == Shape::tree ? "binary-tree" : shape == Shape::star ? "star" : "ring";
+}
+
+// Says why a run sends 8-bit models, unless only the choice of the algorithm or codec has caused it.
+std::string explain_fallback(ExchangeOptions options) {
+  const Preset& fallback = *find_algorithm(kFallbackAlgorithm)->tuned;
+  if (options.algorithm != kFallbackAlgorithm || options.compression.codec != fallback.compression.codec)
+    return {};
+  options.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
+  std::string reason = settings_against_one_bit(options);
+  if (reason.empty()) reason = graph_against_one_bit(options.topology);
+  return reason.empty() ? "" : "; one-bit gossip is not possible, because " + reason;
 }
 
 }  // namespace
@@ -49,8 +82,34 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   options.outer = preset.outer;
 }
 
+std::string settings_against_one_bit(const ExchangeOptions& options) {
+  const CodecId codec = options.compression.codec;
+  if (!is_lossy(codec) || codec == CodecId::dither8)
+    return fmt::format("the codec {} sends whole models", name(codec));
+  if (options.synchronization.mode != Synchronization::sync || options.synchronization.backup_workers > 0)
+    return "both ends of an edge must complete every exchange before the next";
+  if (options.outer.active()) return "an outer optimizer would accumulate the errors of the signs";
+  return {};
+}
+
+std::string graph_against_one_bit(const TopologySpec& spec) {
+  const auto topology = make_topology(spec);
+  if (!topology) return {};  // the caller's checks report the error
+  const Topology& graph = **topology;
+  if (graph.period() == 0) return "the graph does not have a fixed set of edges";
+  for (PeerId peer = 0; peer < graph.peer_count(); ++peer) {
+    for (Round round = 0; round < graph.period(); ++round)
+      if (!satisfies(graph.at(round, peer), Weights::symmetric))
+        return "the graph is directed, or its weights are not symmetric";
+    if (const std::size_t count = potential_neighbours(graph, peer).size(); count > kMaxOneBitNeighbours)
+      return fmt::format("peer {} has {} neighbours, and the limit is {}", peer, count, kMaxOneBitNeighbours);
+  }
+  return {};
+}
+
 Hops default_hops(const ExchangeOptions& options) {
-  Hops hops = defaults_for(options).hops;
+  Hops hops =
+      options.algorithm == kDefaultAlgorithm ? one_bit_hops(options.topology) : defaults_for(options).hops;
   if (!supports_hops(options)) hops.total = 1;
   const SynchronizationOptions& schedule = options.synchronization;
   if (schedule.mode != Synchronization::sync || schedule.local_steps > 1 || !supports_blocking_hops(options))
@@ -119,10 +178,11 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
                                ? fmt::format(", mixing.hops: {}", flow.hops)
                                : "";
   const std::uint32_t blocking = options.mixing.blocking_hops;
-  return fmt::format("using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{})",
-                     options.algorithm, options.topology.peers, options.synchronization.exact_steps,
-                     (*topology)->name(), name(options.compression.codec), hops, name(options.overlap),
-                     blocking > 0 ? fmt::format(", mixing.blocking_hops: {}", blocking) : "");
+  return fmt::format(
+      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
+      options.algorithm, options.topology.peers, options.synchronization.exact_steps, (*topology)->name(),
+      name(options.compression.codec), hops, name(options.overlap),
+      blocking > 0 ? fmt::format(", mixing.blocking_hops: {}", blocking) : "", explain_fallback(options));
 }
 
 }  // namespace gossamer

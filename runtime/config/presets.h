@@ -5,6 +5,7 @@
 #include <cstdint>
 #include <optional>
 #include <string>
+#include <string_view>
 
 #include "base/ids.h"
 #include "base/result.h"
@@ -14,6 +15,15 @@ namespace gossamer {
 struct Algorithm;
 struct ExchangeOptions;
 struct Overrides;
+struct TopologySpec;
+
+// The algorithms of `algorithm: auto`: one-bit gossip wherever it is possible, and otherwise D-PSGD.
+inline constexpr std::string_view kDefaultAlgorithm = "one-bit-gossip", kFallbackAlgorithm = "d-psgd";
+
+// Return why `algorithm: auto` cannot use one-bit gossip with these settings or on this graph, or an empty
+// string if it can. The first reads the codec, the synchronization and the outer optimizer.
+std::string settings_against_one_bit(const ExchangeOptions& options);
+std::string graph_against_one_bit(const TopologySpec& spec);
 
 // Applies the tuned preset if `options.tuned` is set, and otherwise the paper's. REQUIRES: the algorithm has
 // that preset, and the other options are default-initialized.
@@ -23,7 +33,7 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
 // the peers. Errors: those of load_run_config().
 Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides);
 
-// The hops of `algorithm: auto`, which depend on the number of peers and the other options but never on
+// The hops of `algorithm: auto`, which depend on the graph and the other options but never on
 // timing.
 struct Hops {
   std::uint32_t total = 1;

@@ -229,12 +229,25 @@ bool selects_tuned(const YamlMap& top) {
   return !(backups.present() && backups.count() > 0) && !describes_graph(top);
 }
 
+// Chooses the algorithm of `algorithm: auto` from the settings that the config has. The graph may still
+// change the choice.
+std::string_view default_algorithm_for(const YamlMap& top, const Paths& paths) {
+  RunConfig settings;
+  settings.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
+  const std::vector<Option> options = options_of(settings);
+  for (const char* key : {"compression.codec", "synchronization.mode", "synchronization.backup_workers",
+                          "outer.lr", "outer.momentum", "outer.pull"})
+    if (const YamlValue value = value_at(top, key); value.present())
+      option_for(key, options).value.set(value, paths);
+  return settings_against_one_bit(settings).empty() ? kDefaultAlgorithm : kFallbackAlgorithm;
+}
+
 // Fills in the hops and the overlap that the config leaves open.
 void apply_default_hops(const YamlMap& top, RunConfig& run) {
   const Hops hops = default_hops(run);
   const AlgorithmSetting& total =
       run.mixing.options.emplace("hops", static_cast<double>(hops.total)).first->second;
-  if (top.has("overlap") || top.map("mixing").has("blocking_hops")) return;
+  if (top.has("overlap") || top.map("mixing").has("blocking_hops") || run.mixing.lookahead) return;
   if (hops.blocking >= std::min<double>(hops.total, std::get<double>(total))) return;
   run.overlap = Overlap::delayed;
   run.mixing.blocking_hops = hops.blocking;
@@ -263,14 +276,20 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option_for("algorithm", options).value.set(value, paths);
-  const Algorithm& algorithm = *find_algorithm(run.algorithm);
-  run.tuned = selects_tuned(top) && algorithm.tuned;
-  const bool is_default = run.tuned && algorithm.tuned->adapts_to_peers;
-  apply_preset(algorithm, run);
+  const bool tuned = selects_tuned(top), automatic = tuned && top.text("algorithm", "auto") == "auto";
+  if (automatic) run.algorithm = default_algorithm_for(top, paths);
+  run.tuned = tuned && find_algorithm(run.algorithm)->tuned;
+  apply_preset(*find_algorithm(run.algorithm), run);
   if (!run.tuned) run.trainer.optimizer.lr_scale = 1;  // the papers have no multiplier
   complete_topology(document, run);
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
+  if (automatic && describes_graph(top) && !graph_against_one_bit(run.topology).empty()) {
+    run.algorithm = kFallbackAlgorithm;
+    run.compression = find_algorithm(kFallbackAlgorithm)->tuned->compression;
+  }
+  const Algorithm& algorithm = *find_algorithm(run.algorithm);
+  const bool is_default = run.tuned && algorithm.tuned->adapts_to_peers;
   if (!run.external_loop && !top.has("trainer"))
     top.require(
         "trainer",
@@ -280,7 +299,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, unused);
   if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
   if (is_default) run.synchronization.exact_steps = default_exact_steps(run);
-  if (is_default && top.map("mixing").has("blocking_hops")) run.overlap = Overlap::delayed;
+  if (is_default && (top.map("mixing").has("blocking_hops") || top.map("mixing").has("lookahead")))
+    run.overlap = Overlap::delayed;
   // The default overlap depends on the options before the transport's, some of which depend on it.
   const auto transport = std::ranges::find_if(
       options, [](const Option& option) { return option.key.starts_with("transport."); });
@@ -288,9 +308,12 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
     if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, unused);
   for (auto option = options.begin(); option != options.end(); ++option) {
     if (option == transport && is_default) apply_default_hops(top, run);
+    if (option == transport && !top.map("mixing").has("lookahead"))
+      run.mixing.lookahead = run.tuned && supports_lookahead(run);
     if (option == transport && !top.has("overlap") && prefers_backward_overlap(top, run))
       run.overlap = Overlap::backward;
-    if (!option->key.starts_with("trainer.")) read_option(top, paths, *option, options, unused);
+    if (option->key != "algorithm" && !option->key.starts_with("trainer."))
+      read_option(top, paths, *option, options, unused);
   }
   run.membership.initial_peers = initial_peers;
   if (run.compression.codec == CodecId::qsgd)

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <map>
 
+#include "kernels/convert.h"
 #include "kernels/vector.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/momentum_checkpoint.h"
@@ -21,7 +22,8 @@ Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm stat
 
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));
-  if (data_.model().is_flat()) data_.lock()->start(data_.model().flat());  // otherwise there is no state
+  const auto guard = data_.lock();
+  data_.start_mixers();
   return {};
 }
 
@@ -147,7 +149,7 @@ Result<> AlgorithmState::reset_algorithm() {
       for (const auto& [offset, optimizer] : data_.mixers().outer_optimizers())
         clear(data_.stream(), optimizer->momentum());
     }
-    if (equal && data_.model().is_flat()) engine->start(data_.model().flat());
+    if (equal) data_.start_mixers();
     GOSSAMER_TRY(data_.stream().finish());
   }
   if (!equal) GOSSAMER_TRY(start_from_mean());
@@ -164,9 +166,13 @@ Result<> AlgorithmState::start_from_mean() {
     rest = rest.subspan(chunks.size());
     const std::size_t begin = chunks.front().offset,
                       count = chunks.back().offset + chunks.back().count - begin;
+    auto guard = data_.lock();
     Buffer<float> mean(&data_.stream(), count);
-    GOSSAMER_TRY(collectives_.average(data_.model().flat().subspan(begin, count), mean.span()));
-    const auto guard = data_.lock();
+    read_view(data_.stream(), data_.model().subspan(begin, count), mean.span());
+    guard.unlock();
+    const Result<> averaged = collectives_.average(mean.span(), mean.span());
+    guard.lock();
+    GOSSAMER_TRY(averaged);
     for (const EngineBucket& chunk : chunks)
       chunk.mixer->start(mean.span().subspan(chunk.offset - begin, chunk.count));
     GOSSAMER_TRY(data_.stream().finish());

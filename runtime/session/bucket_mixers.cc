@@ -35,14 +35,14 @@ Result<> BucketMixers::reset() {
   mixers_.clear();
   chunks_.clear();
   outer_optimizers_.clear();
-  const auto scratch = std::make_shared<ScratchPool>();
+  scratch_ = std::make_shared<ScratchPool>();
   if (buffers_.preallocates(world_.stream->kind()))
     for (const std::size_t size : buffers_.temporaries())
-      scratch->put(Buffer<float>(world_.stream.get(), size));
+      scratch_->put(Buffer<float>(world_.stream.get(), size));
   for (const Bucket& bucket : buckets_) {
     // All chunks use the step size and seed of their bucket, so that chunking does not affect the results.
     MixerSetup setup = setup_for(bucket.layout, mixers_.size());
-    setup.pool = scratch;
+    setup.pool = scratch_;
     const auto make = [&](const Bucket& chunk) {
       setup.layout = &chunk.layout;
       auto mixer = compose_mixer(options_, setup);

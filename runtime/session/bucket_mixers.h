@@ -35,6 +35,8 @@ class BucketMixers {
   std::span<const EngineBucket> groups() const { return groups_; }
   // The mixer of each chunk, with its offset in the model.
   std::span<const EngineBucket> chunks() const { return chunks_; }
+  // The temporaries that the mixers share.
+  const std::shared_ptr<ScratchPool>& scratch() const { return scratch_; }
   // The outer optimizer of each chunk, by offset. Empty with synchronization.average_every.
   const std::map<std::size_t, OuterOptimizer*>& outer_optimizers() const { return outer_optimizers_; }
   std::size_t group_of(std::size_t bucket) const;
@@ -59,6 +61,7 @@ class BucketMixers {
   const Compressor& compressor_;
   BufferPlan buffers_;
   std::vector<Bucket> buckets_;
+  std::shared_ptr<ScratchPool> scratch_;
   std::vector<std::unique_ptr<Mixer>> mixers_, fused_, replaced_;
   std::vector<std::size_t> firsts_;
   std::vector<EngineBucket> groups_, chunks_;

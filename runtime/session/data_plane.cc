@@ -7,6 +7,7 @@
 #include <numeric>
 
 #include "base/random.h"
+#include "kernels/convert.h"
 #include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/handshake.h"
@@ -64,8 +65,9 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   if (!background && stream().kind() == MemoryKind::host && is_memory_bound(exchange, roster) &&
       limits.active_chunks <= limits.window)
     limits.active_chunks = 2;
-  // set_topology() and send_receive() add senders to a static graph, whose mailboxes must not accumulate.
-  if (topology_->period() == 1) {
+  // Views, set_topology() and send_receive() add senders to static rounds, whose mailboxes must not
+  // accumulate.
+  if (mixers_->buffers().has_static_rounds()) {
     constexpr std::size_t kMailboxesPerSender = 4;  // as for a time-varying graph
     const std::size_t senders = std::max<std::size_t>(mixers_->buffers().mailboxes(limits, roster.self), 1);
     limits.mailboxes =
@@ -167,6 +169,16 @@ Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
       given != size)
     return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size, given));
   return {};
+}
+
+void DataPlane::start_mixers() {
+  if (model_.is_flat()) return engine_->start(model_.flat());
+  if (!find_algorithm(options_.exchange.algorithm)->reads_segments) return;  // then it has no state
+  for (const EngineBucket& chunk : mixers_->chunks()) {
+    Scratch values(mixers_->scratch(), &stream(), chunk.count);
+    read_view(stream(), model_.subspan(chunk.offset, chunk.count), values.span());
+    chunk.mixer->start(values.span());
+  }
 }
 
 Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait) {

@@ -81,6 +81,9 @@ class DataPlane {
   VectorView model() const { return model_; }
   void set_model(VectorView model) { model_ = model; }
 
+  // Passes model(), which must be identical on all peers, to the mixers. Requires the lock.
+  void start_mixers();
+
   // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
   // checked asynchronously, and the engine returns the error instead of sending.
   Result<> check_update(VectorView range, std::size_t offset, bool wait);

@@ -391,9 +391,9 @@ Result<> ExactSteps::average_models() {
 
 // The other members treat a peer that joined as one that knows no common model.
 Result<> ExactSteps::start_gossip() {
-  const LockedEngine engine = data_.lock();
+  const auto guard = data_.lock();
   copy_.release();
-  if (!peers_.roster().started && data_.model().is_flat()) engine->start(data_.model().flat());
+  if (!peers_.roster().started) data_.start_mixers();
   return data_.stream().finish();
 }
 

@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "base/text.h"
+#include "runtime/config/presets.h"
 #include "runtime/session/handshake.h"
 
 namespace gossamer {
@@ -28,6 +29,13 @@ std::vector<std::pair<std::string_view, ExchangeOptions>> memory_alternatives(
   all.back().second.network.window_scale = 1;
   all.emplace_back("overlap: none", options).second.overlap = Overlap::none;
   all.emplace_back("mixing.replica_dtype: bf16", options).second.mixing.options["replica_dtype"] = "bf16";
+  if (options.algorithm == kDefaultAlgorithm) {
+    ExchangeOptions& whole_models =
+        all.emplace_back("algorithm: auto with compression: dither8, which needs no references", options)
+            .second;
+    whole_models.algorithm = kFallbackAlgorithm;
+    whole_models.compression = {.codec = CodecId::dither8};
+  }
   all.emplace_back("synchronous d-psgd without overlap", ExchangeOptions{});
   return all;
 }

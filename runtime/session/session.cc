@@ -40,6 +40,20 @@ class ProgressTimeout {
   std::uint64_t counter_ = 0;
 };
 
+Result<> check_momentum(std::span<const MomentumRange> ranges, std::size_t size) {
+  std::size_t end = 0;
+  for (const MomentumRange& range : ranges) {
+    if (range.offset < end || range.offset > size || range.count > size - range.offset)
+      return fail(Errc::invalid_argument,
+                  "the momentum's ranges must be sorted, disjoint and within the model");
+    if (!(range.momentum >= 0 && range.momentum <= 1))
+      return fail(Errc::invalid_argument,
+                  fmt::format("the momentum must be from 0 to 1, got {}", range.momentum));
+    end = range.offset + range.count;
+  }
+  return {};
+}
+
 }  // namespace
 
 Session::Session(SessionOptions options, Layout layout, SessionWorld world)
@@ -164,6 +178,23 @@ Result<> Session::gradient(Vector gradient, double lr) {
   // Stateless algorithms, which accept segments, do not correct gradients.
   if (gradient.segments.empty()) data_->lock()->gradient(gradient.span(), lr);
   return exchanges_gradients() ? exchange_->reduce_gradient(gradient.view(), lr) : Result<>();
+}
+
+bool Session::looks_ahead() const {
+  return options_.exchange.mixing.lookahead && schedule_.local_steps == 1 && !exact_->active();
+}
+
+Result<> Session::begin_update(Vector model, std::span<const MomentumRange> momentum) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(check_step_call("begin_update()", model));
+  GOSSAMER_TRY(check_momentum(momentum, layout_.size()));
+  if (!looks_ahead()) return {};
+  data_->set_model(model.view());
+  GOSSAMER_TRY(wait_->for_rounds());  // before the guard; see overlaps_on_device()
+  const StreamGuard stream(*data_, model);
+  state_->mark_modified();
+  exchange_->prepare_lookahead(momentum);
+  return {};
 }
 
 Result<> Session::exchange(Vector model, double lr) {

@@ -5,6 +5,7 @@
 //   for (...) {
 //     ...                                  // compute the local gradient
 //     (*session)->gradient(gradient, lr);  // averages or corrects it, if the algorithm does
+//     (*session)->begin_update(model, m);  // optional: enables lookahead
 //     ...                                  // optimizer step
 //     (*session)->exchange(model, lr);     // mixes with the neighbours' models
 //   }
@@ -43,6 +44,7 @@
 #include "base/result.h"
 #include "base/serial.h"
 #include "base/vector_view.h"
+#include "gossip/lookahead.h"
 #include "runtime/config/options.h"
 #include "runtime/control/control.h"
 #include "runtime/session/bucket_exchange.h"
@@ -118,6 +120,13 @@ class Session {
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
   Result<> gradient(Vector gradient, double lr);
+  // Whether begin_update() has an effect in the current step.
+  bool looks_ahead() const;
+  // Optional, just before the optimizer step. Waits for the previous round and applies its result to the
+  // model, so that exchange() can send the model that `momentum` predicts (gossip/lookahead.h). Does nothing
+  // unless looks_ahead(). Errors: invalid_argument unless the ranges are sorted, disjoint and within the
+  // model.
+  Result<> begin_update(Vector model, std::span<const MomentumRange> momentum);
   // Mixes the model in place after the optimizer step. If the exchange fails, some chunks of
   // the model may already be mixed.
   Result<> exchange(Vector model, double lr);

@@ -86,6 +86,13 @@ void VectorExchange::use_idle_time(void* stream) {
     std::this_thread::sleep_for(kPollInterval);
 }
 
+void VectorExchange::prepare_lookahead(std::span<const MomentumRange> momentum) {
+  const LockedEngine engine = data_.lock();
+  engine->apply(data_.model());
+  outstanding_ = false;
+  engine->prepare_lookahead(data_.model(), momentum);
+}
+
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
   if (!free_running_ && !late_) return blocking_round(data_.model(), lr);

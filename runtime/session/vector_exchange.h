@@ -26,6 +26,8 @@ class VectorExchange {
   // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
   // zero in the first step.
   Result<> reduce_gradient(VectorView gradient, double lr);
+  // Applies the delayed round's result and copies the model for lookahead. REQUIRES: no round is open.
+  void prepare_lookahead(std::span<const MomentumRange> momentum);
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
   Result<> offer_model();

@@ -52,6 +52,7 @@ struct Metrics {
 ///     while (peer.next_step(1000)) {
 ///       ...  // compute the gradients for step peer.steps()
 ///       peer.reduce_gradients(gradients, lr);
+///       peer.begin_update(beta1);
 ///       ...  // update the parameters; with Adam, multiply lr by peer.lr_scale(beta2)
 ///       peer.end_step(lr, loss);
 ///     }
@@ -148,6 +149,14 @@ class GOSSAMER_EXPORT Peer {
   /// @param momentum The decay rate of the momentum if the optimizer normalizes that, as Lion and Muon do.
   /// @return A value from 1 to sqrt(world_size()), which is 1 while gradients are averaged.
   double lr_scale(double second_moment, double momentum = 0);
+
+  /// Lets delayed gossip send the parameters that the optimizer's momentum predicts for the next step, which
+  /// improves the model (`mixing.lookahead`). Optional; call it just before the optimizer. It waits for the
+  /// previous exchange and applies its result, so it may change the parameters.
+  ///
+  /// @param momentum The decay rate of the optimizer's average of gradients, such as Adam's beta1, from 0
+  /// to 1.
+  void begin_update(double momentum);
 
   /// Ends the step by mixing the parameters with those of the neighbours, if the algorithm does so in this
   /// step. Call it after the optimizer, even if the update was skipped.

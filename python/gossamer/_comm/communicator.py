@@ -5,7 +5,7 @@ import functools
 import math
 import os
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -147,6 +147,30 @@ class Communicator:
         if self.node and (self._elastic or not self.peer.aborting):
             self.node.gather_slices(self.flat.segments)
         self.flat.write()
+
+    def begin_update(self, momenta: Mapping[int, float]) -> None:
+        """Applies the result of the previous exchange, so that the next one can look ahead.
+
+        Only this process's slice changes, and ``step()`` gathers it, so this is not a collective.
+
+        Args:
+            momenta: The momentum of each parameter's optimizer, by the parameter's index.
+        """
+        offsets = self.flat.offsets
+        first, end = 0, offsets[-1]
+        if self.node:
+            first, end = self.node.slice_bounds(offsets[-1])
+        ranges = []
+        for index, momentum in sorted(momenta.items()):
+            start, stop = max(offsets[index], first), min(offsets[index + 1], end)
+            if start < stop:
+                ranges.append((start - first, stop - start, momentum))
+        with self.worker() as worker:
+            self.push_model()
+            worker.begin_update(ranges)
+            if self.stages_on_host:
+                _copy_segments(self._model, self._slice)
+            self.flat.write()
 
     def step(self, lr: float, loss: float) -> None:
         """Ends a training step, mixing the model if an exchange is due."""

@@ -24,6 +24,7 @@ _PROPERTIES = [name for name, value in vars(_core.Worker).items() if isinstance(
 _LEADER_ONLY = {
     "abort",
     "begin_step",
+    "begin_update",
     "close",
     "drain_checkpoint",
     "end_evaluation",
@@ -88,6 +89,9 @@ class ElasticNode(Node):
 
     def slice(self, vector: list[Tensor], local_rank: int | None = None) -> list[Tensor]:
         return vector
+
+    def slice_bounds(self, size: int, local_rank: int | None = None) -> tuple[int, int]:
+        return 0, size
 
     def gather_slices(self, vector: list[Tensor]) -> None:
         """Does nothing, because SharedWorker has already copied the leader's result."""

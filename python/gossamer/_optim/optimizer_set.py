@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .mixing_check import DiscardedMixingCheck
-from .optimizers import parameters_of
+from .optimizers import parameters_of, traits_of
 
 
 class OptimizerSet:
@@ -103,6 +103,17 @@ class OptimizerSet:
             for parameter in group["params"]
             if id(parameter) in self._index
         ]
+
+    def momenta(self) -> dict[int, float]:
+        """Returns the momentum with which each parameter is updated, by its index, if that is known."""
+        momenta: dict[int, float] = {}
+        for optimizer in self.attached:
+            traits = traits_of(optimizer)
+            if traits is None:
+                continue
+            for group in optimizer.param_groups:
+                momenta |= dict.fromkeys(self._comm.flat.positions(group["params"]), traits.lookahead_of(group))
+        return momenta
 
     def key(self, optimizer: Optimizer) -> str:
         """Identifies an optimizer by its class and parameters."""

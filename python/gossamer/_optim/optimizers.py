@@ -43,6 +43,7 @@ class Traits:
     shared_lr: bool = False
     factored: bool = False
     weight_copy: str | None = None
+    persistent: bool = True  # whether the momentum carries an update over into the next step
 
     def decay_of(self, group: Group) -> WeightDecay | None:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
@@ -60,6 +61,12 @@ class Traits:
         """Returns the decay rate of the average of gradients that Adam divides by its second moment, or 0."""
         rates = _rates(self.second_moment, group)
         return rates[0] if len(rates) > 1 else 0.0
+
+    def lookahead_of(self, group: Group) -> float:
+        """Returns the share of an update that the next one is expected to repeat."""
+        if not self.persistent:
+            return 0.0
+        return min(max(self.momentum_of(group), self.first_moment_of(group), 0.0), 1.0)
 
     def second_moment_of(self, group: Group) -> float:
         """Returns the decay rate of the average of squares that the optimizer divides by, or 0."""
@@ -93,15 +100,16 @@ def register_optimizer(
     Args:
         cls: A subclass of ``torch.optim.Optimizer``.
         adaptive: Whether the size of a step is independent of the size of the gradients, as with Adam, Lion
-            and Muon. Others, such as SGD, need no multiplier and no further arguments but ``weight_copy``.
+            and Muon. Others, such as SGD, need no multiplier, and take only ``momentum`` and ``weight_copy``.
         weight_decay: Required if ``adaptive``. How a step uses ``group["weight_decay"]``, or a function that
             returns this for a parameter group. ``"decoupled"`` multiplies the weights by
             ``1 - lr * weight_decay`` (AdamW). ``"proportional"`` is any other decay that is proportional to
             the learning rate (LAMB), and ``"corrected"`` one that is proportional to its square (AdamC).
             ``"independent"`` does not depend on the learning rate. ``"coupled"`` is added to the gradient
             (Adam).
-        momentum: For an optimizer that normalizes its momentum, as Lion and Muon do: the momentum, or its key
-            in a parameter group. The key may hold Lion's pair of ``"betas"``.
+        momentum: For an optimizer that is not adaptive, or that normalizes its momentum, as Lion and Muon do:
+            the momentum, or its key in a parameter group. The key may hold Lion's pair of ``"betas"``.
+            Delayed gossip predicts the next update from it, or from the first of Adam's ``"betas"``.
         second_moment: For an optimizer that divides by a moving average of squared gradients, as Adam and
             RMSprop do: its decay rate, or the key of that rate. Of a tuple such as ``"betas"``, the last
             counts.
@@ -120,7 +128,7 @@ def register_optimizer(
     traits = Traits(
         adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr, factored, weight_copy
     )
-    if not adaptive and traits != Traits(adaptive=False, weight_copy=weight_copy):
+    if not adaptive and traits != Traits(adaptive=False, momentum=momentum, weight_copy=weight_copy):
         raise ConfigError("the other arguments only apply with adaptive=True")
     if adaptive and not callable(weight_decay):
         _check_decay(weight_decay)
@@ -246,6 +254,9 @@ _registered: dict[type, Traits] = {}
 _PLAIN = Traits(adaptive=False)
 _adaptive = functools.partial(Traits, True)
 _adam = functools.partial(Traits, True, second_moment="betas", epsilon="eps")
+_HEAVY_BALL = Traits(adaptive=False, momentum="momentum")
+# Its betas interpolate between two sets of weights, and do not smooth the updates.
+_SCHEDULE_FREE = _adam("decoupled", weight_copy="z", persistent=False)
 _adafactor = functools.partial(Traits, True, second_moment=0.99, factored=True)
 
 # By import path. Entries are resolved to classes, and only in libraries that the script has imported.
@@ -261,13 +272,13 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.NAdam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.RAdam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
-    "torch.optim.SGD": _PLAIN,
-    "torch.optim.SparseAdam": _adam("coupled"),
-    "schedulefree.AdamWScheduleFree": _adam("decoupled", weight_copy="z"),
-    "schedulefree.AdamWScheduleFreeClosure": _adam("decoupled", weight_copy="z"),
-    "schedulefree.AdamWScheduleFreePaper": _adam("decoupled", weight_copy="z"),
-    "schedulefree.RAdamScheduleFree": _adam("decoupled", weight_copy="z"),
-    "schedulefree.RAdamScheduleFreeClosure": _adam("decoupled", weight_copy="z"),
+    "torch.optim.SGD": _HEAVY_BALL,
+    "torch.optim.SparseAdam": _adam("coupled", persistent=False),  # a row moves only when it is used
+    "schedulefree.AdamWScheduleFree": _SCHEDULE_FREE,
+    "schedulefree.AdamWScheduleFreeClosure": _SCHEDULE_FREE,
+    "schedulefree.AdamWScheduleFreePaper": _SCHEDULE_FREE,
+    "schedulefree.RAdamScheduleFree": _SCHEDULE_FREE,
+    "schedulefree.RAdamScheduleFreeClosure": _SCHEDULE_FREE,
     "schedulefree.SGDScheduleFree": Traits(adaptive=False, weight_copy="z"),
     "schedulefree.SGDScheduleFreeClosure": Traits(adaptive=False, weight_copy="z"),
     "transformers.optimization.Adafactor": _adafactor(_adafactor_decay),
@@ -283,7 +294,7 @@ _BUILT_IN: dict[str, Traits] = {
     "timm.optim.Lamb": _adaptive(
         _decoupled_if("decoupled_decay", "proportional"), momentum=0.9, epsilon="eps"
     ),
-    "timm.optim.Lars": _PLAIN,
+    "timm.optim.Lars": _HEAVY_BALL,
     "timm.optim.Lion": _adaptive(_timm_decoupled, momentum="betas"),
     "timm.optim.Mars": _adam("decoupled"),
     "timm.optim.Muon": _adaptive("decoupled", momentum="momentum", epsilon="eps"),
@@ -292,7 +303,7 @@ _BUILT_IN: dict[str, Traits] = {
     "timm.optim.NvNovoGrad": _adam(_decoupled_if("decoupled_decay", "proportional")),
     "timm.optim.RAdamLegacy": _adam("decoupled"),
     "timm.optim.RMSpropTF": _adam(_decoupled_if("decoupled_decay"), second_moment="alpha"),
-    "timm.optim.SGDP": _PLAIN,
-    "timm.optim.SGDW": _PLAIN,
+    "timm.optim.SGDP": _HEAVY_BALL,
+    "timm.optim.SGDW": _HEAVY_BALL,
     "timm.optim.kron.Kron": _adaptive(_decoupled_if("decoupled_decay", "proportional"), momentum="momentum"),
 }

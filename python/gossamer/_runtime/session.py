@@ -166,6 +166,21 @@ class Session:
         with self._peer.guard() as worker:
             worker.gradient([_check_array(gradient, self._shape)], lr)
 
+    def begin_update(self, model: Array, momentum: float) -> None:
+        """Lets delayed gossip send the model that the optimizer's momentum predicts (``mixing.lookahead``).
+
+        The call is optional. Make it just before the local update. It waits for the previous exchange and
+        applies its result to the model in place.
+
+        Args:
+            model: The model before the local update.
+            momentum: The decay rate of the optimizer's average of gradients, from 0 to 1.
+        """
+        with self._peer.guard() as worker:
+            self._state.model = _check_array(model, self._shape)
+            worker.set_model([model])
+            worker.begin_update([(0, model.size, momentum)])
+
     def exchange(self, model: Array, lr: float, loss: SupportsFloat | None = None) -> None:
         """Ends a step by mixing the model with its neighbours' models in place.
 

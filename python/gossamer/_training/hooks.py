@@ -214,6 +214,7 @@ class StepHooks:
         check_model: Callable[[], None],
         check_blocks: Callable[[], bool],
         before_update: Callable[[], None],
+        look_ahead: Callable[[], None],
         end_step: Callable[[], None],
         personal_step: Callable[[Optimizer], None],
     ) -> None:
@@ -241,6 +242,7 @@ class StepHooks:
         elif self._check_overflow is None:  # the check waits for the GPU, but so does a GradScaler
             comm.peer.cleanup.enter_context(_observe_scalers(self._expect_overflows))
         self._before_update, self._end_step, self._personal_step = before_update, end_step, personal_step
+        self._look_ahead = look_ahead
         self._backward_passes = 0  # since the last optimizer step
         self._reduced = False  # Reducer.reduce() has seen the current gradients
         self._exchanged = False  # Reducer.exchange_for_step() has run in this step
@@ -379,6 +381,8 @@ class StepHooks:
             self._optimizers.discover(optimizer)
             self._lr_scale.check(self._optimizers.attached)
             self._just_ended &= len(self._optimizers.attached) > 1
+        if not self._optimizers.stepped and not self._already_counted(optimizer):
+            self._look_ahead()
         closure: Any = args[1] if len(args) > 1 else kwargs.get("closure")
 
         def closure_with_reduction() -> Any:

@@ -85,6 +85,7 @@ class Steps:
             check_model=self._check_model_in_backward,
             check_blocks=anchor.needs_collective,
             before_update=self._before_update,
+            look_ahead=self._look_ahead,
             end_step=self._end_step,
             personal_step=self.evaluations.check_personal_optimizer,
         )
@@ -206,6 +207,12 @@ class Steps:
         self._anchor.require_trainable()
         if not self.loop.in_iteration:  # this is the last moment at which a plain loop has that model
             self._record_mixed_model()
+
+    def _look_ahead(self) -> None:
+        """Applies the previous exchange just before the step's first update, so that it sees that alone."""
+        if self._peer.worker.looks_ahead:
+            with self._replica.copies.following():
+                self._comm.begin_update(self._optimizers.momenta())
 
     def _between_steps(self) -> bool:
         with self._peer.guard(recoverable=False):

@@ -1,0 +1,369 @@
+// One-bit gossip: CHOCO-SGD (choco.cc) with one reference per edge instead of two replicas.
+//
+// Both ends of an edge hold the same reference r. In each hop they send each other the compressed distance of
+// their models from it, by default its signs and one scale per tile:
+//
+//     q_i = Q(x_i - r);   r += (q_i + q_j) / 2;   x_i += gamma w_ij (q_j - q_i)
+//
+// One end adds what the other subtracts, so the mean is preserved whatever the reference holds. Equal models
+// send equal payloads and stay equal. What a payload misses remains in x - r, and is sent later. Without
+// compression, this is D-PSGD.
+//
+// References have 16 bits per element (kernels/edge_reference.h), and start as the common model. An edge that
+// appears later has none. Its first payloads are the whole models, in that format: the rule above with r = 0.
+//
+// A fault can let only one end complete an exchange. Each payload therefore says how many exchanges its
+// reference has seen. If the ends disagree, they skip the exchange and start the edge again.
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <limits>
+#include <map>
+#include <optional>
+
+#include "gossip/mixers/choco.h"
+#include "gossip/mixers/hops.h"
+#include "gossip/mixers/mixers.h"
+#include "kernels/edge_reference.h"
+#include "kernels/vector.h"
+
+namespace gossamer {
+namespace {
+
+// Whether the fused kernels produce the payloads of the run's codec.
+bool sends_tiled_signs(const CompressionOptions& codec) {
+  return codec.codec == CodecId::sign && codec.scope == Scope::tensor && !codec.one_scale;
+}
+
+// Whether edges can appear after the start.
+bool gains_edges(const MixerSetup& setup) { return setup.elastic || setup.topology->period() == 0; }
+
+double one_bit_step_size(const MixerSetup& setup) {
+  // An outer momentum accumulates the errors of the signs.
+  return sends_tiled_signs(setup.compression) ? 1 - setup.outer.momentum : choco_step_size(setup);
+}
+
+constexpr AlgorithmOption kOneBitStepSize = step_size_option(one_bit_step_size);
+constexpr AlgorithmOption kOneBitOptions[] = {kHops, kOneBitStepSize};
+
+// The references of one peer's edges.
+class EdgeReferences {
+ public:
+  // The version of an edge that has no reference. Versions are sent as Outgoing::kind.
+  static constexpr std::uint16_t kNew = 0;
+
+  // `setup` must outlive this object. Allocates at once, so that a lack of memory shows at start-up.
+  explicit EdgeReferences(const MixerSetup& setup) : setup_(setup) {
+    if (setup.topology->period() == 0) return;
+    neighbours_ = potential_neighbours(*setup.topology, setup.self);
+    for (const PeerId peer : neighbours_)
+      references_[peer] = {allocate(), gains_edges(setup) ? kNew : kFirst};
+  }
+
+  Result<> start(Stream& stream, std::span<const float> common) {
+    keep_only(neighbours_);
+    for (const PeerId peer : neighbours_) {
+      GOSSAMER_TRY(pack_reference(stream, *setup_.layout, common, values(peer)));
+      references_[peer].version = kFirst;
+    }
+    return {};
+  }
+
+  // Frees the references of former neighbours, and restarts the edges to `changed`.
+  void change_graph(const Topology& graph, std::span<const PeerId> changed) {
+    const std::vector<PeerId> neighbours = potential_neighbours(graph, setup_.self);
+    keep_only(neighbours);
+    if (graph.period() > 0) neighbours_ = neighbours;
+    for (const PeerId peer : changed) restart(peer);
+  }
+
+  std::uint16_t version(PeerId peer) const {
+    const auto found = references_.find(peer);
+    return found == references_.end() ? kNew : found->second.version;
+  }
+  std::span<std::byte> values(PeerId peer) {
+    Reference& reference = references_[peer];
+    if (reference.values.size() == 0) reference.values = allocate();
+    return reference.values.span();
+  }
+  void count_exchange(PeerId peer) {
+    std::uint16_t& version = references_.at(peer).version;
+    version = version == std::numeric_limits<std::uint16_t>::max() ? kFirst : version + 1;
+  }
+  void restart(PeerId peer) {
+    if (const auto found = references_.find(peer); found != references_.end()) found->second.version = kNew;
+  }
+
+  void save(Writer& writer) const {
+    writer.put<std::uint64_t>(references_.size());
+    for (const auto& [peer, reference] : references_) {
+      writer.put(peer);
+      writer.put(reference.version);
+      save_vector(setup_, writer, reference.values);
+    }
+  }
+  void load(Reader& reader) {
+    for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
+      const auto peer = reader.get<PeerId>();
+      const auto version = reader.get<std::uint16_t>();
+      if (peer >= setup_.peers) return reader.fail();
+      read_array(setup_.stream, reader, values(peer));
+      references_[peer].version = version;
+    }
+  }
+
+ private:
+  static constexpr std::uint16_t kFirst = 1;
+
+  struct Reference {
+    Buffer<std::byte> values;
+    std::uint16_t version = kNew;
+  };
+
+  // The new buffer is a reference of zeros.
+  Buffer<std::byte> allocate() const { return {setup_.stream, reference_size(*setup_.layout)}; }
+
+  void keep_only(const std::vector<PeerId>& peers) {
+    std::erase_if(references_,
+                  [&](const auto& entry) { return !std::ranges::binary_search(peers, entry.first); });
+  }
+
+  const MixerSetup& setup_;
+  std::vector<PeerId> neighbours_;  // sorted; empty if the graph is aperiodic
+  std::map<PeerId, Reference> references_;
+};
+
+class OneBitGossip final : public Mixer {
+ public:
+  explicit OneBitGossip(const MixerSetup& setup)
+      : setup_(setup), references_(setup_), mixed_(setup.scratch()) {}
+
+  std::string_view name() const override { return "one-bit-gossip"; }
+  MixerTraits traits() const override { return {.mixes_in_one_pass = true, .hops = hops_}; }
+  std::size_t payload_capacity() const override {
+    const std::size_t distance = setup_.compressor->capacity(*setup_.layout);
+    return gains_edges(setup_) ? std::max(distance, reference_size(*setup_.layout)) : distance;
+  }
+
+  void start(std::span<const float> common) override {
+    Stream host;
+    started_ = references_.start(setup_.stream ? *setup_.stream : host, common);
+  }
+
+  Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
+    snapshot_ = model_ = snapshot;
+    hop_ = 0;
+    return plan(info);
+  }
+
+  Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
+                         std::span<std::byte> out) override {
+    GOSSAMER_TRY(started_);
+    const PeerId peer = what.to.front();
+    GOSSAMER_TRY_ASSIGN(const std::size_t used, encode_distance(stream, info, peer, out));
+    keep_payload(stream, peer, out.first(used));
+    return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
+  }
+
+  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    // Subtracting the snapshot in the last hop leaves the correction.
+    const std::span<const float> origin = is_last_hop(info, hop_) ? snapshot_ : std::span<const float>();
+    return mix_hop(stream, info, arrivals, origin, mixed_.span());
+  }
+
+  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
+    if (mixed_.acquired())
+      copy(stream, mixed_.span(), add);
+    else
+      clear(stream, add);
+    mixed_.release();
+    drop_payloads();
+    return Affine{.norm_accumulated = true};
+  }
+
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    return mix_hop(stream, info, arrivals, {}, vector);
+  }
+
+  void view(const View&, const Topology& graph, std::span<const PeerId> changed) override {
+    references_.change_graph(graph, changed);
+  }
+
+  void save(Writer& writer) const override { references_.save(writer); }
+  Result<> load(Reader& reader) override {
+    references_.load(reader);
+    if (!reader.ok()) return fail(Errc::corrupt, "the checkpoint has invalid state for one-bit-gossip");
+    return {};
+  }
+
+ private:
+  Plan plan(const RoundInfo& info) {
+    const Phase phase = phase_of_hop(info, hop_);
+    Plan plan{.continues = hops_ > 1};
+    for (const Edge& edge : edges_of_hop(info, hop_).out) {
+      plan.send.push_back({.phase = phase, .kind = references_.version(edge.peer), .to = {edge.peer}});
+      plan.await.push_back({edge.peer, phase});
+    }
+    degree_ = plan.send.size();
+    return plan;
+  }
+
+  bool is_new(PeerId peer) const { return references_.version(peer) == EdgeReferences::kNew; }
+
+  // Writes Q(x - r) for the edge to `peer`, and returns its size.
+  Result<std::size_t> encode_distance(Stream& stream, const RoundInfo& info, PeerId peer,
+                                      std::span<std::byte> out) {
+    const Layout& layout = *setup_.layout;
+    if (is_new(peer)) {
+      GOSSAMER_TRY(pack_reference(stream, layout, model_, out.first(reference_size(layout))));
+      return reference_size(layout);
+    }
+    if (fused_) return encode_signs(stream, layout, model_, references_.values(peer), out);
+    Scratch distance = setup_.scratch();
+    GOSSAMER_TRY(unpack_reference(stream, layout, references_.values(peer), distance.span()));
+    add_difference(stream, 0, 1, model_, distance.span(), distance.span());
+    const std::uint64_t seed = mix_seed(codec_seed(setup_, info, peer), phase_of_hop(info, hop_));
+    return setup_.compressor->encode(stream, distance.span(), layout, seed, out);
+  }
+
+  // The transport may reuse a payload's buffer before the neighbour's payload arrives.
+  void keep_payload(Stream& stream, PeerId peer, std::span<const std::byte> payload) {
+    const std::size_t stride = aligned(payload_capacity());
+    if (!sent_memory_) sent_memory_.emplace(setup_.pool, setup_.stream, degree_ * stride / sizeof(float));
+    const std::span<std::byte> kept =
+        std::as_writable_bytes(sent_memory_->span()).subspan(sent_.size() * stride, payload.size());
+    enqueue_copy(stream, payload, kept);
+    sent_[peer] = kept;
+  }
+  void drop_payloads() {
+    sent_.clear();
+    sent_memory_.reset();
+  }
+
+  // out = (model - origin) + the correction of this hop. Returns the plan of the next hop.
+  Result<Plan> mix_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                       std::span<const float> origin, std::span<float> out) {
+    for (const Arrival& arrival : arrivals) {
+      GOSSAMER_TRY_ASSIGN(const bool shares_reference, check_version(arrival));
+      if (!shares_reference) continue;
+      const double weight = weight_from(edges_of_hop(info, hop_), arrival.from);
+      const bool starts = is_new(arrival.from);
+      const SignMix exchange{.own = sent_.at(arrival.from),
+                             .theirs = arrival.bytes.range(),
+                             .weight = static_cast<float>(starts ? weight : step_size_ * weight),
+                             .reference = references_.values(arrival.from),
+                             .x = std::exchange(model_, out),
+                             .origin = std::exchange(origin, {}),
+                             .out = out,
+                             .squared_norm = info.squared_norm};
+      GOSSAMER_TRY(fused_ && !starts ? mix_signs(stream, *setup_.layout, exchange)
+                                     : mix_decoded(stream, exchange, starts));
+      references_.count_exchange(arrival.from);
+    }
+    if (!origin.empty()) add_difference(stream, 0, 1, model_, origin, out);  // no neighbour has taken part
+    drop_payloads();
+    if (is_last_hop(info, hop_)) return Plan{};
+    ++hop_;
+    return plan(info);
+  }
+
+  // Returns whether the sender has the same reference. If not, the edge starts again at its next exchange.
+  Result<bool> check_version(const Arrival& arrival) {
+    GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
+    if (arrival.header.kind == references_.version(arrival.from)) return true;
+    if (!setup_.elastic)
+      return fail(
+          Errc::corrupt,
+          fmt::format("peer {} has another reference: an exchange was lost or repeated", arrival.from));
+    references_.restart(arrival.from);
+    return false;
+  }
+
+  // What mix_signs() does, for any codec and for the whole models with which an edge `starts`.
+  Result<> mix_decoded(Stream& stream, const SignMix& exchange, bool starts) {
+    const Layout& layout = *setup_.layout;
+    const auto decode = [&](std::span<const std::byte> payload, std::span<float> to) {
+      return starts ? unpack_reference(stream, layout, payload, to)
+                    : decode_vector(stream, setup_, payload, to);
+    };
+    Scratch own = setup_.scratch(), theirs = setup_.scratch(), reference = setup_.scratch();
+    GOSSAMER_TRY(decode(exchange.own, own.span()));
+    GOSSAMER_TRY(decode(exchange.theirs, theirs.span()));
+    const WeightedVector halves[] = {{0.5, own.span()}, {0.5, theirs.span()}};
+    weighted_sum(stream, halves, reference.span());
+
+    const std::span<float> correction = theirs.span();
+    add_difference(stream, 0, exchange.weight, theirs.span(), own.span(), correction);
+    if (!exchange.origin.empty()) add_difference(stream, 0, 1, exchange.x, exchange.origin, exchange.out);
+    add_correction(stream, {correction}, exchange.origin.empty() ? exchange.x : exchange.out, exchange.out,
+                   exchange.squared_norm);
+
+    if (!starts) {
+      const std::span<float> previous = own.span();
+      GOSSAMER_TRY(unpack_reference(stream, layout, exchange.reference, previous));
+      axpy(stream, 1, previous, reference.span());
+    }
+    return pack_reference(stream, layout, reference.span(), exchange.reference);
+  }
+
+  const MixerSetup setup_;
+  const std::uint32_t hops_ = hops_of(setup_);
+  const double step_size_ = kOneBitStepSize.number(setup_);
+  const bool fused_ = sends_tiled_signs(setup_.compression);
+  EdgeReferences references_;
+  Result<> started_;  // the outcome of start()
+
+  // The open round.
+  std::span<const float> snapshot_, model_;  // `model_` includes the corrections of the hops so far
+  Scratch mixed_;  // unless mixing in place: the model between hops, and finally the correction
+  std::size_t hop_ = 0;
+  std::size_t degree_ = 0;                             // of this hop
+  std::map<PeerId, std::span<const std::byte>> sent_;  // this peer's payloads of this hop
+  std::optional<Scratch> sent_memory_;
+};
+
+TrafficPlan one_bit_traffic(const MixerSetup& setup) {
+  return {.hops = hops_of(setup),
+          .converts_state = gains_edges(setup) || !sends_tiled_signs(setup.compression),
+          .keeps_own_payload = true,
+          .largest_payload = gains_edges(setup) ? reference_size : nullptr};
+}
+
+double one_bit_state_vectors(const MixerSetup& setup) {
+  const Layout typical = Layout::flat(std::size_t{1} << 20);
+  const double each = static_cast<double>(reference_size(typical)) / (sizeof(float) * typical.size());
+  return each * static_cast<double>(potential_neighbours(*setup.topology, setup.self).size());
+}
+
+Result<std::unique_ptr<Mixer>> make_one_bit(const MixerSetup& setup) {
+  return std::make_unique<OneBitGossip>(setup);
+}
+
+}  // namespace
+
+Algorithm one_bit_algorithm() {
+  constexpr std::string_view kFamily = "matchings";
+  constexpr CompressionOptions kSigns{.codec = CodecId::sign};
+  return {.name = "one-bit-gossip",
+          .summary = "Neighbours exchange the signs of their distances from a reference that they share.",
+          .source = "a variant of CHOCO-SGD (Koloskova et al., ICML 2019, arXiv 1902.00340)",
+          .weights = Weights::symmetric,
+          .keeps_mean = true,
+          .lossy_codecs = true,
+          .elastic = true,
+          .looks_ahead = true,
+          .reads_segments = true,
+          .options = kOneBitOptions,
+          .preset = {.family = kFamily, .compression = kSigns},
+          // This is `algorithm: auto`.
+          .tuned = Preset{.family = kFamily,
+                          .compression = kSigns,
+                          .exact_steps = kDefaultExactSteps,
+                          .adapts_to_peers = true},
+          .traffic = one_bit_traffic,
+          .graph_state_vectors = one_bit_state_vectors,
+          .make = make_one_bit};
+}
+
+}  // namespace gossamer

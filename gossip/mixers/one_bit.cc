@@ -210,6 +210,7 @@ class OneBitGossip final : public Mixer {
   }
 
   bool is_new(PeerId peer) const { return references_.version(peer) == EdgeReferences::kNew; }
+  bool is_fused(PeerId peer) const { return sends_tiled_signs(setup_.compression) && !is_new(peer); }
 
   // Writes Q(x - r) for the edge to `peer`, and returns its size.
   Result<std::size_t> encode_distance(Stream& stream, const RoundInfo& info, PeerId peer,
@@ -219,7 +220,7 @@ class OneBitGossip final : public Mixer {
       GOSSAMER_TRY(pack_reference(stream, layout, model_, out.first(reference_size(layout))));
       return reference_size(layout);
     }
-    if (fused_) return encode_signs(stream, layout, model_, references_.values(peer), out);
+    if (is_fused(peer)) return encode_signs(stream, layout, model_, references_.values(peer), out);
     Scratch distance = setup_.scratch();
     GOSSAMER_TRY(unpack_reference(stream, layout, references_.values(peer), distance.span()));
     add_difference(stream, 0, 1, model_, distance.span(), distance.span());
@@ -244,28 +245,40 @@ class OneBitGossip final : public Mixer {
   // out = (model - origin) + the correction of this hop. Returns the plan of the next hop.
   Result<Plan> mix_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                        std::span<const float> origin, std::span<float> out) {
+    std::vector<Arrival> shared;  // those whose sender has the same reference
     for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY_ASSIGN(const bool shares_reference, check_version(arrival));
-      if (!shares_reference) continue;
-      const double weight = weight_from(edges_of_hop(info, hop_), arrival.from);
-      const bool starts = is_new(arrival.from);
-      const SignMix exchange{.own = sent_.at(arrival.from),
-                             .theirs = arrival.bytes.range(),
-                             .weight = static_cast<float>(starts ? weight : step_size_ * weight),
-                             .reference = references_.values(arrival.from),
-                             .x = std::exchange(model_, out),
-                             .origin = std::exchange(origin, {}),
-                             .out = out,
-                             .squared_norm = info.squared_norm};
-      GOSSAMER_TRY(fused_ && !starts ? mix_signs(stream, *setup_.layout, exchange)
-                                     : mix_decoded(stream, exchange, starts));
-      references_.count_exchange(arrival.from);
+      GOSSAMER_TRY_ASSIGN(const bool same, check_version(arrival));
+      if (same) shared.push_back(arrival);
     }
-    if (!origin.empty()) add_difference(stream, 0, 1, model_, origin, out);  // no neighbour has taken part
+    if (shared.size() == 1 && is_fused(shared.front().from)) {  // the usual case needs only one pass
+      SignMix exchange = operands(info, shared.front());
+      exchange.x = model_;
+      exchange.origin = origin;
+      exchange.out = out;
+      exchange.squared_norm = info.squared_norm;
+      GOSSAMER_TRY(mix_signs(stream, *setup_.layout, exchange));
+    } else {
+      Scratch correction = setup_.scratch();
+      clear(stream, correction.span());
+      for (const Arrival& arrival : shared)
+        GOSSAMER_TRY(add_exchange(stream, info, arrival, correction.span()));
+      if (!origin.empty()) add_difference(stream, 0, 1, model_, origin, out);
+      add_correction(stream, {correction.span()}, origin.empty() ? model_ : out, out, info.squared_norm);
+    }
+    for (const Arrival& arrival : shared) references_.count_exchange(arrival.from);
+    model_ = out;
     drop_payloads();
     if (is_last_hop(info, hop_)) return Plan{};
     ++hop_;
     return plan(info);
+  }
+
+  SignMix operands(const RoundInfo& info, const Arrival& arrival) {
+    const double step_size = is_new(arrival.from) ? 1 : step_size_;
+    return {.own = sent_.at(arrival.from),
+            .theirs = arrival.bytes.range(),
+            .weight = static_cast<float>(step_size * weight_from(edges_of_hop(info, hop_), arrival.from)),
+            .reference = references_.values(arrival.from)};
   }
 
   // Returns whether the sender has the same reference. If not, the edge starts again at its next exchange.
@@ -280,37 +293,39 @@ class OneBitGossip final : public Mixer {
     return false;
   }
 
-  // What mix_signs() does, for any codec and for the whole models with which an edge `starts`.
-  Result<> mix_decoded(Stream& stream, const SignMix& exchange, bool starts) {
+  // Updates the reference of one edge, and adds its share to `correction`. Works for any payloads.
+  Result<> add_exchange(Stream& stream, const RoundInfo& info, const Arrival& arrival,
+                        std::span<float> correction) {
     const Layout& layout = *setup_.layout;
-    const auto decode = [&](std::span<const std::byte> payload, std::span<float> to) {
-      return starts ? unpack_reference(stream, layout, payload, to)
-                    : decode_vector(stream, setup_, payload, to);
-    };
-    Scratch own = setup_.scratch(), theirs = setup_.scratch(), reference = setup_.scratch();
-    GOSSAMER_TRY(decode(exchange.own, own.span()));
-    GOSSAMER_TRY(decode(exchange.theirs, theirs.span()));
-    const WeightedVector halves[] = {{0.5, own.span()}, {0.5, theirs.span()}};
-    weighted_sum(stream, halves, reference.span());
-
-    const std::span<float> correction = theirs.span();
-    add_difference(stream, 0, exchange.weight, theirs.span(), own.span(), correction);
-    if (!exchange.origin.empty()) add_difference(stream, 0, 1, exchange.x, exchange.origin, exchange.out);
-    add_correction(stream, {correction}, exchange.origin.empty() ? exchange.x : exchange.out, exchange.out,
-                   exchange.squared_norm);
-
-    if (!starts) {
-      const std::span<float> previous = own.span();
-      GOSSAMER_TRY(unpack_reference(stream, layout, exchange.reference, previous));
-      axpy(stream, 1, previous, reference.span());
+    SignMix exchange = operands(info, arrival);
+    if (is_fused(arrival.from)) {
+      exchange.x = exchange.out = correction;
+      return mix_signs(stream, layout, exchange);
     }
-    return pack_reference(stream, layout, reference.span(), exchange.reference);
+    const bool whole = is_new(arrival.from);
+    const auto decode = [&](std::span<const std::byte> payload, std::span<float> to) {
+      return whole ? unpack_reference(stream, layout, payload, to)
+                   : decode_vector(stream, setup_, payload, to);
+    };
+    Scratch first = setup_.scratch(), second = setup_.scratch();
+    const std::span<float> own = first.span(), theirs = second.span();
+    GOSSAMER_TRY(decode(exchange.own, own));
+    GOSSAMER_TRY(decode(exchange.theirs, theirs));
+    add_difference(stream, 1, exchange.weight, theirs, own, correction);
+
+    const WeightedVector halves[] = {{0.5, own}, {0.5, theirs}};
+    const std::span<float> reference = own, previous = theirs;  // the payloads are no longer needed
+    weighted_sum(stream, halves, reference);
+    if (!whole) {
+      GOSSAMER_TRY(unpack_reference(stream, layout, exchange.reference, previous));
+      axpy(stream, 1, previous, reference);
+    }
+    return pack_reference(stream, layout, reference, exchange.reference);
   }
 
   const MixerSetup setup_;
   const std::uint32_t hops_ = hops_of(setup_);
   const double step_size_ = kOneBitStepSize.number(setup_);
-  const bool fused_ = sends_tiled_signs(setup_.compression);
   EdgeReferences references_;
   Result<> started_;  // the outcome of start()
 

@@ -52,6 +52,13 @@ Condition in_real_runs(const RunConfig& run) {
   return {{}, "in real runs", [&run] { return !run.simulated; }, true};
 }
 
+Condition has_moments(const RunConfig& run) {
+  return {{"trainer.optimizer.name", "trainer.optimizer.momentum"}, "if the optimizer has moments", [&run] {
+            return run.external_loop || run.trainer.optimizer.name != "sgd" ||
+                   run.trainer.optimizer.momentum > 0;
+          }};
+}
+
 Condition with_dataset() { return when("trainer.task", "linear, logistic, mlp"); }
 
 // The device of a user's model is not known until it joins.
@@ -303,14 +310,11 @@ void add_exchange(RunConfig& run, Options& options) {
 
   options.add("mixing.order", choice(mixing.order),
               "whether the optimizer step (adapt) comes before or after mixing (combine)");
-  options.add(
-      "mixing.optimizer_state_every", count(mixing.optimizer_state_every, {.min = 0, .max = 1'000'000}),
-      "average the optimizer's moments over all peers every N steps; 0 keeps them local "
-      "([details](optimizers.md#optimizer-state))",
-      {{{"trainer.optimizer.name", "trainer.optimizer.momentum"}, "if the optimizer has moments", [&run] {
-          return run.external_loop || run.trainer.optimizer.name != "sgd" ||
-                 run.trainer.optimizer.momentum > 0;
-        }}});
+  options.add("mixing.optimizer_state_every",
+              count(mixing.optimizer_state_every, {.min = 0, .max = 1'000'000}),
+              "average the optimizer's moments over all peers every N steps; 0 keeps them local "
+              "([details](optimizers.md#optimizer-state))",
+              {has_moments(run)});
   options.add("mixing.weight_by_samples", flag(mixing.weight_by_samples),
               "weight each peer's gradient by its share of the samples", {with_dataset()});
   add_algorithm_options(run, options);

@@ -64,7 +64,8 @@ std::string explain_fallback(ExchangeOptions options) {
     return {};
   options.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
   std::string reason = settings_against_one_bit(options);
-  if (reason.empty()) reason = graph_against_one_bit(options.topology);
+  if (reason.empty() && options.topology.schedule.front().family != fallback.family)
+    reason = graph_against_one_bit(options.topology);
   return reason.empty() ? "" : "; one-bit gossip is not possible, because " + reason;
 }
 

@@ -74,7 +74,7 @@ TEST(Algorithms, JsonListsEveryCombination) {
         EXPECT_EQ(cell["settings"][std::string(setting.key)], setting.value);
     }
   }
-  EXPECT_EQ(algorithms_command("auto").output, algorithms_command("d-psgd").output);
+  EXPECT_EQ(algorithms_command("auto").output, algorithms_command("one-bit-gossip").output);
   const auto one = nlohmann::json::parse(algorithms_command("d2 --json").output);
   EXPECT_EQ(one["name"], "d2");
 }

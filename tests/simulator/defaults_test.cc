@@ -34,16 +34,28 @@ void expect_same_models(const RunConfig& run, const RunConfig& reference) {
 }
 
 TEST(Defaults, DependOnPeerCount) {
+  for (const auto& [peers, hops] : {std::pair(2, 1), {3, 2}, {4, 2}, {8, 3}, {9, 4}, {100, 4}}) {
+    const RunConfig run = default_run(static_cast<std::size_t>(peers), "algorithm: auto");
+    EXPECT_EQ(describe_default(run),
+              fmt::format("using one-bit-gossip on {} peers (exact_steps: 2, topology: matchings, "
+                          "compression: sign, mixing.hops: {}, overlap: delayed)",
+                          peers, hops));
+    EXPECT_TRUE(run.mixing.lookahead);
+  }
+}
+
+TEST(Defaults, OfWholeModelsDependOnPeerCount) {
   for (const auto& [peers, hops] : {std::pair(2, "1, overlap: delayed"),
                                     {8, "2, overlap: delayed"},
                                     {9, "2, overlap: delayed, mixing.blocking_hops: 1"},
-                                    {100, "2, overlap: delayed, mixing.blocking_hops: 1"}})
-    EXPECT_EQ(
-        describe_default(default_run(static_cast<std::size_t>(peers), "algorithm: auto")),
-        fmt::format(
-            "using d-psgd on {} peers (exact_steps: 2, topology: one-peer-exponential, compression: dither8, "
-            "mixing.hops: {})",
-            peers, hops));
+                                    {100, "2, overlap: delayed, mixing.blocking_hops: 1"}}) {
+    const std::string expected = fmt::format(
+        "using d-psgd on {} peers (exact_steps: 2, topology: one-peer-exponential, compression: dither8, "
+        "mixing.hops: {})",
+        peers, hops);
+    const RunConfig run = default_run(static_cast<std::size_t>(peers), "compression: {codec: dither8}");
+    EXPECT_EQ(describe_default(run), expected);
+  }
 }
 
 TEST(Defaults, DescribeOnlySettingsThatApply) {
@@ -55,16 +67,19 @@ TEST(Defaults, SurviveNamingNoBackupWorkers) {
   EXPECT_EQ(to_yaml(default_run(4, "synchronization: {backup_workers: 0}")), to_yaml(default_run(4)));
 }
 
-TEST(Defaults, SendAboutTwoBytesPerParameter) {
-  RunConfig run = default_run(9);
-  run.synchronization.exact_steps = 0;
-  run.trainer.task.dimension = 20000;
-  const auto outcome = must_simulate({.run = run});
-  ASSERT_TRUE(outcome.good()) << describe(outcome);
-  EXPECT_EQ(outcome.sums_checked, 2 * run.trainer.steps) << "each part of a round preserves the mean";
-  EXPECT_NEAR(
-      static_cast<double>(outcome.peers[0].bytes_sent) / static_cast<double>(run.trainer.steps * 20000), 2.1,
-      0.1);
+TEST(Defaults, SendOneBitPerParameterAndHop) {
+  for (const auto& [peers, limit] : {std::pair(4, 0.32), {8, 0.48}, {10, 0.64}}) {
+    RunConfig run = default_run(static_cast<std::size_t>(peers));
+    run.synchronization.exact_steps = 0;
+    run.trainer.task.dimension = 1 << 16;
+    const auto outcome = must_simulate({.run = run});
+    ASSERT_TRUE(outcome.good()) << describe(outcome);
+    EXPECT_EQ(outcome.sums_checked, run.trainer.steps) << "each round preserves the mean";
+    const double bytes = static_cast<double>(outcome.peers[0].bytes_sent) /
+                         static_cast<double>(run.trainer.steps * run.trainer.task.dimension);
+    EXPECT_GT(bytes, hops(run) / 8.);
+    EXPECT_LT(bytes, limit);
+  }
 }
 
 TEST(Defaults, DilocoUsesAllReduceOnAnyCompleteGraph) {
@@ -89,7 +104,9 @@ TEST(Defaults, YieldToExplicitSettings) {
     }
   EXPECT_EQ(default_run(4, "overlap: none").overlap, Overlap::none);
   EXPECT_EQ(hops(default_run(12, "mixing: {hops: 1}")), 1u);
-  EXPECT_EQ(default_run(12, "mixing: {hops: 1}").overlap, Overlap::none);
+  EXPECT_EQ(default_run(12, "mixing: {hops: 1}").overlap, Overlap::delayed);
+  EXPECT_FALSE(default_run(4, "overlap: none").mixing.lookahead);
+  EXPECT_EQ(default_run(4, "compression: {codec: qsgd}").algorithm, "one-bit-gossip");
   EXPECT_EQ(default_run(12, "overlap: delayed").mixing.blocking_hops, 0u);
   EXPECT_EQ(default_run(8, "mixing: {blocking_hops: 1}").overlap, Overlap::delayed);
   EXPECT_EQ(default_run(8, "mixing: {blocking_hops: 1}").mixing.blocking_hops, 1u);
@@ -97,14 +114,24 @@ TEST(Defaults, YieldToExplicitSettings) {
 }
 
 TEST(Defaults, KeepTheirSettingsOnTheUsersGraph) {
-  for (const char* graph :
-       {"{family: ring}", "{family: ring, directed: true}", "{family: one-peer-hypercube}",
-        "{schedule: [{edges: [[0, 1], [2, 3]]}, {edges: [[1, 2], [3, 0]]}]}"}) {
-    SCOPED_TRACE(graph);
-    const RunConfig run = default_run(4, fmt::format("algorithm: auto\ntopology: {}", graph));
-    RunConfig expected = default_run(4);
-    expected.topology = default_run(4, fmt::format("topology: {}", graph)).topology;
+  struct Case {
+    const char* graph;
+    std::uint32_t hops;
+    std::string obstacle = {};
+  };
+  for (const Case& each :
+       {Case{"{family: ring}", 2}, Case{"{family: torus}", 1}, Case{"{family: one-peer-hypercube}", 4},
+        Case{"{family: ring, directed: true}", 2, "the graph is directed"},
+        Case{"{family: star}", 2, "peer 0 has 15 neighbours"},
+        Case{"{family: random-matching}", 2, "the graph does not have a fixed set of edges"}}) {
+    SCOPED_TRACE(each.graph);
+    const RunConfig run = default_run(16, fmt::format("algorithm: auto\ntopology: {}", each.graph));
+    RunConfig expected = default_run(16, each.obstacle.empty() ? "" : "algorithm: d-psgd\npreset: tuned");
+    expected.topology = default_run(16, fmt::format("topology: {}", each.graph)).topology;
+    expected.mixing.options["hops"] = static_cast<double>(each.hops);
     EXPECT_EQ(to_yaml(run), to_yaml(expected));
+    const std::string log = describe_default(run).value();
+    EXPECT_EQ(log.find("not possible, because " + each.obstacle) == log.npos, each.obstacle.empty()) << log;
     const auto outcome = must_simulate({.run = run});
     EXPECT_TRUE(outcome.good()) << describe(outcome);
   }
@@ -118,8 +145,8 @@ TEST(Presets, AreSelectedByOneSetting) {
   const auto parse = [](const std::string& yaml) {
     return parse_run_config("trainer: {task: quadratic}\n" + yaml, "test");
   };
-  EXPECT_EQ(parse("topology: {peers: 8}").value().synchronization.exact_steps, 100u);
-  EXPECT_EQ(parse("topology: {peers: 9}").value().synchronization.exact_steps, 200u);
+  EXPECT_EQ(parse("topology: {peers: 8}").value().synchronization.exact_steps, kDefaultExactSteps);
+  EXPECT_EQ(parse("topology: {peers: 9}").value().synchronization.exact_steps, 2 * kDefaultExactSteps);
   EXPECT_EQ(parse("topology: {peers: 9}\nexact_steps: 30").value().synchronization.exact_steps, 30u);
   for (const Algorithm& algorithm : algorithms()) {
     SCOPED_TRACE(algorithm.name);
@@ -128,12 +155,13 @@ TEST(Presets, AreSelectedByOneSetting) {
     const auto tuned = parse(named + "preset: tuned");
     ASSERT_EQ(tuned.has_value(), algorithm.tuned.has_value());
     if (!tuned) continue;
-    EXPECT_EQ(tuned->synchronization.exact_steps, 100u);
+    EXPECT_EQ(tuned->synchronization.exact_steps,
+              algorithm.tuned->adapts_to_peers ? kDefaultExactSteps : kTunedExactSteps);
     EXPECT_EQ(to_yaml(parse_run_config(to_yaml(*tuned), "test").value()), to_yaml(*tuned));
     const auto outcome = must_simulate({.run = default_run(6, named + "preset: tuned")});
     EXPECT_TRUE(outcome.good()) << describe(outcome);
   }
-  EXPECT_EQ(to_yaml(parse("").value()), to_yaml(parse("algorithm: d-psgd\npreset: tuned").value()));
+  EXPECT_EQ(to_yaml(parse("").value()), to_yaml(parse("algorithm: one-bit-gossip\npreset: tuned").value()));
   EXPECT_FALSE(parse("algorithm: auto\npreset: paper"));
   EXPECT_FALSE(parse("algorithm: all-reduce\nexact_steps: 5"));
 }
@@ -224,8 +252,11 @@ TEST(Defaults, CombineWithOtherOptions) {
 }
 
 TEST(Defaults, BoundMemory) {
-  // A delayed hop needs one copy of the model.
-  for (const auto& [yaml, bytes_per_parameter] : {std::pair("overlap: none", 0u), {"", 4u}}) {
+  // A delayed hop needs one copy of the model, and four references two more.
+  for (const auto& [yaml, bytes_per_parameter] :
+       {std::pair("overlap: none\ncompression: {codec: dither8}", 0u),
+        {"compression: {codec: dither8}", 4u},
+        {"", 12u}}) {
     const RunConfig run = default_run(64, yaml);
     const auto topology = make_topology(run.topology).value();
     for (const auto& [size, buffers] :
@@ -273,7 +304,8 @@ TEST(Hops, SurviveCrashInAnyHop) {
 // A step takes as long as its computation and its blocking hops, if the delayed ones fit into the next step.
 TEST(Hops, OnlyBlockingOnesCostTime) {
   for (const auto& [yaml, blocking] : {std::pair("overlap: delayed", 0), {"", 1}, {"overlap: none", 2}}) {
-    sim::SimulationSetup setup{.run = default_run(9, yaml)};
+    sim::SimulationSetup setup{.run =
+                                   default_run(9, fmt::format("compression: {{codec: dither8}}\n{}", yaml))};
     setup.run.synchronization.exact_steps = 0;
     setup.run.trainer.steps = 20;
     setup.run.trainer.task.dimension = 20000;

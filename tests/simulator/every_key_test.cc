@@ -72,6 +72,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"compression.unbiased", {"true", "false"}},
     {"mixing.order", {"combine-then-adapt"}},
     {"mixing.blocking_hops", {"1"}},
+    {"mixing.lookahead", {"false"}},
     {"mixing.optimizer_state_every", {"2"}},
     {"mixing.weight_by_samples", {"true"}},
     {"outer.lr", {"0.5"}},
@@ -255,6 +256,7 @@ class EveryKey : public testing::Test {
          {"synchronization.backup_workers", "1"},
          {"trainer.straggler", "{peer: 1, factor: 20}"}});
     add({"mixing.blocking_hops"}, {{"overlap", "delayed"}});
+    add({"mixing.lookahead"}, {{"trainer.optimizer.momentum", "0.5"}});
     add({"trainer.time"}, {{"algorithm", "ad-psgd"}});
     add({"bucket_mib"}, {{"overlap", "layerwise"}});
     add({"priority_scheduling"}, {{"overlap", "layerwise"}, {"bucket_mib", "1e-6"}});

@@ -35,6 +35,7 @@ inline std::vector<Sample> all_families(std::size_t n, bool with_weights = true)
   add("static-exponential");
   add("static-exponential", {{"symmetric", {1}}});
   add("one-peer-exponential");
+  add("matchings");
   add("base");
   if (n > 2) add("base", {{"k", {2}}});
   if (n > 4) add("base", {{"k", {4}}});
@@ -56,8 +57,8 @@ inline std::vector<Sample> all_families(std::size_t n, bool with_weights = true)
   const std::size_t plain = samples.size();
   for (std::size_t i = 0; i < plain; ++i) {
     const auto& family = samples[i].spec.schedule[0].family;
-    if (family.starts_with("one-peer") || family == "base" || family == "grid-groups" ||
-        family == "equistatic")
+    if (family.starts_with("one-peer") || family == "matchings" || family == "base" ||
+        family == "grid-groups" || family == "equistatic")
       continue;
     for (const auto rule :
          {WeightRule::lazy, WeightRule::uniform, WeightRule::max_degree, WeightRule::best_constant}) {

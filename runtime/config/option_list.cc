@@ -330,7 +330,8 @@ void add_exchange(RunConfig& run, Options& options) {
        {{"mixing.blocking_hops", "mixing.order", "synchronization.local_steps",
          "synchronization.average_every", "outer.lr", "outer.momentum", "outer.pull"},
         "if every step starts a wholly delayed round of plain gossip",
-        [&run] { return supports_lookahead(run); }}},
+        [&run] { return supports_lookahead(run); }},
+       has_moments(run)},
       "true with `algorithm: auto` or `preset: tuned`, otherwise false");
 
   options.add("outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),

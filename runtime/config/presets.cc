@@ -57,16 +57,15 @@ std::string_view simplest_family(Shape shape) {
   return shape == Shape::tree ? "binary-tree" : shape == Shape::star ? "star" : "ring";
 }
 
-// Says why a run sends 8-bit models, unless only the choice of the algorithm or codec has caused it.
+// Says what keeps a run with 8-bit models from using one-bit gossip, apart from its algorithm and codec.
 std::string explain_fallback(ExchangeOptions options) {
   const Preset& fallback = *find_algorithm(kFallbackAlgorithm)->tuned;
   if (options.algorithm != kFallbackAlgorithm || options.compression.codec != fallback.compression.codec)
     return {};
   options.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
   std::string reason = settings_against_one_bit(options);
-  if (reason.empty() && options.topology.schedule.front().family != fallback.family)
-    reason = graph_against_one_bit(options.topology);
-  return reason.empty() ? "" : "; one-bit gossip is not possible, because " + reason;
+  if (reason.empty()) reason = graph_against_one_bit(options.topology);
+  return reason.empty() ? "" : "; one-bit gossip does not apply, because " + reason;
 }
 
 }  // namespace

@@ -92,6 +92,7 @@ RepairStats check(const Topology& base, const std::vector<bool>& absent) {
   const std::size_t n = base.peer_count();
   EXPECT_EQ(t->peer_count(), n);
   EXPECT_EQ(t->period(), base.period());
+  const bool keeps_edges = !base.resized(1);  // otherwise the graph is built anew
   RepairStats repaired;
   std::set<std::pair<PeerId, PeerId>> visited, base_visited;
   std::vector<std::set<PeerId>> neighbours(n);
@@ -104,7 +105,7 @@ RepairStats check(const Topology& base, const std::vector<bool>& absent) {
       if (at.first == at.second) continue;
       EXPECT_FALSE(absent[at.first] || absent[at.second]) << at.second << " to " << at.first;
       const auto old = before.find(at);
-      if (old != before.end()) {
+      if (keeps_edges && old != before.end()) {
         EXPECT_GE(weight, old->second) << "an edge between live peers lost weight";
       }
       neighbours[at.first].insert(at.second);
@@ -113,7 +114,7 @@ RepairStats check(const Topology& base, const std::vector<bool>& absent) {
       ++repaired.edges;
     }
     for (const auto& [at, weight] : before)
-      if (!absent[at.first] && !absent[at.second]) {
+      if (keeps_edges && !absent[at.first] && !absent[at.second]) {
         EXPECT_TRUE(after.contains(at)) << "an edge between live peers was removed";
       }
     for (PeerId i = 0; i < n; ++i) {
@@ -123,7 +124,7 @@ RepairStats check(const Topology& base, const std::vector<bool>& absent) {
         EXPECT_EQ(local, Neighbourhood{});
         continue;
       }
-      EXPECT_GE(local.self_weight, base.at(r, i).self_weight);
+      EXPECT_GE(local.self_weight, keeps_edges ? base.at(r, i).self_weight : 0.5);
       if (local.in.empty() && local.out.empty()) {
         EXPECT_EQ(local.self_weight, 1);
       }
@@ -234,6 +235,19 @@ TEST_P(RepairEveryFamily, PreservesStochasticityAndConnectivity) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Sizes, RepairEveryFamily, ::testing::Values(2, 3, 4, 5, 8, 9, 12, 16, 23));
+
+TEST(Repair, KeepsMatchingsConnectedWithAtMostFourNeighbours) {
+  for (const std::size_t n : {4, 7, 8, 16, 40, 100}) {
+    const auto base = make_topology(family_spec("matchings", n)).value();
+    for (std::uint64_t stream = 0; stream < 3; ++stream)
+      for (const auto& absent : cases(n, stream)) {
+        SCOPED_TRACE(ranks(absent));
+        EXPECT_TRUE(check(*base, absent).connected);
+        const auto repaired = repair_topology(*base, absent);
+        for (PeerId peer = 0; peer < n; ++peer) EXPECT_LE(potential_neighbours(*repaired, peer).size(), 4u);
+      }
+  }
+}
 
 // Expects `repaired` to equal `small` after renumbering the live peers in ascending order.
 void expect_equal_up_to_ranks(const Topology& repaired, const std::vector<bool>& absent,

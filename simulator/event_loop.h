@@ -80,6 +80,7 @@ class Simulation {
   void trained(Peer& peer);
   void write_model(Peer& writer, bool is_final);
   EventQueue& queue() { return queue_; }
+  bool has_control_events(const Peer& peer) const { return bus_->waits(peer.id); }
 
  protected:
   Result<> build_network();

@@ -49,6 +49,10 @@ class SimDriver final : public Driver {
 
   Result<> pause(std::unique_lock<std::mutex>& guard) override {
     GOSSAMER_TRY(simulation_.step(peer_));
+    // Events that arrived while the peer was computing have not woken it. The caller cannot always take them,
+    // so it sleeps the next time.
+    skipped_sleep_ = !skipped_sleep_ && simulation_.has_control_events(peer_);
+    if (skipped_sleep_) return {};
     const Time due = peer_.clock->when(peer_.engine->next_deadline());
     guard.unlock();
     simulation_.wait(peer_, std::min(due, simulation_.queue().now() + wait_max_));
@@ -62,6 +66,7 @@ class SimDriver final : public Driver {
   Simulation& simulation_;
   Peer& peer_;
   Duration wait_max_;
+  bool skipped_sleep_ = false;
   std::mutex mutex_;
 };
 

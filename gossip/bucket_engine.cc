@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <limits>
 #include <numeric>
@@ -85,7 +86,8 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
                  "blocking hops must be followed by delayed ones");
   if (setup.fragments > 1) assign_fragments(size);
   reserve();
-  for (std::size_t slot = setup.max_open_rounds; slot > 0; --slot) slots_.push_back(slot - 1);
+  for (std::size_t slot = setup.max_open_rounds + (traits_.asynchronous ? kMaxSetAside : 0); slot > 0; --slot)
+    slots_.push_back(slot - 1);
   views_.push_back(with_graph(View::first(setup_.peers)));
   if (traits_.asynchronous) requesters_ = neighbours();
 }
@@ -252,7 +254,7 @@ bool BucketEngine::drop_receiver(Exchange& exchange, PeerId peer) {
 
 // Rounds can close out of order, so the limit applies to the age of the oldest open round.
 bool BucketEngine::can_publish() const {
-  if (traits_.asynchronous) return skips_ < setup_.max_skips;
+  if (traits_.asynchronous) return skips_ < setup_.max_skips || can_set_aside();
   if ((view_ends() && !open_.empty()) || lag_limit_reached()) return false;
   return open_.empty() || next_round_ - open_.begin()->first < setup_.max_open_rounds;
 }
@@ -293,13 +295,52 @@ void BucketEngine::predict_snapshots(OpenRound& round, VectorView vector) {
   if (!staged.empty()) update_view(stream_, 0, VectorView(packed), VectorView(staged));
 }
 
+// The open asynchronous round that has not been set aside, if any.
+const BucketEngine::OpenRound* BucketEngine::current_round() const {
+  return open_.empty() || open_.rbegin()->second.set_aside ? nullptr : &open_.rbegin()->second;
+}
+
+// Once true, it stays so until the next publish() or view, or until the round closes.
+bool BucketEngine::can_set_aside() const {
+  const OpenRound* const round = current_round();
+  return round && !traits_.server && open_.size() <= kMaxSetAside && clock_.now() >= round->overdue &&
+         !edges_to_idle_neighbours().out.empty();
+}
+
+// The edges of the next round, without the peers that open rounds are waiting for. If that leaves none, as on
+// a graph with one neighbour per round, a later graph of the schedule takes its place.
+Neighbourhood BucketEngine::edges_to_idle_neighbours() const {
+  const std::vector<PeerId> busy = waiting_for();
+  const auto is_unavailable = [&](const Edge& edge) {
+    return std::ranges::count(busy, edge.peer) > 0 || !view().reaches(setup_.self, edge.peer);
+  };
+  Neighbourhood edges;
+  const auto graphs = static_cast<std::uint32_t>(2 * std::bit_width(setup_.peers));
+  for (std::uint32_t later = 0; later < graphs && edges.out.empty(); ++later) {
+    edges = next_edges(views_.back(), later);
+    std::erase_if(edges.out, is_unavailable);
+  }
+  return edges;
+}
+
+// The estimate follows a slow network quickly, but one frozen partner must not hide the next one.
+void BucketEngine::record_round_time(Duration time) {
+  constexpr Duration kShortest = std::chrono::milliseconds(10);
+  usual_round_time_ =
+      std::max(kShortest, std::clamp(time, usual_round_time_ / 2, kOverdueFactor * usual_round_time_));
+}
+
 void BucketEngine::publish(VectorView vector, double learning_rate) {
   GOSSAMER_CHECK(can_publish(), "publish() while too many rounds are open");
   GOSSAMER_CHECK(!correction_ready(), "publish() before the last correction was applied");
   const bool first = !std::exchange(published_, true);
   if (traits_.asynchronous) {
     update_snapshots(vector);
-    owed_ = !open_.empty();
+    if (skips_ >= setup_.max_skips) {
+      open_.rbegin()->second.set_aside = true;
+      skips_ = 0;
+    }
+    owed_ = current_round() != nullptr;
     if (owed_) {
       ++stats_.skipped;
       ++skips_;
@@ -308,9 +349,12 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
   }
 
   while (view_ends()) next_view();
-  OpenRound& round = open_[next_round_];
+  const bool avoids_partners = traits_.asynchronous && !open_.empty();
+  std::vector<Neighbourhood> hops;
   for (std::uint32_t hop = 0; hop < traits_.hops; ++hop)
-    round.hops.push_back(next_edges(views_.front(), hop));
+    hops.push_back(avoids_partners ? edges_to_idle_neighbours() : next_edges(views_.front(), hop));
+  OpenRound& round = open_[next_round_];
+  round.hops = std::move(hops);
   for (std::size_t later = 1; later < views_.size(); ++later)
     for (const PeerId peer : disconnected(views_[later - 1].view, views_[later].view, setup_.self))
       drop_edges(peer, round);
@@ -323,6 +367,7 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
                 .view = views_.front().view.number};
   slots_.pop_back();
   round.opened = clock_.now();
+  round.overdue = round.opened + kOverdueFactor * usual_round_time_;
   round.exchanges.resize(chunks_.size());
   begin_hops(round, 0, vector);
   if (first && traits_.asynchronous) serve_early_requests();
@@ -626,7 +671,9 @@ Result<> BucketEngine::advance(std::size_t& window) {
 
   for (auto next = open_.begin(); next != open_.end();) {
     OpenRound& round = next->second;
-    if (const auto advanced = advance(round, window); !advanced) {
+    // A round that is set aside must not keep the window from the others.
+    if (const auto advanced = advance(round, round.set_aside ? setup_.max_active_chunks : window);
+        !advanced) {
       failed_ = advanced.error();
       return advanced;
     }
@@ -638,7 +685,7 @@ Result<> BucketEngine::advance(std::size_t& window) {
       begin_hops(round, setup_.blocking_hops, vector_);
       continue;
     }
-    window -= std::min(window, round.active);
+    if (!round.set_aside) window -= std::min(window, round.active);
     if (round.first_unfinished < chunks_.size()) {
       GOSSAMER_TRY(check(round));
       request(round);
@@ -651,7 +698,8 @@ Result<> BucketEngine::advance(std::size_t& window) {
     if (const Arrival* left = inbox_.first_from_round(next->first); left && left->header.round == next->first)
       return unexpected_payload(*left);
     ++stats_.rounds;
-    skips_ = 0;
+    if (!round.set_aside) skips_ = 0;
+    if (traits_.asynchronous) record_round_time(clock_.now() - round.opened);
     correction_ready_ |= in_place_;
     slots_.push_back(round.info.slot);
     next = open_.erase(next);
@@ -1047,6 +1095,8 @@ Time BucketEngine::next_deadline() const {
     next =
         std::min(next, round.exchanges.front().grace_deadline.value_or(round.opened + setup_.round_timeout));
     if (needs_request(round)) next = std::min(next, round.request_due);
+    if (traits_.asynchronous && skips_ >= setup_.max_skips && clock_.now() < round.overdue)
+      next = std::min(next, round.overdue);
   }
   return next;
 }

@@ -101,6 +101,11 @@ class BucketEngine {
   // Time to wait for a payload before requesting it. The timeout quadruples after each request.
   static constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
   static constexpr Duration kRequestAfterMax = std::chrono::minutes(1);
+  // An asynchronous round is overdue after this multiple of the usual time of a round.
+  static constexpr int kOverdueFactor = 4;
+  static constexpr Duration kFirstRoundTime = std::chrono::milliseconds(250);
+  // Each round that is set aside holds the chunks that its partner had credit for.
+  static constexpr std::size_t kMaxSetAside = 8;
   static constexpr Stream::Mark kNoMark = ~Stream::Mark{0};
 
   struct Chunk {
@@ -152,6 +157,8 @@ class BucketEngine {
     std::set<PeerId> unaware;  // senders that learn of this round only through a request
     Duration timeout = kRequestAfter;
     Time request_due;
+    Time overdue;            // async: from then on, it may be set aside
+    bool set_aside = false;  // async: later rounds do not wait for it
   };
   struct ViewGraph {  // a view and the graph of its members
     View view;
@@ -199,6 +206,12 @@ class BucketEngine {
   // Lookahead.
   std::vector<VectorSegment> segments_before_update();
   void predict_snapshots(OpenRound& round, VectorView vector);
+
+  // Asynchronous rounds whose partner does not respond.
+  const OpenRound* current_round() const;
+  bool can_set_aside() const;
+  Neighbourhood edges_to_idle_neighbours() const;
+  void record_round_time(Duration time);
 
   // Work on a device.
   Result<bool> reached(Stream::Mark mark);
@@ -257,6 +270,7 @@ class BucketEngine {
   double largest_correction_ = 0;
   Round next_round_ = 0;
   std::size_t skips_ = 0;  // consecutive skipped exchanges
+  Duration usual_round_time_ = kFirstRoundTime;
   std::map<Round, OpenRound> open_;
   std::vector<std::size_t> slots_;  // free values of RoundInfo::slot
   std::vector<Exchange> replies_;   // unsent replies to asynchronous requests

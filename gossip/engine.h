@@ -6,7 +6,9 @@
 //
 // Synchronization. A round closes when all payloads that the mixer expects have arrived. A `sync` trainer
 // waits for that. With `stale: s`, up to s older rounds may be open when the trainer publishes. An `async`
-// trainer waits only after EngineSetup::max_skips consecutive skipped exchanges.
+// trainer waits only after EngineSetup::max_skips consecutive skipped exchanges, and only if the network is
+// the cause or it has no other neighbour. A round that takes far longer than the last ones is set aside
+// instead. It stays open, so that a late reply is still applied, and later rounds avoid its partner.
 //
 // Backup workers. A round may close without its slowest payloads, which are dropped on arrival. Their senders
 // may lag by at most EngineSetup::max_lag rounds.

@@ -18,7 +18,8 @@
 //
 // An asynchronous mixer also receives requests: unsolicited payloads, one per arrived() call, to which it may
 // reply. Its snapshot is the last published vector plus all corrections since. result() is called after every
-// begin(), arrived() and encode().
+// begin(), arrived() and encode(). A round may begin while earlier ones still wait for their partners, which
+// its edges then leave out.
 //
 // view() reports membership changes between rounds. If a member leaves during a round, arrived() receives
 // fewer payloads than planned or is not called.

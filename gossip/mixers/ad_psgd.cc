@@ -14,6 +14,9 @@
 // Unlike in the paper, a peer serves requests while waiting for its own reply, so the graph need not be
 // bipartite. Such exchanges use weight 1/3: with 1/2, two peers that send each other requests simultaneously
 // would merely swap models. The partner is sampled from this round's out-neighbours.
+//
+// Since the updates cancel whenever they are applied, a peer may leave a request open and send the next one
+// to another neighbour. It keeps what it has sent to each partner until the reply arrives.
 #include <fmt/format.h>
 #include <map>
 
@@ -31,7 +34,7 @@ constexpr std::uint16_t kHalf = 1, kThird = 2;
 
 class AdPsgd final : public Mixer {
  public:
-  explicit AdPsgd(const MixerSetup& setup) : setup_(setup), sent_(setup.scratch()), delta_(setup.scratch()) {}
+  explicit AdPsgd(const MixerSetup& setup) : setup_(setup), delta_(setup.scratch()) {}
 
   std::string_view name() const override { return "ad-psgd"; }
   MixerTraits traits() const override { return {.asynchronous = true}; }
@@ -46,7 +49,7 @@ class AdPsgd final : public Mixer {
     Plan plan;
     plan.send.push_back({.id = 0, .phase = kRequest, .kind = kRequest, .to = {partner}});
     plan.await.push_back({partner, kReply});
-    awaiting_reply_ = true;
+    partner_ = partner;
     return plan;
   }
 
@@ -56,7 +59,10 @@ class AdPsgd final : public Mixer {
     // A reply has the round of its request, so both models get the same dither.
     const std::uint64_t dither =
         mix_seed(mix_seed(setup_.seed, info.round), what.kind == kRequest ? info.self : what.to.front());
-    if (what.kind == kRequest) return encode_vector(stream, setup_, snapshot_, dither, out, sent_.span());
+    if (what.kind == kRequest) {
+      Scratch& sent = sent_.emplace(what.to.front(), setup_.scratch()).first->second;
+      return encode_vector(stream, setup_, snapshot_, dither, out, sent.span());
+    }
     const auto asked = requests_.find(what.to.front());
     GOSSAMER_TRY_ASSIGN(const Encoded encoded,
                         encode_vector(stream, setup_, snapshot_, dither, out, decoded.span()));
@@ -68,11 +74,12 @@ class AdPsgd final : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     Scratch received = setup_.scratch();
     const Arrival& arrival = arrivals.front();
-    if (sent_.acquired() && (arrival.header.kind == kHalf || arrival.header.kind == kThird)) {
+    const auto sent = sent_.find(arrival.from);
+    if (sent != sent_.end() && (arrival.header.kind == kHalf || arrival.header.kind == kThird)) {
       GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
-      move(stream, arrival.header.kind, received.span(), sent_.span());
-      sent_.release();
-      awaiting_reply_ = false;
+      move(stream, arrival.header.kind, received.span(), sent->second.span());
+      sent_.erase(sent);
+      if (partner_ == arrival.from) partner_.reset();
       return Plan{};
     }
     if (arrival.header.kind != kRequest || requests_.contains(arrival.from))
@@ -82,8 +89,7 @@ class AdPsgd final : public Mixer {
     GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
     requests_.emplace(arrival.from, std::move(received));
     Plan plan;
-    plan.send.push_back(
-        {.id = 0, .phase = kReply, .kind = awaiting_reply_ ? kThird : kHalf, .to = {arrival.from}});
+    plan.send.push_back({.id = 0, .phase = kReply, .kind = partner_ ? kThird : kHalf, .to = {arrival.from}});
     return plan;
   }
 
@@ -91,9 +97,12 @@ class AdPsgd final : public Mixer {
     return take_correction(stream, delta_, add);
   }
 
-  // Discards requests from peers that left.
+  // Discards the requests from and to peers that left.
   void view(const View&, const Topology&, std::span<const PeerId> changed) override {
-    for (const PeerId peer : changed) requests_.erase(peer);
+    for (const PeerId peer : changed) {
+      requests_.erase(peer);
+      sent_.erase(peer);
+    }
   }
 
  private:
@@ -103,10 +112,10 @@ class AdPsgd final : public Mixer {
 
   MixerSetup setup_;
   std::span<const float> snapshot_;     // changes with every correction
-  Scratch sent_;                        // the vector sent in the open request
+  std::map<PeerId, Scratch> sent_;      // the vectors of the open requests, by partner
   Scratch delta_;                       // the correction, until result()
   std::map<PeerId, Scratch> requests_;  // requests waiting for a reply
-  bool awaiting_reply_ = false;
+  std::optional<PeerId> partner_;       // of the latest request, until it replies
 };
 
 Result<std::unique_ptr<Mixer>> make_ad_psgd(const MixerSetup& setup) {

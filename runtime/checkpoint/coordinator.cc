@@ -41,7 +41,7 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& s
       stop_timeout_(config.timeouts.stop),
       committer_(session.group(), group, log),
       pauses_(session, stall_),
-      roll_call_(session, clock, stall_) {}
+      roll_call_(session, clock, stall_, kStop) {}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = saved_step_ = step;

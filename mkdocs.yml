@@ -18,6 +18,7 @@ nav:
       - gpu.md
       - checkpoints.md
       - fault-tolerance.md
+      - stragglers.md
       - monitoring.md
       - sweep.md
       - simulator.md

@@ -146,10 +146,10 @@ Result<> Checkpointer::prepare_save(const std::string& directory, std::uint32_t 
 }
 
 Result<> Checkpointer::start_clocks() {
-  peer_.reporter->started(peer_.steps);
+  peer_.reporter->started(peer_.progress.step(), peer_.progress.steps_taken());
   decided_step_ = saved_step_ = peer_.steps;
   peer_.step_started = peer_.clock.now();
-  return coordinator_->start(peer_.steps);
+  return coordinator_->start(peer_.progress.step());
 }
 
 void Checkpointer::forward_stop_request() {
@@ -162,7 +162,7 @@ Result<> Checkpointer::save_if_due() {
   saves_between_steps_ = true;
   if (std::exchange(decided_step_, peer_.steps) == peer_.steps) return {};
   forward_stop_request();
-  GOSSAMER_TRY_ASSIGN(const bool due, coordinator_->should_checkpoint(peer_.steps));
+  GOSSAMER_TRY_ASSIGN(const bool due, coordinator_->should_checkpoint(peer_.progress.step()));
   return due ? save_automatic() : Result<>();
 }
 
@@ -213,7 +213,7 @@ Result<> Checkpointer::end_loop(std::uint64_t completed, std::uint64_t total, st
     excess_ = fmt::format(
         "the checkpoint at step {} is beyond the {} {} of the loop; raise the total to continue that run, or "
         "use start_from and another directory to begin a new run from its weights",
-        peer_.steps, total, unit);
+        peer_.progress.step(), total, unit);
   if (std::exchange(loop_end_, peer_.steps) == peer_.steps || !enabled()) return {};
   allow_rerun();
   // The time of the last checkpoint would distort the comparison of short runs.
@@ -253,7 +253,7 @@ Result<> Checkpointer::begin_finish() {
       peer_.log.warn(
           "the run was already complete at step {}{}, so this job has trained nothing; raise the total "
           "to extend it",
-          peer_.steps, early);
+          peer_.progress.step(), early);
   }
   return coordinator_->finish();
 }
@@ -269,14 +269,20 @@ void Checkpointer::save_uneven_end() {
   for (const auto& [unit, total] : open_totals_)
     if (total > 0) record += fmt::format("{} {} {}\n", run_, total, unit);
   if (record.empty() || peer_.steps == 0) return;
-  const std::string path = checkpoint_path(directory_, peer_.steps, kEarlyEndFile);
+  const std::string path = checkpoint_path(directory_, peer_.progress.step(), kEarlyEndFile);
   if (const auto written = write_file_atomically(path, std::string_view(record)); !written)
     peer_.log.warn("a restart would continue the loop that the script has left: {}", written.error().message);
 }
 
+// A job that cannot restore the algorithm state reads only the first number.
+void Checkpointer::write_position(Writer& to) const {
+  to.put(peer_.progress.step());
+  to.put(peer_.steps);
+}
+
 Result<> Checkpointer::save_algorithm_state(Writer& to) {
   to.text(run_);
-  to.put(peer_.steps);
+  write_position(to);
   return peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), to);
 }
 
@@ -294,10 +300,13 @@ Result<> Checkpointer::load_algorithm_state(Reader& from) {
 }
 
 Result<> Checkpointer::read_algorithm_state(Reader& from) {
+  const auto job_step = from.get<std::uint64_t>();
   const auto step = from.get<std::uint64_t>();
   if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), step));
   GOSSAMER_TRY(peer_.session->load(from));
   peer_.set_step(step);
+  peer_.progress.set_step(job_step);
+  GOSSAMER_TRY(peer_.progress.resume());
   return start_clocks();
 }
 
@@ -306,10 +315,10 @@ Manifest Checkpointer::describe_run() const {
   std::vector<ConfigField> settings = algorithm_fields(peer_.config, peer_.full_layout);
   settings.push_back({"batch size", std::to_string(peer_.config.trainer.batch_size)});
   return {.run = run_,
-          .step = peer_.steps,
+          .step = peer_.progress.step(),
           .sequence = sequence_,
           .attempt = attempt_,
-          .epoch = peer_.reporter->epoch(peer_.steps),
+          .epoch = peer_.reporter->epoch(peer_.progress.step()),
           .algorithm = peer_.config.algorithm,
           .peers = static_cast<std::uint32_t>(peer_.session->group().size()),
           .local_world_size = static_cast<std::uint32_t>(peer_.options.local_group.size),
@@ -389,15 +398,17 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
   Reader algorithm(point.file.algorithm());
   GOSSAMER_TRY(point.exact ? read_algorithm_state(algorithm)
                            : peer_.session->reset_algorithm(peer_.model(), peer_.steps));
+  if (!point.exact) GOSSAMER_TRY(peer_.progress.resume());
   if (peer_.elastic() && point.manifest.settings == describe_run().settings) {
-    algorithm.get<std::uint64_t>();  // the step at which this file was saved
+    algorithm.bytes(2 * sizeof(std::uint64_t));  // the position at which this file was saved
     GOSSAMER_TRY(peer_.session->load(algorithm));
   }
   GOSSAMER_TRY(peer_.accept_model());
   const std::uint64_t total = peer_.options.reporter.length.steps;
   if (peer_.is_root())
-    peer_.log.info("resuming from step {}{}", peer_.steps, total > 0 ? fmt::format(" of {}", total) : "");
-  peer_.reporter->resumed(peer_.steps);
+    peer_.log.info("resuming from step {}{}", peer_.progress.step(),
+                   total > 0 ? fmt::format(" of {}", total) : "");
+  peer_.reporter->resumed(peer_.progress.step());
   resumed_step_ = peer_.steps;
   return {};
 }
@@ -406,11 +417,11 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
 Result<> Checkpointer::check_joiner_directory(const std::string& directory) const {
   GOSSAMER_TRY(check_run_id(directory, run_));
   for (const Manifest& saved : list_checkpoints(directory).manifests) {
-    if (saved.run != run_ || saved.attempt == attempt_ || saved.step <= peer_.steps) continue;
+    if (saved.run != run_ || saved.attempt == attempt_ || saved.step <= peer_.progress.step()) continue;
     peer_.log.warn(
         "{} has a checkpoint at step {}, but the run started without it and is at step {}; the "
         "checkpoint is kept until the run passes it, so restart the job with this peer to use it",
-        directory, saved.step, peer_.steps);
+        directory, saved.step, peer_.progress.step());
     break;
   }
   return {};
@@ -540,7 +551,7 @@ Result<> Checkpointer::write_state(StateFileWriter& file, bool with_algorithm) {
   peer_.state->release();
   GOSSAMER_TRY(status);
   Writer algorithm(file);
-  algorithm.put(peer_.steps);
+  write_position(algorithm);
   return with_algorithm ? peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), algorithm)
                         : Result<>();
 }

@@ -54,11 +54,9 @@ class Checkpointer {
   bool continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
   // Declares that an error has ended the loop. Worker::finish() saves it, but the next job continues it.
   void interrupt_loop() { open_totals_.clear(); }
-  // Call when the loop goes on to another step after Worker::between_steps().
-  void begin_step();
-  // Call instead when the loop has reached its total, which `completed` exceeds only after resuming. Both
-  // count `unit`s, such as "steps". Saves a checkpoint and waits for it. If the peers have no common last
-  // step, Worker::finish() saves it.
+  // Call instead of Worker::begin_step() when the loop has reached its total, which `completed` exceeds only
+  // after resuming. Both count `unit`s, such as "steps". Saves a checkpoint and waits for it. If the peers
+  // have no common last step, Worker::finish() saves it.
   Result<> end_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
 
   // The step boundary of a fixed run that a framework saves (framework_job.h). Returns true on all peers at
@@ -112,6 +110,7 @@ class Checkpointer {
   void forward_stop_request();
   void record_membership();
   Result<> save_if_due();
+  void begin_step();
 
   // The two stages of Worker::save_checkpoint().
   Result<> prepare_save(const std::string& directory, std::uint32_t keep);
@@ -137,6 +136,7 @@ class Checkpointer {
   Manifest describe_run() const;
   void record_run_id();
   Result<> check_former_members(const std::string& directory);
+  void write_position(Writer& to) const;
   Result<> read_algorithm_state(Reader& from);
   Result<> write_state(StateFileWriter& file, bool with_algorithm);
   Result<std::optional<DirectoryLock>> lock_directory(const std::string& directory) const;

@@ -112,22 +112,22 @@ Result<> PeerContext::record(double lr) {
   if (sliced) seed = mix_seed(seed, options.local_group.rank);
   GOSSAMER_TRY(combine_sketch());
   // A replaced record must have its sketch.
-  GOSSAMER_TRY(report_sketches(reporter->last_row() == steps || sketches->full()));
+  GOSSAMER_TRY(report_sketches(reporter->last_row() >= progress.step() || sketches->full()));
   GOSSAMER_TRY(sketches->push(model(), seed));
   if (!sliced) {
-    reporter->record(steps, lr);
+    reporter->record(progress.step(), lr);
     return report_sketches(finished());
   }
   if (device && options.reporter.defer_records && !finished()) {  // the record stays open until the next step
     GOSSAMER_TRY(count_node_traffic());
-    reporter->record(steps, lr);
+    reporter->record(progress.step(), lr);
     return {};
   }
   GOSSAMER_TRY_ASSIGN(auto slice, sketches->take(true));
   GOSSAMER_TRY_ASSIGN(const NodeCounts others,
                       combine_slices(options.local_group, reporter->training_stats(), slice.front()));
   reporter->set_node_counts(others);
-  reporter->record(steps, lr);
+  reporter->record(progress.step(), lr);
   reporter->add_sketch(std::move(slice.front()));
   return {};
 }

@@ -6,6 +6,7 @@
 #include <optional>
 #include <string>
 
+#include "peer/job_progress.h"
 #include "peer/sample_exchange.h"
 #include "peer/sketch_queue.h"
 #include "peer/worker.h"
@@ -76,7 +77,8 @@ class PeerContext {
   TrainingState* state = nullptr;
 
   PeerStage stage = PeerStage::ready;
-  std::uint64_t steps = 0;
+  std::uint64_t steps = 0;  // this peer's own count
+  JobProgress progress{*this};
   std::optional<double> last_lr;  // of the last step of this process
   Time step_started;
   std::atomic<bool> stop_requested = false;

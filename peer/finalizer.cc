@@ -15,6 +15,7 @@
 namespace gossamer {
 
 Result<FinalModel> Finalizer::finish(const FinishOptions& options) {
+  peer_.progress.end_iteration();
   GOSSAMER_TRY(checkpoints_.check_job());
   GOSSAMER_TRY_ASSIGN(const auto directories, peer_.options.local_group.all_gather(peer_.output_dir()));
   has_output_ = !directories.front().empty();
@@ -48,6 +49,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   GOSSAMER_TRY(recovery_.load_received_state());
   // Session::finish() checks the weights, whose fault would be the cause of one in the state.
   if (const Result<> healthy = peer_.check_state(); !healthy) return peer_.check_weights_and_state();
+  GOSSAMER_TRY(peer_.progress.finish());
   GOSSAMER_TRY(checkpoints_.begin_finish());
   if (const auto* const estimator = peer_.state->lr_scale_estimator())
     GOSSAMER_TRY(peer_.samples->finish(*estimator));
@@ -132,8 +134,9 @@ Result<> Finalizer::save_final_model(const FinishOptions& options) {
     ModelExport files(peer_.config, peer_.session->group(), peer_.options.local_group, peer_.output_dir(),
                       std::move(model), peer_.log);
     const bool may_be_rerun = peer_.config.external_loop && checkpoints_.enabled();
-    GOSSAMER_TRY(files.save_final(may_be_rerun ? fmt::format("{} {}\n", checkpoints_.run_, peer_.steps) : "",
-                                  checkpoints_.resumed_step_ == peer_.steps));
+    GOSSAMER_TRY(
+        files.save_final(may_be_rerun ? fmt::format("{} {}\n", checkpoints_.run_, peer_.progress.step()) : "",
+                         checkpoints_.resumed_step_ == peer_.steps));
     connection_ = files.connection();
   }
   peer_.stage = PeerStage::saved;

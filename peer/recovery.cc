@@ -101,8 +101,10 @@ Result<> Recovery::reconnect(Reader algorithm, std::uint32_t view) {
   GOSSAMER_TRY(connected);
   if (peer_.session->joining()) return hooks_.start();
 
-  peer_.log.warn("no member is left; waiting for the former members, to continue from step {}", peer_.steps);
+  peer_.log.warn("no member is left; waiting for the former members, to continue from step {}",
+                 peer_.progress.step());
   GOSSAMER_TRY(peer_.session->start(*this));
+  peer_.progress.session_started();
   checkpoints_.next_attempt();  // the view numbers start again
   GOSSAMER_TRY(peer_.reporter->begin(*peer_.session));
   GOSSAMER_TRY(checkpoints_.load_algorithm_state(algorithm));
@@ -180,6 +182,7 @@ void Recovery::set_step(std::uint64_t step) { peer_.set_step(step); }
 Result<> Recovery::save(Writer& to) {
   GOSSAMER_TRY(peer_.check_state());
   checkpoints_.save_identity(to);
+  peer_.progress.save(to);
   GOSSAMER_TRY_ASSIGN(const StateDict state, peer_.state->save(false));
   const Result<> status = serialize_state(state, peer_.device_stream(), to);
   peer_.state->release();
@@ -188,6 +191,7 @@ Result<> Recovery::save(Writer& to) {
 
 Result<> Recovery::load(Reader& from) {
   GOSSAMER_TRY(checkpoints_.load_identity(from));
+  GOSSAMER_TRY(peer_.progress.load(from));
   const std::span<const std::byte> bytes = from.bytes(from.left());
   if (defers_state_) {
     peer_.received_state.emplace(bytes.begin(), bytes.end());

@@ -9,6 +9,7 @@
 #include "kernels/vector.h"
 #include "peer/background_sum.h"
 #include "peer/checkpointer.h"
+#include "peer/job_progress.h"
 #include "runtime/config/composition.h"
 #include "runtime/node/node.h"
 #include "runtime/session/config_fields.h"
@@ -251,15 +252,17 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
 // Fails with Errc::interrupted after the final checkpoint of a run that was asked to stop.
 Result<> TrainingPeer::between_steps() {
   GOSSAMER_TRY_ASSIGN(const bool proceed, worker_->between_steps());
+  trainer_->set_schedule_offset(static_cast<std::int64_t>(worker_->progress().step() - worker_->steps()));
   if (proceed) return {};
   GOSSAMER_TRY(worker_->leave());
   return fail(Errc::interrupted, "asked to stop");
 }
 
 Result<> TrainingPeer::train() {
+  if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
   while (!is_done()) {
-    worker_->checkpoints().begin_step();
+    worker_->begin_step();
     const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();
     bucket_wait_ = {};
@@ -297,12 +300,12 @@ Result<> TrainingPeer::train() {
 
 // Whether training is complete. With a time budget, also fits the learning-rate schedule to the budget.
 bool TrainingPeer::is_done() {
-  if (length_.steps > 0 && trainer_->steps() >= length_.steps) return true;
+  const std::uint64_t step = worker_->progress().step();
+  if (length_.steps > 0 && step >= length_.steps) return true;
   if (run_.trainer.time == Duration::zero()) return false;
   const double time = seconds(run_.trainer.time), passed = worker_->reporter().elapsed();
-  const double epochs = passed > 0 && trainer_->steps() > 0
-                            ? worker_->reporter().epoch(trainer_->steps()) * time / passed
-                            : std::numeric_limits<double>::infinity();
+  const double epochs = passed > 0 && step > 0 ? worker_->reporter().epoch(step) * time / passed
+                                               : std::numeric_limits<double>::infinity();
   trainer_->set_epochs(length_.steps > 0 ? std::min(length_.epochs, epochs) : epochs);
   return passed >= time;
 }
@@ -359,7 +362,7 @@ bool TrainingPeer::evaluation_due() const {
   const auto evaluations = [&](std::uint64_t step) {
     return std::floor(worker_->reporter().epoch(step) / every + 1e-9);
   };
-  return every > 0 && evaluations(trainer_->steps()) > evaluations(worker_->reporter().last_row());
+  return every > 0 && evaluations(worker_->progress().step()) > evaluations(worker_->reporter().last_row());
 }
 
 void TrainingPeer::log_evaluation() {

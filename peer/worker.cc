@@ -71,10 +71,12 @@ Result<> Worker::join() {
   PeerContext& peer = *peer_;
   WorkerOptions& options = peer.options;
   GOSSAMER_TRY_ASSIGN(peer.topology, make_topology(peer.config.topology));
+  peer.progress.create(peer.topology->peer_count());
   options.reporter.on_wait = [this]() -> Result<> {
     if (!checkpoints_->attached()) return {};
     checkpoints_->forward_stop_request();
     GOSSAMER_TRY(peer_->samples->poll());
+    GOSSAMER_TRY(peer_->progress.waiting());
     GOSSAMER_TRY(evaluator_->waiting());
     return checkpoints_->waiting();
   };
@@ -143,6 +145,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
                                     continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
   if (peer.options.node) GOSSAMER_TRY(peer.options.node->share(state.model()));
   Result<> started = session().start(*recovery_);
+  peer.progress.session_started();
   if (started) started = peer.gather_model();
   if (started && peer.elastic() && resume_from.empty() && !session().joining())
     started = checkpoints_->begin_attempt();
@@ -169,6 +172,8 @@ bool Worker::joined() const { return peer_->session != nullptr; }
 
 Session& Worker::session() const { return *peer_->session; }
 
+JobProgress& Worker::progress() const { return peer_->progress; }
+
 const Reporter& Worker::reporter() const { return *peer_->reporter; }
 
 std::uint64_t Worker::steps() const { return peer_->steps; }
@@ -189,6 +194,7 @@ Result<bool> Worker::between_steps() {
   PeerContext& peer = *peer_;
   const Time entered = peer.clock.now(), step_started = peer.step_started;
   passed_boundary_ = true;
+  peer.progress.end_iteration();
   GOSSAMER_TRY(checkpoints_->check_job());
   checkpoints_->forward_stop_request();
   GOSSAMER_TRY(recovery_->load_received_state());
@@ -196,12 +202,18 @@ Result<bool> Worker::between_steps() {
   const Result<> status = recovery_->repair(poll());
   in_step_since_.reset();
   GOSSAMER_TRY(status);
+  GOSSAMER_TRY(peer.progress.update());
   GOSSAMER_TRY(recovery_->repair(checkpoints_->save_if_due()));
   // A resumed script may enter a collective before its next step, while others still need this peer.
   if (!peer.elastic() && peer.steps > 0 && !checkpoints_->stopping())
     GOSSAMER_TRY(session().offer(peer.model()));
   peer.step_started = step_started + (peer.clock.now() - entered);  // this call is not compute time
   return !checkpoints_->coordinator().should_stop();
+}
+
+void Worker::begin_step() {
+  checkpoints_->begin_step();
+  peer_->progress.begin_iteration();
 }
 
 Result<> Worker::poll() {
@@ -246,7 +258,8 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   recovery_->exchanged(status);
   if (status) {
     ++peer.steps;
-    peer.reporter->count_step(loss, compute_time);
+    status = peer.progress.count_step(compute_time, !plain_loop);
+    peer.reporter->count_step(peer.progress.step(), peer.progress.steps_taken(), loss, compute_time);
     if (peer.steps == peer.config.synchronization.exact_steps && peer.is_root())
       peer.log.info("step {}: the exact start has ended; gossip begins", peer.steps);
   }
@@ -255,7 +268,8 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     status = peer.check_weights_and_state();  // a bad update also corrupts the optimizer's state
   else if (status && peer.steps % StateGuard::kInterval == 0)
     status = peer.check_recent_state();
-  if (status && peer.reporter->due(peer.steps)) status = options.record ? options.record() : record(lr);
+  if (status && peer.reporter->due(peer.progress.step()))
+    status = options.record ? options.record() : record(lr);
   if (status && plain_loop) status = poll();
   if (!peer.options.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
   peer.step_started = peer.clock.now();
@@ -290,7 +304,7 @@ bool Worker::blocks_stop() const {
 bool Worker::has_pending_state() const { return peer_->received_state.has_value(); }
 
 bool Worker::next_step_reads_model() const {
-  return session().next_step_exchanges() || reporter().due(steps() + 1) || peer_->elastic() ||
+  return session().next_step_exchanges() || reporter().due(progress().step() + 1) || peer_->elastic() ||
          averages_optimizer_after(peer_->config, steps() + 1) || steps() < UpdateGuard::kCalibrationStepsMax;
 }
 

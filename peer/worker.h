@@ -4,16 +4,19 @@
 //   worker.start(state);
 //   worker.checkpoints().claim(directory);
 //   worker.checkpoints().resume(directory);
+//   worker.progress().set_total(total);
 //   for (;;) {
 //     if (!*worker.between_steps()) return worker.leave();  // stopped on request
-//     if (worker.steps() >= total) break;
+//     if (worker.progress().step() >= total) break;
+//     worker.begin_step();
 //     ...                                                   // backward pass, session().gradient(), optimizer
 //     worker.step(lr, loss);
 //   }
 //   worker.finish(options);
 //   worker.leave();
 //
-// The worker runs the steps, and delegates the rest to a Checkpointer, a Recovery and a Finalizer.
+// The worker runs the steps, and delegates the rest to a JobProgress, a Checkpointer, a Recovery and a
+// Finalizer.
 //
 // Call abort() after an error. All processes of a multi-process peer make the same calls. Not thread-safe.
 #pragma once
@@ -36,6 +39,7 @@ class Checkpointer;
 class EvaluationObserver;
 class Evaluator;
 class Finalizer;
+class JobProgress;
 class Node;
 class PeerContext;
 class Recovery;
@@ -122,8 +126,10 @@ class Worker {
   Session& session() const;
   Checkpointer& checkpoints() const { return *checkpoints_; }
   Evaluator& evaluator() const { return *evaluator_; }
+  JobProgress& progress() const;
   const Reporter& reporter() const;
   const std::string& output_dir() const { return reporter().directory(); }
+  // This peer's own count of steps. Loops and schedules go by progress() instead.
   std::uint64_t steps() const;
   std::size_t member_count() const;
   // The upper limit of the automatic learning-rate multiplier, for the current members.
@@ -139,6 +145,8 @@ class Worker {
   // Returns false once the final checkpoint of a request_stop() is complete; call leave() then. Without
   // Checkpointer::enabled(), a stop request fails with Errc::interrupted instead.
   Result<bool> between_steps();
+  // Call when the loop goes on to another step after between_steps().
+  void begin_step();
   // The setting or request that only between_steps() can fulfil, or an empty string if the call is optional.
   std::string_view loop_requirement() const;
 

@@ -16,6 +16,7 @@
 #include "peer/evaluator.h"
 #include "peer/framework_job.h"
 #include "peer/host_survey.h"
+#include "peer/job_progress.h"
 #include "peer/script.h"
 #include "peer/state_guard.h"
 #include "runtime/checkpoint/stop_policy.h"
@@ -369,6 +370,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("averages_gradients", [](Self self) { return averages_gradients(self.config()); })
       .def_prop_ro("needs_gradients", [](Self self) { return self.session().needs_gradients(); })
       .def_prop_ro("steps", [](Self self) { return self.worker().steps(); })
+      .def_prop_ro("job_step", [](Self self) { return self.worker().progress().step(); })
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
       .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
@@ -496,7 +498,7 @@ void bind_training(nb::class_<PythonWorker>& type) {
 void bind_metrics(nb::class_<PythonWorker>& type) {
   type.def("log", [](Self self, std::string_view name, double value) { self.worker().log(name, value); });
   type.def_prop_ro("record_due",
-                   [](Self self) { return self.worker().reporter().due(self.worker().steps()); });
+                   [](Self self) { return self.worker().reporter().due(self.worker().progress().step()); });
   type.def("record", blocking(&Worker::record));
   type.def("begin_evaluation", [](Self self, Attendance attendance) {
     return self.call([&](Worker& worker) { return worker.evaluator().begin(attendance); });
@@ -509,7 +511,8 @@ void bind_metrics(nb::class_<PythonWorker>& type) {
   type.def("stats", [](Self self) {
     const SessionStats stats = self.worker().reporter().training_stats();
     nb::dict result;
-    result["step"] = self.worker().steps();
+    result["step"] = self.worker().progress().step();
+    result["steps_taken"] = self.worker().progress().steps_taken();
     result["rounds"] = stats.rounds;
     result["bytes_sent"] = stats.bytes_sent;
     result["bytes_received"] = stats.bytes_received;
@@ -583,7 +586,12 @@ void bind_checkpoints(nb::class_<PythonWorker>& type) {
              return self.worker().checkpoints().continues_loop(completed, total, unit);
            });
   type.def("interrupt_loop", [](Self self) { self.worker().checkpoints().interrupt_loop(); });
-  type.def("begin_step", [](Self self) { self.worker().checkpoints().begin_step(); });
+  type.def("begin_step", [](Self self) { self.worker().begin_step(); });
+  type.def("end_iteration", [](Self self) { self.worker().progress().end_iteration(); });
+  type.def(
+      "set_total",
+      [](Self self, std::optional<std::uint64_t> total) { self.worker().progress().set_total(total); },
+      "total"_a.none());
   type.def("check_peers",
            [](Self self) { self.call([](Worker& worker) { return worker.session().poll(); }); });
   type.def("agree_to_stop", blocking(&Checkpointer::agree_to_stop));

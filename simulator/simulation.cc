@@ -365,8 +365,9 @@ std::vector<const Peer*> Simulation::present() const {
   return peers;
 }
 
-// Whether a curve point is due: at the start, then every sample_every_ steps of the slowest peer, or at fixed
-// intervals in time-limited runs. Runs that are not synchronous report the mean step.
+// Whether a curve point is due: at the start, then every sample_every_ steps of the slowest peer or of an
+// asynchronous job, or at fixed intervals in time-limited runs. Runs that are not synchronous report the mean
+// step.
 bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
   const auto trains = [](const Peer* peer) { return peer->trains; };
   if (setup_.curve_points == 0 || !std::ranges::all_of(peers, trains)) return false;
@@ -377,9 +378,10 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
     sum += peer->begun;
   }
   const auto points = static_cast<std::int64_t>(setup_.curve_points);
+  const bool shares_work = run_.synchronization.mode == Synchronization::async;
   const std::uint64_t now =
       sample_every_ > 0
-          ? smallest / sample_every_
+          ? (shares_work ? sum / peers.size() : smallest) / sample_every_
           : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
   if (now < samples_) return false;
   // Sample only after an exchange, because local models drift apart in between.

@@ -62,7 +62,8 @@ void Trainer::finish_step() {
 }
 
 double Trainer::learning_rate() const {
-  const double epoch = static_cast<double>(step_) / steps_per_epoch_;
+  const double epoch =
+      (static_cast<double>(step_) + static_cast<double>(schedule_offset_)) / steps_per_epoch_;
   return learning_rate_at(schedule_, options_.learning_rate, epoch, epochs_);
 }
 

@@ -46,6 +46,9 @@ class Trainer {
   // Updates the schedule length, for runs whose length is not known in advance.
   void set_epochs(double epochs) { epochs_ = epochs; }
 
+  // Adds `offset` to the step count in the schedule, for a peer that is ahead of its job or behind it.
+  void set_schedule_offset(std::int64_t offset) { schedule_offset_ = offset; }
+
   // Sets the step count, for example so that a late-joining peer matches the others.
   // Also abandons an update, in the middle of which a rejoining peer may have been evicted.
   void set_step(std::uint64_t step);
@@ -67,6 +70,7 @@ class Trainer {
   std::span<float> model_;
   Buffer<float> gradient_;
   std::uint64_t step_ = 0;
+  std::int64_t schedule_offset_ = 0;
   bool pending_ = false;     // a gradient has been computed but not yet applied
   std::size_t applied_ = 0;  // number of gradient elements applied so far
   bool deferred_ = false;    // the pending gradient belongs to the previous step

@@ -122,9 +122,10 @@ void Reporter::detach() {
   packed_summary_.clear();
 }
 
-void Reporter::started(std::uint64_t step) {
+void Reporter::started(std::uint64_t step, std::uint64_t taken) {
   started_ = clock_.now();
   steps_ = interval_step_ = sent_step_ = step;
+  taken_ = interval_taken_ = taken;
   counted_from_ = session_->joining() || detached_at_ ? 0 : step;
 }
 
@@ -137,9 +138,16 @@ Result<> Reporter::untimed(const std::function<Result<>()>& work) {
   return status;
 }
 
-void Reporter::count_step(double loss, Duration computed) {
+// A record stays open for as long as its step repeats.
+void Reporter::advance_to(std::uint64_t step) {
+  if (step <= steps_) return;
   send_row();
-  ++steps_;
+  steps_ = step;
+}
+
+void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed) {
+  advance_to(step);
+  taken_ = taken;
   computed_ += std::max(Duration(), computed - std::exchange(evaluated_time_, {}));
   log("loss", loss);
 }
@@ -202,6 +210,7 @@ bool Reporter::due(std::uint64_t step) const {
   else if (run_.report.interval_steps == 0)
     interval =
         std::min(interval, std::max(kFirstInterval, std::bit_floor(step) / kFirstIntervalsPerDoubling));
+  if (run_.synchronization.mode == Synchronization::async) return step / interval > interval_step_ / interval;
   return step % interval == 0;
 }
 
@@ -227,10 +236,11 @@ IntervalRecord Reporter::counters(std::uint64_t step) const {
 
 void Reporter::record(std::uint64_t step, double learning_rate) {
   IntervalRecord& row = row_.emplace().record;  // replaces an unsent record of the same step
-  row = counters(step);
+  row = counters(std::max(step, steps_));
   row.learning_rate = learning_rate;
   const double elapsed = row.seconds - interval_seconds_;
-  const auto samples = static_cast<double>((row.step - interval_step_) * setup_.batch_size);
+  const auto samples =
+      static_cast<double>((taken_ - std::exchange(interval_taken_, taken_)) * setup_.batch_size);
   if (elapsed > 0 && setup_.batch_size > 0) row.samples_per_s = samples / elapsed;
   interval_step_ = row.step;
   interval_seconds_ = row.seconds;
@@ -335,6 +345,7 @@ void Reporter::save(Writer& to) const {
   to.put(counted_from_);
   to.put(computed_.count());
   to.put(interval_step_);
+  to.put(interval_taken_);
   to.put(interval_seconds_);
   to.put(interval_loss_);
   to.put(losses_);
@@ -345,6 +356,7 @@ Result<> Reporter::load(Reader& from) {
   counted_from_ = from.get<std::uint64_t>();
   computed_ = Duration(from.get<Duration::rep>());
   interval_step_ = from.get<std::uint64_t>();
+  interval_taken_ = std::min(from.get<std::uint64_t>(), taken_);
   interval_seconds_ = from.get<double>();
   interval_loss_ = from.get<double>();
   losses_ = from.get<std::uint64_t>();
@@ -568,7 +580,7 @@ PeerSummary Reporter::summary() const {
   const SessionStats stats = final_stats_ ? *final_stats_ : this->stats();
   return {.peer = session_->group().rank(),
           .host = session_->group().host(session_->group().rank()),
-          .steps = steps_,
+          .steps = taken_,
           .rounds = stats.rounds,
           .samples = setup_.samples,
           .bytes_sent = stats.bytes_sent + others_.bytes_sent,

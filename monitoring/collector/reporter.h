@@ -80,8 +80,9 @@ class Reporter final : public SessionObserver {
   Result<> begin(Session& session, std::optional<std::uint64_t> resumed = {});
   // Releases the session and the role of the aggregator. Call begin() to continue with a new session.
   void detach();
-  // Starts the clock at the given step. Call after Session::start().
-  void started(std::uint64_t step);
+  // Starts the clock at the given step of the job, of which this peer has `taken` some or more. Call after
+  // Session::start().
+  void started(std::uint64_t step, std::uint64_t taken);
   // Training time in seconds, including the time before a checkpoint, but not that of evaluations.
   double elapsed() const {
     return before_.seconds + seconds((evaluation_ ? evaluation_->since : clock_.now()) - started_);
@@ -98,11 +99,14 @@ class Reporter final : public SessionObserver {
   // Calls `work`, whose duration counts neither as training nor as waiting.
   Result<> untimed(const std::function<Result<>()>& work);
 
-  // Counts a step. `loss` may be NaN. `computed` is the compute time, which excludes session calls.
-  void count_step(double loss, Duration computed);
+  // Counts a step, which ends at `step` and `taken` as in started(). `loss` may be NaN. `computed` is the
+  // compute time, which excludes session calls.
+  void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed);
+  // Moves on to a later step of an asynchronous job, which other peers have reached. Ignores earlier ones.
+  void advance_to(std::uint64_t step);
   // Records a scalar; see Worker::log().
   void log(std::string_view name, double value);
-  // Whether a record is due after `step` steps. Equal on all peers.
+  // Whether a record is due after `step` steps. Equal on all peers, unless they are asynchronous.
   bool due(std::uint64_t step) const;
   double epoch(std::uint64_t step) const;
   // The step of the last record.
@@ -185,7 +189,8 @@ class Reporter final : public SessionObserver {
   Before before_;
   std::optional<Before> detached_at_;
   Time started_;
-  std::uint64_t steps_ = 0;
+  std::uint64_t steps_ = 0;                       // of the job
+  std::uint64_t taken_ = 0, interval_taken_ = 0;  // by this peer: so far, and up to the last record
   double wall_s_ = 0;
   Duration computed_{};
   NodeCounts others_;

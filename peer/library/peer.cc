@@ -8,6 +8,7 @@
 #include "base/version.h"
 #include "gossip/algorithms.h"
 #include "peer/checkpointer.h"
+#include "peer/job_progress.h"
 #include "peer/library/exception.h"
 #include "peer/library/gradient_reducer.h"
 #include "peer/library/model_adapter.h"
@@ -150,7 +151,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
                .wait_seconds = seconds(stats.waited),
                .members = worker->member_count(),
                .consensus_distance = std::isfinite(distance) ? std::optional(distance) : std::nullopt};
-    steps = worker->steps();
+    steps = worker->progress().step();
     rejoined = worker->session().joining();
     output_dir = worker->output_dir();
   }
@@ -240,15 +241,16 @@ bool Peer::next_step(std::uint64_t total_steps) {
   require(impl_->stage == Impl::Stage::between_steps,
           "the previous step has not ended; call end_step() in every step, even if it skips the update");
   impl_->forward_stop_request();
+  worker.progress().set_total(total_steps);
   if (!impl_->call([&] { return worker.between_steps(); })) {
     impl_->leave();
     throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()));
   }
-  if (!worker.checkpoints().continues_loop(worker.steps(), total_steps, "steps")) {
-    impl_->call([&] { return worker.checkpoints().end_loop(worker.steps(), total_steps, "steps"); });
+  if (!worker.checkpoints().continues_loop(steps(), total_steps, "steps")) {
+    impl_->call([&] { return worker.checkpoints().end_loop(steps(), total_steps, "steps"); });
     return false;
   }
-  worker.checkpoints().begin_step();
+  worker.begin_step();
   impl_->stage = Impl::Stage::in_step;
   return true;
 }
@@ -332,7 +334,9 @@ void Peer::end_step(double lr, double loss) {
   });
 }
 
-std::uint64_t Peer::steps() const { return impl_->in_run() ? impl_->worker().steps() : impl_->steps; }
+std::uint64_t Peer::steps() const {
+  return impl_->in_run() ? impl_->worker().progress().step() : impl_->steps;
+}
 
 bool Peer::rejoined() const {
   impl_->update_status();

@@ -44,7 +44,7 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& s
       roll_call_(session, clock, stall_, kStop) {}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
-  first_step_ = saved_step_ = step;
+  first_step_ = highest_step_ = saved_step_ = step;
   interval_start_ = saved_at_ = clock_.now();
   return {};
 }
@@ -232,6 +232,13 @@ bool CheckpointCoordinator::take_interval() {
   return true;
 }
 
+// The step of an asynchronous job may skip or repeat a multiple of the interval.
+bool CheckpointCoordinator::ends_step_interval(std::uint64_t step) {
+  const std::uint64_t every = schedule_.every_steps;
+  const std::uint64_t before = std::exchange(highest_step_, std::max(highest_step_, step));
+  return every > 0 && (uses_roll_call() ? step / every > before / every : step % every == 0);
+}
+
 Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step) {
   GOSSAMER_TRY(poll());
   if (should_stop()) return false;
@@ -262,7 +269,7 @@ bool CheckpointCoordinator::is_save_overdue(std::uint64_t step) const {
   if (committer_.busy()) return false;  // saving would wait for that peer to confirm the last checkpoint
   const Duration elapsed = clock_.now() - saved_at_;
   if (schedule_.every_steps > 0)
-    return step - saved_step_ >= schedule_.every_steps &&
+    return step >= saved_step_ + schedule_.every_steps &&
            (saved_alone_ || elapsed >= CheckpointOptions().every);
   return schedule_.every > Duration::zero() &&
          elapsed >= schedule_.every + (saved_alone_ ? Duration() : std::max(schedule_.every, stall_));
@@ -282,7 +289,7 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
   std::uint8_t flags = stop_requested_ ? kStop : 0;
   if (group_.is_leader()) {
     // Asynchronous peers reach a step at different times, so the aggregator's count applies while it can.
-    const bool by_step = schedule_.every_steps > 0 && step % schedule_.every_steps == 0;
+    const bool by_step = ends_step_interval(step);
     const bool own_steps = !asynchronous_ || pauses_.has_absentee();
     if (take_interval() || (by_step && !own_steps && is_idle_aggregator())) request(kSave);
     ++decisions_;
@@ -305,7 +312,7 @@ Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
   }
   boundary_ = step;
   GOSSAMER_TRY(release_stopping_peers());
-  return requested_at_ || (schedule_.every_steps > 0 && step % schedule_.every_steps == 0);
+  return ends_step_interval(step) || requested_at_;
 }
 
 Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {

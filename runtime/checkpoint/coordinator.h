@@ -83,6 +83,7 @@ class CheckpointCoordinator {
  private:
   bool is_idle_aggregator() const;
   bool take_interval();
+  bool ends_step_interval(std::uint64_t step);
   bool uses_roll_call() const { return asynchronous_ && !stops_only_; }
   void request(std::uint8_t reasons);
   bool is_stop_overdue() const;
@@ -115,6 +116,7 @@ class CheckpointCoordinator {
   std::uint64_t decisions_ = 0;  // should_checkpoint() calls, which pauses_ counts in place of steps
   std::uint64_t meetings_ = 0;   // of pauses_, one for each automatic checkpoint
   std::uint64_t first_step_ = 0;
+  std::uint64_t highest_step_ = 0;  // that a decision has seen
   Time interval_start_;
   Time saved_at_;  // the time and this peer's step of the last checkpoint, or of the start
   std::uint64_t saved_step_ = 0;

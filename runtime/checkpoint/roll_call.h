@@ -1,9 +1,10 @@
 // Gathers the peers of an asynchronous algorithm between two steps, each at its own step count.
 //
 // Any peer can make a request. Unless it is urgent, peer 0 first probes the others, and all keep training
-// until each has answered, so that nobody waits for a frozen peer. Peer 0 then calls the others from a step boundary, and waits there. They
-// answer from their next boundary, and wait for its decision. Peer 0 always decides in bounded time, because
-// a peer that waits at a boundary may be the one that a collective of the script is waiting for:
+// until each has answered, so that nobody waits for a frozen peer. Peer 0 then calls the others from a step
+// boundary, and waits there. They answer from their next boundary, and wait for its decision. Peer 0 always
+// decides in bounded time, because a peer that waits at a boundary may be the one that a collective of the
+// script is waiting for:
 //
 // - A peer that is in a collective which peer 0 has yet to begin says so. All peers then continue, and try
 //   again at their first boundary after that collective.

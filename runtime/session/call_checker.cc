@@ -22,6 +22,7 @@ CallChecker::Scope::Scope(CallChecker& checker, std::string name) : checker_(che
   checker.latest_ = {checker.previous_.next(checker.elastic_ ? checker.position_.collective_step() : 0),
                      checker.position_, std::move(name), std::move(label)};
   checker.active_ = true;
+  ++checker.count_;
 }
 
 void CallChecker::announce(PeerId peer) {
@@ -32,7 +33,7 @@ void CallChecker::announce(PeerId peer) {
   writer.put(latest_.id.step);
   writer.put(latest_.id.number);
   writer.put(latest_.position.stage);
-  writer.put(latest_.position.step);
+  writer.put(latest_.position.job_step());
   writer.text(latest_.name);
   writer.text(latest_.label);
   messenger_.send(peer, kStalledCallTopic, writer.string());
@@ -67,12 +68,12 @@ Result<> CallChecker::check_blocked() {
 std::string CallChecker::describe_conflict(const Call& other) const {
   const bool compare_steps = lockstep_ && other.position.stage == SessionStage::training;
   if (active_ && other.id == latest_.id &&
-      (other.name != latest_.name || (compare_steps && other.position.step != latest_.position.step)))
-    return fmt::format("called {} at step {}", latest_.label, latest_.position.step);
+      (other.name != latest_.name || (compare_steps && other.position.step != latest_.position.job_step())))
+    return fmt::format("called {} at step {}", latest_.label, latest_.position.job_step());
   if (other.id <= previous_ || other.id == latest_.id) return {};
   if (position_.stage > other.position.stage) return "has finished";
-  if (compare_steps && other.position.step < position_.step)
-    return fmt::format("is already at step {}", position_.step);
+  if (compare_steps && other.position.step < position_.job_step())
+    return fmt::format("is already at step {}", position_.job_step());
   return {};
 }
 

@@ -49,6 +49,7 @@ class CallChecker {
   // The same for messages, which prefer the name that set_caller() has given.
   const std::string& label() const { return latest_.label; }
   CallId id() const { return latest_.id; }
+  std::uint64_t count() const { return count_; }  // of the calls that have begun
   // See Group::set_caller().
   void set_caller(std::string name) { caller_ = std::move(name); }
   // Sends the call in progress, if any, to `peer`.
@@ -84,6 +85,7 @@ class CallChecker {
   bool lockstep_, elastic_;
   CallId previous_;  // the call before latest_
   Call latest_;
+  std::uint64_t count_ = 0;
   std::string caller_;
   bool active_ = false;
   std::map<PeerId, Call> announced_;

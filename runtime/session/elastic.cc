@@ -192,7 +192,7 @@ View Elastic::participants() const {
 
 // A step that is waiting to start its round is not complete.
 std::uint64_t Elastic::completed_steps() const {
-  if (engine_.traits().asynchronous) return position_.step;
+  if (engine_.traits().asynchronous) return position_.job_step();
   const Round exchanges = synchronization_.exchanges_in(base_step_) + engine_.next_round();
   return std::min(position_.step, synchronization_.step_of(exchanges + 1) - 1);
 }

@@ -43,7 +43,12 @@ FormerRun Group::former_run() const {
   return peers_.former_run();
 }
 
-std::uint64_t Group::collectives_begun() const { return calls_.id().number; }
+void Group::set_step_offset(std::int64_t offset) {
+  const auto turn = peers_.exclude_background();
+  position_.step_offset = offset;
+}
+
+std::uint64_t Group::collectives_begun() const { return calls_.count(); }
 
 void Group::set_caller(std::string name) { calls_.set_caller(std::move(name)); }
 

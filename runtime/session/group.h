@@ -63,7 +63,10 @@ class Group {
   // Returns every peer's bytes by rank. Sizes may differ. The entries of absent peers are empty.
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
 
-  // With fixed membership, the number of collective calls of the session that this peer has begun.
+  // For asynchronous peers that share their work: adds `offset` to this peer's number of steps wherever it is
+  // compared with those of the others, as for the collectives of an elastic run.
+  void set_step_offset(std::int64_t offset);
+  // The number of collective calls of the session that this peer has begun.
   std::uint64_t collectives_begun() const;
   // Makes errors about mismatched collectives name the program's call, such as "averaged_model()", instead of
   // the collectives that implement it. An empty name restores those.

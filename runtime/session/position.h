@@ -16,7 +16,11 @@ enum class SessionStage : std::uint8_t { joined, training, finishing, finished, 
 struct SessionPosition {
   SessionStage stage = SessionStage::joined;
   std::uint64_t step = 0;
-  bool has_gradient = false;  // the caller has passed a gradient in the current step
+  bool has_gradient = false;     // the caller has passed a gradient in the current step
+  std::int64_t step_offset = 0;  // see Group::set_step_offset()
+
+  // The step that the peers have in common.
+  std::uint64_t job_step() const { return step + static_cast<std::uint64_t>(step_offset); }
 
   // Fails with invalid_argument unless the loop is in the `expected` stage. `call` names the caller.
   Result<> require(SessionStage expected, std::string_view call) const {
@@ -31,7 +35,7 @@ struct SessionPosition {
 
   // Orders the collectives of an elastic run. Those after finish() follow every step.
   std::uint64_t collective_step() const {
-    return stage >= SessionStage::finished ? std::numeric_limits<std::uint64_t>::max() : step;
+    return stage >= SessionStage::finished ? std::numeric_limits<std::uint64_t>::max() : job_step();
   }
 };
 

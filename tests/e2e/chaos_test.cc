@@ -21,6 +21,7 @@ namespace {
 
 constexpr std::size_t kPeers = 16;
 constexpr std::size_t kMaxAbsent = 4;
+constexpr double kBatchSize = 32;     // the default
 constexpr double kStepTime = 0.1;     // seconds
 constexpr double kRoundTimeout = 10;  // seconds
 // Seconds between suspensions. They are rarer than kills, because a suspended peer blocks a synchronous
@@ -57,8 +58,10 @@ Progress progress_of(const std::vector<Json>& rows) {
   for (std::size_t i = 1; i < rows.size(); ++i) {
     // The round counter restarts with each incarnation. Skip the downtime between incarnations.
     if (rows[i]["round"].get<double>() < rows[i - 1]["round"].get<double>()) continue;
-    const double steps = rows[i]["step"].get<double>() - rows[i - 1]["step"].get<double>();
     const double seconds = rows[i]["seconds"].get<double>() - rows[i - 1]["seconds"].get<double>();
+    // The step of an asynchronous job also depends on the absent peers.
+    const Json& throughput = rows[i]["samples_per_s"];
+    const double steps = throughput.is_number() ? throughput.get<double>() * seconds / kBatchSize : 0;
     all.steps += steps;
     all.seconds += seconds;
     all.longest = std::max(all.longest, seconds - steps * kStepTime);

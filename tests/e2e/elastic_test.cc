@@ -119,7 +119,12 @@ class Elastic : public testing::Test {
     if (result.code != 0) return result;
     const Json all = summary(out());
     EXPECT_EQ(all["peers"].size(), peers) << result.err;
-    for (const Json& one : all["peers"]) EXPECT_EQ(one["steps"], kSteps) << one["peer"];
+    for (const Json& one : all["peers"]) {
+      // Asynchronous peers take different shares of the job's steps.
+      const Json step =
+          all["algorithm"] == "ad-psgd" ? rows(out(), one["peer"]).back()["step"] : one["steps"];
+      EXPECT_EQ(step, kSteps) << one["peer"];
+    }
     const double loss = baseline_loss(sets);
     EXPECT_NEAR(all["mean_model"]["loss"].get<double>(), loss, 0.01 * loss) << result.err;
     EXPECT_NE(contents(out() + "/report.html").find("</html>"), std::string::npos);
@@ -418,7 +423,7 @@ TEST_F(ElasticCheckpoints, DoNotWaitForFinishedPeers) {
   start({"algorithm=ad-psgd", "checkpoint.every=10 steps", "timeouts.heartbeat=60 min"});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(0, SIGSTOP);
-  // Only the neighbours of peer 0 wait for it. The others take all of their steps.
+  // The others take over the steps of peer 0.
   const std::string last = out() + "/checkpoints/" + std::to_string(kSteps) + "/peer-4.safetensors";
   EXPECT_TRUE(eventually(kTimeout, [&] { return std::filesystem::exists(last); })) << run_->err();
   signal(0, SIGCONT);
@@ -452,7 +457,10 @@ TEST_F(ElasticCheckpoints, DoNotWaitForEarlierIncarnation) {
   ASSERT_TRUE(wait_for_step(10)) << run_->err();
   for (const std::size_t rank : {3, 5}) signal(rank, SIGSTOP);
   ASSERT_TRUE(eventually(kTimeout, [&] {
-    return std::filesystem::exists(out() + "/checkpoints/20/peer-0.safetensors");
+    std::error_code absent;
+    for (const auto& step : std::filesystem::directory_iterator(out() + "/checkpoints", absent))
+      if (std::filesystem::exists(step.path() / "peer-0.safetensors", absent)) return true;
+    return false;
   })) << run_->err();
   signal(3);
   ASSERT_TRUE(wait_for_rejoin(3)) << run_->err();

@@ -184,19 +184,25 @@ TEST_P(AsyncAlgorithms, PreserveModelAverage) {
   if (GetParam().label == "sgp_stale")
     GTEST_SKIP() << "push-sum preserves sums, not the average of the ratios; the simulator checks those";
   if (GetParam().label == "gosgd") GTEST_SKIP() << "GoSGD preserves a weighted average";
-  static std::vector<float> exact;  // the all-reduce result
-  if (exact.empty()) {
-    run(kFlat, {"algorithm=all-reduce", "transport={backend: loopback}"}, "exact");
-    exact = model(out("exact") + "/model.safetensors");
+  static std::vector<std::vector<float>> alone;  // where 40 steps without communication take each peer
+  if (alone.empty()) {
+    run(kFlat, {"algorithm=d-psgd", "synchronization.local_steps=1000000", "transport={backend: loopback}"},
+        "alone");
+    for (std::size_t peer = 0; peer < kPeers; ++peer)
+      alone.push_back(model(out("alone") + "/model-" + std::to_string(peer) + ".safetensors"));
   }
   run(kFlat, GetParam().sets);
+  const Json peers = summary(out())["peers"];
+  std::vector<double> exact(24);  // every step counts equally, whichever peer takes it
+  for (std::size_t peer = 0; peer < kPeers; ++peer)
+    for (std::size_t i = 0; i < exact.size(); ++i)
+      exact[i] += alone[peer].at(i) * peers[peer]["steps"].get<double>() / (40 * kPeers);
   const std::vector<float> mean = model(out() + "/model.safetensors");  // or the server's model
   EXPECT_EQ(summary(out())["mean_model"].contains("hub"), GetParam().label == "parameter_server_async");
-  ASSERT_EQ(exact.size(), 24u);
   ASSERT_EQ(mean.size(), 24u);
   double moved = 0;
   for (std::size_t i = 0; i < exact.size(); ++i) {
-    moved = std::max(moved, std::abs(static_cast<double>(exact[i])));
+    moved = std::max(moved, std::abs(exact[i]));
     EXPECT_NEAR(mean[i], exact[i], 0.01) << "coordinate " << i;
   }
   EXPECT_GT(moved, 10) << "the model must move for the comparison to be meaningful";

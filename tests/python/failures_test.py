@@ -51,13 +51,17 @@ def run_peers(function, peers):
     return [process.exitcode for process in processes]
 
 
-def train(total, before_step, algorithm="d-psgd", exact_steps=0, directory="checkpoints", **settings):
-    """Adds 1 to the model in every step."""
+def train(
+    total, before_step, algorithm="d-psgd", exact_steps=0, directory="checkpoints", shares=True, **settings
+):
+    """Adds 1 to the model in every step. Without ``shares``, asynchronous peers count their own steps."""
     model = numpy.zeros(8, "float32")
     with gossamer.Session(model, algorithm, out=None, exact_steps=exact_steps, **settings) as session:
         if directory:
             session.resume(directory)
-        for step in session.steps(total):
+        for step in session.steps(total if shares else sys.maxsize):
+            if step >= total:
+                break
             before_step(session, step)
             gradient = -numpy.ones_like(model)
             if algorithm == "all-reduce":
@@ -84,7 +88,7 @@ def resumed(peers, algorithm="d-psgd", exact_steps=0):
         model = numpy.zeros(8, "float32")
         with gossamer.Session(model, algorithm, out=None, exact_steps=exact_steps) as session:
             session.resume("checkpoints")
-            state = session.stats()["step"], float(model[0])
+            state = session.stats()["steps_taken"], float(model[0])
             session.finish(model)
         return state
 
@@ -143,14 +147,15 @@ def test_launch_lets_survivors_save():
 @pytest.mark.parametrize(("algorithm", "exact_steps"), ALGORITHMS)
 @pytest.mark.parametrize(("finished", "signalled"), [(0, 0), (0, 1), (2, 0), (2, 2)])
 def test_stop_after_a_peer_has_finished(finished, signalled, algorithm, exact_steps):
-    pids, done = FORK.Array("i", 3), FORK.Event()
+    pids, done, sent = FORK.Array("i", 3), FORK.Event(), FORK.Event()
     running = sorted({0, 1, 2} - {finished})
 
     def before_step(session, step):
         if (session.rank, step) == (finished, 4):
             done.set()
-        if (session.rank, step) == (running[0], 30):
+        if session.rank == running[0] and step > 30 and not sent.is_set():
             assert done.wait(TIMEOUT_S)
+            sent.set()
             os.kill(pids[signalled], signal.SIGTERM)
         if step > 30:
             time.sleep(0.005)
@@ -246,7 +251,8 @@ def test_asynchronous_checkpoint_lets_peers_reach_a_collective(event, ahead, lib
     collective, timeouts = script_collective(library, 3)
     entered, started = FORK.Event(), FORK.Barrier(3)
 
-    def before_step(session, step):
+    def before_step(session, _):
+        step = session.stats()["steps_taken"]
         if step == 1:
             started.wait(TIMEOUT_S)
         if step == 2 and session.rank != ahead:
@@ -285,8 +291,8 @@ def test_asynchronous_job_with_a_collective_in_every_step_stops(slow, library, e
 def test_asynchronous_stop_does_not_wait_for_a_distant_collective(ahead):
     entered = FORK.Event()
 
-    def before_step(session, step):
-        if (session.rank, step) == (ahead, 5):
+    def before_step(session, _):
+        if (session.rank, session.stats()["steps_taken"]) == (ahead, 5):
             entered.set()
             session.barrier()
         elif entered.is_set():
@@ -349,7 +355,7 @@ def test_asynchronous_peers_skip_no_steps(event, first, second, fast):
     def run(rank):
         ends = rank == fast and event in ("kill", "stop after the end")
         try:
-            train(60 if ends else 10**6, before_step, "ad-psgd", **first)
+            train(60 if ends else 10**6, before_step, "ad-psgd", shares=False, **first)
         finally:
             exited.set()
 
@@ -389,7 +395,7 @@ def test_resume_names_asynchronous_peer_that_had_left(capfd):
 
     def run(_):
         try:
-            train(10**6, before_step, "ad-psgd", **elastic)
+            train(10**6, before_step, "ad-psgd", shares=False, **elastic)
         finally:
             left.set()
 

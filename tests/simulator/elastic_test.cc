@@ -21,6 +21,7 @@ using testing_support::at_peer;
 using testing_support::Biased;
 using testing_support::describe;
 using testing_support::ForwardingMixer;
+using testing_support::mean_steps;
 using testing_support::must_simulate;
 using testing_support::recoverable_faults;
 using testing_support::small_run;
@@ -177,6 +178,18 @@ TEST(ElasticSimulation, RejoinedPeerFinishesTraining) {
   EXPECT_GT(outcome.peers[2].rounds, 10u);
   EXPECT_LT(outcome.peers[2].rounds, 50u);
   EXPECT_FALSE(outcome.peers[2].crashed);
+}
+
+TEST(ElasticSimulation, AsynchronousPeersMakeUpLostSteps) {
+  for (const bool returns : {false, true}) {
+    SimulationSetup setup = jittery_setup(elastic("ad-psgd", "ring", 6, 500), 1);
+    setup.faults.crashes = {{.peer = 2, .at = milliseconds(503)}};
+    if (returns) setup.faults.crashes[0].restart_after = seconds(2);
+    const auto outcome = must_simulate(setup);
+    EXPECT_TRUE(outcome.good()) << describe(outcome);
+    EXPECT_LT(outcome.peers[2].steps, 400u);
+    EXPECT_NEAR(mean_steps(outcome), 500, 5);
+  }
 }
 
 TEST(ElasticSimulation, RejoinDoesNotRestartCurve) {

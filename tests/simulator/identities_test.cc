@@ -135,9 +135,11 @@ TEST(Straggler, MaxSkipsBoundsStepsPerExchange) {
     setup.network.compute = {.base = std::chrono::milliseconds(10)};
     const auto outcome = must_simulate(setup);
     EXPECT_TRUE(outcome.good()) << describe(outcome);
-    const double exchanges = 180.0 / (skips + 1), floor = std::max(180 * 0.01, exchanges * 0.4);
-    for (const auto& peer : outcome.peers)
+    for (const auto& peer : outcome.peers) {
+      const auto steps = static_cast<double>(peer.steps);
+      const double floor = std::max(steps * 0.01, steps / (skips + 1) * 0.4);
       EXPECT_NEAR(peer.finished_s, floor, 0.2 * floor + 0.9) << "max_skips " << skips;
+    }
   }
 }
 
@@ -145,10 +147,14 @@ TEST(Straggler, MaxSkipsBoundsStepsPerExchange) {
 TEST(Straggler, DoesNotDelayAdPsgd) {
   const auto even = with_straggler("ad-psgd", 1, 1500), uneven = with_straggler("ad-psgd", 100, 1500),
              in_step = with_straggler("d-psgd", 100, 10);
-  EXPECT_GE(uneven.peers[3].finished_s, 1500);
+  EXPECT_LT(uneven.peers[3].steps, 25u);
+  EXPECT_NEAR(testing_support::mean_steps(uneven), 1500, 15);
+  const auto rate = [](const sim::PeerOutcome& peer) {
+    return static_cast<double>(peer.steps) / peer.finished_s;
+  };
   for (PeerId peer = 0; peer < kIdentityPeers; ++peer) {
     if (peer == 3) continue;
-    EXPECT_LT(uneven.peers[peer].finished_s, even.peers[peer].finished_s / 0.9) << "peer " << peer;
+    EXPECT_GT(rate(uneven.peers[peer]), 0.9 * rate(even.peers[peer])) << "peer " << peer;
     EXPECT_GT(in_step.peers[peer].finished_s, 0.7 * 10)
         << "peer " << peer << ", which may be a few steps ahead, bound by its neighbours";
   }

@@ -97,6 +97,12 @@ inline sim::CheckedOutcome must_simulate(const sim::SimulationSetup& setup,
   return outcome ? std::move(*outcome) : sim::CheckedOutcome{};
 }
 
+inline double mean_steps(const sim::CheckedOutcome& outcome) {
+  double sum = 0;
+  for (const sim::PeerOutcome& peer : outcome.peers) sum += static_cast<double>(peer.steps);
+  return sum / static_cast<double>(outcome.peers.size());
+}
+
 // All faults that the transport repairs.
 inline sim::FaultPlan recoverable_faults() {
   return {.loss = 0.05,

@@ -13,6 +13,7 @@ namespace gossamer::server_test {
 namespace {
 
 using testing_support::describe;
+using testing_support::mean_steps;
 using testing_support::must_simulate;
 using testing_support::small_run;
 
@@ -31,12 +32,13 @@ sim::CheckedOutcome serve(const char* algorithm, double factor, PeerId slow) {
 TEST(Servers, AsyncServerToleratesStraggler) {
   EXPECT_GT(serve("parameter-server", 10, 3).peers[1].finished_s, 60 * 0.1)
       << "a synchronous server must be delayed";
-  const auto even = serve("parameter-server-async", 1, 3), uneven = serve("parameter-server-async", 10, 3);
-  EXPECT_GE(uneven.peers[3].finished_s, 60 * 0.1);
+  const auto uneven = serve("parameter-server-async", 10, 3);
+  EXPECT_LT(uneven.peers[3].steps, 10u);
+  EXPECT_NEAR(mean_steps(uneven), 60, 2);
   for (PeerId peer = 0; peer < 8; ++peer) {
     if (peer == 3) continue;
-    EXPECT_NEAR(uneven.peers[peer].finished_s, even.peers[peer].finished_s, 1e-9) << "peer " << peer;
-    EXPECT_LT(uneven.peers[peer].finished_s, 60 * 0.010 + 0.02) << "peer " << peer;
+    const auto steps = static_cast<double>(uneven.peers[peer].steps);
+    EXPECT_LT(uneven.peers[peer].finished_s, steps * 0.010 + 0.02) << "peer " << peer;
     EXPECT_LT(uneven.peers[peer].wait_s, 0.02) << "peer " << peer;
   }
   EXPECT_LT(uneven.loss, uneven.curve.at(1).loss);
@@ -130,20 +132,20 @@ TEST(Servers, ServerFormsTheRunAgainAfterAnOutage) {
                                 .isolated = true}};
     const auto outcome = must_simulate(setup);
     EXPECT_TRUE(outcome.good()) << describe(outcome);
-    for (const sim::PeerOutcome& peer : outcome.peers) {
-      EXPECT_EQ(peer.steps, 60u);
-      EXPECT_GE(peer.incarnations, 2u);
-    }
+    EXPECT_NEAR(mean_steps(outcome), 60, 2);
+    for (const sim::PeerOutcome& peer : outcome.peers) EXPECT_GE(peer.incarnations, 2u);
   }
 }
 
 // A slow server replies while it computes.
 TEST(Servers, SlowServerDoesNotDelayWorkers) {
   const auto outcome = serve("parameter-server-async", 10, 0);
-  EXPECT_GT(outcome.peers[0].finished_s, 59 * 0.1);
+  EXPECT_NEAR(mean_steps(outcome), 60, 2);
   // The server cannot reply before its first step, and workers block after max_skips.
   for (PeerId peer = 1; peer < 8; ++peer)
-    EXPECT_LT(outcome.peers[peer].finished_s, 0.1 + 60 * 0.010 + 0.02) << "peer " << peer;
+    EXPECT_LT(outcome.peers[peer].finished_s,
+              0.1 + static_cast<double>(outcome.peers[peer].steps) * 0.010 + 0.02)
+        << "peer " << peer;
 }
 
 }  // namespace

@@ -13,6 +13,7 @@ namespace {
 using sim::CheckedOutcome;
 using sim::SimulationSetup;
 using testing_support::describe;
+using testing_support::mean_steps;
 using testing_support::must_simulate;
 using testing_support::recoverable_faults;
 using testing_support::small_run;
@@ -273,12 +274,12 @@ TEST(Simulation, ModelsRandomPauses) {
   setup.run.synchronization.max_skips = 1'000'000;  // no peer waits for one that pauses
   setup.faults.pauses = {{.every = std::chrono::seconds(1), .length = std::chrono::milliseconds(250)}};
   const auto outcome = must_simulate(setup, sim::Checks::off);
-  std::set<double> ends;
+  std::set<std::uint64_t> steps;
   for (const auto& peer : outcome.peers) {
     EXPECT_NEAR(peer.finished_s, 100 * 1.25, 8) << "the steps take 100 s";
-    ends.insert(peer.finished_s);
+    steps.insert(peer.steps);
   }
-  EXPECT_EQ(ends.size(), 4u) << "pauses must be independent";
+  EXPECT_EQ(steps.size(), 4u) << "pauses must be independent";
 }
 
 // Equally fast peers send each other requests simultaneously, and must not merely swap models.
@@ -313,7 +314,7 @@ TEST(Simulation, SupportsTimeLimit) {
     EXPECT_NEAR(outcome.curve[i].seconds, 0.1 * static_cast<double>(i), 0.02) << i;
   EXPECT_NEAR(static_cast<double>(outcome.curve[10].step), (3 * 100 + 10) / 4, 3) << "on average";
   setup.run.trainer.steps = 50;
-  EXPECT_EQ(must_simulate(setup).peers[0].steps, 50u) << "the step limit still applies";
+  EXPECT_NEAR(mean_steps(must_simulate(setup)), 50, 2) << "the step limit still applies";
   setup.run.synchronization.mode = Synchronization::sync;
   setup.run.algorithm = "d-psgd";
   const auto rejected = simulate(setup);

@@ -115,6 +115,10 @@ class GOSSAMER_EXPORT Peer {
   /// Checkpoints, stops and rejoins take effect here, when the program's state is consistent. After a rejoin,
   /// steps() jumps to the step of the other members, so derive the batch and learning rate from it.
   ///
+  /// The peers of an asynchronous algorithm share the work: the loop ends when they have taken `total_steps`
+  /// each on average, and steps() follows that mean. It repeats on a fast peer and jumps on a slow one, so
+  /// derive only the learning rate from it. After a collective call in the loop, all peers take every step.
+  ///
   /// @throws Exception with ErrorCode::interrupted after a stop request, once the final checkpoint has been
   ///     written and the peer has left the run.
   bool next_step(std::uint64_t total_steps);

@@ -28,6 +28,7 @@ _LEADER_ONLY = {
     "close",
     "drain_checkpoint",
     "end_evaluation",
+    "end_iteration",
     "estimate_mean",
     "estimate_squared_norm",
     "extend_hang_timeout",
@@ -44,6 +45,7 @@ _LEADER_ONLY = {
     "save_statistics",
     "send",
     "set_stream",
+    "set_total",
 }
 _MODIFY_MODEL = {
     "start",

@@ -35,6 +35,7 @@ _TIME_WINDOWS = 20
 # Columns of `Results.peers`, and their keys in summary.json.
 _PEER_COLUMNS = {
     "steps": "steps",
+    "step_share": "step_share",
     "rounds": "rounds",
     "seconds": "wall_s",
     "compute_s": "compute_s",
@@ -62,11 +63,11 @@ class Results:
             ``parameters``, ``finished``, and ``config``, a dict of all settings with dotted keys. The other
             final results of ``evaluate`` follow, with the prefix ``averaged_``. All its results are means
             over the peers.
-        peers: One row per run and ``peer``: ``steps``, ``rounds``, ``seconds``, ``compute_s``, ``wait_s``,
-            ``bytes_sent``, ``bytes_received``, the ``test_loss`` and ``accuracy`` of the final local model,
-            its ``distance`` from the averaged model, ``finished``, the function's return ``value``, and the
-            separate costs ``evaluation_seconds`` and ``evaluation_bytes``. The other final results of
-            ``evaluate`` follow.
+        peers: One row per run and ``peer``: ``steps``, its ``step_share`` of all peers' steps, ``rounds``,
+            ``seconds``, ``compute_s``, ``wait_s``, ``bytes_sent``, ``bytes_received``, the ``test_loss`` and
+            ``accuracy`` of the final local model, its ``distance`` from the averaged model, ``finished``, the
+            function's return ``value``, and the separate costs ``evaluation_seconds`` and
+            ``evaluation_bytes``. The other final results of ``evaluate`` follow.
         metrics: One row per run, ``peer`` and recorded ``step``: ``seconds``, ``loss``, ``bytes_sent``,
             ``consensus_distance``, the other columns of ``peer-*.jsonl``, and every logged scalar. A scalar
             with the name of another column gets the suffix ``_logged``. Values of the averaged model have the
@@ -338,6 +339,8 @@ def curves(results: Results) -> pandas.DataFrame:
         }
         final |= peers[key][list(_LOCAL)].mean().rename(_LOCAL).to_dict()
         final["step"] = peers[key].steps.mean() if is_async else run["steps"]
+        if is_async and key in records:  # the job's step, which the peers' own counts only approximate
+            final["step"] = records[key].groupby("peer").step.max().mean()
         others = peers[key].drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
         final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict() | final
         last = pandas.DataFrame([final])

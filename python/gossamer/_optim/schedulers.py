@@ -1,12 +1,15 @@
 """Keeps learning-rate schedulers in line with a step count that jumps.
 
 A run continues while a joining peer receives its state, so the restored schedulers have missed some steps.
+The step of an asynchronous job also jumps on a slow peer, and repeats on a fast one.
 """
 
+import copy
 import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from .._runtime.errors import ConfigError
@@ -17,25 +20,52 @@ _REMEDY = (
 )
 
 
+class _Rewind:
+    """Undoes the calls of a scheduler's ``step()`` that follow the creation of this object."""
+
+    _SCHEDULED = ("lr", "momentum", "betas")
+
+    def __init__(self, scheduler: LRScheduler) -> None:
+        self.scheduler, self.last_epoch = scheduler, scheduler.last_epoch
+        self._state = scheduler.state_dict()
+        self._groups = [
+            {key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group}
+            for group in scheduler.optimizer.param_groups
+        ]
+
+    def apply(self) -> None:
+        self.scheduler.load_state_dict(self._state)
+        for group, values in zip(self.scheduler.optimizer.param_groups, self._groups, strict=False):
+            for key, value in values.items():
+                if isinstance(group[key], Tensor):  # a captured graph refers to its memory
+                    group[key].copy_(value)
+                else:
+                    group[key] = value
+
+
 class SchedulerSync:
     """Repeats the calls that a scheduler has missed.
 
     The calls are known if all steps of the run have advanced the scheduler equally. One that advances only
     between the epochs of ``epochs()`` misses none, because that loop repeats the ends of missed epochs.
 
+    In an asynchronous run, it also undoes the call of an iteration whose step number is repeated.
+
     Attributes:
         step: The step count to which the schedulers' state belongs.
     """
 
-    def __init__(self, elastic: bool) -> None:
+    def __init__(self, elastic: bool, asynchronous: bool = False) -> None:
         self.step = 0
-        self._elastic = elastic
+        self._elastic, self._asynchronous = elastic, asynchronous
         self._restored: list[str] = []  # until the step count after loading is known
         self._missed: dict[str, int] = {}
         self._advances: dict[str, int | None] = {}  # of last_epoch in every step so far; None if they differ
         self._before: dict[str, int] = {}  # last_epoch at the start of this iteration
         self._began = 0  # the step count then
         self._unmade: dict[str, int] = {}  # by the job that saved the state
+        self._surplus: dict[str, int] = {}  # calls that have yet to be undone
+        self._rewinds: dict[str, list[_Rewind]] = {}  # to the last two positions
 
     def unmade_calls(self, objects: Mapping[str, object], ending_epoch: int | None) -> dict[str, int]:
         """Returns the calls that each scheduler still lacks for the step or the epoch that has just ended.
@@ -59,6 +89,7 @@ class SchedulerSync:
             "missed": dict(self._missed),
             "advances": dict(self._advances),
             "unmade": {**self._unmade, **unmade_calls},
+            "surplus": dict(self._surplus),
         }
 
     def load_state_dict(self, state: Mapping[str, Any], names: Iterable[str]) -> None:
@@ -66,9 +97,11 @@ class SchedulerSync:
         self.step = state["step"]
         self._missed, self._advances = dict(state["missed"]), dict(state["advances"])
         self._restored, self._unmade = list(names), dict(state["unmade"])
+        self._surplus, self._rewinds = dict(state["surplus"]), {}
 
     def catch_up(self, objects: Mapping[str, object], step: int) -> None:
-        """Advances restored schedulers to ``step``. Call it between steps."""
+        """Brings restored schedulers, or all in an asynchronous run, to ``step``. Call it between steps."""
+        jump = step - self.step if self._asynchronous and (step < self.step or not self._restored) else 0
         for name in self._restored if step > self.step else ():
             self._missed[name] = self._missed.get(name, 0) + step - self.step
         self.step, self._began, self._restored = step, step, []
@@ -82,11 +115,31 @@ class SchedulerSync:
                         f"{_REMEDY}"
                     )
                 calls += advance * missed
+            if self._asynchronous:
+                calls = self._remove_surplus(name, scheduler, calls + jump * (self._advances.get(name) or 0))
             for _ in range(calls):
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                     scheduler.step()
             self._before[name] = scheduler.last_epoch
+            if self._asynchronous:
+                self._remember(name, scheduler)
+
+    def _remember(self, name: str, scheduler: LRScheduler) -> None:
+        last = [rewind for rewind in self._rewinds.get(name, [])[-1:] if rewind.scheduler is scheduler]
+        if not last or last[0].last_epoch != scheduler.last_epoch:
+            self._rewinds[name] = [*last, _Rewind(scheduler)]
+
+    def _remove_surplus(self, name: str, scheduler: LRScheduler, calls: int) -> int:
+        """Takes the calls that the scheduler lacks, which may be negative, and returns those to make."""
+        calls -= self._surplus.pop(name, 0)
+        for rewind in reversed(self._rewinds.get(name, [])):
+            if calls < 0 and rewind.scheduler is scheduler and rewind.last_epoch < scheduler.last_epoch:
+                calls += scheduler.last_epoch - rewind.last_epoch
+                rewind.apply()
+        if calls < 0:
+            self._surplus[name] = -calls
+        return max(calls, 0)
 
     def end_iteration(self, objects: Mapping[str, object], has_epochs: bool) -> None:
         """Checks how far an iteration with an optimizer step has advanced the schedulers."""

@@ -1,5 +1,6 @@
 """The explicit training loop, shared by the PyTorch and NumPy front ends. The worker owns its policy."""
 
+import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
@@ -57,7 +58,7 @@ class Loop:
 
     @property
     def step(self) -> int:
-        return self._peer.worker.steps
+        return self._peer.worker.job_step
 
     @property
     def in_iteration(self) -> bool:
@@ -71,7 +72,7 @@ class Loop:
     def steps(self, total: int) -> Iterator[int]:
         """Yields the number of completed steps until it reaches ``total``."""
         check_total("steps", total, min(self._completed, self.step))
-        self.start()
+        self.start(total)
         self.between_steps()
         while self.continues(self.step, total, "steps"):
             yield from self.iteration(self.step)
@@ -110,10 +111,15 @@ class Loop:
                 return worker.continue_in(directory)
         return self._load(lambda worker: worker.continue_in(directory))
 
-    def start(self) -> None:
-        """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
+    def start(self, total: int | None = None) -> None:
+        """Continues the run, enables automatic checkpoints, and handles stop signals until leaving.
+
+        Args:
+            total: The step at which the loop ends, if asynchronous peers can take over each other's steps.
+        """
         self._continue_run()
         with self._peer.guard() as worker:
+            worker.set_total(None if total is None else min(total, sys.maxsize))
             if self._output_dir and not worker.checkpoint_dir:
                 worker.claim_checkpoint_dir(f"{self._output_dir}/checkpoints")
             if worker.requests_checkpoints and not worker.saves_checkpoints:
@@ -185,6 +191,8 @@ class Loop:
         finally:
             if self._iteration is iteration:
                 self._stepped = None
+                with contextlib.suppress(Error):  # the iteration may have ended the run
+                    self._peer.worker.end_iteration()
 
     def count_step(self) -> None:
         """Call before ``Worker.step()``. Raises ConfigError if the step lacks a boundary that it needs."""

@@ -103,7 +103,7 @@ class TrainingState:
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
         self._elastic = comm.peer.worker.elastic
         self.epochs = Epochs(comm.rank, comm.world_size, self._elastic, self._objects.values())
-        self._schedulers = SchedulerSync(self._elastic)
+        self._schedulers = SchedulerSync(self._elastic, comm.peer.worker.asynchronous)
         optimizers.on_attach, optimizers.on_discover = self._load_pending, self._reject_late_optimizer
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
@@ -126,7 +126,7 @@ class TrainingState:
         """
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
-            self._schedulers.catch_up(self._objects, self._comm.peer.worker.steps)
+            self._schedulers.catch_up(self._objects, self._comm.peer.worker.job_step)
 
     def end_step(self) -> None:
         self._loaded_groups.clear()
@@ -135,7 +135,7 @@ class TrainingState:
             for parameter in self._flat.parameters:  # the gradients of a discarded model may be NaN
                 if parameter.grad is not None:
                     parameter.grad.detach().zero_()
-        self._schedulers.step = self._comm.peer.worker.steps
+        self._schedulers.step = self._comm.peer.worker.job_step
         if self._gpu is not None and (self._comm.peer.worker.steps + 1) % STATE_CHECK_INTERVAL == 0:
             self._measurement = self._start_measurement()
 
@@ -408,8 +408,8 @@ class TrainingState:
         registered = any(hasattr(v, "optimizer") or hasattr(v, "scheduler") for v in self._objects.values())
         if any("initial_lr" in group for group in groups) and not registered:
             warnings.warn(
-                "the learning-rate scheduler is not registered, so peers that rejoin or resume will use a "
-                "wrong learning rate; call register_state(scheduler=scheduler)",
+                "the learning-rate scheduler is not registered, so peers that rejoin, resume or run "
+                "asynchronously will use a wrong learning rate; call register_state(scheduler=scheduler)",
                 stacklevel=2,
             )
 

@@ -109,10 +109,15 @@ class Evaluations:
     def between_steps(self) -> None:
         """Call at each step boundary of an explicit loop."""
         self._try_once()
-        step = self._peer.worker.steps
-        if not (self._function and self._every) or step == self._last_step:
+        step, last = self._peer.worker.job_step, self._last_step
+        if not (self._function and self._every) or step == last:
             return
-        self._last_step, is_due = step, step % self._every == 0
+        is_due = step % self._every == 0
+        if self._peer.worker.asynchronous and last is not None:  # the step may skip a multiple
+            if step < last:
+                return
+            is_due = step // self._every > last // self._every
+        self._last_step = step
         if (self._snapshots and self._simulate(self._function, self._snapshots, is_due)) or not is_due:
             return
         with self._peer.evaluation(Attendance.OPTIONAL) as is_joint:
@@ -180,7 +185,7 @@ class Evaluations:
             except IsolatedError:
                 self._snapshots = None
                 return False
-        if snapshots.take(self._peer.worker.steps) and snapshots.asynchronous:
+        if snapshots.take(self._peer.worker.job_step) and snapshots.asynchronous:
             with self._peer.evaluation(Attendance.ALONE):  # gives the step a record for the later results
                 self._peer.log("evaluation_seconds", 0)
         self._evaluate_snapshots(run_has_ended=False)

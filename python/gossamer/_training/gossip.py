@@ -287,10 +287,10 @@ class Gossip:
 
     @property
     def step(self) -> int:
-        """Number of completed training steps, including those before resuming or rejoining."""
+        """Number of completed steps of the job, including those before resuming or rejoining."""
         if self._peer.earlier_step is not None:
             return self._peer.earlier_step
-        return self._peer.worker.steps if self.active else self.stats()["step"]
+        return self._peer.worker.job_step if self.active else self.stats()["step"]
 
     @property
     def rejoined(self) -> bool:
@@ -318,6 +318,11 @@ class Gossip:
         Each iteration is one training step, so accumulate gradients within it. If the optimizer is skipped,
         as by GradScaler, the step still counts. After ``break``, ``finish()`` saves the last checkpoint, and
         the run counts as complete.
+
+        The peers of an asynchronous algorithm share the work: the loop ends when they have taken ``total``
+        steps each on average. The step number follows that mean, so it repeats on a fast peer and jumps on a
+        slow one, but every peer gets ``total - 1`` exactly once. Registered schedulers follow it. Take the
+        batches from an endless stream. After a collective call in the loop, all peers take every step.
 
         Args:
             total: The number of steps in the whole run.
@@ -736,10 +741,11 @@ class Gossip:
         """Returns this process's counters without communicating. They do not include evaluations.
 
         Returns:
-            ``step``, ``rounds``, ``bytes_sent``, ``bytes_received``, ``waited_s`` (seconds spent waiting for
-            neighbours), ``staleness`` (rounds since the last payload, by neighbour), ``correction_norm``
-            (norm of the last mixing update) and ``consensus_distance`` (known only to the peer that
-            aggregates metrics, normally rank 0). Unknown values are None.
+            ``step``, ``steps_taken`` (by this peer, which differs in asynchronous runs), ``rounds``,
+            ``bytes_sent``, ``bytes_received``, ``waited_s`` (seconds spent waiting for neighbours),
+            ``staleness`` (rounds since the last payload, by neighbour), ``correction_norm`` (norm of the last
+            mixing update) and ``consensus_distance`` (known only to the peer that aggregates metrics,
+            normally rank 0). Unknown values are None.
         """
         return self._peer.stats()
 

@@ -127,7 +127,7 @@ class Steps:
             if call == Call.LOOP_END:  # this process has left its loop early
                 self._all_beyond_total(True)
                 with self._comm.worker(recoverable=False) as worker:
-                    worker.end_loop(worker.steps, worker.steps, "steps")
+                    worker.end_loop(worker.job_step, worker.job_step, "steps")
                 continue
             self._statistics.end_step()
             self._comm.step(self._optimizers.lr(), math.nan)
@@ -243,7 +243,8 @@ class Steps:
         self._last_lr, self._script_mixed = self._optimizers.lr(), False
         if self._taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
-            if self._peer.worker.elastic or (self.resumes and self.loop.in_iteration):
+            may_jump = self.resumes or self._peer.worker.asynchronous
+            if self._peer.worker.elastic or (may_jump and self.loop.in_iteration):
                 self._state.warn_about_unregistered_scheduler()
         self._lr_scale.end_step()
         self.hooks.lockstep.end_step()

@@ -1,0 +1,134 @@
+#include "peer/step_counts.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <limits>
+#include <utility>
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kStepCountsTopic = "step-counts";
+// Bounds the messages that queue up for a frozen partner.
+constexpr std::uint32_t kMaxBacklog = 64;
+constexpr float kStoppedStepTime = std::numeric_limits<float>::infinity();
+
+// The members n/2, n/4, ..., 1 ranks ahead, and then those as far behind. The next member stands in for an
+// absent rank.
+std::vector<PeerId> counting_partners(const Group& group) {
+  const std::size_t size = group.size();
+  std::vector<PeerId> partners;
+  for (const bool ahead : {true, false})
+    for (std::size_t distance = size / 2; distance > 0; distance /= 2) {
+      auto peer = static_cast<PeerId>((group.rank() + (ahead ? distance : size - distance)) % size);
+      while (peer != group.rank() && !group.member(peer))
+        peer = static_cast<PeerId>((peer + (ahead ? 1 : size - 1)) % size);
+      if (peer != group.rank() && std::ranges::count(partners, peer) == 0) partners.push_back(peer);
+    }
+  return partners;
+}
+
+}  // namespace
+
+bool StepCounts::Entry::is_newer_than(const Entry& other) const {
+  if (steps != other.steps) return steps > other.steps;
+  return step_time == kStoppedStepTime && other.step_time != kStoppedStepTime;
+}
+
+void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
+  entries_.clear();
+  for (const std::uint64_t count : steps) entries_.push_back({.steps = count});
+  reached_ = 0;
+  backlogs_.clear();
+}
+
+// News that is older than the time in which it spreads means that its peer is not taking steps.
+double StepCounts::mean(const Group& group) const {
+  const auto horizon = static_cast<float>(2 * std::bit_width(entries_.size() / 2));
+  double sum = 0;
+  for (PeerId peer = 0; peer < entries_.size(); ++peer) {
+    const Entry& entry = entries_[peer];
+    const float step_time = entry.step_time > 0 ? entry.step_time : step_time_;
+    sum += static_cast<double>(entry.steps);
+    if (step_time > 0 && entry.age > 0 && group.member(peer))
+      sum += std::fmin(entry.age / step_time, horizon);
+  }
+  return std::max(sum / static_cast<double>(entries_.size()), static_cast<double>(reached_));
+}
+
+void StepCounts::count_step(const Group& group, Duration compute_time) {
+  // The other peers may have spent a long step in the same way, as in a collective of another library.
+  const auto measured = static_cast<float>(seconds(compute_time));
+  step_time_ = step_time_ > 0 ? std::min(measured, 2 * step_time_) : measured;
+  for (Entry& entry : entries_) entry.age += step_time_;
+  Entry& own = entries_.at(group.rank());
+  own = {.steps = own.steps + 1, .step_time = step_time_};
+}
+
+Result<> StepCounts::send(Group& group) {
+  const std::vector<PeerId> partners = counting_partners(group);
+  for (std::size_t tried = 0; tried < partners.size(); ++tried) {
+    const PeerId partner = partners[turn_++ % partners.size()];
+    Backlog& backlog = backlogs_[partner];
+    if (backlog.steps != steps_of(partner)) backlog = {.steps = steps_of(partner)};
+    // A peer that has stopped takes its messages, and may be the only link to others.
+    if (backlog.tables >= kMaxBacklog && entries_[partner].step_time != kStoppedStepTime) continue;
+    ++backlog.tables;
+    return send_to(group, partner);
+  }
+  return {};
+}
+
+Result<> StepCounts::stop(Group& group, std::uint64_t reached) {
+  reached_ = std::max(reached_, reached);
+  const float before = std::exchange(entries_.at(group.rank()).step_time, kStoppedStepTime);
+  return before == kStoppedStepTime ? Result<>() : send_to_all_partners(group);
+}
+
+Result<> StepCounts::receive(Group& group) {
+  const bool stopped = entries_.at(group.rank()).step_time == kStoppedStepTime;
+  const std::uint64_t reached = reached_;
+  bool has_news = false;
+  for (const auto& [sender, message] : group.receive(kStepCountsTopic)) {
+    StepCounts other;
+    other.entries_.resize(entries_.size());
+    Reader reader(message);
+    other.load(reader);
+    if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent malformed step counts", sender));
+    reached_ = std::max(reached_, other.reached_);
+    for (std::size_t peer = 0; peer < entries_.size(); ++peer) {
+      if (!other.entries_[peer].is_newer_than(entries_[peer])) continue;
+      entries_[peer] = other.entries_[peer];
+      if (!stopped) entries_[peer].age += step_time_ / 2;  // it has arrived at some point of the last step
+      has_news = true;
+    }
+  }
+  if (stopped && reached_ > reached) return send_to_all_partners(group);
+  return stopped && has_news ? send(group) : Result<>();
+}
+
+void StepCounts::save(Writer& to) const {
+  to.put(reached_);
+  to.array(std::span<const Entry>(entries_));
+}
+
+void StepCounts::load(Reader& from) {
+  reached_ = from.get<std::uint64_t>();
+  from.array(std::span(entries_));
+}
+
+Result<> StepCounts::send_to_all_partners(Group& group) const {
+  for (const PeerId partner : counting_partners(group)) GOSSAMER_TRY(send_to(group, partner));
+  return {};
+}
+
+Result<> StepCounts::send_to(Group& group, PeerId partner) const {
+  Writer message;
+  save(message);
+  return group.send(partner, kStepCountsTopic, message.string());
+}
+
+}  // namespace gossamer

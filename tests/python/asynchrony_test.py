@@ -1,0 +1,363 @@
+"""Asynchronous peers share the steps of a job, and do not wait for a slow or frozen one."""
+
+import itertools
+import math
+import multiprocessing
+import os
+import random
+import signal
+import time
+
+import numpy
+import pytest
+import torch
+from torch.optim import lr_scheduler
+from training import long, scalar_model, sgd
+
+import gossamer
+
+AD_PSGD = {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 0}
+SLOWEST_DECIDES = "the slowest peer will decide"
+
+
+def with_straggler(peer, factor=2):
+    return {"compute": "100 ms", "stragglers": [{"peer": peer, "factor": factor}]}
+
+
+def count_up(total):
+    """Each step adds 1 to the model. Returns the step numbers, the counters and the final weight."""
+    model, numbers = numpy.zeros(8, numpy.float32), []
+    session = gossamer.Session(model)
+    for step in session.steps(total):
+        numbers.append(step)
+        model += 1
+        session.exchange(model, 0.1)
+    stats = session.stats()
+    session.finish(model)
+    return numbers, stats, float(model[0])
+
+
+def simulate_counting(total, peers, **settings):
+    return gossamer.simulate(lambda: count_up(total), peers, **{**AD_PSGD, **settings})
+
+
+def test_fast_peers_take_over_from_a_straggler(capfd):
+    results = simulate_counting(500, 8, network=with_straggler(7))
+    assert results.runs.seconds.item() <= 0.62 * 500 * 0.2  # all-reduce takes every step of the straggler
+    assert results.peers.steps.sum() == pytest.approx(8 * 500, rel=0.01)
+    assert list(results.peers.step_share) == pytest.approx([2 / 15] * 7 + [1 / 15], rel=0.02)
+    for numbers, stats, weight in results.values:
+        assert numbers == sorted(numbers) and numbers[-2] < numbers[-1] == 499
+        assert (stats["step"], stats["steps_taken"]) == (500, len(numbers))
+        assert weight == pytest.approx(results.peers.steps.mean(), rel=1e-4)
+    # All peers are at the same point of a schedule at the same time.
+    late = results.metrics.query("step >= 100")
+    assert list(late.step / late.seconds) == pytest.approx([75 / 8] * len(late), rel=0.03)
+    assert results.curves.step.is_monotonic_increasing and results.curves.step.iloc[-1] == 500
+    log = capfd.readouterr().err
+    assert "and peer 7 only 6." in log and "whole dataset" in log and SLOWEST_DECIDES not in log
+
+
+@pytest.mark.parametrize("peers", [2, 5, 16])
+def test_equally_fast_peers_take_every_step(peers, capfd):
+    results = simulate_counting(30, peers)
+    assert [numbers for numbers, _, _ in results.values] == [list(range(30))] * peers
+    assert "of all steps" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("peers", [32, *long(64, 256)])
+def test_random_pauses_delay_only_their_peer(peers):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        for _ in session.steps(steps):
+            session.exchange(model, 0.1)
+        session.finish(model)
+
+    steps, faults = 150 if peers == 32 else 500, {"pauses": [{"every": "20 s", "length": "500 ms"}]}
+    settings = {"network": {"compute": "100 ms"}, "report": {"interval_steps": steps}, **AD_PSGD}
+    results = gossamer.simulate(run, peers, faults=faults, **settings)
+    assert results.runs.seconds.item() <= 1.1 * steps * 0.1
+    assert results.peers.steps.mean() == pytest.approx(steps, rel=0.01)
+
+
+def test_straggler_does_not_decide_the_model():
+    """Each peer pulls the model toward its own unit vector, so a coordinate is one peer's weight."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(8, numpy.float32))
+        for step in session.steps(200):
+            lr = 0.2 * math.cos(math.pi / 2 * step / 200) ** 2
+            model -= lr * (model - numpy.eye(8, dtype=numpy.float32)[session.rank])
+            session.exchange(model, lr)
+        session.finish(model)
+        return model
+
+    results = gossamer.simulate(run, 8, network=with_straggler(7), **AD_PSGD)
+    assert list(results.values[0]) == pytest.approx(list(results.peers.step_share), abs=0.015)
+
+
+SCHEDULERS = {
+    "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, 60),
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=60),
+    "sequence": lambda optimizer: lr_scheduler.SequentialLR(
+        optimizer,
+        [lr_scheduler.LambdaLR(optimizer, lambda step: step / 30), lr_scheduler.StepLR(optimizer, 3, 0.5)],
+        [30],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SCHEDULERS)
+def test_schedulers_checkpoints_and_evaluations_follow_the_job(name, tmp_path, capfd):
+    def setup():
+        optimizer = sgd(model := scalar_model(), momentum=0.9)
+        return model, optimizer, SCHEDULERS[name](optimizer)
+
+    def train(model, optimizer, scheduler):
+        """Returns the hyperparameters of the step."""
+        values = [optimizer.param_groups[0][key] for key in ("lr", "momentum")]
+        optimizer.zero_grad()
+        model(torch.rand(1, 1)).sum().backward()
+        optimizer.step()
+        scheduler.step()
+        return values
+
+    def run():
+        model, optimizer, scheduler = setup()
+        taken = 0
+        with gossamer.join(model, optimizer, evaluate=lambda: gossip.step, evaluate_every=10) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            gossip.resume(tmp_path)
+            for step in gossip.steps(60):
+                assert train(model, optimizer, scheduler) == pytest.approx(expected[step]), step
+                taken += 1
+                if stops and step >= 40:
+                    gossip.request_stop()
+        return taken
+
+    alone = setup()
+    expected = [train(*alone) for _ in range(60)]
+    settings = {"network": with_straggler(1, 4), "checkpoint": {"every": "15 steps", "keep": 9}, **AD_PSGD}
+    stops = True
+    with pytest.raises((gossamer.Error, SystemExit)):
+        gossamer.simulate(run, 3, **settings)
+    first, second, last = sorted(int(path.name) for path in tmp_path.glob("[0-9]*"))
+    assert 15 <= first < 25 and 30 <= second < 40 < last < 50
+    stops = False
+    results = gossamer.simulate(run, 3, **settings)
+    assert results.peers.steps.mean() == pytest.approx(60, abs=2)
+    assert sum(results.values) / 3 == pytest.approx(60 - last, abs=3)
+    for _, steps in results.metrics.dropna(subset="test_loss").query("step > 49").groupby("peer").step:
+        assert list(steps // 10) == [5, 6]
+    assert SLOWEST_DECIDES not in capfd.readouterr().err
+
+
+def test_unregistered_scheduler_is_reported():
+    def run():
+        optimizer = sgd(model := scalar_model())
+        scheduler = lr_scheduler.StepLR(optimizer, 1)
+        with gossamer.join(model, optimizer) as gossip:
+            for _ in gossip.steps(3):
+                model(torch.rand(1, 1)).sum().backward()
+                optimizer.step()
+                scheduler.step()
+
+    with pytest.warns(UserWarning, match="scheduler is not registered"):
+        gossamer.simulate(run, 2, **AD_PSGD)
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_collectives_between_loops_meet_at_the_step_of_the_job(mode, capfd):
+    def run():
+        session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+        for end in 40, 80, 120:
+            for _ in session.steps(end):
+                model += 1
+                session.exchange(model, 0.1)
+            with session.averaged_model() as mean:
+                means.append(mean.item())
+        session.finish(model)
+        return means
+
+    results = gossamer.simulate(run, 4, network=with_straggler(0, 3), membership={"mode": mode}, **AD_PSGD)
+    assert results.values == [pytest.approx([40, 80, 120], abs=2)] * 4
+    assert results.runs.seconds.item() < 0.5 * 120 * 0.3
+    assert SLOWEST_DECIDES not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+@pytest.mark.parametrize("calls", [[0, 20, 40], [30, 45], [31], [32, 33], [59]], ids=str)
+def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
+    def run():
+        session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+        for step in session.steps(60):
+            session.exchange(model, 0.1)
+            if step in calls:
+                means.append(session.average(numpy.full(1, step, numpy.float32)).item())
+        session.finish(model)
+        return means
+
+    results = gossamer.simulate(run, 4, network=with_straggler(2, 3), membership={"mode": mode}, **AD_PSGD)
+    assert results.values == [calls] * 4
+    assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
+
+
+@pytest.mark.parametrize("loop", ["plain", "epochs"])
+def test_loop_that_cannot_follow_the_job_warns_once(loop, capfd):
+    def run():
+        optimizer = sgd(model := scalar_model())
+        with gossamer.join(model, optimizer) as gossip:
+            for _, batches in gossip.epochs(range(10), 2) if loop == "epochs" else [(0, range(20))]:
+                for _ in batches:
+                    model(torch.rand(1, 1)).sum().backward()
+                    optimizer.step()
+
+    results = gossamer.simulate(run, 3, network=with_straggler(1, 4), **AD_PSGD)
+    assert list(results.peers.steps) == [20] * 3
+    assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
+
+
+@pytest.mark.parametrize(
+    ("frozen", "settings"),
+    [
+        ([3], {}),
+        ([0], {"checkpoint": {"every": "50 steps"}}),
+        ([3], {"checkpoint": {"every": "50 steps"}, "topology": "ring", "buffer_mib": 0.0005}),
+    ],
+    ids=str,
+)
+def test_others_keep_their_pace_while_a_peer_is_frozen(frozen, settings):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1000, numpy.float32))
+        model[session.rank :: 8] = 0.008
+        for _ in session.steps(200):
+            session.exchange(model, 0.1)
+        stats = session.stats()
+        session.finish(model)
+        return stats, model
+
+    faults = {"pauses": [{"peer": peer, "at": "2 s", "length": "20 s"} for peer in frozen]}
+    settings = {**AD_PSGD, "timeouts": {"heartbeat": "1 min"}, **settings}
+    results = gossamer.simulate(run, 8, network={"compute": "100 ms"}, faults=faults, **settings)
+    for peer, (stats, model) in enumerate(results.values):
+        numpy.testing.assert_allclose(model, 0.001, rtol=1e-4)
+        if peer not in frozen:
+            assert stats["waited_s"] < 1 and stats["rounds"] > 0.9 * stats["steps_taken"]
+    assert results.peers.steps.mean() == pytest.approx(200, rel=0.01)
+
+
+@pytest.mark.parametrize("frozen", [[1, 2, 4], list(range(1, 11))], ids=len)
+def test_requests_that_are_set_aside_are_limited(frozen):
+    faults = {"pauses": [{"peer": peer, "at": "1 s", "length": "60 s"} for peer in frozen]}
+    settings = {"topology": "complete", "timeouts": {"heartbeat": "2 min"}, "network": {"compute": "100 ms"}}
+    _, stats, weight = (results := simulate_counting(80, 12, faults=faults, **settings)).values[0]
+    assert (stats["waited_s"] > 0) == (len(frozen) > 8)
+    assert weight == pytest.approx(results.peers.steps.mean(), rel=1e-4)
+
+
+def test_processes_finish_the_job_of_a_stopped_one(tmp_path):
+    """The stopped process is continued only after the others have ended their loops."""
+    context = multiprocessing.get_context("fork")
+    pid, ended = context.Value("i"), context.Barrier(3)
+
+    def run():
+        settings = {"checkpoint": {"every": "100 steps"}, "timeouts": {"stall": "10 min"}, "out": None}
+        session = gossamer.Session(model := numpy.zeros(100_000, numpy.float32), **AD_PSGD, **settings)
+        session.resume(tmp_path)
+        for _ in session.steps(300):
+            if (session.rank, session.stats()["steps_taken"]) == (2, 3):
+                pid.value = os.getpid()
+                signal.raise_signal(signal.SIGSTOP)
+            while session.stats()["steps_taken"] == 5 and not pid.value:
+                time.sleep(0.01)
+            model += 1
+            session.exchange(model, 0.1)
+            time.sleep(0.002)
+        if session.rank != 2 and ended.wait() == 0:
+            os.kill(pid.value, signal.SIGCONT)
+        session.finish(model)
+        return session.stats()["steps_taken"], float(model.mean())
+
+    taken, weights = zip(*gossamer.launch(run, 4), strict=True)
+    assert taken[2] < 30 and sum(taken) >= 4 * (300 - 6)
+    assert weights == pytest.approx([sum(taken) / 4] * 4, rel=1e-4)
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_processes_of_a_node_follow_the_job_together(mode):
+    def run():
+        optimizer, numbers = sgd(model := scalar_model()), []
+        settings = {"node_group": gossamer.node_group(2), "membership": {"mode": mode}, "out": None}
+        with gossamer.join(model, optimizer, **AD_PSGD, **settings) as gossip:
+            for step in gossip.steps(40):
+                numbers.append(step)
+                optimizer.zero_grad()
+                model(torch.rand(1, 1)).sum().backward()
+                optimizer.step()
+                assert gossip.rank < 2 or len(numbers) != 2 or ahead.wait(60)
+                if len(numbers) == 30:
+                    ahead.set()
+        return numbers
+
+    ahead = multiprocessing.Event()
+    fast, fast_twin, slow, slow_twin = gossamer.launch(run, 4)
+    assert (fast, slow) == (fast_twin, slow_twin) and fast[-1] == slow[-1] == 39
+    assert len(set(fast)) < len(fast) and len(fast) + len(slow) >= 2 * (40 - 2)
+
+
+def draw_job(seed):
+    """Returns the number of peers, the settings, and whether a peer dies."""
+    generator = random.Random(seed)
+    draw, peers = generator.choice, generator.choice([2, 3, 5, 8])
+    slow = generator.sample(range(peers), draw([0, 1, 2]))
+    settings = {
+        "algorithm": "ad-psgd",
+        "seed": seed,
+        "compression": draw(["none", "dither8"]),
+        "topology": draw(["ring", "path", "complete", "one-peer-exponential"]),
+        "synchronization": {"local_steps": draw([1, 1, 3])},
+        "exact_steps": draw([0, 0, 4]),
+        "membership": {"mode": draw(["fixed", "elastic"])},
+        "checkpoint": {"every": draw(["7 steps", "2 s", "1 h"])},
+        "network": {
+            "compute": {"lognormal": "100 ms", "sigma": draw([0.01, 0.3])},
+            "stragglers": [{"peer": peer, "factor": draw([1.2, 2, 7])} for peer in slow],
+        },
+        "faults": {"pauses": [{"every": draw(["5 s", "1 h"]), "length": draw(["300 ms", "3 s"])}]},
+    }
+    dies = settings["membership"]["mode"] == "elastic" and peers > 2 and draw([False, True])
+    if dies:
+        crash = {"peer": draw(range(peers)), "at": "4 s", **draw([{}, {"restart_after": "1 s"}])}
+        settings["faults"]["crashes"] = [crash]
+    return peers, settings, dies
+
+
+@pytest.mark.parametrize("seeds", [range(12), *long(range(12, 200))], ids=str)
+def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
+    def run(directory, total, work):
+        session = gossamer.Session(model := numpy.zeros(16, numpy.float32))
+        if not session.resume(directory):
+            model[session.rank] = session.world_size / 100
+        for _ in session.steps(total):
+            session.exchange(model, 0.1)
+            work.append(session.rank)
+        assert session.stats()["step"] == total
+        session.finish(model)
+        return model
+
+    for seed in seeds:
+        peers, settings, dies = draw_job(seed)
+        totals = [0, 80] if seed % 2 else [0, 50, 100]  # the second job resumes and extends the first
+        for done, total in itertools.pairwise(totals):
+            arguments = tmp_path / str(seed), total, (work := [])
+            results = gossamer.simulate(lambda arguments=arguments: run(*arguments), peers, **settings)
+            assert len(work) / peers == pytest.approx(total - done, abs=5), (seed, settings)
+            for model in () if dies else results.values:
+                numpy.testing.assert_allclose(
+                    model, (numpy.arange(16) < peers) / 100, atol=1e-6, err_msg=seed
+                )
+
+
+def test_simulated_exact_steps_last_as_long_as_the_slowest_peer():
+    network = {"compute": {"lognormal": "100 ms", "sigma": 0.2}}
+    assert simulate_counting(50, 8, network=network, exact_steps=50, seed=1).runs.seconds.item() < 1.5 * 5

@@ -104,14 +104,33 @@ Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   return all;
 }
 
-// A few more steps do no harm, and asynchronous peers are meant to run at their own pace.
+// How a script divides its data is unknown.
+bool has_interchangeable_data(const RunConfig& run) {
+  const TrainerOptions& trainer = run.trainer;
+  return !run.external_loop &&
+         (needs_data(trainer.task) ? trainer.partition.scheme == "iid" : trainer.task.heterogeneity == 0);
+}
+
+// A few more steps do no harm.
 std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSummary>& peers) {
   constexpr std::uint64_t kToleratedPercent = 10;
-  if (peers.empty() || run.synchronization.mode == Synchronization::async ||
+  const bool asynchronous = run.synchronization.mode == Synchronization::async;
+  if (peers.empty() || (asynchronous && has_interchangeable_data(run)) ||
       find_algorithm(run.algorithm)->exchanges != Exchanges::model)
     return {};
   const auto [first, last] = std::ranges::minmax(peers, {}, &PeerSummary::steps);
   if (last.steps - first.steps <= std::max<std::uint64_t>(1, last.steps * kToleratedPercent / 100)) return {};
+  if (asynchronous) {
+    double percent = 0;
+    for (const PeerSummary& peer : peers) percent += static_cast<double>(peer.steps) / 100;
+    return fmt::format(
+        "peer {} took {:.3g} % of all steps and peer {} only {:.3g} %, so their data has those weights in "
+        "the "
+        "model; {}let every peer draw from the whole dataset, or use a synchronous algorithm",
+        last.peer, static_cast<double>(last.steps) / percent, first.peer,
+        static_cast<double>(first.steps) / percent,
+        run.external_loop ? "unless each peer has a random sample of the data, " : "");
+  }
   return fmt::format(
       "peer {} took {} steps, but peer {} only {}; a peer that trains on alone pulls all models toward its "
       "own data, so give all peers the same number of steps, for example with equal-dirichlet shards",

@@ -39,10 +39,13 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
       {"peers", nlohmann::ordered_json::array()}};
   if (!summary.ended) object["ended"] = false;
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
+  double all_steps = 0;
+  for (const PeerSummary& peer : summary.peers) all_steps += static_cast<double>(peer.steps);
   for (const PeerSummary& peer : summary.peers) {
     nlohmann::ordered_json& item = object["peers"].emplace_back();
     PeerSummary::each_member(peer, [&](const char* key, const auto& value) { item[key] = value; });
     item["loss"] = real_to_json(peer.loss);
+    item["step_share"] = static_cast<double>(peer.steps) / all_steps;
     for (const auto& [name, value] : peer.scalars) item["scalars"][name] = real_to_json(value);
   }
   return object;

@@ -75,7 +75,8 @@ TEST(Summary, HasStableKeyOrder) {
       "bytes_received": 4321,
       "wall_s": 12.5,
       "compute_s": 10.0,
-      "wait_s": 2.0
+      "wait_s": 2.0,
+      "step_share": 1.0
     }
   ]
 }

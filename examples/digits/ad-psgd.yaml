@@ -1,5 +1,5 @@
 # AD-PSGD (Lian et al. 2018, arXiv 1710.06952): no peer waits for another. The tuned preset adds the
-# default's exact start and 8-bit models.
+# exact start and 8-bit models.
 algorithm: ad-psgd
 preset: tuned
 topology: {peers: 8}

@@ -347,7 +347,7 @@ TEST_F(Resuming, StartsFreshWithoutCheckpoint) {
 TEST_F(Resuming, NewAlgorithmKeepsSavedCodec) {
   ASSERT_EQ(run("out", {"trainer.steps=30"}, {"--transport", "loopback"}).code, 0);
   Args args = {"run", scratch_ / "out", "--resume", "--set", "algorithm=choco-sgd"};
-  const std::string message = "resuming with choco-sgd and the saved compression.codec: dither8";
+  const std::string message = "resuming with choco-sgd and the saved compression.codec: sign";
   const ProcessResult result = gossamer(args, scratch_);
   EXPECT_EQ(result.code, 0) << result.err;
   EXPECT_NE(result.err.find(message), std::string::npos) << result.err;

@@ -603,7 +603,7 @@ def test_only_mixing_has_a_correction_norm(algorithm, mixes_models):
 @pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)
-    assert capfd.readouterr().out.count("compression: dither8, mixing.hops: 1, overlap: delayed") == 1
+    assert capfd.readouterr().out.count("compression: sign, mixing.hops: 1, overlap: delayed") == 1
 
 
 @pytest.mark.parametrize("outlier", [2, -1e4, -1e9])

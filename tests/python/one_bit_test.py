@@ -1,0 +1,215 @@
+"""The default algorithm past its exact start: one-bit gossip and lookahead."""
+
+import collections
+
+import numpy
+import pytest
+import torch
+from torch import nn
+from training import adamw, assert_identical, flat, loss_of, mlp, raises, sgd
+
+import gossamer
+
+TILE = 256
+SIZE = 8 * TILE
+
+
+def signs(distance):
+    tiles = distance.reshape(-1, TILE)
+    return (numpy.where(tiles < 0, -1, 1) * numpy.abs(tiles).mean(1, keepdims=True)).ravel()
+
+
+def to_16_bits(values):
+    tiles = values.reshape(-1, TILE)
+    level = 2.0 ** numpy.ceil(numpy.log2(numpy.abs(tiles).max(1, keepdims=True) / 32767))
+    return (numpy.round(tiles / level) * level).ravel()
+
+
+def initial_model():
+    return 0.05 * numpy.random.default_rng(0).standard_normal(SIZE, numpy.float32)
+
+
+def update_of(peer, step):
+    return 0.01 * numpy.random.default_rng([peer, step]).standard_normal(SIZE, numpy.float32)
+
+
+def models_by_the_equations(matrices, hops, momentum, steps):
+    """Returns the models after ``steps``, without the correction that is still pending."""
+    peers = len(matrices[0])
+    models = numpy.tile(initial_model().astype(float), (peers, 1))
+    references = collections.defaultdict(lambda: to_16_bits(initial_model().astype(float)))
+    correction = numpy.zeros_like(models)
+    for step in range(steps):
+        updates = numpy.stack([update_of(peer, step) for peer in range(peers)])
+        models += correction + updates
+        predicted = models + momentum * updates
+        mixed = predicted.copy()
+        for hop in range(hops):
+            matrix, sent = matrices[(step * hops + hop) % len(matrices)], mixed.copy()
+            for i, j in zip(*numpy.triu(matrix, 1).nonzero()):
+                own, theirs = signs(sent[i] - references[i, j]), signs(sent[j] - references[i, j])
+                references[i, j] = to_16_bits(references[i, j] + (own + theirs) / 2)
+                mixed[i] += matrix[i, j] * (theirs - own)
+                mixed[j] -= matrix[i, j] * (theirs - own)
+        correction = mixed - predicted
+    return models
+
+
+@pytest.mark.parametrize("momentum", [0, 0.9])
+@pytest.mark.parametrize(
+    "graph, peers, hops", [("matchings", 2, 1), ("matchings", 5, 3), ("matchings", 8, 3), ("ring", 6, 2)]
+)
+def test_follows_its_equations(graph, peers, hops, momentum):
+    def run():
+        model = initial_model()
+        with gossamer.Session(model, "auto", graph, exact_steps=0) as session:
+            for step in range(4):
+                session.begin_update(model, momentum)
+                model += update_of(session.rank, step)
+                session.exchange(model, 0.1)
+            return model.copy()
+
+    topology = gossamer.Topology(graph, peers)
+    matrices = [topology.matrix(round) for round in range(topology.period)]
+    errors = numpy.abs(gossamer.simulate(run, peers).values - models_by_the_equations(matrices, hops, momentum, 4))
+    # Rounding can flip the sign of a distance near zero, which changes that element by about an update.
+    assert numpy.quantile(errors, 0.95) < 1e-4
+
+
+@pytest.mark.parametrize("peers, limit", [(4, 0.32), (8, 0.48), (12, 0.64)])
+def test_traffic_is_bounded_despite_sparse_gradients_and_spikes(peers, limit):
+    size, steps = 2**20, 6
+
+    def run():
+        model = nn.Embedding(size // 64, 64, sparse=True)
+        optimizer = torch.optim.SparseAdam(model.parameters())
+        with gossamer.join(model, optimizer, exact_steps=1) as gossip:
+            for step in range(3 + steps):
+                if step == 3:
+                    start = gossip.stats()["bytes_sent"]
+                optimizer.zero_grad()
+                model(torch.randint(size // 64, (32,))).square().sum().backward()
+                gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+                if step == 5 and gossip.rank == 1:
+                    model.weight.data[::7] *= 3
+            return (gossip.stats()["bytes_sent"] - start) / (size * steps)
+
+    assert limit / 2 < max(gossamer.simulate(run, peers).values) <= limit
+
+
+def spread_of(weights):
+    return torch.stack(list(weights)).var(0, correction=0).mean().sqrt().item()
+
+
+def test_keeps_peers_together_at_a_fine_tuning_rate():
+    """The weights are 10,000 times as large as an update, which 8-bit models cannot resolve."""
+
+    def run():
+        torch.manual_seed(0)
+        model = nn.ParameterList([0.15 * torch.randn(16, 256)])
+        optimizer = adamw(model, lr=2e-5)
+        with gossamer.join(model, optimizer, "auto", exact_steps=5) as gossip:
+            torch.manual_seed(1 + gossip.rank)
+            for _ in range(60):
+                model[0].grad = torch.randn(16, 256)
+                optimizer.step()
+            return flat(model)
+
+    alone = spread_of(gossamer.simulate(run, 4, synchronization={"local_steps": 10**6}).values)
+    assert spread_of(gossamer.simulate(run, 4).values) < alone / 4
+
+
+def spread_with_persistent_gradients(create, **settings):
+    def run():
+        torch.manual_seed(0)
+        model = nn.ParameterList([0.1 * torch.randn(16, 64)])
+        optimizer = create(model)
+        with gossamer.join(model, optimizer, exact_steps=2, lr_scale=1) as gossip:
+            gradient = torch.randn(16, 64, generator=torch.Generator().manual_seed(1 + gossip.rank))
+            for _ in range(40):
+                model[0].grad = gradient.clone()
+                optimizer.step()
+            return flat(model)
+
+    return spread_of(gossamer.simulate(run, 4, **settings).values)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"compression": "bf16"}, {"algorithm": "choco-sgd", "preset": "tuned", "overlap": "delayed"}],
+    ids=["default", "whole models", "choco-sgd"],
+)
+@pytest.mark.parametrize("create", [adamw, lambda model: sgd(model, 0.001, momentum=0.9)], ids=["adamw", "sgd"])
+def test_lookahead_cancels_the_delay(create, settings):
+    delayed = spread_with_persistent_gradients(create, mixing={"lookahead": False}, **settings)
+    assert spread_with_persistent_gradients(create, **settings) < 0.8 * delayed
+
+
+@pytest.mark.parametrize("where", ["inside", "after"])
+def test_lookahead_is_stable_with_pruning(where):
+    """Pruning undoes the corrections of the pruned weights, which must not count as an update."""
+
+    def run():
+        torch.manual_seed(0)
+        model = nn.ParameterList([0.1 * torch.randn(16, 64)])
+        mask, optimizer = torch.rand(16, 64) < 0.5, adamw(model, weight_decay=0)
+
+        def prune(*_):
+            model[0].data.mul_(mask)
+
+        if where == "inside":
+            optimizer.register_step_post_hook(prune)
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            torch.manual_seed(1 + gossip.rank)
+            for _ in range(120):
+                model[0].grad = torch.randn(16, 64) * mask
+                optimizer.step()
+                if where == "after":
+                    prune()
+            return flat(model)
+
+    assert spread_of(gossamer.simulate(run, 8).values) < 0.02  # two updates
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_equal_updates_keep_the_weights_of_one_process(dtype):
+    def run(distributed=True):
+        model = mlp().to(dtype)
+        optimizer = sgd(model, momentum=0.9)
+        gossip = gossamer.join(model, optimizer, exact_steps=0) if distributed else None
+        for step in range(10):
+            optimizer.zero_grad()
+            loss_of(model, step, shard=0).backward()
+            optimizer.step()
+        weights = flat(model)
+        if gossip:
+            gossip.finish()
+        return weights
+
+    assert_identical(gossamer.simulate(run, 5).values, [run(distributed=False)] * 5)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_resumes_bitwise(tmp_path, dtype):
+    def run(directory, steps):
+        model = mlp().to(dtype)
+        optimizer = sgd(model, momentum=0.9, weight_decay=0.01)
+        with gossamer.join(model, optimizer, exact_steps=2, out=None) as gossip:
+            gossip.resume(directory)
+            for step in range(gossip.step, steps):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+            gossip.save(directory)
+            return flat(model)
+
+    expected = gossamer.launch(run, 3, tmp_path / "whole", 12)
+    gossamer.launch(run, 3, tmp_path / "parts", 7)
+    assert_identical(gossamer.launch(run, 3, tmp_path / "parts", 12), expected)
+
+
+def test_rejects_an_invalid_momentum():
+    model = initial_model()
+    with gossamer.Session(model, out=None) as session, raises("momentum must be from 0 to 1"):
+        session.begin_update(model, 1.5)

@@ -539,7 +539,7 @@ void add_process(RunConfig& run, Options& options) {
   options.add(
       "transport.provider", text(transport.provider),
       "provider, e.g. `tcp`, `verbs;ofi_rxm`, `efa` or `cxi`; `gossamer doctor` lists the available ones",
-      {when("transport.backend", "libfabric")}, "chosen by libfabric");
+      {when("transport.backend", "libfabric, auto")}, "chosen by libfabric");
   options.add("transport.gpu_memory", choice(transport.gpu_memory, {"auto", "direct", "staged"}),
               "`direct` transfers payloads straight from GPU memory; `staged` copies them through host "
               "memory; `auto` uses `direct` if supported (see [GPUs](gpu.md))",

@@ -5,12 +5,14 @@
 #include <algorithm>
 #include <array>
 #include <cstdlib>
+#include <filesystem>
 #include <set>
 #include <thread>
 
 #include "base/interfaces.h"
 #include "base/version.h"
 #include "kernels/cuda/cuda.h"
+#include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/placement.h"
@@ -41,6 +43,14 @@ bool uses_library_selection(const TransportOptions& transport) {
          rdma("ud") || rdma("dc") || (!provider.empty() && provider.find("tcp") == std::string::npos);
 }
 
+// Slingshot adapters are not verbs devices, so rdma_devices() does not list them.
+bool has_slingshot() {
+  std::error_code error;
+  return !std::filesystem::is_empty("/sys/class/cxi", error) && !error;
+}
+
+bool has_rdma_adapter() { return !rdma_devices().empty() || has_slingshot(); }
+
 std::string loopback_interface() {
   for (const NetworkAddress& address : network_addresses())
     if (address.loopback) return address.interface;
@@ -67,7 +77,7 @@ std::string single_host_address(const SessionOptions& options) {
 
 // Selects a single data interface, so that the connectivity check tests the one that is used.
 std::string fastest_interface_of(const SessionOptions& options) {
-  if (!rdma_devices().empty()) return {};
+  if (has_rdma_adapter()) return {};
   const std::string& network = options.exchange.control_interface;
   const auto at = control::parse_host_port(options.rendezvous);
   std::string control = network.empty() ? source_address_for(at ? at->host : "") : host_of(network);
@@ -191,9 +201,9 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
   return made;
 }
 
-// The backends that can use RDMA, best first. EFA's own library is libfabric.
+// The backends that can use RDMA, best first. libfabric is the native library of EFA and Slingshot.
 std::array<const char*, 2> rdma_backends() {
-  return has_efa() ? std::array{"libfabric", "ucx"} : std::array{"ucx", "libfabric"};
+  return has_efa() || has_slingshot() ? std::array{"libfabric", "ucx"} : std::array{"ucx", "libfabric"};
 }
 
 // Resolves `auto` to tcp, unless another option needs a network library.
@@ -201,6 +211,7 @@ std::string backend_of(const SessionOptions& options) {
   const TransportOptions& transport = options.exchange.transport;
   if (transport.backend != "auto") return transport.backend;
   if (!transport.ucx_tls.empty()) return "ucx";
+  if (!transport.provider.empty()) return "libfabric";
   if (!transport.interface.empty() && host_of(transport.interface).empty()) return rdma_backends().front();
   if (transport.gpu_memory != "direct") return "tcp";
   return single_host_address(options).empty() ? rdma_backends().front() : "ucx";  // for CUDA IPC
@@ -212,7 +223,7 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
   if (options.exchange.transport.backend != "auto" || fabric.kind != "tcp") return {};
   if (!single_host_address(options).empty())
     return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
-  if (rdma_devices().empty() || !options.exchange.control_advertise.empty()) return {};
+  if (!has_rdma_adapter() || !options.exchange.control_advertise.empty()) return {};
   std::string causes;
   for (const char* backend : rdma_backends()) {
     FabricOptions candidate = fabric;
@@ -301,6 +312,10 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   if (options.rank)
     GOSSAMER_TRY(check_placement(exchange, *options.rank, options.rendezvous, process_environment()));
   GOSSAMER_TRY(check_interface(exchange.transport.interface));
+  if (!exchange.transport.ucx_tls.empty() && !exchange.transport.provider.empty())
+    return fail(
+        Errc::invalid_argument,
+        "transport.ucx_tls selects UCX, but transport.provider selects libfabric; remove one of them");
   Log& log = log_of(options);
   const auto warn = [&](const std::string& problem) {
     if (!problem.empty()) log.warn("{}", problem);
@@ -312,8 +327,12 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     interface = single_host ? loopback_interface() : fastest_interface_of(options);
   if (single_host && exchange.transport.interface.empty()) tls = local_transports(exchange.transport);
   warn(check_open_files(exchange.topology.peers));
-  const bool over_ip = !host_of(interface).empty() || (interface.empty() && rdma_devices().empty());
-  if (!over_ip) warn(check_locked_memory(4 * sizeof(float) * layout.size()));
+  const bool over_ip = !host_of(interface).empty() || (interface.empty() && !has_rdma_adapter());
+  if (!over_ip) {  // only the network buffers are registered
+    GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(exchange.topology));
+    GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, BufferPlan(exchange, *topology, layout).estimate());
+    warn(check_locked_memory(memory.buffers));
+  }
   std::unique_ptr<Stream> stream;
   Device device;
   if (options.device) {

@@ -57,8 +57,7 @@ TEST_P(LibfabricReproducibility, MatchesLoopback) {
   const std::string loopback = models("loopback", {"transport={backend: loopback}"});
   EXPECT_TRUE(models("tcp", {"transport={backend: libfabric, provider: tcp, interface: lo}"}) == loopback)
       << "over TCP";
-  EXPECT_TRUE(models("shm", {"transport={backend: libfabric, provider: shm}"}) == loopback)
-      << "over shared memory";
+  EXPECT_TRUE(models("shm", {"transport.provider=shm"}) == loopback) << "over shared memory";
 }
 
 #ifdef GOSSAMER_HAVE_LIBFABRIC

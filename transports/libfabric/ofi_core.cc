@@ -3,12 +3,16 @@
 #include <poll.h>
 #include <rdma/fi_cm.h>
 #include <rdma/fi_errno.h>
+#include <rdma/fi_rma.h>
 #include <sys/mman.h>
 #include <sys/socket.h>
 
 #include <algorithm>
 #include <array>
+#include <cstdlib>
 #include <cstring>
+#include <set>
+#include <thread>
 
 #include "base/interfaces.h"
 #include "base/serial.h"
@@ -40,6 +44,27 @@ struct DmabufRange {                                       // fi_mr_dmabuf
   std::size_t size;
   void* base;
 };
+
+// Posts a write on an idle rail, and waits until it is delivered. Returns 0 or a libfabric error code.
+long write_and_wait(const Rail& rail, const fi_msg_rma& write) {
+  const auto deadline = std::chrono::steady_clock::now() + std::chrono::seconds(10);
+  bool posted = false;
+  while (std::chrono::steady_clock::now() < deadline) {
+    if (!posted) {  // the provider may have to connect first
+      const ssize_t error = fi_writemsg(rail.endpoint.get(), &write, FI_COMPLETION | FI_DELIVERY_COMPLETE);
+      if (error != 0 && error != -FI_EAGAIN) return error;
+      posted = error == 0;
+    }
+    fi_cq_msg_entry completion{};
+    const ssize_t read = fi_cq_read(rail.completions.get(), &completion, 1);
+    if (read == 1) return 0;
+    if (Extended<fi_cq_err_entry> entry; read == -FI_EAVAIL)
+      return fi_cq_readerr(rail.completions.get(), &entry.fields, 0) == 1 ? entry.fields.err : read;
+    if (read != -FI_EAGAIN) return read;
+    std::this_thread::sleep_for(std::chrono::nanoseconds(kSleepMinNs));
+  }
+  return -FI_ETIMEDOUT;
+}
 
 }  // namespace
 
@@ -124,7 +149,9 @@ Result<> Core::open() {
   const std::string provider = provider_.name();
   GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
   for (const Info& rail : provider_.rails) GOSSAMER_TRY(open_rail(*rail, rails_.emplace_back()));
-  if (!can_wait_) {
+  if (can_wait_) {
+    for (const Rail& rail : rails_) GOSSAMER_TRY(waiter_.watch(rail.queue_fd));
+  } else {
     GOSSAMER_TRY_ASSIGN(bell_, Doorbell::make());
     GOSSAMER_TRY(waiter_.watch(bell_->fd()));
   }
@@ -170,31 +197,42 @@ Result<> Core::open_queue(Rail& rail) {
   attributes.size = provider_.info().tx_attr->size + std::max(provider_.info().rx_attr->size, kReceives);
   attributes.wait_obj = FI_WAIT_FD;
   fid_cq* queue = nullptr;
-  can_wait_ = can_wait_ && fi_cq_open(rail.domain->domain.get(), &attributes, &queue, nullptr) == 0;
+  if (can_wait_ && fi_cq_open(rail.domain->domain.get(), &attributes, &queue, nullptr) == 0) {
+    rail.completions.reset(queue);
+    // Some providers accept FI_WAIT_FD, but have no descriptor.
+    if (fi_control(&queue->fid, FI_GETWAIT, &rail.queue_fd) == 0 && rail.queue_fd >= 0) return {};
+    rail.completions.reset();
+  }
+  can_wait_ = false;
   attributes.wait_obj = FI_WAIT_NONE;
-  if (const int error = can_wait_ ? 0 : fi_cq_open(rail.domain->domain.get(), &attributes, &queue, nullptr))
+  if (const int error = fi_cq_open(rail.domain->domain.get(), &attributes, &queue, nullptr))
     return fail(Errc::unsupported, format_error("libfabric cannot open a completion queue", error));
   rail.completions.reset(queue);
-  if (!can_wait_) return {};
-  if (const int failed = fi_control(&queue->fid, FI_GETWAIT, &rail.queue_fd);
-      failed != 0 || rail.queue_fd < 0)
-    return fail(Errc::unsupported, format_error("libfabric cannot provide a wait descriptor", failed));
-  return waiter_.watch(rail.queue_fd);
+  return {};
 }
 
 Result<> Core::post_all_receives() {
   const std::size_t count = std::min(kReceives, std::max<std::size_t>(provider_.info().rx_attr->size, 1));
   const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
-  receive_memory_.reset(new std::byte[count * size]);
+  GOSSAMER_TRY_ASSIGN(receive_memory_, SharedMemory::create_unshared(count * size));
+  std::byte* const bytes = receive_memory_.bytes().data();
   GOSSAMER_TRY_ASSIGN(receive_memory_registered_,
-                      register_memory(rails_.front(), {receive_memory_.get(), count * size}, FI_RECV));
+                      register_memory(rails_.front(), {bytes, count * size}, FI_RECV));
   for (std::size_t i = 0; i < count; ++i) {
     Operation& operation = *receives_.emplace_back(std::make_unique<Operation>());
-    operation.bytes = receive_memory_.get() + i * size;
+    operation.bytes = bytes + i * size;
     operation.descriptor = receive_memory_registered_.descriptor();
     if (!post_receive(operation)) unposted_.push_back(&operation);
   }
   return {};
+}
+
+// Whether device memory is passed to the provider as a dma-buf, if the driver can export one.
+bool Core::registers_dmabufs() const {
+  // cxi exports the memory itself. Before libfabric 2.5, it ignores the flag and registers an empty range.
+  if (api_version() < FI_VERSION(1, 20) || provider_.name() == "cxi") return false;
+  const char* const setting = std::getenv("FI_HMEM_CUDA_USE_DMABUF");  // libfabric's own switch
+  return setting == nullptr || !std::set<std::string>{"0", "false", "no", "off"}.contains(setting);
 }
 
 // Registers memory with the provider, unless it is for local access that needs no registration.
@@ -216,7 +254,7 @@ Result<Registration> Core::register_memory(Rail& rail, MemoryView memory, std::u
     return fi_mr_regattr(rail.domain->domain.get(), &attributes.fields, flags, &registered);
   };
   int error = -FI_ENOSYS;
-  if (on_device && api_version() >= FI_VERSION(1, 20))
+  if (on_device && registers_dmabufs())
     if (const auto exported = options_.device.memory->export_dmabuf(memory); exported.file) {
       const DmabufRange range{exported.file.number(), exported.offset, memory.size,
                               memory.data - exported.offset};
@@ -243,15 +281,59 @@ Result<> Core::register_region(RegionState& region) {
   return {};
 }
 
-// Registers some device memory as a test: a provider may claim support (FI_HMEM) although this libfabric was
-// not built for this kind of device.
+// A provider may claim support (FI_HMEM) although this libfabric was not built for this kind of device, and
+// may even register memory that the adapter cannot reach.
 Result<> Core::check_device_support() {
-  constexpr std::size_t kSize = 4096;
-  GOSSAMER_TRY_ASSIGN(const auto probe, new_region(kSize, MemoryKind::cuda));
-  if (register_region(*probe)) return {};
-  return fail(Errc::unsupported, "libfabric provider " + provider_.name() +
-                                     " cannot register device memory (that needs a libfabric configured "
-                                     "--with-cuda, and dma-buf or nvidia-peermem)");
+  for (std::size_t rail = 0; rail < rails_.size(); ++rail) GOSSAMER_TRY(check_device_writes(rail));
+  return {};
+}
+
+// Lets an adapter copy the first half of some device memory to the second, and compares the two.
+Result<> Core::check_device_writes(std::size_t rail_index) {
+  constexpr std::size_t kSize = 64 << 10;  // too large for a provider to send inline
+  Rail& rail = rails_[rail_index];
+  GOSSAMER_TRY_ASSIGN(const auto probe, new_region(2 * kSize, MemoryKind::cuda));
+  auto registered = register_memory(rail, probe->memory, FI_SEND | FI_WRITE | FI_REMOTE_WRITE);
+  if (!registered)
+    return fail(Errc::unsupported, "libfabric provider " + provider_.name() +
+                                       " cannot register device memory (that needs a libfabric configured "
+                                       "--with-cuda, and dma-buf or nvidia-peermem)");
+  if (provider_.local_only) return {};  // it uses CUDA IPC, which does not work within one process
+
+  const auto unusable = [&](const std::string& cause) {
+    return fail(Errc::unsupported,
+                "a test write to device memory through " + adapter_of(*provider_.rails[rail_index]) +
+                    " failed (" + cause +
+                    "; check the GPUDirect RDMA drivers, or try FI_HMEM_CUDA_USE_DMABUF=0)");
+  };
+  DeviceMemory& device = *probe->device;
+  std::vector<std::byte> sent(kSize), arrived(kSize);
+  for (std::size_t i = 0; i < kSize; ++i) sent[i] = static_cast<std::byte>(1 + i % 251);
+  GOSSAMER_TRY(device.copy(sent.data(), probe->memory.data, kSize));
+
+  fi_addr_t self = FI_ADDR_NOTAVAIL;
+  if (fi_av_insert(rail.addresses.get(), rail.name.data(), 1, &self, 0, nullptr) != 1)
+    return unusable("the adapter cannot address itself");
+  const int mode = provider_.info().domain_attr->mr_mode;
+  const std::uint64_t base =
+      (mode & FI_MR_VIRT_ADDR) != 0 ? reinterpret_cast<std::uintptr_t>(probe->memory.data) : 0;
+  const iovec from{probe->memory.data, kSize};
+  const fi_rma_iov to{base + kSize, kSize, fi_mr_key(registered->region.get())};
+  void* descriptor = registered->descriptor();
+  fi_context2 context{};
+  const fi_msg_rma write{&from, &descriptor, 1, self, &to, 1, &context, 0};
+  if (const long error = write_and_wait(rail, write)) {
+    // The write may still be in flight, and must end before its memory is freed. See shutdown() for the
+    // order.
+    if ((mode & FI_MR_ENDPOINT) != 0) registered->region.reset();
+    rail.endpoint.reset();
+    return unusable(format_error("fi_writemsg", error));
+  }
+
+  GOSSAMER_TRY(device.flush_remote_writes());
+  GOSSAMER_TRY(device.copy(probe->memory.data + kSize, arrived.data(), kSize));
+  if (arrived != sent) return unusable("the data did not arrive");
+  return {};
 }
 
 Result<std::shared_ptr<RegionState>> Core::allocate(std::size_t size, MemoryKind kind) {
@@ -340,7 +422,8 @@ std::string Core::description() const {
 }
 
 bool Core::has_blocked_work() const {
-  return queued_ > 0 || !closing_.empty() || !unposted_.empty() || (!can_wait_ && in_flight_ > abandoned_);
+  return queued_ > 0 || !closing_.empty() || !unposted_.empty() || !early_.empty() ||
+         (!can_wait_ && in_flight_ > abandoned_);
 }
 
 void Core::poll(FabricEvents* events) {
@@ -437,6 +520,7 @@ void Core::shutdown() {
   for (const auto& outgoing : outgoing_)
     if (outgoing->source && outgoing->is_put() && !outgoing->abandoned) --outgoing->source->pending_puts;
   closing_.clear();
+  early_.clear();
   links_.clear();
   endpoints_.clear();
   retired_.clear();

@@ -9,9 +9,11 @@
 #include <rdma/fi_endpoint.h>
 
 #include <array>
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -97,6 +99,7 @@ struct Operation {
   std::byte* bytes = nullptr;
   void* descriptor = nullptr;
   Outgoing* owner = nullptr;
+  std::uint64_t position = 0;  // of a receive in the order of posting; 0 while it is not posted
 };
 static_assert(std::is_standard_layout_v<Operation>, "fi_context2 must be at offset 0");
 
@@ -159,7 +162,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
     return !endpoints_.empty() || !closing_.empty() || in_flight_ > abandoned_ || !unposted_.empty() ||
-           !pending_.empty();
+           !early_.empty() || !pending_.empty();
   }
   // Called when a peer is connected through ShmTransport instead of libfabric.
   void on_shm_connect(const wire::Address& address);
@@ -182,6 +185,12 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
     std::size_t polls_left = 0;
   };
 
+  // A message that has completed before an earlier one of its sender.
+  struct EarlyMessage {
+    std::vector<std::byte> bytes;
+    std::chrono::steady_clock::time_point deadline;  // after which the earlier one counts as lost
+  };
+
   Core(OfiOptions options, Provider selected, const std::string& staging_cause);
   bool accesses_device() const { return options_.device.memory && staging_cause_.empty(); }
 
@@ -192,7 +201,9 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   Result<> post_all_receives();
   Result<Registration> register_memory(Rail& rail, MemoryView memory, std::uint64_t access);
   Result<> register_region(RegionState& region);
+  bool registers_dmabufs() const;
   Result<> check_device_support();
+  Result<> check_device_writes(std::size_t rail_index);
   bool has_blocked_work() const;
   void watch_queue_fd(bool watched);
 
@@ -208,7 +219,10 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   int progress();
   int progress(fid_cq* queue);
   void on_completion(Operation& operation, bool succeeded);
-  void received(Operation& operation, std::size_t size);
+  void on_receive(Operation& operation, std::size_t size);
+  bool handle_message(std::span<const std::byte> message, std::uint64_t position, bool may_wait);
+  bool may_be_early(const wire::Header& header, std::uint64_t position) const;
+  void handle_early_messages();
   void deliver(const wire::Header& header, std::span<const std::byte> notification,
                std::span<const std::byte> body);
   bool post_receive(Operation& operation);
@@ -249,11 +263,14 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   std::size_t body_max_ = 0;   // maximum inline data per message, in bytes
   std::size_t chunk_ = 0;      // maximum bytes per write
 
-  std::unique_ptr<std::byte[]> receive_memory_;
+  // Message buffers are whole pages, because fork protection removes registered pages from a child process.
+  SharedMemory receive_memory_;
   std::vector<std::unique_ptr<Operation>> receives_;
   std::vector<Operation*> unposted_;
+  std::uint64_t receives_posted_ = 0;
+  std::map<std::uint64_t, EarlyMessage> early_;  // by Operation::position
   struct Slab {
-    std::unique_ptr<std::byte[]> memory;
+    SharedMemory memory;
     Registration registered;
   };
   std::vector<Slab> slabs_;

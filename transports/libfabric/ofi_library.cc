@@ -6,6 +6,7 @@
 #include <cstdint>
 #include <cstdlib>
 #include <cstring>
+#include <filesystem>
 
 #include "base/dynamic_library.h"
 #include "transports/gpu_affinity.h"
@@ -16,6 +17,9 @@ const gossamer::Result<gossamer::DynamicLibrary>& libfabric() {
   static const auto library = [] {
     // On older kernels EFA otherwise aborts a process that forks, as PyTorch's data loaders do.
     if (gossamer::has_efa()) ::setenv("FI_EFA_FORK_SAFE", "1", 0);
+    // With verbs on those kernels, a fork would detach the parent's buffers from the adapter.
+    if (std::error_code error; !std::filesystem::is_empty(gossamer::kRdmaSysfs, error) && !error)
+      ::setenv("RDMAV_FORK_SAFE", "1", 0);
     return gossamer::DynamicLibrary::open({"libfabric.so.1"});
   }();
   return library;

@@ -19,6 +19,8 @@ constexpr std::size_t kFragmentsMax = 64;  // in flight across all puts
 constexpr int kProgressMax = 64;
 constexpr std::size_t kCompletions = 16;       // completions in one read
 constexpr std::size_t kStripeMin = 128 << 10;  // smaller writes do not fill an adapter
+// Limits the wait for a receive that may never complete, because its sender has died.
+constexpr auto kEarlyMessageTimeout = std::chrono::seconds(60);
 
 }  // namespace
 
@@ -28,8 +30,14 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
                         std::span<const std::byte> notification) {
   if (spare_.empty()) {
     const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
-    Slab slab{std::unique_ptr<std::byte[]>(new std::byte[kSlabMessages * size]), {}};
-    auto registered = register_memory(rails_.front(), {slab.memory.get(), kSlabMessages * size}, FI_SEND);
+    auto memory = SharedMemory::create_unshared(kSlabMessages * size);
+    if (!memory) {
+      registration_error_ = memory.error().message;
+      return nullptr;
+    }
+    Slab slab{std::move(*memory), {}};
+    auto registered =
+        register_memory(rails_.front(), {slab.memory.bytes().data(), kSlabMessages * size}, FI_SEND);
     if (!registered) {
       registration_error_ = registered.error().message;
       return nullptr;
@@ -39,7 +47,7 @@ Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
       Outgoing* outgoing = outgoing_.emplace_back(std::make_unique<Outgoing>()).get();
       outgoing->message.type = Operation::Type::message;
       outgoing->message.owner = outgoing;
-      outgoing->message.bytes = slab.memory.get() + i * size;
+      outgoing->message.bytes = slab.memory.bytes().data() + i * size;
       outgoing->message.descriptor = slab.registered.descriptor();
       spare_.push_back(outgoing);
     }
@@ -322,15 +330,19 @@ void Core::on_completion(Operation& operation, bool succeeded) {
 // --- Receiving.
 
 bool Core::post_receive(Operation& operation) {
-  return fi_recv(rails_.front().endpoint.get(), operation.bytes,
-                 sizeof(wire::Header) + kNotificationSizeMax + body_max_, operation.descriptor,
-                 FI_ADDR_UNSPEC, &operation.context) == 0;
+  const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
+  if (fi_recv(rails_.front().endpoint.get(), operation.bytes, size, operation.descriptor, FI_ADDR_UNSPEC,
+              &operation.context) != 0)
+    return false;
+  operation.position = ++receives_posted_;
+  return true;
 }
 
 // Handles completions and returns their number.
 int Core::progress() {
   int count = 0;
   for (const Rail& rail : rails_) count += progress(rail.completions.get());
+  handle_early_messages();  // a failed receive or a timeout also ends their wait
   return count;
 }
 
@@ -348,7 +360,10 @@ int Core::progress(fid_cq* queue) {
       auto& operation = *static_cast<Operation*>(error.op_context);
       if (operation.type != Operation::Type::receive) {
         on_completion(operation, false);
-      } else if (error.err != FI_ECANCELED) {  // for example a message that is too long
+        continue;
+      }
+      operation.position = 0;
+      if (error.err != FI_ECANCELED) {  // for example a message that is too long
         ++rejected_;
         if (!post_receive(operation)) unposted_.push_back(&operation);
       }
@@ -359,8 +374,7 @@ int Core::progress(fid_cq* queue) {
     for (ssize_t i = 0; i < read; ++i) {
       auto& operation = *static_cast<Operation*>(entries[static_cast<std::size_t>(i)].op_context);
       if (operation.type == Operation::Type::receive) {
-        received(operation, entries[static_cast<std::size_t>(i)].len);
-        if (!post_receive(operation)) unposted_.push_back(&operation);
+        on_receive(operation, entries[static_cast<std::size_t>(i)].len);
       } else {
         on_completion(operation, true);
       }
@@ -370,27 +384,61 @@ int Core::progress(fid_cq* queue) {
   return count;
 }
 
-// Validates a received message and handles it.
-void Core::received(Operation& operation, std::size_t size) {
-  wire::Header header;
-  if (size < sizeof header) {
-    ++rejected_;
-    return;
+void Core::on_receive(Operation& operation, std::size_t size) {
+  const std::uint64_t position = std::exchange(operation.position, 0);
+  const std::span<const std::byte> message(operation.bytes, size);
+  if (handle_message(message, position, /*may_wait=*/true)) {
+    handle_early_messages();
+  } else {
+    early_[position] = {{message.begin(), message.end()},
+                        std::chrono::steady_clock::now() + kEarlyMessageTimeout};
   }
-  std::memcpy(&header, operation.bytes, sizeof header);
-  const std::size_t rest = size - sizeof header;
+  if (!post_receive(operation)) unposted_.push_back(&operation);
+}
+
+// Whether the messages that the sender sent before this one may still complete. Providers match messages in
+// order, but complete a long one after a rendezvous, which later short ones overtake. A missing message
+// therefore occupies a receive that was posted earlier. If there is none, it was lost.
+bool Core::may_be_early(const wire::Header& header, std::uint64_t position) const {
+  const auto from = endpoints_.find(header.from);
+  if (from != endpoints_.end() && header.sequence <= from->second->received) return false;
+  return std::ranges::any_of(receives_, [&](const std::unique_ptr<Operation>& receive) {
+    return receive->position != 0 && receive->position < position;
+  });
+}
+
+// Positions follow each sender's order, so one pass handles all messages whose gap has closed.
+void Core::handle_early_messages() {
+  for (auto early = early_.begin(); early != early_.end();) {
+    const auto& [position, message] = *early;
+    if (handle_message(message.bytes, position, std::chrono::steady_clock::now() < message.deadline))
+      early = early_.erase(early);
+    else
+      ++early;
+  }
+}
+
+// Validates a received message and handles it. Returns false if it must wait for an earlier one instead.
+bool Core::handle_message(std::span<const std::byte> message, std::uint64_t position, bool may_wait) {
+  wire::Header header;
+  if (message.size() < sizeof header) {
+    ++rejected_;
+    return true;
+  }
+  std::memcpy(&header, message.data(), sizeof header);
+  const std::size_t rest = message.size() - sizeof header;
   if (header.magic != wire::kMagic || header.notification_size > kNotificationSizeMax ||
       header.notification_size > rest) {
     ++rejected_;
-    return;
+    return true;
   }
-  const std::span notification(operation.bytes + sizeof header, header.notification_size);
-  const std::span body(notification.data() + notification.size(), rest - notification.size());
+  const auto notification = message.subspan(sizeof header, header.notification_size);
+  const auto body = message.subspan(sizeof header + notification.size());
   const bool has_body = header.kind == wire::Kind::put || header.kind == wire::Kind::fragment ||
                         header.kind == wire::Kind::hello;
   if (has_body ? header.size != body.size() : !body.empty()) {
     ++rejected_;
-    return;
+    return true;
   }
   if (header.kind == wire::Kind::rejected) {
     // `region` and `offset` hold the addressee and sequence number of the rejected message. The rejection of
@@ -398,15 +446,23 @@ void Core::received(Operation& operation, std::size_t size) {
     const auto found = endpoints_.find(header.region);
     if (found != endpoints_.end() && header.offset > found->second->first_sequence)
       fail_endpoint(header.region, options_.abandon_polls);
-    return;
+    return true;
   }
-  if (header.to != nonce_) return reject(header);
-  if (header.kind == wire::Kind::hello) return receive_hello(header, body);
   const auto from = endpoints_.find(header.from);
-  // A sequence gap means that the provider reconnected and lost a message without notifying the sender.
-  if (from == endpoints_.end() || header.sequence != from->second->received + 1) return reject(header);
-  from->second->received = header.sequence;
-  deliver(header, notification, body);
+  const bool is_next = from != endpoints_.end() && header.sequence == from->second->received + 1;
+  if (header.to != nonce_) {
+    reject(header);
+  } else if (header.kind == wire::Kind::hello) {
+    receive_hello(header, body);
+  } else if (is_next) {
+    from->second->received = header.sequence;
+    deliver(header, notification, body);
+  } else if (may_wait && may_be_early(header, position)) {
+    return false;
+  } else {
+    reject(header);  // the provider reconnected, and lost a message without notifying the sender
+  }
+  return true;
 }
 
 void Core::deliver(const wire::Header& header, std::span<const std::byte> notification,

@@ -10,6 +10,7 @@
 #include <algorithm>
 #include <cstdlib>
 #include <cstring>
+#include <optional>
 #include <set>
 #include <sstream>
 #include <utility>
@@ -21,7 +22,8 @@
 namespace gossamer::ofi {
 namespace {
 
-// Messages of one sender arrive in the order in which they were sent. The backend depends on this.
+// Messages of one sender are matched with receives in the order in which they were sent. They may complete in
+// another order; see Core::may_be_early().
 constexpr std::uint64_t kMessagesInOrder = FI_ORDER_SAS;
 constexpr std::uint64_t kMessagesBehindWrites = FI_ORDER_SAS | FI_ORDER_SAW;
 
@@ -112,6 +114,26 @@ bool uses_sockets(const std::string& provider) {
   return std::set<std::string>{"tcp", "net", "sockets", "udp"}.contains(core_name(provider));
 }
 
+bool uses_rdma(const std::string& provider) {
+  return std::set<std::string>{"verbs", "efa", "cxi", "psm2", "opx"}.contains(core_name(provider));
+}
+
+// The providers that match `wanted`, best first. The query asks for as little as possible, because EFA and
+// cxi lack features that tcp has.
+std::vector<std::string> candidate_providers(const std::string& wanted) {
+  std::vector<std::string> names;
+  const Info all = query_providers(wanted, {.writes = false, .ordered = false});
+  for (const fi_info* info = all.get(); info != nullptr; info = info->next)
+    if (std::ranges::count(names, std::string(info->fabric_attr->prov_name)) == 0)
+      names.emplace_back(info->fabric_attr->prov_name);
+  // libfabric lists some providers before tcp that emulate an adapter or reach only this host.
+  std::ranges::stable_sort(names, {}, [](const std::string& name) {
+    if (uses_rdma(name)) return 0;
+    return core_name(name) == "tcp" ? 1 : 2;
+  });
+  return names;
+}
+
 // Returns one entry per network in `wanted`, or nothing if one is missing.
 std::vector<Info> pick_rails(const fi_info* all, const std::vector<std::string>& wanted) {
   std::vector<Info> rails;
@@ -121,6 +143,31 @@ std::vector<Info> pick_rails(const fi_info* all, const std::vector<std::string>&
     rails.back()->tx_attr->op_flags = 0;  // set for each operation instead
   }
   return rails;
+}
+
+// Returns the provider with the best features that it offers on all `networks`, if any.
+std::optional<Provider> select_features(const std::string& name, const std::vector<std::string>& networks,
+                                        bool direct) {
+  if (direct && uses_sockets(name)) return {};  // they only copy the bytes through the host themselves
+  for (Features features : kFeatureSets) {
+    // There is no order between rails. Several rails and direct access are useless without writes.
+    if (networks.size() > 1 && features.ordered) continue;
+    if ((networks.size() > 1 || direct) && !features.writes) break;
+    features.device = direct;
+    const Info all = query_providers(name, features);
+    features.extra_capabilities = FI_REMOTE_COMM;
+    const Info remote = query_providers(name, features);
+    // Asked for remote communication only, EFA turns off its shared-memory path. That path has no wait
+    // descriptor, and local peers do not need it.
+    Provider selected{.rails = pick_rails(name == "efa" && remote ? remote.get() : all.get(), networks),
+                      .writes = features.writes,
+                      .ordered = features.ordered,
+                      .local_only = !remote};
+    if (selected.rails.empty()) continue;
+    selected.loopback = network_of(selected.info()).loopback;
+    return selected;
+  }
+  return {};
 }
 
 }  // namespace
@@ -136,10 +183,9 @@ std::string adapter_of(const fi_info& info) {
 }
 
 std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available) {
-  const std::set<std::string> rdma = {"verbs", "efa", "cxi", "psm2", "opx"};
   if (!uses_sockets(selected)) return {};
   for (const std::string& provider : available)
-    if (rdma.contains(core_name(provider)))
+    if (uses_rdma(provider))
       return fmt::format(
           "libfabric selected provider {} although {} is available; check transport.provider and "
           "transport.interface",
@@ -166,31 +212,9 @@ Result<Provider> select_provider(const OfiOptions& options, bool direct) {
     return fail(Errc::invalid_argument, fmt::format("a process can use at most {} adapters, but "
                                                     "transport.interface lists {}",
                                                     wire::kRailsMax, networks.size()));
-  bool any = false;
-  for (Features features : kFeatureSets) {
-    // There is no order between rails. Several rails and direct access are useless without writes.
-    if (networks.size() > 1 && features.ordered) continue;
-    if ((networks.size() > 1 || direct) && !features.writes) break;
-    features.device = direct;
-    Info all = query_providers(options.provider, features);
-    any = any || all;
-    const fi_info* const first = pick(all.get(), networks.front());
-    if (first == nullptr) continue;
-    const std::string name = first->fabric_attr->prov_name;
-    if (direct && uses_sockets(name)) continue;  // they only copy the bytes through the host themselves
-    all = query_providers(name, features);
-    features.extra_capabilities = FI_REMOTE_COMM;
-    const Info remote = query_providers(name, features);
-    // Asked for remote communication only, EFA turns off its shared-memory path. That path has no wait
-    // descriptor, and local peers do not need it.
-    Provider selected{.rails = pick_rails(name == "efa" && remote ? remote.get() : all.get(), networks),
-                      .writes = features.writes,
-                      .ordered = features.ordered,
-                      .local_only = !remote};
-    if (selected.rails.empty()) continue;
-    selected.loopback = network_of(selected.info()).loopback;
-    return selected;
-  }
+  const std::vector<std::string> candidates = candidate_providers(options.provider);
+  for (const std::string& name : candidates)
+    if (auto selected = select_features(name, networks, direct)) return std::move(*selected);
   const std::string no_provider = "libfabric " + ofi_version() + " has no provider" +
                                   (options.provider.empty() ? "" : " `" + options.provider + "`");
   if (direct)
@@ -199,7 +223,7 @@ Result<Provider> select_provider(const OfiOptions& options, bool direct) {
                                        "--with-cuda, and verbs, efa or cxi with dma-buf or nvidia-peermem)");
   const std::string available =
       "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
-  if (any)
+  if (!candidates.empty())
     return fail(Errc::invalid_argument,
                 "libfabric" + (options.provider.empty() ? "" : " provider " + options.provider) +
                     " has no network `" + options.interface + "` (transport.interface)" + available);

@@ -383,7 +383,7 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:2:7: name: is used as a directory name, so it must not be empty or contain /"},
         Bad{QUADRATIC "transport: {backend: ucx, provider: tcp}",
             "run.yaml:2:37: transport.provider: does not apply to backend: ucx; remove it, or set backend: "
-            "libfabric"},
+            "libfabric or auto"},
         Bad{QUADRATIC "transport: {backend: loopback, ucx_tls: tcp}",
             "run.yaml:2:41: transport.ucx_tls: does not apply to backend: loopback; remove it, or set "
             "backend: ucx or auto"},

@@ -1,5 +1,6 @@
-// Presents two `tcp` domains on the loopback interface as the adapters of an `efa` provider, and applies the
-// rules of fi_efa(7) to them. All other providers are passed through. Device memory must be host memory.
+// Presents two `tcp` domains on the loopback interface as the adapters of an `efa` or `cxi` provider, and
+// applies the rules of fi_efa(7) to them. Like a real one, it appears in every query whose hints it meets.
+// All other providers are passed through. Device memory must be host memory.
 #include "tests/transports/libfabric/fake_efa.h"
 
 #include <dlfcn.h>
@@ -8,12 +9,14 @@
 #include <rdma/fi_endpoint.h>
 #include <rdma/fi_errno.h>
 #include <rdma/fi_rma.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cstdlib>
 #include <cstring>
 #include <map>
 #include <string>
+#include <utility>
 
 namespace {
 
@@ -48,6 +51,8 @@ Patched<fi_ops_mr> memory_ops;
 Patched<fi_ops_ep> endpoint_ops;
 Patched<fi_ops_msg> message_ops;
 Patched<fi_ops_rma> write_ops;
+Patched<fi_ops_cq> queue_ops;
+Patched<fi_ops> queue_object_ops;
 
 struct Adapter {
   std::size_t index = 0;
@@ -77,7 +82,8 @@ int set_option(fid_t, int, int option, const void* value, std::size_t) {
 
 ssize_t send_message(fid_ep* endpoint, const void* bytes, std::size_t size, void* descriptor, fi_addr_t to,
                      void* context) {
-  if (descriptor == nullptr) return -FI_EINVAL;  // FI_MR_LOCAL
+  if (descriptor == nullptr) return -FI_EINVAL;                // FI_MR_LOCAL
+  if (std::exchange(efa.loses_next_message, false)) size = 1;  // the receiver discards it
   const ssize_t error = message_ops.original.send(endpoint, bytes, size, descriptor, to, context);
   if (error == 0) ++efa.messages;
   return error;
@@ -86,7 +92,13 @@ ssize_t send_message(fid_ep* endpoint, const void* bytes, std::size_t size, void
 ssize_t write_message(fid_ep* endpoint, const fi_msg_rma* message, std::uint64_t flags) {
   // SRD delivers in any order, so a notification is safe only after delivery.
   if (message->desc[0] == nullptr || (flags & FI_DELIVERY_COMPLETE) == 0) return -FI_EINVAL;
-  const ssize_t error = write_ops.original.writemsg(endpoint, message, flags);
+  fi_msg_rma sent = *message;
+  iovec from = *message->msg_iov;
+  fi_rma_iov to = *message->rma_iov;
+  if (efa.truncates_writes) from.iov_len = to.len = 1;
+  sent.msg_iov = &from;
+  sent.rma_iov = &to;
+  const ssize_t error = write_ops.original.writemsg(endpoint, &sent, flags);
   if (error == 0) efa.bytes_written[adapters[endpoint].index] += message->msg_iov->iov_len;
   return error;
 }
@@ -103,9 +115,32 @@ int open_endpoint(fid_domain* domain, fi_info* info, fid_ep** endpoint, void* co
   return 0;
 }
 
+// Collects what has arrived, so that there is something to reverse.
+ssize_t read_completions(fid_cq* queue, void* buffer, std::size_t count) {
+  if (!efa.reverses_completions) return queue_ops.original.read(queue, buffer, count);
+  auto* const entries = static_cast<fi_cq_msg_entry*>(buffer);
+  std::size_t total = 0;
+  for (int attempt = 0; attempt < 64 && total < count; ++attempt) {
+    const ssize_t read = queue_ops.original.read(queue, entries + total, count - total);
+    if (read > 0) total += static_cast<std::size_t>(read);
+  }
+  if (total == 0) return queue_ops.original.read(queue, buffer, 1);
+  efa.reversals += total > 1;
+  std::reverse(entries, entries + total);
+  return static_cast<ssize_t>(total);
+}
+
+int control_queue(fid* queue, int command, void* argument) {
+  if (command == FI_GETWAIT && !efa.has_wait_descriptor) return -FI_ENODATA;
+  return queue_object_ops.original.control(queue, command, argument);
+}
+
 int open_queue(fid_domain* domain, fi_cq_attr* attributes, fid_cq** queue, void* context) {
   if (attributes->wait_obj == FI_WAIT_FD && adapters[domain].uses_shm) return -FI_ENOSYS;
-  return domain_ops.original.cq_open(domain, attributes, queue, context);
+  if (const int error = domain_ops.original.cq_open(domain, attributes, queue, context)) return error;
+  queue_ops.install((*queue)->ops).read = read_completions;
+  queue_object_ops.install((*queue)->fid.ops).control = control_queue;
+  return 0;
 }
 
 int register_memory(fid* domain, const fi_mr_attr* attributes, std::uint64_t flags, fid_mr** region) {
@@ -116,7 +151,11 @@ int register_memory(fid* domain, const fi_mr_attr* attributes, std::uint64_t fla
     char* base;
   };
   iovec bytes = *attributes->mr_iov;
-  if (flags == std::uint64_t{1} << 40) {
+  const bool holds_messages = attributes->access == FI_SEND || attributes->access == FI_RECV;
+  if (holds_messages && reinterpret_cast<std::uintptr_t>(bytes.iov_base) % ::getpagesize() != 0)
+    efa.registers_whole_pages = false;
+  // Before libfabric 2.5, cxi ignores the flag, and takes the structure for an iovec.
+  if (flags == std::uint64_t{1} << 40 && efa.provider != "cxi") {
     const auto& dmabuf = *reinterpret_cast<const Dmabuf*>(attributes->mr_iov);
     if (api_version < FI_VERSION(1, 20) || dmabuf.file < 0) return -FI_EBADFLAGS;
     bytes = {dmabuf.base + dmabuf.offset, dmabuf.size};
@@ -158,7 +197,7 @@ int get_efa(std::uint32_t version, const fi_info& hints, fi_info** found) {
   tcp_provider = tcp->fabric_attr->prov_name;
   for (std::size_t i = 0; i < efa.kAdapters; ++i, found = &(*found)->next) {
     fi_info& info = *(*found = REAL(fi_dupinfo)(tcp));
-    rename(info.fabric_attr->prov_name, "efa");
+    rename(info.fabric_attr->prov_name, efa.provider);
     rename(info.domain_attr->name, "rdmap" + std::to_string(i));
     info.domain_attr->mr_mode |= FI_MR_LOCAL;
     info.caps |= FI_LOCAL_COMM | (hints.caps & FI_HMEM);
@@ -168,8 +207,13 @@ int get_efa(std::uint32_t version, const fi_info& hints, fi_info** found) {
   return 0;
 }
 
-bool is_efa(const fi_fabric_attr* fabric) {
-  return fabric->prov_name && std::strcmp(fabric->prov_name, "efa") == 0;
+bool is_efa(const fi_fabric_attr* fabric) { return fabric->prov_name && fabric->prov_name == efa.provider; }
+
+fi_info* concatenate(fi_info* first, fi_info* second) {
+  fi_info** end = &first;
+  while (*end != nullptr) end = &(*end)->next;
+  *end = second;
+  return first;
 }
 
 }  // namespace
@@ -188,7 +232,13 @@ int fi_getinfo(std::uint32_t version, const char* node, const char* service, std
   api_version = version;
   version = FI_VERSION(1, 17);
   if (hints != nullptr && is_efa(hints->fabric_attr)) return get_efa(version, *hints, info);
-  return REAL(fi_getinfo)(version, node, service, flags, hints, info);
+  if (hints == nullptr || hints->fabric_attr->prov_name != nullptr || efa.provider.empty())
+    return REAL(fi_getinfo)(version, node, service, flags, hints, info);
+  fi_info *own = nullptr, *others = nullptr;
+  if (get_efa(version, *hints, &own) != 0) own = nullptr;
+  if (REAL(fi_getinfo)(version, node, service, flags, hints, &others) != 0) others = nullptr;
+  *info = efa.is_listed_first ? concatenate(own, others) : concatenate(others, own);
+  return *info != nullptr ? 0 : -FI_ENODATA;
 }
 
 int fi_fabric(fi_fabric_attr* attributes, fid_fabric** fabric, void* context) {

@@ -116,15 +116,17 @@ class Efa : public ::testing::Test {
  protected:
   static constexpr std::size_t kSize = 4 << 20;
 
-  void SetUp() override { efa = {}; }
+  void SetUp() override { efa = {.provider = "efa"}; }
+  void TearDown() override { efa = {}; }
 
   Result<std::unique_ptr<Fabric>> make(DevicePath path, const char* adapters = "rdmap0,rdmap1") {
-    return make_ofi(
-        {.provider = "efa", .interface = adapters, .use_shared_memory = false, .device = {device_, path}});
+    return make_ofi({.interface = adapters, .use_shared_memory = false, .device = {device_, path}});
   }
   // Puts kSize bytes from one device region into another, and returns the route.
   std::string transfer(DevicePath path, const char* receiving_adapters = "rdmap0,rdmap1") {
     Side sender{make(path).value(), {}}, receiver{make(path, receiving_adapters).value(), {}};
+    efa.bytes_written = {};  // do not count the start-up probes
+    device_->copies = device_->flushes = 0;
     const auto source = sender.fabric->allocate_device(kSize).value();
     const auto sink = receiver.fabric->allocate_device(kSize).value();
     const auto link = sender.fabric->connect(receiver.fabric->address()).value();
@@ -135,7 +137,10 @@ class Efa : public ::testing::Test {
     EXPECT_EQ(first_difference({sink->memory().data, kSize}, 1), kSize);
     EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return !sender.events.completions.empty(); }));
     EXPECT_LE(efa.messages, 3u) << "two hellos and the notification";
-    EXPECT_THAT(sender.fabric->description(), ::testing::HasSubstr("waits on the provider's descriptor"));
+    EXPECT_THAT(
+        sender.fabric->description(),
+        ::testing::HasSubstr(efa.has_wait_descriptor ? "waits on the provider's descriptor" : "polls"));
+    EXPECT_TRUE(efa.registers_whole_pages);
     return describe(sender.fabric->routes().at(0));
   }
 
@@ -175,6 +180,73 @@ TEST_F(Efa, DirectFailsIfPeerStages) {
   const auto target = sender->connect(receiver->address()).value()->open(sink->remote());
   ASSERT_FALSE(target);
   EXPECT_THAT(target.error().message, ::testing::HasSubstr("the peer's libfabric cannot access"));
+}
+
+TEST_F(Efa, IsPreferredToProvidersWithMoreFeatures) {
+  for (const std::string provider : {"efa", "cxi"}) {
+    for (const bool is_listed_first : {true, false}) {
+      efa = {.provider = provider, .is_listed_first = is_listed_first};
+      const auto fabric = make_ofi().value();
+      EXPECT_THAT(fabric->description(), ::testing::HasSubstr(" " + provider + ", protocol"));
+      EXPECT_EQ(fabric->tcp_fallback_cause(), "");
+    }
+  }
+  efa = {};
+  EXPECT_THAT(make_ofi().value()->description(), ::testing::HasSubstr(" tcp"));
+}
+
+TEST_F(Efa, SlingshotGetsNoDmabuf) {
+  efa.provider = "cxi";
+  EXPECT_EQ(transfer(DevicePath::direct),
+            "cxi on rdmap0+rdmap1, one-sided writes, directly from device memory");
+}
+
+TEST_F(Efa, DmabufCanBeDisabled) {
+  ::setenv("FI_HMEM_CUDA_USE_DMABUF", "0", 1);
+  EXPECT_THAT(transfer(DevicePath::direct), ::testing::EndsWith("directly from device memory"));
+  ::unsetenv("FI_HMEM_CUDA_USE_DMABUF");
+  EXPECT_EQ(efa.dmabuf_registrations, 0u);
+}
+
+TEST_F(Efa, StagesIfTheProbeDoesNotArrive) {
+  efa.truncates_writes = true;
+  EXPECT_THAT(make(DevicePath::direct).error().message,
+              ::testing::HasSubstr("through rdmap0 failed (the data did not arrive"));
+  EXPECT_THAT(make(DevicePath::automatic).value()->description(),
+              ::testing::HasSubstr("staged through host memory"));
+}
+
+TEST_F(Efa, PollsQueueWithoutDescriptor) {
+  efa.has_wait_descriptor = false;
+  EXPECT_THAT(transfer(DevicePath::direct), ::testing::EndsWith("directly from device memory"));
+}
+
+TEST_F(Efa, AcceptsCompletionsOutOfOrder) {
+  constexpr int kMessages = 200;  // more than there are receive buffers
+  efa.reverses_completions = true;
+  Side sender{make(DevicePath::staged).value(), {}}, receiver{make(DevicePath::staged).value(), {}};
+  const auto link = sender.fabric->connect(receiver.fabric->address()).value();
+  for (int i = 0; i < kMessages; ++i) ASSERT_EQ(link->notify(as_notification(i)), Errc::ok);
+  const auto& arrived = receiver.events.notifications;
+  ASSERT_TRUE(wait_until({&sender, &receiver},
+                         [&] { return arrived.size() == kMessages || !sender.events.down.empty(); }));
+  ASSERT_THAT(sender.events.down, ::testing::IsEmpty());
+  for (int i = 0; i < kMessages; ++i)
+    EXPECT_TRUE(std::ranges::equal(arrived[static_cast<std::size_t>(i)].bytes(), as_notification(i))) << i;
+  EXPECT_GT(efa.reversals, 0u);
+}
+
+TEST_F(Efa, LostMessageTakesTheLinkDown) {
+  Side sender{make(DevicePath::staged).value(), {}}, receiver{make(DevicePath::staged).value(), {}};
+  const auto link = sender.fabric->connect(receiver.fabric->address()).value();
+  ASSERT_EQ(link->notify(as_notification(0)), Errc::ok);
+  // Each side sends a hello.
+  ASSERT_TRUE(wait_until({&sender, &receiver},
+                         [&] { return receiver.events.notifications.size() == 1 && efa.messages == 3; }));
+  efa.reverses_completions = efa.loses_next_message = true;
+  for (int i = 1; i <= 2; ++i) ASSERT_EQ(link->notify(as_notification(i)), Errc::ok);
+  EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return !sender.events.down.empty(); }));
+  EXPECT_EQ(receiver.events.notifications.size(), 1u);
 }
 
 TEST_F(Efa, RejectsMissingAdapter) {

@@ -77,15 +77,44 @@ bool torchrun_inside_gossamer(const Environment& environment) {
           value_of(environment, "WORLD_SIZE") != value_of(environment, "GOSSAMER_PEERS"));
 }
 
+// Whether this process's torchrun job has fewer agents than the `started` processes of an outer launcher. The
+// others then belong to separate torchrun jobs, as with --standalone.
+bool has_fewer_agents(const Environment& environment, std::string_view started) {
+  std::size_t agents = 0, outer = 0;
+  return environment.contains("TORCHELASTIC_RUN_ID") &&
+         parse(value_of(environment, "GROUP_WORLD_SIZE"), &agents) && parse(started, &outer) &&
+         agents < outer;
+}
+
+// Separate torchrun jobs would each train their own model, unless GOSSAMER_RANK places them in one run.
+Result<> check_torchrun_spans_launch(const Environment& environment) {
+  for (const LauncherVariables& outer : kLaunchers) {
+    const std::string_view started = value_of(environment, outer.peers);
+    if (outer.name == "torchrun" || !has_fewer_agents(environment, started)) continue;
+    return fail(Errc::invalid_argument,
+                fmt::format("{0} started {1} processes, but their torchrun commands are separate jobs, which "
+                            "would train separate models; give torchrun --nnodes={1} and a common "
+                            "--rdzv-endpoint, or make each job one peer with GOSSAMER_RANK=${2}, "
+                            "GOSSAMER_PEERS={1} and GOSSAMER_RENDEZVOUS. For independent runs, unset {3}",
+                            outer.name, started, outer.rank, outer.peers));
+  }
+  return {};
+}
+
 // Removes the variables that describe an ancestor of this process rather than the process itself.
 Environment without_outer_positions(Environment environment) {
   if (in_interactive_slurm_shell(environment)) {
     environment.erase("SLURM_STEP_NUM_TASKS");
     if (environment.contains("PMI_JOBID")) environment.erase("PMI_SIZE");
   }
-  if (torchrun_inside_gossamer(environment))
-    for (const char* name : {"RANK", "PEERS", "RENDEZVOUS", "LOCAL_RANK", "LOCAL_WORLD_SIZE"})
-      environment.erase(fmt::format("GOSSAMER_{}", name));
+  if (torchrun_inside_gossamer(environment)) {
+    environment.erase("GOSSAMER_LOCAL_RANK");
+    environment.erase("GOSSAMER_LOCAL_WORLD_SIZE");
+    // Each of several torchrun jobs is one peer, and only these variables tell them apart.
+    if (!has_fewer_agents(environment, value_of(environment, "GOSSAMER_PEERS")))
+      for (const char* name : {"GOSSAMER_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS"})
+        environment.erase(name);
+  }
   // A launcher that sets LOCAL_RANK also sets RANK. Alone, it was exported before srun or mpirun started.
   const auto is_set = [&](const char* name) { return environment.contains(name); };
   if (!is_set("RANK") &&
@@ -412,6 +441,7 @@ LaunchDefaults launch_defaults(const ExchangeOptions& run) {
 Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& inherited,
                                       const LaunchDefaults& defaults) {
   const Environment environment = without_outer_positions(inherited);
+  if (!inherited.contains("GOSSAMER_RANK")) GOSSAMER_TRY(check_torchrun_spans_launch(environment));
   LaunchInfo info;
   std::optional<std::size_t> rank = flags.rank, peers = flags.peers;
   info.rendezvous = flags.rendezvous;

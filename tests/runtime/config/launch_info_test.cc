@@ -94,6 +94,20 @@ TEST(LaunchInfo, TorchrunWinsInsideAnyLauncher) {
   EXPECT_EQ(nested({torchrun, gossamer, ranked("1", "2")}), "1/2 from environment") << "gossamer.launch()";
 }
 
+TEST(LaunchInfo, SeparateTorchrunJobsDoNotTrainAlone) {
+  const Environment standalone = {{"TORCHELASTIC_RUN_ID", "none"}, {"GROUP_WORLD_SIZE", "1"}},
+                    spanning = {{"TORCHELASTIC_RUN_ID", "none"}, {"GROUP_WORLD_SIZE", "2"}},
+                    peer = {{"GOSSAMER_RANK", "1"}, {"GOSSAMER_PEERS", "2"}, {"GOSSAMER_RENDEZVOUS", "a:1"}},
+                    gossamer_run = {{"GOSSAMER_LOCAL_RANK", "0"}};
+  for (const Environment& outer : {kSrun, kMpirun, kHydra}) {
+    EXPECT_NE(nested({outer, standalone, ranked("0", "2")}).find("separate models"), std::string::npos);
+    EXPECT_EQ(nested({outer, standalone, peer, ranked("0", "2")}), "1/2 from environment");
+    EXPECT_EQ(nested({outer, spanning, ranked("5", "8")}), "5/8 from torchrun");
+  }
+  EXPECT_EQ(nested({gossamer_run, peer, standalone, ranked("0", "1")}), "1/2 from environment");
+  EXPECT_EQ(nested({gossamer_run, peer, spanning, ranked("5", "8")}), "5/8 from torchrun");
+}
+
 TEST(LaunchInfo, RejectsConflictingVariables) {
   for (const Environment& outer : {kSrun, kMpirun, kHydra}) {
     EXPECT_TRUE(nested({outer, ranked("1", "2")}).starts_with("1/2 from "));

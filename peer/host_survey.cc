@@ -23,10 +23,9 @@ bool may_span_hosts(const ScriptOptions& options, const LaunchInfo& launch, cons
 Result<bool> gains_from_groups(const ScriptOptions& options, const RunConfig& config,
                                const Environment& environment) {
   const Algorithm& algorithm = *find_algorithm(config.algorithm);
-  const bool is_default = config.tuned && algorithm.tuned->adapts_to_peers;
   const bool exceeds_ring =
       averages_gradients(config) && !algorithm.uses_graph && config.topology.peers > kMaxRingPeers;
-  if (!is_default && !exceeds_ring) return false;
+  if (!config.tuned && !exceeds_ring) return false;
   if (const std::string file(value_of(environment, "GOSSAMER_RUN")); !file.empty())
     return leaves_graph_to_preset(file, {});
   return leaves_graph_to_preset(options.config_file, {.arguments = options.arguments});
@@ -42,22 +41,19 @@ std::string obstacle_to_groups(const RunConfig& config) {
   return sliced ? "" : sliced.error().message;
 }
 
-}  // namespace
+// Whether `gossamer run` has started several torchrun jobs as its peers, and this one has several processes.
+bool shares_rank_with_siblings(const LaunchInfo& launch, const Environment& environment) {
+  const std::string_view run = value_of(environment, "TORCHELASTIC_RUN_ID");
+  const std::string_view agents = value_of(environment, "GROUP_WORLD_SIZE");
+  return launch.source == "environment" && environment.contains("GOSSAMER_LOCAL_RANK") && !run.empty() &&
+         !run.starts_with("gossamer-") && !agents.empty() && agents != std::to_string(launch.peers) &&
+         value_of(environment, "WORLD_SIZE") != "1";
+}
 
-Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::string message) {
-  if (options.host) return HostSurvey{};
+// Collective: fills in the messages and the root address of `survey`.
+Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config, LaunchInfo& launch,
+                           std::size_t parameters, std::string message, HostSurvey& survey) {
   const Environment environment = process_environment();
-  GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
-  LaunchDefaults defaults = launch_defaults(settings);
-  defaults.alone = true;
-  GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info(options.launch, environment, defaults));
-  HostSurvey survey{.rank = launch.rank, .local_world_size = launch.local_world_size};
-  if (!may_span_hosts(options, launch, environment)) return survey;
-  GOSSAMER_TRY_ASSIGN(const RunConfig config, load_script_config(options, launch.peers));
-  GOSSAMER_TRY_ASSIGN(const bool gains, gains_from_groups(options, config, environment));
-  if (gains) survey.obstacle = obstacle_to_groups(config);
-  if (!gains || !survey.obstacle.empty()) return survey;
-
   GOSSAMER_TRY(find_rendezvous(launch, environment, config.control_interface, config.timeouts.join,
                                options.interrupted));
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
@@ -71,6 +67,49 @@ Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parame
                                                       options.interrupted));
   survey.root_address = roster.peers.front().address;
   for (Roster::Entry& entry : roster.peers) survey.messages.push_back(std::move(entry.transport_address));
+  return {};
+}
+
+}  // namespace
+
+Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::string message) {
+  if (options.host) return HostSurvey{};
+  const Environment environment = process_environment();
+  GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
+  LaunchDefaults defaults = launch_defaults(settings);
+  defaults.alone = true;
+  GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info(options.launch, environment, defaults));
+  if (shares_rank_with_siblings(launch, environment))
+    return fail(Errc::invalid_argument,
+                "each torchrun job is one peer of this run, but has several processes; pass node_group=True, "
+                "or start the script without torchrun");
+  HostSurvey survey{.rank = launch.rank, .local_world_size = launch.local_world_size};
+  if (!may_span_hosts(options, launch, environment)) return survey;
+  GOSSAMER_TRY_ASSIGN(const RunConfig config, load_script_config(options, launch.peers));
+  GOSSAMER_TRY_ASSIGN(const bool gains, gains_from_groups(options, config, environment));
+  if (gains) survey.obstacle = obstacle_to_groups(config);
+  if (!gains || !survey.obstacle.empty()) return survey;
+
+  GOSSAMER_TRY(exchange_messages(options, config, launch, parameters, std::move(message), survey));
+  return survey;
+}
+
+Result<HostSurvey> survey_nodes(const ScriptOptions& options, std::string message) {
+  const Environment environment = process_environment();
+  GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
+  const LaunchDefaults defaults = launch_defaults(settings);
+  // The address would otherwise be derived from MASTER_ADDR, which differs between the nodes.
+  if (value_of(environment, "GOSSAMER_RENDEZVOUS").empty() && defaults.members.empty())
+    return fail(Errc::invalid_argument,
+                "each node has its own torch.distributed world, so the nodes cannot find each other; set "
+                "GOSSAMER_RENDEZVOUS to host:port (the host of node 0 and any free port)");
+  GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info({}, environment, defaults));
+  GOSSAMER_TRY_ASSIGN(const RunConfig config, load_script_config(options, launch.peers));
+  if (const std::string obstacle = obstacle_to_groups(config); !obstacle.empty())
+    return fail(Errc::invalid_argument, obstacle);
+  HostSurvey survey{.rank = launch.rank};
+  // The models are compared when the processes join, which reports how they differ.
+  GOSSAMER_TRY(exchange_messages(options, config, launch, /*parameters=*/1, std::move(message), survey));
   return survey;
 }
 

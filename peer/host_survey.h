@@ -20,9 +20,15 @@ struct HostSurvey {
 };
 
 // Collective. Exchanges `message` between all processes if a launcher has started them on several hosts, and
-// the run uses `algorithm: auto` without an explicit graph, or all-reduce with more processes than its ring.
+// the run uses a tuned preset without an explicit graph, or all-reduce with more processes than its ring.
 // Otherwise it does not communicate. `parameters` is the size of the model, which must be the same in all.
 // Errors: those of configure_script() and Control::join().
 Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::string message);
+
+// Exchanges `message` between nodes that each have their own torch.distributed world, and so know each other
+// only through GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS. One process of each node must call it.
+// The result's ranks are those of the nodes. Errors: as for survey_hosts(); invalid_argument if the settings
+// rule out nodes as peers.
+Result<HostSurvey> survey_nodes(const ScriptOptions& options, std::string message);
 
 }  // namespace gossamer

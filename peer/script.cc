@@ -32,7 +32,10 @@ Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunC
   const ScriptNode& node = *options.node;
   const std::size_t world_size = node.group.size * node.num_nodes;
   const auto launched = detect_launch_info({}, environment, {.alone = true});
-  if (launched && launched->source != "alone" && launched->peers != world_size)
+  // GOSSAMER_RANK and GOSSAMER_PEERS count nodes if each has its own torch.distributed world.
+  const bool counts_nodes = launched && launched->source == "environment" &&
+                            launched->peers == node.num_nodes && launched->rank == node.node_rank;
+  if (launched && launched->source != "alone" && launched->peers != world_size && !counts_nodes)
     return fail(
         Errc::invalid_argument,
         fmt::format("torch.distributed has {} processes, but {} started {}; call init_process_group() for "

@@ -232,6 +232,11 @@ void bind_options(nb::module_& module) {
              if (!options.host) options.interrupted = signal_raised;
              return call_runtime([&] { return survey_hosts(options, parameters, message); });
            })
+      .def("survey_nodes",
+           [](Options& options, const std::string& message) {
+             options.interrupted = signal_raised;
+             return call_runtime([&] { return survey_nodes(options, message); });
+           })
       .def("set_launch",
            [](Options& options, std::size_t rank, std::size_t peers, const std::string& rendezvous) {
              options.launch = {.rank = rank, .peers = peers, .rendezvous = rendezvous};

@@ -242,6 +242,8 @@ class Options:
     def is_elastic(self) -> bool: ...
     def survey_hosts(self, parameters: int, message: str, /) -> HostSurvey:
         """Collective: exchanges ``message`` if the hosts should become peers. Call it after set_launch()."""
+    def survey_nodes(self, message: str, /) -> HostSurvey:
+        """Exchanges ``message`` between one process of each node, if nodes have separate process groups."""
     def set_launch(self, rank: int, peers: int, rendezvous: str, /) -> None: ...
     def set_node(
         self,

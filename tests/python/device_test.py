@@ -10,11 +10,12 @@ import sys
 from pathlib import Path
 
 import pytest
+import safetensors.torch
 import torch
 import torch.distributed as dist
 from devices import FAKE_GPUS
 from torch import nn
-from torch.distributed.fsdp import fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from training import (
     LAYERWISE,
     adamw,
@@ -141,6 +142,43 @@ def test_matches_cpu_and_resumes(tmp_path, peers, settings):
     on_gpu = launch(train_peer, peers, "cuda", tmp_path / "gpu", **settings)
     assert_close(on_gpu, launch(train_peer, peers, "cpu", tmp_path / "cpu", **settings), TOLERANCE)
     assert_identical(launch(train_peer, peers, "cuda", tmp_path / "gpu", **settings), on_gpu)
+
+
+def test_offloaded_shards_need_only_nccl(tmp_path):
+    needs_gpus(4)
+
+    def fit(group, directory, **policy):
+        model, norms = mlp(norm=True), []
+        fully_shard(model, mesh=dist.DeviceMesh.from_group(group, "cuda"), **policy)
+        optimizer = adamw(model, foreach=False)
+        with gossamer.join(model, optimizer, exact_steps=2, node_group=group, out=directory) as gossip:
+            gossip.resume(tmp_path / "saved", read_only=True)
+            for step in gossip.steps(5):
+                x, y = batch(rank(), step)
+                optimizer.zero_grad()
+                nn.functional.cross_entropy(model(x), y).backward()
+                norms.append(gossip.clip_grad_norm_(0.1).item())
+                optimizer.step()
+                if step == 2 and policy:
+                    gossip.save(tmp_path / "saved")
+        return norms
+
+    def run():
+        dist.init_process_group("nccl")
+        group = gossamer.node_group(2)
+        expected = fit(group, tmp_path / "gpu")
+        assert fit(group, tmp_path / "offloaded", offload_policy=CPUOffloadPolicy()) == pytest.approx(
+            expected, rel=TOLERANCE + 1e-5
+        )
+        assert len(fit(group, tmp_path / "resumed", offload_policy=CPUOffloadPolicy())) == 2
+
+    launch(run, 4)
+    on_gpu, offloaded, resumed = (
+        safetensors.torch.load_file(tmp_path / name / "model.safetensors")
+        for name in ("gpu", "offloaded", "resumed")
+    )
+    assert_close(offloaded, on_gpu, TOLERANCE + 1e-5)
+    assert_identical(resumed, offloaded)
 
 
 def test_algorithm_state_uses_torch_allocator():

@@ -522,6 +522,8 @@ def test_validation():
 
 def test_rejects_partial_process_group():
     def run():
+        for name in [name for name in os.environ if name.startswith("GOSSAMER_")]:
+            del os.environ[name]
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
         with raises("torch.distributed has 1 processes", "started 2"):
             join(mlp(), node_group=dist.group.WORLD)

@@ -18,7 +18,7 @@ from .._runtime.launch import reserve_port
 from .._runtime.peer import Peer
 from .header import GradientHeader
 from .hosts import HostGrouping
-from .node import Node, has_process_group, share_address
+from .node import Node, has_process_group, use_world_as_run
 from .parameters import FlatParameters, trainable_parameters
 from .serialization import dumps, loads
 from .tensors import CHUNK_SIZE, as_bytes, is_sharded, local
@@ -54,9 +54,9 @@ class Communicator:
         with reserve_port() as holder:
             port = holder.getsockname()[1]
             if not node and has_process_group() and "GOSSAMER_RENDEZVOUS" not in os.environ:
-                options.set_launch(dist.get_rank(), dist.get_world_size(), share_address(port, 0))
+                use_world_as_run(options, port)
             hosts = HostGrouping(options, model, port) if groups_hosts and not Peer.simulated else None
-            self.node = node = Node(hosts.placement, model) if hosts and hosts.placement else node
+            self.node = node = Node(hosts.assignment, model) if hosts and hosts.assignment else node
             if node:
                 node.configure(options, port)
             exact = options.reduces_exactly()
@@ -79,7 +79,7 @@ class Communicator:
             self.peer = Peer(options, node)
         worker = self.peer.worker
         if node:
-            self.peer.cleanup.callback(lambda: node.group.close(self.peer.aborting))
+            self.peer.cleanup.callback(lambda: node.close(self.peer.aborting))
         elif hosts:
             hosts.warn_about_cost(worker)
         self._elastic = worker.elastic

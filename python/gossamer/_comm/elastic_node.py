@@ -47,6 +47,7 @@ _LEADER_ONLY = {
     "set_stream",
     "set_total",
 }
+# Methods after which the other processes need the leader's weights.
 _MODIFY_MODEL = {
     "start",
     "flush",
@@ -69,21 +70,19 @@ class ElasticNode(Node):
                 "an elastic node cannot hold a sharded model; use DistributedDataParallel within the node, "
                 "or membership.mode: fixed with checkpoints"
             )
-        self.device = next((p.device for p in model.parameters() if p.requires_grad), "cpu")
+        self.device = next(p.device for p in model.parameters() if p.requires_grad)
 
     def configure(self, options: _core.Options, port: int) -> None:
         options.consistency += [("processes per node", str(self.size))]
         ranks = set(self.all_gather(os.environ.get("GOSSAMER_RANK")))
-        # If torch.distributed spans only this node, the environment places the node in the run.
-        if len(self.ranks_by_node) > 1 or len(ranks) > 1 or None in ranks:
-            options.set_launch(self.node_rank, len(self.ranks_by_node), share_address(port, 0))
+        has_one_rank = len(ranks) == 1 and None not in ranks
+        if has_one_rank and len(self.ranks_by_node) == 1:
+            return  # the environment places the node in the run, even if the run starts with only this node
+        options.set_launch(self.node_rank, len(self.ranks_by_node), share_address(port, 0))
 
     def create_worker(self, options: _core.Options) -> _core.Worker:
         worker = cast(_core.Worker, SharedWorker(self, options))
-        self.node_rank = worker.rank
-        self.ranks_by_node = [
-            list(range(node * self.size, (node + 1) * self.size)) for node in range(worker.peers)
-        ]
+        self._number_processes(worker.rank, worker.peers)
         return worker
 
     def split_layout(self, options: _core.Options, layout: Layout) -> Layout:
@@ -113,8 +112,10 @@ class SharedWorker:
         self._provider: Any = None
         self._ending: Any = None
         self._model: list[Tensor] = []
-        self._properties: dict[str, Any] = {}
-        self._state_loaded = self._stop_requested = self._in_call = False
+        self._properties: dict[str, Any] = {}  # as of the last call, so that reading one is not collective
+        self._state_loaded = False  # the running call has loaded a checkpoint or a neighbour's state
+        self._stop_requested = False
+        self._in_call = False  # the other processes are waiting for the leader, and can serve its callbacks
 
         def join() -> None:
             self._worker = _core.Worker(options, None)
@@ -124,9 +125,11 @@ class SharedWorker:
     def __getattr__(self, name: str) -> Any:
         if name in _PROPERTIES:
             return self._properties[name]
-        if name in _LEADER_ONLY:
-            return getattr(self._worker, name) if self._is_leader else lambda *args: None
-        return functools.partial(self._call, name)
+        if name not in _LEADER_ONLY:
+            return functools.partial(self._call, name)
+        if self._is_leader:
+            return getattr(self._worker, name)
+        return lambda *args: None
 
     def stats(self) -> dict[str, Any]:
         return dict(self._properties["stats"])
@@ -155,8 +158,15 @@ class SharedWorker:
 
     def all_gather(self, data: bytes) -> list[bytes]:
         """Returns the data of the processes that have this local rank."""
-        by_node = self._call("all_gather", b",".join(self._node.all_gather(base64.b64encode(data))))
-        return [entry and base64.b64decode(entry.split(b",")[self._node.local_rank]) for entry in by_node]
+        # The leader sends one message for the whole node. Base64 keeps the separator out of its parts.
+        parts = self._node.all_gather(base64.b64encode(data))
+        result = []
+        for message in self._call("all_gather", b",".join(parts)):
+            if message:
+                result.append(base64.b64decode(message.split(b",")[self._node.local_rank]))
+            else:  # that member is absent
+                result.append(message)
+        return result
 
     def request_stop(self) -> None:
         self._stop_requested = True
@@ -186,9 +196,14 @@ class SharedWorker:
     def combine_buffers(self, source: int | None) -> None:
         self._end_together("combine_buffers", source)
 
-    def _end_together(self, name: str, *args: Any) -> Any:
+    def _call_on_followers(self, name: str, *args: Any) -> None:
+        """Makes the other processes, which wait in ``_run()``, enter the method that the leader is in."""
         if self._is_leader:
             self._node.broadcast_object({"callback": (name, *args)})
+
+    def _end_together(self, name: str, *args: Any) -> Any:
+        """Runs a phase of the ending in all processes, because it may contain the node's collectives."""
+        self._call_on_followers(name, *args)
         self._run(lambda: None)  # updates the properties
         if name in ("after_rounds", "combine_buffers"):
             self._copy_model()
@@ -201,8 +216,7 @@ class SharedWorker:
     def measure_state(self, recent: bool) -> Any:
         if not self._in_call:  # only the leader aborts
             return self._provider.measure_state(recent)
-        if self._is_leader:
-            self._node.broadcast_object({"callback": ("measure_state", recent)})
+        self._call_on_followers("measure_state", recent)
         states = self._node.all_gather(self._provider.measure_state(recent))
         return [entry for own in states for entry in own]
 
@@ -210,8 +224,7 @@ class SharedWorker:
         return self._provider.export_state(with_parameters)
 
     def import_state(self, metadata: bytes, source: _core.StateSource) -> None:
-        if self._is_leader:
-            self._node.broadcast_object({"callback": ("import_state", metadata, source)})
+        self._call_on_followers("import_state", metadata, source)
         self._state_loaded = True
         self._provider.import_state(metadata, source)
 
@@ -219,12 +232,16 @@ class SharedWorker:
         return self._run(lambda: self._worker.read_tensor(name), nested=True)
 
     def _call(self, name: str, *args: Any) -> Any:
-        outer, self._state_loaded, self._in_call = self._in_call, False, True
+        """Calls a method of the leader's worker, and copies the model if that has changed it."""
+        was_in_call = self._in_call  # a callback may make calls of its own
+        self._in_call = True
+        self._state_loaded = False
         try:
             result = self._run(lambda: getattr(self._worker, name)(*args))
         finally:
-            self._in_call = outer
-        if name in _MODIFY_MODEL or self._state_loaded or (name == "step" and self.exchanged):
+            self._in_call = was_in_call
+        has_mixed = name == "step" and self.exchanged
+        if name in _MODIFY_MODEL or self._state_loaded or has_mixed:
             self._copy_model()
         return result
 
@@ -237,24 +254,33 @@ class SharedWorker:
         message: dict[str, Any] = {}
         if self._is_leader:
             try:
-                message = {"result": function(), "changes": {} if nested else self._changed_properties()}
+                message = {"result": function(), "changes": {}}
+                if not nested:  # otherwise the enclosing call reports them
+                    message["changes"] = self._changed_properties()
             except Error as error:
                 if self._state_loaded and isinstance(error, ConfigError):
                     raise  # the other processes have rejected the state too
                 message = {"error": (error.code, str(error).encode())}
-        while "callback" in (message := self._node.broadcast_object(message)):
+        # Until the result arrives, the other processes take part in the callbacks of the leader's worker.
+        message = self._node.broadcast_object(message)
+        while "callback" in message:
             name, *args = message["callback"]
             getattr(self, name)(*args)
+            message = self._node.broadcast_object({})
         if "error" in message:
             raise from_core(*message["error"])
         self._properties.update(message["changes"])
         return message["result"]
 
     def _changed_properties(self) -> dict[str, Any]:
-        # The config is constant, and too slow to format in every call.
-        names = [name for name in _PROPERTIES if name != "config" or not self._properties]
-        values = {name: getattr(self._worker, name) for name in names} | {"stats": self._worker.stats()}
-        return dict(item for item in values.items() if item not in self._properties.items())
+        values = {"stats": self._worker.stats()}
+        for name in _PROPERTIES:
+            if name == "config" and self._properties:
+                continue  # it is constant, and too slow to format in every call
+            values[name] = getattr(self._worker, name)
+        return {
+            name: value for name, value in values.items() if (name, value) not in self._properties.items()
+        }
 
     def _copy_from_leader(self, tensor: Tensor) -> None:
         staged = tensor.to(self._node.device)

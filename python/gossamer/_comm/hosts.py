@@ -10,7 +10,7 @@ import os
 import socket
 import warnings
 import zlib
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,12 +18,22 @@ from torch import nn
 
 from .. import _core
 from .local_group import LocalGroup
-from .node import Placement, format_address
+from .node import NodeAssignment, format_address
 from .parameters import trainable_parameters
 
 _CONNECT_TIMEOUT = datetime.timedelta(minutes=5)
 # The runtime's watchdog detects hung processes, and respects extend_timeout().
 _COLLECTIVE_TIMEOUT = datetime.timedelta(days=20)
+
+
+class _Process(NamedTuple):
+    """What each process tells all others."""
+
+    host: str
+    layout: int  # a checksum of the parameters' names, shapes and types
+    can_be_grouped: bool
+    rendezvous_port: int
+    store_port: int
 
 
 class HostGrouping:
@@ -35,56 +45,46 @@ class HostGrouping:
         port: A free port, which the caller keeps reserved until it has joined.
 
     Attributes:
-        placement: This process's node, or None if each process remains a peer.
+        assignment: This process's node, or None if each process remains a peer.
     """
 
     def __init__(self, options: _core.Options, model: nn.Module, port: int) -> None:
-        self.placement: Placement | None = None
+        self.assignment: NodeAssignment | None = None
         parameters = trainable_parameters(model)
         device = next(iter(parameters.values())).device
         size = sum(parameter.numel() for parameter in parameters.values())
-        layout = [(name, p.shape, p.dtype, p.stride()) for name, p in parameters.items()]
+        # Any process may turn out to be the first of its host, which serves the store of the host's group.
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            own = {
-                "host": _host_identity(),
-                "layout": zlib.crc32(repr(layout).encode()),
-                "supported": device.type in ("cpu", "cuda")
-                and dist.is_available()
-                and dist.is_gloo_available(),
-                "port": port,
-                "store": listener.getsockname()[1],
-            }
+            own = _Process(
+                host=_host_identity(),
+                layout=_layout_checksum(parameters),
+                can_be_grouped=_can_be_grouped(device),
+                rendezvous_port=port,
+                store_port=listener.getsockname()[1],
+            )
             survey = options.survey_hosts(size, json.dumps(own))
             self._obstacle, self._per_host = survey.obstacle, survey.local_world_size
-            entries = [json.loads(message) for message in survey.messages]
-            hosts: dict[str, list[int]] = {}
-            for rank, entry in enumerate(entries):
-                hosts.setdefault(entry["host"], []).append(rank)
-            # Joining as separate peers reports how the models differ.
-            if not 1 < len(hosts) < len(entries) or any(e["layout"] != own["layout"] for e in entries):
+            processes = [_Process(*json.loads(message)) for message in survey.messages]
+            ranks_by_host: dict[str, list[int]] = {}
+            for rank, process in enumerate(processes):
+                ranks_by_host.setdefault(process.host, []).append(rank)
+            nodes = list(ranks_by_host.values())
+
+            if not 1 < len(nodes) < len(processes):
+                return  # groups would save no traffic
+            if any(process.layout != own.layout for process in processes):
+                return  # joining as separate peers reports how the models differ
+            self._per_host = max(map(len, nodes))
+            self._obstacle = _find_obstacle(processes, nodes, size)
+            if self._obstacle:
                 return
-            counts = sorted({len(ranks) for ranks in hosts.values()})
-            self._per_host = counts[-1]
-            if len(counts) > 1:
-                self._obstacle = (
-                    f"the hosts have {counts[0]} to {counts[-1]} processes; start equally many on each"
-                )
-            elif not all(entry["supported"] for entry in entries):
-                self._obstacle = "that needs a model on a CPU or a CUDA device, and PyTorch with Gloo"
-            elif size < self._per_host**2:
-                self._obstacle = f"{size} parameters are too few to divide between them"
-            else:
-                nodes, ranks = list(hosts.values()), hosts[_host_identity()]
-                local_rank = ranks.index(survey.rank)
-                store = dist.TCPStore(
-                    "127.0.0.1",
-                    entries[ranks[0]]["store"],
-                    is_master=local_rank == 0,
-                    timeout=_CONNECT_TIMEOUT,
-                    master_listen_fd=listener.detach() if local_rank == 0 else None,
-                )
-                rendezvous = format_address(survey.root_address, entries[nodes[0][local_rank]]["port"])
-                self.placement = Placement(_connect(store, ranks, local_rank, device), nodes, rendezvous)
+
+            ranks = ranks_by_host[own.host]
+            local_rank = ranks.index(survey.rank)
+            store = _open_store(listener, processes[ranks[0]].store_port, local_rank)
+        counterpart = processes[nodes[0][local_rank]]  # on the host of rank 0
+        rendezvous = format_address(survey.root_address, counterpart.rendezvous_port)
+        self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
 
     def warn_about_cost(self, worker: _core.Worker) -> None:
         """Warns on rank 0 if hosts with several processes could not be grouped."""
@@ -102,21 +102,64 @@ def _host_identity() -> str:
     return f"{socket.gethostname()} {os.stat('/proc/self/ns/net').st_ino}"
 
 
-def _connect(store: dist.Store, ranks: list[int], local_rank: int, device: torch.device) -> LocalGroup:
+def _layout_checksum(parameters: dict[str, nn.Parameter]) -> int:
+    layout = [(name, p.shape, p.dtype, p.stride()) for name, p in parameters.items()]
+    return zlib.crc32(repr(layout).encode())
+
+
+def _can_be_grouped(device: torch.device) -> bool:
+    return device.type in ("cpu", "cuda") and dist.is_available() and dist.is_gloo_available()
+
+
+def _find_obstacle(processes: list[_Process], nodes: list[list[int]], num_parameters: int) -> str:
+    """Returns why the hosts cannot become peers, or an empty string."""
+    fewest, most = min(map(len, nodes)), max(map(len, nodes))
+    if fewest != most:
+        return f"the hosts have {fewest} to {most} processes; start equally many on each"
+    if not all(process.can_be_grouped for process in processes):
+        return "that needs a model on a CPU or a CUDA device, and PyTorch with Gloo"
+    if num_parameters < most**2:  # slices are rounded up, so the last one could be empty
+        return f"{num_parameters} parameters are too few to divide between them"
+    return ""
+
+
+def _open_store(listener: socket.socket, port: int, local_rank: int) -> dist.Store:
+    """Collective in a host: local rank 0 serves a store on its ``listener``, and the others connect."""
+    if local_rank > 0:
+        return dist.TCPStore("127.0.0.1", port, timeout=_CONNECT_TIMEOUT)
+    return dist.TCPStore(
+        "127.0.0.1", port, is_master=True, timeout=_CONNECT_TIMEOUT, master_listen_fd=listener.detach()
+    )
+
+
+def _connect_gloo(store: dist.Store, local_rank: int, size: int) -> Any:
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
-    options._devices, options._timeout = [gloo.create_device(hostname="127.0.0.1")], _CONNECT_TIMEOUT
-    tensors = messages = gloo(dist.PrefixStore("gloo", store), local_rank, len(ranks), options)
-    messages._set_default_timeout(_COLLECTIVE_TIMEOUT)
-    # NCCL rejects processes that share a GPU.
-    has_nccl = device.type == "cuda" and dist.is_nccl_available()
-    gpu = str(torch.cuda.get_device_properties(device).uuid) if has_nccl else None
-    gpus = LocalGroup(messages, messages, ranks, owned=False).all_gather(gpu)
-    if None not in gpus and len(set(gpus)) == len(gpus):
-        nccl: Any = dist.ProcessGroupNCCL
-        options = nccl.Options()
-        options._timeout = _COLLECTIVE_TIMEOUT
+    options._devices = [gloo.create_device(hostname="127.0.0.1")]
+    options._timeout = _CONNECT_TIMEOUT
+    backend = gloo(dist.PrefixStore("gloo", store), local_rank, size, options)
+    backend._set_default_timeout(_COLLECTIVE_TIMEOUT)
+    return backend
+
+
+def _connect_nccl(store: dist.Store, local_rank: int, size: int, device: torch.device) -> Any:
+    nccl: Any = dist.ProcessGroupNCCL
+    options = nccl.Options()
+    options._timeout = _COLLECTIVE_TIMEOUT
+    arguments = [dist.PrefixStore("nccl", store), local_rank, size, options]
+    if nccl is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None):
         # The newer implementation connects at once, and would derive the device from the rank.
-        devices = [device] if nccl is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None) else []
-        tensors = nccl(dist.PrefixStore("nccl", store), local_rank, len(ranks), options, *devices)
+        arguments.append(device)
+    return nccl(*arguments)
+
+
+def _connect(store: dist.Store, ranks: list[int], local_rank: int, device: torch.device) -> LocalGroup:
+    """Collective in a host: uses NCCL for tensors where that is possible, and otherwise Gloo."""
+    tensors = messages = _connect_gloo(store, local_rank, len(ranks))
+    gpu = None
+    if device.type == "cuda" and dist.is_nccl_available():
+        gpu = str(torch.cuda.get_device_properties(device).uuid)
+    gpus = LocalGroup(messages, messages, ranks, owned=False).all_gather(gpu)
+    if None not in gpus and len(set(gpus)) == len(gpus):  # NCCL rejects processes that share a GPU
+        tensors = _connect_nccl(store, local_rank, len(ranks), device)
     return LocalGroup(tensors, messages, ranks, owned=True)

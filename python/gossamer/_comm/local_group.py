@@ -5,17 +5,21 @@ import datetime
 import enum
 import itertools
 import os
+import socket
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .._runtime.errors import ConfigError, Error, PeerLostError
+from .._core import ErrorCode
+from .._runtime.errors import ConfigError, Error, PeerLostError, from_core
 from .serialization import dumps, loads
+
+_T = TypeVar("_T")
 
 _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
 _UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
@@ -59,16 +63,16 @@ class Meeting(NamedTuple):
 
 
 class LocalGroup:
-    """The processes of a node.
+    """Runs the collectives of a node, and turns the failure of one of its processes into an error.
 
     Messages travel through host memory, so that they never wait for a GPU. The processes also meet there
     before they exchange tensors. That turns mismatched calls and dead processes into errors, where NCCL would
     hang.
 
     Args:
-        tensors: The process group or backend for tensors on the model's device.
+        tensors: The process group or backend for tensors on an accelerator.
         messages: One that accepts CPU tensors. It may be the same.
-        ranks: The global ranks of the processes.
+        ranks: The ranks of the processes, as the launcher or torch.distributed numbers them.
         owned: Whether ``close()`` ends the backends.
 
     Attributes:
@@ -81,7 +85,8 @@ class LocalGroup:
         self._message_backend = _backend_for(messages, torch.device("cpu"))
         self._pids: dict[int, int] = {}
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
-        namespace = os.stat("/proc/self/ns/pid").st_ino
+        # A process ID means nothing on another host or in another container.
+        namespace = socket.gethostname(), os.stat("/proc/self/ns/pid").st_ino
         processes = zip(ranks, self.all_gather((os.getpid(), namespace)), strict=True)
         self._pids = {rank: pid for rank, (pid, theirs) in processes if theirs == namespace}
 
@@ -89,8 +94,12 @@ class LocalGroup:
         """Releases the connections, which fails the calls in which other processes wait for this one."""
         self._cancel_unfinished()
         if self._owned and self._tensors is not self._messages:
-            names = ["abort"] if aborted else ["shutdown", "_shutdown"]  # the latter before PyTorch 2.7
-            next(getattr(self._tensors, name) for name in names if hasattr(self._tensors, name))()
+            if aborted:
+                self._tensors.abort()
+            elif hasattr(self._tensors, "shutdown"):
+                self._tensors.shutdown()
+            else:  # before PyTorch 2.7
+                self._tensors._shutdown()
         self._tensors = self._messages = self._message_backend = None
 
     def start_meeting(self, call: Call, value: int = 0) -> Meeting:
@@ -117,9 +126,11 @@ class LocalGroup:
 
     def mismatch(self, calls: list[Call]) -> ConfigError:
         """Returns the error for calls that cannot be reconciled."""
-        first, last = (
-            f"rank {self.ranks[calls.index(c)]} {_DESCRIPTIONS[c]}" for c in (min(calls), max(calls))
-        )
+
+        def describe(call: Call) -> str:
+            return f"rank {self.ranks[calls.index(call)]} {_DESCRIPTIONS[call]}"
+
+        first, last = describe(min(calls)), describe(max(calls))
         return ConfigError(
             f"{first}, but {last}; the processes of a node act as one peer, and must make collective calls "
             "in the same order and after the same number of steps"
@@ -137,9 +148,24 @@ class LocalGroup:
     def broadcast_bytes(self, message: bytes) -> bytes:
         """Returns the message of local rank 0, which must not be empty."""
         size = self._begin_collective(len(message))[0]
-        data = bytearray(message if self.rank == 0 else size)
+        data = bytearray(size)
+        if self.rank == 0:
+            data[:] = message
         self._wait(lambda: _broadcast(self._messages, torch.frombuffer(data, dtype=torch.uint8), 0))
         return bytes(data)
+
+    def run_on_leader(self, function: Callable[[], _T]) -> _T:
+        """Calls ``function`` on local rank 0, and returns its result or raises its Error in all processes."""
+        outcome: dict[str, Any] = {}
+        if self.rank == 0:
+            try:
+                outcome = {"result": function()}
+            except Error as error:
+                outcome = {"code": error.code.value, "message": str(error)}
+        outcome = self.all_gather(outcome)[0]
+        if "code" in outcome:
+            raise from_core(ErrorCode(outcome["code"]), outcome["message"].encode())
+        return cast(_T, outcome["result"])
 
     def count(self, flags: list[bool]) -> list[int]:
         """Returns how many processes have set each flag. They must already have met."""
@@ -149,45 +175,53 @@ class LocalGroup:
 
     def start_sum(self, tensor: Tensor) -> PendingSum:
         """Starts an in-place all-reduce. The processes must have met."""
-        return self._start(tensor, lambda: self._tensors.allreduce([tensor]))
+        return self._start(tensor, lambda group: group.allreduce([tensor]))
 
     def average(self, tensor: Tensor) -> None:
+        """Replaces a tensor with its mean over the processes."""
         self._begin_collective()
         self.start_sum(tensor).wait()
         tensor.div_(self.size)
 
     def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
+        """Overwrites a tensor with that of another process."""
         self._begin_collective()
-        self._start(tensor, lambda: _broadcast(self._tensors, tensor, local_rank)).wait()
+        self._start(tensor, lambda group: _broadcast(group, tensor, local_rank)).wait()
 
     def gather_in_place(self, tensor: Tensor) -> None:
         """Fills in the other processes' parts of a tensor that consists of one equal part per process."""
         self._begin_collective()
-        self._start(tensor, lambda: _gather(self._tensors, tensor, tensor.chunk(self.size)[self.rank])).wait()
+        own = tensor.chunk(self.size)[self.rank]
+        self._start(tensor, lambda group: _gather(group, tensor, own)).wait()
 
     def explain_failure(self, error: BaseException) -> PeerLostError | None:
         """Identifies the exited process, if any, that may have caused a torch.distributed error."""
-        if not isinstance(error, RuntimeError) or isinstance(error, Error):  # Gloo raises plain RuntimeErrors
+        if not _may_come_from_backend(error):
             return None
         deadline = time.monotonic() + 1  # connections close shortly before their process disappears
         while time.monotonic() < deadline:
-            if exited := [f"rank {rank} (pid {pid})" for rank, pid in self._pids.items() if not _alive(pid)]:
+            exited = [f"rank {rank} (pid {pid})" for rank, pid in self._pids.items() if not _alive(pid)]
+            if exited:
                 return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
             time.sleep(0.05)
         return None
 
     def _begin_collective(self, value: int = 0) -> list[int]:
+        """Waits until all processes are about to run a collective, and returns their values."""
         calls, values = self.complete_meeting(self.start_meeting(Call.COLLECTIVE, value))
         if len(set(calls)) > 1:
             raise self.mismatch(calls)
         return values
 
-    def _start(self, tensor: Tensor, start: Callable[[], Any]) -> PendingSum:
-        """Starts a collective on a tensor of the model's device."""
+    def _start(self, tensor: Tensor, start: Callable[[Any], Any]) -> PendingSum:
+        """Calls ``start`` with the group for the tensor's device, and tracks the work that it returns."""
+        # With FSDP2's CPU offload, the parameters are on the host although the script's group has only NCCL.
+        group = self._messages if tensor.device.type == "cpu" else self._tensors
         with self._explain_failures():
-            work = start()
-        backend = _backend_for(self._tensors, tensor.device)
-        if is_gloo := _is_gloo(backend):
+            work = start(group)
+        backend = _backend_for(group, tensor.device)
+        is_gloo = _is_gloo(backend)
+        if is_gloo:
             self._unfinished[work] = backend
 
         def complete() -> None:
@@ -198,7 +232,11 @@ class LocalGroup:
                     work.wait()
 
         waits_on_device = "nccl" in backend.name().lower()
-        return PendingSum(complete, lambda: not (waits_on_device or work.is_completed()))
+
+        def would_block() -> bool:
+            return not waits_on_device and not work.is_completed()
+
+        return PendingSum(complete, would_block)
 
     def _cancel_unfinished(self) -> None:
         """Fails the collectives that this process abandons. Gloo's destructor would wait for them."""
@@ -214,7 +252,8 @@ class LocalGroup:
     ) -> None:
         """Waits in short intervals, between which Python handles signals such as Ctrl-C."""
         try:
-            self._unfinished.setdefault(work := start(), self._message_backend)
+            work = start()
+            self._unfinished.setdefault(work, self._message_backend)
             if not _completes_soon(work):
                 with while_late():
                     while not _completes_soon(work):
@@ -222,7 +261,7 @@ class LocalGroup:
             self._unfinished.pop(work, None)
         except BaseException as error:
             self._cancel_unfinished()
-            if not isinstance(error, RuntimeError) or isinstance(error, Error):
+            if not _may_come_from_backend(error):
                 raise
             # A process that has left the run closes its connections, but may take a while to exit.
             unknown = PeerLostError(
@@ -241,7 +280,14 @@ class LocalGroup:
 
 
 def _backend_for(group: Any, device: torch.device) -> Any:
-    return group._get_backend(device) if isinstance(group, dist.ProcessGroup) else group
+    if isinstance(group, dist.ProcessGroup):
+        return group._get_backend(device)
+    return group
+
+
+def _may_come_from_backend(error: BaseException) -> bool:
+    """Gloo raises plain RuntimeErrors, and Gossamer's own errors derive from that class too."""
+    return isinstance(error, RuntimeError) and not isinstance(error, Error)
 
 
 def _is_gloo(backend: Any) -> bool:
@@ -264,6 +310,7 @@ def _disconnect(backend: Any) -> None:
 
 
 def _completes_soon(work: Any) -> bool:
+    """Waits for one poll interval. Raises the work's error if it has failed."""
     with contextlib.suppress(RuntimeError):  # a timeout leaves the work running
         return bool(work.wait(_POLL_INTERVAL))
     return bool(work.is_completed() and work.wait())
@@ -282,6 +329,8 @@ def _broadcast(group: Any, tensor: Tensor, root: int) -> Any:
 
 def _alive(pid: int) -> bool:
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] not in "ZX"
+        status = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
         return False
+    state = status.rpartition(") ")[2][0]  # follows the command's name, which may contain anything
+    return state not in "ZX"  # a zombie has exited, but its parent has not noticed yet

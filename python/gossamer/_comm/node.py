@@ -1,7 +1,8 @@
 """Interoperation with torch.distributed, including peers that consist of several processes.
 
-The processes of a node hold the same model, or FSDP2 shards of it. Each exchanges one slice with the
-processes that have the same local rank on the other nodes. See docs/gpu.md.
+The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
+have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
+docs/gpu.md and docs/large-models.md.
 """
 
 import contextlib
@@ -28,6 +29,8 @@ from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
 from .local_group import LocalGroup
+from .parameters import trainable_parameters
+from .shards import ShardMap
 from .tensors import CHUNK_SIZE, is_sharded, slice_segments
 
 Layout = list[tuple[str, tuple[int, ...]]]
@@ -54,20 +57,26 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
         The group that contains this process.
     """
     reject_in_simulation("a node group", "simulate each node as one peer")
-    backend = None if dist.is_initialized() else _init_process_group()
+    with contextlib.ExitStack() as context:
+        backend = None
+        if not dist.is_initialized():
+            backend = _init_process_group()
+            context.enter_context(_connect_on_first_use())
+        if local_world_size:
+            nodes = _group_ranks([rank // local_world_size for rank in range(dist.get_world_size())])
+        else:
+            # GROUP_RANK tells apart several torchrun agents on one host.
+            nodes = _reduce(f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}", _group_ranks)
+        own_group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
+    return cast(dist.ProcessGroup, own_group)
 
-    def group_ranks(keys: list[Any]) -> list[list[int]]:
-        nodes: dict[Any, list[int]] = {}
-        for rank, key in enumerate(keys):
-            nodes.setdefault(key, []).append(rank)
-        return list(nodes.values())
 
-    if local_world_size:
-        nodes = group_ranks([rank // local_world_size for rank in range(dist.get_world_size())])
-    else:
-        nodes = _reduce(f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}", group_ranks)
-    with _connect_on_first_use() if backend else contextlib.nullcontext():
-        return cast(dist.ProcessGroup, dist.new_subgroups_by_enumeration(nodes, backend=backend)[0])
+def _group_ranks(keys: list[Any]) -> list[list[int]]:
+    """Takes one key per rank, and returns the groups of ranks that have the same key."""
+    groups: dict[Any, list[int]] = {}
+    for rank, key in enumerate(keys):
+        groups.setdefault(key, []).append(rank)
+    return list(groups.values())
 
 
 @contextlib.contextmanager
@@ -90,16 +99,20 @@ def _connect_on_first_use() -> Iterator[None]:
 def _init_process_group() -> str:
     """Creates a default group that connects its processes only if it is used. Returns the nodes' backend."""
     global _master_host
-    backend = "cpu:gloo,cuda:nccl" if torch.cuda.is_available() else "gloo"
-    # Gloo can connect on first use only from PyTorch 2.8 on.
-    lazy_backend = "nccl" if torch.cuda.is_available() and torch.__version__ < "2.8" else backend
+    backend = lazy_backend = "gloo"
+    if torch.cuda.is_available():
+        backend = lazy_backend = "cpu:gloo,cuda:nccl"
+        if torch.__version__ < "2.8":  # its Gloo cannot connect on first use
+            lazy_backend = "nccl"
     arguments: dict[str, Any] = {}
     if not {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
         rank, world_size, address = _core.launch_info()
         _master_host = address.rpartition(":")[0].strip("[]")
-        # The address is free for this use, because nodes choose their own rendezvous ports.
-        arguments = {"init_method": f"tcp://{address}"} if address else {"store": dist.HashStore()}
-        arguments.update(rank=rank, world_size=world_size)
+        arguments = {"rank": rank, "world_size": world_size}
+        if address:  # it is free for this use, because nodes choose their own rendezvous ports
+            arguments["init_method"] = f"tcp://{address}"
+        else:
+            arguments["store"] = dist.HashStore()
     elif not {"TORCHELASTIC_RUN_ID", "GOSSAMER_RANK"} & os.environ.keys():
         _core.launch_info()  # fails if the variables were inherited and conflict with srun's or mpirun's
     # Rank 0 may host the store, which has a socket for every process.
@@ -144,7 +157,8 @@ def _get(store: dist.Store, key: str) -> bytes:
     start = time.monotonic()
     while not store.check([key]):
         waited = time.monotonic() - start
-        if 0 < cast(Any, store).timeout.total_seconds() < waited:
+        timeout = cast(Any, store).timeout.total_seconds()  # zero means none
+        if 0 < timeout < waited:
             store.wait([key], datetime.timedelta(milliseconds=1))  # raises PyTorch's error
         time.sleep(min(0.001 + waited / 10, 0.2))
     return store.get(key)
@@ -166,134 +180,298 @@ def ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
 
 
 def share_address(port: int, root: int) -> str:
-    """Collective: returns "host:port" of rank ``root``, which runs on the same host as rank 0."""
+    """Collective: returns "host:port" of rank ``root``. ``port`` is a free port on this host."""
 
-    def select(entries: list[Any]) -> tuple[str, dict[str, int]]:
+    def select(entries: list[Any]) -> dict[str, Any]:
         hosts, ports, roots = zip(*entries, strict=True)
-        return hosts[0] if len(set(hosts)) > 1 else "127.0.0.1", {str(rank): ports[rank] for rank in roots}
+        return {
+            "first host": hosts[0],
+            "is one host": len(set(hosts)) == 1,
+            "roots": {str(rank): (hosts[rank], ports[rank]) for rank in roots},
+        }
 
-    first_host, ports = _reduce((socket.gethostname(), port, root), select)
-    return format_address(_master_host or os.environ.get("MASTER_ADDR") or first_host, ports[str(root)])
+    result = _reduce((socket.gethostname(), port, root), select)
+    host, root_port = result["roots"][str(root)]
+    if host == result["first host"]:
+        # The launcher's address is known to be reachable, whereas a host name may not resolve.
+        if launcher_host := _master_host or os.environ.get("MASTER_ADDR"):
+            host = launcher_host
+        elif result["is one host"]:
+            host = "127.0.0.1"
+    return format_address(host, root_port)
 
 
 def format_address(host: str, port: int) -> str:
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    if ":" in host:  # IPv6
+        return f"[{host}]:{port}"
+    return f"{host}:{port}"
+
+
+def use_world_as_run(options: _core.Options, port: int) -> None:
+    """Collective: makes each process of torch.distributed a peer. ``port`` is a free port on this host."""
+    if _world_is_one_peer():
+        raise ConfigError(
+            "all processes of torch.distributed have the same GOSSAMER_RANK, so they are one peer; pass "
+            "node_group=torch.distributed.group.WORLD"
+        )
+    options.set_launch(dist.get_rank(), dist.get_world_size(), share_address(port, 0))
+
+
+def _world_is_one_peer() -> bool:
+    """Collective: returns whether torch.distributed spans one of several peers, and not the whole job.
+
+    Raises:
+        ConfigError: It spans neither, so that each world would train its own model.
+    """
+
+    def count_distinct(values: list[Any]) -> int:
+        if None in values:
+            return 0
+        return len(set(values))
+
+    # GOSSAMER_PEERS counts whatever GOSSAMER_RANK numbers: processes, torchrun agents or nodes.
+    present = _reduce(os.environ.get("GOSSAMER_RANK"), count_distinct)
+    started = os.environ.get("GOSSAMER_PEERS")
+    if present == 0 or started == str(present):
+        return False
+    if started is None:
+        if present == dist.get_world_size():
+            return False
+        raise ConfigError(
+            "several processes of torch.distributed have the same GOSSAMER_RANK; set GOSSAMER_PEERS to the "
+            "number of nodes"
+        )
+    if present == 1:
+        return True
+    raise ConfigError(
+        f"torch.distributed has {dist.get_world_size()} processes with {present} values of GOSSAMER_RANK, "
+        f"but GOSSAMER_PEERS is {started}; call init_process_group() for all processes of the job, or give "
+        "all processes of a node the same GOSSAMER_RANK"
+    )
 
 
 @dataclasses.dataclass
-class Placement:
-    """How the processes form nodes.
+class NodeAssignment:
+    """Which processes form which node.
 
     Attributes:
         group: The processes of this node.
-        ranks_by_node: The global ranks of every node's processes.
-        rendezvous: "host:port" for the processes that have this local rank. If it is empty, the script has
-            supplied the group, and torch.distributed connects all processes.
+        ranks_by_node: The ranks of every node's processes, as far as they are known.
+        rendezvous: "host:port" for the processes that have this local rank. Empty if the script has supplied
+            the group, in which case the node agrees on an address later.
+        has_own_world: Whether torch.distributed spans only this node, so that the others are not yet known.
     """
 
     group: LocalGroup
     ranks_by_node: list[list[int]]
     rendezvous: str = ""
+    has_own_world: bool = False
 
 
-def _placement_of(group: object) -> Placement:
-    """Collective: returns the placement that the argument ``node_group`` describes."""
-    group = node_group() if group is True else group
+def _assignment_of(group: object) -> NodeAssignment:
+    """Collective: interprets the argument ``node_group``."""
+    if group is True:
+        group = node_group()
     if not isinstance(group, dist.ProcessGroup):
         raise ConfigError(
             f"node_group must be True, False or a process group from gossamer.node_group(), got {group!r}"
         )
+
+    def distinct_groups(groups: list[Any]) -> list[Any]:
+        return sorted(set(map(tuple, groups)))
+
     ranks = dist.get_process_group_ranks(group)
-    nodes = _reduce(ranks, lambda groups: [list(ranks) for ranks in sorted(set(map(tuple, groups)))])
-    sizes = list(map(len, nodes))
+    nodes = [list(node) for node in _reduce(ranks, distinct_groups)]
+    sizes = [len(node) for node in nodes]
     if sum(sizes) != dist.get_world_size() or len(set(sizes)) > 1:
         raise ConfigError(f"node groups must be disjoint and of equal size, got {nodes}")
+    has_own_world = _world_is_one_peer()
+    if has_own_world and len(nodes) > 1:
+        raise ConfigError(
+            f"all processes of torch.distributed have the same GOSSAMER_RANK, but form {len(nodes)} node "
+            "groups; pass node_group=torch.distributed.group.WORLD"
+        )
+
     messages: Any = group
     if "cpu:" not in dist.get_backend_config(group):
         name = _reduce(None, lambda _: os.urandom(8).hex())  # torchrun's store outlives a restart
         store = dist.PrefixStore(f"gossamer/{name}/{ranks[0]}", dist.distributed_c10d._get_default_store())
         messages = dist.ProcessGroupGloo(store, group.rank(), len(ranks))
-    return Placement(LocalGroup(group, messages, ranks, owned=False), nodes)
+    collectives = LocalGroup(group, messages, ranks, owned=False)
+    return NodeAssignment(collectives, nodes, has_own_world=has_own_world)
 
 
 class Node:
-    """The processes that form one peer.
+    """Collective: the processes that form one peer.
+
+    Args:
+        group: The argument ``node_group``, or the result of grouping the processes by host.
+        model: This process's model, including any wrappers.
 
     Attributes:
-        group: The collectives between them.
-        ranks_by_node: The global ranks of every node's processes.
-        sharded: Whether FSDP2 shards the model over the node.
+        group: The collectives between the processes.
+        ranks_by_node: The ranks in the run of every node's processes. Final once the worker exists.
+        shards: Which process holds which part of the model, or None if each holds all of it.
         wrappers: The DistributedDataParallel modules in the model.
-        reduces_gradients: Whether DDP or FSDP2 already averages all gradients within the node.
+        reduces_gradients: Whether PyTorch's parallelism already gives the node one gradient.
+
+    Raises:
+        ConfigError: The groups or the model's parallelism are unsupported.
     """
 
-    def __init__(self, group: Placement | dist.ProcessGroup | bool, model: nn.Module) -> None:
-        placement = group if isinstance(group, Placement) else _placement_of(group)
-        self.group, self.ranks_by_node = placement.group, placement.ranks_by_node
-        self._ranks, self._rendezvous = self.group.ranks, placement.rendezvous
+    def __init__(self, group: NodeAssignment | dist.ProcessGroup | bool, model: nn.Module) -> None:
+        if isinstance(group, NodeAssignment):
+            assignment = group
+            self.wrappers = []  # hosts are grouped only if each wrapper has one process
+        else:
+            assignment = _assignment_of(group)
+            self.wrappers = ddp_wrappers(model)
+        self.group, self.ranks_by_node = assignment.group, assignment.ranks_by_node
+        self._rendezvous, self._has_own_world = assignment.rendezvous, assignment.has_own_world
         self.local_rank, self.size = self.group.rank, self.group.size
-        self.node_rank = self.ranks_by_node.index(self._ranks)
-        self.sharded = any(map(is_sharded, model.parameters()))
-        self.wrappers = [] if placement is group else ddp_wrappers(model)  # otherwise each has one process
+        self.node_rank = self.ranks_by_node.index(self.group.ranks)
+        self._hooks = contextlib.ExitStack()
+
+        self._check_wrappers(model)
+        self._check_same_parameters(model)
+        self.shards: ShardMap | None = None
+        if any(map(is_sharded, model.parameters())):
+            self.shards = ShardMap(self.group, model)
         wrapped = {id(parameter) for module in self.wrappers for parameter in module.parameters()}
-        self.reduces_gradients = self.sharded or all(
-            id(p) in wrapped for p in model.parameters() if p.requires_grad
-        )
-        self._check_model(model)
+        is_wrapped = all(id(p) in wrapped for p in model.parameters() if p.requires_grad)
+        self.reduces_gradients = self.sharded or is_wrapped
+
+    @property
+    def sharded(self) -> bool:
+        """Whether FSDP2 or tensor parallelism divides the model between the processes."""
+        return self.shards is not None
+
+    @property
+    def sharding(self) -> str:
+        """A fingerprint of which process holds which shard. Empty if the model is not sharded."""
+        if self.shards is None:
+            return ""
+        return self.shards.fingerprint
 
     def contains(self, group: dist.ProcessGroup) -> bool:
         """Returns whether all processes of a group belong to this node."""
-        return group.size() <= self.size and set(dist.get_process_group_ranks(group)) <= set(self._ranks)
+        if group.size() > self.size:  # listing the ranks of a large group is slow
+            return False
+        return set(dist.get_process_group_ranks(group)) <= set(self.group.ranks)
 
-    def _check_model(self, model: nn.Module) -> None:
-        if any(dist.get_process_group_ranks(ddp.process_group) != self._ranks for ddp in self.wrappers):
-            raise ConfigError(
-                "DistributedDataParallel and node_group use different process groups; wrap the model with "
-                "DistributedDataParallel(model, process_group=node)"
-            )
-        for name, parameter in model.named_parameters() if self.sharded else ():
-            mesh = getattr(parameter, "device_mesh", None)
-            if mesh is None:
-                raise ConfigError(f"{name} is not sharded; call fully_shard(model) on the root module too")
-            if mesh.mesh.tolist() != self._ranks:
+    def _check_wrappers(self, model: nn.Module) -> None:
+        for module in model.modules():
+            # Its shards are plain tensors, which cannot be told from replicas.
+            if is_instance(module, "torch.distributed.fsdp.FullyShardedDataParallel"):
+                raise ConfigError("FullyShardedDataParallel is not supported; use FSDP2's fully_shard()")
+        for wrapper in self.wrappers:
+            if dist.get_process_group_ranks(wrapper.process_group) != self.group.ranks:
                 raise ConfigError(
-                    "fully_shard() and node_group use different process groups; call "
-                    "fully_shard(model, mesh=DeviceMesh.from_group(node, 'cuda'))"
+                    "DistributedDataParallel and node_group use different process groups; wrap the model "
+                    "with DistributedDataParallel(model, process_group=node), or use fully_shard() to "
+                    "combine data and tensor parallelism"
                 )
+
+    def _check_same_parameters(self, model: nn.Module) -> None:
+        """Rejects pipeline stages and per-process experts, which would otherwise overwrite each other."""
+        own = []
+        for name, parameter in trainable_parameters(model).items():
+            kind = "sharded " if is_sharded(parameter) else ""
+            own.append(f"{kind}{name} {list(parameter.shape)}")
+        by_rank = self.group.all_gather(own)
+        for rank, theirs in zip(self.group.ranks, by_rank, strict=True):
+            for first, other in itertools.zip_longest(by_rank[0], theirs, fillvalue="no parameter"):
+                if first != other:
+                    raise ConfigError(
+                        f"rank {self.group.ranks[0]} has {first} where rank {rank} of the same node has "
+                        f"{other}; pipeline parallelism is not supported, so build the same model in every "
+                        "process, and divide it with fully_shard() or parallelize_module()"
+                    )
 
     def configure(self, options: _core.Options, port: int) -> None:
         """Collective: describes the node in ``options``. ``port`` is a free port on this host."""
+        if self._has_own_world:
+            rendezvous = self._find_other_nodes(options, port)
+        elif self._rendezvous:
+            rendezvous = self._rendezvous
+        else:
+            rendezvous = share_address(port, self.ranks_by_node[0][self.local_rank])
+        # Shards of the same shape may still be different parts of a parameter.
+        options.consistency += [("the sharding of the parameters", self.sharding)]
         options.set_node(
             local_rank=self.local_rank,
             local_world_size=self.size,
             sharded=self.sharded,
             node_rank=self.node_rank,
             num_nodes=len(self.ranks_by_node),
-            rendezvous=self._rendezvous or share_address(port, self.ranks_by_node[0][self.local_rank]),
+            rendezvous=rendezvous,
         )
+
+    def _find_other_nodes(self, options: _core.Options, port: int) -> str:
+        """Places a node with its own world in the run, and returns the rendezvous of this local rank.
+
+        The job has one rendezvous address, but each local rank needs its own. The leaders therefore meet at
+        the job's address, and learn where the processes of node 0 listen.
+        """
+        own_listeners = self.all_gather((socket.gethostname(), port))
+
+        def meet_leaders() -> tuple[int, str, list[str]]:
+            survey = options.survey_nodes(json.dumps(own_listeners))
+            return survey.rank, survey.root_address, survey.messages
+
+        node_rank, root_address, messages = self.group.run_on_leader(meet_leaders)
+        listeners_by_node = [json.loads(message) for message in messages]
+        sizes = [len(listeners) for listeners in listeners_by_node]
+        if len(set(sizes)) > 1:
+            raise ConfigError(f"the nodes have {sizes} processes; start equally many on each")
+        self._number_processes(node_rank, len(sizes))
+
+        root_host, _ = listeners_by_node[0][0]
+        host, root_port = listeners_by_node[0][self.local_rank]
+        if host == root_host:  # that address is known to be reachable, whereas a host name may not resolve
+            host = root_address
+        return format_address(host, root_port)
+
+    def _number_processes(self, node_rank: int, num_nodes: int) -> None:
+        """Gives each node consecutive ranks, because those of torch.distributed may repeat on every node."""
+        self.node_rank = node_rank
+        self.ranks_by_node = [
+            list(range(node * self.size, (node + 1) * self.size)) for node in range(num_nodes)
+        ]
 
     def create_worker(self, options: _core.Options) -> _core.Worker:
         """Collective: joins the run."""
-        return _core.Worker(options, self.all_gather)
+        worker = _core.Worker(options, self.all_gather)
+        if self.shards:
+            self.shards.add_hooks(self._hooks)
+        return worker
+
+    def close(self, aborted: bool) -> None:
+        """Removes the hooks and releases the connections."""
+        self._hooks.close()
+        self.group.close(aborted)
 
     def split_layout(self, options: _core.Options, layout: Layout) -> Layout:
         """Collective: records the full size in ``options`` and returns the layout of this process's slice."""
         size = sum(math.prod(shape) for _, shape in layout)
         if self.sharded:
             sizes = self.all_gather(size)
-            size, too_small = sum(sizes), 0 in sizes
+            size = sum(sizes)
+            has_empty_slice = 0 in sizes
         else:
-            length = _core.slice_size(size, self.size)
-            too_small = (self.size - 1) * length >= size
-            layout = list(_slice_layout(layout, self.local_rank * length, (self.local_rank + 1) * length))
-        if too_small:
+            last_start, _ = self.slice_bounds(size, self.size - 1)
+            has_empty_slice = last_start >= size
+            layout = list(_slice_layout(layout, *self.slice_bounds(size)))
+        if has_empty_slice:
             raise ConfigError(f"cannot split {size} parameters over {self.size} processes; remove node_group")
         options.set_node_size(size)
         return layout
 
     def padded_size(self, size: int) -> int:
         """Returns how many elements to allocate for a vector that is passed to ``gather_slices()``."""
-        return size if self.sharded else self.size * _core.slice_size(size, self.size)
+        if self.sharded:
+            return size
+        return self.size * _core.slice_size(size, self.size)
 
     def slice(self, vector: list[Tensor], local_rank: int | None = None) -> list[Tensor]:
         """Returns the segments of a vector that a process exchanges, by default this one."""
@@ -306,17 +484,21 @@ class Node:
         if self.sharded:
             return 0, size
         length = _core.slice_size(size, self.size)
-        start = length * (self.local_rank if local_rank is None else local_rank)
+        if local_rank is None:
+            local_rank = self.local_rank
+        start = length * local_rank
         return start, start + length
 
     def gather_slices(self, vector: list[Tensor]) -> None:
-        """Fills in the slices of the node's other processes."""
-        if self.sharded:
-            return
-        if len(vector) > 1:
+        """Collective: gives this process the results of the node's other processes for what it holds."""
+        if self.shards:
+            self.shards.copy_from_owners(vector)
+        elif len(vector) > 1:
             self._gather_segments(vector)
         else:
-            self.group.gather_in_place(vector[0].as_strided((self.padded_size(len(vector[0])),), (1,)))
+            # The array was allocated with padding, so that all slices have the same length.
+            padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
+            self.group.gather_in_place(padded)
 
     def _gather_segments(self, vector: list[Tensor]) -> None:
         """Gathers through a buffer of at most 256 MiB, in 16-bit words, so that no value is converted."""
@@ -324,6 +506,7 @@ class Node:
             [part.view(torch.int16) for part in self.slice(vector, owner)] for owner in range(self.size)
         ]
         longest = max(sum(map(len, parts)) for parts in slices)
+        # Up to 8 calls keep the buffer small, unless that would make them too short to be efficient.
         width = max(math.ceil(longest / 8), 2 * CHUNK_SIZE // self.size)
         width = min(width, longest, 32 * CHUNK_SIZE // self.size)
         buffer = vector[0].new_empty(self.size, width, dtype=torch.int16)
@@ -363,9 +546,13 @@ class Node:
 
 
 def _slice_layout(layout: Layout, start: int, end: int) -> Iterator[tuple[str, tuple[int, ...]]]:
+    """Yields the tensors in a range of the vector. Those that cross its boundaries are flattened."""
     offset = 0
     for name, shape in layout:
         size = math.prod(shape)
-        if (overlap := min(offset + size, end) - max(offset, start)) > 0:
-            yield name, shape if overlap == size else (overlap,)
+        overlap = min(offset + size, end) - max(offset, start)
+        if overlap == size > 0:
+            yield name, shape
+        elif overlap > 0:
+            yield name, (overlap,)
         offset += size

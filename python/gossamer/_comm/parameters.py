@@ -86,7 +86,7 @@ class FlatParameters:
         self.index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self.frozen = {clean_name(name): p for name, p in model.named_parameters() if not p.requires_grad}
         self.device = self.parameters[0].device
-        self.sharded = is_sharded(self.parameters[0])
+        self.sharded = any(map(is_sharded, model.parameters()))
         # empty_like() keeps memory formats such as channels_last.
         self._formats = [torch.empty_like(local(p), device="meta") for p in self.parameters]
         self.offsets = list(itertools.accumulate((f.numel() for f in self._formats), initial=header_size))

@@ -3,7 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -28,10 +28,20 @@ def shard_like(parameter: Any, tensor: Tensor) -> Tensor:
     if not is_sharded(parameter):
         return tensor
     from torch.distributed.tensor import DTensor
+    from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 
-    return DTensor.from_local(
-        tensor, parameter.device_mesh, parameter.placements, shape=parameter.shape, stride=parameter.stride()
-    )
+    # DTensor.from_local() would move an offloaded shard to the device of the mesh.
+    meta = TensorMeta(parameter.shape, parameter.stride(), tensor.dtype)
+    spec = DTensorSpec(parameter.device_mesh, parameter.placements, tensor_meta=meta)
+    return DTensor(tensor.detach(), spec, requires_grad=False)
+
+
+def unshard(tensor: Any) -> Tensor:
+    """Returns the whole value of a tensor. For a DTensor, it is a collective of its mesh."""
+    if is_sharded(tensor):
+        # The mesh may have no backend for the CPU, to which FSDP2 offloads.
+        tensor = tensor.to(tensor.device_mesh.device_type).full_tensor()
+    return cast(Tensor, tensor)
 
 
 def is_dense(tensor: Tensor) -> bool:

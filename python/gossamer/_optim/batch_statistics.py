@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
-from .._comm.tensors import is_sharded, local
+from .._comm.tensors import local
 from .._core import Worker
 from .._runtime.errors import ConfigError
 from .rescaling_check import LocalRescalingCheck
@@ -153,18 +153,20 @@ class BatchStatistics:
             )
         # Calls that only measure are often periodic, and must not shift the others.
         name = self._name_call("norm/clipped" if max_norm < math.inf else "norm/measured")
-        if self._averages_gradients():
-            norm: Any = nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
-            norm = norm.full_tensor() if is_sharded(norm) else norm
-            if worker.in_exact_start and self._estimates_norms:
-                self._observe(name, norm.float().square().reshape(1), averaged=True)
-            return norm.to(comm.flat.device)
-
         gradients = {
             comm.flat.index[id(p)]: p.grad if p.grad.is_sparse else local(p.grad)
             for p in parameters
             if p.grad is not None
         }
+        if self._averages_gradients():
+            if comm.node and comm.node.shards:
+                norm = comm.node.shards.clip(gradients, max_norm, norm_type)
+            else:
+                norm = nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
+            if worker.in_exact_start and self._estimates_norms:
+                self._observe(name, norm.float().square().reshape(1), averaged=True)
+            return norm.to(comm.flat.device)
+
         subset = zlib.crc32(str(sorted(comm.flat.positions(parameters))).encode())
         estimate = worker.estimate_squared_norm(name, subset) if self._estimates_norms else []
         own, pieces = self._prepare(self._measure(gradients), estimate, not self._clips_alone)
@@ -182,6 +184,8 @@ class BatchStatistics:
         flat, node = self._comm.flat, None if self._clips_alone else self._comm.node
         if not (flat.sharded or self._estimates_norms):
             return torch.zeros(1 + Worker.SKETCH_SIZE, dtype=torch.float32, device=flat.device)
+        if node and node.shards:
+            gradients = node.shards.select_owned(gradients)
         self._sketcher = self._sketcher or _Sketcher(flat.parameters, node.local_rank if node else 0)
         norm = nn.utils.get_total_norm(list(gradients.values())).to(flat.device, torch.float32)
         with torch.autocast(flat.device.type, enabled=False):

@@ -25,6 +25,7 @@ from .._comm.tensors import (
     local,
     measure_magnitudes,
     shard_like,
+    unshard,
 )
 from .._core import STATE_CHECK_INTERVAL, StateSource
 from .._optim.batch_statistics import BatchStatistics
@@ -183,6 +184,7 @@ class TrainingState:
         return {
             "model": model,
             "shapes": {name: list(local(value).shape) for name, value in self._parameters().items()},
+            "sharding": self._sharding(),
             "omitted": {name: self._replica.frozen_checksums.get(name) for name in sorted(omitted)},
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
             "optimizers": {**optimizers, **self._pending_optimizers},
@@ -220,6 +222,11 @@ class TrainingState:
                     f"the checkpoint is for a different model: '{name}' is {saved} in the checkpoint and "
                     f"{current} in the model; use the same model or another directory"
                 )
+        if state["sharding"] and self._sharding() not in ("", state["sharding"]):
+            raise ConfigError(
+                "the checkpoint's shards belong to another device mesh or other placements; shard the model "
+                "as the run that saved it did, or load its model.safetensors and use another directory"
+            )
         for name, expected in state["omitted"].items():
             if expected not in (None, checksum(parameters[name])):
                 raise ConfigError(
@@ -379,7 +386,7 @@ class TrainingState:
 
         def read(index: int) -> Tensor:
             tensor = tensors[index]
-            return as_bytes(tensor.full_tensor() if is_sharded(tensor) else tensor).cpu()
+            return as_bytes(unshard(tensor)).cpu()
 
         return headers, read, {"format": "pt"}
 
@@ -476,6 +483,9 @@ class TrainingState:
                 f"the script holds an iterator of '{name}' from before its position was restored, which "
                 "would repeat samples; call resume() before iter(), or iterate with epochs()"
             )
+
+    def _sharding(self) -> str:
+        return self._comm.node.sharding if self._comm.node else ""
 
     def _parameters(self) -> dict[str, Tensor]:
         return {**dict(zip(self._flat.names, self._flat.parameters, strict=True)), **self._flat.frozen}

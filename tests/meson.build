@@ -1,4 +1,9 @@
-# The directories mirror the source tree. Tests in the suite `full` run only with `tests/run --all`.
+# The directories mirror the source tree. docs/testing.md explains the suites `quick`, `full` and `long`.
+
+# The GoogleTest suites that `tests/run` runs without arguments. Compiling takes most of its time, so these
+# are a few programs. Pytest suites with the label `quick` cover the other components.
+quick_gtests = ['base', 'dynamic-library', 'kernel-selection', 'transports', 'ring', 'engine', 'membership',
+  'trainer', 'config', 'checkpoint', 'worker', 'library']
 
 # UCX and libfabric lack frame pointers, so leak suppressions need AddressSanitizer's slow unwinder.
 through_fabrics = environment()
@@ -45,26 +50,42 @@ foreach entry : gtests
   taken = entry.get('except', [])
   foreach name, part : entry['tests']
     filter = part[0] + (taken.length() > 0 ? '-' + ':'.join(taken) : '')
+    options = {'timeout': 240} + entry.get('common', {}) + part.get(1, {})
+    if name in quick_gtests
+      options += {'suite': [options.get('suite', []), 'quick']}
+    endif
     test(name, entry['program'], protocol: 'gtest', args: filter == '*' ? [] : '--gtest_filter=' + filter,
-      kwargs: {'timeout': 240} + entry.get('common', {}) + part.get(1, {}))
+      kwargs: options)
     taken += part[0]
   endforeach
 endforeach
 
-# Each entry is one pytest process, which a `wrapper` may start. Paths are relative to this directory.
+# Each entry is one pytest process. It has these keys:
+#   args     the arguments of pytest; paths are relative to this directory
+#   suite    its labels (optional). With `quick`, `tests/run` runs the cases that have this marker.
+#   needs    the targets that it uses besides the CLI and the Python package (optional)
+#   wrapper  a program that starts pytest (optional)
 pytest_suites = {
-  'scripts': {'args': ['scripts']},
-  'cli-edge-cases': {'args': ['cli']},
-  'dashboard-e2e': {'args': ['monitoring/dashboard']},
+  'scripts': {'args': ['scripts'], 'suite': ['scripts', 'quick']},
+  'cli-edge-cases': {'args': ['cli'], 'suite': ['cli-edge-cases', 'quick']},
+  'dashboard-e2e': {'args': ['monitoring/dashboard'], 'suite': ['dashboard-e2e', 'quick']},
   'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
 }
 if ucx_dep.found() and cuda_found and not sanitized
-  pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full'}}
+  pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full',
+    'needs': [cuda_test, channel_test, fabric_test, fabric_process, fake_cuda_driver, libcuda, libnvml]}}
 endif
+under_test = [gossamer_exe]
 if build_binding
   subdir('python')
+  under_test += python_site
+  fake_gpu_libraries = [libcuda, libnvml, libcublas, fake_nccl]
   pytest_suites += {
-    'frameworks': {'args': ['frameworks']},
+    'frameworks': {'suite': ['frameworks', 'quick'],
+      'args': ['frameworks', '--ignore=frameworks/rerun_test.py',
+        '--ignore=frameworks/elastic_frameworks_test.py']},
+    'frameworks-restarts': {'args': ['frameworks/rerun_test.py', 'frameworks/elastic_frameworks_test.py'],
+      'suite': 'frameworks'},
     'frameworks-oldest': {'args': ['frameworks', '-m', 'long'], 'suite': 'long'},
     'network-faults': {'args': ['network/faults_test.py'], 'suite': ['full', 'network']},
     'cluster-long': {'args': ['cluster/requeue_test.py', 'cluster/ssh_test.py', '-m', 'long'],
@@ -72,16 +93,24 @@ if build_binding
     'network-flood': {'args': ['network/faults_test.py', '-m', 'long'], 'suite': ['long', 'network']},
     'cluster-traffic': {'args': ['cluster/traffic_test.py', '-m', 'long'], 'suite': ['long', 'cluster']},
     'design-large': {'args': ['cli/topology_file_test.py', '-m', 'long'], 'suite': ['long', 'cli']},
+    'cluster': {'args': ['cluster'], 'suite': ['full', 'cluster'], 'needs': fake_gpu_libraries},
+    'docs': {'args': ['docs'], 'suite': ['full', 'docs']},
+    'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'needs': gossamer_lib},
   }
-  foreach name : ['cluster', 'docs', 'packaging']
-    pytest_suites += {name: {'args': [name], 'suite': ['full', name]}}
-  endforeach
 endif
 foreach name, entry : pytest_suites
   # The longest suites start first, so that none of them runs alone at the end.
-  is_long = name.startswith('python') or name in ['cluster', 'docs', 'frameworks']
+  priority = 0
+  if name in ['cluster', 'docs', 'frameworks', 'frameworks-restarts']
+    priority = 2
+  elif name.startswith('python') or name in ['network-faults', 'packaging']
+    priority = 1
+  endif
+  # If the test depended on a fake library directly, Meson would put it on the library path of all cases.
+  built = custom_target(name + '-needs', output: name + '.stamp', command: ['touch', '@OUTPUT@'],
+    depends: [under_test, entry.get('needs', [])])
   command = entry.has_key('wrapper') ? [entry['wrapper'], test_python.full_path()] : [test_python]
-  test(name, command[0], priority: is_long ? 1 : 0, timeout: 900,
+  test(name, command[0], priority: priority, timeout: 900, depends: built,
     suite: entry.get('suite', name), workdir: meson.current_source_dir(),
     args: [command.get(1, []), '-m', 'pytest', '--junitxml=' + meson.project_build_root() / name + '.xml',
       entry['args']],

@@ -5,6 +5,9 @@ GoogleTest and pytest suites count once per case, other tests once. A suite that
 without a failing case adds one failure, as does each sanitizer report. The last line of output is
 `N passed, N failed, N skipped`, and the exit status is 1 if anything failed.
 
+Cases that need a GPU or an RDMA device which this host lacks are reported in one line, as not run, and are
+not part of that count.
+
 With CI=true, each skip reason that tests/expected_skips.txt does not list also adds one failure.
 """
 
@@ -20,6 +23,7 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 EXCERPT_LINES = 40
+SLOWEST_SUITES = 8
 EXPECTED_SKIPS = Path(__file__).resolve().parents[1] / "tests/expected_skips.txt"
 
 
@@ -28,6 +32,9 @@ class Totals:
         self.passed = 0
         self.failures: list[tuple[str, str]] = []
         self.skips: dict[str, list[str]] = collections.defaultdict(list)  # suite names by reason
+        self.without_hardware = 0  # the number of cases that were not run
+        self.seconds: dict[str, float] = {}  # by suite
+        self._hardware_skips = read_sections()["hardware"]
 
     @property
     def skipped(self) -> int:
@@ -38,9 +45,19 @@ class Totals:
 
     def skip(self, suite: str, message: str) -> None:
         reason = re.sub(r"\A\S+:\d+(: Skipped)?$", "", message, flags=re.M)  # GoogleTest's source location
-        self.skips[" ".join(reason.split()) or "no reason given"].append(suite)
+        reason = " ".join(reason.split()) or "no reason given"
+        if is_listed(self._hardware_skips, suite, reason):
+            self.without_hardware += 1
+        else:
+            self.skips[reason].append(suite)
 
     def print(self) -> None:
+        if self.seconds:
+            print("\nslowest suites:")
+        for suite, seconds in collections.Counter(self.seconds).most_common(SLOWEST_SUITES):
+            print(f"{seconds:6.0f} s  {suite}")
+        if self.without_hardware:
+            print(f"\nnot run: {self.without_hardware} cases need a GPU or an RDMA device")
         if self.skips:
             print("\nskipped:")
         for reason, suites in sorted(self.skips.items(), key=lambda item: -len(item[1])):
@@ -98,6 +115,7 @@ def count_suite(totals: Totals, test: dict, entry: dict, options: argparse.Names
     output = entry.get("stdout", "") + entry.get("stderr", "")
     details = f"{output}\n{describe_exit(entry)}"
     failures = len(totals.failures)
+    totals.seconds[name] = entry["duration"]
     if test["protocol"] == "gtest" or "pytest" in test["cmd"]:
         try:
             if count_xml(totals, name, options.build / f"{name}.xml") == 0 and not options.filtered:
@@ -127,7 +145,8 @@ def count_build(totals: Totals, options: argparse.Namespace) -> None:
         count_suite(totals, tests[name], entry, options)
     for name in sorted(missing):
         totals.fail(name, "no such test in the selected suites")
-    if not totals.failures and (options.status != 0 or totals.passed + totals.skipped == 0):
+    cases = totals.passed + totals.skipped + totals.without_hardware
+    if not totals.failures and (options.status != 0 or cases == 0):
         totals.fail("meson test", f"exit status {options.status} after {totals.passed} test cases")
     # A test that kills its child processes would not notice their sanitizer reports.
     for report in sorted(options.reports.glob("*")) if options.reports else []:
@@ -135,14 +154,24 @@ def count_build(totals: Totals, options: argparse.Namespace) -> None:
             totals.fail(f"sanitizer: {report}", "\n".join(lines[:EXCERPT_LINES]))
 
 
-def expected_skips(lacks: list[str]) -> list[list[str]]:
-    """Returns the patterns of test names and reasons for a host that lacks the given features."""
+def read_sections() -> dict[str, list[list[str]]]:
+    """Returns the patterns of test names and reasons in each section of the expected skips."""
     sections: dict[str, list[list[str]]] = {}
     for line in EXPECTED_SKIPS.read_text().splitlines():
         if line.startswith("["):
             section = sections.setdefault(line.strip("[]"), [])
         elif line and not line.startswith("#"):
             section.append(line.split(" | ", 1))
+    return sections
+
+
+def is_listed(patterns: list[list[str]], suite: str, reason: str) -> bool:
+    return any(fnmatchcase(suite, name) and fnmatchcase(reason, text) for name, text in patterns)
+
+
+def expected_skips(lacks: list[str]) -> list[list[str]]:
+    """Returns the patterns for a host that lacks the given features."""
+    sections = read_sections()
     if unknown := set(lacks) - set(sections):
         raise ValueError(
             f"TEST_HOST_LACKS: {EXPECTED_SKIPS.name} has no section {', '.join(sorted(unknown))}"
@@ -154,7 +183,7 @@ def check_skips(totals: Totals) -> None:
     expected = expected_skips(os.environ.get("TEST_HOST_LACKS", "").split())
     for reason, suites in totals.skips.items():
         for suite in sorted(set(suites)):
-            if not any(fnmatchcase(suite, name) and fnmatchcase(reason, text) for name, text in expected):
+            if not is_listed(expected, suite, reason):
                 remedy = "Provide what the test needs, or add the reason to tests/expected_skips.txt."
                 totals.fail(f"{suite}: unexpected skip", f"{reason}\n{remedy}")
 

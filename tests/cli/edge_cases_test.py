@@ -23,6 +23,7 @@ def run(*args, status=0):
     return result.stderr
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["d-psgd", "choco-sgd", "dcd-psgd", "ecd-psgd"])
 def test_single_peer_equals_sgd(algorithm):
     for name in (algorithm, "all-reduce"):

@@ -41,11 +41,13 @@ def test_flag_replaces_topology_of_config():
     assert ">d</text>" in Path("run/topology.svg").read_text()
 
 
+@pytest.mark.quick
 def test_file_alone_starts_built_in_trainer():
     assert "train the quadratic task" in gossamer("run", LOCALHOST, "--out", "run").stderr
     assert Path("run/model-3.safetensors").exists()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("flag", [[], ["--topology"]])
 @pytest.mark.parametrize(
     ("name", "text"), [("a b.yaml", "{peers: 3, family: ring}"), ("g.edges", "1 2\n2 3\n")]
@@ -164,6 +166,7 @@ def test_invalid_placement_is_an_error(peers, args, message):
     assert message in gossamer(*args.split(), "placed.yaml", status=2).stderr
 
 
+@pytest.mark.quick
 def test_design_keeps_the_peers_of_the_network():
     Path("network.yaml").write_text(PLACED.replace("family: ring", "latency: 1 ms"))
     gossamer("topology", "design", "--network", "network.yaml", "-o", "designed.yaml")
@@ -235,6 +238,7 @@ def leaves(tree, path=()):
     return {key: value for name, item in items for key, value in leaves(item, (*path, name)).items()}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["d-psgd", "parameter-server"])
 def test_simulate_prints_the_report(algorithm):
     command = [

@@ -38,6 +38,7 @@ class TokenModel(torch.nn.Linear):
         return {"loss": loss + 0 * self.weight.sum()}
 
 
+@pytest.mark.quick
 def test_trainer_counts_the_tokens_of_all_peers(tmp_path):
     def fit(trainer_class, **settings):
         model = TokenModel(1, 1)

@@ -76,6 +76,7 @@ def test_three_ranks(tmp_path, entry_point):
     compare_with_ddp(Job(entry_point, tmp_path, ALL_REDUCE, optimizer="sgd", accumulation=2), peers=3)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 def test_exact_start(tmp_path, entry_point):
     job = Job(entry_point, tmp_path, {"algorithm": "auto"}, accumulation=2, loss_scaling=True)

@@ -1,4 +1,4 @@
-# Each target replays its corpus in the default tier. tests/fuzz/run builds the libFuzzer programs with clang.
+# Each target replays its corpus as a test. tests/fuzz/run builds the libFuzzer programs with clang.
 fuzz_deps = {
   'checkpoint': [json_dep],
   'control': [control_dep, boost_dep, protobuf_dep],
@@ -23,7 +23,8 @@ foreach name, deps : fuzz_deps
   }
   replay = executable(name + '_replay', link_whole: fuzz_replay, override_options: 'optimization=0',
     kwargs: target)
-  test('corpus-' + name, replay, args: meson.current_source_dir() / 'corpus' / name, suite: 'corpus')
+  test('corpus-' + name, replay, args: meson.current_source_dir() / 'corpus' / name,
+    suite: name in ['decode', 'topology'] ? ['corpus', 'quick'] : 'corpus')
   if cpp.get_id() == 'clang'
     executable(name + '_fuzz', link_args: '-fsanitize=fuzzer', build_by_default: false, kwargs: target)
   endif

@@ -365,6 +365,7 @@ def test_missing_values_count_as_the_mean_of_the_others():
     assert [mean.item(), norm.item()] == pytest.approx([3, 8**0.5])
 
 
+@pytest.mark.quick
 def test_spike_is_clipped_and_forgotten():
     def gradient_of(step):
         gradients = gradients_of(step, 4, 0)
@@ -685,6 +686,7 @@ def test_subsets_unused_parameters_and_repeated_calls(dtype):
     gossamer.simulate(run, 2)
 
 
+@pytest.mark.quick
 def test_one_peer_equals_pytorch():
     def fit(distributed):
         model = mlp()

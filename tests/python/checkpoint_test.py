@@ -61,6 +61,7 @@ def steps_in(directory):
     return sorted(int(path.name) for path in directory.iterdir() if path.name.isdigit())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "settings",
     [
@@ -80,6 +81,7 @@ def test_resume_is_bitwise(tmp_path, settings):
         assert_identical(actual[2], reference[2])
 
 
+@pytest.mark.quick
 @pytest.mark.any_device
 def test_asynchronous_mean_is_exact_across_resume(tmp_path):
     """Each peer has a constant gradient, so the mean of the models is known after any step."""
@@ -190,6 +192,7 @@ def test_resume_with_more_peers_draws_new_batches(tmp_path):
     assert launch(run, 2)[0] != launch(run, 3)[0]
 
 
+@pytest.mark.quick
 @pytest.mark.any_device
 def test_state_dict(tmp_path):
     def run(algorithm):
@@ -252,6 +255,7 @@ def test_never_unpickles(tmp_path):
     assert not (tmp_path / "executed").exists()
 
 
+@pytest.mark.quick
 def test_saved_values_round_trip(tmp_path):
     plain = {
         1: (None, True, 2**80, math.inf),
@@ -521,6 +525,7 @@ def test_preempted_job_restarts_in_its_output_directory(tmp_path):
         join(mlp(), out=tmp_path)
 
 
+@pytest.mark.quick
 def test_rejoining_peer_receives_all_state():
     rejoined = multiprocessing.Event()
 

@@ -132,6 +132,7 @@ def test_stream_that_cannot_be_replayed_is_rejected_or_repeated(kind, changes):
     assert uses() - before == {(1, sample): 1 for sample in range(SAMPLES)}
 
 
+@pytest.mark.quick
 def test_other_floating_point_values_are_reported(caplog):
     def warns(**events):
         run_epochs("floats", **events)

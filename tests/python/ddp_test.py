@@ -59,6 +59,7 @@ overlaps = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adagrad", "RMSprop", "Adafactor", "NAdam"])
 @pytest.mark.any_device
 def test_optimizers(name):
@@ -105,6 +106,7 @@ def test_scaler_accumulation_and_clipping(settings, no_sync, fused):
     compare_with_ddp(script, **settings)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("by_keyword", [False, True])
 @pytest.mark.any_device
 def test_closure(by_keyword):
@@ -134,6 +136,7 @@ class Experts(nn.Module):
         return self.experts[index] * x
 
 
+@pytest.mark.quick
 @overlaps
 def test_unused_parameters(settings):
     """A zero gradient on one rank causes weight decay on all ranks. An unused expert does not decay."""
@@ -164,6 +167,7 @@ def test_sparse_gradients(name, algorithm):
     compare_with_ddp(script, algorithm=algorithm)
 
 
+@pytest.mark.quick
 @overlaps
 def test_buffers_and_frozen_parameters(settings):
     def script(wrap):
@@ -458,6 +462,7 @@ def test_compile(modes):
     launch(run, 2)
 
 
+@pytest.mark.quick
 def test_two_optimizers():
     def script(wrap):
         model = wrap(mlp(seed=rank()))
@@ -473,6 +478,7 @@ def test_two_optimizers():
     compare_with_ddp(script)
 
 
+@pytest.mark.quick
 @overlaps
 @pytest.mark.any_device
 def test_uneven_inputs(settings):

@@ -262,6 +262,7 @@ def assert_keeps_weight_decay(kind, **options):
     assert_close(model.weight.item(), 0.99)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("name", ["AdamW", "Muon", "Adafactor", "Lion"])
 def test_keeps_weight_decay(name):
     assert_keeps_weight_decay(optimizer_class(name))
@@ -483,6 +484,7 @@ def test_new_group_does_not_reset_the_multiplier():
     assert launch(run, 2)[0] > 1.3
 
 
+@pytest.mark.quick
 def test_equal_gradients_need_no_multiplier():
     def run():
         torch.manual_seed(0)

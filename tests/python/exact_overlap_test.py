@@ -72,6 +72,7 @@ def wait_until(condition):
         time.sleep(0.005)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])
 @pytest.mark.any_device
 def test_equals_ddp_with_accumulation_and_clipping(algorithm):

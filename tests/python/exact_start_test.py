@@ -45,6 +45,7 @@ def test_default_switches_to_gossip_after_100_steps():
     assert not torch.equal(local, other_local)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "diloco"])
 @pytest.mark.any_device
 def test_resumes_bitwise_before_at_and_after_the_switch(algorithm, tmp_path):
@@ -98,6 +99,7 @@ def test_finished_peers_contribute_zeros(steps, mode):
     assert_close(launch(run, 3), [float(sum(steps))] * 3, 1e-5)
 
 
+@pytest.mark.quick
 @pytest.mark.any_device
 def test_skipped_steps_keep_the_models_equal():
     def run():

@@ -365,6 +365,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.quick
 @for_all(
     6,
     family=st.sampled_from(["ring", "star", "complete", "one-peer-exponential", "base"]),

@@ -24,6 +24,7 @@ def graph(path):
     return networkx.node_link_graph(json.loads(path.read_text()), edges="edges")
 
 
+@pytest.mark.quick
 def test_numpy_loads_the_matrices_of_all_rounds():
     w = numpy.load(exported("one-peer-exponential", 8, "w.npy"))
     assert w.shape == (3, 8, 8) and w.dtype == numpy.float64, (w.shape, w.dtype)
@@ -39,6 +40,7 @@ def test_numpy_loads_the_matrices_of_all_rounds():
     assert Topology("random-matching", 6).matrices(7).shape == (7, 6, 6)
 
 
+@pytest.mark.quick
 def test_networkx_reads_the_edges():
     torus = graph(exported("torus", 12, "g.json"))
     assert not torus.is_directed() and not torus.is_multigraph()

@@ -134,6 +134,7 @@ def test_plain_loop_saves_only_on_request():
     assert not saved_alone()
 
 
+@pytest.mark.quick
 def test_launch_lets_survivors_save():
     def before_step(session, step):
         if (session.rank, step) == (1, 20):

@@ -57,6 +57,7 @@ def clipped_step(model, optimizer, loss):
     optimizer.step()
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("hosts", ["abab", *long("aaabbb", "abcabc")])
 def test_equals_ddp_and_then_one_peer_per_host(hosts):
     names = sorted(set(hosts))

@@ -370,6 +370,7 @@ def test_moving_average_must_be_averaged(averages):
     assert launch(run, 2) == [[] if averages else [True], []]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("averages", [False, True])
 def test_pruning_keeps_masks_binary(averages):
     def run():

@@ -55,6 +55,7 @@ def saved_steps(directory):
     return sorted(int(name) for name in os.listdir(directory) if name.isdigit())
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("settings", "dtype"),
     [
@@ -122,6 +123,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("kind", "group"), [*((kind, None) for kind in LOADERS), ("shuffle", 2), ("stream", 2)]
 )

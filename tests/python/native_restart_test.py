@@ -50,6 +50,7 @@ def newest_step():
     return max((int(Path(file).parent.name) for file in files), default=0)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "case",
     [

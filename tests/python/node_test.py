@@ -69,6 +69,7 @@ def unwrapped(model, node):
     return model
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("wrap", [unwrapped, replicate])
 @pytest.mark.any_device
 def test_equals_gossip_with_kronecker_matrix(wrap):

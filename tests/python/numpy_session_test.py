@@ -12,6 +12,7 @@ import gossamer
 from gossamer import launch
 
 
+@pytest.mark.quick
 def test_converges_to_mean_of_optima(tmp_path):
     def run():
         model = numpy.full((2, 3), rank(), "float32")

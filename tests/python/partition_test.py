@@ -15,6 +15,7 @@ def class_counts(shards):
     return numpy.array([numpy.bincount(LABELS[shard.indices], minlength=10) for shard in shards])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("scheme", ["iid", "by-label", "dirichlet", "equal-dirichlet"])
 def test_assigns_every_sample_once(scheme):
     def split(seed, labels=LABELS):

@@ -183,6 +183,7 @@ def test_smooths_lines():
     assert list(line.get_ydata()) == pytest.approx([0.3, 0.4, 0.55])
 
 
+@pytest.mark.quick
 def test_draws_simulated_runs():
     def train():
         session = gossamer.Session(x := numpy.zeros(1, numpy.float32), algorithm="d-psgd")

@@ -259,6 +259,7 @@ def test_warns_if_peers_use_different_rows(sharded, recwarn):
     assert sum("different rows" in str(warning.message) for warning in recwarn) == sharded
 
 
+@pytest.mark.quick
 def test_leaves_the_gradient_as_it_was():
     def fit():
         model = nn.Embedding(ROWS, 2, sparse=True)

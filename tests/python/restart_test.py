@@ -297,6 +297,7 @@ def run_steps(total, out="out", lr=0.01, start_from=None, stop_at=None, **settin
     return taken, initial, optimizer.param_groups[0]["lr"], flat(model)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd"])
 def test_finished_job_is_repeated_extended_or_replaced(algorithm, capsys):
     def run(total, **settings):
@@ -389,6 +390,7 @@ def test_timed_checkpoints_do_not_block_the_collectives_of_the_script():
     launch(run, 2)
 
 
+@pytest.mark.quick
 def test_overridden_learning_rate_is_reported():
     def run():
         with pytest.warns(UserWarning, match="began with lr=0.01, so the script's lr=0.5 has no effect"):

@@ -73,6 +73,7 @@ def use_everything(**settings):
     return torch.cat([*observed, local, flat(model), torch.tensor([rank()])])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     "settings",
     [
@@ -91,6 +92,7 @@ def test_equals_real_processes(settings):
     assert_identical(simulated.values, real)
 
 
+@pytest.mark.quick
 def test_seed_determines_an_asynchronous_run():
     def run():
         model = nn.Linear(6, 3)
@@ -108,6 +110,7 @@ def test_seed_determines_an_asynchronous_run():
     assert len({draw for draws, _ in first.values + other.values for draw in draws}) == 2 * 4 * 3
 
 
+@pytest.mark.quick
 def test_virtual_time_and_bytes():
     def seconds(**network):
         network = {"compute": "1 s", "latency": "0 s", **network}
@@ -196,6 +199,7 @@ def count_to(steps):
     return first, flat(model)
 
 
+@pytest.mark.quick
 def test_crashes():
     crashes = [{"peer": 0, "at": "55 ms", "restart_after": "50 ms"}, {"peer": 2, "at": "155 ms"}]
     late = {"peer": 3, "at": "255 ms", "restart_after": "200 ms"}  # the others have finished by then

@@ -97,6 +97,7 @@ def descend(seed, rate=0.1, steps=8):
 # Grids
 
 
+@pytest.mark.quick
 def test_expands_combinations_and_seeds():
     cells = configs(seeds=2, grid={"peers": [4, 8], "learning_rate": numpy.array([0.1, 0.2, 0.4])})
     found = [(cell["topology.peers"], cell["trainer.optimizer.learning_rate"]) for cell in cells]
@@ -205,6 +206,7 @@ def test_survey_accepts_all_cells(name, monkeypatch):
 # The built-in trainer
 
 
+@pytest.mark.quick
 def test_writes_results_and_lists_rejections(cli):
     output = cli(METHODS)
     assert "vs exact" in output and "- relay: " in output

@@ -85,6 +85,7 @@ class TestGraph:
         assert "more than 1" in cli("check", path, status=2)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("suffix", ["yaml", "gml", "graphml", "json"])
 def test_edges_point_from_sender_to_receiver(tmp_path, suffix):
     graph = nx.cycle_graph(3, nx.DiGraph)
@@ -118,6 +119,7 @@ def random_doubly_stochastic(size):
     return sum(weight * np.eye(size)[random.permutation(size)] for weight in random.dirichlet([1] * 9))
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("matrix", "axes"),
     [
@@ -141,6 +143,7 @@ def test_exact_matrix_survives_json_export(tmp_path):
     assert (load(tmp_path / "exported.json")[0] == PUSH_SUM).all()
 
 
+@pytest.mark.quick
 def test_schedule(tmp_path):
     graph = nx.path_graph(3)
     rounds = [graph, PUSH_SUM.tolist(), np.eye(3), nx.to_numpy_array(graph, dtype=bool)]
@@ -357,6 +360,7 @@ EVEN_RING = nx.to_numpy_array(nx.cycle_graph(4)) / 2
 ONE_WAY_PATH = nx.path_graph(4, nx.DiGraph)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("algorithm", "topology", "message"),
     [

@@ -46,6 +46,7 @@ def train_peer(steps=10, make_optimizer=sgd, **settings):
     return local, flat(model)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("algorithm", "peers"),
     [
@@ -198,6 +199,7 @@ def test_per_group_lr_with_qg_dsgdm(rates):
     assert_close(launch(run, 2), [x, x], 1e-5)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("mode", [contextlib.nullcontext, torch.inference_mode])
 @pytest.mark.any_device
 def test_averaged_model(mode):
@@ -224,6 +226,7 @@ def test_averaged_model(mode):
     assert not torch.equal(local[0]["1.running_mean"].cpu(), local[1]["1.running_mean"].cpu())
 
 
+@pytest.mark.quick
 def test_buffer_types(tmp_path):
     def run():
         model = mlp(norm=True)
@@ -298,6 +301,7 @@ class Tied(nn.Module):
         return self.net(x)
 
 
+@pytest.mark.quick
 def test_output_directory(tmp_path):
     def run():
         model = Tied()
@@ -379,6 +383,7 @@ def test_values_between_records_keep_their_steps(tmp_path, algorithm):
     assert second.seconds.is_monotonic_increasing and second.bytes_sent.is_monotonic_increasing
 
 
+@pytest.mark.quick
 def test_collectives():
     def run():
         model = mlp()

@@ -19,6 +19,7 @@ from training import LAYERWISE, join, loss_of, mlp, raises, rank, sgd, train
 from gossamer import launch
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("settings", "fragments"),
     [
@@ -41,6 +42,7 @@ def test_rejects_settings(settings, fragments):
     assert model[0].weight.data_ptr() == address
 
 
+@pytest.mark.quick
 def test_rejects_models():
     with raises("torch.nn.Module", "SGD", kind=TypeError):
         join(sgd(mlp()), mlp())

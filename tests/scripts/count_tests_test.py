@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 COUNT = Path(__file__).resolve().parents[2] / "tools" / "count_tests.py"
 
 FINISHED = """<testsuites><testsuite name="Sum">
@@ -178,8 +180,7 @@ def test_pytest_fixture_error_fails(build):
     [
         ("sum", "no network here", "", False),
         ("sum", "", "", False),
-        ("sum", "no NVIDIA GPU", "", True),
-        ("sum", "libfabric 1.17 has no provider `verbs;ofi_rxm` that supports it", "", True),
+        ("sum", "Slurm is not running", "", True),
         ("sum", "libfabric 1.17 has no provider `tcp` that supports it", "", False),
         ("python-oldest", "could not import 'timm'", "", True),
         ("python", "could not import 'timm'", "", False),
@@ -199,6 +200,27 @@ def test_unexpected_skip_fails_in_ci(build, monkeypatch, protocol, name, reason,
     last, text = build.count()
     assert last.endswith(f" {0 if expected else 1} failed, 1 skipped")
     assert (f"{name}: unexpected skip" in text) != expected
+
+
+@pytest.mark.parametrize("ci", ["true", "false"])
+def test_missing_hardware_is_reported_once(build, monkeypatch, ci):
+    monkeypatch.setenv("CI", ci)
+    build.add_result("gpu", protocol="exitcode", result="SKIP", returncode=77, stdout="no NVIDIA GPU")
+    assert build.count()[0] == "0 passed, 0 failed, 0 skipped"
+    reason = "libfabric 1.17 has no provider `verbs;ofi_rxm` that supports it"
+    build.add_result("rdma", xml=(FINISHED % "").replace("no network here", reason))
+    last, text = build.count()
+    assert last == "1 passed, 0 failed, 0 skipped"
+    assert "not run: 2 cases need a GPU or an RDMA device" in text
+    assert "skipped:" not in text
+
+
+def test_prints_the_slowest_suites(build):
+    for seconds in range(10):
+        build.add_result(f"takes-{seconds}", protocol="exitcode")
+        build.log[-1]["duration"] = seconds
+    listed = [line.split() for line in build.count()[1].splitlines() if "takes-" in line]
+    assert listed == [[str(seconds), "s", f"takes-{seconds}"] for seconds in range(9, 1, -1)]
 
 
 def test_unknown_host_feature_fails(build, monkeypatch):

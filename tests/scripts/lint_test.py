@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).resolve().parents[2]
 
 
@@ -48,6 +50,7 @@ def test_meson_line_length():
     ]
 
 
+@pytest.mark.full
 def test_mypy():
     check("mypy")
 

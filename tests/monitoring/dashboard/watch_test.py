@@ -274,6 +274,7 @@ def test_watch_command_reports_missing_run():
             fcntl.lockf(lock, fcntl.LOCK_EX)
 
 
+@pytest.mark.quick
 def test_prometheus_parses_metrics():
     from prometheus_client.parser import text_string_to_metric_families
 
@@ -298,6 +299,7 @@ def test_prometheus_parses_metrics():
         assert all(sample.value == 1 for sample in families["gossamer_peer_up"].samples)
 
 
+@pytest.mark.quick
 def test_remote_access_requires_token():
     with tempfile.TemporaryDirectory() as directory:
         keys = [f"{directory}/{name}" for name in ("right", "wrong")]

@@ -10,4 +10,5 @@ gtests += {'program': peer_test, 'except': cuda_found ? [] : [on_a_gpu], 'tests'
 }}
 
 # For tests/python/native_restart_test.py.
-executable('noisy_line', 'noisy_line.cc', override_options: unoptimized, dependencies: gossamer_dep)
+noisy_line = executable('noisy_line', 'noisy_line.cc', override_options: unoptimized,
+  dependencies: gossamer_dep)

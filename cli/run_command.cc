@@ -369,7 +369,9 @@ Result<> recognize_topology_file(std::string* file, Overrides* overrides) {
   if (!overrides->topology.empty())
     return fail(Errc::invalid_argument, fmt::format("both {} and {} are topology files; remove one of them",
                                                     *file, overrides->topology));
-  if (const auto loaded = load_topology(*file); !loaded)
+  // Only YAML can be mistaken for a config. Other formats are checked later, together with their weight rule.
+  const bool is_yaml = file->ends_with(".yaml") || file->ends_with(".yml");
+  if (const auto loaded = is_yaml ? load_topology(*file) : TopologySpec{}; !loaded)
     return fail(
         loaded.error().code,
         fmt::format("{}\n          {} was read as a topology file; in a config file, `peers` belongs in "

@@ -28,7 +28,7 @@ namespace gossamer {
 namespace {
 
 constexpr const char* kFile =
-    "Topology file (.yaml, .json, .edges, .gml or .graphml), or - for YAML on standard input";
+    "Topology file (.yaml, .json, .edges, .gml, .graphml or .npy), or - for YAML on standard input";
 
 Result<TopologySpec> load(const std::string& path) {
   if (path != "-") return load_topology(path);

@@ -25,6 +25,16 @@ bool is_address(const std::string& name) {
 
 }  // namespace
 
+bool replaces_weights(WeightRule rule) {
+  return rule != WeightRule::given && rule != WeightRule::standard && rule != WeightRule::row_stochastic &&
+         rule != WeightRule::column_stochastic;
+}
+
+void remove_edge_weights(GraphSpec* graph) {
+  std::erase_if(graph->edges, [](const EdgeSpec& edge) { return edge.from == edge.to; });
+  for (EdgeSpec& edge : graph->edges) edge.weight.reset();
+}
+
 std::string position(const std::string& origin, std::string_view text, std::size_t offset) {
   offset = std::min(offset, text.size());
   const auto before = text.substr(0, offset);
@@ -62,8 +72,8 @@ Result<std::vector<PeerId>> assign_ranks(const std::vector<std::string>& ids,
   return ranks;
 }
 
-Result<TopologySpec> finish_import(TopologySpec spec, const std::vector<std::size_t>& edge_offsets,
-                                   std::string_view text, const std::string& origin) {
+Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> edge_offsets,
+                                   std::string_view text, const std::string& origin, RequestedRule rule) {
   if (spec.peers == 0)
     return fail(Errc::invalid_argument, fmt::format("{}: the graph has no nodes; add at least one", origin));
   for (const PeerSpec& peer : spec.members)
@@ -74,21 +84,31 @@ Result<TopologySpec> finish_import(TopologySpec spec, const std::vector<std::siz
                       "`host` attribute in node-link JSON, GraphML or GML",
                       origin, peer.name));
   auto& edges = spec.schedule[0].edges;
+  if (rule && replaces_weights(*rule)) {
+    std::vector<std::size_t> remaining;
+    for (std::size_t i = 0; i < edges.size(); ++i)
+      if (edges[i].from != edges[i].to) remaining.push_back(edge_offsets[i]);
+    edge_offsets = std::move(remaining);
+    remove_edge_weights(&spec.schedule[0]);
+  }
   // A graph built from an adjacency matrix has weight 1 on every edge, which is not a mixing weight.
-  if (std::ranges::all_of(edges, [](const EdgeSpec& e) { return e.weight.value_or(1) == 1; }))
+  if (rule != WeightRule::given &&
+      std::ranges::all_of(edges, [](const EdgeSpec& e) { return e.weight.value_or(1) == 1; }))
     for (EdgeSpec& edge : edges) edge.weight.reset();
   const auto weighted =
       std::count_if(edges.begin(), edges.end(), [](const EdgeSpec& e) { return e.weight.has_value(); });
   if (weighted > 0 && static_cast<std::size_t>(weighted) == edges.size()) spec.weights = WeightRule::given;
+  if (rule) spec.weights = *rule;
   if (const auto problem = check_edges(spec.schedule[0], spec.peers, spec.weights))
     return fail(
         Errc::invalid_argument,
         fmt::format("{}: {}", position(origin, text, edge_offsets[problem->index]), problem->message));
   if (const auto made = make_topology(spec); !made)
-    return fail(
-        made.error().code,
-        fmt::format("{}: {}{}", origin, made.error().message,
-                    weighted > 0 ? " (the `weight` attribute of an edge is read as its mixing weight)" : ""));
+    return fail(made.error().code,
+                fmt::format("{}: {}{}", origin, made.error().message,
+                            weighted > 0 ? " (the `weight` attribute of an edge is read as its mixing "
+                                           "weight, unless a rule such as `weights: metropolis` replaces it)"
+                                         : ""));
   return spec;
 }
 

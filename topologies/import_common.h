@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -11,6 +12,24 @@
 
 namespace gossamer {
 
+// The `weights` key that accompanies a file, if any. An importer applies it before validating the graph,
+// because the file's own weights may mean something else, such as distances.
+using RequestedRule = std::optional<WeightRule>;
+
+// The importers of topology_file.h with such a request, and that of NumPy's .npy files, which hold one mixing
+// matrix or one for each round. The last three require Python at run time.
+Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, RequestedRule rule);
+Result<TopologySpec> read_edge_list(std::string_view text, const std::string& origin, RequestedRule rule);
+Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, RequestedRule rule);
+Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, RequestedRule rule);
+Result<TopologySpec> read_matrices(std::string_view data, const std::string& origin, RequestedRule rule);
+
+// Whether a rule derives all weights, and so replaces those of a file. The other rules complete them.
+bool replaces_weights(WeightRule rule);
+
+// Removes the weights of an edge list, and the self loops, which only carry a weight.
+void remove_edge_weights(GraphSpec* graph);
+
 // Formats a byte offset into `text` as "origin:line:column". Lines and columns start at 1.
 std::string position(const std::string& origin, std::string_view text, std::size_t offset);
 
@@ -19,8 +38,8 @@ std::string position(const std::string& origin, std::string_view text, std::size
 Result<std::vector<PeerId>> assign_ranks(const std::vector<std::string>& ids, std::vector<PeerSpec>* members);
 
 // Validates the edges and the resulting topology. `edge_offsets` locates each edge in `text` for error
-// messages. Selects explicit weights if every edge has one.
-Result<TopologySpec> finish_import(TopologySpec spec, const std::vector<std::size_t>& edge_offsets,
-                                   std::string_view text, const std::string& origin);
+// messages. Without a requested rule, selects explicit weights if every edge has one.
+Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> edge_offsets,
+                                   std::string_view text, const std::string& origin, RequestedRule rule);
 
 }  // namespace gossamer

@@ -57,7 +57,7 @@ class EdgeListReader {
  public:
   EdgeListReader(std::string_view text, const std::string& origin) : text_(text), origin_(origin) {}
 
-  Result<TopologySpec> read() {
+  Result<TopologySpec> read(RequestedRule rule) {
     for (std::size_t start = 0, end = 0; start < text_.size(); start = end + 1) {
       end = std::min(text_.find('\n', start), text_.size());
       GOSSAMER_TRY(read_line(text_.substr(start, end - start)));
@@ -69,7 +69,7 @@ class EdgeListReader {
     }
     GOSSAMER_TRY(assign_ranks(names_, &spec.members));
     spec.schedule.push_back({.edges = std::move(edges_)});
-    return finish_import(std::move(spec), offsets_, text_, origin_);
+    return finish_import(std::move(spec), offsets_, text_, origin_, rule);
   }
 
  private:
@@ -188,9 +188,13 @@ class EdgeListReader {
 }  // namespace
 
 Result<TopologySpec> import_edge_list(std::string_view text, const std::string& origin) {
+  return read_edge_list(text, origin, std::nullopt);
+}
+
+Result<TopologySpec> read_edge_list(std::string_view text, const std::string& origin, RequestedRule rule) {
   constexpr std::string_view kByteOrderMark = "\xEF\xBB\xBF";  // written by spreadsheet programs
   if (text.starts_with(kByteOrderMark)) text.remove_prefix(kByteOrderMark.size());
-  return EdgeListReader(text, origin).read();
+  return EdgeListReader(text, origin).read(rule);
 }
 
 }  // namespace gossamer

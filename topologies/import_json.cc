@@ -92,6 +92,10 @@ Result<> place_nodes(const Json& nodes, const std::vector<PeerId>& ranks, Topolo
 }  // namespace
 
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin) {
+  return read_node_link(text, origin, std::nullopt);
+}
+
+Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, RequestedRule rule) {
   GOSSAMER_TRY_ASSIGN(const Located located, parse(text, origin));
   const Json& json = located.json;
   const auto invalid = [&](const std::string& reason) {
@@ -171,7 +175,7 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
   if (json.contains("graph") && json["graph"].is_object() && json["graph"].contains("name") &&
       json["graph"]["name"].is_string())
     spec.name = json["graph"]["name"].get<std::string>();
-  return finish_import(std::move(spec), offsets, text, origin);
+  return finish_import(std::move(spec), offsets, text, origin, rule);
 }
 
 }  // namespace gossamer

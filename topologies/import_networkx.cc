@@ -1,4 +1,4 @@
-// Imports GML and GraphML by running networkx in a child process.
+// Imports GML, GraphML and .npy files by running networkx or NumPy in a child process.
 //
 // Linking igraph instead would add a GPL dependency, and load LAPACK and OpenMP into every peer.
 #include <convert_graph.py.h>
@@ -9,12 +9,15 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <array>
 #include <cstring>
 #include <filesystem>
+#include <nlohmann/json.hpp>
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {
@@ -35,7 +38,7 @@ std::string find_python() {
   return "python3";
 }
 
-Result<std::string> convert_to_node_link(const char* format, std::string_view text) {
+Result<std::string> convert_to_json(const char* format, std::string_view text) {
   // In-memory files serve as the child's standard streams, because pipes could fill up and block.
   std::array<FileDescriptor, 3> streams;
   for (FileDescriptor& stream : streams) {
@@ -58,9 +61,9 @@ Result<std::string> convert_to_node_link(const char* format, std::string_view te
       ::posix_spawnp(&child, python.c_str(), &actions, nullptr, const_cast<char**>(arguments), environ);
   ::posix_spawn_file_actions_destroy(&actions);
   if (error != 0)
-    return fail(Errc::unsupported,
-                fmt::format("cannot start {} ({}); reading {} requires Python and networkx", python,
-                            std::strerror(error), format));
+    return fail(Errc::unsupported, fmt::format("cannot start {} ({}); reading {} requires Python and {}",
+                                               python, std::strerror(error), format,
+                                               std::string_view(format) == ".npy" ? "NumPy" : "networkx"));
   while (::waitpid(child, nullptr, 0) < 0 && errno == EINTR) {
   }
 
@@ -76,10 +79,10 @@ Result<std::string> convert_to_node_link(const char* format, std::string_view te
 }
 
 Result<TopologySpec> import_with_networkx(const char* format, std::string_view text,
-                                          const std::string& origin) {
-  const auto json = convert_to_node_link(format, text);
+                                          const std::string& origin, RequestedRule rule) {
+  const auto json = convert_to_json(format, text);
   if (!json) return fail(origin, json.error());
-  auto spec = import_node_link(*json, "");
+  auto spec = read_node_link(*json, "", rule);
   if (spec) return spec;
   // Drop the line and column, which refer to the intermediate JSON.
   const std::string& message = spec.error().message;
@@ -87,14 +90,50 @@ Result<TopologySpec> import_with_networkx(const char* format, std::string_view t
               fmt::format("{}: {}", origin, message.substr(message.find_first_not_of(":0123456789 "))));
 }
 
+bool is_adjacency_matrix(const GraphSpec& graph) {
+  return std::ranges::all_of(graph.edges, [](const EdgeSpec& edge) {
+    return edge.weight == 1 || (edge.from == edge.to && edge.weight == 0);
+  });
+}
+
 }  // namespace
 
 Result<TopologySpec> import_gml(std::string_view text, const std::string& origin) {
-  return import_with_networkx("GML", text, origin);
+  return read_gml(text, origin, std::nullopt);
 }
 
 Result<TopologySpec> import_graphml(std::string_view text, const std::string& origin) {
-  return import_with_networkx("GraphML", text, origin);
+  return read_graphml(text, origin, std::nullopt);
+}
+
+Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, RequestedRule rule) {
+  return import_with_networkx("GML", text, origin, rule);
+}
+
+Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, RequestedRule rule) {
+  return import_with_networkx("GraphML", text, origin, rule);
+}
+
+Result<TopologySpec> read_matrices(std::string_view data, const std::string& origin, RequestedRule rule) {
+  const auto text = convert_to_json(".npy", data);
+  if (!text) return fail(origin, text.error());
+  const auto json = nlohmann::json::parse(*text, nullptr, false);
+  if (!json.is_object())
+    return fail(Errc::invalid_argument,
+                fmt::format("{}: Python printed something other than the matrices", origin));
+  TopologySpec spec;
+  spec.peers = json["peers"].get<std::size_t>();
+  spec.weights = rule.value_or(WeightRule::standard);
+  for (const auto& round : json["rounds"]) {
+    GraphSpec& graph = spec.schedule.emplace_back();
+    graph.directed = round["directed"].get<bool>();
+    for (const auto& edge : round["edges"])
+      graph.edges.push_back({edge[0].get<PeerId>(), edge[1].get<PeerId>(), edge[2].get<double>()});
+    if (replaces_weights(spec.weights) || (spec.weights != WeightRule::given && is_adjacency_matrix(graph)))
+      remove_edge_weights(&graph);
+  }
+  if (const auto made = make_topology(spec); !made) return fail(origin, made.error());
+  return spec;
 }
 
 }  // namespace gossamer

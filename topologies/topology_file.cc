@@ -12,6 +12,7 @@
 #include "base/yaml.h"
 #include "topologies/explicit_graph.h"
 #include "topologies/family.h"
+#include "topologies/import_common.h"
 
 namespace gossamer {
 namespace {
@@ -81,10 +82,21 @@ bool replaces_graph(const YamlMap& map, const YamlValue& file) {
   });
 }
 
+Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule);
+
+// Returns the weight rule for the graph of `file`. read_requests() reports an invalid one.
+RequestedRule requested_rule(const YamlMap& map, const YamlValue& file) {
+  const YamlValue weights = map.find("weights");
+  if (replaces_graph(map, file) || !weights.is_scalar() || weights.layer() < file.layer())
+    return std::nullopt;
+  return weight_rule(weights.text());
+}
+
 // Loads `file`, and applies the peer count next to it.
 std::optional<TopologySpec> read_referenced_file(const YamlMap& map, const std::string& directory) {
   const YamlValue file = map.find("file"), peers = map.find("peers");
-  auto loaded = load_topology((std::filesystem::path(directory) / file.text()).string());
+  auto loaded =
+      load_with_rule((std::filesystem::path(directory) / file.text()).string(), requested_rule(map, file));
   if (!loaded) {
     file.fail(loaded.error().message, loaded.error().code);
     return std::nullopt;
@@ -102,14 +114,6 @@ std::optional<TopologySpec> read_referenced_file(const YamlMap& map, const std::
   return *std::move(loaded);
 }
 
-// Removes the weights of the edge lists, and the self loops, which only carry a weight.
-void remove_edge_weights(TopologySpec* spec) {
-  for (GraphSpec& graph : spec->schedule) {
-    std::erase_if(graph.edges, [](const EdgeSpec& edge) { return edge.from == edge.to; });
-    for (EdgeSpec& edge : graph.edges) edge.weight.reset();
-  }
-}
-
 // Reads the keys that may also accompany `file`, because imported formats cannot express them.
 void read_requests(const YamlMap& map, std::uint32_t min_layer, TopologySpec* spec) {
   if (const YamlValue weights = map.find("weights"); weights.present() && weights.layer() >= min_layer) {
@@ -118,10 +122,8 @@ void read_requests(const YamlMap& map, std::uint32_t min_layer, TopologySpec* sp
       names.push_back(name(static_cast<WeightRule>(rule)));
     if (const std::size_t index = weights.choice(names); index < names.size())
       spec->weights = static_cast<WeightRule>(index);
-    // A rule that derives all weights replaces those of a file. The other rules complete them.
-    if (spec->weights != WeightRule::given && spec->weights != WeightRule::standard &&
-        spec->weights != WeightRule::row_stochastic && spec->weights != WeightRule::column_stochastic)
-      remove_edge_weights(spec);
+    if (replaces_weights(spec->weights))
+      for (GraphSpec& graph : spec->schedule) remove_edge_weights(&graph);
   }
   if (const YamlValue allow = map.find("allow_disconnected"); allow.present() && allow.layer() >= min_layer)
     spec->allow_disconnected = allow.boolean();
@@ -229,6 +231,43 @@ std::string extension_of(const std::string& path) {
 Result<TopologySpec> load_yaml(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
   return parse_topology_yaml(text, path, std::filesystem::path(path).parent_path().string());
+}
+
+Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule) {
+  const std::string extension = extension_of(path);
+  if (extension == ".yaml" || extension == ".yml") {
+    // A YAML file can refer to another one with `file`, which recurses into this function.
+    constexpr int kMaxDepth = 8;
+    thread_local int depth = 0;
+    if (depth == kMaxDepth)
+      return fail(Errc::invalid_argument,
+                  fmt::format("{}: `file` references are nested more than {} deep; check for a cycle", path,
+                              kMaxDepth));
+    ++depth;
+    Result<TopologySpec> spec = load_yaml(path);
+    --depth;
+    return spec;
+  }
+  if (extension == ".conf")
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: a Slurm topology describes the network, not the gossip graph; refer to it from "
+                    "a network file, and pass that to `gossamer topology design --network`",
+                    path));
+  using Import = Result<TopologySpec> (*)(std::string_view, const std::string&, RequestedRule);
+  const Import import = extension == ".json"      ? read_node_link
+                        : extension == ".edges"   ? read_edge_list
+                        : extension == ".gml"     ? read_gml
+                        : extension == ".graphml" ? read_graphml
+                        : extension == ".npy"     ? read_matrices
+                                                  : nullptr;
+  if (import == nullptr)
+    return fail(Errc::invalid_argument, fmt::format("{}: unsupported topology file extension {}; use .yaml, "
+                                                    ".gml, .graphml, .npy, .json (networkx.node_link_data) "
+                                                    "or .edges (networkx.write_edgelist)",
+                                                    path, extension.empty() ? "(none)" : extension));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
+  return import(text, path, rule);
 }
 
 std::string flow(const GraphSpec& graph, const Family& family) {
@@ -384,45 +423,12 @@ Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::strin
   return spec;
 }
 
-Result<TopologySpec> load_topology(const std::string& path) {
-  const std::string extension = extension_of(path);
-  if (extension == ".yaml" || extension == ".yml") {
-    // A YAML file can refer to another one with `file`, which recurses into this function.
-    constexpr int kMaxDepth = 8;
-    thread_local int depth = 0;
-    if (depth == kMaxDepth)
-      return fail(Errc::invalid_argument,
-                  fmt::format("{}: `file` references are nested more than {} deep; check for a cycle", path,
-                              kMaxDepth));
-    ++depth;
-    Result<TopologySpec> spec = load_yaml(path);
-    --depth;
-    return spec;
-  }
-  if (extension == ".conf")
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("{}: a Slurm topology describes the network, not the gossip graph; refer to it from "
-                    "a network file, and pass that to `gossamer topology design --network`",
-                    path));
-  using Import = Result<TopologySpec> (*)(std::string_view, const std::string&);
-  const Import import = extension == ".json"      ? import_node_link
-                        : extension == ".edges"   ? import_edge_list
-                        : extension == ".gml"     ? import_gml
-                        : extension == ".graphml" ? import_graphml
-                                                  : nullptr;
-  if (import == nullptr)
-    return fail(Errc::invalid_argument, fmt::format("{}: unsupported topology file extension {}; use .yaml, "
-                                                    ".gml, .graphml, .json (networkx.node_link_data) "
-                                                    "or .edges (networkx.write_edgelist)",
-                                                    path, extension.empty() ? "(none)" : extension));
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
-  return import(text, path);
-}
+Result<TopologySpec> load_topology(const std::string& path) { return load_with_rule(path, std::nullopt); }
 
 bool is_topology_file(const std::string& path) {
   const std::string extension = extension_of(path);
-  if (extension == ".edges" || extension == ".gml" || extension == ".graphml") return true;
+  if (extension == ".edges" || extension == ".gml" || extension == ".graphml" || extension == ".npy")
+    return true;
   std::error_code error;
   if (!std::filesystem::is_regular_file(path, error)) return false;  // a pipe can be read only once
   const auto document = YamlDocument::parse(read_file(path).value_or(""), path);

@@ -17,10 +17,10 @@ class YamlMap;
 class YamlValue;
 
 // Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx
-// node-link), .edges (edge list), .gml or .graphml.
+// node-link), .edges (edge list), .gml, .graphml or .npy (mixing matrices).
 Result<TopologySpec> load_topology(const std::string& path);
 
-// Distinguishes topology files from config files. Returns true for the extensions .edges, .gml and .graphml,
+// Distinguishes topology files from config files. Returns true for .edges, .gml, .graphml and .npy files,
 // and for a file with the top-level key `peers` (`nodes` in JSON), which no config file has.
 bool is_topology_file(const std::string& path);
 

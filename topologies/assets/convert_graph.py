@@ -1,14 +1,24 @@
-"""Converts GML or GraphML on standard input to node-link JSON. Embedded in import_networkx.cc."""
+"""Converts a file on standard input to JSON. Embedded in import_networkx.cc.
+
+GML and GraphML become node-link data, and the matrices of a .npy file become edge lists.
+"""
+
+from __future__ import annotations
 
 import io
 import json
 import re
 import sys
 
+FILE_FORMAT = sys.argv[1]
+
 try:
-    import networkx as nx
-except ImportError:
-    sys.exit(f"reading GML and GraphML requires networkx; run `{sys.executable} -m pip install networkx`")
+    if FILE_FORMAT == ".npy":
+        import numpy as np
+    else:
+        import networkx as nx
+except ImportError as error:
+    sys.exit(f"reading {FILE_FORMAT} requires {error.name}; run `{sys.executable} -m pip install {error.name}`")
 
 
 def read_gml(data: bytes) -> nx.Graph:
@@ -39,13 +49,35 @@ def to_node_link(graph: nx.Graph) -> dict:
     }
 
 
+def to_edge_lists(array: np.ndarray) -> dict:
+    if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or not array.size:
+        raise ValueError(f"expected the shape (peers, peers) or (rounds, peers, peers), got {array.shape}")
+    peers, rounds = array.shape[-1], []
+    for matrix in array.astype(float, casting="same_kind").reshape(-1, peers, peers):
+        directed = bool((matrix != matrix.T).any())
+        # Zeros on the diagonal are kept, because the runtime would fill in a missing self weight.
+        used = (matrix != 0) | np.eye(peers, dtype=bool)
+        if not directed:
+            used = np.tril(used)
+        pairs = np.argwhere(used.T).tolist()
+        edges = [[sender, receiver, float(matrix[receiver, sender])] for sender, receiver in pairs]
+        rounds.append({"directed": directed, "edges": edges})
+    return {"peers": peers, "rounds": rounds}
+
+
+def convert(data: bytes) -> dict:
+    if FILE_FORMAT == ".npy":
+        return to_edge_lists(np.lib.format.read_array(io.BytesIO(data)))
+    if FILE_FORMAT == "GML":
+        return to_node_link(read_gml(data))
+    return to_node_link(nx.read_graphml(io.BytesIO(data)))
+
+
 def main() -> None:
-    file_format, data = sys.argv[1], sys.stdin.buffer.read()
     try:
-        graph = read_gml(data) if file_format == "GML" else nx.read_graphml(io.BytesIO(data))
-        print(json.dumps(to_node_link(graph), allow_nan=False))
+        print(json.dumps(convert(sys.stdin.buffer.read()), allow_nan=False))
     except Exception as error:  # The parsers raise many unrelated exception types.
-        sys.exit(f"invalid {file_format}: {error}")
+        sys.exit(f"invalid {FILE_FORMAT}: {error}")
 
 
 if __name__ == "__main__":

@@ -25,6 +25,8 @@ from .validate import load_network, to_json, to_plain, typed
 if TYPE_CHECKING:
     import networkx
 
+_RULES_THAT_KEEP_WEIGHTS = (None, "standard", "explicit", "row-stochastic", "column-stochastic")
+
 
 class Topology:
     """An immutable communication graph, or schedule of graphs, with its mixing weights.
@@ -44,9 +46,9 @@ class Topology:
             - A networkx graph, whose edges point from sender to receiver. Nodes 0 to n - 1 are the ranks;
               other nodes are ranked in insertion order. Strings become the peers' names, and the node
               attributes ``host``, ``port``, ``gpu`` and ``env`` place the peers, as in a topology file.
-              The edge attribute ``weight`` is the mixing weight; to ignore it, pass
-              ``networkx.to_numpy_array(graph, weight=None).T``. Results show the graph's ``name`` with a hash
-              of its edges, unless you pass ``name``.
+              The edge attribute ``weight`` is the mixing weight; a rule such as ``weights="metropolis"``
+              replaces it. Results show the graph's ``name`` with a hash of its edges, unless you pass
+              ``name``.
             - A matrix of shape ``(peers, peers)``, as an array, tensor, sparse array or nested list.
               ``W[i, j]`` is the weight that peer ``i`` gives to peer ``j``. If all weights are 1, it is an
               adjacency matrix and gets the standard weights, unless you pass ``weights="explicit"``.
@@ -328,7 +330,8 @@ def _to_section(source: Any, weights: str | None = None) -> dict[str, Any]:
     schedule = []
     for item in rounds:
         edges, directed = _graph_edges(item, ranks) if _is_graph(item) else _matrix_edges(item)
-        if weights != "explicit" and all(w in (None, 1) or (u == v and w == 0) for u, v, w in edges):
+        is_adjacency = all(w in (None, 1) or (u == v and w == 0) for u, v, w in edges)
+        if weights not in _RULES_THAT_KEEP_WEIGHTS or (is_adjacency and weights != "explicit"):
             edges = list({(u, v, None) for u, v, _ in edges if u != v})
         # Sorting makes the config identical on peers that inserted the edges in different orders.
         entries = sorted([u, v] if w is None else [u, v, float(w)] for u, v, w in edges)

@@ -4,8 +4,11 @@
 
 #include <algorithm>
 #include <bit>
+#include <cmath>
 #include <cstring>
+#include <map>
 #include <set>
+#include <sstream>
 
 #include "gossip/algorithms.h"
 #include "kernels/codes.h"
@@ -47,6 +50,27 @@ constexpr FloatFormat kFloatFormats[] = {
      [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_bf16(static_cast<float>(value))); }},
     {"F16", 2, [](const std::byte* from) -> double { return from_half(load_as<std::uint16_t>(from)); },
      [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_half(static_cast<float>(value))); }}};
+
+// Returns null for a type that cannot be averaged.
+const FloatFormat* float_format(const StateTensor& tensor) {
+  const auto* const format = std::ranges::find(kFloatFormats, tensor.dtype, &FloatFormat::dtype);
+  return format == std::end(kFloatFormats) ? nullptr : format;
+}
+
+// Returns the model tensors for which a mean makes no sense: integers, and those that the program has listed.
+std::map<std::string, std::span<const std::byte>> copied_tensors(const StateDict& state) {
+  std::set<std::string> listed;
+  for (const StateTensor& tensor : state.tensors) {
+    if (tensor.is_model || tensor.name != "copied_tensors") continue;
+    std::istringstream lines(string_of(tensor.bytes));
+    for (std::string name; std::getline(lines, name);) listed.insert(name);
+  }
+  std::map<std::string, std::span<const std::byte>> copied;
+  for (const StateTensor& tensor : state.tensors)
+    if (tensor.is_model && (!float_format(tensor) || listed.contains(tensor.name)))
+      copied[tensor.name] = tensor.bytes;
+  return copied;
+}
 
 // A saved model that takes part in the average.
 struct SavedReplica {
@@ -349,13 +373,7 @@ class ResumeSearch {
     // one.
     if (const auto reader = replicas.front().reader; run_.elastic && newest.elastic)
       std::erase_if(replicas, [&](const SavedReplica& replica) { return replica.reader != reader; });
-    for (StateTensor& tensor : point.state.tensors) {
-      const auto* const format = std::ranges::find(kFloatFormats, tensor.dtype, &FloatFormat::dtype);
-      if (single_file || !tensor.is_model || format == std::end(kFloatFormats)) continue;
-      const std::span<std::byte> mean = point.averaged.emplace_back(tensor.bytes.size()).span();
-      GOSSAMER_TRY(average(replicas, tensor, *format, mean));
-      tensor.bytes = mean;
-    }
+    if (!single_file) GOSSAMER_TRY(combine_replicas(replicas, &point));
     if (!logs() || only_model()) return point;
     if (newest.settings != run_.settings)
       log_.info(
@@ -368,6 +386,54 @@ class ResumeSearch {
                                    : fmt::format("the average of {} saved models", replicas.size()),
               newest.step, newest.algorithm, newest.peers);
     return point;
+  }
+
+  // Replaces the point's model tensors with values that all peers share. The first replica decides which of
+  // them are copied from it, because a tensor may look like a mask on only some peers.
+  Result<> combine_replicas(const std::vector<SavedReplica>& replicas, ResumePoint* point) {
+    GOSSAMER_TRY_ASSIGN(const std::set<std::string> copied, copy_from(replicas.front(), point));
+    for (StateTensor& tensor : point->state.tensors) {
+      const FloatFormat* const format = float_format(tensor);
+      if (!tensor.is_model || !format || copied.contains(tensor.name)) continue;
+      const std::span<std::byte> mean = point->averaged.emplace_back(tensor.bytes.size()).span();
+      GOSSAMER_TRY(average(replicas, tensor, *format, mean));
+      tensor.bytes = mean;
+    }
+    return {};
+  }
+
+  // Gives all peers the copied_tensors() of one replica, and returns their names.
+  Result<std::set<std::string>> copy_from(const SavedReplica& source, ResumePoint* point) {
+    const bool is_reader = source.reader == session_.group().rank();
+    std::map<std::string, std::span<const std::byte>> values;
+    if (is_reader) values = copied_tensors(source.file->state());
+    Writer own;
+    own.put<std::uint64_t>(values.size());
+    for (const auto& [name, bytes] : values) {
+      own.text(name);
+      own.put<std::uint64_t>(bytes.size());
+    }
+    GOSSAMER_TRY_ASSIGN(const auto lists, session_.group().all_gather(own.string()));
+    Reader list(lists[*source.reader]);
+    const auto count = list.get<std::uint64_t>();
+    if (!list.ok())
+      return fail(Errc::not_found, fmt::format("peer {} has failed during the resume", *source.reader));
+
+    std::set<std::string> names;
+    for (std::uint64_t i = 0; i < count; ++i) {
+      const std::string name = list.text();
+      const std::span<std::byte> copy = point->averaged.emplace_back(list.get<std::uint64_t>()).span();
+      if (is_reader) std::ranges::copy(values[name], copy.begin());
+      for (std::size_t begin = 0; begin < copy.size(); begin += kAverageChunk) {
+        const std::size_t size = std::min(kAverageChunk, copy.size() - begin);
+        GOSSAMER_TRY(session_.group().broadcast(copy.subspan(begin, size), *source.reader));
+      }
+      // A tensor whose size differs between peers, such as a cache, stays local.
+      for (StateTensor& tensor : point->state.tensors)
+        if (tensor.is_model && tensor.name == name && tensor.bytes.size() == copy.size()) tensor.bytes = copy;
+      names.insert(name);
+    }
+    return names;
   }
 
   bool try_open(SavedReplica& replica) const {
@@ -440,6 +506,7 @@ class ResumeSearch {
   }
 
   // Averages one tensor. Readers broadcast their partial sums, so all peers get bitwise identical results.
+  // An element that is finite in only some replicas, as in an attention mask, gets the mean of those.
   Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor,
                    const FloatFormat& format, std::span<std::byte> mean) {
     std::set<PeerId> readers;
@@ -461,19 +528,30 @@ class ResumeSearch {
     }
     const std::size_t count = mean.size() / format.size;
     for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
-      std::vector<double> sum(std::min(kAverageChunk, count - begin)), local = sum;
-      for (const auto& [file, data] : inputs) {
-        for (std::size_t i = 0; i < sum.size(); ++i)
-          local[i] += format.load(data + (begin + i) * format.size);
-        file->release_pages();
+      const std::size_t size = std::min(kAverageChunk, count - begin);
+      const auto sum_of = [&](auto term) -> Result<std::vector<double>> {
+        std::vector<double> sum(size), local(size);
+        for (const auto& [file, data] : inputs) {
+          for (std::size_t i = 0; i < size; ++i)
+            local[i] += term(format.load(data + (begin + i) * format.size));
+          file->release_pages();
+        }
+        for (const PeerId reader : readers) {
+          std::vector<double> partial = local;
+          GOSSAMER_TRY(session_.group().broadcast(std::as_writable_bytes(std::span(partial)), reader));
+          for (std::size_t i = 0; i < size; ++i) sum[i] += partial[i];
+        }
+        return sum;
+      };
+      GOSSAMER_TRY_ASSIGN(std::vector<double> means, sum_of([](double x) { return x; }));
+      for (double& value : means) value /= static_cast<double>(replicas.size());
+      if (!std::ranges::all_of(means, [](double x) { return std::isfinite(x); })) {
+        GOSSAMER_TRY_ASSIGN(const auto sums, sum_of([](double x) { return std::isfinite(x) ? x : 0.0; }));
+        GOSSAMER_TRY_ASSIGN(const auto counts, sum_of([](double x) { return std::isfinite(x) ? 1.0 : 0.0; }));
+        for (std::size_t i = 0; i < size; ++i)
+          if (counts[i] > 0) means[i] = sums[i] / counts[i];
       }
-      for (const PeerId reader : readers) {
-        std::vector<double> partial = local;
-        GOSSAMER_TRY(session_.group().broadcast(std::as_writable_bytes(std::span(partial)), reader));
-        for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += partial[i];
-      }
-      for (std::size_t i = 0; i < sum.size(); ++i)
-        format.store(&mean[(begin + i) * format.size], sum[i] / static_cast<double>(replicas.size()));
+      for (std::size_t i = 0; i < size; ++i) format.store(&mean[(begin + i) * format.size], means[i]);
     }
     return {};
   }

@@ -17,8 +17,8 @@ struct StateTensor {
   std::vector<std::size_t> shape;
   std::span<const std::byte> bytes;
   MemoryKind memory = MemoryKind::host;
-  // True for parameters and buffers. When a run resumes from the averaged model, floating-point model tensors
-  // are averaged over the saved peers. All other state is taken from a single peer.
+  // True for parameters and buffers, which a resume from the averaged model combines: integers and those that
+  // the state tensor "copied_tensors" names, one per line, come from the first peer; the rest is averaged.
   bool is_model = false;
 };
 

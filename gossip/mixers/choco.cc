@@ -21,13 +21,21 @@
 //    preserves the mean, because one end of an edge adds gamma w (h_ji - h_ij) and the other subtracts it.
 //    On a directed edge, the receiver adds gamma w h and the sender subtracts it, so W must be doubly
 //    stochastic but need not be symmetric.
+//
+// Elastic runs use the second form, with two rules that keep faults from changing the models:
+//
+//  * A correction consists only of differences between an incoming and an outgoing replica. If a fault
+//    removes a directed edge, the weight that is left without a counterpart is not mixed.
+//  * An edge that is new in a view starts with an exact copy of the sender's model, because the compression
+//    error of whole weights would be far larger than the distance between the models. The copy takes the
+//    place of the first difference. It is sent in slices of the size of a payload, one per phase.
 #include "gossip/mixers/choco.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>
 #include <algorithm>
 #include <cmath>
-#include <map>
+#include <set>
 
 #include "gossip/algorithms.h"
 #include "gossip/mixers/aggregate.h"
@@ -38,7 +46,12 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint16_t kHashed = 1;  // Outgoing::kind: 8 bytes of replica hash follow the payload
+// Values of Outgoing::kind.
+constexpr std::uint16_t kHashed = 1;        // 8 bytes of replica hash follow the payload
+constexpr std::uint16_t kReplicaSlice = 2;  // the payload is a slice of a new edge's replica
+
+// Limits the phases of a round if the codec's payloads are extremely small.
+constexpr std::size_t kMaxReplicaSlices = 4096;
 
 constexpr AlgorithmOption kChocoOptions[] = {kChocoStepSize, kReplicaDtype};
 
@@ -93,21 +106,25 @@ class ChocoPerEdge final : public Choco {
   explicit ChocoPerEdge(const MixerSetup& setup)
       : Choco(setup), replicas_(setup_, has_bf16_replicas(setup)), sum_(setup.scratch()) {}
 
+  std::size_t payload_capacity() const override {
+    const std::size_t slice = setup_.elastic ? replicas_.storage_size() / kMaxReplicaSlices + 1 : 0;
+    return std::max(Choco::payload_capacity(), slice * sizeof(float));
+  }
+
   void start(std::span<const float> common) override { replicas_.start(common); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
-    paired_.clear();
-    Plan plan;
-    for (const Edge& edge : info.edges->out)
-      plan.send.push_back({.id = edge.peer, .phase = 0, .kind = kind(), .to = {edge.peer}});
-    for (const Edge& edge : info.edges->in) plan.await.push_back({edge.peer, 0});
-    return plan;
+    phase_ = 0;
+    new_receivers_ = missing_replicas(info.edges->out, Replica::own);
+    new_senders_ = missing_replicas(info.edges->in, Replica::theirs);
+    return plan(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
     const ReplicaStore::Key key{what.to.front(), Replica::own};
+    if (what.kind == kReplicaSlice) return encode_slice(stream, key, out);
     Scratch scratch = setup_.scratch();
     GOSSAMER_TRY_ASSIGN(const std::span<float> own, replicas_.checkout(key, scratch));
     const EncodeInput input{.source = EncodeOf::difference, .x = snapshot_, .memory = own, .deferred = true};
@@ -123,59 +140,33 @@ class ChocoPerEdge final : public Choco {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    Scratch their_scratch = setup_.scratch(), own_scratch = setup_.scratch();
+    if (phase_ == 0) unmatched_ = info.edges->out;  // their replicas are now up to date
     for (const Arrival& arrival : arrivals) {
-      const ReplicaStore::Key key{arrival.from, Replica::theirs};
-      GOSSAMER_TRY_ASSIGN(const auto q, codec_bytes(arrival));
-      GOSSAMER_TRY_ASSIGN(const std::span<float> theirs, replicas_.checkout(key, their_scratch));
-      const Edge edge{arrival.from, weight_from(*info.edges, arrival.from)};
-      const WeightedPayload payload{q, gamma() * static_cast<float>(edge.weight)};
-      std::span<float> own;
-      if (const Edge* const out = counterpart(edge, *info.edges)) {
-        paired_.push_back(out->peer);
-        GOSSAMER_TRY_ASSIGN(own, replicas_.checkout({out->peer, Replica::own}, own_scratch));
-      }
-      // theirs += q; sum += weight (theirs - own). One pass suffices unless `theirs` is rounded in between.
-      if (!own.empty() && !replicas_.rounds()) {
-        GOSSAMER_TRY(setup_.compressor->decode(stream, {&payload, 1}, *setup_.layout,
-                                               {.target = DecodeTo::replica,
-                                                .out = theirs,
-                                                .local = own,
-                                                .sum = sum(stream),
-                                                .deferred = true}));
-      } else {
-        const WeightedPayload difference{q};
-        GOSSAMER_TRY(setup_.compressor->decode(stream, {&difference, 1}, *setup_.layout,
-                                               {.out = theirs, .deferred = true}));
-        GOSSAMER_TRY(replicas_.commit(key, theirs));
-        if (own.empty())
-          axpy(stream, payload.weight, theirs, sum(stream));
-        else
-          add_difference(stream, payload.weight, theirs, own, sum(stream));
-      }
-      GOSSAMER_TRY(verify(stream, arrival, replicas_.storage(key)));
+      const bool is_new = new_senders_.contains(arrival.from);
+      if (is_new != (arrival.header.kind == kReplicaSlice))
+        return fail(
+            Errc::corrupt,
+            fmt::format("replica mismatch with peer {} in round {}: their edge is new at only one end",
+                        arrival.from, arrival.header.round));
+      const Edge in{arrival.from, weight_from(*info.edges, arrival.from)};
+      GOSSAMER_TRY(is_new ? receive_slice(stream, arrival, in) : receive_difference(stream, arrival, in));
     }
-    return Plan{};
+    ++phase_;
+    return plan(*info.edges);
   }
 
-  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    Scratch scratch = setup_.scratch();
-    for (const Edge& edge : info.edges->out) {
-      if (mirrored(edge, info.edges->in) || is_paired(edge)) continue;
-      // encode() has just validated this replica, so only a device error can occur, which the stream reports.
-      if (const auto own = replicas_.checkout({edge.peer, Replica::own}, scratch))
-        axpy(stream, -gamma() * static_cast<float>(edge.weight), *own, sum(stream));
-    }
+  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     copy(stream, sum(stream), add);
     sum_.release();
     return Affine{};
   }
 
-  void view(const View& view, const Topology&, std::span<const PeerId> changed) override {
-    replicas_.change_view(view, changed);
+  void view(const View&, const Topology& graph, std::span<const PeerId> changed) override {
+    replicas_.change_view(graph, changed);
   }
 
   std::span<const float> replica(PeerId peer, Replica which) const override {
+    if (which == Replica::theirs && new_senders_.contains(peer)) return {};
     return replicas_.storage({peer, which});
   }
 
@@ -186,22 +177,115 @@ class ChocoPerEdge final : public Choco {
   }
 
  private:
-  // Whether the edge has both directions with the same weight.
-  static bool mirrored(const Edge& edge, const std::vector<Edge>& others) {
-    return std::find(others.begin(), others.end(), edge) != others.end();
+  std::set<PeerId> missing_replicas(const std::vector<Edge>& edges, Replica which) const {
+    std::set<PeerId> peers;
+    for (const Edge& edge : edges)
+      if (replicas_.is_missing({edge.peer, which})) peers.insert(edge.peer);
+    return peers;
   }
 
-  bool is_paired(const Edge& out) const { return std::ranges::count(paired_, out.peer) > 0; }
-
-  // The outgoing edge whose replica is subtracted in the same pass as that of `in`: its reverse, or else an
-  // unused directed edge with the same weight.
-  const Edge* counterpart(const Edge& in, const Neighbourhood& edges) const {
-    const bool has_reverse = mirrored(in, edges.out);
-    const auto found = std::ranges::find_if(edges.out, [&](const Edge& out) {
-      return has_reverse ? out == in : out.weight == in.weight && !mirrored(out, edges.in) && !is_paired(out);
-    });
-    return found == edges.out.end() ? nullptr : &*found;
+  // All edges take part in phase 0, and only new ones in the later phases.
+  Plan plan(const Neighbourhood& edges) const {
+    Plan plan;
+    if (phase_ > 0 && phase_ == slice_count()) return plan;
+    for (const Edge& edge : edges.out) {
+      const bool is_new = new_receivers_.contains(edge.peer);
+      if (phase_ > 0 && !is_new) continue;
+      plan.send.push_back(
+          {.id = edge.peer, .phase = phase_, .kind = is_new ? kReplicaSlice : kind(), .to = {edge.peer}});
+      plan.continues |= is_new;
+    }
+    for (const Edge& edge : edges.in)
+      if (phase_ == 0 || new_senders_.contains(edge.peer)) plan.await.push_back({edge.peer, phase_});
+    return plan;
   }
+
+  std::size_t slice_count() const { return (storage_size_ + slice_size_ - 1) / slice_size_; }
+
+  // The part of a replica's storage that is copied in the current phase.
+  template <class Float>
+  std::span<Float> slice_of(std::span<Float> storage) const {
+    const std::span<Float> rest = storage.subspan(phase_ * slice_size_);
+    return rest.first(std::min(slice_size_, rest.size()));
+  }
+
+  Result<Encoded> encode_slice(Stream& stream, ReplicaStore::Key key, std::span<std::byte> out) {
+    if (phase_ == 0) GOSSAMER_TRY(replicas_.create(key, snapshot_));
+    const std::span<const float> slice = slice_of(replicas_.storage(key));
+    copy(stream, slice, {reinterpret_cast<float*>(out.data()), slice.size()});
+    return Encoded{slice.size_bytes(), CodecId::none, slice.size()};
+  }
+
+  // Stores a slice of a new replica, and mixes with the replica once it is complete.
+  Result<> receive_slice(Stream& stream, const Arrival& arrival, const Edge& in) {
+    const ReplicaStore::Key key{in.peer, Replica::theirs};
+    const std::span<float> slice = slice_of(replicas_.writable_storage(key));
+    GOSSAMER_TRY(check_payload(arrival, CodecId::none, slice.size()));
+    if (arrival.bytes.size() != slice.size_bytes())
+      return fail(Errc::corrupt, fmt::format("peer {} sent a slice of {} bytes, expected {}", in.peer,
+                                             arrival.bytes.size(), slice.size_bytes()));
+    copy(stream, {reinterpret_cast<const float*>(arrival.bytes.address()), slice.size()}, slice);
+    if (phase_ < slice_count() - 1) return {};
+
+    new_senders_.erase(in.peer);
+    Scratch scratch = setup_.scratch();
+    GOSSAMER_TRY_ASSIGN(const std::span<float> theirs, replicas_.checkout(key, scratch));
+    if (!all_finite(stream, theirs))
+      return fail(Errc::corrupt, fmt::format("peer {} sent a model that is not finite", in.peer));
+    return add_differences(stream, theirs, take_counterparts(in));
+  }
+
+  // Adds a compressed difference to the sender's replica, and mixes with that replica.
+  Result<> receive_difference(Stream& stream, const Arrival& arrival, const Edge& in) {
+    const ReplicaStore::Key key{in.peer, Replica::theirs};
+    Scratch their_scratch = setup_.scratch(), own_scratch = setup_.scratch();
+    GOSSAMER_TRY_ASSIGN(const auto q, codec_bytes(arrival));
+    GOSSAMER_TRY_ASSIGN(const std::span<float> theirs, replicas_.checkout(key, their_scratch));
+    const std::vector<Edge> counterparts = take_counterparts(in);
+    if (counterparts.size() == 1 && !replicas_.rounds()) {  // one pass does both
+      const Edge& out = counterparts.front();
+      GOSSAMER_TRY_ASSIGN(const auto own, replicas_.checkout({out.peer, Replica::own}, own_scratch));
+      const WeightedPayload payload{q, coefficient(out)};
+      GOSSAMER_TRY(setup_.compressor->decode(
+          stream, {&payload, 1}, *setup_.layout,
+          {.target = DecodeTo::replica, .out = theirs, .local = own, .sum = sum(stream), .deferred = true}));
+    } else {
+      const WeightedPayload difference{q};
+      GOSSAMER_TRY(setup_.compressor->decode(stream, {&difference, 1}, *setup_.layout,
+                                             {.out = theirs, .deferred = true}));
+      GOSSAMER_TRY(replicas_.commit(key, theirs));
+      GOSSAMER_TRY(add_differences(stream, theirs, counterparts));
+    }
+    return verify(stream, arrival, replicas_.storage(key));
+  }
+
+  // Returns the outgoing edges whose replicas are subtracted from that of `in`, starting with its reverse.
+  // Their weights are taken from unmatched_, and sum to that of `in` unless a fault has removed an edge.
+  std::vector<Edge> take_counterparts(Edge in) {
+    const auto reverse = std::ranges::find(unmatched_, in.peer, &Edge::peer);
+    if (reverse != unmatched_.end()) std::rotate(unmatched_.begin(), reverse, reverse + 1);
+    std::vector<Edge> counterparts;
+    for (Edge& out : unmatched_) {
+      const double weight = std::min(in.weight, out.weight);
+      if (weight <= kWeightTolerance) continue;
+      counterparts.push_back({out.peer, weight});
+      in.weight -= weight;
+      out.weight -= weight;
+    }
+    return counterparts;
+  }
+
+  Result<> add_differences(Stream& stream, std::span<const float> theirs,
+                           std::span<const Edge> counterparts) {
+    Scratch scratch = setup_.scratch();
+    for (const Edge& out : counterparts) {
+      GOSSAMER_TRY_ASSIGN(const auto own, replicas_.checkout({out.peer, Replica::own}, scratch));
+      add_difference(stream, coefficient(out), theirs, own, sum(stream));
+    }
+    return {};
+  }
+
+  float coefficient(const Edge& edge) const { return gamma() * static_cast<float>(edge.weight); }
 
   std::span<float> sum(Stream& stream) {
     if (!sum_.acquired()) clear(stream, sum_.span());
@@ -209,8 +293,14 @@ class ChocoPerEdge final : public Choco {
   }
 
   ReplicaStore replicas_;
+  const std::size_t storage_size_ = replicas_.storage_size();  // in floats
+  const std::size_t slice_size_ = payload_capacity() / sizeof(float);
   Scratch sum_;
-  std::vector<PeerId> paired_;  // the receivers whose replicas arrived() has subtracted in this round
+  // The state of the current round.
+  Phase phase_ = 0;
+  std::set<PeerId> new_receivers_;
+  std::set<PeerId> new_senders_;  // until their replicas are complete
+  std::vector<Edge> unmatched_;   // the outgoing edges, with the weights that have not been subtracted yet
 };
 
 class ChocoAggregate final : public Choco {

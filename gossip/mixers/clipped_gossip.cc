@@ -46,6 +46,7 @@ class ClippedGossip final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    if (info.edges->out.empty()) GOSSAMER_TRY(round_vector(stream, setup_, snapshot_, decoded_.span()));
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
       if (!decode_vector(stream, setup_, arrival.bytes.range(), received_.span())) continue;

@@ -41,6 +41,17 @@ Result<Encoded> encode_vector(Stream& stream, const MixerSetup& setup, std::span
   return Encoded{used, setup.compressor->codec(), setup.layout->size()};
 }
 
+Scratch payload_scratch(const MixerSetup& setup) {
+  return {setup.pool, setup.stream, aligned(setup.compressor->capacity(*setup.layout)) / sizeof(float)};
+}
+
+Result<> round_vector(Stream& stream, const MixerSetup& setup, std::span<const float> x,
+                      std::span<float> decoded) {
+  Scratch payload = payload_scratch(setup);
+  GOSSAMER_TRY(encode_vector(stream, setup, x, 0, std::as_writable_bytes(payload.span()), decoded));
+  return {};
+}
+
 Result<> decode_vector(Stream& stream, const MixerSetup& setup, const Arrival& arrival, std::span<float> to) {
   GOSSAMER_TRY(check_payload(arrival, setup.compressor->codec(), setup.layout->size()));
   return decode_vector(stream, setup, arrival.bytes.range(), to);
@@ -94,6 +105,10 @@ Result<Encoded> NeighbourSum::encode(Stream& stream, std::span<std::byte> out) {
 
 Result<Plan> NeighbourSum::add(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                                double scale) {
+  if (setup_.compressor->codec() != CodecId::none && !decoded_.acquired()) {
+    GOSSAMER_TRY(round_vector(stream, setup_, local_, decoded_.span()));
+    local_ = decoded_.span();
+  }
   std::vector<WeightedPayload> payloads;
   for (const Arrival& arrival : arrivals) {
     GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), local_.size()));

@@ -6,6 +6,9 @@
 //
 // It keeps no replicas, so it supports time-varying graphs. However, it compresses whole models rather than
 // shrinking differences, so the compression error limits how closely peers agree.
+//
+// Peers with equal models send equal payloads only if their errors e are equal too. In elastic runs, a peer
+// therefore updates e even in a round without neighbours, and all peers clear it when the view changes.
 #include <cmath>
 #include "base/random.h"
 
@@ -45,11 +48,15 @@ class DeepSqueeze final : public Mixer {
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
     clear(stream, sum_.span());
-    return exchange_with_neighbours(*info.edges);
+    encoded_ = false;
+    Plan plan = exchange_with_neighbours(*info.edges);
+    plan.continues = setup_.elastic;
+    return plan;
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
                          std::span<std::byte> out) override {
+    encoded_ = true;
     const std::uint64_t seed = mix_seed(mix_seed(setup_.seed, info.round), info.self);
     GOSSAMER_TRY_ASSIGN(const std::size_t used,
                         setup_.compressor->encode_feedback(stream, snapshot_, error_.span(), *setup_.layout,
@@ -58,11 +65,20 @@ class DeepSqueeze final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    if (!encoded_) {
+      Scratch unsent = payload_scratch(setup_);
+      GOSSAMER_TRY(encode(stream, info, {}, std::as_writable_bytes(unsent.span())));
+    }
     return add_neighbours(stream, setup_, info, arrivals, decoded_.span(), sum_.span(), step_size_);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
     return additive_correction(stream, sum_.span(), add);
+  }
+
+  void view(const View&, const Topology&, std::span<const PeerId>) override {
+    Stream host;
+    clear(setup_.stream ? *setup_.stream : host, error_.span());
   }
 
   void save(Writer& writer) const override { save_vector(setup_, writer, error_); }
@@ -79,6 +95,7 @@ class DeepSqueeze final : public Mixer {
   Buffer<float> error_;    // e
   Buffer<float> decoded_;  // c of this peer
   Buffer<float> sum_;
+  bool encoded_ = false;  // in this round
 };
 
 Result<std::unique_ptr<Mixer>> make_deep_squeeze(const MixerSetup& setup) {

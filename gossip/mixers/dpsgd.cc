@@ -99,11 +99,12 @@ class Dpsgd final : public Mixer {
     return edges_of_hop(info, rounds_[info.slot].hop);
   }
 
+  Phase phase(const RoundInfo& info) const { return phase_of_hop(info, rounds_[info.slot].hop); }
+
   Plan plan(const RoundInfo& info) const {
-    const Phase phase = phase_of_hop(info, rounds_[info.slot].hop);
     Plan plan = exchange_with_neighbours(edges(info));
-    for (Outgoing& outgoing : plan.send) outgoing.phase = phase;
-    for (Await& await : plan.await) await.phase = phase;
+    for (Outgoing& outgoing : plan.send) outgoing.phase = phase(info);
+    for (Await& await : plan.await) await.phase = phase(info);
     plan.continues = hops_ > 1;
     return plan;
   }
@@ -116,6 +117,12 @@ class Dpsgd final : public Mixer {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
       payloads.push_back({arrival.bytes.range(), damping_ * weight_from(edges(info), arrival.from)});
+    }
+    // If a fault has left this peer without receivers, its model must still be rounded like the senders'.
+    if (setup_.compressor->codec() != CodecId::none && !round.own.acquired() && !arrivals.empty()) {
+      Scratch unsent = payload_scratch(setup_);
+      GOSSAMER_TRY(
+          encode(stream, info, {.phase = phase(info), .to = {}}, std::as_writable_bytes(unsent.span())));
     }
     MixInto into{.x = round.model, .origin = origin, .out = out, .squared_norm = info.squared_norm};
     if (round.own.acquired()) into.own = std::as_bytes(round.own.span());

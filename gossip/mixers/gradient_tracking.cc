@@ -49,6 +49,10 @@ class GradientTracking final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    if (info.edges->out.empty()) {
+      GOSSAMER_TRY(round_vector(stream, setup_, snapshot_, decoded_x_.span()));
+      GOSSAMER_TRY(round_vector(stream, setup_, published_.span(), decoded_y_.span()));
+    }
     Scratch received = setup_.scratch();
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), 2 * setup_.layout->size()));

@@ -27,6 +27,15 @@ Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t coun
 Result<Encoded> encode_vector(Stream& stream, const MixerSetup& setup, std::span<const float> x,
                               std::uint64_t seed, std::span<std::byte> out, std::span<float> decoded);
 
+// Returns a temporary that can hold one payload of the codec.
+Scratch payload_scratch(const MixerSetup& setup);
+
+// Writes to `decoded` what a receiver of `x` would decode, without a payload. A fault may leave a peer of a
+// directed graph with senders but no receivers, so that it encodes nothing. It must still round its own
+// vector like theirs, or the differences would contain the rounding errors of whole weights.
+Result<> round_vector(Stream& stream, const MixerSetup& setup, std::span<const float> x,
+                      std::span<float> decoded);
+
 // Validates and decodes a payload written by encode_vector().
 Result<> decode_vector(Stream& stream, const MixerSetup& setup, const Arrival& arrival, std::span<float> to);
 // Decodes one of several vectors in a payload.

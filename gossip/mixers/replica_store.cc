@@ -2,6 +2,7 @@
 
 #include <set>
 
+#include "base/check.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/device/codecs.h"
 #include "kernels/vector.h"
@@ -13,10 +14,10 @@ namespace {
 bool edges_are_known(const MixerSetup& setup) { return !setup.elastic && setup.topology->period() > 0; }
 
 // The replicas used during one period of the graph; none if it is aperiodic.
-std::set<ReplicaStore::Key> scheduled_replicas(const MixerSetup& setup) {
+std::set<ReplicaStore::Key> scheduled_replicas(const Topology& graph, PeerId self) {
   std::set<ReplicaStore::Key> keys;
-  for (Round round = 0; round < setup.topology->period(); ++round) {
-    const Neighbourhood edges = setup.topology->at(round, setup.self);
+  for (Round round = 0; round < graph.period(); ++round) {
+    const Neighbourhood edges = graph.at(round, self);
     for (const Edge& edge : edges.out) keys.emplace(edge.peer, Replica::own);
     for (const Edge& edge : edges.in) keys.emplace(edge.peer, Replica::theirs);
   }
@@ -26,7 +27,7 @@ std::set<ReplicaStore::Key> scheduled_replicas(const MixerSetup& setup) {
 // The number of buffers once every edge has been active.
 std::size_t max_replicas(const MixerSetup& setup) {
   const std::size_t replicas = setup.topology->period() > 0
-                                   ? scheduled_replicas(setup).size()
+                                   ? scheduled_replicas(*setup.topology, setup.self).size()
                                    : 2 * potential_neighbours(*setup.topology, setup.self).size();
   return replicas + !edges_are_known(setup);
 }
@@ -75,25 +76,38 @@ Result<> ReplicaStore::unpack(const Buffer<float>& from, std::span<float> values
 
 void ReplicaStore::start(std::span<const float> common) {
   if (edges_are_known(setup_)) {
-    for (const Key& key : scheduled_replicas(setup_)) started_ = pack(common, replicas_[key]);
+    for (const Key& key : scheduled_replicas(*setup_.topology, setup_.self))
+      started_ = pack(common, replicas_[key]);
   } else {
     replicas_.clear();
     started_ = pack(common, initial_);
   }
 }
 
-void ReplicaStore::change_view(const View& view, std::span<const PeerId> changed) {
+void ReplicaStore::change_view(const Topology& graph, std::span<const PeerId> changed) {
+  std::set<Key> kept = scheduled_replicas(graph, setup_.self);
   for (const PeerId peer : changed)
-    for (const Replica which : {Replica::own, Replica::theirs}) replicas_.erase({peer, which});
-  incarnations_ = view.incarnations;
+    for (const Replica which : {Replica::own, Replica::theirs}) kept.erase({peer, which});
+  for (auto& [key, replica] : replicas_)
+    if (!kept.contains(key)) reserved_.push_back(std::move(replica));
+  std::erase_if(replicas_, [&](const auto& entry) { return !kept.contains(entry.first); });
+  if (initial_.size() > 0) reserved_.push_back(std::exchange(initial_, {}));
+  view_changed_ = true;
+}
+
+std::span<float> ReplicaStore::writable_storage(Key key) {
+  Buffer<float>& replica = replicas_[key];
+  if (replica.size() == 0) replica = allocate();
+  return replica.span();
 }
 
 Result<std::span<float>> ReplicaStore::checkout(Key key, Scratch& scratch) {
   if (!started_) return Failure(started_.error());
+  GOSSAMER_CHECK(!is_missing(key), "the replica of a new edge must be created before it is used");
   Buffer<float>& replica = replicas_[key];
   if (replica.size() == 0) {
     replica = allocate();
-    if (initial_.size() > 0 && (incarnations_.empty() || incarnations_[key.first] == 1)) {
+    if (initial_.size() > 0) {
       copy(stream(), initial_.span(), replica.span());
     } else if (bf16_) {
       clear(stream(), scratch.span());

@@ -29,23 +29,32 @@ class ReplicaStore {
 
   // Resets all replicas to `common`. Without this call they start at zero.
   void start(std::span<const float> common);
-  // Drops the replicas shared with `changed`. A joining peer does not know `common`, so they restart at zero.
-  void change_view(const View& view, std::span<const PeerId> changed);
+  // Drops the replicas shared with `changed`, and those that the period of `graph` does not use, which would
+  // be out of date when their edge returns.
+  void change_view(const Topology& graph, std::span<const PeerId> changed);
+
+  // Whether the replica has to be created before its edge is used. This happens only after change_view(),
+  // because `common` is then out of date and unknown to joining peers. Both ends get the same answer.
+  bool is_missing(Key key) const { return view_changed_ && !replicas_.contains(key); }
+  // Creates a missing replica from `values`.
+  Result<> create(Key key, std::span<const float> values) { return pack(values, replicas_[key]); }
+  // Returns the storage of a replica, for filling in a copy of the other end's. Allocates it if necessary.
+  std::span<float> writable_storage(Key key);
 
   // Returns a replica as fp32, using `scratch` if necessary. After modifying the values, call commit(), which
-  // also rounds them to the storage type.
+  // also rounds them to the storage type. REQUIRES: !is_missing(key).
   Result<std::span<float>> checkout(Key key, Scratch& scratch);
   Result<> commit(Key key, std::span<float> values);
 
-  // The stored representation, for hashing. Empty if the replica does not exist.
+  // The stored representation, which has storage_size() elements. Empty if the replica does not exist.
   std::span<const float> storage(Key key) const;
+  std::size_t storage_size() const;
 
   void save(Writer& writer) const;
   void load(Reader& reader);
 
  private:
   Stream& stream() { return setup_.stream ? *setup_.stream : host_; }
-  std::size_t storage_size() const;
   Buffer<float> allocate();
   Result<> pack(std::span<const float> values, Buffer<float>& to);
   Result<> unpack(const Buffer<float>& from, std::span<float> values);
@@ -55,9 +64,9 @@ class ReplicaStore {
   std::unique_ptr<Compressor> bf16_;  // null for fp32 storage
   std::map<Key, Buffer<float>> replicas_;
   std::vector<Buffer<float>> reserved_;
-  Buffer<float> initial_;                  // for edges that are not known in advance
-  std::vector<Incarnation> incarnations_;  // by rank; empty in the first view
-  Result<> started_;                       // outcome of start()
+  Buffer<float> initial_;  // for edges that are not known in advance
+  bool view_changed_ = false;
+  Result<> started_;  // outcome of start()
 };
 
 }  // namespace gossamer

@@ -15,6 +15,9 @@
 // one payload serves all receivers. The sender's own share shrinks when the payload is encoded. If rounds
 // overlap (the paper's overlapped SGP), late arrivals are added to the present x and w.
 //
+// If a fault removes an edge of a doubly stochastic W, this peer's own payload stands in for the missing one,
+// as in D-PSGD. Dividing by a w other than 1 would add the codec's rounding error of x to the model.
+//
 // The trainer's model is z. The mixer recovers the local updates as the published vector minus expected_, and
 // adds them to x without scaling by w, because SGP applies gradient steps to x.
 //
@@ -22,6 +25,7 @@
 // computed in fp64, because fp32 weights such as 1/3 do not sum to exactly 1, and the error would accumulate
 // over the rounds.
 #include <fmt/format.h>
+#include <cmath>
 
 #include "gossip/algorithms.h"
 #include "gossip/mixers/mixers.h"
@@ -53,7 +57,9 @@ class Sgp final : public Mixer {
       started_ = true;
     }
     copy(stream, snapshot, expected_.span());
-    return exchange_with_neighbours(*info.edges);
+    Plan plan = exchange_with_neighbours(*info.edges);
+    plan.continues = restores_weight_;
+    return plan;
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing&,
@@ -88,6 +94,11 @@ class Sgp final : public Mixer {
       const double share = weight_from(*info.edges, arrival.from);
       gain(stream, share, received.span());
       weight_ += share * weight;
+    }
+    if (restores_weight_ && std::abs(weight_ - 1) > kWeightTolerance) {
+      GOSSAMER_TRY(round_vector(stream, setup_, expected_.span(), received.span()));
+      gain(stream, 1 - weight_, received.span());
+      weight_ = 1;
     }
     return Plan{};
   }
@@ -133,6 +144,9 @@ class Sgp final : public Mixer {
   }
 
   MixerSetup setup_;
+  // Whether w is 1 after every round unless a fault has removed an edge.
+  const bool restores_weight_ = setup_.elastic && setup_.max_open_rounds == 1 &&
+                                setup_.topology->properties().doubly_stochastic == true;
   Buffer<float> x_;         // push-sum numerator
   Buffer<float> expected_;  // the trainer's model, excluding new local steps
   double weight_ = 1;

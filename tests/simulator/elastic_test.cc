@@ -322,13 +322,11 @@ TEST(ElasticSimulation, RepliesToNeighboursOfPreviousView) {
   EXPECT_EQ(outcome.view, 2u);
 }
 
-// Wrongly keeps the state of a peer's previous incarnation.
+// Wrongly keeps the state of earlier views.
 class KeepsStaleState final : public ForwardingMixer {
  public:
   using ForwardingMixer::ForwardingMixer;
-  void view(const View& view, const Topology& graph, std::span<const PeerId>) override {
-    inner_->view(view, graph, {});
-  }
+  void view(const View&, const Topology&, std::span<const PeerId>) override {}
 };
 
 TEST(ElasticSimulation, DetectsStaleReplica) {
@@ -339,10 +337,8 @@ TEST(ElasticSimulation, DetectsStaleReplica) {
   EXPECT_TRUE(right.good()) << describe(right);
   setup.wrap = at_peer<KeepsStaleState>(1);
   const auto outcome = must_simulate(setup);
-  const auto replica = std::find_if(outcome.violations.begin(), outcome.violations.end(),
-                                    [](const auto& one) { return one.checker == "replica"; });
-  ASSERT_NE(replica, outcome.violations.end()) << describe(outcome);
-  EXPECT_TRUE(replica->peer == 1 || replica->peer == 2) << describe(outcome);
+  ASSERT_TRUE(outcome.error) << describe(outcome);
+  EXPECT_NE(outcome.error->message.find("replica mismatch"), std::string::npos) << describe(outcome);
 }
 
 class BiasedInTheSecondView final : public Biased {

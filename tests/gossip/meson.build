@@ -10,6 +10,14 @@ gtests += {'program': engine_test, 'tests': gossip_device + {
   'engine': ['*'],
 }}
 
+# Every elastic algorithm under crashes, departures, broken links and rejoins.
+faults_test = executable('faults_test', 'faults_test.cc',
+  override_options: optimized, dependencies: [gossip_dep, gtest_dep])
+gtests += {'program': faults_test, 'tests': {
+  'all-faults': ['*/LongFaults.*', {'suite': 'long', 'timeout': 900}],
+  'faults': ['*'],
+}}
+
 # Each algorithm against the equations of its paper.
 mixers_test = executable('mixers_test',
   'async_test.cc', 'consensus_test.cc', 'consensus_ucx_test.cc', 'every_algorithm_test.cc', 'mixers_test.cc',

@@ -6,7 +6,6 @@ sleep in its forward and backward passes.
 """
 
 import argparse
-import ctypes
 import gc
 import os
 import sys
@@ -16,14 +15,13 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from benchmarks.training.timing import EmulatedModel, become_host, sent_bytes, share_cores
+from benchmarks.training.timing import EmulatedModel, become_host, keep_freed_memory, sent_bytes, share_cores
 from tests.network.namespaces import Network, missing
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 
 import gossamer
 
-M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
 # The arguments of join(), or None for DDP.
 METHODS: dict[str, dict[str, Any] | None] = {
     "DDP": None,
@@ -54,8 +52,7 @@ def run_rank(method: str, args: argparse.Namespace, network: Network) -> Cost:
     host, local_rank = divmod(rank, args.ranks)
     become_host(network, host, local_rank, args.ranks)
     share_cores()
-    for option, value in (M_MMAP_MAX, 0), (M_TRIM_THRESHOLD, 2**31 - 1):
-        ctypes.CDLL(None).mallopt(option, value)  # keep freed gradients, as a GPU's allocator does
+    keep_freed_memory()
     torch.manual_seed(0)
     model: nn.Module = EmulatedModel(args.parameters, args.compute_ms / 1000)
     batch = torch.randn(1, model.width) + rank  # type: ignore[arg-type]

@@ -1,7 +1,7 @@
 """The models and data of the benchmarks and long-running tests.
 
 The pretrained models are cut down to a few layers, so that one machine can train many replicas. The outputs
-of their frozen layers are computed once.
+of their frozen layers are computed once, and kept in PyTorch's download cache.
 """
 
 import copy
@@ -12,6 +12,7 @@ import pydoc_data.topics
 import random
 import re
 import runpy
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -139,19 +140,47 @@ def transformer() -> Workload:
     )
 
 
-def gpt() -> Workload:
-    """nanoGPT's architecture with 3.2M parameters, from scratch."""
+def muon() -> Workload:
+    """``transformer()`` with Muon for the hidden layers, and AdamW with beta2 = 0.95 for the others."""
+
+    def make_optimizers(model: Any) -> list[torch.optim.Optimizer]:
+        others = [model.token.weight, model.position, model.head.weight]
+        return [
+            torch.optim.Muon(model.blocks.parameters(), adjust_lr_fn="match_rms_adamw"),
+            torch.optim.AdamW(others, betas=(0.9, 0.95), weight_decay=0, fused=True),
+        ]
+
+    return replace(transformer(), make_optimizers=make_optimizers, warmup=20, max_norm=1)
+
+
+def _gpt(width: int, layers: int, context: int, validation_stride: int, **fields: Any) -> Workload:
+    """nanoGPT's architecture, from scratch."""
     example = runpy.run_path(str(EXAMPLES / "gpt.py"))
-    corpus = Corpus(example["CONTEXT"])
+    corpus = Corpus(context)
     return Workload(
-        make_model=lambda: example["GPT"](corpus.vocab_size, width=256, layers=4),
+        make_model=lambda: example["GPT"](corpus.vocab_size, width, layers),
         loss=lambda model, tokens: model(tokens[:, :-1], tokens[:, 1:]),
         training=(corpus.training,),
-        validation=(corpus.validation[::4],),
-        batch_size=1,
+        validation=(corpus.validation[::validation_stride],),
         make_optimizers=lambda model: [make_optimizer(model, 0, weight_decay=0.1)],
         max_norm=1,
+        **fields,
     )
+
+
+def gpt() -> Workload:
+    """A GPT with 3.2M parameters."""
+    return _gpt(width=256, layers=4, context=64, validation_stride=4, batch_size=1)
+
+
+def small_gpt() -> Workload:
+    """A GPT with 0.8M parameters."""
+    return _gpt(width=128, layers=4, context=32, validation_stride=7, batch_size=4, warmup=30)
+
+
+def tiny_gpt() -> Workload:
+    """A GPT with 58,000 parameters."""
+    return _gpt(width=64, layers=1, context=32, validation_stride=4, batch_size=2, warmup=30)
 
 
 def _pretrained(name: str, **config: Any) -> Any:
@@ -160,11 +189,30 @@ def _pretrained(name: str, **config: Any) -> Any:
     return AutoModel.from_pretrained(name, dtype=torch.float32, **config).eval()
 
 
+def _frozen_outputs(layers: nn.Module, inputs: Tensor, batch_size: int) -> Tensor:
+    """Returns ``layers(inputs)``, from a file if an earlier process has computed it."""
+    checksum = 0
+    for tensor in inputs, *(parameter.flatten()[:64] for parameter in layers.parameters()):
+        checksum = zlib.crc32(tensor.detach().contiguous().numpy(), checksum)
+    path = Path(torch.hub.get_dir(), "gossamer-benchmarks", f"{checksum:08x}.pt")
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        partial = path.with_suffix(f".{os.getpid()}")
+        torch.save(torch.cat([layers(batch) for batch in inputs.split(batch_size)]), partial)
+        partial.rename(path)
+    return torch.load(path)
+
+
+def _shuffled(items: list[Any]) -> list[Any]:
+    """Applies a permutation that depends only on the number of items."""
+    return random.Random(0).sample(items, len(items))
+
+
 def _tokenize(name: str, texts: list[str]) -> list[list[int]]:
     """Returns the tokens of the texts, in a fixed random order."""
     from transformers import AutoTokenizer
 
-    return AutoTokenizer.from_pretrained(name)(random.Random(0).sample(texts, len(texts))).input_ids
+    return AutoTokenizer.from_pretrained(name)(_shuffled(texts)).input_ids
 
 
 class _Classifier(nn.Module):
@@ -179,11 +227,11 @@ class _Classifier(nn.Module):
 
 
 def _classification(
-    layers: nn.ModuleList, hidden: Tensor, labels: Tensor, held_out: int, **fields: Any
+    layers: nn.ModuleList, width: int, hidden: Tensor, labels: Tensor, held_out: int, **fields: Any
 ) -> Workload:
     """Fine-tunes ``layers``, given their inputs, with the optimizer and the clipping of the Trainer."""
     return Workload(
-        make_model=lambda: _Classifier(layers, hidden.shape[-1], int(labels.max()) + 1),
+        make_model=lambda: _Classifier(layers, width, int(labels.max()) + 1),
         loss=lambda model, inputs, targets: functional.cross_entropy(model(inputs), targets),
         training=(hidden[held_out:], labels[held_out:]),
         validation=(hidden[:held_out], labels[:held_out]),
@@ -205,12 +253,33 @@ def minilm() -> Workload:
     frozen = nn.Sequential(model.embeddings, *model.encoder.layer[:-2])
     return _classification(
         model.encoder.layer[-2:],
-        torch.cat([frozen(batch) for batch in torch.tensor([row[:length] for row in rows]).split(128)]),
+        model.config.hidden_size,
+        _frozen_outputs(frozen, torch.tensor([row[:length] for row in rows]), batch_size=128),
         torch.tensor([row[-2] == question_mark for row in rows]).long(),
         held_out=1000,
         batch_size=4,
         rate=lambda model, inputs, _: model(inputs).softmax(1)[:, 1],
     )
+
+
+@torch.no_grad()
+def embedding() -> Workload:
+    """MiniLM's embeddings and first layer tell from 8 tokens which quarter of the text a line is from.
+
+    All weights are trained. The embedding table has dense gradients and holds the tokens that occur, most of
+    which are rare.
+    """
+    name, length, classes = "sentence-transformers/all-MiniLM-L6-v2", 8, 4
+    lines = [line for line in read_text().splitlines() if len(line.split()) >= length][::3]
+    used, tokens = torch.tensor([row[1 : length + 1] for row in _tokenize(name, lines)]).unique(
+        return_inverse=True
+    )
+    labels = torch.tensor(_shuffled([classes * index // len(lines) for index in range(len(lines))]))
+    model = _pretrained(name, hidden_dropout_prob=0.0, attention_probs_dropout_prob=0.0)
+    table = model.embeddings.word_embeddings.weight[used]
+    model.embeddings.word_embeddings = nn.Embedding.from_pretrained(table, freeze=False)
+    layers = nn.ModuleList([model.embeddings, model.encoder.layer[0]])
+    return _classification(layers, model.config.hidden_size, tokens, labels, held_out=1000, batch_size=8)
 
 
 @torch.no_grad()
@@ -221,7 +290,9 @@ def vit() -> Workload:
     model = _pretrained("facebook/dinov2-small")
     pixels = functional.interpolate(images, 42, mode="bilinear").expand(-1, 3, -1, -1)
     hidden = torch.cat([model.embeddings(batch) for batch in pixels.split(128)])
-    return _classification(model.encoder.layer[:2], hidden, labels, held_out=1000, batch_size=4)
+    return _classification(
+        model.encoder.layer[:2], hidden.shape[-1], hidden, labels, held_out=1000, batch_size=4
+    )
 
 
 class _Decoder(nn.Module):
@@ -258,7 +329,7 @@ def distilgpt2() -> Workload:
     for size in set(map(len, rows)):
         same = [index for index, row in enumerate(rows) if len(row) == size]
         tokens = torch.tensor([rows[index] for index in same])
-        hidden[same, :size] = frozen(model.wte(tokens) + model.wpe.weight[:size])
+        hidden[same, :size] = _frozen_outputs(frozen, model.wte(tokens) + model.wpe.weight[:size], len(same))
     for row, targets in zip(rows, labels):
         start = row.index(newline)
         targets[start : len(row)] = torch.tensor([*row[start + 1 :], model.config.eos_token_id])
@@ -308,4 +379,19 @@ def recommender() -> Workload:
     )
 
 
-WORKLOADS = {make.__name__: make for make in (minilm, distilgpt2, lora, vit, recommender, gpt, transformer)}
+WORKLOADS = {
+    make.__name__: make
+    for make in (
+        minilm,
+        distilgpt2,
+        lora,
+        vit,
+        embedding,
+        recommender,
+        gpt,
+        small_gpt,
+        tiny_gpt,
+        transformer,
+        muon,
+    )
+}

@@ -1,29 +1,25 @@
-"""The training methods under comparison. Each is a context manager that yields a training step."""
+"""The training methods under comparison. Each is a context manager that yields a training loop."""
 
 import contextlib
 import functools
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, post_localSGD_hook, powerSGD_hook
-from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
-from torch.distributed.optim import PostLocalSGDOptimizer
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 import gossamer
 
-Step = Callable[[list[Tensor], float], None]  # takes a batch and the learning rate
-
-EXACT_STEPS = 100  # of all methods that start like DDP
-LOCAL_SGD_PERIOD = 4
-# All DiLoCo implementations use the settings of Gossamer's recipe.
+POWERSGD_RANK = 4
+POWERSGD_START = 2  # uncompressed steps; the least that the hook accepts
+# Both DiLoCo implementations use the settings of Gossamer's recipe.
 DILOCO_PERIOD, DILOCO_BETA1, DILOCO_MOMENTUM, DILOCO_WARMUP = 12, 0.5, 0.8, 32
 
 
@@ -34,31 +30,40 @@ class Rank:
     model: nn.Module
     optimizers: list[Optimizer]
     loss: Callable[..., Tensor]
-    exact_steps: int = EXACT_STEPS
+    steps: int  # of the whole run
     settings: dict[str, Any] = field(default_factory=dict)  # further arguments of gossamer.join()
     max_norm: float = 0  # of the gradient; 0 disables clipping
 
 
-def _step(
+class Loop(NamedTuple):
+    """Trains with ``for index in loop.steps(total): loop.step(batch, lr)``.
+
+    In an asynchronous run, ``index`` is the job's progress, so a rank may see a value twice or not at all.
+    """
+
+    step: Callable[[list[Tensor], float], None]
+    steps: Callable[[int], Iterable[int]]
+
+
+def _loop(
     rank: Rank,
-    model: nn.Module | None = None,
-    optimizers: list[Optimizer] | None = None,
+    wrapper: nn.Module | None = None,
     clip: Callable[[float], Tensor] | None = None,
-) -> Step:
-    """Returns a step of the rank's model and optimizers, or of the given wrappers."""
+    steps: Callable[[int], Iterable[int]] = range,
+) -> Loop:
     clip = clip or functools.partial(nn.utils.clip_grad_norm_, list(rank.model.parameters()))
 
     def step(batch: list[Tensor], lr: float) -> None:
         for optimizer in rank.optimizers:
             optimizer.param_groups[0]["lr"] = lr
             optimizer.zero_grad()
-        rank.loss(model or rank.model, *batch).backward()
+        rank.loss(wrapper or rank.model, *batch).backward()
         if rank.max_norm:
             clip(rank.max_norm)
-        for optimizer in optimizers or rank.optimizers:
+        for optimizer in rank.optimizers:
             optimizer.step()
 
-    return step
+    return Loop(step, steps)
 
 
 def _use_diloco_betas(rank: Rank) -> None:
@@ -67,36 +72,33 @@ def _use_diloco_betas(rank: Rank) -> None:
 
 
 @contextlib.contextmanager
-def _ddp(rank: Rank, hook: str = "") -> Iterator[Step]:
+def _local(rank: Rank) -> Iterator[Loop]:
+    yield _loop(rank)
+
+
+@contextlib.contextmanager
+def _ddp(rank: Rank, hook: str = "") -> Iterator[Loop]:
     dist.init_process_group("gloo")
     # PowerSGD chains collectives in callbacks, which Gloo cannot keep in order across several buckets.
-    model = DistributedDataParallel(rank.model, bucket_cap_mb=1024 if hook == "powersgd" else None)
-    optimizers = rank.optimizers
-    if hook == "fp16":
-        model.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    bucket_cap_mb = 1024 if hook == "powersgd" else None
+    model = DistributedDataParallel(rank.model, bucket_cap_mb=bucket_cap_mb, gradient_as_bucket_view=True)
+    if hook == "bf16":
+        # DDP rejects a hook of this name without NCCL, although Gloo supports bf16.
+        model.register_comm_hook(None, lambda group, bucket: default_hooks.bf16_compress_hook(group, bucket))
     elif hook == "powersgd":
         low_rank = powerSGD_hook.PowerSGDState(
             None,
-            matrix_approximation_rank=4,
-            start_powerSGD_iter=rank.exact_steps,
+            matrix_approximation_rank=POWERSGD_RANK,
+            start_powerSGD_iter=POWERSGD_START,
             batch_tensors_with_same_shape=True,
         )
         model.register_comm_hook(low_rank, powerSGD_hook.powerSGD_hook)
-    elif hook == "local":
-        local = post_localSGD_hook.PostLocalSGDState(
-            None, None, rank.exact_steps, post_local_gradient_allreduce=False
-        )
-        model.register_comm_hook(local, post_localSGD_hook.post_localSGD_hook)
-        optimizers = [
-            PostLocalSGDOptimizer(inner, PeriodicModelAverager(LOCAL_SGD_PERIOD, rank.exact_steps))
-            for inner in optimizers
-        ]
-    yield _step(rank, model, optimizers)
+    yield _loop(rank, model)
     dist.barrier()
 
 
 @contextlib.contextmanager
-def _torchft(rank: Rank) -> Iterator[Step]:
+def _torchft(rank: Rank) -> Iterator[Loop]:
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
@@ -123,57 +125,30 @@ def _torchft(rank: Rank) -> Iterator[Step]:
         hostname=address,
         init_sync=False,
     )
+    manager.start_quorum()  # connects the ranks before the first step
     _use_diloco_betas(rank)
     inner = rank.optimizers[0]
     outer = torch.optim.SGD(rank.model.parameters(), lr=1, momentum=DILOCO_MOMENTUM, nesterov=True)
+    warmup = min(DILOCO_WARMUP, rank.steps / DILOCO_PERIOD / 2)  # at most half of a short run
 
     def warm_up(*_: Any) -> None:
-        outer.param_groups[0]["momentum"] = DILOCO_MOMENTUM * min(1, manager.current_step() / DILOCO_WARMUP)
+        outer.param_groups[0]["momentum"] = DILOCO_MOMENTUM * min(1, manager.current_step() / warmup)
 
     outer.register_step_pre_hook(warm_up)
     # Quantization is off because torchft implements it only for GPUs.
     with DiLoCo(manager, [rank.model], inner, outer, DILOCO_PERIOD, pin_memory=False, use_bucketization=True):
-        yield _step(rank)
+        yield _loop(rank)
     dist.barrier()
 
 
 @contextlib.contextmanager
-def _decent_dp(rank: Rank) -> Iterator[Step]:
-    from decent_dp.ddp import DecentralizedDataParallel
-    from decent_dp.optim import optim_fn_accum_adamw
-
-    if rank.max_norm:
-        raise ValueError("Decent-DP steps during the backward pass, so it cannot clip; choose another case")
-    groups: list[dict[str, Any]] = []
-    current_lr = 0.0
-
-    def make_bucket_optimizer(parameters: list[tuple[str, Tensor]]) -> Optimizer:
-        # AccumAdamW updates its moments every 4 steps, so these betas give the time constants of the others.
-        optimizer = optim_fn_accum_adamw(parameters, current_lr, 0.9**4, 0.99**4, weight_decay=0)
-        groups.extend(optimizer.param_groups)
-        return optimizer
-
-    def step(batch: list[Tensor], lr: float) -> None:
-        nonlocal current_lr
-        current_lr = lr
-        for group in groups:
-            group["lr"] = lr
-        rank.loss(model, *batch).backward()  # also steps the optimizers
-
-    dist.init_process_group("gloo")
-    model = DecentralizedDataParallel(rank.model, make_bucket_optimizer, topology="one-peer-exp")
-    yield step
-    dist.barrier()
-
-
-@contextlib.contextmanager
-def _gossamer(rank: Rank, **settings: Any) -> Iterator[Step]:
+def _gossamer(rank: Rank, **settings: Any) -> Iterator[Loop]:
     if settings.get("algorithm") == "diloco":
         _use_diloco_betas(rank)
     # No step is skipped, and a run of any length records metrics as rarely as a long one does.
     common = {"out": None, "check_overflow": False, "report.interval_steps": 100}
     with gossamer.join(rank.model, rank.optimizers, **common | settings | rank.settings) as gossip:
-        yield _step(rank, clip=gossip.clip_grad_norm_)
+        yield _loop(rank, clip=gossip.clip_grad_norm_, steps=gossip.steps)
 
 
 @dataclass(frozen=True)
@@ -181,48 +156,35 @@ class Method:
     """A method and what the benchmark needs to know about it."""
 
     label: str
-    start: Callable[[Rank], contextlib.AbstractContextManager[Step]]
+    start: Callable[[Rank], contextlib.AbstractContextManager[Loop]]
     package: str = "torch"  # the method is skipped unless this is installed
-    losses_of: str = ""  # the same algorithm at another precision, whose losses it is credited with
     linear: bool = False  # in the gradients, so it equals one process that trains on the combined batch
-    tuned: bool = True  # it gets its own learning rate instead of DDP's
-    exact_start: str = ""  # the method that runs in the first EXACT_STEPS steps
+    tuned: bool = True  # a search gives it its own learning rate instead of DDP's
+    configurable: bool = False  # the command's settings apply to it
+    exact_start: bool = False  # it takes Gossamer's setting ``exact_steps``
     period: int = 1  # steps between exchanges
-    asynchronous: bool = False
     settings: dict[str, Any] = field(default_factory=dict)  # arguments of gossamer.join()
 
 
-def _ours(label: str, settings: dict[str, Any], tuned: bool = False, **fields: Any) -> Method:
+def _ours(label: str, settings: dict[str, Any], **fields: Any) -> Method:
+    fields = {"tuned": False, "configurable": True} | fields
     start = functools.partial(_gossamer, **settings)
-    return Method(f"Gossamer {label}", start, "gossamer", tuned=tuned, settings=settings, **fields)
+    return Method(f"Gossamer {label}", start, "gossamer", settings=settings, **fields)
 
 
 METHODS = {
     "ddp": Method("DDP", _ddp, linear=True),
-    "ddp-fp16": Method("DDP, fp16 hook", functools.partial(_ddp, hook="fp16"), losses_of="ddp"),
-    "powersgd": Method(
-        "DDP, PowerSGD hook", functools.partial(_ddp, hook="powersgd"), linear=True, exact_start="ddp"
-    ),
-    "post-local-sgd": Method(
-        "PostLocalSGD", functools.partial(_ddp, hook="local"), exact_start="ddp", period=LOCAL_SGD_PERIOD
-    ),
-    "torchft": Method("torchft DiLoCo", _torchft, "torchft", losses_of="diloco", period=DILOCO_PERIOD),
-    "decent-dp": Method("Decent-DP", _decent_dp, "decent_dp"),
+    "ddp-bf16": Method("DDP, bf16 hook", functools.partial(_ddp, hook="bf16")),
+    "powersgd": Method("DDP, PowerSGD hook", functools.partial(_ddp, hook="powersgd"), linear=True),
+    "torchft": Method("torchft DiLoCo", _torchft, "torchft", period=DILOCO_PERIOD),
+    "local": Method("No communication", _local),
     "fp8": _ours(
         "fp8 all-reduce",
         {"algorithm": "all-reduce", "compression": "fp8", "overlap": "layerwise"},
-        losses_of="ddp",
+        configurable=False,
     ),
-    "exact-start": _ours("exact start only", {"exact_steps": 10**6}, losses_of="ddp"),
-    "default": _ours("default", {}, exact_start="exact-start"),
-    "choco-sgd": _ours("CHOCO-SGD", {"algorithm": "choco-sgd", "preset": "tuned"}, exact_start="exact-start"),
-    "ad-psgd": _ours(
-        "AD-PSGD", {"algorithm": "ad-psgd", "preset": "tuned"}, exact_start="exact-start", asynchronous=True
-    ),
+    "default": _ours("default", {}, exact_start=True),
+    "choco-sgd": _ours("CHOCO-SGD", {"algorithm": "choco-sgd", "preset": "tuned"}, exact_start=True),
+    "ad-psgd": _ours("AD-PSGD", {"algorithm": "ad-psgd", "preset": "tuned"}, exact_start=True),
     "diloco": _ours("DiLoCo", {"algorithm": "diloco"}, tuned=True, period=DILOCO_PERIOD),
-    "diloco-gossip": _ours(
-        "DiLoCo over gossip",
-        {"algorithm": "diloco", "topology": "one-peer-exponential"},
-        period=DILOCO_PERIOD,
-    ),
 }

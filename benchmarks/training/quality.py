@@ -1,4 +1,4 @@
-"""Trains a workload with one method, and returns its validation losses.
+"""Trains a workload with one method, and returns its validation loss.
 
 The results do not depend on timing.
 """
@@ -6,11 +6,11 @@ The results do not depend on timing.
 import functools
 import gc
 import importlib
-import itertools
 import math
 import os
+import statistics
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,17 +21,19 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import gossamer
 
-from .methods import EXACT_STEPS, METHODS, Rank
-from .timing import SCENARIOS, share_cores
+from .cache import Cache
+from .methods import METHODS, Rank
+from .timing import share_cores
 
-Curve = list[tuple[int, float]]  # step and validation loss
+MAX_TRIALS = 6
+SEEDS = 3  # tuning always uses all of them, because a rate that suits one seed may diverge on another
 
 
 class Result(NamedTuple):
     """The outcome of one run."""
 
-    curve: Curve
-    initial_loss: float
+    loss: float
+    initial_loss: float | None  # the same for all methods, so only DDP's run measures it
     rate: float | None  # the final model's mean of ``Workload.rate``
 
 
@@ -42,15 +44,13 @@ class Case:
     workload: str
     peers: int
     steps: int
-    lr: float  # where the search for the best learning rate starts
-    tuned: bool = True  # False keeps ``lr``
-    points: int = 1  # evaluations, at equal distances
-    exact_steps: int | None = None  # of the methods that start like DDP; by default, their own
+    lr: float  # also where a search for the best learning rate starts
+    exact_steps: int | None = None  # of Gossamer's methods that have an exact start; by default, their own
 
 
 def _real(workload: str, peers: int, steps: int, lr: float) -> Case:
     """A case with a usual learning rate, and an exact start of a tenth of the run."""
-    return Case(workload, peers, steps, lr, tuned=False, exact_steps=steps // 10)
+    return Case(workload, peers, steps, lr, exact_steps=steps // 10)
 
 
 CASES = {
@@ -58,61 +58,60 @@ CASES = {
     "distilgpt2": _real("distilgpt2", 4, 120, 5e-5),
     "lora": _real("lora", 4, 120, 5e-4),
     "vit": _real("vit", 8, 120, 1e-4),
+    "embedding": _real("embedding", 4, 100, 5e-4),
     "recommender": _real("recommender", 8, 500, 0.04),
     "gpt": _real("gpt", 8, 400, 0.001),
-    "transformer-8": Case("transformer", 8, 800, 0.01, points=10),
+    "muon": _real("muon", 8, 200, 0.01),
+    "transformer-8": Case("transformer", 8, 800, 0.01),
     "transformer-16": Case("transformer", 16, 800, 0.02),
-    "transformer-64": Case("transformer", 64, 500, 0.04),
+    "transformer-64": Case("transformer", 64, 500, 0.02),
+    "small-gpt": Case("small_gpt", 4, 288, 0.001),
+    "tiny-gpt": Case("tiny_gpt", 8, 400, 0.005),
 }
 
 
 @functools.cache
-def _load(name: str) -> Workload:
+def load(name: str) -> Workload:
     return WORKLOADS[name]()
 
 
+def batches(case: Case, seed: int, rank: int, ranks: int) -> Iterator[list[Tensor]]:
+    """Yields a rank's batches without end. Together, any number of ranks draw the same samples."""
+    workload, generator = load(case.workload), torch.Generator().manual_seed(seed)
+    while True:
+        shape = ranks, case.peers * workload.batch_size // ranks
+        indices = torch.randint(len(workload.training[0]), shape, generator=generator)[rank]
+        yield [tensor[indices] for tensor in workload.training]
+
+
 class _Run:
-    """The state that all ranks share. They draw the same samples as one process with the combined batch."""
+    """The state that all ranks share."""
 
     def __init__(self, method: str, case: Case, lr: float, seed: int, settings: dict[str, Any]) -> None:
-        self.method, self.case, self.lr, self.seed, self.settings = METHODS[method], case, lr, seed, settings
-        if case.exact_steps is not None and self.method.package == "gossamer" and self.method.exact_start:
-            self.settings = {"exact_steps": case.exact_steps} | settings
-        self.workload = workload = _load(case.workload)
+        self.method, self.case, self.lr, self.seed = METHODS[method], case, lr, seed
+        if self.method.exact_start:
+            settings = {"exact_steps": case.exact_steps} | settings
+        self.settings = {key: value for key, value in settings.items() if value is not None}
+        self.workload = load(case.workload)
         self.ranks = 1 if self.method.linear else case.peers
-        shape = case.steps, self.ranks, case.peers * workload.batch_size // self.ranks
-        generator = torch.Generator().manual_seed(seed)
-        self.indices = torch.randint(len(workload.training[0]), shape, generator=generator)
-        self.marks = [math.ceil(case.steps * (i + 1) / case.points) for i in range(case.points)]
-        self.tickets = itertools.count()
 
-    def batches(self) -> Iterator[tuple[int, int]]:
-        """Yields the step and position of this rank's batches. Asynchronous ranks take the next free one."""
-        if self.method.asynchronous:
-            free = (divmod(ticket, self.ranks) for ticket in self.tickets)
-            return itertools.takewhile(lambda batch: batch[0] < self.case.steps, free)
-        return zip(range(self.case.steps), itertools.repeat(int(os.environ["RANK"])))
-
-    def train(self) -> list[Tensor]:
-        """Runs one rank, and returns its parameters at each mark."""
+    def train(self) -> Tensor:
+        """Runs one rank, and returns its final parameters."""
         if self.method.package != "gossamer":
             share_cores()
         torch.manual_seed(self.seed)
-        workload, models = self.workload, []
+        workload, steps = self.workload, self.case.steps
         model = workload.make_model()
         if workload.trainer:
             self.run_trainer(model)
         else:
-            optimizers, exact_steps = workload.make_optimizers(model), self.case.exact_steps or EXACT_STEPS
-            rank = Rank(model, optimizers, workload.loss, exact_steps, self.settings, workload.max_norm)
-            with self.method.start(rank) as step:
-                for index, position in self.batches():
-                    while index >= self.marks[len(models)]:
-                        models.append(parameters_to_vector(model.parameters()).detach())
-                    batch = [tensor[self.indices[index, position]] for tensor in workload.training]
-                    step(batch, self.lr * lr_factor(index, self.case.steps, workload.warmup))
-        final = parameters_to_vector(model.parameters()).detach()
-        return models + [final] * (len(self.marks) - len(models))
+            optimizers = workload.make_optimizers(model)
+            rank = Rank(model, optimizers, workload.loss, steps, self.settings, workload.max_norm)
+            stream = batches(self.case, self.seed, int(os.environ["RANK"]), self.ranks)
+            with self.method.start(rank) as loop:
+                for index in loop.steps(steps):
+                    loop.step(next(stream), self.lr * lr_factor(index, steps, workload.warmup))
+        return parameters_to_vector(model.parameters()).detach()
 
     def run_trainer(self, model: nn.Module) -> None:
         from transformers import Trainer, TrainingArguments
@@ -127,7 +126,7 @@ class _Run:
                 use_cpu=True,
                 max_steps=self.case.steps,
                 warmup_steps=self.workload.warmup,
-                per_device_train_batch_size=self.indices.shape[2],
+                per_device_train_batch_size=self.case.peers * self.workload.batch_size // self.ranks,
                 learning_rate=self.lr,
                 seed=self.seed,
                 save_strategy="no",
@@ -142,14 +141,14 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
     """Trains, and evaluates the mean of the ranks' models.
 
     Gossamer's peers are simulated, which gives bitwise the same weights as real processes unless the method
-    is asynchronous. It then has the straggler of the timing runs.
+    is asynchronous.
 
     Args:
         method: A key of METHODS.
         case: What to train.
         lr: The peak learning rate.
         seed: Selects the initial weights and the batches.
-        settings: Config keys that override those of a Gossamer method.
+        settings: Config keys that override those of a Gossamer method or the case. None selects the default.
     """
     run = _Run(method, case, lr, seed, settings)
     gc.freeze()  # a collection would copy the pages of forked ranks
@@ -158,17 +157,79 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
             raise ValueError(f"{method} does not support the Hugging Face Trainer")
         importlib.import_module("gossamer.integrations.transformers")  # once, instead of in every process
     if run.method.package == "gossamer" and not run.workload.trainer:
-        straggler = {"peer": case.peers - 1, "factor": SCENARIOS["straggler"].slowdown}
-        network = {"stragglers": [straggler]} if run.method.asynchronous else None
-        # With a bound method, each peer would get its own copy of the run, and so take all batches.
-        results = gossamer.simulate(lambda: run.train(), run.ranks, network=network, seed=seed)
-        ranks = list(results.peers.value)
+        # With a bound method, each peer would get its own copy of the run and its data.
+        vectors = list(gossamer.simulate(lambda: run.train(), run.ranks, seed=seed).peers.value)
     else:
-        ranks = gossamer.launch(run.train, run.ranks)
+        vectors = gossamer.launch(run.train, run.ranks)
     torch.manual_seed(seed)
-    workload, model, curve = run.workload, run.workload.make_model(), []
-    initial_loss = workload.validate(workload.loss, model)
-    for step, vectors in zip(run.marks, zip(*ranks), strict=True):
-        vector_to_parameters(torch.stack(vectors).mean(0), model.parameters())
-        curve.append((step, workload.validate(workload.loss, model)))
-    return Result(curve, initial_loss, workload.validate(workload.rate, model) if workload.rate else None)
+    workload, model = run.workload, run.workload.make_model()
+    initial_loss = workload.validate(workload.loss, model) if method == "ddp" else None
+    vector_to_parameters(torch.stack(vectors).mean(0), model.parameters())
+    rate = workload.validate(workload.rate, model) if workload.rate else None
+    return Result(workload.validate(workload.loss, model), initial_loss, rate)
+
+
+def tune(final_loss: Callable[[float], float], lr: float) -> dict[float, float]:
+    """Doubles or halves ``lr`` until both neighbours of the best value are worse, and returns all losses.
+
+    Raises:
+        RuntimeError: MAX_TRIALS values do not bracket an optimum.
+    """
+    trials: dict[float, float] = {}
+    while len(trials) < MAX_TRIALS:
+        loss = final_loss(lr)
+        trials[lr] = loss if math.isfinite(loss) else math.inf
+        best = min(sorted(trials), key=trials.__getitem__)
+        untried = [value for value in (2 * best, best / 2) if value not in trials]
+        if not untried:
+            return trials
+        lr = untried[0]
+    raise RuntimeError(f"the best learning rate is at the edge of {sorted(trials)}; start from another one")
+
+
+@dataclass
+class Quality:
+    """The results of one method in one case."""
+
+    lr: float
+    runs: list[Result]  # by seed
+
+    @property
+    def loss(self) -> float:
+        return statistics.mean(run.loss for run in self.runs)
+
+
+@dataclass
+class QualityBenchmark:
+    """Trains with several seeds, at the case's learning rate or, if ``tunes``, at the best one."""
+
+    cache: Cache
+    seeds: int = SEEDS
+    tunes: bool = False
+
+    def quality(self, method: str, case: Case) -> Quality:
+        return self.quality_at(
+            method, case, self.best_lr(method, case) if self.tunes else case.lr, self.seeds
+        )
+
+    def best_lr(self, method: str, case: Case) -> float:
+        """Minimizes the mean final loss. The search of other methods starts at DDP's learning rate."""
+        lr = case.lr if method == "ddp" else self.best_lr("ddp", case)
+        if not METHODS[method].tuned:
+            return lr
+        first_losses = [math.inf]
+
+        def mean_loss(lr: float) -> float:
+            first_losses.append(self.result(method, case, lr, 1).loss)
+            leads = first_losses[-1] == min(first_losses)  # only then are the other seeds worth running
+            return self.quality_at(method, case, lr, SEEDS).loss if leads else math.inf
+
+        trials = tune(mean_loss, lr)
+        return min(trials, key=trials.__getitem__)
+
+    def quality_at(self, method: str, case: Case, lr: float, seeds: int) -> Quality:
+        return Quality(lr, [self.result(method, case, lr, seed + 1) for seed in range(seeds)])
+
+    def result(self, method: str, case: Case, lr: float, seed: int) -> Result:
+        key = [case.workload, case.peers, case.steps, case.exact_steps, lr, seed]
+        return Result(*self.cache.get(method, key, lambda settings: train(method, case, lr, seed, settings)))

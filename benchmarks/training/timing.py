@@ -1,11 +1,11 @@
-"""Measures the step time of one method, with a process per network namespace and an emulated accelerator."""
+"""Runs ranks on emulated hosts, and measures the step time of a model with an emulated accelerator."""
 
 import ctypes
 import gc
-import multiprocessing
 import os
 import socket
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -20,26 +20,9 @@ import gossamer
 from .methods import METHODS, Rank
 
 CLONE_NEWUTS, CLONE_NEWIPC = 0x04000000, 0x08000000
-FORK = multiprocessing.get_context("fork")
+M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4
 BLOCKS, LAYERS_PER_BLOCK = 4, 4
-EXACT_STEPS = 2  # the least that PowerSGD accepts
-
-
-@dataclass(frozen=True)
-class Scenario:
-    """The links between the ranks, and the speed of the last rank."""
-
-    megabits: int
-    round_trip_ms: float = 0
-    slowdown: float = 1
-
-
-SCENARIOS = {
-    "5 Gbit/s": Scenario(5000),
-    "100 Mbit/s": Scenario(100),
-    "50 ms": Scenario(1000, round_trip_ms=50),
-    "straggler": Scenario(5000, slowdown=2),
-}
+START_STEPS = 2  # before compression begins, which PowerSGD cannot do earlier
 
 
 @dataclass(frozen=True)
@@ -79,6 +62,12 @@ def share_cores() -> None:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
+def keep_freed_memory() -> None:
+    """Lets malloc reuse the memory of freed gradients without page faults, as a GPU's allocator does."""
+    for option, value in (M_MMAP_MAX, 0), (M_TRIM_THRESHOLD, 2**31 - 1):
+        ctypes.CDLL(None).mallopt(option, value)
+
+
 def become_host(network: Network, index: int, local_rank: int = 0, local_ranks: int = 1) -> None:
     """Moves this process to a host of the network, as one of its ranks."""
     enter(network.names[index])
@@ -102,45 +91,50 @@ def sent_bytes() -> int:
     return int(Path("/proc/self/net/dev").read_text().split("eth0:")[1].split()[8])
 
 
-def time_steps(name: str, scenario: Scenario, setup: Setup, settings: dict[str, Any]) -> dict[str, float]:
-    """Returns mean ``seconds`` per step after the exact start, and ``bytes`` per step, rank and parameter.
+def launch_on_hosts(
+    function: Callable[[int], Any], hosts: int, megabits: int, round_trip_ms: float = 0
+) -> list[Any]:
+    """Returns ``function(rank)`` from a process on each host, whose link sends ``megabits`` per second."""
 
-    Asynchronous ranks share the batches, and a step is as many batches as there are ranks.
-    """
+    def run_rank() -> Any:
+        rank = int(os.environ["RANK"])
+        become_host(network, rank)
+        share_cores()
+        keep_freed_memory()
+        return function(rank)
+
+    gc.freeze()  # a collection would copy the pages of forked ranks
+    network = Network(hosts, megabits, prefix=f"gsb{os.getpid()}", delay=round_trip_ms / 2000, offload=True)
+    try:
+        return gossamer.launch(run_rank, hosts)
+    finally:
+        network.close()
+
+
+def time_steps(name: str, megabits: int, setup: Setup, settings: dict[str, Any]) -> dict[str, float]:
+    """Returns mean ``seconds`` per step after the exact start, and ``bytes`` per step, rank and parameter."""
     method = METHODS[name]
     # Connecting to all neighbours takes log2(peers) exchanges.
-    untimed = (EXACT_STEPS if method.exact_start else 1) + (setup.peers - 1).bit_length() * method.period
+    untimed = START_STEPS + (setup.peers - 1).bit_length() * method.period
     timed = method.period * max(2, -(-setup.timed_steps // method.period))
-    settings = {"transport": "tcp"} | ({"exact_steps": EXACT_STEPS} if method.exact_start else {}) | settings
-    batches = FORK.Value("q", 0)
+    settings = {"transport": "tcp"} | ({"exact_steps": START_STEPS} if method.exact_start else {}) | settings
 
-    def run_rank(network: Network) -> list[tuple[float, int]]:
-        index = int(os.environ["RANK"])
-        become_host(network, index)
-        share_cores()
+    def run_rank(index: int) -> list[tuple[float, int]]:
         torch.manual_seed(0)
-        slowdown = scenario.slowdown if index == setup.peers - 1 else 1
-        model = EmulatedModel(setup.parameters, slowdown * setup.compute_ms / 1000)
+        model = EmulatedModel(setup.parameters, setup.compute_ms / 1000)
         torch.manual_seed(index)
-        rank = Rank(model, [make_optimizer(model, 0)], nn.Module.__call__, EXACT_STEPS, settings)
-        marks, progress = [], 0
-        with method.start(rank) as step:
-            for end in untimed, untimed + timed:
-                while progress < end:
-                    step([torch.randn(1, model.width)], 1e-4)
-                    with batches.get_lock():
-                        batches.value += 1
-                        progress = batches.value // setup.peers if method.asynchronous else progress + 1
+        rank, marks = (
+            Rank(model, [make_optimizer(model, 0)], nn.Module.__call__, untimed + timed, settings),
+            [],
+        )
+        with method.start(rank) as loop:
+            for steps in untimed, timed:
+                for _ in range(steps):
+                    loop.step([torch.randn(1, model.width)], 1e-4)
                 marks.append((time.monotonic(), sent_bytes()))
         return marks
 
-    gc.freeze()  # a collection would copy the pages of forked ranks
-    delay = scenario.round_trip_ms / 2000
-    network = Network(setup.peers, scenario.megabits, prefix=f"gsb{os.getpid()}", delay=delay, offload=True)
-    try:
-        starts, ends = zip(*gossamer.launch(run_rank, setup.peers, network))
-    finally:
-        network.close()
+    starts, ends = zip(*launch_on_hosts(run_rank, setup.peers, megabits))
     sent = sum(end[1] - start[1] for start, end in zip(starts, ends))
     parameters = sum(parameter.numel() for parameter in EmulatedModel(setup.parameters, 0).parameters())
     return {

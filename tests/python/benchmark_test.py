@@ -10,15 +10,14 @@ from pathlib import Path
 import pytest
 import torch
 
-import gossamer
-
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT))
 
-from benchmarks.training import report  # noqa: E402
-from benchmarks.training.__main__ import Benchmark, tune  # noqa: E402
-from benchmarks.training.methods import EXACT_STEPS, METHODS  # noqa: E402
-from benchmarks.training.quality import CASES, Case, Result, train  # noqa: E402
+from benchmarks.training import report, stopwatch  # noqa: E402
+from benchmarks.training.cache import Cache  # noqa: E402
+from benchmarks.training.methods import METHODS  # noqa: E402
+from benchmarks.training.quality import CASES, Case, Quality, QualityBenchmark, Result, batches, train, tune  # noqa: E402
+from benchmarks.training.stopwatch import MARGIN, SCENARIOS, Point, Run, Stopwatch  # noqa: E402
 from tests.network.namespaces import missing  # noqa: E402
 
 needs_text = pytest.mark.skipif(
@@ -27,18 +26,9 @@ needs_text = pytest.mark.skipif(
 )
 
 
-# The search for a learning rate takes a dozen runs per method, and has its own tests.
-UNTUNED = """
-import dataclasses, runpy
-from benchmarks.training.quality import CASES
-CASES.update({name: dataclasses.replace(case, tuned=False) for name, case in CASES.items()})
-runpy.run_module("benchmarks.training", run_name="__main__")
-"""
-
-
-def benchmark(*arguments, tuned=True):
-    """Returns the log, and the rows of each table by the first word of its title and by method."""
-    command = [sys.executable, *(("-m", "benchmarks.training") if tuned else ("-c", UNTUNED)), *arguments]
+def benchmark(*arguments):
+    """Returns the log, and the rows of the first table with each first word in its title, by method."""
+    command = [sys.executable, "-m", "benchmarks.training", *arguments]
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     if result.returncode == 77:
         pytest.skip(result.stdout)
@@ -47,7 +37,7 @@ def benchmark(*arguments, tuned=True):
     for title, table in zip(blocks[::2], blocks[1::2]):
         header, _, *lines = (line.strip("| ").split(" | ") for line in table.splitlines())
         rows = [dict(zip(header, line, strict=True)) for line in lines]
-        tables[title.split()[0]] = {row["Method"]: row for row in rows}
+        tables.setdefault(title.split()[0], {row["Method"]: row for row in rows})
     return result.stderr, tables
 
 
@@ -60,80 +50,124 @@ def test_tuning_brackets_optimum():
 
 def test_tuning_rejects_a_rate_that_only_suits_the_first_seed(tmp_path):
     losses = {0.5: [3, 3, 3], 1: [2, 2, 2], 2: [1.9, 1.9, 2.5]}
-    runs = Benchmark(tmp_path, seeds=1)
-    runs.result = lambda method, case, lr, seed: Result([(1, losses[lr][seed - 1])], 4, None)
+    runs = QualityBenchmark(Cache(tmp_path), seeds=1)
+    runs.result = lambda method, case, lr, seed: Result(losses[lr][seed - 1], 4, None)
     assert runs.best_lr("ddp", Case("transformer", 2, 1, lr=1)) == 1
 
 
-@pytest.mark.parametrize(("target", "steps"), [(5, 10), (3.5, 12.5), (1, 30), (0.5, None)])
-def test_steps_to_target(target, steps):
-    assert report.steps_to_target([(10, 4), (20, 2), (30, 1)], target) == steps
+def make_run(losses):
+    """Has a point every 12 steps. The first 12 cost 10 s and 60 bytes, and later ones 1 s and 6 bytes."""
+    curve = [Point(12 * i, i and 9 + i, i and 54 + 6 * i, loss, i) for i, loss in enumerate(losses)]
+    return Run(curve, curve[-1], curve[-1].step, 0.5, 0)
 
 
 @pytest.mark.parametrize(
-    ("method", "steps", "seconds"), [("default", 40, 120), ("default", 150, 350), ("ddp", 150, 300)]
+    ("target", "reached"), [(5, (0, 0)), (3.5, (3, 2.5)), (1.5, (18, 10.5)), (1, (24, 11)), (0.5, None)]
 )
-def test_time_counts_the_exact_start(method, steps, seconds):
-    step_times = {"default": 1, "ddp": 2, "exact-start": 3}
-    timings = {name: {"net": [{"seconds": value}]} for name, value in step_times.items()}
-    assert report.elapsed(timings, method, "net", steps) == seconds
+def test_time_to_target(target, reached):
+    assert make_run([4, 2, 1, 3, 1]).reach(target) == reached
 
 
-@pytest.mark.parametrize("method", ["default", "choco-sgd", "ad-psgd"])
-def test_presets_have_the_exact_start_that_the_benchmark_counts(method):
-    def config():
-        with gossamer.join(torch.nn.Linear(2, 2), **METHODS[method].settings) as gossip:
-            return gossip.config
+def test_traffic_excludes_the_start():
+    assert make_run([4, 3, 2, 1]).traffic() == 0.5
 
-    assert f"exact_steps: {EXACT_STEPS}\n" in gossamer.simulate(config, 2).peers.value[0]
+
+def test_stopwatch_stops_at_the_target_and_survives_a_failure(tmp_path, monkeypatch):
+    losses = {
+        "DDP": [4, 3, 2, 2],
+        "Gossamer default": [4, 3, 2 + MARGIN / 2, 2],
+        "torchft DiLoCo": [4, 3, 3, 3],
+    }
+    measured = []
+
+    def measure(self, job):
+        measured.append(job.method.label)
+        return make_run(losses[job.method.label][: len(job.marks)])
+
+    monkeypatch.setattr(Stopwatch, "_measure", measure)
+    monkeypatch.setattr(Stopwatch, "compute_seconds", lambda self, case: 0.001)
+    case = dataclasses.replace(CASES["tiny-gpt"], peers=4, steps=36)
+    scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
+    watch = Stopwatch(Cache(tmp_path), scenarios)
+    runs = [watch.run("slow", method) for method in ("fp8", "default", "torchft")]
+    assert [run and run.final.step for run in runs] == [None, 24, 36]
+    assert watch.failures == {("fast", "fp8"), ("slow", "fp8")}
+    # A ring of 4 sends 3 bytes per parameter in bf16, which must take four times as long as the computation.
+    assert watch.megabits("slow") == round(24 * stopwatch.count_parameters(case) / 0.004 / 1e6)
+    tables = report.stopwatch_tables(watch)
+    assert "| torchft DiLoCo | 3.000 | not reached | not reached | not reached |" in tables
+    assert "| Gossamer default | 2.000 | 24 | 11.0 | 11.0 |" in tables
+
+    measured.clear()
+    late = Stopwatch(Cache(tmp_path), scenarios, seconds=0)
+    assert late.run("slow", "default") == runs[1] and not late.run("latency", "default") and not measured
 
 
 def test_quality_table():
     def quality(loss, rate):
-        return report.Quality(0.1, [Result([(9, loss + offset)], 3, rate) for offset in (-0.5, 0.5)])
+        return Quality(0.1, [Result(loss + offset, 3, rate) for offset in (-0.5, 0.5)])
 
-    table = report.quality_table({"case": {"ddp": quality(1, 0.2), "default": quality(1.5, 0.125)}})
+    table = report.quality_table({"case": {"DDP": quality(1, 0.2), "Other": quality(1.5, 0.125)}})
     assert table.endswith("| 3.000 | 1.500 | +0.500 (+0.500 to +0.500) | 75.0% | 12.50% |\n")
 
 
 def test_case_sets_the_exact_start():
     def loss(method, exact_steps):
         case = dataclasses.replace(CASES["recommender"], peers=2, steps=40, exact_steps=exact_steps)
-        return train(method, case, case.lr, 1, {}).curve[-1][1]
+        return train(method, case, case.lr, 1, {}).loss
 
     assert loss("default", 40) == pytest.approx(loss("ddp", 40), rel=1e-5) != loss("default", 1)
 
 
-@pytest.mark.parametrize("method", ["default", "ad-psgd"])
-def test_ranks_take_as_many_batches_as_ddp(method, monkeypatch):
-    steps = []
-    monkeypatch.setattr("benchmarks.training.quality.lr_factor", lambda step, *_: steps.append(step) or 1)
-    train(method, Case("transformer", 2, 6, lr=0.003, exact_steps=2), 0.003, 1, {})
-    assert sorted(steps) == sorted([*range(6)] * 2)
+def test_ranks_draw_the_samples_of_one_process():
+    case = CASES["transformer-8"]
+    alone, ranks = batches(case, 1, 0, 1), [batches(case, 1, rank, 8) for rank in range(8)]
+    for _ in range(3):
+        assert torch.equal(next(alone)[0], torch.cat([next(rank)[0] for rank in ranks]))
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("method", ["ddp", "powersgd"])
 def test_linear_methods_equal_one_process(method, monkeypatch):
-    case = Case("transformer", 2, EXACT_STEPS + 10, lr=0.003)
+    case = Case("transformer", 2, 30, lr=0.003)
     alone = train(method, case, case.lr, 1, {})
     monkeypatch.setitem(METHODS, method, dataclasses.replace(METHODS[method], linear=False))
-    assert train(method, case, case.lr, 1, {}).curve[-1][1] == pytest.approx(alone.curve[-1][1], abs=2e-4)
+    assert train(method, case, case.lr, 1, {}).loss == pytest.approx(alone.loss, abs=2e-4)
 
 
 @pytest.mark.full
-def test_benchmark_runs_and_resumes(tmp_path):
-    arguments = "--methods default --peers 2 --seeds 1 --steps 12 --compute-ms 1 --parameters 200000".split()
-    arguments = ["time-to-loss", tmp_path, *arguments, "--scenarios", "50 ms", "--timed-steps", "8"]
-    _, tables = benchmark(*arguments, tuned=False)
-    ddp, default = (tables["Milliseconds"][name] for name in ("DDP", "Gossamer default"))
-    assert float(ddp["Bytes per parameter"]) > 3.5 and 0.8 < float(default["Bytes per parameter"]) < 1.4
-    assert float(ddp["50 ms"]) > 40  # a lower bound, which load cannot break
-    ddp, default = (tables["Seconds"][name] for name in ("DDP", "Gossamer default"))
-    assert float(default["Final loss"]) == pytest.approx(float(ddp["Final loss"]), abs=0.002)
-    assert "Gossamer default" in (tmp_path / "time-to-loss.svg").read_text()
-    log, cached = benchmark(*arguments, tuned=False)
-    assert cached == tables and "running" not in log
+def test_stopwatch(tmp_path):
+    arguments = "--networks slow straggler --methods default ddp --peers 2 --steps 6".split()
+    _, tables = benchmark("stopwatch", tmp_path, *arguments, "--settings", '{"exact_steps": 6}')
+    for table in tables["Seconds"], tables["Whole"]:
+        ddp, default = (float(table[name]["Final loss"]) for name in ("DDP", "Gossamer default"))
+        assert default == pytest.approx(ddp, abs=0.002)
+    assert float(tables["Whole"]["DDP"]["Steps per host"]) == 6
+    assert float(tables["Bytes"]["DDP"]["Bytes overall"]) == pytest.approx(4, rel=0.15)
+    for figure in "time-to-loss", "stragglers":
+        assert "Gossamer default" in (tmp_path / f"{figure}.svg").read_text()
+
+
+@pytest.mark.full
+def test_quality_compares_settings(tmp_path):
+    exact, gossip = '{"exact_steps": 20}', '{"exact_steps": 0}'
+    arguments = "--cases transformer-8 --peers 2 --steps 20 --seeds 1".split()
+    log, tables = benchmark("quality", tmp_path, *arguments, "--settings", exact, gossip)
+    losses = {
+        name.removeprefix("Gossamer default "): float(row["Loss"]) for name, row in tables["Final"].items()
+    }
+    assert losses[exact] == pytest.approx(losses["DDP"], abs=0.002) != losses[gossip]
+    assert log.count("running ddp") == 1
+
+
+@pytest.mark.full
+def test_step_time(tmp_path):
+    arguments = "--peers 2 --compute-ms 1 --parameters 200000 --timed-steps 8".split()
+    rows = benchmark("step-time", tmp_path, *arguments)[1]["Milliseconds"]
+    ddp, default = (
+        float(rows[name]["Bytes per parameter"]) for name in ("DDP, bf16 hook", "Gossamer default")
+    )
+    assert ddp == pytest.approx(2, rel=0.15) and 0.1 < default < 1.4
 
 
 @pytest.fixture(scope="module")
@@ -150,11 +184,11 @@ def output(tmp_path_factory):
     [
         ("default", "transformer-8", 0.02),
         ("default", "transformer-16", 0.02),
-        *((method, "transformer-8", report.MARGIN) for method in ["choco-sgd", "ad-psgd", "diloco"]),
+        *((method, "transformer-8", MARGIN) for method in ["choco-sgd", "ad-psgd", "diloco"]),
     ],
 )
 def test_loss_is_close_to_ddp(output, method, case, limit):
-    _, tables = benchmark("quality", output, "--methods", method, "--cases", case)
+    _, tables = benchmark("quality", output, "--methods", method, "--cases", case, "--tune")
     losses = [float(tables["Final"][METHODS[name].label]["Loss"]) for name in ("ddp", method)]
     assert losses[1] <= losses[0] + limit
 
@@ -175,7 +209,7 @@ def test_default_keeps_the_improvement_and_the_rates_of_ddp(output, case):
 
 @pytest.mark.long
 def test_traffic(tmp_path):
-    arguments = ["--methods", "default", "diloco", "--scenarios", "5 Gbit/s", "--timed-steps", "96"]
+    arguments = ["--methods", "ddp", "default", "diloco", "--timed-steps", "96"]
     rows = benchmark("step-time", tmp_path, *arguments)[1]["Milliseconds"]
     traffic = {name: float(row["Bytes per parameter"]) for name, row in rows.items()}
     assert traffic["Gossamer default"] <= 2.2

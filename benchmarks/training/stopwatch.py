@@ -1,0 +1,336 @@
+"""Trains a GPT with real processes on emulated hosts, and records its validation loss against wall time.
+
+During a run, each rank only copies its weights every few steps. Their means are evaluated afterwards.
+"""
+
+import dataclasses
+import math
+import mmap
+import multiprocessing
+import os
+import random
+import signal
+import sys
+import time
+import traceback
+import zlib
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+from benchmarks.workloads import Workload, lr_factor
+from torch import Tensor, nn
+from torch.nn.utils import vector_to_parameters
+
+import gossamer
+
+from .cache import Cache
+from .methods import DILOCO_PERIOD, METHODS, Rank
+from .quality import CASES, Case, batches, load
+from .timing import launch_on_hosts, sent_bytes
+
+MARGIN = 0.05  # the target loss, above DDP's final loss
+SEED = 1
+SNAPSHOT_STEPS = DILOCO_PERIOD  # so that DiLoCo is evaluated right after its outer steps
+FAST_MEGABITS = 5000
+WAITING_SHARE = 0.8  # of a step of DDP with the bf16 hook, on the slow link
+PACE = 3  # the duration of a paced forward and backward pass, in unpaced steps without communication
+PAUSE_SECONDS = 0.5
+CALIBRATION_STEPS = 24
+HANG_SECONDS = 60  # without a step, after which a run fails
+
+
+@dataclass(frozen=True)
+class Scenario:
+    """The hosts, their links, and the methods that are compared on them."""
+
+    case: Case  # has one peer per host
+    methods: tuple[str, ...]
+    megabits: int | None = FAST_MEGABITS  # None derives the rate from WAITING_SHARE
+    round_trip_ms: float = 0
+    paced: bool = False  # see _Accelerator
+    slowdown: float = 1  # of the last paced host
+    pause_interval: float = 0  # mean seconds between the pauses of each paced host; 0 for none
+
+
+_LINK_METHODS = "default", "ddp-bf16", "torchft", "fp8", "powersgd"
+_PACED_METHODS = "ad-psgd", "ddp", "default"
+SCENARIOS = {  # in the order in which they run
+    "slow": Scenario(CASES["small-gpt"], _LINK_METHODS, megabits=None),
+    "fast": Scenario(CASES["small-gpt"], ("ddp", *_LINK_METHODS)),
+    "straggler": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, slowdown=2),
+    "undisturbed": Scenario(CASES["tiny-gpt"], ("ad-psgd", "ddp"), paced=True),
+    "latency": Scenario(CASES["small-gpt"], _LINK_METHODS, megabits=1000, round_trip_ms=20),
+    "pauses": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, pause_interval=20),
+}
+
+
+class Point(NamedTuple):
+    """The mean of the ranks' models after some steps."""
+
+    step: int
+    seconds: float  # from the start of the first step until the last rank got here
+    sent: float  # bytes per parameter and host so far
+    loss: float
+    checksum: int  # of the weights
+
+
+class Run(NamedTuple):
+    """The outcome of one method in one scenario."""
+
+    curve: list[Point]
+    final: Point  # when all ranks have left the job
+    steps_taken: float  # the mean of the ranks
+    cpu_load: float  # the share of the machine's CPU time that the ranks used
+    late: float  # the share of the paced passes that took longer than intended
+
+    def reach(self, target: float) -> tuple[float, float] | None:
+        """Returns the interpolated step and seconds at which the loss first falls to ``target``, or None."""
+        for before, after in zip([self.curve[0], *self.curve], self.curve):
+            if after.loss <= target:
+                rest = (target - after.loss) / (before.loss - after.loss) if before is not after else 0
+                return (
+                    after.step - rest * (after.step - before.step),
+                    after.seconds - rest * (after.seconds - before.seconds),
+                )
+        return None
+
+    def traffic(self) -> float:
+        """Returns the bytes per parameter, host and step in the second half of the run."""
+        middle, last = self.curve[(len(self.curve) - 1) // 2], self.curve[-1]
+        return (last.sent - middle.sent) / (last.step - middle.step)
+
+
+class _Accelerator:
+    """Extends a GPT's forward and backward pass to a fixed time, and adds random pauses.
+
+    The ranks share the machine's cores. Without a fixed time, ranks that wait for a straggler would give it
+    their cores, which would hide most of its cost.
+    """
+
+    def __init__(self, model: Any, seconds: float, pause_interval: float, seed: int) -> None:
+        self.late = 0
+        self._seconds, self._pause_interval, self._random = seconds, pause_interval, random.Random(seed)
+        self._deadline = 0.0
+        self._next_pause: float | None = None
+        model.token.register_forward_hook(self._begin_pass)  # the first layer
+
+    def _begin_pass(self, module: nn.Module, inputs: Any, output: Tensor) -> None:
+        now = time.monotonic()
+        self._deadline = now + self._seconds
+        if self._next_pause is None:
+            self._next_pause = now + self._draw_interval()
+        if now >= self._next_pause:
+            self._deadline += PAUSE_SECONDS
+            self._next_pause += self._draw_interval()
+        output.register_hook(self._end_pass)
+
+    def _end_pass(self, gradient: Tensor) -> None:
+        remaining = self._deadline - time.monotonic()
+        self.late += remaining < 0
+        time.sleep(max(0, remaining))
+
+    def _draw_interval(self) -> float:
+        return self._random.expovariate(1 / self._pause_interval) if self._pause_interval else math.inf
+
+
+class _Log(NamedTuple):
+    """What one rank has measured. The lists have an entry for each snapshot."""
+
+    times: list[float]
+    sent: list[int]
+    cpu_seconds: float
+    steps: int
+    late: int
+
+
+class _Job:
+    """The first ``stop`` steps of a run. ``pace`` is the time of a pass in seconds, or 0 for no limit."""
+
+    def __init__(
+        self, name: str, scenario: Scenario, stop: int, pace: float, settings: dict[str, Any]
+    ) -> None:
+        self.method, self.scenario, self.stop, self.pace = METHODS[name], scenario, stop, pace
+        self.settings = {"transport": "tcp"} | settings
+        self.workload, self.hosts = load(scenario.case.workload), scenario.case.peers
+        self.marks = [*range(0, stop, SNAPSHOT_STEPS), stop]
+        self.barrier = multiprocessing.get_context("fork").Barrier(self.hosts)
+        shape = self.hosts, len(self.marks) + 1, count_parameters(scenario.case)
+        shared = mmap.mmap(-1, 4 * math.prod(shape))
+        self.snapshots = torch.frombuffer(shared, dtype=torch.float32).view(shape)
+
+    def launch(self) -> list[_Log]:
+        assert self.scenario.megabits
+        return launch_on_hosts(self._train, self.hosts, self.scenario.megabits, self.scenario.round_trip_ms)
+
+    def _train(self, index: int) -> _Log:
+        """The script of all methods."""
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(HANG_SECONDS)
+        workload, scenario, case = self.workload, self.scenario, self.scenario.case
+        torch.manual_seed(SEED)
+        model = workload.make_model()
+        parameters, snapshots = list(model.parameters()), self.snapshots[index]
+        # Page faults of the new process are not part of training.
+        snapshots.zero_()
+        workload.loss(model, *next(batches(case, SEED, index, self.hosts))).backward()
+        model.zero_grad()
+        pace = self.pace * (scenario.slowdown if index == self.hosts - 1 else 1)
+        accelerator = _Accelerator(model, pace, scenario.pause_interval, index) if pace else None
+        times: list[float] = []
+        sent: list[int] = []
+
+        @torch.no_grad()
+        def take_snapshots(count: int) -> None:
+            while len(times) < count:
+                times.append(time.monotonic())
+                sent.append(sent_bytes())
+                torch.cat([parameter.flatten() for parameter in parameters], out=snapshots[len(times) - 1])
+
+        optimizers = workload.make_optimizers(model)
+        rank = Rank(model, optimizers, workload.loss, case.steps, self.settings, workload.max_norm)
+        stream, steps = batches(case, SEED, index, self.hosts), 0
+        with self.method.start(rank) as loop:
+            self.barrier.wait()
+            cpu_start = time.process_time()
+            take_snapshots(1)
+            for step in loop.steps(case.steps):
+                if step >= self.stop:
+                    break
+                signal.alarm(HANG_SECONDS)
+                take_snapshots(step // SNAPSHOT_STEPS + 1)
+                loop.step(next(stream), case.lr * lr_factor(step, case.steps, workload.warmup))
+                steps += 1
+            take_snapshots(len(self.marks))
+        take_snapshots(len(self.marks) + 1)
+        return _Log(
+            times, sent, time.process_time() - cpu_start, steps, accelerator.late if accelerator else 0
+        )
+
+
+def count_parameters(case: Case) -> int:
+    return sum(parameter.numel() for parameter in load(case.workload).make_model().parameters())
+
+
+def _cores() -> int:
+    return len(os.sched_getaffinity(0))
+
+
+def _evaluate(workload: Workload, vectors: dict[int, Tensor]) -> dict[int, float]:
+    """Returns the validation loss of each vector of weights, computed on all cores."""
+    processes = min(_cores(), len(vectors))
+
+    def evaluate_share() -> dict[int, float]:
+        model, losses = workload.make_model(), {}
+        for key in list(vectors)[int(os.environ["RANK"]) :: processes]:
+            vector_to_parameters(vectors[key], model.parameters())
+            losses[key] = workload.validate(workload.loss, model)
+        return losses
+
+    shares = gossamer.launch(evaluate_share, processes) if vectors else []
+    return {key: loss for share in shares for key, loss in share.items()}
+
+
+class Stopwatch:
+    """Performs runs, and collects them in ``runs`` by scenario and method.
+
+    Args:
+        cache: Holds the finished runs.
+        scenarios: Like SCENARIOS.
+        seconds: After this time, only cached runs are returned.
+    """
+
+    def __init__(self, cache: Cache, scenarios: dict[str, Scenario], seconds: float = math.inf) -> None:
+        self.scenarios = scenarios
+        self.runs: dict[tuple[str, str], Run] = {}
+        self.failures: set[tuple[str, str]] = set()
+        self._cache, self._deadline = cache, time.monotonic() + seconds
+        self._losses: dict[int, float] = {}  # by checksum
+
+    def run(self, name: str, method: str) -> Run | None:
+        """Returns a method's run in a scenario, or None if it has failed or the time is up."""
+        if (name, method) not in self.runs and (name, method) not in self.failures:
+            try:
+                self._add_run(name, method)
+            except Exception:
+                traceback.print_exc()
+                self.failures.add((name, method))
+        return self.runs.get((name, method))
+
+    def target(self) -> float | None:
+        """Returns the target loss of the scenarios that are not paced."""
+        ddp = self.run("fast", "ddp")
+        return ddp.final.loss + MARGIN if ddp else None
+
+    def compute_seconds(self, case: Case) -> float:
+        """Returns the time of a step without communication, while all ranks share the cores."""
+
+        def measure(settings: dict[str, Any]) -> float:
+            steps = min(CALIBRATION_STEPS, case.steps)
+            logs = _Job("local", Scenario(case, ()), steps, 0, settings).launch()
+            return sum(log.cpu_seconds for log in logs) / steps / min(_cores(), case.peers)
+
+        return self._cache.get("local", ["compute", case.workload, case.peers, case.steps], measure)
+
+    def megabits(self, name: str) -> int:
+        """Returns the rate of a scenario's links."""
+        scenario = self.scenarios[name]
+        if scenario.megabits:
+            return scenario.megabits
+        hosts = scenario.case.peers
+        bits = 16 * count_parameters(scenario.case) * 2 * (hosts - 1) / hosts  # of a ring all-reduce
+        waiting = self.compute_seconds(scenario.case) * WAITING_SHARE / (1 - WAITING_SHARE)
+        return max(1, round(bits / waiting / 1e6))
+
+    def pace(self, name: str) -> float:
+        """Returns the seconds of a forward and backward pass in a paced scenario, or else 0."""
+        scenario = self.scenarios[name]
+        return round(PACE * self.compute_seconds(scenario.case), 3) if scenario.paced else 0
+
+    def _last_step(self, name: str, method: str) -> int:
+        """The losses do not depend on the link, so the run on the fast one tells when the others can stop."""
+        scenario = self.scenarios[name]
+        if name != "fast" and not scenario.paced:
+            target, whole = self.target(), self.run("fast", method)
+            for point in whole.curve[1:] if target and whole else []:
+                if point.loss <= target:
+                    return point.step
+        return scenario.case.steps
+
+    def _add_run(self, name: str, method: str) -> None:
+        stop, pace, megabits = self._last_step(name, method), self.pace(name), self.megabits(name)
+        scenario = dataclasses.replace(self.scenarios[name], megabits=megabits)
+        key = [name, *dataclasses.astuple(scenario.case), megabits, scenario.round_trip_ms, pace, stop]
+        if time.monotonic() >= self._deadline and not self._cache.path(method, key).exists():
+            print(f"skipping {method} {name}: the time is up", file=sys.stderr)
+            return
+        curve, final, *rest = self._cache.get(
+            method, key, lambda settings: self._measure(_Job(method, scenario, stop, pace, settings))
+        )
+        run = self.runs[name, method] = Run([Point(*point) for point in curve], Point(*final), *rest)
+        self._losses.update((point.checksum, point.loss) for point in run.curve)
+        summary = f"loss {run.final.loss:.3f} after {stop} steps and {run.final.seconds:.1f} s"
+        if not scenario.paced and (target := self.target()):
+            reached = run.reach(target)
+            summary += f", target after {reached[1]:.1f} s" if reached else ", target not reached"
+        print(f"result: {name}, {METHODS[method].label}: {summary}", file=sys.stderr, flush=True)
+
+    def _measure(self, job: _Job) -> Run:
+        logs = job.launch()
+        means = job.snapshots.mean(0)
+        checksums = [zlib.crc32(mean.numpy()) for mean in means]
+        unknown = {key: mean for key, mean in zip(checksums, means) if key not in self._losses}
+        self._losses.update(_evaluate(job.workload, unknown))
+        start, points = min(log.times[0] for log in logs), []
+        for index, (step, checksum) in enumerate(zip([*job.marks, job.stop], checksums, strict=True)):
+            seconds = max(log.times[index] for log in logs) - start
+            sent = sum(log.sent[index] - log.sent[0] for log in logs) / job.hosts / means.shape[1]
+            points.append(Point(step, seconds, sent, self._losses[checksum], checksum))
+        steps = sum(log.steps for log in logs)
+        return Run(
+            curve=points[:-1],
+            final=points[-1],
+            steps_taken=steps / job.hosts,
+            cpu_load=sum(log.cpu_seconds for log in logs) / points[-1].seconds / _cores(),
+            late=sum(log.late for log in logs) / steps,
+        )

@@ -3,8 +3,6 @@
 GML and GraphML become node-link data, and the matrices of a .npy file become edge lists.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import re
@@ -21,7 +19,7 @@ except ImportError as error:
     sys.exit(f"reading {FILE_FORMAT} requires {error.name}; run `{sys.executable} -m pip install {error.name}`")
 
 
-def read_gml(data: bytes) -> nx.Graph:
+def read_gml(data: bytes) -> "nx.Graph":
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError:
@@ -33,7 +31,7 @@ def read_gml(data: bytes) -> nx.Graph:
     return nx.relabel_nodes(graph, labels) if len(set(labels.values())) == len(graph) else graph
 
 
-def to_node_link(graph: nx.Graph) -> dict:
+def to_node_link(graph: "nx.Graph") -> dict:
     default = graph.graph.get("edge_default", {}).get("weight")
     return {
         "directed": graph.is_directed(),
@@ -49,7 +47,7 @@ def to_node_link(graph: nx.Graph) -> dict:
     }
 
 
-def to_edge_lists(array: np.ndarray) -> dict:
+def to_edge_lists(array: "np.ndarray") -> dict:
     if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or not array.size:
         raise ValueError(f"expected the shape (peers, peers) or (rounds, peers, peers), got {array.shape}")
     peers, rounds = array.shape[-1], []

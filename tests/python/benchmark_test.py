@@ -212,7 +212,7 @@ def test_traffic(tmp_path):
     arguments = ["--methods", "ddp", "default", "diloco", "--timed-steps", "96"]
     rows = benchmark("step-time", tmp_path, *arguments)[1]["Milliseconds"]
     traffic = {name: float(row["Bytes per parameter"]) for name, row in rows.items()}
-    assert traffic["Gossamer default"] <= 2.2
+    assert traffic["Gossamer default"] <= 0.48
     assert traffic["DDP"] / traffic["Gossamer DiLoCo"] >= 50
 
 

@@ -92,6 +92,42 @@ def test_edges_point_from_sender_to_receiver(tmp_path, suffix):
     assert_close(load(write(graph, tmp_path, suffix))[0, 1], [0.5, 0.5, 0])
 
 
+@pytest.mark.parametrize("suffix", [*WRITERS, "npy", "graph"])
+def test_weight_rule_applies_before_the_graph_is_validated(tmp_path, suffix):
+    graph = nx.Graph([(0, 1, {"weight": 7}), (1, 2, {"weight": -2}), (2, 2, {"weight": 3}), (2, 3)])
+    source = graph
+    if suffix == "npy":
+        np.save(source := tmp_path / "graph.npy", nx.to_numpy_array(graph))
+    elif suffix != "graph":
+        source = write(graph, tmp_path, suffix)
+    expected = [metropolis(nx.path_graph(4))]
+    assert_close(Topology(source, weights="metropolis").matrices(), expected)
+    if suffix != "graph":
+        assert_close(Topology({"file": str(source), "weights": "metropolis"}).matrices(), expected)
+
+
+def test_command_applies_the_weight_rule_to_its_file(tmp_path):
+    path = write(nx.Graph([(0, 1, {"weight": 7})]), tmp_path, "edges")
+    settings = ["topology.weights=metropolis", "trainer.task=quadratic", "trainer.steps=2"]
+    command = ["gossamer", "simulate", path, *(f"--set={setting}" for setting in settings)]
+    subprocess.run(command, cwd=tmp_path, check=True)
+
+
+@pytest.mark.parametrize(
+    "source", ["ring", "one-peer-exponential", PUSH_SUM], ids=["static", "schedule", "push"]
+)
+def test_command_reads_saved_matrices(tmp_path, source):
+    topology = Topology(source, 4 if isinstance(source, str) else None)
+    topology.save(path := tmp_path / "graph.npy")
+    assert_close(Topology({"file": str(path)}).matrices(), topology.matrices())
+    assert json.loads(cli("check", path, "--json"))["period"] == topology.period
+
+
+def test_command_rejects_other_arrays(tmp_path):
+    np.save(path := tmp_path / "graph.npy", np.ones((2, 3)))
+    assert "expected the shape (peers, peers)" in cli("check", path, status=2)
+
+
 def test_edge_list_with_numpy_scalars(tmp_path):
     graph = nx.Graph([(0, 1, {"position": (1, {"weight": 9}), "weight": np.float32(0.25)})])
     assert_close(load(write(graph, tmp_path, "edges"))[0, 0], [0.75, 0.25])

@@ -4,13 +4,13 @@ import math
 import weakref
 import zlib
 from collections.abc import Callable
-from typing import SupportsFloat
 
 import torch
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
+from .hyperparameters import hyperparameters
 from .mixing_check import DiscardedMixingCheck
 from .optimizers import parameters_of, traits_of
 
@@ -44,7 +44,7 @@ class OptimizerSet:
         if optimizer not in self.attached:
             self.validate(optimizer)
             self.attached.append(optimizer)
-            self.settings[optimizer] = _settings_of(optimizer)
+            self.settings[optimizer] = hyperparameters(optimizer)
             self.on_attach()
 
     def discover(self, optimizer: Optimizer) -> None:
@@ -118,14 +118,3 @@ class OptimizerSet:
     def key(self, optimizer: Optimizer) -> str:
         """Identifies an optimizer by its class and parameters."""
         return f"{type(optimizer).__name__}-{zlib.crc32(str(self.indices(optimizer)).encode()):08x}"
-
-
-def _settings_of(optimizer: Optimizer) -> dict[str, str]:
-    """Returns the hyperparameters that scripts commonly change, without the effect of a scheduler."""
-    groups = [{**group, "lr": group.get("initial_lr", group.get("lr"))} for group in optimizer.param_groups]
-    return {
-        key: ", ".join(
-            f"{float(group[key]):g}" for group in groups if isinstance(group.get(key), SupportsFloat)
-        )
-        for key in ("lr", "weight_decay")
-    }

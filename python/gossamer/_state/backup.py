@@ -40,6 +40,7 @@ class Snapshot:
                     "to a directory with more space",
                     stacklevel=2,
                 )
+        # There is no file, so the chunks stay in host memory.
         self._saved = [list(self._save(tensor)) for tensor in tensors]
 
     def read(self, index: int) -> Tensor:
@@ -100,4 +101,6 @@ class Backup(Snapshot):
 
 
 def _chunks(data: Tensor) -> Sequence[Tensor]:
-    return data.split(CHUNK_SIZE) if data.numel() else ()
+    if not data.numel():  # split() would return one empty chunk
+        return ()
+    return data.split(CHUNK_SIZE)

@@ -98,8 +98,7 @@ class Epochs:
         self._epoch = 0  # the number of completed epochs
         self._first_step: int | None = None  # of that epoch; None until there is an epoch loop
         self._length = 0  # its number of steps, if it has begun and that is known
-        # The state of the loader's own generators and, once the epoch has begun, of the global ones before
-        # it.
+        # The random state at the start of the epoch: the loader's `own` and, once it has begun, the `global`.
         self._random: dict[str, Any] = {}
         self._division: dict[str, Any] = {}  # how the epoch was divided between the processes when it began
         self._offset = 0  # the samples that all processes had used by `_first_step`, if it was divided again
@@ -156,9 +155,10 @@ class Epochs:
         """Another process's random and loader state is not loaded, as both would draw the same batches."""
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
-        own = state["process"] == [self._rank, self._world_size]
-        self._random, self._saved_loader = (state["random"], state["loader"]) if own else ({}, {})
-        self._digests = {count: (pair[0], pair[1]) for count, pair in state["digests"] if own}
+        self._random, self._saved_loader, self._digests = {}, {}, {}
+        if state["process"] == [self._rank, self._world_size]:
+            self._random, self._saved_loader = state["random"], state["loader"]
+            self._digests = {count: (pair[0], pair[1]) for count, pair in state["digests"]}
 
     @property
     def is_leaving_epoch(self) -> bool:
@@ -217,30 +217,29 @@ class Epochs:
     def _begin(self, loop: Loop, group: int | None, repeat: bool) -> Batches:
         loader, epoch = self._loader, self._epoch
         if self._saved_loader and not self._position(loop) and _is_stateful(loader):
-            loader.load_state_dict(self._saved_loader["initial" if self._division else "state"])
+            if self._division:  # the epoch had begun, but it was interrupted before its first step
+                loader.load_state_dict(self._saved_loader["initial"])
+            else:
+                loader.load_state_dict(self._saved_loader["state"])
             self._saved_loader, self._loaded_boundary = {}, True
         for owner in loader, *samplers_of(loader), getattr(loader, "dataset", None):
             if owner is not None and hasattr(owner, "set_epoch"):
                 owner.set_epoch(epoch)
         self._divide(loop, group or 1, repeat)
         self._length = length = math.ceil(_exact_length(self._remaining_loader()) / (group or 1))
-        remaining = max(length - self._position(loop), 0) if length else None
+        remaining = None
+        if length:
+            remaining = max(length - self._position(loop), 0)
         return Batches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
 
     def _divide(self, loop: Loop, group: int, repeat: bool) -> None:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""
         loader, old, position = self._loader, self._division, self._position(loop)
-        sampler = _distributed_sampler(loader)
-        self._division = new = {
-            "processes": self._world_size,
-            "steps": math.ceil(_exact_length(loader) / group),
-            "batches": [getattr(loader, "batch_size", None), group],
-            "order": None if sampler is None else [len(loader.dataset), sampler.shuffle, sampler.seed],
-            "samples_per_step": None if sampler is None else sampler.num_replicas * loader.batch_size * group,
-        }
+        self._division = new = self._describe_division(group)
         if not old or old == new or not (position or self._offset):
             return
         if new["order"] and new["order"] == old["order"]:
+            # All processes read one sequence of samples, so the new ones can divide the rest of it.
             self._offset += position * old["samples_per_step"]
             self._first_step, self._random = loop.step, {}
             self._offset -= _uneven_samples(loader, self._offset)
@@ -258,12 +257,29 @@ class Epochs:
                 "with the same processes and batch size, or pass repeat_epoch=True to epochs()"
             )
 
+    def _describe_division(self, group: int) -> dict[str, Any]:
+        loader = self._loader
+        division = {
+            "processes": self._world_size,
+            "steps": math.ceil(_exact_length(loader) / group),
+            "batches": [getattr(loader, "batch_size", None), group],
+            "order": None,
+            "samples_per_step": None,
+        }
+        sampler = _distributed_sampler(loader)
+        if sampler is not None:  # only then is it known which samples the other processes have used
+            division["order"] = [len(loader.dataset), sampler.shuffle, sampler.seed]
+            division["samples_per_step"] = sampler.num_replicas * loader.batch_size * group
+        return division
+
     def _repeat(self, loop: Loop) -> None:
         self._first_step, self._offset = loop.step, 0
         self._random, self._saved_loader, self._digests = {}, {}, {}
 
     def _remaining_loader(self) -> Any:
-        return _without_samples(self._loader, self._offset) if self._offset else self._loader
+        if self._offset:
+            return _without_samples(self._loader, self._offset)
+        return self._loader
 
     def _position(self, loop: Loop) -> int:
         return loop.step - (self._first_step or 0)
@@ -282,12 +298,14 @@ class Epochs:
                 loop.between_steps()
                 if self._epoch != epoch:
                     return
-            if served != self._position(loop):
+            if served != self._position(loop):  # at the start, and whenever the step count has jumped
                 items, served, digest = self._items_from(self._position(loop), group)
                 if digest and self._must_repeat(self._position(loop), digest, repeat):
                     self._repeat(loop)
                     items, served, digest = self._items_from(0, group)
-                self._digests = {} if digest is None else {served: digest}
+                self._digests = {}
+                if digest is not None:
+                    self._digests[served] = digest
             item: Any = next(items, _END)
             if item is _END:
                 self._end((self._first_step or 0) + served)
@@ -297,18 +315,28 @@ class Epochs:
                     "the data loader has more batches than its len(); correct or remove __len__"
                 )
             else:
-                size = len(item) if group else 1
-                self._served, self._exhausted = served + 1, size < (group or 1)
-                if served in self._digests:
-                    digest = self._digests[served]
-                    following = self._order.digest(size, digest) if self._order else _digest(item, digest)
-                    self._digests = {served: digest, served + 1: following}
+                self._record_served(item, served, group)
                 self._in_batch = True
                 try:
                     yield from loop.iteration(item)
                 finally:
                     self._in_batch = False
                 served += 1
+
+    def _record_served(self, item: Any, served: int, group: int | None) -> None:
+        """Notes that the script is about to receive the item after the first ``served`` ones."""
+        size = 1
+        if group:
+            size = len(item)
+        self._served, self._exhausted = served + 1, size < (group or 1)
+        if served not in self._digests:
+            return
+        digest = self._digests[served]
+        if self._order is not None:
+            following = self._order.digest(size, digest)
+        else:
+            following = _digest(item, digest)
+        self._digests = {served: digest, served + 1: following}
 
     def _must_repeat(self, position: int, skipped: _Digest, repeat: bool) -> bool:
         """Compares the skipped batches with the used ones. Raises ConfigError if they have other samples."""
@@ -348,39 +376,75 @@ class Epochs:
                 position * size,
             )
         if _is_stateful(loader):
-            if saved and position and not restores:  # it was saved during a step
-                loader.load_state_dict(saved["initial"])
-                self._loaded_boundary = True
-            self._initial = saved["initial"] if restores else copy.deepcopy(loader.state_dict())
-            encode(self._initial, "the state of the data loader", {})  # fail now rather than at a checkpoint
+            self._record_initial_state(loader, saved, position, restores)
+
+        # With the random state of the epoch's start, the loader draws the same batches again.
         repeats = position > 0 and "global" in self._random
-        digest = None if restores or samplers_of(loader) else (0, 0)
-        observes = _can_skip_indices(loader) and _distributed_sampler(self._loader) is None
-        skips_indices = position and _can_skip_indices(loader) and not (repeats and loader.num_workers)
-        self._order = order = _Order(loader) if observes else None
-        with rng.preserved() if repeats else contextlib.nullcontext():
+        self._order = None
+        if _can_skip_indices(loader) and _distributed_sampler(self._loader) is None:
+            self._order = _Order(loader)
+        with contextlib.ExitStack() as scope:
             if repeats:
+                scope.enter_context(rng.preserved())
                 rng.set_state(self._random["global"])
                 _set_generator_states(loader, self._random["own"])
             else:
                 self._random = {"own": _generator_states(loader), "global": rng.get_state()}
-            with order.installed() if order else contextlib.nullcontext():
-                # Random transforms in workers repeat only if those load the same batches again.
-                if restores:
-                    loader.load_state_dict(saved["state"])
-                    batches, skipped = iter(() if saved["exhausted"] else loader), position * size
-                elif skips_indices:
-                    batches, skipped = _skip_indices(loader, position * size)
-                else:
-                    batches, skipped = _next_epoch(loader) if self._loaded_boundary else iter(loader), 0
-                    for batch in itertools.islice(batches, position * size):
-                        skipped, digest = skipped + 1, None if digest is None else _digest(batch, digest)
-        if order:
-            digest = order.digest(skipped, (0, 0))
+            if self._order is not None:
+                scope.enter_context(self._order.installed())
+
+            digest = None
+            if restores:
+                batches, skipped = _continue_from(loader, saved), position * size
+            elif position and _can_skip_indices(loader) and not (repeats and loader.num_workers):
+                batches, skipped = _skip_indices(loader, position * size)
+            else:  # random transforms in workers repeat only if those load the same batches again
+                batches, skipped, digest = self._skip_batches(loader, position * size)
+        if self._order is not None:
+            digest = self._order.digest(skipped, (0, 0))
         self._loaded_boundary = False
+
         if group is None:
             return batches, skipped, digest
-        return iter(lambda: list(itertools.islice(batches, size)), []), math.ceil(skipped / size), digest
+        groups = iter(lambda: list(itertools.islice(batches, size)), [])
+        return groups, math.ceil(skipped / size), digest
+
+    def _record_initial_state(
+        self, loader: Any, saved: dict[str, Any], position: int, restores: bool
+    ) -> None:
+        """Keeps a stateful loader's state from the start of the epoch, to which it can always return."""
+        if restores:
+            self._initial = saved["initial"]
+        else:
+            if saved and position:  # it was saved during a step, so its state is one batch ahead
+                loader.load_state_dict(saved["initial"])
+                self._loaded_boundary = True
+            self._initial = copy.deepcopy(loader.state_dict())
+        encode(self._initial, "the state of the data loader", {})  # fail now rather than at a checkpoint
+
+    def _skip_batches(self, loader: Any, count: int) -> tuple[Iterator[Any], int, _Digest | None]:
+        """Loads and drops up to ``count`` batches. Returns the others, that number and their checksum."""
+        digest: _Digest | None = (0, 0)
+        if samplers_of(loader):  # the contents may include random transforms, so only indices are compared
+            digest = None
+        if self._loaded_boundary:
+            batches = _next_epoch(loader)
+        else:
+            batches = iter(loader)
+        skipped = 0
+        for batch in itertools.islice(batches, count):
+            skipped += 1
+            if digest is not None:
+                digest = _digest(batch, digest)
+        return batches, skipped, digest
+
+
+def _continue_from(loader: Any, saved: dict[str, Any]) -> Iterator[Any]:
+    """Returns the batches that follow a stateful loader's saved position."""
+    loader.load_state_dict(saved["state"])
+    if saved["exhausted"]:  # iter() would begin the next epoch
+        return iter(())
+    return iter(loader)
 
 
 def samplers_of(loader: Any) -> list[Any]:
@@ -417,8 +481,10 @@ def _next_epoch(loader: Any) -> Iterator[Any]:
 
 def _digest(batch: Any, digest: _Digest) -> _Digest:
     """Extends the checksums by a batch. Tensors on a GPU are left out, to avoid a synchronization."""
-    if isinstance(batch, Mapping | list | tuple):
-        for part in batch.values() if isinstance(batch, Mapping) else batch:
+    if isinstance(batch, Mapping):
+        batch = list(batch.values())
+    if isinstance(batch, list | tuple):
+        for part in batch:
             digest = _digest(part, digest)
         return digest
     if isinstance(batch, str | bytes | int | float):
@@ -426,7 +492,9 @@ def _digest(batch: Any, digest: _Digest) -> _Digest:
     elif isinstance(batch, np.ndarray | np.generic) and not batch.dtype.hasobject:
         values = np.asarray(batch).flat[_spread(batch.size)].tolist()
     elif isinstance(batch, torch.Tensor) and batch.is_cpu and batch.layout == torch.strided:
-        values = [] if batch.is_nested else batch.reshape(-1)[_spread(batch.numel())].tolist()
+        values = []
+        if not batch.is_nested:
+            values = batch.reshape(-1)[_spread(batch.numel())].tolist()
     else:
         return digest
     data = repr(values).encode()
@@ -444,8 +512,13 @@ def _spread(count: int) -> list[int]:
 
 def _distributed_sampler(loader: Any) -> DistributedSampler[Any] | None:
     """Returns the sampler of a loader whose processes take turns in reading one sequence of samples."""
-    samplers = samplers_of(loader) if type(loader) is DataLoader and loader.batch_size else []
-    return samplers[-1] if list(map(type, samplers)) == [BatchSampler, DistributedSampler] else None
+    # A subclass of any of these might serve the samples in another order.
+    if type(loader) is not DataLoader or not loader.batch_size:
+        return None
+    samplers = samplers_of(loader)
+    if list(map(type, samplers)) != [BatchSampler, DistributedSampler]:
+        return None
+    return samplers[-1]
 
 
 def _uneven_samples(loader: Any, used: int) -> int:
@@ -455,7 +528,9 @@ def _uneven_samples(loader: Any, used: int) -> int:
     counts = {
         len(BatchSampler(range(size), loader.batch_size, loader.drop_last)) for size in (left, left - 1)
     }
-    return rest if len(counts) > 1 else 0
+    if len(counts) == 1:  # one sample more or less makes no difference
+        return 0
+    return rest
 
 
 def _without_samples(loader: Any, used: int) -> Any:

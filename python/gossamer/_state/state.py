@@ -1,6 +1,5 @@
 """Collects and restores a process's training state. The C++ worker owns the checkpoint files and protocol."""
 
-import copy
 import json
 import math
 import warnings
@@ -21,21 +20,20 @@ from .._comm.tensors import (
     checksum,
     clean_name,
     is_dense,
-    is_sharded,
     local,
     measure_magnitudes,
-    shard_like,
     unshard,
 )
 from .._core import STATE_CHECK_INTERVAL, StateSource
 from .._optim.batch_statistics import BatchStatistics
+from .._optim.hyperparameters import reporting_replaced
 from .._optim.lr_scale import LrScale
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.optimizers import parameters_of
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .epochs import Epochs
+from .optimizer_state import OptimizerStates, state_checksums
 from .replica import Replica, assign
 
 # Tensors of other types are stored as bytes.
@@ -59,6 +57,9 @@ _MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
     torch.uint16: "U16",
     torch.uint8: "U8",
 }
+
+# A tensor for the worker: its name, safetensors type, shape and bytes, and whether it belongs to the model.
+_Entry = tuple[str, str, list[int], Tensor, bool]
 
 
 class Stateful(Protocol):
@@ -89,23 +90,24 @@ class TrainingState:
     ) -> None:
         self._comm, self._flat = comm, comm.flat
         self._replica, self._optimizers, self._lr_scale = replica, optimizers, lr_scale
-        self._gpu = self._flat.device.index if self._flat.device.type == "cuda" else None
+        self._gpu: int | None = None
+        if self._flat.device.type == "cuda":
+            self._gpu = self._flat.device.index
         self._statistics = statistics
         self.user_values: dict[str, Any] = {}
         self.reports_changes = True
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
-        self._pending_optimizers: dict[str, Any] = {}
-        # The hyperparameters that were loaded since the last step.
-        self._loaded_groups: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
+        self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
         self._elastic = comm.peer.worker.elastic
         self.epochs = Epochs(comm.rank, comm.world_size, self._elastic, self._objects.values())
         self._schedulers = SchedulerSync(self._elastic, comm.peer.worker.asynchronous)
-        optimizers.on_attach, optimizers.on_discover = self._load_pending, self._reject_late_optimizer
+        optimizers.on_attach = self._load_pending
+        optimizers.on_discover = self._optimizer_states.reject_late_optimizer
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
         for name, value in objects.items():
@@ -130,13 +132,14 @@ class TrainingState:
             self._schedulers.catch_up(self._objects, self._comm.peer.worker.job_step)
 
     def end_step(self) -> None:
-        self._loaded_groups.clear()
+        self._optimizer_states.end_step()
         self.epochs.end_step()
         if self._comm.peer.worker.has_pending_state:
             for parameter in self._flat.parameters:  # the gradients of a discarded model may be NaN
                 if parameter.grad is not None:
                     parameter.grad.detach().zero_()
         self._schedulers.step = self._comm.peer.worker.job_step
+        # Measuring one step early means that the worker never waits for the GPU.
         if self._gpu is not None and (self._comm.peer.worker.steps + 1) % STATE_CHECK_INTERVAL == 0:
             self._measurement = self._start_measurement()
 
@@ -162,23 +165,13 @@ class TrainingState:
     def _checksums(self, optimizer: Optimizer | None) -> list[int]:
         if optimizer is None:
             return list(map(checksum, self._parameters().values()))
-        tensors: dict[str, Tensor] = {}
-        encode(optimizer.state_dict()["state"], "state", tensors)
-        return list(map(checksum, tensors.values()))
+        return state_checksums(optimizer)
 
     def collect(self, with_parameters: bool = True) -> dict[str, Any]:
         """Returns the state. Its tensors are not copies."""
         self._replica.copies.stop_following()  # an evicted peer saves during the exchange
         model, omitted = self._replica.training_values(lambda: self._model_tensors(with_parameters))
-        optimizers = {
-            name: {
-                **optimizer.state_dict(),
-                "settings": self._optimizers.settings[optimizer],
-                "idle": optimizer in self._optimizers.idle,
-                "stepped": optimizer in self._optimizers.stepped,
-            }
-            for name, optimizer in self._optimizers.by_name().items()
-        }
+        # The epoch loop saves its own loader, together with the position that belongs to it.
         loaders = [name for name, value in self._objects.items() if self.epochs.owns(value)]
         objects = {name: value.state_dict() for name, value in self._objects.items() if name not in loaders}
         return {
@@ -187,7 +180,7 @@ class TrainingState:
             "sharding": self._sharding(),
             "omitted": {name: self._replica.frozen_checksums.get(name) for name in sorted(omitted)},
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
-            "optimizers": {**optimizers, **self._pending_optimizers},
+            "optimizers": self._optimizer_states.collect(),
             "objects": {**objects, **self._pending_objects},
             "loaders": loaders,
             "schedulers": self._schedulers.state_dict(self._unmade_scheduler_calls()),
@@ -216,7 +209,9 @@ class TrainingState:
         parameters = self._parameters()
         for name in {**parameters, **state["shapes"]}:
             saved = state["shapes"].get(name, "missing")
-            current = list(local(parameters[name]).shape) if name in parameters else "missing"
+            current: list[int] | str = "missing"
+            if name in parameters:
+                current = list(local(parameters[name]).shape)
             if saved != current:
                 raise ConfigError(
                     f"the checkpoint is for a different model: '{name}' is {saved} in the checkpoint and "
@@ -238,32 +233,39 @@ class TrainingState:
         """Loads validated state. ``read`` maps an entry of ``state["model"]`` to its tensor."""
         with self._replica.in_training_mode(always=True):
             self._restore_model(state["model"], source, read)
-        if source != StateSource.PEER:
+        if source != StateSource.PEER:  # a rejoining peer's worker has received the parameters itself
             self._comm.push_model()
         for name, module in self._stateful_modules().items():
             module.set_extra_state(state["modules"][name])
-        if source == StateSource.WEIGHTS:
+        if source == StateSource.WEIGHTS:  # start_from() begins a new run
             return
-        self._pending_optimizers, self._pending_objects = dict(state["optimizers"]), dict(state["objects"])
-        self._saved_processes = state["epochs"]["process"][1]
+
+        self._optimizer_states.pending = dict(state["optimizers"])
+        self._pending_objects = dict(state["objects"])
+        _, self._saved_processes = state["epochs"]["process"]
         self._optimizers.stepped.clear()
         self.epochs.load_state_dict(state["epochs"])
-        if (
-            not self.epochs.is_leaving_epoch
-        ):  # otherwise, the end of the old epoch would advance the new state
+        # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
+        if not self.epochs.is_leaving_epoch:
             self._load_pending()
+        self._warn_about_missing(state)
+        self.user_values = state["user"]
+
+        # Measurements and random numbers belong to one process, so only that process continues them.
+        is_own = source == StateSource.EXACT
+        self._optimizers.mixing_check.load_state_dict(state["mixing_check"])
+        self._lr_scale.load_state_dict(state["lr_scale"], own=is_own)
+        self._statistics.load_state_dict(state["statistics"], own=is_own)
+        if is_own:
+            rng.set_state(state["rng"], self._gpu)
+        self._schedulers.load_state_dict(state["schedulers"], state["objects"])
+
+    def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
         missing = self._objects.keys() - state["objects"].keys() - set(state["loaders"])
         if state["optimizers"]:
             missing |= self._optimizers.by_name().keys() - state["optimizers"].keys()
         if missing:
-            warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=2)
-        self.user_values = state["user"]
-        self._optimizers.mixing_check.load_state_dict(state["mixing_check"])
-        self._lr_scale.load_state_dict(state["lr_scale"], own=source == StateSource.EXACT)
-        self._statistics.load_state_dict(state["statistics"], own=source == StateSource.EXACT)
-        if source == StateSource.EXACT:
-            rng.set_state(state["rng"], self._gpu)
-        self._schedulers.load_state_dict(state["schedulers"], state["objects"])
+            warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=3)
 
     def _restore_model(
         self, model: Mapping[str, Any], source: StateSource, read: Callable[[Any], Tensor]
@@ -287,53 +289,76 @@ class TrainingState:
     def measure_state(self, recent: bool) -> list[tuple[str, float, bool]]:
         """Called by the worker to check the buffers and the optimizers' state."""
         earlier, self._measurement = self._measurement, None
-        return (earlier if earlier and recent else self._start_measurement())()
+        if earlier and recent:
+            return earlier()
+        return self._start_measurement()()
 
     def _start_measurement(self) -> Callable[[], list[tuple[str, float, bool]]]:
-        groups = {(f"buffer '{name}'", True): [value] for name, value in self._persistent_buffers().items()}
-        for name, optimizer in self._optimizers.by_name().items():
-            for state in () if name in self._pending_optimizers else optimizer.state.values():
-                # Some optimizers also keep values that belong to no parameter.
-                for key, value in state.items() if isinstance(state, dict) else ():
-                    if isinstance(value, Tensor):
-                        groups.setdefault((f"'{key}' of optimizer {name}", False), []).append(value)
+        """Begins to measure the largest magnitudes. Returns a function that waits for the result."""
+        groups = self._measured_tensors()
         download = measure_magnitudes(list(groups.values()))
 
         def wait() -> list[tuple[str, float, bool]]:
-            magnitudes = download()
-            for index, ((_, is_buffer), (first, *_)) in enumerate(groups.items()):
-                if is_buffer and magnitudes[index] == math.inf:  # a mask may gain -inf at any time
-                    finite = local(first).nan_to_num(posinf=math.inf, neginf=0)
-                    (magnitudes[index],) = measure_magnitudes([[finite]])()
-            return [(name, value, kind) for (name, kind), value in zip(groups, magnitudes, strict=True)]
+            results = []
+            for ((name, is_buffer), tensors), magnitude in zip(groups.items(), download(), strict=True):
+                if is_buffer and magnitude == math.inf:  # a mask may gain -inf at any time
+                    finite = local(tensors[0]).nan_to_num(posinf=math.inf, neginf=0)
+                    (magnitude,) = measure_magnitudes([[finite]])()
+                results.append((name, magnitude, is_buffer))
+            return results
 
         return wait
 
-    def export_state(
-        self, with_parameters: bool
-    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool]]]:
-        """Called by the worker for a checkpoint or a rejoining peer."""
+    def _measured_tensors(self) -> dict[tuple[str, bool], list[Tensor]]:
+        """Groups the tensors by their name in messages, and by whether they are buffers."""
+        groups = {(f"buffer '{name}'", True): [value] for name, value in self._persistent_buffers().items()}
+        for name, optimizer in self._optimizers.by_name().items():
+            if name in self._optimizer_states.pending:  # its current state is about to be replaced
+                continue
+            for state in optimizer.state.values():
+                if not isinstance(state, dict):  # some optimizers keep values that belong to no parameter
+                    continue
+                for key, value in state.items():
+                    if isinstance(value, Tensor):
+                        groups.setdefault((f"'{key}' of optimizer {name}", False), []).append(value)
+        return groups
+
+    def export_state(self, with_parameters: bool) -> tuple[bytes, list[_Entry]]:
+        """Called by the worker for a checkpoint or a rejoining peer. Returns the metadata and the tensors."""
         if with_parameters:
             self._comm.pull_model()  # completing the exchanges in flight may have changed it
         state = self.collect(with_parameters)
+        model = state.pop("model")
         tensors: dict[str, Tensor] = {}
-        model = {name: encode(value, name, tensors) for name, value in state.pop("model").items()}
-        averaged = model.keys() - self._replica.singular_vectors()
-        saved = {"model": model, "device": self._flat.device.type, "state": encode(state, "state", tensors)}
-        metadata = json.dumps(saved).encode()
+        saved = {
+            "model": {name: encode(value, name, tensors) for name, value in model.items()},
+            "device": self._flat.device.type,
+            "state": encode(state, "state", tensors),
+        }
+
+        # A run that resumes from the averaged model combines these tensors as averaged_model() would. They
+        # include the optimizers' copies of the weights, which would otherwise undo the average.
         copies = {local(copy).data_ptr() for _, copy in self._replica.copies.pairs()}
-        averaged |= {name for name, tensor in tensors.items() if local(tensor).data_ptr() in copies}
+        in_model = set(model)
+        in_model.update(name for name, tensor in tensors.items() if local(tensor).data_ptr() in copies)
+        copied = self._replica.copied_tensors(model)
+        if copied:  # see StateTensor in runtime/checkpoint/state_dict.h
+            names = bytearray("\n".join(copied).encode())
+            tensors["copied_tensors"] = torch.frombuffer(names, dtype=torch.uint8)
+
         entries = []
         for name, tensor in tensors.items():
-            data = as_bytes(tensor)
-            if self._comm.cuda_device is None or data.device != self._flat.device:
-                data = data.cpu()
-            dtype = _SAFETENSORS_DTYPES.get(tensor.dtype)
-            if data.numel():
-                entries.append(
-                    (name, dtype or "U8", list(tensor.shape if dtype else data.shape), data, name in averaged)
-                )
-        return metadata, entries
+            if tensor.numel():
+                entries.append(self._entry(name, tensor, name in in_model))
+        return json.dumps(saved).encode(), entries
+
+    def _entry(self, name: str, tensor: Tensor, in_model: bool) -> _Entry:
+        data = as_bytes(tensor)
+        if self._comm.cuda_device is None or data.device != self._flat.device:  # the worker cannot read it
+            data = data.cpu()
+        if tensor.dtype not in _SAFETENSORS_DTYPES:
+            return name, "U8", list(data.shape), data, in_model
+        return name, _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape), data, in_model
 
     def import_state(self, metadata: bytes, source: StateSource) -> None:
         """Called by the worker with the result of ``export_state()``."""
@@ -359,7 +384,9 @@ class TrainingState:
             return {saved_with: self._flat.device}
         if self._gpu is not None:
             return {"cuda": self._flat.device}
-        return {"cuda": torch.device("cuda")} if torch.cuda.device_count() else {}
+        if torch.cuda.device_count():
+            return {"cuda": torch.device("cuda")}
+        return {}
 
     def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Tensor], dict[str, str]]:
         """Returns the arguments with which the worker saves the model. Collective within a node.
@@ -392,17 +419,17 @@ class TrainingState:
 
     def check_optimizers(self) -> None:
         """Raises ConfigError now if the first checkpoint or joining peer would, before training is lost."""
-        for name, optimizer in self._optimizers.by_name().items():
-            try:
-                encode(optimizer.state_dict(), name, {})
-            except ConfigError as error:
-                raise ConfigError(
-                    f"{error}, or train with fixed membership and checkpoint={{'every': 'never'}}"
-                ) from None
+        try:
+            for name, entry in self._optimizer_states.collect().items():
+                encode(entry["state_dict"], name, {})
+        except ConfigError as error:
+            raise ConfigError(
+                f"{error}, or train with fixed membership and checkpoint={{'every': 'never'}}"
+            ) from None
 
     def warn_about_unused(self) -> None:
         """Warns if loaded state never found its owner."""
-        if unused := [*self._pending_optimizers, *self._pending_objects]:
+        if unused := [*self._optimizer_states.pending, *self._pending_objects]:
             warnings.warn(
                 f"the saved state of {', '.join(unused)} has not been restored; use the same optimizers and "
                 "register_state() calls as the run that saved it",
@@ -412,7 +439,7 @@ class TrainingState:
     def warn_about_unregistered_scheduler(self) -> None:
         """Warns if a peer would restart its learning-rate schedule when it resumes or rejoins."""
         groups = [group for optimizer in self._optimizers.attached for group in optimizer.param_groups]
-        registered = any(hasattr(v, "optimizer") or hasattr(v, "scheduler") for v in self._objects.values())
+        registered = any(map(_is_scheduler, self._objects.values()))
         if any("initial_lr" in group for group in groups) and not registered:
             warnings.warn(
                 "the learning-rate scheduler is not registered, so peers that rejoin, resume or run "
@@ -420,49 +447,21 @@ class TrainingState:
                 stacklevel=2,
             )
 
-    def _load_optimizer(self, optimizer: Optimizer, state: dict[str, Any]) -> None:
-        settings = self._optimizers.settings
-        requested, settings[optimizer] = settings[optimizer], state.pop("settings", settings[optimizer])
-        for key, value in settings[optimizer].items():
-            if requested[key] != value and self.reports_changes and self._comm.rank == 0:
-                warnings.warn(
-                    f"the run continues with the optimizer of its checkpoint, which began with {key}="
-                    f"{value}, so the script's {key}={requested[key]} has no effect; change param_groups "
-                    "after resume(), or begin a new run with start_from()",
-                    stacklevel=2,
-                )
-        if state.pop("idle"):
-            self._optimizers.idle.add(optimizer)
-        else:
-            self._optimizers.idle.discard(optimizer)
-        if state.pop("stepped"):
-            self._optimizers.stepped.add(optimizer)
-        optimizer.load_state_dict(_reshard_state(optimizer, state) if self._flat.sharded else state)
-        self._loaded_groups[optimizer] = copy.deepcopy(state["param_groups"])
-        if self._guarded:
-            self._guarded[optimizer] = self._checksums(optimizer)
-
-    def _reject_late_optimizer(self, optimizer: Optimizer) -> None:
-        """Raises ConfigError if state is waiting for an optimizer that is already taking its first step."""
-        if self._optimizers.key(optimizer) in self._pending_optimizers:
-            raise ConfigError(
-                f"this {type(optimizer).__name__} has saved state but was not attached; pass it to join(), "
-                "or call attach(optimizer) before resume()"
-            )
-
     def _load_pending(self) -> None:
-        for name, optimizer in self._optimizers.by_name().items() if self._pending_optimizers else ():
-            if state := dict(self._pending_optimizers.pop(name, {})):
-                self._load_optimizer(optimizer, state)
+        """Gives loaded state to the optimizers and objects that are known by now."""
+        reports_changes = self.reports_changes and self._comm.rank == 0
+        for optimizer in self._optimizer_states.load_pending(reports_changes):
+            if self._guarded:
+                self._guarded[optimizer] = self._checksums(optimizer)
         for name, value in self._objects.items():
-            if name in self._pending_objects:
+            if name not in self._pending_objects:
+                continue
+            remedy = "change it after resume() and register_state(), or begin a new run with start_from()"
+            with reporting_replaced([value], remedy, reports_changes):
                 self._load_object(name, value)
-                # A scheduler's state lacks the learning rate, which its constructor has set to that of step
-                # 0.
-                if isinstance(value, LRScheduler) and value.optimizer in self._loaded_groups:
-                    loaded = self._loaded_groups[value.optimizer]
-                    for group, saved in zip(value.optimizer.param_groups, loaded, strict=False):
-                        group.update(copy.deepcopy(saved), params=group["params"])
+            # A scheduler's state lacks the learning rate, which its constructor has reset to that of step 0.
+            if isinstance(value, LRScheduler):
+                self._optimizer_states.restore_groups(value.optimizer)
 
     def _load_object(self, name: str, value: Stateful) -> None:
         """Loads pending state. Raises ConfigError if a data loader could not continue from it."""
@@ -474,9 +473,9 @@ class TrainingState:
                 "epochs(), or do not register it, so that it begins again"
             )
         # A DataLoader drops its iterator when it loads a state, so only the script can keep that alive.
-        iterator = getattr(value, "_iterator", None) if isinstance(value, DataLoader) else None
-        stale = None if iterator is None else weakref.ref(iterator)
-        del iterator
+        stale = None
+        if isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None:
+            stale = weakref.ref(value._iterator)
         value.load_state_dict(self._pending_objects.pop(name))
         if stale and stale() not in (None, getattr(value, "_iterator", None)):
             raise ConfigError(
@@ -507,17 +506,6 @@ class TrainingState:
         }
 
 
-def _reshard_state(optimizer: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
-    """Turns the saved shards of per-parameter state, such as Adam's moments, back into DTensors."""
-    parameters = parameters_of(optimizer)
-
-    def convert(parameter: Tensor, value: Any) -> Any:
-        if isinstance(value, Tensor) and not is_sharded(value) and value.shape == local(parameter).shape:
-            return shard_like(parameter, value.to(parameter.device))
-        return value
-
-    converted = {
-        index: {key: convert(parameters[index], value) for key, value in values.items()}
-        for index, values in state["state"].items()
-    }
-    return {**state, "state": converted}
+def _is_scheduler(value: Any) -> bool:
+    """Also recognizes the schedulers and wrappers of other libraries, which have no common base class."""
+    return hasattr(value, "optimizer") or hasattr(value, "scheduler")

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
-from .._state.replica import LocalHook
+from .._state.local_hook import LocalHook
 
 
 class CommunicatingOptimizerCheck:

@@ -36,7 +36,8 @@ from .._runtime.peer import Ending, StrPath, make_options
 from .._runtime.topology import Links, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import Batches
-from .._state.replica import Anchor, Replica
+from .._state.loads import WeightLoadTracker
+from .._state.replica import Replica
 from .._state.state import Stateful, TrainingState
 from .evaluation import EvaluationFunction
 from .losses import to_float
@@ -234,7 +235,7 @@ class Gossip:
             )
             self._optimizers = OptimizerSet(comm)
             self._replica = Replica(comm, WeightCopies(self._optimizers))
-            self._anchor = Anchor(comm)
+            self._anchor = WeightLoadTracker(comm)
             self._lr_scale = LrScale(comm, self._optimizers)
             self._statistics = BatchStatistics(comm)
             self._state = TrainingState(

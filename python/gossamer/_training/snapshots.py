@@ -32,30 +32,47 @@ class _Mean:
         self._priority = math.inf  # of the peer that provides the tensors which are not averaged
         self._copied: dict[str, Tensor] = {}
         self._sums: dict[str, Tensor] = {}
+        self._left_out: dict[str, Tensor] = {}  # for each element, how many values were not finite
 
     def add(self, replica: Replica, step: int, priority: int, averages: bool) -> None:
         tensors = {name: tensor.detach() for name, tensor in replica.varying_tensors().items()}
-        for name in list(self._sums) if self.steps else ():
-            if name in tensors and tensors[name].shape == self._sums[name].shape:
-                self._sums[name] += tensors[name]
-            else:  # such as a cache, which stays local
-                del self._sums[name]
         if not self.steps:
-            self._sums = {
-                name: t.to(torch.promote_types(t.dtype, torch.float64), copy=True)
-                for name, t in tensors.items()
-            }
+            for name, tensor in tensors.items():
+                dtype = torch.promote_types(tensor.dtype, torch.float64)
+                self._sums[name] = torch.zeros_like(tensor, dtype=dtype)
+        untrained = replica.untrained_names()
+        for name in list(self._sums):
+            if name not in tensors or tensors[name].shape != self._sums[name].shape:
+                del self._sums[name]  # such as a cache, which stays local
+            elif name in untrained and not tensors[name].isfinite().all():
+                self._add_finite_elements(name, tensors[name])
+            else:
+                self._sums[name] += tensors[name]
         if priority < self._priority:
             self._priority = priority
-            names = replica.not_averaged(tensors) if averages else tensors
+            names = list(tensors)
+            if averages:
+                names = replica.copied_tensors(tensors)
             self._copied = {name: tensors[name].clone() for name in names}
         self.steps.append(step)
+
+    def _add_finite_elements(self, name: str, tensor: Tensor) -> None:
+        finite = tensor.isfinite()
+        self._sums[name] += tensor.where(finite, 0)
+        self._left_out[name] = self._left_out.get(name, 0) + (~finite).int()
 
     def values_for(self, replica: Replica) -> Iterator[tuple[Tensor, Tensor]]:
         for name, tensor in replica.varying_tensors().items():
             if name in self._sums and tensor.shape == self._sums[name].shape:
-                value = self._copied[name] if name in self._copied else self._sums[name] / len(self.steps)
-                yield tensor, torch.empty_like(tensor).copy_(value)
+                yield tensor, torch.empty_like(tensor).copy_(self._value(name, tensor.detach()))
+
+    def _value(self, name: str, own: Tensor) -> Tensor:
+        if name in self._copied:
+            return self._copied[name]
+        if name not in self._left_out:
+            return self._sums[name] / len(self.steps)
+        counts = len(self.steps) - self._left_out[name]
+        return torch.where(counts > 0, self._sums[name] / counts, own)
 
 
 @dataclasses.dataclass

@@ -15,7 +15,8 @@ from .._optim.optimizer_set import OptimizerSet
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.loop import Loop
-from .._state.replica import Anchor, Replica
+from .._state.loads import WeightLoadTracker
+from .._state.replica import Replica
 from .._state.state import TrainingState
 from .assumptions import LocalModelCheck, PerStepCollectiveCheck
 from .evaluation import EvaluationFunction, Evaluations
@@ -44,7 +45,7 @@ class Steps:
         statistics: BatchStatistics,
         replica: Replica,
         state: TrainingState,
-        anchor: Anchor,
+        anchor: WeightLoadTracker,
         *,
         output_dir: str,
         collectives_remedy: str,

@@ -1,0 +1,112 @@
+"""Describes the hyperparameters that a script has chosen, to report those that a checkpoint replaces."""
+
+import collections
+import contextlib
+import inspect
+import numbers
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+# An optimizer that contains others has their settings, but not their constructors.
+_COMMON_SETTINGS = ("lr", "weight_decay", "betas", "eps", "momentum")
+# Constructor arguments that hold progress or select an implementation.
+_NOT_SETTINGS = {"params", "last_epoch", "verbose", "foreach", "fused", "capturable", "differentiable"}
+
+
+def hyperparameters(owner: Any) -> dict[str, str]:
+    """Returns the numbers, flags and strings among the arguments of an optimizer or scheduler, as text.
+
+    The other entries of their state, such as step counts, change during training. Other objects have none.
+    """
+    if isinstance(owner, Optimizer):
+        return _of_optimizer(owner)
+    values = {}
+    if isinstance(owner, LRScheduler):
+        for name in _argument_names(owner):
+            if text := _format(getattr(owner, name, None)):
+                values[name] = text
+    # SequentialLR and ChainedScheduler contain schedulers, as does Accelerate's wrapper.
+    parts = list(getattr(owner, "_schedulers", []))
+    if hasattr(owner, "scheduler"):
+        parts.append(owner.scheduler)
+    for part in parts:
+        for name, text in hyperparameters(part).items():
+            key = f"{type(part).__name__}.{name}"
+            values[key] = f"{values.get(key, '')}, {text}".removeprefix(", ")
+    return values
+
+
+def warn_about_replaced(
+    script: Mapping[str, str], saved: Mapping[str, str], source: str, remedy: str
+) -> None:
+    """Warns once if any ``hyperparameters()`` differ. ``source`` is followed by the saved values."""
+    names = [name for name in script if name in saved and saved[name] != script[name]]
+    if names:
+        used = " and ".join(f"{name}={saved[name]}" for name in names)
+        ignored = " and ".join(f"{name}={script[name]}" for name in names)
+        warnings.warn(f"{source} {used}, so the script's {ignored} has no effect; {remedy}", stacklevel=2)
+
+
+@contextlib.contextmanager
+def reporting_replaced(owners: Iterable[Any], remedy: str, enabled: bool) -> Iterator[None]:
+    """Warns if the block loads a checkpoint that replaces hyperparameters of optimizers or schedulers."""
+    before = []
+    if enabled:
+        before = [(owner, hyperparameters(owner)) for owner in owners]
+    yield
+    for owner, script in before:
+        source = f"the run continues with the {type(owner).__name__} of its checkpoint, which has"
+        warn_about_replaced(script, hyperparameters(owner), source, remedy)
+
+
+def _of_optimizer(optimizer: Optimizer) -> dict[str, str]:
+    # Accelerate's wrapper has the groups of the optimizer inside it, but not its constructor.
+    names = [*_COMMON_SETTINGS, *_argument_names(getattr(optimizer, "optimizer", optimizer))]
+    groups = [_unscheduled(group) for group in optimizer.param_groups]
+    values = {}
+    for name in names:
+        texts = [_format(group.get(name)) for group in groups]
+        if any(texts):
+            values[name] = ", ".join(filter(None, texts))
+    return values
+
+
+def _unscheduled(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a parameter group without the effect of PyTorch's schedulers."""
+    values = dict(group)
+    if "initial_lr" in group:
+        values["lr"] = group["initial_lr"]
+    if "max_momentum" in group:  # OneCycleLR and CyclicLR also cycle the momentum
+        values.pop("momentum", None)
+        values.pop("betas", None)
+    return values
+
+
+def _argument_names(owner: Any) -> list[str]:
+    """Includes the arguments of base classes, to which a subclass may pass ``**kwargs``."""
+    names: list[str] = []
+    for kind in type(owner).__mro__:
+        constructor = vars(kind).get("__init__")
+        if inspect.isfunction(constructor):
+            names += inspect.signature(constructor).parameters
+    return [name for name in names if name not in _NOT_SETTINGS]
+
+
+def _format(value: Any) -> str:
+    """Returns an empty string for a value that is not a plain setting, such as a function."""
+    if isinstance(value, bool | str):
+        return str(value)
+    if isinstance(value, numbers.Real) or (isinstance(value, Tensor) and value.numel() == 1):
+        return f"{float(value):.7g}"  # the precision of a float32 tensor
+    if isinstance(value, collections.Counter):  # the milestones of MultiStepLR
+        value = sorted(value.elements())
+    if isinstance(value, list | tuple):
+        items = [_format(item) for item in value]
+        if items and all(items):
+            return f"({', '.join(items)})"
+    return ""

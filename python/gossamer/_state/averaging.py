@@ -1,0 +1,243 @@
+"""Makes tensors that gossip does not exchange, such as buffers, equal on all processes.
+
+``is_copied()`` is the only rule for them. Evaluations, final models and simulations apply it directly, and
+checkpoints store its result.
+"""
+
+import hashlib
+import warnings
+from collections.abc import Iterator, Mapping
+
+import numpy
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.parametrizations import _SpectralNorm
+from torch.nn.utils.spectral_norm import SpectralNorm
+
+from .._comm.communicator import Communicator
+from .._comm.tensors import CHUNK_SIZE, as_bytes, is_dense, is_sharded, local
+from .._runtime.errors import ConfigError, SourceLostError
+
+
+def is_copied(value: Tensor, is_singular_vector: bool) -> bool:
+    """Returns whether the averaged model takes a tensor from the first peer, because a mean makes no sense.
+
+    Each element of any other tensor is the mean of the peers' finite values.
+
+    Args:
+        value: The first peer's value of a buffer or frozen parameter.
+        is_singular_vector: Whether it is one of the ``singular_vectors()``.
+    """
+    if is_singular_vector or not is_dense(value):
+        return True
+    if not value.is_floating_point() or value.element_size() == 1:  # counters, indices and quantized codes
+        return True
+    return is_mask(value)
+
+
+def is_mask(tensor: Tensor) -> bool:
+    """Returns whether a tensor consists of zeros and ones, and has both. A mean of masks is not a mask."""
+    if not (is_dense(tensor) and (tensor.is_floating_point() or tensor.dtype == torch.bool)):
+        return False
+    ones = int((tensor == 1).sum())
+    return 0 < ones < tensor.numel() and ones == int((tensor != 0).sum())
+
+
+def singular_vectors(model: nn.Module) -> set[str]:
+    """Returns the names of the buffers of spectral norm. Their signs are arbitrary, so a mean could be 0."""
+    names = set()
+    for path, module in model.named_modules():
+        if isinstance(module, _SpectralNorm):  # the parametrization has the buffers `_u` and `_v`
+            stems = [""]
+        else:  # the older hook adds buffers such as `weight_u` to the layer
+            hooks = module._forward_pre_hooks.values()
+            stems = [hook.name for hook in hooks if isinstance(hook, SpectralNorm)]
+        for stem in stems:
+            names.add(f"{path}.{stem}_u".lstrip("."))
+            names.add(f"{path}.{stem}_v".lstrip("."))
+    return names
+
+
+class TensorCombiner:
+    """The collectives that compare, copy and average named tensors. Equal tensors are never sent."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._warned_about_masks = False
+
+    def copy_from_rank_0(self, tensors: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+        """Yields the name and rank 0's value of each tensor that differs between processes.
+
+        Raises:
+            ConfigError: A tensor is missing on some processes, or has another shape or type there.
+        """
+        names, _ = self._find_differences(tensors, strict=True)
+        for batch in _batches(tensors, names):
+            yield from self._fetch(batch, 0).items()
+
+    def combine(
+        self, tensors: dict[str, Tensor], source: int | None, singular: set[str]
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        """Yields each tensor that differs between processes, with the value that all of them should use.
+
+        Args:
+            tensors: Those whose shape or existence differs, such as caches, stay local.
+            source: The peer that provides all values, or None to follow ``is_copied()``.
+            singular: The names of the singular vectors among the tensors.
+        """
+        names, root = self._find_differences(tensors, strict=False)
+        if source is not None:
+            root = self._comm.ranks_by_node[source][0]
+        for batch in _batches(tensors, names):
+            values, root = self._fetch_from_survivor(batch, root)
+            if source is None:
+                self._warn_about_masks(values, root)
+                # All processes judge the root's values, so they agree on which tensors to average.
+                averaged = [name for name in batch if not is_copied(values[name], name in singular)]
+                if averaged:
+                    means = self._finite_means([(batch[name], values[name]) for name in averaged])
+                    values.update(zip(averaged, means, strict=True))
+            for name, tensor in batch.items():
+                yield tensor, values[name]
+
+    def _warn_about_masks(self, values: dict[str, Tensor], root: int) -> None:
+        if self._comm.rank != root or self._warned_about_masks:
+            return
+        masks = [name for name, value in values.items() if is_mask(value)]
+        if masks:
+            self._warned_about_masks = True
+            warnings.warn(
+                f"the mask {masks[0]} differs between peers, so the averaged model has that of rank "
+                f"{root}; compute masks from the same weights, for example by pruning inside "
+                "averaged_model() on all ranks. To prune a tensor again, pass its `_orig` parameter as "
+                "importance_scores",
+                stacklevel=1,
+            )
+
+    def _finite_means(self, pairs: list[tuple[Tensor, Tensor]]) -> Iterator[Tensor]:
+        """For pairs of a tensor and a value that all processes share, yields the mean of the finite elements.
+
+        Where there are none, as in an attention mask, the result is the common value.
+        """
+        # The collective uses float32. Averaging differences to the common value preserves float64 precision.
+        bases, differences = [], []
+        for tensor, common in pairs:
+            base = common.to(torch.promote_types(common.dtype, torch.float32)).nan_to_num(0, 0, 0)
+            bases.append(base)
+            differences.append((local(tensor) - base).flatten().to(self._comm.flat.device, torch.float32))
+        difference, sharded = torch.cat(differences), is_sharded(pairs[0][0])
+        del differences
+
+        means = self._comm.average(difference, sharded)
+        if not means.isfinite().all():  # all processes see the same means, so all of them take this branch
+            finite = difference.isfinite()
+            means = self._comm.average(difference.where(finite, 0), sharded)
+            means /= self._comm.average(finite.float(), sharded)
+
+        parts = means.split([base.numel() for base in bases])
+        for (_, common), base, part in zip(pairs, bases, parts, strict=True):
+            mean = part.view(base.shape).to(base.device)
+            yield torch.where(mean.isfinite(), base + mean, common).to(common.dtype)
+
+    def _find_differences(self, tensors: dict[str, Tensor], strict: bool) -> tuple[list[str], int]:
+        """Returns the names of the tensors whose values differ between processes, and the lowest live rank.
+
+        Tensors whose shape or existence differs are an error if ``strict``, and are otherwise left out.
+        """
+        if self._comm.world_size == 1:
+            return [], 0
+        layouts, digests = self._gather_summaries(tensors)
+        differing = []
+        for name in sorted(set().union(*layouts.values())):
+            types = {layout.get(name, "missing") for layout in layouts.values()}
+            if len(types) == 1:
+                if self._values_differ(name, is_sharded(tensors[name]), digests):
+                    differing.append(name)
+            elif strict:
+                raise ConfigError(
+                    f"buffer {name} differs between ranks ({' vs. '.join(sorted(types))}); build the same "
+                    "model on every rank"
+                )
+        return differing, min(layouts)
+
+    def _gather_summaries(
+        self, tensors: dict[str, Tensor]
+    ) -> tuple[dict[int, dict[str, str]], dict[int, dict[str, str]]]:
+        """Returns the tensors' types and shapes, and the digests of their values, by rank and name."""
+        # Large messages take one broadcast per process, so names and types are sent only if they differ.
+        layout = {name: f"{tensor.dtype} {list(tensor.shape)}" for name, tensor in tensors.items()}
+        fingerprint = hashlib.sha256(repr(layout).encode()).hexdigest()
+        gathered = self._comm.all_gather((fingerprint, " ".join(map(_digest, tensors.values()))))
+        layouts = dict.fromkeys(gathered, layout)
+        if any(theirs != fingerprint for theirs, _ in gathered.values()):
+            layouts = self._comm.all_gather(layout)
+
+        ranks = gathered.keys() & layouts.keys()  # a peer may have failed between the two collectives
+        digests = {}
+        for rank in ranks:
+            _, text = gathered[rank]
+            digests[rank] = dict(zip(layouts[rank], text.split(), strict=True))
+        return {rank: layouts[rank] for rank in ranks}, digests
+
+    def _values_differ(self, name: str, sharded: bool, digests: Mapping[int, dict[str, str]]) -> bool:
+        groups = [tuple(digests)]
+        if sharded:  # shards are comparable only between processes with the same local rank
+            groups = list(zip(*self._comm.ranks_by_node, strict=True))
+        return any(len({digests[rank][name] for rank in ranks}) > 1 for ranks in groups)
+
+    def _fetch_from_survivor(self, batch: dict[str, Tensor], root: int) -> tuple[dict[str, Tensor], int]:
+        """Like ``_fetch()``, but turns to the lowest live rank if the root fails. Also returns the root."""
+        while True:
+            try:
+                return self._fetch(batch, root), root
+            except SourceLostError:
+                root = min(self._comm.all_gather(None))
+
+    def _fetch(self, batch: dict[str, Tensor], root: int) -> dict[str, Tensor]:
+        """Returns the values that rank ``root`` has for one of the ``_batches()``."""
+        first_name, first = next(iter(batch.items()))
+        if not is_dense(first):  # it is alone in its batch
+            return {first_name: self._comm.broadcast(first, root).to(first.device)}
+
+        values = {name: local(tensor).clone() for name, tensor in batch.items()}
+        if len(values) == 1:  # it may be large, so it is not copied again
+            self._comm.broadcast_tensor(values[first_name], root, is_sharded(first))
+            return values
+
+        data = torch.cat([as_bytes(value).to(self._comm.flat.device) for value in values.values()])
+        self._comm.broadcast_tensor(data, root, is_sharded(first))
+        parts = data.split([value.nbytes for value in values.values()])
+        for value, part in zip(values.values(), parts, strict=True):
+            value.copy_(part.clone().view(value.dtype).view(value.shape))  # the clone is aligned
+        return values
+
+
+def _batches(tensors: dict[str, Tensor], names: list[str]) -> Iterator[dict[str, Tensor]]:
+    """Groups the named tensors for collectives: small dense ones together, and shards apart from the rest."""
+    for sharded in False, True:
+        batch: dict[str, Tensor] = {}
+        size = 0
+        for name in names:
+            tensor = tensors[name]
+            if is_sharded(tensor) != sharded:
+                continue
+            count = tensor.numel()
+            if not is_dense(tensor):  # it cannot be concatenated, so it needs a batch of its own
+                count = CHUNK_SIZE + 1
+            if batch and size + count > CHUNK_SIZE:
+                yield batch
+                batch, size = {}, 0
+            batch[name] = tensor
+            size += count
+        if batch:
+            yield batch
+
+
+def _digest(tensor: Tensor) -> str:
+    parts = [tensor]
+    if not is_dense(tensor):
+        coo = tensor.detach().to_sparse_coo().coalesce()
+        parts = [coo.indices(), coo.values()]
+    # Tensor.numpy() would make the storage fixed in size, but quantization observers resize their buffers.
+    arrays = (numpy.from_dlpack(as_bytes(part).cpu()) for part in parts)
+    return "".join(hashlib.sha256(array.data).hexdigest()[:16] for array in arrays)

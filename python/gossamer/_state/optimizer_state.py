@@ -1,0 +1,188 @@
+"""Saves and restores the optimizers. Their state dicts are opaque, and may have any form."""
+
+import weakref
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from .._comm.serialization import encode
+from .._comm.tensors import checksum, is_sharded, shard_like
+from .._optim.hyperparameters import warn_about_replaced
+from .._optim.optimizer_set import OptimizerSet
+from .._optim.optimizers import parameters_of
+from .._runtime.errors import ConfigError
+
+
+class OptimizerStates:
+    """The optimizers' part of the training state.
+
+    Attributes:
+        pending: Loaded entries by name, until the script attaches their optimizers.
+    """
+
+    def __init__(self, optimizers: OptimizerSet) -> None:
+        self._optimizers = optimizers
+        self.pending: dict[str, Any] = {}
+        # The values in the parameter groups that were loaded since the last step.
+        self._loaded_groups: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
+
+    def collect(self) -> dict[str, Any]:
+        """Returns an entry for each optimizer, whose tensors are not copies.
+
+        Raises:
+            ConfigError: An optimizer could not load its state dict from that entry.
+        """
+        entries = {}
+        for name, optimizer in self._optimizers.by_name().items():
+            state_dict = optimizer.state_dict()
+            entries[name] = {
+                "state_dict": state_dict,
+                "shards": _locate_shards(optimizer, state_dict, name),
+                "settings": self._optimizers.settings[optimizer],
+                "idle": optimizer in self._optimizers.idle,
+                "stepped": optimizer in self._optimizers.stepped,
+            }
+        # A checkpoint that is written before an optimizer exists must not lose that optimizer's state.
+        return {**entries, **self.pending}
+
+    def load_pending(self, reports_changes: bool) -> list[Optimizer]:
+        """Loads the entries whose optimizers are attached, and returns those optimizers."""
+        if not self.pending:  # this runs between all steps, and naming the optimizers takes time
+            return []
+        loaded = []
+        for name, optimizer in self._optimizers.by_name().items():
+            if name in self.pending:
+                self._load(optimizer, self.pending.pop(name), reports_changes)
+                loaded.append(optimizer)
+        return loaded
+
+    def _load(self, optimizer: Optimizer, entry: Mapping[str, Any], reports_changes: bool) -> None:
+        if reports_changes:
+            warn_about_replaced(
+                self._optimizers.settings[optimizer],
+                entry["settings"],
+                "the run continues with the optimizer of its checkpoint, which began with",
+                "change param_groups after resume(), or begin a new run with start_from()",
+            )
+        self._optimizers.settings[optimizer] = entry["settings"]
+        if entry["idle"]:
+            self._optimizers.idle.add(optimizer)
+        else:
+            self._optimizers.idle.discard(optimizer)
+        if entry["stepped"]:
+            self._optimizers.stepped.add(optimizer)
+        optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
+        self._loaded_groups[optimizer] = [_copy_values(group) for group in optimizer.param_groups]
+
+    def restore_groups(self, optimizer: Optimizer) -> None:
+        """Undoes changes of the parameter groups since they were loaded, unless a step has followed."""
+        for group, values in zip(
+            optimizer.param_groups, self._loaded_groups.get(optimizer, []), strict=False
+        ):
+            group.update(_copy_values(values))
+
+    def end_step(self) -> None:
+        self._loaded_groups.clear()
+
+    def reject_late_optimizer(self, optimizer: Optimizer) -> None:
+        """Raises ConfigError if state is waiting for an optimizer that is already taking its first step."""
+        if self._optimizers.key(optimizer) in self.pending:
+            raise ConfigError(
+                f"this {type(optimizer).__name__} has saved state but was not attached; pass it to join(), "
+                "or call attach(optimizer) before resume()"
+            )
+
+
+def state_checksums(optimizer: Optimizer) -> list[int]:
+    """Returns checksums of an optimizer's tensors, except for hyperparameters, which a script may change."""
+    tensors: dict[str, Tensor] = {}
+    encode(optimizer.state_dict(), "state", tensors)
+    hyperparameters = set()
+    for group in optimizer.param_groups:
+        hyperparameters.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
+    return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]
+
+
+def _copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
+    values = {}
+    for key, value in group.items():
+        if isinstance(value, Tensor):  # schedulers change a learning rate of this type in place
+            values[key] = value.clone()
+        elif key != "params":
+            values[key] = value
+    return values
+
+
+def _map_tensors(value: Any, function: Callable[[Tensor], Any], path: str) -> Any:
+    """Applies a function to the tensors of a state dict, in an order that a checkpoint preserves.
+
+    Raises:
+        ConfigError: The state dict has a container that a checkpoint would not give back as it was.
+    """
+    if isinstance(value, Tensor):
+        return function(value)
+    if isinstance(value, Mapping):
+        if any(isinstance(key, Tensor) for key in value):
+            raise ConfigError(
+                f"cannot save {path}, because its keys are tensors, which would match no parameter after "
+                "resuming; let state_dict() use the indices or names of the parameters"
+            )
+        return {key: _map_tensors(item, function, f"{path}/{key}") for key, item in value.items()}
+    if isinstance(value, tuple) and hasattr(value, "_fields"):
+        raise ConfigError(
+            f"cannot save {path}, because this {type(value).__name__} would be a plain tuple after "
+            "resuming; let state_dict() convert it to a dict"
+        )
+    if isinstance(value, list | tuple):
+        items = [_map_tensors(item, function, f"{path}/{index}") for index, item in enumerate(value)]
+        if isinstance(value, tuple):
+            return tuple(items)
+        return items
+    return value
+
+
+def _locate_shards(optimizer: Optimizer, state_dict: Any, name: str) -> list[int | None]:
+    """For each tensor, returns the index of a parameter that is sharded like it, or None if it is whole.
+
+    A checkpoint holds only the local part of a DTensor, such as Adam's moments under FSDP2.
+    """
+    layouts = {}
+    for index, parameter in enumerate(parameters_of(optimizer)):
+        if is_sharded(parameter):
+            layouts[_layout(parameter)] = index
+    shards: list[int | None] = []
+
+    def locate(tensor: Tensor) -> None:
+        if not is_sharded(tensor):
+            shards.append(None)
+        elif _layout(tensor) in layouts:
+            shards.append(layouts[_layout(tensor)])
+        else:
+            raise ConfigError(
+                f"cannot save {name}, because it has a DTensor of shape {list(tensor.shape)} that is sharded "
+                "like none of its parameters; use another optimizer, or replicate the model within the node"
+            )
+
+    _map_tensors(state_dict, locate, name)
+    return shards
+
+
+def _restore_shards(optimizer: Optimizer, state_dict: Any, shards: list[int | None]) -> Any:
+    """Turns the tensors that ``_locate_shards()`` has found back into DTensors."""
+    if all(index is None for index in shards):
+        return state_dict
+    parameters, indices = parameters_of(optimizer), iter(shards)
+
+    def restore(tensor: Tensor) -> Tensor:
+        index = next(indices)
+        if index is None or is_sharded(tensor):  # Gossip.state_dict() keeps DTensors as they are
+            return tensor
+        return shard_like(parameters[index], tensor.to(parameters[index].device))
+
+    return _map_tensors(state_dict, restore, type(optimizer).__name__)
+
+
+def _layout(tensor: Any) -> tuple[Any, ...]:
+    return tensor.shape, tensor.device_mesh, tuple(tensor.placements)

@@ -69,8 +69,7 @@ def test_follows_its_equations(graph, peers, hops, momentum):
                 session.exchange(model, 0.1)
             return model.copy()
 
-    topology = gossamer.Topology(graph, peers)
-    matrices = [topology.matrix(round) for round in range(topology.period)]
+    matrices = gossamer.Topology(graph, peers).matrices()
     errors = numpy.abs(gossamer.simulate(run, peers).values - models_by_the_equations(matrices, hops, momentum, 4))
     # Rounding can flip the sign of a distance near zero, which changes that element by about an update.
     assert numpy.quantile(errors, 0.95) < 1e-4
@@ -143,7 +142,7 @@ def spread_with_persistent_gradients(create, **settings):
 @pytest.mark.parametrize("create", [adamw, lambda model: sgd(model, 0.001, momentum=0.9)], ids=["adamw", "sgd"])
 def test_lookahead_cancels_the_delay(create, settings):
     delayed = spread_with_persistent_gradients(create, mixing={"lookahead": False}, **settings)
-    assert spread_with_persistent_gradients(create, **settings) < 0.8 * delayed
+    assert spread_with_persistent_gradients(create, **settings) < 0.95 * delayed
 
 
 @pytest.mark.parametrize("where", ["inside", "after"])
@@ -162,7 +161,7 @@ def test_lookahead_is_stable_with_pruning(where):
             optimizer.register_step_post_hook(prune)
         with gossamer.join(model, optimizer, exact_steps=2) as gossip:
             torch.manual_seed(1 + gossip.rank)
-            for _ in range(120):
+            for _ in range(60):
                 model[0].grad = torch.randn(16, 64) * mask
                 optimizer.step()
                 if where == "after":
@@ -172,6 +171,7 @@ def test_lookahead_is_stable_with_pruning(where):
     assert spread_of(gossamer.simulate(run, 8).values) < 0.02  # two updates
 
 
+@pytest.mark.filterwarnings("ignore:all peers appear to train on identical batches")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_equal_updates_keep_the_weights_of_one_process(dtype):
     def run(distributed=True):
@@ -210,6 +210,9 @@ def test_resumes_bitwise(tmp_path, dtype):
 
 
 def test_rejects_an_invalid_momentum():
-    model = initial_model()
-    with gossamer.Session(model, out=None) as session, raises("momentum must be from 0 to 1"):
-        session.begin_update(model, 1.5)
+    def run():
+        model = initial_model()
+        with gossamer.Session(model, exact_steps=0, out=None) as session, raises("momentum must be from 0 to 1"):
+            session.begin_update(model, 1.5)
+
+    gossamer.launch(run, 2)

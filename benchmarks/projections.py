@@ -12,6 +12,7 @@ import statistics
 import subprocess
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -39,7 +40,8 @@ class Model(NamedTuple):
 
 class Method(NamedTuple):
     settings: dict[str, Any]
-    hops_per_step: float
+    bytes_per_hop: float  # for each parameter
+    hops_per_step: Callable[[int], float]  # by the number of nodes
     exact_start: bool = False
 
 
@@ -70,9 +72,9 @@ NETWORKS = {
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
 METHODS = {
-    "Default": Method({"exact_steps": 0}, hops_per_step=2, exact_start=True),
+    "Default": Method({"exact_steps": 0}, 9 / 64, lambda nodes: min(4, math.ceil(math.log2(nodes))), exact_start=True),
     "DiLoCo over gossip": Method(
-        {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1 / 12
+        {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1, lambda _: 1 / 12
     ),
 }
 TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
@@ -94,11 +96,11 @@ def all_reduce_step_time(
 
 def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: int, method: Method) -> float:
     """Returns the mean step time in seconds of a simulated run without an exact start."""
-    # The host prepares one chunk while another travels, so the slower of the two limits the rate. A hop has
-    # at most a byte per parameter.
-    host_s = model.host_s + (not network.rdma) * STAGING_SECONDS_PER_GB * 1e-9 * model.parameters / GPUS
-    gbit_per_s = min(network.usable_gbit_per_s, 8e-9 * model.parameters / host_s)
-    compute_s = model.compute_s + method.hops_per_step * model.kernel_s
+    # The host prepares one chunk while another travels, so the slower of the two limits the rate.
+    gigabytes = 1e-9 * method.bytes_per_hop * model.parameters
+    host_s = model.host_s + (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes / GPUS
+    gbit_per_s = min(network.usable_gbit_per_s, 8 * gigabytes / host_s)
+    compute_s = model.compute_s + method.hops_per_step(nodes) * model.kernel_s
     cluster = {
         "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
@@ -168,7 +170,7 @@ def measure_host_seconds() -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gossamer", default="gossamer", help="path of the gossamer command")
-    parser.add_argument("--nodes", type=int, nargs="+", default=[8, 1024])
+    parser.add_argument("--nodes", type=int, nargs="+", default=[8, 32])
     parser.add_argument("--measure-host", action="store_true", help="only measure the CPU time per chunk")
     args = parser.parse_args()
     if args.measure_host:

@@ -24,6 +24,7 @@ half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], 
         pytest.param("--peers 2 --steps 2 --cases default", marks=pytest.mark.full),
         pytest.param("--dtype float32", marks=pytest.mark.long),
         pytest.param("--dtype bfloat16", marks=pytest.mark.long),
+        pytest.param("--peers 2 --replicas 8 --cases default", marks=pytest.mark.long),
         pytest.param("--peers 2 --shards 4 --mib 256 --cases d-psgd all-reduce", marks=pytest.mark.long),
     ],
 )

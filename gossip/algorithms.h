@@ -79,10 +79,10 @@ struct Preset {
   bool adapts_to_peers = false;  // the hops and the overlap depend on the number of peers
 };
 
-// The length of the exact start in tuned presets. Most of the gap to all-reduce would arise in these steps.
-inline constexpr std::uint64_t kTunedExactSteps = 100;
-// The same for `algorithm: auto`, whose gossip steps are so cheap that the start is much of a run's traffic.
-inline constexpr std::uint64_t kDefaultExactSteps = 100;
+// The length of the exact start in tuned presets. Each of its steps sends as much as 15 to 30 of the
+// default's gossip steps, and a longer start did not measurably improve the models of up to 8 peers
+// (docs/benchmark.md).
+inline constexpr std::uint64_t kTunedExactSteps = 25;
 
 // How an algorithm communicates in a particular run. Buffers are planned from this before any mixer exists.
 struct TrafficPlan {

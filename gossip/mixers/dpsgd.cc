@@ -163,7 +163,7 @@ Algorithm dpsgd_algorithm() {
           // This is `algorithm: auto` where one-bit gossip is not possible.
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = {.codec = CodecId::dither8},
-                          .exact_steps = kDefaultExactSteps,
+                          .exact_steps = kTunedExactSteps,
                           .adapts_to_peers = true},
           .traffic = [](const MixerSetup& setup) { return TrafficPlan{.hops = hops_of(setup)}; },
           .make = make_dpsgd};

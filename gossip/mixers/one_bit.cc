@@ -374,7 +374,7 @@ Algorithm one_bit_algorithm() {
           // This is `algorithm: auto`.
           .tuned = Preset{.family = kFamily,
                           .compression = kSigns,
-                          .exact_steps = kDefaultExactSteps,
+                          .exact_steps = kTunedExactSteps,
                           .adapts_to_peers = true},
           .traffic = one_bit_traffic,
           .graph_state_vectors = one_bit_state_vectors,

@@ -6,6 +6,8 @@ from entry_points import FRAMEWORKS, Job, launch, rank, train, training_argument
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from transformers import Trainer
 
+import gossamer
+from gossamer.integrations.accelerate import GossipAccelerator
 from gossamer.integrations.transformers import GossipTrainer
 
 
@@ -54,3 +56,52 @@ def test_trainer_counts_the_tokens_of_all_peers(tmp_path):
     for expected, actual in launch(lambda: (fit(Trainer), fit(GossipTrainer, gossip={"exact_steps": 5}))):
         assert actual[0] == pytest.approx(expected[0]) and expected[0] == [4 * 17] * 12
         assert actual[1] == pytest.approx(expected[1], rel=0.01)
+
+
+class VaryingLoss(torch.nn.Linear):
+    """Its loss is the mean of the labels, or does not use their number. It adds an undivided term."""
+
+    def forward(self, labels, num_items_in_batch=None, **kwargs):
+        loss = 0.25 + 0 * (self.weight.sum() + self.bias.sum())
+        if self.divides:
+            loss = loss + labels.clamp(min=0).sum() / num_items_in_batch
+        return {"loss": loss}
+
+
+@pytest.mark.parametrize("divides, loss_scaling", [(True, False), (True, True), (False, False)])
+def test_trainer_logs_the_loss_of_ddp(tmp_path, divides, loss_scaling):
+    def fit(trainer_class, **settings):
+        model = VaryingLoss(1, 1)
+        model.divides = divides
+        generator = torch.Generator().manual_seed(0)
+        lengths = torch.randint(1, 17, (170,), generator=generator)
+        data = [{"labels": torch.tensor([n] * n + [-100] * (16 - n))} for n in lengths.tolist()]
+        options = {"logging_strategy": "steps", "logging_steps": 2}
+        job = Job("trainer", tmp_path, None, accumulation=2, options=options)
+        trainer = trainer_class(model, training_arguments(job), train_dataset=data, **settings)
+        if loss_scaling:
+            trainer.accelerator.scaler = torch.amp.GradScaler("cpu")
+        trainer.train()
+        return [row for row in trainer.state.log_history if "loss" in row]
+
+    for expected, actual in launch(lambda: (fit(Trainer), fit(GossipTrainer, gossip={"exact_steps": 3}))):
+        assert [row["loss"] for row in actual] == pytest.approx([row["loss"] for row in expected], rel=1e-4)
+        assert "grad_norm" in actual[0]
+        assert "grad_norm" not in actual[-1] and "gossip/estimated_grad_norm" in actual[-1]
+
+
+def test_loss_that_the_script_divides_by_an_estimate_is_not_recorded(tmp_path):
+    def peer():
+        accelerator = GossipAccelerator(cpu=True, gossip={"exact_steps": 0, "out": tmp_path / "out"})
+        model = torch.nn.Linear(1, 1)
+        model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0))
+        for step in range(20):
+            tokens = 1 + (step + rank()) % 3
+            total = 3 * tokens + 0 * model(torch.ones(1)).sum()
+            accelerator.backward(total / accelerator.gossip.estimate_mean(tokens))
+            accelerator.gossip.log(total / tokens)
+            optimizer.step()
+        accelerator.end_training()
+
+    launch(peer)
+    assert set(gossamer.results(tmp_path / "out").metrics["loss"].dropna()) == {3}

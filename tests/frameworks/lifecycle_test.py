@@ -39,7 +39,7 @@ from lightning.pytorch.callbacks import (
     StochasticWeightAveraging,
 )
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer
+from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, Trainer, TrainerCallback
 from transformers.modeling_utils import unwrap_model
 
 import gossamer
@@ -246,13 +246,63 @@ def test_token_counting_is_no_barrier(tmp_path):
     launch(peer)
 
 
+@pytest.mark.parametrize("entry_point", FRAMEWORKS)
+@pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
+def test_resume_reports_a_replaced_learning_rate(tmp_path, monkeypatch, entry_point, algorithm):
+    def resume(optimizer):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            train(replace(resumed(job, optimizer=optimizer, epochs=2), save=False))
+        return [str(warning.message) for warning in caught if "no effect" in str(warning.message)]
+
+    monkeypatch.setitem(OPTIMIZERS, "faster", lambda parameters: torch.optim.AdamW(parameters, lr=0.5))
+    job = Job(entry_point, tmp_path, {"algorithm": algorithm}, save=True)
+    run(job)
+    assert launch(lambda: resume("adamw")) == [[], []]
+    (message,), others = launch(lambda: resume("faster"))
+    assert "has lr=0.01, so the script's lr=0.5 has no effect" in message and not others
+
+
+def test_reference_model_follows_the_averaged_model(tmp_path):
+    class Synchronizes(TrainerCallback):  # as TRL does with sync_ref_model=True
+        def on_step_end(self, args, state, control, model, **_):
+            if state.global_step % args.ref_model_sync_steps == 0:
+                model.reference[0].load_state_dict(model.state_dict())
+
+    def peer():
+        arguments = training_arguments(Job("trainer", tmp_path, None, options={"learning_rate": 0.01}))
+        arguments.sync_ref_model, arguments.ref_model_sync_steps = True, 3
+        task = Task("convnet")
+        task.reference = [Task("convnet")]
+        trainer = GossipTrainer(
+            task, arguments, train_dataset=TRAIN, gossip=LOCAL_ONLY, callbacks=[Synchronizes]
+        )
+        trainer.ref_model = task.reference[0]
+        trainer.train()
+        torch.testing.assert_close(trainer.ref_model.state_dict(), task.state_dict())
+
+    launch(peer)
+
+
+def test_warning_about_collectives_recommends_only_what_is_not_set(tmp_path):
+    def remedy(local_metrics):
+        arguments = training_arguments(Job("trainer", tmp_path, None))
+        return GossipTrainer(Task("convnet"), arguments, local_metrics=local_metrics)._collectives_remedy()
+
+    ((neither, metrics, both),) = launch(lambda: [remedy(value) for value in (False, True, "gather")], 1)
+    assert "local_metrics=True" in neither and "local_metrics='gather'" in neither
+    assert "local_metrics=True" not in metrics and "local_metrics='gather'" in metrics
+    assert "local_metrics" not in both
+
+
 @full
-def test_local_metrics_are_no_barrier(tmp_path):
+@pytest.mark.parametrize("local_metrics, method", [(True, "gather_for_metrics"), ("gather", "gather")])
+def test_local_metrics_are_no_barrier(tmp_path, local_metrics, method):
     on_batch = hold_back(0)
 
     class GatheringTrainer(Trainer):  # as TRL's trainers do
         def compute_loss(self, model, *args, **kwargs):
-            assert self.accelerator.gather_for_metrics(torch.tensor(rank())).tolist() == (
+            assert getattr(self.accelerator, method)(torch.tensor(rank())).tolist() == (
                 [rank()] if model.training else [0, 1]
             )
             return super().compute_loss(model, *args, **kwargs)
@@ -263,7 +313,9 @@ def test_local_metrics_are_no_barrier(tmp_path):
     def peer():
         arguments = training_arguments(Job("trainer", tmp_path, None))
         task = Task("convnet", on_batch)
-        trainer = Combined(task, arguments, train_dataset=TRAIN, gossip=LOCAL_ONLY, local_metrics=True)
+        trainer = Combined(
+            task, arguments, train_dataset=TRAIN, gossip=LOCAL_ONLY, local_metrics=local_metrics
+        )
         trainer.train()
         assert "eval_loss" in trainer.evaluate(TRAIN)
 

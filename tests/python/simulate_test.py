@@ -300,7 +300,7 @@ SHARED_MODEL = nn.Linear(1, 1)
     [
         (lambda: dist.init_process_group("gloo"), {}, ["torch.distributed", "collectives"]),
         (lambda: gossamer.join(mlp(), node_group=True), {}, ["node group", "each node as one peer"]),
-        (lambda: FrameworkGossip(mlp(), {}, 4, ""), {}, ["framework integration", "join()"]),
+        (lambda: FrameworkGossip(mlp(), {}, 4, "", ""), {}, ["framework integration", "join()"]),
         (print, {"params": {"end": threading.Lock()}}, ["argument `end`", "inside the function"]),
         (average, {"mixing": {"hops": threading.Lock()}}, ["mixing: a lock"]),
         (lambda: gossamer.launch(print), {}, ["launch()"]),

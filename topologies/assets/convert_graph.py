@@ -16,7 +16,9 @@ try:
     else:
         import networkx as nx
 except ImportError as error:
-    sys.exit(f"reading {FILE_FORMAT} requires {error.name}; run `{sys.executable} -m pip install {error.name}`")
+    sys.exit(
+        f"reading {FILE_FORMAT} requires {error.name}; run `{sys.executable} -m pip install {error.name}`"
+    )
 
 
 def read_gml(data: bytes) -> "nx.Graph":

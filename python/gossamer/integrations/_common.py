@@ -7,7 +7,7 @@ import shutil
 import sys
 import warnings
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DistributedSampler
 
 from .._core import StateSource
+from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
@@ -39,6 +40,7 @@ class FrameworkGossip(DdpGossip):
             Elastic runs instead need ``checkpoint_dir``, and accept ``shard_data``.
         world_size: Number of processes over which the framework shards the data.
         sharding_remedy: What to do if that is not the number of processes in the run.
+        collectives_remedy: How to avoid the framework's collectives in every step.
         has_loop: Whether the script writes the loop, and so can use ``steps()`` and ``checkpoint_dir``.
 
     Attributes:
@@ -47,17 +49,13 @@ class FrameworkGossip(DdpGossip):
         asynchronous: Whether the algorithm lets each peer train at its own pace.
     """
 
-    _collectives_remedy = (
-        "log less often, turn off include_num_input_tokens_seen, dispatch_batches, sync_batchnorm and "
-        "sync_dist, and with TRL pass local_metrics=True to GossipTrainer"
-    )
-
     def __init__(
         self,
         model: nn.Module,
         settings: Mapping[str, Any],
         world_size: int,
         sharding_remedy: str,
+        collectives_remedy: str,
         has_loop: bool = False,
     ) -> None:
         reject_in_simulation("a framework integration", "write the training loop with gossamer.join()")
@@ -72,13 +70,14 @@ class FrameworkGossip(DdpGossip):
         self.checkpoint_dir = checkpoint_dir
         self.on_loop: Callable[[], None] = lambda: None
         self._loader_indices = itertools.count()
+        self._collectives_remedy = collectives_remedy
+        self._script_uses_estimates = False
         super().__init__(model, arguments)
         if has_loop:
             self._peer.loss_remedy = (
                 "the steps since the last save_state() are lost; to let healthy peers save them, use "
                 "accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir"
             )
-        self._state.reports_changes = has_loop or bool(checkpoint_dir)  # others attach loaded optimizers
         with self._comm.worker(recoverable=False) as worker:
             self.elastic, self.asynchronous = worker.elastic, worker.asynchronous
             if self.elastic:
@@ -254,7 +253,13 @@ class FrameworkGossip(DdpGossip):
         self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
         missing = self.has_peer_state and self.step == 0
         if missing:  # the framework has chosen this checkpoint, so the output directory's do not apply
-            missing = self._steps.load(lambda worker: worker.resume(os.fspath(directory))) == StateSource.NONE
+            # The hyperparameters were compared when the framework loaded its own copy of them.
+            self._state.reports_changes = False
+            try:
+                source = self._steps.load(lambda worker: worker.resume(os.fspath(directory)))
+            finally:
+                self._state.reports_changes = True
+            missing = source == StateSource.NONE
         if missing and self.saves_peer_state:
             self.warn(f"no per-peer state in {directory}; all peers resume from the checkpoint's model")
 
@@ -267,9 +272,21 @@ class FrameworkGossip(DdpGossip):
             with contextlib.suppress(ConfigError):  # needs pickling, so the framework's copy has to do
                 self.register_state(**{f"scheduler_{index}": scheduler})
 
+    @property
+    def estimates_statistics(self) -> bool:
+        """Whether ``clip_grad_norm_()`` and ``estimate_mean()`` return estimates in the current step."""
+        return not self._statistics._averages_gradients()
+
+    def estimate_mean(self, value: Tensor | float, name: str = "") -> Tensor:
+        """Like ``Gossip.estimate_mean()``. Once the result is an estimate, ``log_loss()`` records nothing."""
+        mean = super().estimate_mean(value, name)
+        if self.estimates_statistics or self.elastic:
+            self._script_uses_estimates = True
+        return mean
+
     def log_loss(self, loss: Tensor) -> None:
-        """Records the loss for the dashboard and the report."""
-        if self.active:
+        """Records the loss for the dashboard and the report, unless it may be divided by an estimate."""
+        if self.active and not self._script_uses_estimates:
             self.log(loss.detach().mean())
 
     def logger_metrics(self) -> dict[str, float]:
@@ -280,6 +297,14 @@ class FrameworkGossip(DdpGossip):
         """Warns on rank 0 only."""
         if self.rank == 0:
             warnings.warn(message, stacklevel=2)
+
+
+def reporting_replaced_settings(
+    owners: Iterable[Any], is_main: bool
+) -> contextlib.AbstractContextManager[None]:
+    """Warns if the framework's checkpoint replaces hyperparameters of these optimizers or schedulers."""
+    remedy = "to apply it, load only the checkpoint's weights, and begin a new job in another directory"
+    return reporting_replaced(owners, remedy, is_main)
 
 
 def averaged(gossip: Gossip | None) -> contextlib.AbstractContextManager[Any]:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.versions import check_version
-from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync, reporting_replaced_settings
 from ._data import shard_in_place
 
 __all__ = ["GossipAccelerator"]
@@ -108,6 +108,7 @@ class GossipAccelerator(Accelerator):
             settings,
             self.num_processes,
             "pass cpu=True to GossipAccelerator when training without GPUs",
+            "gather and log less often, and set dispatch_batches=False for iterable datasets",
             has_loop=True,
         )
         self.gossip.on_loop = self._register_for_loop
@@ -244,7 +245,10 @@ class GossipAccelerator(Accelerator):
         if self.gossip and self.gossip.active:  # with the hyperparameters of the script
             self.gossip.attach(*self._optimizers)
         directories: list[str] = []  # Accelerate may choose the directory itself
-        with self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)):
+        with (
+            self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)),
+            reporting_replaced_settings([*self._optimizers, *self._schedulers], self.is_main_process),
+        ):
             super().load_state(*args, **kwargs)
         if self.gossip and self.gossip.active:
             self._register_state(self.gossip)

@@ -30,7 +30,7 @@ from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath, logger, reject_in_simulation
 from .._runtime.versions import check_version
 from .._state.epochs import samplers_of
-from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync, reporting_replaced_settings
 from ._data import ShardedBatches, shard_in_place
 from ._job import Job, continued, default_directory, is_elastic
 
@@ -130,6 +130,10 @@ class GossipStrategy(DDPStrategy):
         savers = [item for item in trainer.checkpoint_callbacks if isinstance(item, ModelCheckpoint)]
         self._unnamed += [saver for saver in savers if not saver.dirpath]  # Lightning is about to fill it in
         tunes = any(isinstance(item, BatchSizeFinder | LearningRateFinder) for item in trainer.callbacks)
+        if not tunes:  # a tuner loads a checkpoint of its own to undo its trials
+            self._override(
+                trainer._checkpoint_connector, "restore_optimizers_and_schedulers", self._restore_optimizers
+            )
         if trainer.state.fn != "fit" or not savers or tunes or is_elastic(self._settings):
             return
         named = None if savers[0] in self._unnamed else savers[0].dirpath
@@ -195,6 +199,11 @@ class GossipStrategy(DDPStrategy):
                     place,
                 )
         return job
+
+    def _restore_optimizers(self, original: Any) -> None:
+        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
+        with reporting_replaced_settings([*self.optimizers, *schedulers], self.is_global_zero):
+            original()
 
     def _restore_callbacks(self, original: Any) -> None:
         """Keeps a job's checkpoints in its first logger version, or ModelCheckpoint would forget the best."""
@@ -318,6 +327,8 @@ class GossipStrategy(DDPStrategy):
             continued(self._settings, self._job),
             self.world_size,
             "set Trainer(devices=..., num_nodes=...) to match the launcher",
+            "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
+            "train_time_interval with numbers of steps",
         )
         self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
         plugin: Any = self.precision_plugin

@@ -6,7 +6,7 @@ import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import transformers
@@ -20,8 +20,9 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
 from .._runtime.versions import check_version
-from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync
+from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync, reporting_replaced_settings
 from ._job import Job, continued, is_elastic
+from ._token_loss import TokenLoss
 from .accelerate import clip_grad_norm, divide_data, settings_for
 
 __all__ = ["GossipTrainer"]
@@ -38,8 +39,10 @@ class GossipTrainer(Trainer):
     Args:
         *args: Arguments of ``Trainer``.
         gossip: Arguments of ``gossamer.Gossip``, such as ``{"algorithm": "d-psgd", "topology": "ring"}``.
-        local_metrics: Whether ``accelerator.gather_for_metrics()`` returns only this process's values during
-            training steps. TRL's trainers call it in every step, which makes all peers wait for each other.
+        local_metrics: TRL's trainers gather metrics in every step, which makes all peers wait for each other.
+            With True, ``accelerator.gather_for_metrics()`` returns only this process's values during training
+            steps. With ``"gather"``, so does ``accelerator.gather()`` inside ``compute_loss()``. Use that
+            only if the loss does not depend on the gathered values, as in ``DPOTrainer``.
         **kwargs: Arguments of ``Trainer``.
 
     Attributes:
@@ -50,11 +53,20 @@ class GossipTrainer(Trainer):
     """
 
     def __init__(
-        self, *args: Any, gossip: Mapping[str, Any] | None = None, local_metrics: bool = False, **kwargs: Any
+        self,
+        *args: Any,
+        gossip: Mapping[str, Any] | None = None,
+        local_metrics: bool | Literal["gather"] = False,
+        **kwargs: Any,
     ) -> None:
         self.gossip: FrameworkGossip | None = None
         self._job: Job | None = None
+        if local_metrics not in (False, True, "gather"):
+            raise ConfigError(f"local_metrics must be False, True or 'gather', got {local_metrics!r}")
         self._local_metrics = local_metrics
+        self._in_training_step = False
+        self._token_loss = TokenLoss(keeps_steps=False)
+        self._norm_is_estimate = False  # the gradient norm of the last step
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self.accelerator, gossip)
         if self.args.auto_find_batch_size:
@@ -72,6 +84,7 @@ class GossipTrainer(Trainer):
         )
 
     def _clip_combined_gradient(self, *args: Any, **kwargs: Any) -> Tensor:
+        self._norm_is_estimate = bool(self.gossip and self.gossip.active and self.gossip.estimates_statistics)
         return clip_grad_norm(self.accelerator, self.gossip, *args, **kwargs)
 
     def _prepare_model(
@@ -89,6 +102,7 @@ class GossipTrainer(Trainer):
         A job that saves checkpoints continues from the newest one in ``output_dir``.
         """
         self._job = None
+        self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
         if self.args.save_strategy != "no" and trial is None and not is_elastic(self._gossip_settings):
             self._job = self._open_job(resume_from_checkpoint)
             resume_from_checkpoint = self._job.checkpoint or resume_from_checkpoint
@@ -153,24 +167,62 @@ class GossipTrainer(Trainer):
             return batches, None
         # Trainer multiplies the loss by the size of its process group, which covers only one elastic member.
         count = torch.as_tensor(count)
-        total = gossip.estimate_mean(count.sum(), "labels") * self.accelerator.num_processes
-        return batches, total.expand_as(count)
+        estimate = gossip.estimate_mean(count.sum(), "labels")
+        return batches, self._token_loss.begin_step(count, estimate, self.accelerator.num_processes)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
         """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""
         with no_sync(None if self.accelerator.sync_gradients else self.gossip), self._metric_scope():
             loss = super().training_step(*args, **kwargs)
-        if self.gossip:
-            self.gossip.log_loss(loss * self.current_gradient_accumulation_steps)
+        loss = self._token_loss.measure(loss, self._backward_scale(loss))
+        if self.gossip and self.gossip.active:
+            self.gossip.log(loss.detach().mean() * self.current_gradient_accumulation_steps)
         return loss
+
+    def _backward_scale(self, loss: Tensor) -> Tensor | float:
+        """Returns the factor by which ``Accelerator.backward()`` multiplies the loss."""
+        scale = 1 / self.accelerator.gradient_accumulation_steps
+        if self.accelerator.scaler is None:
+            return scale
+        # Unlike get_scale(), this does not wait for the GPU.
+        return self.accelerator.scaler.scale(torch.full((), scale, device=loss.device))
 
     @contextlib.contextmanager
     def _metric_scope(self) -> Iterator[None]:
         with contextlib.ExitStack() as cleanup:
+            self._in_training_step = True
+            cleanup.callback(setattr, self, "_in_training_step", False)
             if self._local_metrics:
                 self.accelerator.gather_for_metrics = _gather_alone
                 cleanup.callback(delattr, self.accelerator, "gather_for_metrics")
             yield
+
+    def compute_loss_context_manager(self) -> contextlib.ExitStack:
+        """Applies ``local_metrics="gather"``. Before the loss, trainers also gather rewards and counts."""
+        scope = contextlib.ExitStack()
+        scope.enter_context(super().compute_loss_context_manager())
+        if (
+            self._in_training_step
+            and self._local_metrics == "gather"
+            and "gather" not in vars(self.accelerator)
+        ):
+            self.accelerator.gather = _gather_alone
+            scope.callback(delattr, self.accelerator, "gather")
+        return scope
+
+    def _collectives_remedy(self) -> str:
+        """Names only the options that would change something."""
+        remedies = ["increase logging_steps", "set dispatch_batches=False for an iterable dataset"]
+        if self.args.include_num_input_tokens_seen not in (False, "no"):
+            remedies.append("turn off include_num_input_tokens_seen")
+        if not self._local_metrics:
+            remedies.append("pass local_metrics=True if the trainer calls gather_for_metrics(), as TRL's do")
+        if self._local_metrics != "gather":
+            remedies.append(
+                "pass local_metrics='gather' if its compute_loss() calls gather() only to log, as "
+                "DPOTrainer's does"
+            )
+        return f"{'; '.join(remedies)}. Collectives that the loss needs, as for GRPO's rewards, must stay"
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Collective: evaluates the averaged model."""
@@ -193,6 +245,8 @@ class GossipTrainer(Trainer):
             self.gossip.log(test_loss=logs.get("eval_loss"), accuracy=logs.get("eval_accuracy"))
             if "loss" in logs:
                 logs.update(self.gossip.logger_metrics())
+            if "grad_norm" in logs and self._norm_is_estimate:  # the combined gradient is never computed
+                logs["gossip/estimated_grad_norm"] = logs.pop("grad_norm")
         super().log(logs, *args, **kwargs)
 
     # Trainer has no public hooks for the following methods.
@@ -211,11 +265,28 @@ class GossipTrainer(Trainer):
         elif job and self.gossip:
             self.gossip.stop_if_requested(self._save_to_stop)
 
-    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+    def _load_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
+        with reporting_replaced_settings([self.optimizer, self.lr_scheduler], self.is_world_process_zero()):
+            super()._load_optimizer_and_scheduler(*args, **kwargs)
+
+    def _average_reference_model(self) -> None:
+        """With ``sync_ref_model``, TRL moves the reference model towards the local model of each peer."""
+        gossip = self.gossip
+        args: Any = self.args  # TRL's subclass
+        if not (gossip and gossip.active and gossip.mixes_models and getattr(args, "sync_ref_model", False)):
+            return
+        reference = getattr(self, "ref_model", None)
+        if reference is not None and self.state.global_step % args.ref_model_sync_steps == 0:
+            gossip.average_module(reference)  # the update is linear, so this equals one towards the average
+
+    def _maybe_log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
+        self._average_reference_model()  # the callbacks have ended the step by now
         gossip = self.gossip if self._job and self.gossip and self.gossip.active else None
         if gossip and self.control.should_log:  # unlike Trainer's collective, this one answers a stop request
             gossip.barrier()
-        super()._maybe_log_save_evaluate(*args, **kwargs)
+        if self.control.should_log:
+            tr_loss += self._token_loss.take_correction(self.accelerator.gather)
+        super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
         # The last step of an epoch is followed by its evaluation, which a resumed job would not repeat.
         if gossip and (self.state.epoch or 0) % 1 and not self.control.should_training_stop:
             gossip.stop_if_requested(self._save_to_stop)
@@ -295,6 +366,7 @@ class _RunCallback(TrainerCallback):
             continued(trainer._gossip_settings, trainer._job),
             args.world_size,
             "pass use_cpu=True to TrainingArguments when training without GPUs",
+            trainer._collectives_remedy(),
         )
         gossip.attach(objects["optimizer"])
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
@@ -308,6 +380,7 @@ class _RunCallback(TrainerCallback):
                     "max_steps": args.max_steps > 0,
                     "save_strategy='no'": args.save_strategy == "no",
                     "eval_strategy='steps'": args.eval_strategy != "epoch",
+                    "sync_ref_model=False": not getattr(args, "sync_ref_model", False),
                 }
             )
             gossip.register_schedulers([objects["lr_scheduler"]])

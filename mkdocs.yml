@@ -16,6 +16,7 @@ nav:
       - optimizers.md
       - clusters.md
       - gpu.md
+      - large-models.md
       - checkpoints.md
       - fault-tolerance.md
       - stragglers.md

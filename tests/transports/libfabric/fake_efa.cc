@@ -173,7 +173,7 @@ int open_domain(fid_fabric* fabric, fi_info* info, fid_domain** domain, void* co
   const auto open = [&](fi_info* tcp) { return fabric_ops.original.domain(fabric, tcp, domain, context); };
   if (const int error = as_tcp(info, open)) return error;
   adapters[*domain] = {std::stoul(info->domain_attr->name + std::strlen("rdmap")),
-                       (info->caps & FI_LOCAL_COMM) != 0};
+                       efa.provider == "efa" && (info->caps & FI_LOCAL_COMM) != 0};
   efa.uses_device_rdma = api_version >= FI_VERSION(1, 18);
   fi_ops_domain& operations = domain_ops.install((*domain)->ops);
   operations.endpoint = open_endpoint;

@@ -32,6 +32,7 @@ def test_rejects_model_parallelism(kind, parallelism):
 def test_fixed_run_rejects_one_world_per_peer():
     def run():
         os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", LOCAL_WORLD_SIZE="1")
+        os.environ["MASTER_PORT"] = "0"  # each peer's store takes a free port
         GossipAccelerator(cpu=True).prepare(torch.nn.Linear(4, 4))
 
     with pytest.raises(gossamer.Error, match=r"ConfigError: the run has 2 processes, but the framework"):

@@ -12,6 +12,7 @@ import numpy
 import pytest
 import torch
 from torch.optim import lr_scheduler
+from torch.utils.data import DataLoader, DistributedSampler
 from training import long, scalar_model, sgd
 
 import gossamer
@@ -200,6 +201,35 @@ def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
     results = gossamer.simulate(run, 4, network=with_straggler(2, 3), membership={"mode": mode}, **AD_PSGD)
     assert results.values == [calls] * 4
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
+
+
+@pytest.mark.parametrize(("factor", "mode"), [(1, "fixed"), (3, "fixed"), (3, "elastic")])
+def test_epochs_count_the_samples_of_all_peers(factor, mode, tmp_path, capfd):
+    def run(total):
+        optimizer = sgd(model := scalar_model())
+        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.5)
+        with gossamer.join(model, optimizer) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            gossip.resume(tmp_path)
+            loader = DataLoader(range(240), 2, sampler=DistributedSampler(range(240), 3, gossip.rank))
+            for epoch, batches in gossip.epochs(loader, total):
+                for batch in batches:
+                    assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * 0.5**epoch)
+                    used[epoch] += batch.tolist()
+                    model(batch[:, None].float()).mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+                scheduler.step()
+                assert gossip.all_reduce(gossip.step) == 40 * (epoch + 1)
+
+    used = [[], [], []]
+    settings = {"network": with_straggler(1, factor), "membership": {"mode": mode}, **AD_PSGD}
+    assert gossamer.simulate(lambda: run(2), 3, **settings).runs.seconds.item() < 1.5 * 80 * 0.1
+    gossamer.simulate(lambda: run(3), 3, **settings)
+    for samples in used:
+        assert len(samples) == pytest.approx(240, rel=0.05) and max(map(samples.count, samples)) <= 2
+        assert (sorted(samples) == list(range(240))) == (factor == 1)
+    assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("loop", ["plain", "epochs"])

@@ -61,6 +61,10 @@ class Loop:
         return self._peer.worker.job_step
 
     @property
+    def asynchronous(self) -> bool:
+        return self._peer.worker.asynchronous
+
+    @property
     def in_iteration(self) -> bool:
         return self._stepped is not None
 
@@ -72,7 +76,8 @@ class Loop:
     def steps(self, total: int) -> Iterator[int]:
         """Yields the number of completed steps until it reaches ``total``."""
         check_total("steps", total, min(self._completed, self.step))
-        self.start(total)
+        self.start()
+        self.set_total(total)
         self.between_steps()
         while self.continues(self.step, total, "steps"):
             yield from self.iteration(self.step)
@@ -111,15 +116,15 @@ class Loop:
                 return worker.continue_in(directory)
         return self._load(lambda worker: worker.continue_in(directory))
 
-    def start(self, total: int | None = None) -> None:
-        """Continues the run, enables automatic checkpoints, and handles stop signals until leaving.
+    def set_total(self, total: int | None) -> None:
+        """Lets asynchronous peers share the steps up to ``total``. With None, each takes all of its own."""
+        self._peer.worker.set_total(None if total is None else min(total, sys.maxsize))
 
-        Args:
-            total: The step at which the loop ends, if asynchronous peers can take over each other's steps.
-        """
+    def start(self) -> None:
+        """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
         self._continue_run()
+        self.set_total(None)
         with self._peer.guard() as worker:
-            worker.set_total(None if total is None else min(total, sys.maxsize))
             if self._output_dir and not worker.checkpoint_dir:
                 worker.claim_checkpoint_dir(f"{self._output_dir}/checkpoints")
             if worker.requests_checkpoints and not worker.saves_checkpoints:

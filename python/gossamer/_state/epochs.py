@@ -188,6 +188,7 @@ class Epochs:
             epoch = self._open = self._epoch
             yield epoch, self._begin(loop, group, repeat)
             if self._open == self._epoch:  # the script has left the epoch early
+                loop.set_total(None)
                 self._end(loop.step)
                 self._served = None  # the loader's state would continue the abandoned epoch
 
@@ -230,6 +231,11 @@ class Epochs:
         remaining = None
         if length:
             remaining = max(length - self._position(loop), 0)
+        # Only then are the peers' batches equally many, and as good as each other.
+        sampler = _distributed_sampler(loader)
+        if loop.asynchronous and length and sampler is not None and sampler.shuffle:
+            return Batches(lambda: self._iterate_shared(loop, epoch, length, group), remaining)
+        loop.set_total(None)
         return Batches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
 
     def _divide(self, loop: Loop, group: int, repeat: bool) -> None:
@@ -287,6 +293,34 @@ class Epochs:
     def _end(self, next_step: int) -> None:
         self._epoch, self._first_step, self._length, self._random = self._epoch + 1, next_step, 0, {}
         self._open, self._division, self._offset, self._digests = None, {}, 0, {}
+
+    def _iterate_shared(self, loop: Loop, epoch: int, length: int, group: int | None) -> Iterator[Any]:
+        """Serves batches until the asynchronous peers have taken ``length`` steps each on average.
+
+        A slow peer leaves some of its batches out, and a fast one begins them again.
+        """
+        items: Iterator[Any] | None = None
+        while self._open == self._epoch == epoch:
+            end = (self._first_step or 0) + length
+            loop.set_total(end)
+            if loop.step < end:  # the boundary after the last batch follows the script's end-of-epoch code
+                loop.between_steps()
+                if self._epoch != epoch:
+                    return
+            if loop.step >= end:
+                self._end(end)
+                self.ending = epoch
+                return
+            if items is None:
+                items = self._items_from(max(self._position(loop), 0), group)[0]
+            if (item := next(items, _END)) is _END:
+                items = self._items_from(0, group)[0]
+                item = next(items)
+            self._in_batch = True
+            try:
+                yield from loop.iteration(item)
+            finally:
+                self._in_batch = False
 
     def _iterate(self, loop: Loop, epoch: int, length: int, group: int | None, repeat: bool) -> Iterator[Any]:
         items: Iterator[Any] = iter(())

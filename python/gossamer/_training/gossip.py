@@ -365,6 +365,10 @@ class Gossip:
         position. With a ``DistributedSampler``, the rest of an epoch is divided anew if the number of
         processes or the batch size has changed.
 
+        If that sampler shuffles, the peers of an asynchronous algorithm share the work: an epoch ends when
+        they have used as many batches as all of their loaders have. A slow peer leaves some of its samples
+        out, and a fast one uses some again, so ``len(batches)`` is only the mean over the peers.
+
         Args:
             loader: This rank's DataLoader, or another iterable that can be read once per epoch.
             total: The number of epochs in the whole run.

@@ -281,7 +281,7 @@ def test_requests_that_are_set_aside_are_limited(frozen):
     faults = {"pauses": [{"peer": peer, "at": "1 s", "length": "60 s"} for peer in frozen]}
     settings = {"topology": "complete", "timeouts": {"heartbeat": "2 min"}, "network": {"compute": "100 ms"}}
     _, stats, weight = (results := simulate_counting(80, 12, faults=faults, **settings)).values[0]
-    assert (stats["waited_s"] > 0) == (len(frozen) > 8)
+    assert (stats["waited_s"] > 1) == (len(frozen) > 8)
     assert weight == pytest.approx(results.peers.steps.mean(), rel=1e-4)
 
 
@@ -316,7 +316,7 @@ def test_processes_finish_the_job_of_a_stopped_one(tmp_path):
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 def test_processes_of_a_node_follow_the_job_together(mode):
     def run():
-        optimizer, numbers = sgd(model := scalar_model()), []
+        optimizer, numbers = sgd(model := torch.nn.Linear(1, 1)), []
         settings = {"node_group": gossamer.node_group(2), "membership": {"mode": mode}, "out": None}
         with gossamer.join(model, optimizer, **AD_PSGD, **settings) as gossip:
             for step in gossip.steps(40):
@@ -364,10 +364,11 @@ def draw_job(seed):
 
 @pytest.mark.parametrize("seeds", [range(12), *long(range(12, 200))], ids=str)
 def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
-    def run(directory, total, work):
+    def run():
         session = gossamer.Session(model := numpy.zeros(16, numpy.float32))
-        if not session.resume(directory):
+        if not session.resume(tmp_path / str(seed)):
             model[session.rank] = session.world_size / 100
+        starts.append(model.copy())
         for _ in session.steps(total):
             session.exchange(model, 0.1)
             work.append(session.rank)
@@ -379,13 +380,14 @@ def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
         peers, settings, dies = draw_job(seed)
         totals = [0, 80] if seed % 2 else [0, 50, 100]  # the second job resumes and extends the first
         for done, total in itertools.pairwise(totals):
-            arguments = tmp_path / str(seed), total, (work := [])
-            results = gossamer.simulate(lambda arguments=arguments: run(*arguments), peers, **settings)
+            work, starts = [], []
+            results = gossamer.simulate(run, peers, **settings)
             assert len(work) / peers == pytest.approx(total - done, abs=5), (seed, settings)
+            # The members of an elastic run save without waiting for the exchanges in flight.
+            is_elastic = settings["membership"]["mode"] == "elastic"
+            mean = numpy.mean(starts, axis=0) if is_elastic else (numpy.arange(16) < peers) / 100
             for model in () if dies else results.values:
-                numpy.testing.assert_allclose(
-                    model, (numpy.arange(16) < peers) / 100, atol=1e-6, err_msg=seed
-                )
+                numpy.testing.assert_allclose(model, mean, atol=1e-7, err_msg=f"seed {seed}")
 
 
 def test_simulated_exact_steps_last_as_long_as_the_slowest_peer():

@@ -42,6 +42,7 @@ Result<> Recovery::report_bad_update(const Error& cause) {
 }
 
 Result<> Recovery::rejoin(Error cause) {
+  peer_.progress.end_iteration();  // the collectives of rejoining are not the loop's
   const bool bad_update = cause.code == Errc::diverged;
   if (bad_update)
     GOSSAMER_TRY(report_bad_update(cause));

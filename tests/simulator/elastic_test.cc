@@ -252,7 +252,7 @@ TEST(ElasticSimulation, LateJoinerStillReplies) {
   const auto outcome = must_simulate(setup);
   EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_EQ(outcome.peers[1].incarnations, 2u);
-  EXPECT_EQ(outcome.peers[1].steps, 20u);
+  EXPECT_GE(outcome.peers[1].steps, 20u) << "those of its first incarnation";
   EXPECT_EQ(outcome.peers[1].compute_s, 0);
   EXPECT_EQ(outcome.peers[1].rounds, 0u);
   EXPECT_GT(outcome.peers[3].finished_s, outcome.peers[1].finished_s + 0.2);

@@ -119,7 +119,8 @@ Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
          "remove mixing.optimizer_state_every and trainer.adapt_every");
   else if ((!total_ || !in_loop) && peer_.config.external_loop)
     warn("this loop gives each peer a fixed number of steps",
-         "to let fast peers take over, iterate with steps(N), or with next_step(N) in C++");
+         "to let fast peers take over, iterate with steps(N), or with epochs() and a shuffling "
+         "DistributedSampler");
   if (!communicates()) return {};
   GOSSAMER_TRY(exchange_messages());
   return counts_.send(group);

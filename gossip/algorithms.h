@@ -79,9 +79,9 @@ struct Preset {
   bool adapts_to_peers = false;  // the hops and the overlap depend on the number of peers
 };
 
-// The length of the exact start in tuned presets. Each of its steps sends as much as 15 to 30 of the
-// default's gossip steps, and a longer start did not measurably improve the models of up to 8 peers
-// (docs/benchmark.md).
+// The length of the exact start in tuned presets. Each of its steps sends as much as 15 to 30 gossip steps of
+// the default, so it is as short as the model quality allows on up to 8 peers. docs/benchmark.md has the
+// measurements.
 inline constexpr std::uint64_t kTunedExactSteps = 25;
 
 // How an algorithm communicates in a particular run. Buffers are planned from this before any mixer exists.
@@ -128,7 +128,7 @@ struct Algorithm {
   bool memory_bound = false;         // without a codec, a round is one pass over the neighbours' payloads
   bool looks_ahead = false;          // supports mixing.lookahead (lookahead.h)
   // Although it has state, the vector need not be an fp32 array: begin() only records the snapshot, and the
-  // algorithm tolerates the rounding of its corrections.
+  // state is itself rounded, in the blocks of the preset's codec.
   bool reads_segments = false;
   // Applies MixerSetup::outer itself instead of being wrapped, and supports synchronization.fragments.
   bool own_outer_optimizer = false;

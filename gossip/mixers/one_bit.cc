@@ -257,16 +257,17 @@ class OneBitGossip final : public Mixer {
       exchange.out = out;
       exchange.squared_norm = info.squared_norm;
       GOSSAMER_TRY(mix_signs(stream, *setup_.layout, exchange));
-    } else {
+      model_ = out;
+    } else if (!shared.empty() || !origin.empty()) {
       Scratch correction = setup_.scratch();
       clear(stream, correction.span());
       for (const Arrival& arrival : shared)
         GOSSAMER_TRY(add_exchange(stream, info, arrival, correction.span()));
       if (!origin.empty()) add_difference(stream, 0, 1, model_, origin, out);
       add_correction(stream, {correction.span()}, origin.empty() ? model_ : out, out, info.squared_norm);
+      model_ = out;
     }
     for (const Arrival& arrival : shared) references_.count_exchange(arrival.from);
-    model_ = out;
     drop_payloads();
     if (is_last_hop(info, hop_)) return Plan{};
     ++hop_;

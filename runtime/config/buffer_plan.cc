@@ -46,6 +46,16 @@ std::size_t temporaries_per_chunk(const ExchangeOptions& options, const TrafficP
   return std::size_t{keeps_own_payload(options, *algorithm, traffic)} + (traffic.hops > 1);
 }
 
+// Returns the first position from `from` on that splits neither a block of the codec nor one of the state.
+std::size_t next_chunk_boundary(const ExchangeOptions& options, const Layout& layout, std::size_t from) {
+  const Algorithm& algorithm = *find_algorithm(options.algorithm);
+  for (;;) {
+    const std::size_t end = next_split_point(options.compression, layout, from);
+    from = algorithm.reads_segments ? next_split_point(algorithm.preset.compression, layout, end) : end;
+    if (from == end) return end;
+  }
+}
+
 // The engine holds an fp32 copy of each bf16 chunk in flight.
 bool has_bf16(const std::vector<std::vector<Bucket>>& chunks) {
   for (const std::vector<Bucket>& bucket : chunks)
@@ -151,7 +161,7 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
       const std::size_t fragment_end = ((begin * fragments / size + 1) * size + fragments - 1) / fragments;
       std::size_t end = std::min({begin + target, slice_end, fragment_end});
       // The ring encodes each slice separately, so it does not follow the codec's blocks.
-      if (!only_ring_) end = next_split_point(options_.compression, bucket, end);
+      if (!only_ring_) end = next_chunk_boundary(options_, bucket, end);
       if (end > slice_end) return {{0, bucket}};
       chunks.push_back({begin, bucket.slice(begin, end - begin)});
       begin = end;

@@ -120,7 +120,7 @@ Result<> TopologyUpdater::check_replaceable() const {
   if (algorithm.graph_state_vectors && algorithm.shape == Shape::any && data_.topology().period() != 0)
     return reject(
         "its state belongs to the edges of the initial graph; join with a topology function, or with "
-        "algorithm: d-psgd");
+        "algorithm: auto and compression: dither8");
   if (!data_.traits().uses_graph) return reject("it does not use the topology; use d-psgd");
   if (algorithm.shape != Shape::any) return reject("it requires a static graph; use d-psgd or sgp");
   return {};

@@ -325,9 +325,10 @@ TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
     std::uint64_t hops, launches_per_chunk;
   };
   const Case cases[] = {
-      {{.name = "delayed", .peers = 3}, 2, 5},
-      {{.name = "split", .settings = {{"mixing.blocking_hops", "1"}}, .peers = 3}, 2, 5},
-      {{.name = "blocking", .settings = {{"overlap", "none"}}, .peers = 5}, 2, 4},
+      {{.name = "delayed", .peers = 4}, 2, 5},
+      {{.name = "split", .settings = {{"mixing.blocking_hops", "1"}}, .peers = 4}, 2, 5},
+      {{.name = "blocking", .settings = {{"overlap", "none"}}, .peers = 4}, 2, 4},
+      {{.name = "8-bit models", .settings = {{"compression.codec", "dither8"}}, .peers = 3}, 2, 5},
       {{.name = "d-psgd", .settings = {{"algorithm", "d-psgd"}}, .peers = 3}, 1, 2},
       {{.name = "choco", .settings = {{"algorithm", "choco-sgd"}}, .peers = 3}, 1, 2},
       {{.name = "choco per edge",

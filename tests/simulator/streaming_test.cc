@@ -36,7 +36,7 @@ TEST(Streaming, SynchronousAlgorithmsAreBitwiseIdentical) {
     SCOPED_TRACE(algorithm.name);
     RunConfig run = run_of(algorithm, {}).value();
     run.trainer = small_run("", "ring", 8, 3 * run.synchronization.local_steps).trainer;
-    run.trainer.task.dimension = 43;
+    run.trainer.task.dimension = algorithm.reads_segments ? 1500 : 43;  // its state has blocks of 256
     run.compression = {.codec = algorithm.fp32_only ? CodecId::none : CodecId::bf16};
     run.ratio_warmup = 0;
     expect_independent_of_chunks(run, 2);

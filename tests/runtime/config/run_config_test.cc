@@ -350,8 +350,8 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:2:26: synchronization.stale: does not apply to mode: sync; remove it, or set mode: "
             "stale"},
         Bad{QUADRATIC "mixing: {clip: 2}",
-            "run.yaml:2:16: mixing.clip: does not apply to algorithm: d-psgd; remove it, or set algorithm: "
-            "clipped-gossip"},
+            "run.yaml:2:16: mixing.clip: does not apply to algorithm: one-bit-gossip; remove it, or set "
+            "algorithm: clipped-gossip"},
         Bad{QUADRATIC "outer: {warmup: 5}",
             "run.yaml:2:17: outer.warmup: applies only with `outer.momentum`; remove it"},
         Bad{QUADRATIC "transport: {spin: 1 ms}",

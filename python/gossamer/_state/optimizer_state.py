@@ -99,7 +99,7 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
     """Returns checksums of an optimizer's tensors, except for hyperparameters, which a script may change."""
     tensors: dict[str, Tensor] = {}
     encode(optimizer.state_dict(), "state", tensors)
-    hyperparameters = set()
+    hyperparameters: set[int] = set()
     for group in optimizer.param_groups:
         hyperparameters.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
     return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]

@@ -62,7 +62,7 @@ class Replica:
     def broadcast_initial_state(self, with_buffers: bool) -> None:
         """Copies rank 0's frozen parameters and buffers. The worker broadcasts the trainable parameters."""
         if not self._comm.peer.worker.rejoined:  # a peer that rejoins receives them with the training state
-            tensors = dict(self._flat.frozen)
+            tensors: dict[str, Tensor] = dict(self._flat.frozen)
             if with_buffers:
                 tensors.update(self.buffers())
             for name, value in self._combiner.copy_from_rank_0(tensors):
@@ -244,7 +244,7 @@ class Replica:
         """Returns the parameters with new storage objects, which reveal if the script keeps a view."""
         if self._flat.sharded:
             return []
-        aliases = []
+        aliases: list[tuple[Tensor, Tensor]] = []
         for parameter, view in zip(self._flat.parameters, self._flat.views, strict=True):
             if has_strides_of(parameter, view):
                 aliases.append((parameter, alias(parameter.data)))

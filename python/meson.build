@@ -23,8 +23,8 @@ core_module = python.extension_module('_core', objects: binding_objects, depende
   subdir: 'gossamer', install: wheel, install_tag: 'python-runtime')
 if wheel
   caches = []
-  foreach package : ['', '_comm', '_experiments', '_experiments/sweep', '_optim', '_runtime', '_state',
-                     '_training', 'integrations']
+  foreach package : ['', '_checks', '_comm', '_experiments', '_experiments/sweep', '_optim', '_runtime',
+                     '_state', '_training', 'integrations']
     caches += package / '__pycache__'
   endforeach
   install_subdir('gossamer', install_dir: python.get_install_dir(), install_tag: 'python-runtime',

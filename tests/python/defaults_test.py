@@ -307,7 +307,8 @@ def test_does_not_change_coupled_weight_decay(name):
     model, seen = scalar_model(1), []
     create = pytest.importorskip("timm.optim").create_optimizer_v2
     optimizer = create(list(model.parameters()), name, lr=0.01, weight_decay=0.1)
-    optimizer.register_step_pre_hook(lambda *_: seen.append(dict(optimizer.param_groups[0])))
+    # PyTorch calls this right after the update. Hooks see only the script's values.
+    optimizer._optimizer_step_code = lambda: seen.append(dict(optimizer.param_groups[0]))
     with join(model, optimizer, lr_scale=2):
         model.weight.grad = torch.ones(1, 1)
         optimizer.step()

@@ -75,7 +75,7 @@ def test_optimizer_that_communicates_needs_all_reduce(make_optimizer):
         assert_close(fit("all-reduce", 60), torch.full((32,), 0.5), 1e-3)
         fit("auto", 1)
 
-    with raises("step() or one of its hooks runs torch.distributed collectives", "single-device"):
+    with raises("step() runs torch.distributed collectives", "single-device"):
         launch(run, 2)
 
 
@@ -84,8 +84,15 @@ def test_groups_across_nodes_count_whatever_their_size():
         dist.init_process_group("gloo")
         node, (across, _) = node_group(2), dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
         model = mlp()
-        optimizer, groups = sgd(model), [node]
-        optimizer.register_step_pre_hook(lambda *_: dist.barrier(groups[-1]))
+        groups = [node]
+
+        class Communicating(torch.optim.SGD):
+            def step(self):
+                dist.barrier(groups[-1])
+
+        optimizer = Communicating(model.parameters())
+        optimizer.register_step_pre_hook(lambda *_: dist.barrier(across))  # hooks are the script's code
+        optimizer.register_step_post_hook(lambda *_: dist.barrier(across))
         with join(model, optimizer, node_group=node):
             train(model, optimizer, 3)
             groups.append(across)

@@ -5,7 +5,7 @@ import functools
 import math
 import os
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,6 +21,7 @@ from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
 from .parameters import FlatParameters, trainable_parameters
 from .serialization import dumps, loads
+from .sync_mode import SyncMode
 from .tensors import CHUNK_SIZE, as_bytes, is_sharded, local
 
 
@@ -37,6 +38,16 @@ class Communicator:
         node: The node that the script has chosen, if any.
         broadcast_buffers: Whether an exact all-reduce carries rank 0's buffers.
         groups_hosts: Whether the script has left it open if each host becomes a node.
+
+    Attributes:
+        peer: Owns the worker.
+        node: The processes that form this peer, or None if it is a single process.
+        flat: The trainable parameters as one vector.
+        header: The metadata in front of the gradients, if the algorithm averages them without compression.
+        algorithm_mode: The mode of the steps after the exact start. See ``sync_mode``.
+        mixes_models: Whether the algorithm exchanges models, and not gradients.
+        has_local_model: Whether this peer's model may differ from those of other peers.
+        stages_on_host: Whether the runtime works on a copy of the model in host memory.
     """
 
     def __init__(
@@ -55,24 +66,31 @@ class Communicator:
             port = holder.getsockname()[1]
             if not node and has_process_group() and "GOSSAMER_RENDEZVOUS" not in os.environ:
                 use_world_as_run(options, port)
-            hosts = HostGrouping(options, model, port) if groups_hosts and not Peer.simulated else None
-            self.node = node = Node(hosts.assignment, model) if hosts and hosts.assignment else node
+            hosts = None
+            if groups_hosts and not Peer.simulated:
+                hosts = HostGrouping(options, model, port)
+                if hosts.assignment:
+                    node = Node(hosts.assignment, model)
+            self.node = node
+            padded_size: Callable[[int], int] = int
             if node:
                 node.configure(options, port)
-            exact = options.reduces_exactly()
-            self.header = GradientHeader(model, num_parameters, broadcast_buffers) if exact else None
-            header_size = self.header.size if self.header else 0
-            self.flat = flat = FlatParameters(
-                model, header_size, node.padded_size if node else int, options.supports_segments()
-            )
+                padded_size = node.padded_size
+
+            # The layout depends on the algorithm, which is known only now that the number of peers is.
+            self.header: GradientHeader | None = None
+            header_size = 0
+            if options.reduces_exactly():
+                self.header = GradientHeader(model, num_parameters, broadcast_buffers)
+                header_size = self.header.size
+            self.flat = flat = FlatParameters(model, header_size, padded_size, options.supports_segments())
             self.cuda_device = options.device = _select_device(flat.device)
             if self.cuda_device is not None:
-                # The loader finds the copy that torch has already loaded.
-                options.use_torch_allocator(
-                    "libtorch_cpu.so", flat.device.index if flat.device.type == "cuda" else -1
-                )
+                _share_allocator(options, flat.device)
             options.consistency += flat.consistency_fields()
-            layout = node.split_layout(options, flat.layout()) if node else flat.layout()
+            layout = flat.layout()
+            if node:
+                layout = node.split_layout(options, layout)
             bf16 = flat.bfloat16_segments()
             for name, shape in layout:
                 options.add_tensor(name, shape, name in bf16)
@@ -85,16 +103,31 @@ class Communicator:
         self._elastic = worker.elastic
         self.mixes_models = not worker.exchanges_gradients
         self.has_local_model = self.mixes_models and worker.peers > 1
-        self.ranks_by_node = node.ranks_by_node if node else [[rank] for rank in range(worker.peers)]
-        self.rank = self.ranks_by_node[worker.rank][node.local_rank if node else 0]
+        self.algorithm_mode = SyncMode.of_algorithm(worker)
+        if node:
+            self.ranks_by_node = node.ranks_by_node
+            self.rank = node.ranks_by_node[worker.rank][node.local_rank]
+        else:
+            self.ranks_by_node = [[rank] for rank in range(worker.peers)]
+            self.rank = worker.rank
         self.world_size = sum(map(len, self.ranks_by_node))
         self.is_node_leader = not node or node.local_rank == 0
-        self._runtime_device = torch.device("cpu") if self.cuda_device is None else flat.device
+        self._runtime_device = flat.device
+        if self.cuda_device is None:
+            self._runtime_device = torch.device("cpu")
         self.stages_on_host = self._runtime_device != flat.device
         self._host_gradient: Tensor | None = None
         self._bind_model()
 
+    @property
+    def sync_mode(self) -> SyncMode:
+        """What the current step does with its gradients."""
+        if self.peer.worker.in_exact_start:
+            return SyncMode.EXACT_START
+        return self.algorithm_mode
+
     def _bind_model(self) -> None:
+        """Tells the worker where this process's slice of the model is."""
         self._segments = self.flat.segments
         self._slice = self._local_slice(self._segments)
         self._model = [segment.to(self._runtime_device) for segment in self._slice]
@@ -206,8 +239,10 @@ class Communicator:
             part = self._local_slice(gradient)
             if not buckets_sent:
                 self._stage_gradient(part, 0)
-            worker.gradient(part if self._host_gradient is None else [self._host_gradient], lr)
-            if self._host_gradient is not None:
+            if self._host_gradient is None:
+                worker.gradient(part, lr)
+            else:
+                worker.gradient([self._host_gradient], lr)
                 _copy_segments(self._host_gradient.split([len(segment) for segment in part]), part)
             if self.node:
                 self.node.gather_slices(gradient)
@@ -266,7 +301,9 @@ class Communicator:
         """Overwrites a dense tensor with that of rank ``src``. Shards come from that rank's node."""
         source = next(node for node, ranks in enumerate(self.ranks_by_node) if src in ranks)
         target, data = local(tensor), as_bytes(tensor)
-        for chunk in data.split(4 * CHUNK_SIZE) if data.numel() else ():
+        if not data.numel():
+            return
+        for chunk in data.split(4 * CHUNK_SIZE):
             if self.node and not (sharded or is_sharded(tensor)):
                 staged = chunk.to(self.flat.device)
                 self.node.broadcast(staged, self.ranks_by_node[source].index(src))
@@ -277,7 +314,9 @@ class Communicator:
 
     def broadcast(self, value: Any, src: int) -> Any:
         """Returns the value of rank ``src``."""
-        message = dumps(value) if self.rank == src else b""
+        message = b""
+        if self.rank == src:
+            message = dumps(value)
         size = torch.tensor(len(message), device="cpu")
         self.broadcast_tensor(size, src)
         data = bytearray(message) or bytearray(int(size))
@@ -292,13 +331,17 @@ class Communicator:
         message = dumps(value)
         with self.worker() as worker:
             messages = worker.all_gather(message)
-            by_local_rank = self.node.all_gather(messages) if self.node else [messages]
+            by_local_rank = [messages]
+            if self.node:  # each process has heard only from those with its own local rank
+                by_local_rank = self.node.all_gather(messages)
         by_rank = sorted(
             (rank, by_local_rank[local_rank][node])
             for node, ranks in enumerate(self.ranks_by_node)
             for local_rank, rank in enumerate(ranks)
         )
-        decode = loads if copies else functools.cache(loads)
+        decode: Callable[[bytes], Any] = loads
+        if not copies:
+            decode = functools.cache(loads)
         return {rank: decode(message) for rank, message in by_rank if message}
 
     def barrier(self) -> None:
@@ -309,16 +352,26 @@ class Communicator:
 
     def count_collectives(self) -> int:
         """Returns how many torch.distributed collectives this process has run in groups of several peers."""
-        groups: dict[Any, Any] = dist.distributed_c10d._world.pg_map if has_process_group() else {}
+        if not has_process_group():
+            return 0
+        groups: dict[Any, Any] = dist.distributed_c10d._world.pg_map
         count = 0
         for group in groups:
-            if not self.node.contains(group) if self.node else group.size() > 1:
+            if self._spans_peers(group):
                 with contextlib.suppress(RuntimeError):  # some backends, such as MPI, do not count
                     count += group._get_sequence_number_for_group()
         return count
 
+    def _spans_peers(self, group: dist.ProcessGroup) -> bool:
+        if self.node:
+            return not self.node.contains(group)
+        return group.size() > 1
+
     def _local_slice(self, vector: list[Tensor]) -> list[Tensor]:
-        return self.node.slice(vector) if self.node else vector
+        """Returns the segments of a vector that this process exchanges."""
+        if self.node:
+            return self.node.slice(vector)
+        return vector
 
     def _average_over_peers(self, values: Tensor) -> Tensor:
         mean = torch.empty_like(values, device=self._runtime_device)
@@ -354,6 +407,14 @@ def _select_device(device: torch.device) -> int | None:
         warnings.warn(f"every exchange will copy the model through host memory: {error}", stacklevel=2)
         return None
     return device.index
+
+
+def _share_allocator(options: _core.Options, device: torch.device) -> None:
+    """Makes the runtime take its device memory from PyTorch, so that both share one cache."""
+    index = -1
+    if device.type == "cuda":
+        index = device.index
+    options.use_torch_allocator("libtorch_cpu.so", index)  # the loader finds the copy that torch has loaded
 
 
 def _current_stream(device: int) -> int:

@@ -8,9 +8,11 @@ import torch
 from torch import Tensor
 
 from .communicator import Communicator
-from .tensors import GradientVersion, current_stream, flatten, has_strides_of, local, on_stream, reduced_dtype
+from .ready_gradients import ReadyGradients
+from .tensors import flatten, has_strides_of, local, on_stream, reduced_dtype
 
 _BATCH_SIZE = 1 << 18  # elements; smaller gradients wait for the next ones, because each call takes time
+_HEADER = -1  # takes the place of a parameter's index
 
 
 class Ready(NamedTuple):
@@ -36,26 +38,21 @@ class EarlyGradients:
 
     Args:
         comm: The peer's communicator.
+        ready: The gradients of the running backward pass.
         header_size: The elements that precede the first gradient.
 
     Attributes:
         taken: The indices of the parameters whose gradients ``take()`` has accepted in this reduction.
     """
 
-    def __init__(self, comm: Communicator, header_size: int) -> None:
-        self._comm, self._flat = comm, comm.flat
-        sizes = [header_size, *(view.numel() for view in self._flat.views)]
-        first, last = comm.node.slice_bounds(sum(sizes)) if comm.node else (0, sum(sizes))
-        offsets = itertools.accumulate(sizes, initial=0)
-        ranges = [
-            _Range(index - 1, max(first - offset, 0), min(last - offset, size))
-            for index, (offset, size) in enumerate(zip(offsets, sizes, strict=False))
-        ]
-        self._ranges = [part for part in ranges if part.start < part.end]
-        dtypes = [*map(reduced_dtype, self._flat.parameters), torch.float32]  # the header's index is -1
-        self._layout = [(end - start, dtypes[index] == torch.bfloat16) for index, start, end in self._ranges]
+    def __init__(self, comm: Communicator, ready: ReadyGradients, header_size: int) -> None:
+        self._comm = comm
+        self._flat = comm.flat
+        self._ready = ready
+        self._ranges = _own_ranges(comm, header_size)
+        # The size of each range, and whether it is averaged in bfloat16.
+        self._layout = [(part.end - part.start, self._is_bfloat16(part)) for part in self._ranges]
         self._size = sum(size for size, _ in self._layout)
-        self._unused: set[int] | None = None  # never had a gradient here, so nothing waits for them
         self.reset()
 
     def reset(self) -> None:
@@ -63,66 +60,61 @@ class EarlyGradients:
         self._begun = False
         self.taken: set[int] = set()
         self._missing: list[_Range] = []  # empty unless the runtime is waiting for gradients
-        self._batch: list[tuple[_Range, Ready]] = []
-        self._batch_size, self._missing_size = 0, self._size
-        self._streams: dict[int, torch.cuda.Stream | None] = {}  # of the gradients that are ready
-        self._versions: dict[int, GradientVersion] = {}  # of those that were taken
+        self._missing_size = self._size
+        self._batch: list[tuple[_Range, Ready]] = []  # taken, but not yet passed on
+        self._batch_size = 0
 
     def begin(self) -> None:
         """Starts the average, unless it has begun or cannot overlap. Does not wait for other peers."""
         if self._begun:
             return
         self._begun = True
-        if self._comm.peer.worker.overlaps_gradient(self._size):
-            with self._comm.worker() as worker:
-                worker.begin_gradient(self._layout)
-            self._missing = [] if self._comm.stages_on_host else [r for r in self._ranges if r.parameter >= 0]
+        if not self._comm.peer.worker.overlaps_gradient(self._size):
+            return
+        with self._comm.worker() as worker:
+            worker.begin_gradient(self._layout)
+        if not self._comm.stages_on_host:  # a copy to the host would stall the backward pass
+            self._missing = [part for part in self._ranges if part.parameter != _HEADER]
 
     def take(self, source: Callable[[int], Ready | None]) -> None:
         """Adds gradients until ``source`` returns None for the index of a parameter."""
-        while self._missing and (ready := source(self._missing[-1].parameter)):
-            self._batch.append((part := self._missing.pop(), ready))
-            self.taken.add(part.parameter)
+        while self._missing:
+            ready = source(self._missing[-1].parameter)
+            if ready is None:
+                break
+            part = self._missing.pop()
+            self._batch.append((part, ready))
             self._batch_size += part.end - part.start
-        if self._batch_size < _BATCH_SIZE and self._missing:
-            return
-        batch, self._batch, self._batch_size = self._batch, [], 0
+            self.taken.add(part.parameter)
+        if self._batch_size >= _BATCH_SIZE or not self._missing:
+            self._send_batch()
+
+    def own_gradient(self, index: int) -> Ready | None:
+        """The source for ``take()`` in a peer that consists of one process."""
+        gradient = self._flat.parameters[index].grad
+        if not self._ready.is_ready(index) or (gradient is not None and gradient.is_sparse):
+            return None
+        return Ready(self._ready.take(index), self._ready.stream_of(index))
+
+    def discard(self) -> None:
+        """Makes all peers average the final gradients instead of those that were added."""
+        self._missing = []
+        self._batch = []
+        with self._comm.worker() as worker:
+            worker.discard_gradient()
+
+    def _send_batch(self) -> None:
+        batch = self._batch
+        self._batch = []
+        self._batch_size = 0
         for stream, entries in itertools.groupby(batch, lambda entry: entry[1].stream):
             with on_stream(stream), self._comm.worker() as worker:
                 segments = [self._segment(part, ready.gradient) for part, ready in entries]
                 self._missing_size -= sum(map(len, segments))
                 worker.add_gradient(segments[::-1], self._missing_size / self._size)
 
-    def gradient_ready(self, index: int) -> None:
-        """Takes the gradients from the parameters. This one waits, because further hooks may change it."""
-        if self._missing:
-            self.take(self._own_gradient)
-            self._streams[index] = current_stream(self._flat.device)
-
-    def end_backward(self) -> None:
-        """Discards the average if a gradient has changed since ``gradient_ready()`` took it."""
-        parameters = self._flat.parameters
-        unused = {index for index, parameter in enumerate(parameters) if parameter.grad is None}
-        self._unused = unused if self._unused is None else unused & self._unused
-        if not all(version.is_current() for version in self._versions.values()):
-            self.discard()
-
-    def discard(self) -> None:
-        """Makes all peers average the final gradients instead of those that were added."""
-        self._missing, self._batch = [], []
-        with self._comm.worker() as worker:
-            worker.discard_gradient()
-
-    def _own_gradient(self, index: int) -> Ready | None:
-        parameter = self._flat.parameters[index]
-        gradient = parameter.grad
-        is_expected = parameter.requires_grad and index not in (self._unused or ())
-        if (is_expected and index not in self._streams) or (gradient is not None and gradient.is_sparse):
-            return None
-        self._versions[index] = GradientVersion(parameter)
-        return Ready(gradient, self._streams.get(index) or current_stream(self._flat.device))
-
     def _segment(self, part: _Range, gradient: Tensor | None) -> Tensor:
+        """Returns a range of a gradient in the memory order of its parameter."""
         weights = self._flat.views[part.parameter]
         if gradient is None:
             return weights.new_zeros(part.end - part.start)
@@ -130,3 +122,24 @@ class EarlyGradients:
         if not has_strides_of(values, weights):
             values = torch.empty_like(weights, dtype=values.dtype).copy_(values)
         return flatten(values)[part.start : part.end]
+
+    def _is_bfloat16(self, part: _Range) -> bool:
+        if part.parameter == _HEADER:
+            return False
+        return reduced_dtype(self._flat.parameters[part.parameter]) == torch.bfloat16
+
+
+def _own_ranges(comm: Communicator, header_size: int) -> list[_Range]:
+    """Returns the parts of the header and the gradients that lie in this process's slice of the vector."""
+    sizes = [header_size, *(view.numel() for view in comm.flat.views)]
+    first, last = 0, sum(sizes)
+    if comm.node:
+        first, last = comm.node.slice_bounds(sum(sizes))
+    ranges = []
+    offset = 0
+    for index, size in enumerate(sizes, _HEADER):
+        start, end = max(first - offset, 0), min(last - offset, size)
+        if start < end:
+            ranges.append(_Range(index, start, end))
+        offset += size
+    return ranges

@@ -8,7 +8,8 @@ from torch import Tensor
 
 from .early_gradients import Ready
 from .local_group import LocalGroup, PendingSum
-from .tensors import GradientVersion, gradient_dtype, on_stream
+from .ready_gradients import ReadyGradients
+from .tensors import gradient_dtype, on_stream
 
 BUCKET_BYTES = 25 << 20  # the default of DDP
 
@@ -19,12 +20,6 @@ class _Sent:
 
     means: dict[int, Tensor]  # by parameter
     sum: PendingSum
-    versions: list[GradientVersion]  # of the gradients that were copied
-    accumulated: bool = False  # one of its parameters has received another gradient since
-
-    @property
-    def outdated(self) -> bool:
-        return self.accumulated or not all(version.is_current() for version in self.versions)
 
 
 class NodeReducer:
@@ -37,42 +32,44 @@ class NodeReducer:
     Args:
         group: The processes of the node.
         parameters: The trainable parameters.
+        ready: The gradients of the running backward pass.
         meet: Runs before the first bucket of a reduction is sent, and returns once the processes have met.
+
+    Attributes:
+        started: Whether a reduction has begun, and ``finish()`` has not been called yet.
     """
 
-    def __init__(self, group: LocalGroup, parameters: Sequence[Tensor], meet: Callable[[], None]) -> None:
-        self._group, self._parameters, self._meet = group, parameters, meet
+    def __init__(
+        self, group: LocalGroup, parameters: Sequence[Tensor], ready: ReadyGradients, meet: Callable[[], None]
+    ) -> None:
+        self._group = group
+        self._parameters = parameters
+        self._ready = ready
+        self._meet = meet
         self._buckets = _plan_buckets(parameters)
         self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
-        self._unused: set[int] = set()  # never had a gradient here, so no bucket waits for them
-        self._has_reduced = False
-        self._waiting: list[set[int]] = []
+        self.started = False
         self._sent: list[_Sent] = []
+        self._ready_count = 0  # how many leading gradients of the next bucket are known to be ready
         # Waits for buckets that are needed early, which must not hold up the backward pass.
-        self._stream = torch.cuda.Stream(parameters[0].device) if parameters[0].is_cuda else None
-
-    @property
-    def started(self) -> bool:
-        return bool(self._waiting)
+        self._stream: torch.cuda.Stream | None = None
+        if parameters[0].is_cuda:
+            self._stream = torch.cuda.Stream(parameters[0].device)
 
     def start(self) -> None:
         """Begins a reduction."""
-        self._waiting = [
-            {index for index in bucket if self._parameters[index].requires_grad} - self._unused
-            for bucket in self._buckets
-        ]
+        self.started = True
 
-    def gradient_ready(self, index: int) -> None:
-        """Sends the buckets that were complete before this gradient, which further hooks may still change."""
-        number = self._bucket_of[index]
-        if number < len(self._sent):
-            self._sent[number].accumulated = True
-        self._waiting[number].add(index)
-        while len(self._sent) < len(self._buckets) and not self._waiting[len(self._sent)]:
-            if not self._sent:
-                self._meet()
-            self._sent.append(self._send(self._buckets[len(self._sent)]))
-        self._waiting[number].remove(index)
+    def send_complete_buckets(self, latest: int) -> None:
+        """Call after the parameter with the index ``latest`` has received a gradient."""
+        while len(self._sent) < len(self._buckets):
+            number = len(self._sent)
+            bucket = self._buckets[number]
+            while self._ready_count < len(bucket) and self._ready.is_ready(bucket[self._ready_count]):
+                self._ready_count += 1
+            if self._ready_count < len(bucket) or number == self._bucket_of[latest]:
+                return
+            self._send_next_bucket()
 
     def early_mean(self, index: int) -> Ready | None:
         """Returns the mean of a parameter's gradient, if it is available without blocking."""
@@ -92,19 +89,23 @@ class NodeReducer:
         Returns:
             The indices of the gradients that are not what ``early_mean()`` would have returned.
         """
-        if not self._sent:
-            self._meet()
-        sent = self._sent + [self._send(bucket) for bucket in self._buckets[len(self._sent) :]]
-        self._sent, self._waiting = [], []
+        while len(self._sent) < len(self._buckets):
+            self._send_next_bucket()
+        sent = self._sent
+        self._sent = []
+        self.started = False
+
+        # One message tells which parameters have a gradient anywhere, and which buckets must be sent again.
         gradients = [parameter.grad for parameter in self._parameters]
-        unused = {index for index, gradient in enumerate(gradients) if gradient is None}
-        self._unused, self._has_reduced = unused & self._unused if self._has_reduced else unused, True
         counts = self._group.count(
             [gradient is not None and not gradient.is_sparse for gradient in gradients]
             + [gradient is not None and gradient.is_sparse for gradient in gradients]
-            + [bucket.outdated for bucket in sent]
+            + [self._ready.any_outdated(bucket) for bucket in self._buckets]
         )
-        dense, sparse, outdated = counts, counts[len(gradients) :], counts[2 * len(gradients) :]
+        dense = counts[: len(gradients)]
+        sparse = counts[len(gradients) : 2 * len(gradients)]
+        outdated = counts[2 * len(gradients) :]
+
         revised = {index for index in range(len(gradients)) if sparse[index] and not dense[index]}
         for bucket, is_outdated in zip(self._buckets, outdated, strict=True):
             result = sent.pop(0)  # frees each buffer as early as possible
@@ -113,39 +114,52 @@ class NodeReducer:
                 revised.update(bucket)
                 result = self._send(bucket)
                 result.sum.wait()
-            targets, sources = [], []
-            for index, mean in result.means.items():
-                parameter, gradient = self._parameters[index], gradients[index]
-                if dense[index]:
-                    if gradient is None or gradient.is_sparse:
-                        gradient = parameter.grad = torch.empty_like(parameter, dtype=mean.dtype)
-                    targets.append(gradient.data)
-                    sources.append(mean)
-                elif sparse[index]:
-                    parameter.grad = self._to_sparse(mean, gradient)
-            if targets:
-                torch._foreach_copy_(targets, sources)
+            self._store(result.means, dense, sparse)
         return revised
 
+    def _store(self, means: dict[int, Tensor], dense: list[int], sparse: list[int]) -> None:
+        """Makes the means the gradients. The lists count the processes that have each kind of gradient."""
+        targets, sources = [], []
+        for index, mean in means.items():
+            parameter = self._parameters[index]
+            gradient = parameter.grad
+            if dense[index]:
+                if gradient is None or gradient.is_sparse:
+                    gradient = parameter.grad = torch.empty_like(parameter, dtype=mean.dtype)
+                targets.append(gradient.data)
+                sources.append(mean)
+            elif sparse[index]:
+                parameter.grad = self._to_sparse(mean, gradient)
+        if targets:
+            torch._foreach_copy_(targets, sources)
+
+    def _send_next_bucket(self) -> None:
+        if not self._sent:
+            self._meet()
+        self._sent.append(self._send(self._buckets[len(self._sent)]))
+        self._ready_count = 0
+
     def _send(self, bucket: list[int]) -> _Sent:
+        """Copies the gradients into one buffer, and starts its all-reduce."""
         parameters = [self._parameters[index] for index in bucket]
         sizes = [parameter.numel() for parameter in parameters]
         buffer = torch.empty(sum(sizes), dtype=gradient_dtype(parameters[0]), device=parameters[0].device)
-        means = [part.view(p.shape) for part, p in zip(buffer.split(sizes), parameters, strict=True)]
+        means = {}
         targets, sources = [], []
-        for parameter, mean in zip(parameters, means, strict=True):
-            if parameter.grad is None:
+        for index, parameter, part in zip(bucket, parameters, buffer.split(sizes), strict=True):
+            mean = means[index] = part.view(parameter.shape)
+            gradient = self._ready.take(index)
+            if gradient is None:
                 mean.zero_()
-            elif parameter.grad.is_sparse:
-                mean.zero_().add_(parameter.grad.detach())
+            elif gradient.is_sparse:
+                mean.zero_().add_(gradient.detach())
             else:
                 targets.append(mean)
-                sources.append(parameter.grad.data)
+                sources.append(gradient.data)
         if targets:
             torch._foreach_copy_(targets, sources)
         buffer.div_(self._group.size)  # a sum could overflow
-        versions = list(map(GradientVersion, parameters))
-        return _Sent(dict(zip(bucket, means, strict=True)), self._group.start_sum(buffer), versions)
+        return _Sent(means, self._group.start_sum(buffer))
 
     def _to_sparse(self, mean: Tensor, gradient: Tensor | None) -> Tensor:
         """Keeps the rows that any process has. SparseAdam updates a row of zeros, but not a missing row."""

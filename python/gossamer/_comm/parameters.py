@@ -35,7 +35,8 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     found = {clean_name(name): value for name, value in model.named_parameters() if value.requires_grad}
     if not found:
         raise ConfigError("the model has no trainable parameters; set requires_grad before joining")
-    if ignored := getattr(model, "_ddp_params_and_buffers_to_ignore", None):
+    ignored = getattr(model, "_ddp_params_and_buffers_to_ignore", None)
+    if ignored:
         raise ConfigError(
             f"{min(ignored)} is excluded from DDP, but all parameters and buffers of a joined model are "
             "synchronized; move it to a separate module with its own optimizer"
@@ -50,7 +51,8 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
                 f"{name} is {parameter.dtype}, but trainable parameters must be float32, bfloat16 or "
                 "float16; call model.float() before joining"
             )
-    if len(devices := {str(parameter.device) for parameter in found.values()}) > 1:
+    devices = {str(parameter.device) for parameter in found.values()}
+    if len(devices) > 1:
         raise ConfigError(f"the model is on several devices {sorted(devices)}; use one device per process")
     return found
 
@@ -91,8 +93,9 @@ class FlatParameters:
         self._formats = [torch.empty_like(local(p), device="meta") for p in self.parameters]
         self.offsets = list(itertools.accumulate((f.numel() for f in self._formats), initial=header_size))
         self._capacity = padded_size(self.offsets[-1])
-        low_precision = [i for i, f in enumerate(self._formats) if f.dtype != torch.float32]
-        immovable = range(len(self.names)) if self.sharded else low_precision
+
+        # These parameters cannot alias a float32 array, either at all or on this device.
+        immovable = [i for i, meta in enumerate(self._formats) if self.sharded or meta.dtype != torch.float32]
         on_gpu = self.device.type == "cuda"
         misaligned = [i for i, offset in enumerate(self.offsets[:-1]) if on_gpu and offset % _ALIGNMENT]
         self.segmented = allow_segments and bool(immovable or misaligned) and self._are_disjoint_arrays()
@@ -100,11 +103,13 @@ class FlatParameters:
         self._addresses: list[int] = []
         self._spares_aliases = False
         if self.segmented:
-            self._copied: set[int] = set()
+            self._copied: set[int] = set()  # the parameters that read() and write() copy
             self.views = [local(parameter) for parameter in self.parameters]
             self.segments = [self.new_header(), *map(flatten, self.views)]
         else:
-            self._copied = {*immovable, *misaligned, *(() if self.sharded else self._find_aliased())}
+            self._copied = {*immovable, *misaligned}
+            if not self.sharded:
+                self._copied.update(self._find_aliased())
             self.segments = [self.new_vector()]
             self.views = self.split(self.segments[0])
         self._slots = list(self._find_slots())
@@ -210,6 +215,7 @@ class FlatParameters:
             if value.dtype == torch.float32 or not keep_rounding_error:
                 view.copy_(value)
                 continue
+            # The vector keeps what rounding to 16 bits has cut off. Chunks bound the temporary memory.
             rows = max(1, CHUNK_SIZE // max(1, view.shape[1:].numel()))
             for old, new in zip(*(torch.atleast_1d(t).split(rows) for t in (view, value)), strict=True):
                 old.sub_(old.to(new.dtype)).add_(new)
@@ -237,7 +243,8 @@ class FlatParameters:
         """Updates the segments after ``share_memory()`` or FSDP2 has reallocated a parameter."""
         if self.sharded:
             self.views = [local(parameter) for parameter in self.parameters]
-        if (addresses := [view.data_ptr() for view in self.views]) != self._addresses:
+        addresses = [view.data_ptr() for view in self.views]
+        if addresses != self._addresses:
             self._addresses = addresses
             self.segments = [self.segments[0], *map(flatten, self.views)]
 

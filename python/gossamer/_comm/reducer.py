@@ -1,16 +1,15 @@
 """Averages or corrects gradients, like the reducer of DistributedDataParallel."""
 
-import bisect
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 
 from .._runtime.errors import ConfigError
 from .communicator import Communicator
-from .early_gradients import EarlyGradients
 from .header import GradientHeader
+from .ready_gradients import ReadyGradients
 from .tensors import (
     find_overlapping,
     flatten,
@@ -33,37 +32,37 @@ class Reducer:
     Algorithms that only mix models never allocate it. If the model is segmented, the vector consists
     of a header and the gradients themselves.
 
+    Args:
+        comm: The peer's communicator.
+        ready: The gradients of the running backward pass.
+
     Attributes:
-        exchanges_in_backward: The algorithm runs at the end of each synchronized backward pass.
-        exchanges_in_step: The algorithm keeps state about gradients, so it runs exactly once per step, on the
-            unscaled and clipped local gradients.
+        header: The metadata in front of the gradients, if they are averaged without compression.
     """
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, ready: ReadyGradients) -> None:
         worker = comm.peer.worker
-        self._comm, self._flat, self._header = comm, comm.flat, comm.header
-        self._buckets, self._segmented = worker.buckets, comm.flat.segmented
+        self._comm = comm
+        self._flat = comm.flat
+        self._ready = ready
+        self.header = comm.header
+        self._segmented = comm.flat.segmented
+        self._buckets = worker.buckets
         if self._buckets and comm.mixes_models:
             raise ConfigError(
                 f"overlap='layerwise' sends gradients during backward, but {worker.algorithm} exchanges "
                 "parameters; use overlap='delayed'"
             )
-        self.exchanges_in_backward = worker.averages_gradients or bool(self._buckets)
-        self.exchanges_in_step = worker.needs_gradients and not self.exchanges_in_backward
-        self._is_root = worker.rank == 0 if self._flat.sharded else comm.rank == 0
+        # The shards of a node are reduced separately, so each needs a root that provides the buffers.
+        self._is_root = comm.rank == 0 or (self._flat.sharded and worker.rank == 0)
         self._vector = torch.empty(0)  # only the header if the model is segmented
         self._views: list[Tensor] = []
         if worker.needs_gradients:
             self._allocate()
-        starts = [start for start, _ in self._buckets]
-        self._bucket_of = [bisect.bisect_right(starts, offset) - 1 for offset in self._flat.offsets[:-1]]
-        self._collecting = False
-        self._reset()
-
-    @property
-    def needs_all_gradients(self) -> bool:
-        """Whether an update must wait for the end of the backward pass."""
-        return self.exchanges_in_backward or self.exchanges_in_step or self._comm.node is not None
+        self._collecting = False  # the running backward pass has already written to the vector
+        # Buckets are sent from the last to the first, which is roughly the order of the backward pass.
+        self._next_bucket = len(self._buckets) - 1
+        self._arrived_from = len(self._flat.parameters)  # the gradients from this index on have arrived
 
     def _allocate(self) -> None:
         if self._segmented:
@@ -80,13 +79,7 @@ class Reducer:
         tensors = zip([0, *self._flat.offsets[:-1]], [self._vector, *self._views], strict=True)
         return [flatten(tensor) for offset, tensor in tensors if start <= offset < end]
 
-    def _reset(self) -> None:
-        self._next_bucket = len(self._buckets) - 1
-        self._waiting: list[set[int]] = [set() for _ in self._buckets]
-        for index, bucket in enumerate(self._bucket_of if self._buckets else ()):
-            self._waiting[bucket].add(index)
-
-    def gradient_ready(self, index: int, sync: bool) -> None:
+    def collect_gradient(self, index: int, will_reduce: bool) -> None:
         """Takes a parameter's new gradient. With layerwise overlap, sends the buckets that are complete."""
         if not self._views or self._flat.sharded:
             return
@@ -95,22 +88,41 @@ class Reducer:
                 f"{self._flat.names[index]} received another gradient after overlap='layerwise' sent it; "
                 "use activation checkpointing with use_reentrant=False, or overlap='none'"
             )
-        sending = sync and bool(self._buckets)
-        if sending or (self._flat.parameters[index].dtype == torch.float32 and not self._segmented):
+        if will_reduce and self._buckets:
             self._collect(index)
-        if sending:
-            self._waiting[self._bucket_of[index]].discard(index)
-            # All peers send in the same order. Bucket 0 holds the header, which is known only at the end.
-            while self._next_bucket > 0 and not self._waiting[self._next_bucket]:
-                self._send_bucket()
+            self._send_complete_buckets()
+        elif self._flat.parameters[index].dtype == torch.float32 and not self._segmented:
+            self._collect(index)  # frees autograd's tensor at once, which lowers the peak memory
+
+    def _send_complete_buckets(self) -> None:
+        while self._arrived_from > 0 and self._ready.has_arrived(self._arrived_from - 1):
+            self._arrived_from -= 1
+        # All peers send in the same order. Bucket 0 holds the header, which is known only at the end.
+        complete_from = self._flat.offsets[self._arrived_from]
+        while self._next_bucket > 0 and self._buckets[self._next_bucket][0] >= complete_from:
+            self._send_bucket()
 
     def end_backward(self) -> None:
         self._collecting = False
 
-    def reduce(self) -> None:
-        """Completes the reduction that belongs to a backward pass."""
-        if self.exchanges_in_backward:
-            self._distribute(self._exchange(self._collect_all(), math.nan))
+    def reduce(self, is_first: bool | None) -> Tensor | None:
+        """Replaces the gradients with their mean over all peers.
+
+        Args:
+            is_first: See ``GradientHeader.write()``.
+
+        Returns:
+            Rank 0's buffers, if the header carries any.
+
+        Raises:
+            ConfigError: The peers have paired gradients of different steps.
+        """
+        usage = self._exchange(self._collect_all(), math.nan, is_first)
+        buffers = None
+        if self.header and self.header.carries_buffers:
+            buffers = self.header.buffers(self._vector)
+        self._distribute(usage)
+        return buffers
 
     def exchange_for_step(self, lr: float, relative_lrs: Sequence[tuple[int, float]]) -> None:
         """Runs an algorithm that needs the gradients once per step.
@@ -123,7 +135,7 @@ class Reducer:
         usage = self._collect_all()
         for index, ratio in relative_lrs:
             self._views[index].mul_(ratio)
-        usage = self._exchange(usage, lr)
+        usage = self._exchange(usage, lr, None)
         for index, ratio in relative_lrs:
             self._views[index].div_(ratio or 1)
         self._distribute(usage)
@@ -133,10 +145,14 @@ class Reducer:
         self._comm.exchange_gradient([self._flat.new_vector().zero_()], 0.0, buckets_sent=False)
 
     def release(self) -> None:
-        self._vector, self._views = torch.empty(0), []
+        """Frees the vector."""
+        self._vector = torch.empty(0)
+        self._views = []
 
     def _was_sent(self, index: int) -> bool:
-        return self._bucket_of[index] > self._next_bucket
+        if self._next_bucket == len(self._buckets) - 1:
+            return False
+        return self._flat.offsets[index] >= self._buckets[self._next_bucket + 1][0]
 
     def _send_bucket(self) -> None:
         start, end = self._buckets[self._next_bucket]
@@ -165,6 +181,7 @@ class Reducer:
         return torch.empty_like(weights, dtype=reduced_dtype(self._flat.parameters[index]))
 
     def _collect(self, index: int) -> None:
+        """Makes a parameter's part of the vector hold its gradient, in dense form."""
         if self._segmented:
             self._views[index] = self._segment_for(index)
         elif not self._collecting and self._holds_discarded_gradient():
@@ -176,7 +193,7 @@ class Reducer:
             view.zero_()
         elif gradient.is_sparse:
             rows = gradient.detach().to(torch.float32, copy=True).coalesce()
-            if self._header:
+            if self.header:
                 rows.values().masked_fill_(rows.values() == 0, _EXPLICIT_ZERO)
             view.zero_().add_(rows.to(view.dtype))
         elif local(gradient).data_ptr() != view.data_ptr():
@@ -200,29 +217,47 @@ class Reducer:
             if not self._was_sent(index):
                 self._collect(index)
             gradient = parameter.grad
-            usage.append((False, False) if gradient is None else (not gradient.is_sparse, gradient.is_sparse))
+            if gradient is None:
+                usage.append((False, False))
+            else:
+                usage.append((not gradient.is_sparse, gradient.is_sparse))
         self._collecting = False
         return self._vector.new_tensor(usage)
 
-    def _exchange(self, usage: Tensor, lr: float) -> Tensor:
-        if self._header:
-            self._header.write(self._vector, usage, self._is_root)
-            if self._comm.node and not self._flat.sharded:
-                self._comm.node.average(self._vector[: self._header.size])
+    def _exchange(self, usage: Tensor, lr: float, is_first: bool | None) -> Tensor:
+        """Runs the algorithm on the vector. Returns which kind of gradient each parameter has afterwards."""
+        if self.header:
+            self.header.write(self._vector, usage, self._is_root, is_first)
+            if self._comm.node and not self._flat.sharded:  # only one process sends the header's slice
+                self._comm.node.average(self._vector[: self.header.size])
         while self._next_bucket >= 0:
             self._send_bucket()
         self._send(self._segments(0, self._flat.offsets[-1]), lr)
-        self._reset()
-        if self._header:
-            return self._header.read(self._vector, self._is_root)
-        # Flags would not survive compression. Replicas must take identical steps, so every trainable
-        # parameter gets a gradient. Local models only need one if the algorithm added a correction.
+        self._next_bucket = len(self._buckets) - 1
+        self._arrived_from = len(self._flat.parameters)
+        if not self.header:
+            return self._infer_usage(usage)
+        if self.header.positions_differ(self._vector):
+            raise ConfigError(
+                "the ranks ran different numbers of backward passes in a step, but all-reduce averages each "
+                "one, as DDP does; run those that are not for training under no_sync(), and skip steps on "
+                "all ranks together"
+            )
+        return self.header.usage(self._vector)
+
+    def _infer_usage(self, usage: Tensor) -> Tensor:
+        """Completes the local flags, because those of other peers would not survive compression."""
         for index, (dense, sparse) in enumerate(usage.tolist()):
-            if not dense and not sparse and self._flat.parameters[index].requires_grad:
-                usage[index, 0] = self._views[index].any() if self._comm.mixes_models else 1
+            if dense or sparse or not self._flat.parameters[index].requires_grad:
+                continue
+            if self._comm.mixes_models:  # a local model needs a gradient only for the algorithm's correction
+                usage[index, 0] = self._views[index].any()
+            else:  # replicas must take identical steps
+                usage[index, 0] = 1
         return usage
 
     def _distribute(self, usage: Tensor) -> None:
+        """Makes the vector's values the parameters' gradients."""
         for parameter, view, (dense, sparse) in zip(
             self._flat.parameters, self._views, usage.tolist(), strict=True
         ):
@@ -244,36 +279,24 @@ class ExactReducer(Reducer):
 
     Args:
         comm: The peer's communicator.
-        broadcast_buffers: Whether to copy rank 0's buffers to all peers.
-        before_reduce: Runs the collectives that other peers may reach without a backward pass.
+        ready: The gradients of the running backward pass.
+        broadcast_buffers: Whether the header carries rank 0's buffers.
 
     Attributes:
-        early: Overlaps the average with the backward pass. In a node, ``Lockstep`` supplies its gradients.
+        header_size: The elements that precede the first gradient.
     """
 
-    def __init__(
-        self, comm: Communicator, broadcast_buffers: bool, before_reduce: Callable[[], None]
-    ) -> None:
-        super().__init__(comm)
-        self._header = GradientHeader(self._flat.model, len(self._flat.parameters), broadcast_buffers)
-        self._header_size, self._before_reduce = self._header.size, before_reduce
+    def __init__(self, comm: Communicator, ready: ReadyGradients, broadcast_buffers: bool) -> None:
+        super().__init__(comm, ready)
+        self.header = GradientHeader(self._flat.model, len(self._flat.parameters), broadcast_buffers)
+        self.header_size = self.header.size
         self._segmented = True
-        self.exchanges_in_backward, self.exchanges_in_step = True, False
-        self.early = EarlyGradients(comm, self._header_size)
 
-    def gradient_ready(self, index: int, sync: bool) -> None:
-        if sync and not (self._comm.node or self._flat.sharded):
-            self.early.begin()
-            self.early.gradient_ready(index)
-
-    def reduce(self) -> None:
-        self.early.end_backward()
-        self.early.reset()
-        self._before_reduce()
-        self._vector = torch.zeros(self._header_size, dtype=torch.float32, device=self._flat.device)
+    def reduce(self, is_first: bool | None) -> Tensor | None:
+        self._vector = torch.zeros(self.header_size, dtype=torch.float32, device=self._flat.device)
         self._views = [self._vector[:0]] * len(self._flat.parameters)
         try:
-            super().reduce()
+            return super().reduce(is_first)
         finally:
             self.release()
 

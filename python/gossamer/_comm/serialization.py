@@ -44,7 +44,9 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, Tensor) and is_opaque(value):
-        wrapper: Any = local(value) if is_sharded(value) else value
+        wrapper: Any = value
+        if is_sharded(value):
+            wrapper = local(value)
         kind = f"{type(wrapper).__module__}.{type(wrapper).__qualname__}"
         if _tensor_subclass(kind) is not type(wrapper):
             raise ConfigError(
@@ -73,7 +75,9 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     if isinstance(value, Mapping):
         kind = type(value).__name__
         items = [[encode(k, path, tensors), encode(v, f"{path}/{k}", tensors)] for k, v in value.items()]
-        return [kind if kind in _MAPPINGS else "dict", items]
+        if kind not in _MAPPINGS:  # decoding must not run the constructors of arbitrary classes
+            kind = "dict"
+        return [kind, items]
     for kind, container in _SEQUENCES.items():
         if isinstance(value, container):
             return [kind, [encode(item, f"{path}/{index}", tensors) for index, item in enumerate(value)]]
@@ -104,7 +108,8 @@ def decode(node: Any, read: Callable[[str], Tensor], devices: Mapping[str, torch
             coo = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
             return coo.to_sparse(layout=_SPARSE_LAYOUTS[layout])
         case ["subclass", kind, parts]:
-            if not (subclass := _tensor_subclass(kind)):
+            subclass = _tensor_subclass(kind)
+            if not subclass:
                 raise Error(
                     f"the saved state contains a tensor of type {kind}; import its module before loading"
                 )
@@ -131,7 +136,9 @@ def _tensor_subclass(path: str) -> Any:
     """Returns the class if the script has imported it, and PyTorch can rebuild it from its inner tensors."""
     kind = loaded_class(path)
     is_tensor = isinstance(kind, type) and issubclass(kind, Tensor)
-    return kind if is_tensor and hasattr(kind, "__tensor_unflatten__") else None
+    if is_tensor and hasattr(kind, "__tensor_unflatten__"):
+        return kind
+    return None
 
 
 def dumps(value: Any) -> bytes:
@@ -139,13 +146,18 @@ def dumps(value: Any) -> bytes:
     tensors: dict[str, Tensor] = {}
     header = json.dumps(encode(value, "value", tensors)).encode()
     data = {name: as_bytes(tensor).to("cpu", copy=True) for name, tensor in tensors.items() if tensor.numel()}
-    return header + b"\n" + (safetensors.torch.save(data) if data else b"")
+    message = header + b"\n"  # JSON escapes any other line break
+    if data:
+        message += safetensors.torch.save(data)
+    return message
 
 
 def loads(message: bytes) -> Any:
     """Reverses ``dumps()``. Tensors are returned on the CPU."""
     header, _, data = message.partition(b"\n")
-    tensors = safetensors.torch.load(data) if data else {}
+    tensors = {}
+    if data:
+        tensors = safetensors.torch.load(data)
     return decode(json.loads(header), lambda name: tensors[name].clone(), {})
 
 

@@ -20,7 +20,9 @@ def is_sharded(value: object) -> bool:
 
 def local(tensor: Any) -> Tensor:
     """Returns this process's part of a tensor. Writes to it are invisible to autograd."""
-    return tensor.detach().to_local().data if is_sharded(tensor) else tensor.data
+    if is_sharded(tensor):
+        return tensor.detach().to_local().data
+    return tensor.data
 
 
 def shard_like(parameter: Any, tensor: Tensor) -> Tensor:
@@ -51,8 +53,9 @@ def is_dense(tensor: Tensor) -> bool:
 
 def is_opaque(tensor: Tensor) -> bool:
     """Returns whether a tensor or its shard is a subclass with its own data format, as in torchao."""
-    kind = type(local(tensor) if is_sharded(tensor) else tensor)
-    return kind.__torch_dispatch__ is not Tensor.__torch_dispatch__
+    if is_sharded(tensor):  # a DTensor is itself such a subclass
+        tensor = local(tensor)
+    return type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
@@ -119,13 +122,39 @@ def float_chunks(segments: Sequence[Tensor]) -> Iterator[Tensor]:
 
 def checksum(tensor: Tensor) -> int:
     """Returns a cheap checksum that detects changed values. It is computed on the tensor's device."""
-    data = as_bytes(tensor if is_dense(tensor) else tensor.to_dense())
-    if tensor.element_size() > 1:
-        data = data.view(torch.int16 if tensor.element_size() == 2 else torch.int32)
+    if not is_dense(tensor):
+        tensor = tensor.to_dense()
+    data = as_bytes(tensor)
+    # Wider words mean fewer products.
+    if tensor.element_size() == 2:
+        data = data.view(torch.int16)
+    elif tensor.element_size() > 2:
+        data = data.view(torch.int32)
     chunks = data.split(CHUNK_SIZE // 16)
     # Distinct odd weights make the sum depend on the order. The products may wrap around.
     weights = torch.arange(len(chunks[0]), dtype=torch.int32, device=data.device).mul_(2).add_(1)
     return int(sum((chunk * weights[: len(chunk)]).sum() * (2 * i + 1) for i, chunk in enumerate(chunks)))
+
+
+def stored_values(gradient: Tensor) -> Tensor:
+    """Returns the values that this process stores of a dense, sparse or sharded gradient."""
+    if gradient.is_sparse:
+        return gradient._values()
+    return local(gradient)
+
+
+def are_finite(gradients: Sequence[Tensor | None], device: torch.device) -> list[bool]:
+    """Checks each gradient with one pass over the data and a single device synchronization."""
+    if not gradients:
+        return []
+    zero = torch.zeros((), dtype=torch.float32, device=device)
+    sums = []
+    for gradient in gradients:
+        if gradient is None:
+            sums.append(zero)
+        else:
+            sums.append(stored_values(gradient).sum(dtype=torch.float32))
+    return [math.isfinite(total) for total in torch.stack(sums).tolist()]
 
 
 def gradient_dtype(parameter: Tensor) -> torch.dtype:
@@ -135,23 +164,31 @@ def gradient_dtype(parameter: Tensor) -> torch.dtype:
 
 def reduced_dtype(parameter: Tensor) -> torch.dtype:
     """Returns the dtype in which a parameter's gradient is averaged exactly."""
-    return torch.bfloat16 if gradient_dtype(parameter) == torch.bfloat16 else torch.float32
+    if gradient_dtype(parameter) == torch.bfloat16:
+        return torch.bfloat16
+    return torch.float32  # also for float16, whose sums could overflow
 
 
 def current_stream(device: torch.device) -> torch.cuda.Stream | None:
     """Returns the current stream of a CUDA device, and None for other devices."""
-    return torch.cuda.current_stream(device) if device.type == "cuda" else None
+    if device.type != "cuda":
+        return None
+    return torch.cuda.current_stream(device)
 
 
 def on_stream(stream: torch.cuda.Stream | None) -> contextlib.AbstractContextManager[None]:
     """Like ``torch.cuda.stream()``, but does not initialize CUDA if ``stream`` is None."""
-    return contextlib.nullcontext() if stream is None else torch.cuda.stream(stream)
+    if stream is None:
+        return contextlib.nullcontext()
+    return torch.cuda.stream(stream)
 
 
 def start_download(tensor: Tensor) -> Callable[[], Tensor]:
     """Returns a function that returns the current values on the CPU. Only that function waits for a GPU."""
     host = tensor.detach().to("cpu", non_blocking=tensor.is_cuda, copy=True)
-    copied = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
+    copied = None
+    if tensor.is_cuda:
+        copied = torch.cuda.current_stream(tensor.device).record_event()
 
     def wait() -> Tensor:
         if copied:
@@ -217,15 +254,3 @@ def find_overlapping(tensors: Sequence[Tensor]) -> list[int]:
 def clean_name(name: str) -> str:
     """Removes the prefix that ``torch.compile`` adds to parameter names."""
     return name.replace("_orig_mod.", "")
-
-
-class GradientVersion:
-    """Detects whether a parameter's gradient is replaced or modified in place, except through ``.data``."""
-
-    def __init__(self, parameter: Tensor) -> None:
-        self._parameter, self._gradient = parameter, parameter.grad
-        self._version = 0 if self._gradient is None else self._gradient._version
-
-    def is_current(self) -> bool:
-        gradient = self._parameter.grad
-        return gradient is self._gradient and (gradient is None or gradient._version == self._version)

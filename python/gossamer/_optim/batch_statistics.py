@@ -8,7 +8,7 @@ import collections
 import math
 import zlib
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -17,13 +17,29 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import local
 from .._core import Worker
 from .._runtime.errors import ConfigError
-from .rescaling_check import LocalRescalingCheck
+from .estimator import DelayedValues, Estimator
 
 _PROJECTIONS = 8  # per tensor; with a single one, a gradient of low rank could nearly vanish
 
 # The name, the value followed by its sketch, whether it covers all peers exactly, and the parameters' hash.
 _Observation = tuple[str, Tensor, bool, int]
 _Pieces = list[tuple[float, float, float, float]]
+
+
+class Clipping(NamedTuple):
+    """The result of ``BatchStatistics.clip()``."""
+
+    norm: Tensor
+    indices: list[int]  # of the parameters whose local gradients were scaled by ``factor``
+    factor: Tensor | None
+
+
+class Mean(NamedTuple):
+    """The result of ``BatchStatistics.mean()``."""
+
+    value: Tensor
+    name: str
+    call: str  # also tells the position among the step's calls with that name
 
 
 class _Sketcher:
@@ -57,15 +73,21 @@ class _Sketcher:
         return values.view_as(self._right).mul_(self._right).sum(0)
 
     def _project(self, gradient: Tensor) -> Tensor:
-        left = self._left.get((len(gradient), gradient.dtype)) if gradient.ndim > 1 else None
+        left = None  # vectors and matrices with few rows are taken whole
+        if gradient.ndim > 1:
+            left = self._left.get((len(gradient), gradient.dtype))
         if left is not None and gradient.is_sparse and gradient.sparse_dim() == 1:
             return (left.index_select(1, gradient._indices()[0]) @ gradient._values().flatten(1)).view(-1)
         matrix = _as_matrix(gradient.to_dense())
-        return (matrix if left is None else left @ matrix).reshape(-1)
+        if left is not None:
+            matrix = left @ matrix
+        return matrix.reshape(-1)
 
 
 def _as_matrix(tensor: Tensor) -> Tensor:
-    return tensor.flatten(1) if tensor.ndim > 1 else tensor.reshape(1, tensor.numel())
+    if tensor.ndim > 1:
+        return tensor.flatten(1)
+    return tensor.reshape(1, tensor.numel())
 
 
 def _evaluate(pieces: Tensor, own: Tensor) -> Tensor:
@@ -75,7 +97,7 @@ def _evaluate(pieces: Tensor, own: Tensor) -> Tensor:
     return own * weight + offset + (own - spike).clamp(min=0) * (1 - weight)
 
 
-class BatchStatistics:
+class BatchStatistics(Estimator):
     """Implements ``Gossip.clip_grad_norm_()`` and ``Gossip.estimate_mean()``.
 
     Where the processes of a node have to combine their values, only the leader has estimates. They reach the
@@ -83,26 +105,20 @@ class BatchStatistics:
     they may skip steps, except in an elastic node, where only the leader has a worker.
 
     Like collectives, the calls of different peers are matched by their order within a step.
-
-    Attributes:
-        rescaling_check: Watches loops that use neither method.
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._clips_alone = not (comm.node and (comm.flat.sharded or comm.peer.worker.elastic))
         self._estimates_norms = self._clips_alone or comm.is_node_leader
-        self.rescaling_check = LocalRescalingCheck(comm)
         self._sketcher: _Sketcher | None = None
         self._calls: collections.Counter[str] = collections.Counter()  # in the current step
-        # The values of the previous and the current step. The delay keeps the host from waiting for the GPU.
-        self._previous: list[_Observation] = []
-        self._current: list[_Observation] = []
-        self._copied: torch.cuda.Event | None = None  # marks when those of the previous step are complete
+        self._values: DelayedValues[_Observation] = DelayedValues(comm.flat.device)
 
-    def _averages_gradients(self) -> bool:
-        worker = self._comm.peer.worker
-        return worker.in_exact_start or worker.averages_gradients or bool(worker.buckets) or worker.peers == 1
+    @property
+    def is_exact(self) -> bool:
+        """Whether the gradients of the current step cover the combined batch, and need no estimates."""
+        return self._comm.sync_mode.reduces_in_backward or self._comm.peer.worker.peers == 1
 
     def _name_call(self, series: str) -> str:
         if self._comm.peer.evaluating:  # its calls must not shift those of the next training step
@@ -122,79 +138,103 @@ class BatchStatistics:
                 break
         return pieces
 
-    def mean(self, value: Tensor, name: str) -> Tensor:
+    def mean(self, value: Tensor, name: str) -> Mean:
+        """Returns the mean of a number over all processes, on the device of ``value``."""
         comm, worker = self._comm, self._comm.peer.worker
         call = self._name_call(f"mean/{name}")
-        device = comm.flat.device if comm.node else value.device
+        device = value.device
+        if comm.node:
+            device = comm.flat.device
         own = value.detach().to(device, torch.float32, non_blocking=device.type == "cuda").reshape(1)
-        own, pieces = self._prepare(own, self._estimate_mean(call) if comm.is_node_leader else [], True)
+        estimate: _Pieces = []
+        if comm.is_node_leader:
+            estimate = self._estimate_mean(call)
+        own, pieces = self._prepare(own, estimate, over_node=True)
         # A member that joins an elastic run would miss a collective.
-        exact = self._averages_gradients() and not worker.elastic
+        exact = self.is_exact and not worker.elastic
         if comm.is_node_leader and (worker.in_exact_start or not exact):
             self._observe(call, own, averaged=False)
-        mean = comm.average_statistic(own)[0] if exact else _evaluate(pieces, own[0])
-        if not self._averages_gradients():
-            self.rescaling_check.allow_divisor(name, call, mean)
-        return mean.to(value.device)
+        if exact:
+            mean = comm.average_statistic(own)[0]
+        else:
+            mean = _evaluate(pieces, own[0])
+        return Mean(mean.to(value.device), name, call)
 
-    @torch.no_grad()
-    def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
-        comm, worker = self._comm, self._comm.peer.worker
-        parameters = [p for p in parameters if p.requires_grad or p.grad is not None]
-        if any(p.grad is not None and id(p) not in comm.flat.index for p in parameters):
+    def validate_clipping(self, parameters: list[Tensor], norm_type: float) -> None:
+        """Raises ConfigError if ``clip()`` does not support these arguments."""
+        worker = self._comm.peer.worker
+        if any(p.grad is not None and id(p) not in self._comm.flat.index for p in parameters):
             raise ConfigError(
                 "clip_grad_norm_() got a parameter that is not in the joined model; add it before "
                 "joining, or clip it with torch.nn.utils.clip_grad_norm_()"
             )
-        if norm_type != 2 and (worker.in_exact_start or not self._averages_gradients()):
+        if norm_type != 2 and (worker.in_exact_start or not self.is_exact):
             raise ConfigError(
                 f"norm_type={norm_type} needs the averaged gradient, which {worker.algorithm} does not have "
                 "at this point; use norm_type=2, or plain all-reduce"
             )
+
+    @torch.no_grad()
+    def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Clipping:
+        """Clips gradients by the norm of their average over all processes. They must have been reduced."""
+        comm, worker = self._comm, self._comm.peer.worker
+        parameters = [p for p in parameters if p.requires_grad or p.grad is not None]
         # Calls that only measure are often periodic, and must not shift the others.
-        name = self._name_call("norm/clipped" if max_norm < math.inf else "norm/measured")
+        if max_norm < math.inf:
+            name = self._name_call("norm/clipped")
+        else:
+            name = self._name_call("norm/measured")
         gradients = {
             comm.flat.index[id(p)]: p.grad if p.grad.is_sparse else local(p.grad)
             for p in parameters
             if p.grad is not None
         }
-        if self._averages_gradients():
+        if self.is_exact:
             if comm.node and comm.node.shards:
                 norm = comm.node.shards.clip(gradients, max_norm, norm_type)
             else:
                 norm = nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
             if worker.in_exact_start and self._estimates_norms:
                 self._observe(name, norm.float().square().reshape(1), averaged=True)
-            return norm.to(comm.flat.device)
+            return Clipping(norm.to(comm.flat.device), [], None)
 
         subset = zlib.crc32(str(sorted(comm.flat.positions(parameters))).encode())
-        estimate = worker.estimate_squared_norm(name, subset) if self._estimates_norms else []
+        estimate: _Pieces = []
+        if self._estimates_norms:
+            estimate = worker.estimate_squared_norm(name, subset)
         own, pieces = self._prepare(self._measure(gradients), estimate, not self._clips_alone)
         if self._estimates_norms:
             self._observe(name, own, averaged=False, subset=subset)
         norm = _evaluate(pieces, own[0]).sqrt()
-        if gradients and max_norm < math.inf:
-            factor = (max_norm / (norm + 1e-6)).clamp(max=1)
-            torch._foreach_mul_(list(gradients.values()), factor)
-            self.rescaling_check.allow_factor(gradients, factor)
-        return norm
+        if not gradients or max_norm == math.inf:
+            return Clipping(norm, [], None)
+        factor = (max_norm / (norm + 1e-6)).clamp(max=1)
+        torch._foreach_mul_(list(gradients.values()), factor)
+        return Clipping(norm, list(gradients), factor)
 
     def _measure(self, gradients: dict[int, Tensor]) -> Tensor:
         """Returns this process's share of the squared norm of its peer's gradient, followed by its sketch."""
-        flat, node = self._comm.flat, None if self._clips_alone else self._comm.node
+        flat, node, seed = self._comm.flat, None, 0
+        if self._comm.node and not self._clips_alone:
+            node = self._comm.node
+            seed = node.local_rank  # different shards need different directions
         if not (flat.sharded or self._estimates_norms):
             return torch.zeros(1 + Worker.SKETCH_SIZE, dtype=torch.float32, device=flat.device)
         if node and node.shards:
             gradients = node.shards.select_owned(gradients)
-        self._sketcher = self._sketcher or _Sketcher(flat.parameters, node.local_rank if node else 0)
+        self._sketcher = self._sketcher or _Sketcher(flat.parameters, seed)
         norm = nn.utils.get_total_norm(list(gradients.values())).to(flat.device, torch.float32)
         with torch.autocast(flat.device.type, enabled=False):
             values = torch.cat([norm.square().reshape(1), self._sketcher(gradients)])
-        return values * node.size if node else values
+        if node:  # the node averages the shares, but their sum is needed
+            values *= node.size
+        return values
 
     def _prepare(self, own: Tensor, estimate: _Pieces, over_node: bool) -> tuple[Tensor, Tensor]:
         """Returns ``own`` and the estimate on one device, or the node's mean and its leader's estimate."""
-        node = self._comm.node if over_node else None
+        node = None
+        if over_node:
+            node = self._comm.node
         if node:  # all processes need the same size
             estimate = estimate + (estimate[-1:] or [(0, 0, 0, 0)]) * (Worker.MAX_PIECES - len(estimate))
         pieces = torch.tensor(estimate, dtype=torch.float32, device="cpu")
@@ -207,55 +247,34 @@ class BatchStatistics:
 
     def _observe(self, name: str, values: Tensor, *, averaged: bool, subset: int = 0) -> None:
         copy = values.to("cpu", non_blocking=values.is_cuda, copy=True)
-        self._current.append((name, copy, averaged, subset))
+        self._values.current.append((name, copy, averaged, subset))
 
-    def copy_norms(self, source: int, behind: bool) -> None:
-        """Collective in a node: gives this step's norms to processes that have missed its gradients.
-
-        Each process represents the node to its counterparts in the other nodes.
-        """
+    def copy_within_node(self, source: int, is_behind: bool) -> None:
+        """Passes on this step's norms, because each process represents the node to its counterparts."""
         assert self._comm.node
-        self._synchronize()
-        norms = [item for item in self._current if item[0].startswith("norm/")]
+        _, current = self._values.steps()
+        norms = [item for item in current if item[0].startswith("norm/")]
         theirs = self._comm.node.all_gather(norms)[source]
-        if behind:
-            self._current = [item for item in self._current if not item[0].startswith("norm/")] + theirs
-
-    def end_backward(self, indices: set[int]) -> None:
-        """Takes the positions of the parameters that have new gradients."""
-        if not self._averages_gradients():
-            self.rescaling_check.end_backward(indices)
+        if is_behind:
+            current[:] = [item for item in current if not item[0].startswith("norm/")] + theirs
 
     def end_step(self) -> None:
-        """Passes the previous step's values to the estimator. Call it before the exchange."""
+        """Passes the previous step's values to the runtime."""
         self._calls.clear()
-        if not self._comm.peer.worker.in_exact_start:
-            self.rescaling_check.end_step()
-        if self._copied:
-            self._copied.synchronize()
-        for observation in self._previous:
+        for observation in self._values.end_step():
             self._comm.peer.worker.observe_statistic(*observation)
-        self._previous, self._current, self._copied = self._current, [], None
-        if self._previous and self._comm.flat.device.type == "cuda":
-            self._copied = torch.cuda.current_stream(self._comm.flat.device).record_event()
-
-    def _synchronize(self) -> None:
-        if self._comm.flat.device.type == "cuda":
-            torch.cuda.current_stream(self._comm.flat.device).synchronize()
 
     def state_dict(self) -> dict[str, Any]:
-        self._synchronize()
         return {
             "estimator": self._comm.peer.worker.save_statistics(),
-            "values": [self._previous, self._current],
+            "values": self._values.steps(),
             "calls": dict(self._calls),
         }
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         """Loads the state. Unless it is this process's ``own``, it serves until the first sums arrive."""
         self._comm.peer.worker.load_statistics(state["estimator"], own)
-        self._calls = collections.Counter(state["calls"] if own else {})
-        self._previous, self._current = (
-            [(name, values.cpu(), averaged, subset) for name, values, averaged, subset in step if own]
-            for step in state["values"]
-        )
+        self._values.load(state["values"], own=own)
+        self._calls.clear()
+        if own:
+            self._calls.update(state["calls"])

@@ -25,17 +25,17 @@ class WeightCopies:
 
     def pairs(self) -> list[tuple[Tensor, Tensor]]:
         """Returns each parameter that has a copy, with that copy."""
-        return [pair for item in self._optimizers.attached for pair in weight_copies_of(item).items()]
+        return [pair for item in self._optimizers.updaters for pair in weight_copies_of(item).items()]
 
     def by_name(self) -> dict[str, Tensor]:
         """Returns the copies under names that are the same on all peers."""
-        return {
-            f"{name}/{index}": copies[parameter]
-            for name, optimizer in self._optimizers.by_name().items()
-            if (copies := weight_copies_of(optimizer))
-            for index, parameter in enumerate(parameters_of(optimizer))
-            if parameter in copies
-        }
+        named = {}
+        for name, optimizer in self._optimizers.updaters_by_name().items():
+            copies = weight_copies_of(optimizer)
+            for index, parameter in enumerate(parameters_of(optimizer)):
+                if parameter in copies:
+                    named[f"{name}/{index}"] = copies[parameter]
+        return named
 
     @contextlib.contextmanager
     def following(self) -> Iterator[None]:
@@ -61,7 +61,7 @@ class WeightCopies:
         """Returns the optimizers' flags. A schedule-free one records there which point the weights hold."""
         return [
             (group, key, value)
-            for optimizer in self._optimizers.attached
+            for optimizer in self._optimizers.updaters
             if weight_copies_of(optimizer)
             for group in optimizer.param_groups
             for key, value in group.items()
@@ -70,8 +70,9 @@ class WeightCopies:
 
     def select_result(self) -> None:
         """Moves the weights of schedule-free optimizers from the point of the gradients to their result."""
-        for optimizer in self._optimizers.attached:
-            if weight_copies_of(optimizer) and (to_result := getattr(optimizer, "eval", None)):
+        for optimizer in self._optimizers.updaters:
+            to_result = getattr(optimizer, "eval", None)
+            if to_result and weight_copies_of(optimizer):
                 to_result()
 
 

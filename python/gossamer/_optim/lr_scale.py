@@ -6,6 +6,7 @@ the result. See docs/optimizers.md.
 
 import bisect
 import collections
+import dataclasses
 import itertools
 import math
 import random
@@ -13,21 +14,20 @@ import warnings
 import weakref
 import zlib
 from collections.abc import Iterator
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
 from .._comm.tensors import local
-from .._core import gradient_sample_size
+from .._core import Worker, gradient_sample_size
 from .._runtime.errors import ConfigError
+from .estimator import DelayedValues, Estimator, Update
 from .optimizer_set import OptimizerSet
-from .optimizers import LR_POWERS, Traits, parameters_of, traits_of
-from .rare_rows import DenseTableCheck, SparseRowScale, UnusedParameters
+from .optimizers import LR_POWERS, Traits, traits_of
 
 # Each sampled tensor costs a kernel launch per step.
 _MAX_TENSORS = 16  # per parameter group
@@ -35,6 +35,11 @@ _MIN_VALUES_PER_TENSOR = 32
 
 # The arguments of Worker.observe_gradient(). None stands for empty bytes, which torch.load() rejects.
 _Observation = tuple[str, Tensor, float, float, bytes | None, bool]
+
+
+def measures_local_gradients(worker: Worker) -> bool:
+    """Returns whether the current step has a multiplier that follows this peer's own gradients."""
+    return not worker.fixed_lr_scale and worker.max_lr_scale > 1 and not worker.in_exact_start
 
 
 class _Sampler:
@@ -112,8 +117,16 @@ class _Override:
         self._group[self.key] = self._original
 
 
-class LrScale:
-    """Scales the learning rate only during ``optimizer.step()``, so schedulers see the original value.
+@dataclasses.dataclass
+class _ScaledUpdate:
+    """What ``LrScale.before_update()`` leaves for ``after_update()``."""
+
+    overrides: list[_Override] = dataclasses.field(default_factory=list)
+    samples: list[_Observation] = dataclasses.field(default_factory=list)
+
+
+class LrScale(Estimator):
+    """Scales the learning rate only during an update, so schedulers and hooks see the original value.
 
     Attributes:
         value: The largest multiplier of any parameter group in the last step that used one.
@@ -121,98 +134,94 @@ class LrScale:
 
     def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         self.value = 1.0
-        self._comm, self._optimizers = comm, optimizers
-        self._setting: float | Literal["auto"] = comm.peer.worker.fixed_lr_scale or "auto"
+        self._comm = comm
+        self._optimizers = optimizers
+        self._fixed = comm.peer.worker.fixed_lr_scale  # None if the multiplier is measured
         self._samplers: dict[str, _Sampler] = {}
-        # The samples of the previous and the current step. The delay keeps the host from waiting for the GPU.
-        self._previous: list[_Observation] = []
-        self._current: list[_Observation] = []
-        self._copied: torch.cuda.Event | None = (
-            None  # marks when the samples of the previous step are complete
-        )
-        self._rows, self._table_check = SparseRowScale(comm), DenseTableCheck(comm)
-        self._unused = UnusedParameters(comm, optimizers, self._rows)
-        self._accumulators: list[tuple[Tensor, float]] = []  # and what has been added to them
+        self._samples: DelayedValues[_Observation] = DelayedValues(comm.flat.device)
+        self._running: dict[Update, _ScaledUpdate] = {}
         self._step_scales: list[float] = []
-        self._overrides: list[_Override] = []
-        self._restore_hook: RemovableHandle | None = None
         self._disabled: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
-    def check(self, optimizers: list[Optimizer]) -> None:
-        """Rejects an explicit multiplier that would have no effect."""
-        if self._setting in ("auto", 1):
+    def validate(self) -> None:
+        """Rejects an explicit multiplier that would have no effect on the known optimizers."""
+        if self._fixed in (None, 1):
             return
-        all_traits = list(map(traits_of, optimizers))
-        for optimizer, traits in zip(optimizers, all_traits, strict=True):
-            if problem := _why_not_scalable(optimizer, traits):
+        has_effect = False
+        for optimizer in self._optimizers.updaters:
+            traits = traits_of(optimizer)
+            problem = _why_not_scalable(optimizer, traits)
+            if problem:
                 raise ConfigError(f"lr_scale cannot be applied: {problem[0]}; {problem[1]}")
-        if not any(traits and traits.adaptive for traits in all_traits):
+            has_effect |= bool(traits and traits.adaptive)
+        if not has_effect:
             raise ConfigError(
                 "lr_scale only applies to adaptive optimizers such as Adam; change the learning rate instead"
             )
 
-    def apply(self, optimizer: Optimizer) -> None:
-        """Scales the update, but not the weight decay, until ``finish_update()`` or ``restore()``."""
-        worker = self._comm.peer.worker
-        limit = worker.max_lr_scale if self._setting == "auto" else self._setting
+    def before_update(self, update: Update) -> None:
+        """Scales the update, but not the weight decay."""
+        worker, optimizer = self._comm.peer.worker, update.optimizer
+        limit = self._fixed or worker.max_lr_scale
         if limit == 1:
             self.value = 1.0
             return
-        measures = self._measures_local_gradients()
-        keys = self._unused.observe(optimizer) if measures else {}
-        if optimizer in self._disabled:
+        if measures_local_gradients(worker):
+            update.keys = self._optimizers.usage_keys()[optimizer]
+        traits = self._adaptive_traits(optimizer)
+        if traits is None:
             return
-        traits = traits_of(optimizer)
-        if problem := _why_not_scalable(optimizer, traits):
-            self._disable(optimizer, *problem, fatal=False)
-            return
-        if not (traits and traits.adaptive):
-            return
+        update.traits = traits
+        update.peers = limit**2
+
+        running = self._running[update] = _ScaledUpdate()
         measured = worker.lr_scales
-        if measures:
-            self._table_check.observe(parameters_of(optimizer))
         for unit in _scaling_units(optimizer, traits):
-            scale = limit
-            if self._setting == "auto":
-                scale = measured.get(self._sample(optimizer, traits, unit), 1.0)
-            if worker.in_exact_start:
+            scale = self._fixed or 1.0
+            if not self._fixed and self._positions(optimizer, unit):
+                name = self._unit_name(optimizer, unit)
+                running.samples.append(self._sample(name, optimizer, traits, unit))
+                scale = measured.get(name, 1.0)
+            if worker.in_exact_start:  # the samples only prepare the estimate for the steps after it
                 scale = 1.0
             self._step_scales.append(scale)
             for index in unit:
                 group = optimizer.param_groups[index]
-                self._scale_group(group, traits, scale)
-                if measures:
-                    self._rows.begin(optimizer, keys, group, traits, scale, peers=limit**2)
-                    self._unused.begin(keys, group, scale, peers=limit**2)
-                self._scale_accumulators(optimizer, group, scale)
-        # The optimizer's own hooks run before the global ones, and may step a scheduler.
-        if hooks := optimizer._optimizer_step_post_hooks:
-            hook = torch.compiler.disable(lambda *_: self._undo_overrides(optimizer))
-            self._restore_hook = optimizer.register_step_post_hook(hook)
-            hooks.move_to_end(self._restore_hook.id, last=False)  # type: ignore[attr-defined]
+                running.overrides += _scale_group(group, traits, scale)
+                update.scaled_groups.append((group, scale))
 
-    def _measures_local_gradients(self) -> bool:
-        worker = self._comm.peer.worker
-        return self._setting == "auto" and worker.max_lr_scale > 1 and not worker.in_exact_start
+    def _adaptive_traits(self, optimizer: Optimizer) -> Traits | None:
+        """Returns the traits of an optimizer that needs a multiplier, and can be given one."""
+        if optimizer in self._disabled:
+            return None
+        traits = traits_of(optimizer)
+        problem = _why_not_scalable(optimizer, traits)
+        if problem:
+            self._disable(optimizer, *problem)
+            return None
+        if traits and traits.adaptive:
+            return traits
+        return None
 
-    def _sample(self, optimizer: Optimizer, traits: Traits, unit: list[int]) -> str:
-        """Starts copying a sample of the unit's gradients to the host, and returns the unit's name."""
-        positions, flat = self._positions(optimizer, unit), self._comm.flat
-        if not positions:
-            return ""
-        name, group = self._unit_name(optimizer, unit), optimizer.param_groups[unit[0]]
-        trained = [position for position in positions if flat.parameters[position].requires_grad]
+    def _sample(self, name: str, optimizer: Optimizer, traits: Traits, unit: list[int]) -> _Observation:
+        """Starts copying a sample of the unit's gradients to the host."""
+        flat, group = self._comm.flat, optimizer.param_groups[unit[0]]
+        trained = [
+            index for index in self._positions(optimizer, unit) if flat.parameters[index].requires_grad
+        ]
         if name not in self._samplers or self._samplers[name].positions != trained:
             self._samplers[name] = _Sampler(flat, trained)
-        decay = float(group["weight_decay"]) if traits.decay_of(group) == "coupled" else 0.0
-        sample = self._samplers[name].read(decay, getattr(optimizer, "grad_scale", None))
+        sampler = self._samplers[name]
+        decay = 0.0
+        if traits.decay_of(group) == "coupled":
+            decay = float(group["weight_decay"])
+        sample = sampler.read(decay, getattr(optimizer, "grad_scale", None))
         sample = sample.to("cpu", non_blocking=sample.is_cuda)
+        shared = None
+        if traits.factored and len(sample):
+            shared = sampler.same_matrix
         averaged = self._comm.peer.worker.in_exact_start
-        shared = self._samplers[name].same_matrix if traits.factored and len(sample) else None
-        self._current.append(
-            (name, sample, traits.momentum_of(group), traits.second_moment_of(group), shared, averaged)
-        )
-        return name
+        return name, sample, traits.momentum_of(group), traits.second_moment_of(group), shared, averaged
 
     def _positions(self, optimizer: Optimizer, unit: list[int]) -> list[int]:
         return self._comm.flat.positions(p for i in unit for p in optimizer.param_groups[i]["params"])
@@ -223,7 +232,7 @@ class LrScale:
         Optimizers may share parameters, also with others of the same class.
         """
         kind, positions = type(optimizer).__name__, self._positions(optimizer, unit[:1])
-        earlier = itertools.takewhile(lambda other: other is not optimizer, self._optimizers.attached)
+        earlier = itertools.takewhile(lambda other: other is not optimizer, self._optimizers.updaters)
         twins = sum(
             self._positions(other, [index]) == positions
             for other in earlier
@@ -232,66 +241,37 @@ class LrScale:
         )
         return f"{kind}/{zlib.crc32(str(positions).encode()):08x}{'+' * twins}"
 
-    def _scale_group(self, group: dict[str, Any], traits: Traits, scale: float) -> None:
-        scaled = {"lr": group["lr"] * scale}
-        # Gradients below epsilon are not normalized, so their step must not grow.
-        if traits.epsilon and traits.epsilon in group:
-            scaled[traits.epsilon] = group[traits.epsilon] * scale
-        if (decay := traits.decay_of(group)) and LR_POWERS[decay]:
-            scaled["weight_decay"] = group["weight_decay"] / scale ** LR_POWERS[decay]
-        self._overrides += [_Override(group, key, value, scale) for key, value in scaled.items()]
-
-    def _scale_accumulators(self, optimizer: Optimizer, group: dict[str, Any], scale: float) -> None:
-        """Adagrad's initial sum of squares acts as epsilon does, so it has to grow in the same way."""
-        # Adagrad ignores the value of an individual group.
-        if offset := optimizer.defaults.get("initial_accumulator_value", 0) * (scale**2 - 1):
-            for parameter in group["params"]:
-                if parameter.grad is None or (parameter.grad.is_sparse and self._setting == "auto"):
-                    continue
-                if (total := optimizer.state.get(parameter, {}).get("sum")) is not None:
-                    self._accumulators.append((local(total).add_(offset), offset))
-
-    def _restore_tensors(self) -> None:
-        self._unused.finish()
-        while self._accumulators:
-            total, offset = self._accumulators.pop()
-            total.sub_(offset)
-
-    def finish_update(self, optimizer: Optimizer) -> None:
-        """Ends an optimizer's step.
-
-        Raises:
-            ConfigError: The step changed a hyperparameter while it was scaled.
-        """
-        self._undo_overrides(optimizer)
-        self.restore()
-
-    def _undo_overrides(self, optimizer: Optimizer) -> None:
-        self._rows.finish()
-        self._restore_tensors()
-        overrides, self._overrides = self._overrides, []
-        modified = [override for override in overrides if override.modified()]
-        for override in overrides:
+    def after_update(self, update: Update) -> None:
+        """Restores the hyperparameters. Raises ConfigError if the update changed one while it was scaled."""
+        running = self._running.pop(update, None)
+        if running is None:
+            return
+        self._samples.current += running.samples
+        modified = [override for override in running.overrides if override.modified()]
+        for override in running.overrides:
             if override not in modified or override.scale != 1:
                 override.undo()
         if not modified:
             return
-        cause = f"{type(optimizer).__name__}.step() or one of its pre-hooks sets '{modified[0].key}'"
+        cause = f"{type(update.optimizer).__name__}.step() sets '{modified[0].key}'"
         remedy = "use a scheduler outside step(), or pass lr_scale=1"
         # The new value may or may not be derived from the scaled one, so it cannot be converted back.
-        fatal = self._setting != "auto" or any(override.scale != 1 for override in modified)
-        self._disable(optimizer, cause, remedy, fatal=fatal)
-
-    def _disable(self, optimizer: Optimizer, cause: str, remedy: str, *, fatal: bool) -> None:
-        if fatal:
+        if self._fixed or any(override.scale != 1 for override in modified):
             raise ConfigError(f"{cause}, which conflicts with the learning-rate multiplier; {remedy}")
+        self._disable(update.optimizer, cause, remedy)
+
+    def cancel_update(self, update: Update) -> None:
+        for override in self._running.pop(update, _ScaledUpdate()).overrides:
+            override.undo()
+
+    def _disable(self, optimizer: Optimizer, cause: str, remedy: str) -> None:
         self._disabled.add(optimizer)
         # A checkpoint would otherwise resume with a multiplier that this optimizer cannot use.
         for unit in _scaling_units(optimizer, traits_of(optimizer)):
             if self._positions(optimizer, unit):
                 name = self._unit_name(optimizer, unit)
                 self._comm.peer.worker.forget_lr_scale(name)
-                for samples in self._previous, self._current:
+                for samples in self._samples.steps():
                     samples[:] = [sample for sample in samples if sample[0] != name]
         warnings.warn(
             f"{cause}, so the learning-rate multiplier is disabled and training may be slower than with DDP; "
@@ -299,18 +279,18 @@ class LrScale:
             stacklevel=1,
         )
 
-    def end_step(self) -> None:
-        """Passes the previous step's samples to the estimator. Call it before the exchange."""
-        if self._measures_local_gradients():
-            self._unused.end_step()
-        if self._copied:
-            self._copied.synchronize()
-        self._rows.end_step()
-        for name, sample, momentum, decay, shared, averaged in self._previous:
+    def end_updates(self) -> None:
+        """Passes the previous step's samples to the runtime."""
+        for name, sample, momentum, decay, shared, averaged in self._samples.end_step():
             self._comm.peer.worker.observe_gradient(name, sample, momentum, decay, shared or b"", averaged)
-        self._previous, self._current, self._copied = self._current, [], None
-        if self._previous and self._comm.flat.device.type == "cuda":
-            self._copied = torch.cuda.current_stream(self._comm.flat.device).record_event()
+
+    def copy_within_node(self, source: int, is_behind: bool) -> None:
+        # The processes combine their gradient statistics, and expect each other to have some.
+        assert self._comm.node
+        worker = self._comm.peer.worker
+        theirs = self._comm.node.all_gather(worker.save_lr_scale())[source]
+        if is_behind:
+            worker.load_lr_scale(theirs, True)
 
     def log(self) -> None:
         """Adds the multiplier of the step that has just ended to the metrics."""
@@ -320,38 +300,59 @@ class LrScale:
             self._comm.peer.worker.log("lr_scale", self.value)
 
     def state_dict(self) -> dict[str, Any]:
-        if self._comm.flat.device.type == "cuda":
-            torch.cuda.current_stream(self._comm.flat.device).synchronize()
-        return {
-            "estimator": self._comm.peer.worker.save_lr_scale(),
-            "samples": [self._previous, self._current],
-            "rows": self._rows.state_dict(),
-        }
+        return {"estimator": self._comm.peer.worker.save_lr_scale(), "samples": self._samples.steps()}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
-        """Loads the state. Unless it is this process's ``own``, the samples in flight are dropped."""
         self._comm.peer.worker.load_lr_scale(state["estimator"], own)
-        self._rows.load_state_dict(state["rows"], own=own)
-        self._previous, self._current = (
-            [(name, sample.cpu(), *rest) for name, sample, *rest in samples if own]
-            for samples in state["samples"]
-        )
+        self._samples.load(state["samples"], own=own)
 
-    def restore(self) -> None:
-        """Undoes ``apply()``, also after a step that raised an exception."""
-        self._rows.cancel()
-        self._restore_tensors()
-        while self._overrides:
-            self._overrides.pop().undo()
-        if self._restore_hook:
-            self._restore_hook.remove()
-            self._restore_hook = None
+
+class AdagradSums(Estimator):
+    """Adagrad's initial sum of squares acts as epsilon does, so it has to grow with the multiplier too."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._scales_rows = not comm.peer.worker.fixed_lr_scale  # see SparseRowScale
+        self._added: dict[Update, list[tuple[Tensor, float]]] = {}  # each sum, and what it has gained
+
+    def before_update(self, update: Update) -> None:
+        # Adagrad ignores the value of an individual group.
+        initial = update.optimizer.defaults.get("initial_accumulator_value", 0)
+        for group, scale in update.scaled_groups:
+            offset = initial * (scale**2 - 1)
+            if not offset:
+                continue
+            for parameter in group["params"]:
+                if parameter.grad is None or (parameter.grad.is_sparse and self._scales_rows):
+                    continue
+                total = update.optimizer.state.get(parameter, {}).get("sum")
+                if total is not None:
+                    self._added.setdefault(update, []).append((local(total).add_(offset), offset))
+
+    def after_update(self, update: Update) -> None:
+        self.cancel_update(update)
+
+    def cancel_update(self, update: Update) -> None:
+        for total, offset in self._added.pop(update, []):
+            total.sub_(offset)
+
+
+def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_Override]:
+    scaled = {"lr": group["lr"] * scale}
+    # Gradients below epsilon are not normalized, so their step must not grow.
+    if traits.epsilon and traits.epsilon in group:
+        scaled[traits.epsilon] = group[traits.epsilon] * scale
+    decay = traits.decay_of(group)
+    if decay and LR_POWERS[decay]:
+        scaled["weight_decay"] = group["weight_decay"] / scale ** LR_POWERS[decay]
+    return [_Override(group, key, value, scale) for key, value in scaled.items()]
 
 
 def _scaling_units(optimizer: Optimizer, traits: Traits | None) -> list[list[int]]:
     """Partitions the indices of the parameter groups into sets that share a multiplier."""
     indices = list(range(len(optimizer.param_groups)))
-    return [indices] if traits and traits.shared_lr else [[index] for index in indices]
+    if traits and traits.shared_lr:
+        return [indices]
+    return [[index] for index in indices]
 
 
 def _why_not_scalable(optimizer: Optimizer, traits: Traits | None) -> tuple[str, str] | None:

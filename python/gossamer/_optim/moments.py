@@ -30,7 +30,7 @@ def average_moments(comm: Communicator, optimizers: OptimizerSet) -> None:
         ConfigError: An optimizer has state, but none that is known to be a moment.
     """
     moments: dict[str, Tensor] = {}
-    for name, optimizer in optimizers.by_name().items():
+    for name, optimizer in optimizers.updaters_by_name().items():
         tensors = {
             (index, key): value
             for index, parameter in enumerate(parameters_of(optimizer))

@@ -1,9 +1,10 @@
 """The optimizers of a joined model."""
 
+import collections
 import math
 import weakref
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
 import torch
 from torch.optim import Optimizer
@@ -11,110 +12,218 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .hyperparameters import hyperparameters
-from .mixing_check import DiscardedMixingCheck
-from .optimizers import parameters_of, traits_of
+from .optimizers import parameters_of, parts_of, traits_of
+from .turns import OptimizerTurns
 
 
 class OptimizerSet:
     """The optimizers that train the model.
 
+    A container is an optimizer that leaves its updates to others, its parts. It takes one turn per step, but
+    the parts have the learning rates, the multipliers and usually the state.
+
     Attributes:
-        attached: All known optimizers.
-        settings: The hyperparameters with which each began the run.
-        idle: Those that a training step does not wait for, because they missed an earlier one.
-        stepped: Those that have stepped in the current training step.
+        turns: The optimizers that a step waits for.
+        updaters: Those that change the parameters themselves.
+        attached: Those whose state dicts are part of a checkpoint.
+        settings: The hyperparameters with which each of those began the run.
         manual_lr: The learning rate of the last hand-written update.
-        mixing_check: What is known about whether their steps keep the mixing.
         on_attach: Called after an optimizer was added.
         on_discover: Called before an optimizer is added at its first step.
     """
 
     def __init__(self, comm: Communicator) -> None:
-        self._comm, self._index = comm, comm.flat.index
+        self._comm = comm
+        self.turns = OptimizerTurns()
+        self.updaters: list[Optimizer] = []
         self.attached: list[Optimizer] = []
         self.settings: weakref.WeakKeyDictionary[Optimizer, dict[str, str]] = weakref.WeakKeyDictionary()
-        self.idle: set[Optimizer] = set()
-        self.stepped: set[Optimizer] = set()
         self.manual_lr = math.nan
-        self.mixing_check = DiscardedMixingCheck(comm)
         self.on_attach: Callable[[], None] = lambda: None
         self.on_discover: Callable[[Optimizer], None] = lambda _: None
+        self._parts: weakref.WeakKeyDictionary[Optimizer, list[Optimizer]] = weakref.WeakKeyDictionary()
+
+    @property
+    def idle(self) -> set[Hashable]:
+        return self.turns.idle
+
+    @property
+    def stepped(self) -> set[Hashable]:
+        return self.turns.stepped
 
     def attach(self, optimizer: Optimizer) -> None:
+        """Adds an optimizer that the script has named.
+
+        Raises:
+            ConfigError: It has parameters outside the model, or does not suit the algorithm.
+        """
+        if optimizer in self.attached or optimizer in self.updaters:
+            return
+        self.validate(optimizer)
+        self._add_turn(optimizer)
+        self.updaters += [other for other in self.updaters_in(optimizer) if other not in self.updaters]
+        self._save(optimizer)
+        self.on_attach()
+
+    def admit(self, optimizer: Optimizer) -> bool:
+        """Call whenever the script steps an optimizer. Returns whether that is new to this object.
+
+        Raises:
+            ConfigError: As for ``attach()``. The script may have added parameter groups since.
+        """
+        self.validate(optimizer)
+        if optimizer in self.turns.optimizers:
+            return False
+        unknown = [updater for updater in self.updaters_in(optimizer) if updater not in self.updaters]
+        if unknown and self.parts(optimizer) and self._has_own_state_dict(optimizer):
+            self.on_discover(optimizer)
+        for updater in unknown:
+            self.on_discover(updater)
+            self._forget_predecessor(updater)
+        self._add_turn(optimizer)
+        self.updaters += unknown
+        # It may step for the first time after the step has ended. That must not begin another one.
+        if unknown and len(self.turns.optimizers) > 1:
+            self.turns.idle.add(optimizer)
+        if unknown:
+            self._save(optimizer)
+            self.on_attach()
+        return True
+
+    def _add_turn(self, optimizer: Optimizer) -> None:
+        """A container takes over the turns of its parts, and a part that steps alone its container's."""
+        replaced = self._descendants(optimizer)
+        for container in list(self._parts):
+            if optimizer in self._descendants(container):
+                replaced.append(container)
+        self.turns.add(optimizer, replaced)
+
+    def _save(self, optimizer: Optimizer) -> None:
+        """Makes checkpoints include the state of an optimizer, and of its parts, once."""
+        if self._has_own_state_dict(optimizer):  # such a container knows how to save its parts
+            parts = self._descendants(optimizer)
+            self.attached = [other for other in self.attached if other not in parts]
+        else:
+            for part in self.parts(optimizer):
+                self._save(part)
         if optimizer not in self.attached:
-            self.validate(optimizer)
             self.attached.append(optimizer)
             self.settings[optimizer] = hyperparameters(optimizer)
-            self.on_attach()
 
-    def discover(self, optimizer: Optimizer) -> None:
-        """Attaches an optimizer at its first step. It replaces one with the same class and parameters."""
-        self.validate(optimizer)
-        self.on_discover(optimizer)
-        self.attached = [other for other in self.attached if self.key(other) != self.key(optimizer)]
-        self.idle = {*self.idle.intersection(self.attached), optimizer}
-        self.attach(optimizer)
+    @staticmethod
+    def _has_own_state_dict(optimizer: Optimizer) -> bool:
+        return type(optimizer).state_dict is not Optimizer.state_dict
 
-    def all_stepped(self) -> bool:
-        return self.stepped | self.idle >= set(self.attached)
+    def _forget_predecessor(self, updater: Optimizer) -> None:
+        """An optimizer that the script creates anew replaces one with the same class and parameters."""
+        for old in [other for other in self.updaters if self.key(other) == self.key(updater)]:
+            dropped = [
+                old,
+                *(container for container in list(self._parts) if old in self._descendants(container)),
+            ]
+            self.updaters.remove(old)
+            self.attached = [other for other in self.attached if other not in dropped]
+            self.turns.remove(dropped)
 
     def validate(self, optimizer: Optimizer) -> None:
+        """Raises ConfigError for parameters outside the model, or if the algorithm needs plain SGD."""
         worker = self._comm.peer.worker
         for parameter in parameters_of(optimizer):
-            if parameter.requires_grad and id(parameter) not in self._index:
+            if parameter.requires_grad and id(parameter) not in self._comm.flat.index:
                 raise ConfigError(
                     f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the "
                     "joined model; add it to the model before joining or, if it must stay local, give it an "
                     "optimizer of its own that is not passed to join()"
                 )
-        if worker.requires_plain_sgd and not (
-            isinstance(optimizer, torch.optim.SGD) and not any(g["momentum"] for g in optimizer.param_groups)
-        ):
+        if worker.requires_plain_sgd and not all(map(_is_plain_sgd, self.updaters_in(optimizer))):
             raise ConfigError(
                 f"{worker.algorithm} has its own update rule; use torch.optim.SGD without momentum"
             )
+
+    def parts(self, optimizer: Optimizer) -> list[Optimizer]:
+        """Returns the parts of a container that train the model, or nothing for any other optimizer."""
+        if optimizer not in self._parts:
+            self._parts[optimizer] = []  # ends the search if a part refers back to its container
+            found = [part for part in parts_of(optimizer) if self.indices(part)]
+            self._parts[optimizer] = [part for part in found if optimizer not in self._descendants(part)]
+        return self._parts[optimizer]
+
+    def _descendants(self, optimizer: Optimizer) -> list[Optimizer]:
+        found = []
+        for part in self.parts(optimizer):
+            found += [part, *self._descendants(part)]
+        return found
+
+    def updaters_in(self, optimizer: Optimizer) -> list[Optimizer]:
+        """Returns the optimizer itself, or those inside it that are not containers."""
+        return [other for other in [optimizer, *self._descendants(optimizer)] if not self.parts(other)]
 
     def indices(self, optimizer: Optimizer) -> list[int]:
         """Returns the positions of the optimizer's parameters in the flat vector."""
         return self._comm.flat.positions(parameters_of(optimizer))
 
+    def key(self, optimizer: Optimizer) -> str:
+        """Identifies an optimizer by its class and parameters."""
+        return f"{type(optimizer).__name__}-{zlib.crc32(str(self.indices(optimizer)).encode()):08x}"
+
     def by_name(self) -> dict[str, Optimizer]:
-        """Returns the optimizers under names that are stable across restarts."""
+        """Returns the attached optimizers under names that are stable across restarts."""
+        return self._name(self.attached)
+
+    def updaters_by_name(self) -> dict[str, Optimizer]:
+        """Returns the updaters under names that are the same on all peers."""
+        return self._name(self.updaters)
+
+    def _name(self, optimizers: list[Optimizer]) -> dict[str, Optimizer]:
         named: dict[str, Optimizer] = {}
-        for optimizer in self.attached:
+        for optimizer in optimizers:
             name = self.key(optimizer)
             while name in named:
                 name += "+"
             named[name] = optimizer
         return named
 
+    def usage_keys(self) -> dict[Optimizer, dict[int, int]]:
+        """Numbers the pairs of an updater and a parameter, because each pair has its own steps of use."""
+        count = len(self._comm.flat.parameters)
+        earlier_owners: collections.Counter[int] = collections.Counter()
+        keys = {}
+        for optimizer in self.updaters:
+            keys[optimizer] = {
+                index: index + count * earlier_owners[index] for index in self.indices(optimizer)
+            }
+            earlier_owners.update(keys[optimizer].keys())
+        return keys
+
     def lr(self) -> float:
         """Returns the largest learning rate, or NaN if there is none."""
-        rates = [group.get("lr") for optimizer in self.attached for group in optimizer.param_groups]
+        rates = [group.get("lr") for optimizer in self.updaters for group in optimizer.param_groups]
         return max((float(rate) for rate in rates if rate is not None), default=self.manual_lr)
 
     def relative_lrs(self, lr: float) -> list[tuple[int, float]]:
         """Returns (index, learning rate / ``lr``) for the parameters with a smaller learning rate."""
-        return [
-            (self._index[id(parameter)], float(group["lr"]) / lr)
-            for optimizer in self.attached
-            for group in optimizer.param_groups
-            if group.get("lr") is not None and float(group["lr"]) < lr
-            for parameter in group["params"]
-            if id(parameter) in self._index
-        ]
+        ratios = []
+        for optimizer in self.updaters:
+            for group in optimizer.param_groups:
+                if group.get("lr") is not None and float(group["lr"]) < lr:
+                    ratio = float(group["lr"]) / lr
+                    ratios += [(index, ratio) for index in self._comm.flat.positions(group["params"])]
+        return ratios
 
     def momenta(self) -> dict[int, float]:
         """Returns the momentum with which each parameter is updated, by its index, if that is known."""
         momenta: dict[int, float] = {}
-        for optimizer in self.attached:
+        for optimizer in self.updaters:
             traits = traits_of(optimizer)
             if traits is None:
                 continue
             for group in optimizer.param_groups:
-                momenta |= dict.fromkeys(self._comm.flat.positions(group["params"]), traits.lookahead_of(group))
+                indices = self._comm.flat.positions(group["params"])
+                momenta |= dict.fromkeys(indices, traits.lookahead_of(group))
         return momenta
 
-    def key(self, optimizer: Optimizer) -> str:
-        """Identifies an optimizer by its class and parameters."""
-        return f"{type(optimizer).__name__}-{zlib.crc32(str(self.indices(optimizer)).encode()):08x}"
+
+def _is_plain_sgd(optimizer: Optimizer) -> bool:
+    if not isinstance(optimizer, torch.optim.SGD):
+        return False
+    return not any(group["momentum"] for group in optimizer.param_groups)

@@ -49,7 +49,9 @@ class Traits:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
         if not group.get("weight_decay"):
             return None
-        return _check_decay(self.weight_decay(group) if callable(self.weight_decay) else self.weight_decay)
+        if callable(self.weight_decay):
+            return _check_decay(self.weight_decay(group))
+        return _check_decay(self.weight_decay)
 
     def momentum_of(self, group: Group) -> float:
         """Returns the decay rate of the average of gradients that the optimizer normalizes, or 0."""
@@ -60,7 +62,9 @@ class Traits:
     def first_moment_of(self, group: Group) -> float:
         """Returns the decay rate of the average of gradients that Adam divides by its second moment, or 0."""
         rates = _rates(self.second_moment, group)
-        return rates[0] if len(rates) > 1 else 0.0
+        if len(rates) > 1:
+            return rates[0]
+        return 0.0
 
     def lookahead_of(self, group: Group) -> float:
         """Returns the share of an update that the next one is expected to repeat."""
@@ -74,8 +78,13 @@ class Traits:
 
 
 def _rates(setting: str | float | None, group: Group) -> list[float]:
-    value = group.get(setting) if isinstance(setting, str) else setting
-    return [float(rate or 0) for rate in (value if isinstance(value, tuple | list) else [value])]
+    """Returns the decay rates for a number, or for the key of a number or a tuple in ``group``."""
+    value: Any = setting
+    if isinstance(setting, str):
+        value = group.get(setting)
+    if not isinstance(value, tuple | list):
+        value = [value]
+    return [float(rate or 0) for rate in value]
 
 
 def register_optimizer(
@@ -146,7 +155,8 @@ def traits_of(optimizer: Optimizer) -> Traits | None:
     """
     kind = type(optimizer)
     for base in kind.__mro__:
-        if traits := _registered.get(base) or _built_in(base):
+        traits = _registered.get(base) or _built_in(base)
+        if traits:
             # PyTorch wraps step() in each class that it instantiates.
             if inspect.unwrap(kind.step) is not inspect.unwrap(base.step):  # type: ignore[attr-defined]
                 return None
@@ -177,7 +187,8 @@ def weight_copies_of(optimizer: Optimizer) -> dict[Tensor, Tensor]:
         return {}
     copies = {}
     for parameter in parameters_of(optimizer):
-        if (copy := optimizer.state.get(parameter, {}).get(traits.weight_copy)) is None:
+        copy = optimizer.state.get(parameter, {}).get(traits.weight_copy)
+        if copy is None:
             continue
         if not (isinstance(copy, Tensor) and copy.is_floating_point() and copy.shape == parameter.shape):
             raise ConfigError(
@@ -194,19 +205,59 @@ def is_hooked_wrapper(optimizer: object) -> bool:
     return any(is_instance(optimizer, name) for name in _HOOKED_WRAPPERS)
 
 
-def unwrap_optimizer(optimizer: Any) -> Optimizer:
-    """Returns the optimizer inside wrappers. Most, such as Accelerate's, have a ``step()`` without hooks."""
+def unwrap_optimizers(optimizer: Any) -> list[Optimizer]:
+    """Returns the optimizer itself, or those inside a wrapper whose ``step()`` has no hooks, as Accelerate's.
+
+    Raises:
+        TypeError: The object neither is nor has an optimizer.
+    """
     for name, attribute in _HOOKED_WRAPPERS.items():
         if is_instance(optimizer, name):
-            return unwrap_optimizer(getattr(optimizer, attribute))
+            return unwrap_optimizers(getattr(optimizer, attribute))
     if isinstance(optimizer, Optimizer) and getattr(type(optimizer).step, "hooked", False):
-        return optimizer
-    if isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
-        return unwrap_optimizer(inner)
-    raise TypeError(
-        f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}; if it wraps one, pass that "
-        "instead"
-    )
+        return [optimizer]
+    inner = getattr(optimizer, "optimizer", None)
+    if isinstance(inner, Optimizer):
+        return unwrap_optimizers(inner)
+    parts = _held_optimizers(optimizer)
+    if not parts:
+        raise TypeError(
+            f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}; if it wraps one, pass that "
+            "instead"
+        )
+    return [inner for part in parts for inner in unwrap_optimizers(part)]
+
+
+def parts_of(optimizer: Optimizer) -> list[Optimizer]:
+    """Returns the optimizers to which a container leaves all its parameters, or nothing for any other."""
+    if traits_of(optimizer):  # the entry describes the whole update, however it comes about
+        return []
+    parts = [inner for held in _held_optimizers(optimizer) for inner in unwrap_optimizers(held)]
+    covered = {parameter for part in parts for parameter in parameters_of(part)}
+    if optimizer in parts or not covered.issuperset(parameters_of(optimizer)):
+        return []
+    return parts
+
+
+def _held_optimizers(owner: object) -> list[Optimizer]:
+    """Returns the optimizers that are attributes of an object, or in lists, tuples or dicts that are."""
+    found: list[Optimizer] = []
+    for value in getattr(owner, "__dict__", {}).values():
+        candidates = [value]
+        if isinstance(value, Mapping):
+            candidates = list(value.values())
+        elif isinstance(value, list | tuple):
+            candidates = list(value)
+        for candidate in candidates:
+            if isinstance(candidate, Optimizer) and candidate not in found:
+                found.append(candidate)
+    return found
+
+
+def count_hooked_steps(optimizer: Optimizer) -> int:
+    """Returns how deeply ``step()`` can nest its hooks, by calling that of a base class."""
+    steps = [vars(kind).get("step") for kind in type(optimizer).__mro__]
+    return len({inspect.unwrap(step) for step in steps if step and getattr(step, "hooked", False)})
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:

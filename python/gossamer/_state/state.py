@@ -25,9 +25,7 @@ from .._comm.tensors import (
     unshard,
 )
 from .._core import STATE_CHECK_INTERVAL, StateSource
-from .._optim.batch_statistics import BatchStatistics
 from .._optim.hyperparameters import reporting_replaced
-from .._optim.lr_scale import LrScale
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
@@ -69,6 +67,13 @@ class Stateful(Protocol):
     def load_state_dict(self, state: Any, /) -> Any: ...
 
 
+class StatePart(Protocol):
+    """One of Gossamer's own objects with state, which may come from another peer."""
+
+    def state_dict(self) -> dict[str, Any]: ...
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None: ...
+
+
 class TrainingState:
     """The model, optimizers, registered objects and random number generators of one process.
 
@@ -85,15 +90,13 @@ class TrainingState:
         comm: Communicator,
         replica: Replica,
         optimizers: OptimizerSet,
-        lr_scale: LrScale,
-        statistics: BatchStatistics,
+        parts: Mapping[str, StatePart],
     ) -> None:
         self._comm, self._flat = comm, comm.flat
-        self._replica, self._optimizers, self._lr_scale = replica, optimizers, lr_scale
+        self._replica, self._optimizers, self._parts = replica, optimizers, parts
         self._gpu: int | None = None
         if self._flat.device.type == "cuda":
             self._gpu = self._flat.device.index
-        self._statistics = statistics
         self.user_values: dict[str, Any] = {}
         self.reports_changes = True
         self._objects: dict[str, Stateful] = {}
@@ -185,9 +188,7 @@ class TrainingState:
             "loaders": loaders,
             "schedulers": self._schedulers.state_dict(self._unmade_scheduler_calls()),
             "epochs": self.epochs.state_dict(),
-            "lr_scale": self._lr_scale.state_dict(),
-            "statistics": self._statistics.state_dict(),
-            "mixing_check": self._optimizers.mixing_check.state_dict(),
+            "parts": {name: part.state_dict() for name, part in self._parts.items()},
             "rng": rng.get_state(self._gpu),
             "user": self.user_values,
         }
@@ -253,9 +254,8 @@ class TrainingState:
 
         # Measurements and random numbers belong to one process, so only that process continues them.
         is_own = source == StateSource.EXACT
-        self._optimizers.mixing_check.load_state_dict(state["mixing_check"])
-        self._lr_scale.load_state_dict(state["lr_scale"], own=is_own)
-        self._statistics.load_state_dict(state["statistics"], own=is_own)
+        for name, part in self._parts.items():
+            part.load_state_dict(state["parts"][name], own=is_own)
         if is_own:
             rng.set_state(state["rng"], self._gpu)
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])

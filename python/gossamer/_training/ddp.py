@@ -1,17 +1,18 @@
 """Gives the arguments of DistributedDataParallel their meaning, for the wrapper and the frameworks."""
 
+import contextlib
 import inspect
 from collections.abc import Mapping
 from typing import Any
 
-import torch
 import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._comm.header import GradientHeader
+from .._comm.header import BufferPacking
 from .._comm.tensors import checksum
-from .._runtime.errors import ConfigError, Error
+from .._runtime.errors import ConfigError
+from .buffers import broadcast_buffers
 from .gossip import Gossip
 
 # The arguments after `module` in the installed release, in their order.
@@ -48,6 +49,7 @@ class DdpGossip(Gossip):
     Attributes:
         syncs_buffers: Whether the arguments ask for rank 0's buffers in every step.
         forward_buffers: The buffers for ``broadcast_buffers()``, or None if it is not needed.
+        sync_requests: Which backward passes reduce.
     """
 
     def __init__(
@@ -56,19 +58,24 @@ class DdpGossip(Gossip):
         settings = {k: v for k, v in arguments.items() if k not in _WITHOUT_EFFECT_ON_GRADIENTS}
         self._init_sync = settings.pop("init_sync", True)
         self._broadcasts_in_forward = broadcasts_in_forward
-        if (in_every_step := settings.pop("forward_sync_buffers", None)) is not None:
+        in_every_step = settings.pop("forward_sync_buffers", None)
+        if in_every_step is not None:
             settings["broadcast_buffers"] = in_every_step
         self.syncs_buffers = settings.get("broadcast_buffers") is not False
         self._syncs_initial_buffers = self._init_sync and (self.syncs_buffers or in_every_step is not None)
         _translate_reducer_arguments(settings)
         super().__init__(model, **settings)
-        self.forward_buffers: GradientHeader | None = None
-        if self._broadcasts_in_forward and self._reduces_exactly():
-            buffers = GradientHeader(self._comm.flat.model, 0, broadcast_buffers=True)
-            self.forward_buffers = buffers if buffers.size and self.world_size > 1 else None
+        self.sync_requests = self._step.sync.requests
+        self.forward_buffers: BufferPacking | None = None
+        if self._broadcasts_in_forward and self._reduces_exactly() and self.world_size > 1:
+            packing = BufferPacking(self._comm.flat.model)
+            if packing.size:
+                self.forward_buffers = packing
 
     def _start(self) -> None:
-        before = [] if self._init_sync else list(map(checksum, self.model.parameters()))
+        before = []
+        if not self._init_sync:
+            before = list(map(checksum, self.model.parameters()))
         super()._start()
         if before and self.step == 0 and before != list(map(checksum, self.model.parameters())):
             raise ConfigError(
@@ -84,21 +91,28 @@ class DdpGossip(Gossip):
         """Whether the script is inside ``averaged_model()``."""
         return self._replica.is_averaged
 
+    @property
+    def is_accumulating(self) -> bool:
+        """Whether ``gradient_accumulation_steps`` has put off the reduction of the last backward pass."""
+        return self._step.sync.window_is_open
+
     def broadcast_buffers(self) -> None:
         """Collective while gradients are all-reduced: copies rank 0's buffers to all processes."""
-        if not (self.forward_buffers and self.active and self._reduces_exactly()):
-            return
-        vector = torch.empty(self.forward_buffers.size, dtype=torch.float32, device=self._comm.flat.device)
-        self.forward_buffers.write(vector, vector[:0], self.rank == 0)
-        try:
-            self._comm.broadcast_tensor(vector, 0)
-        except Error as error:
-            error.args = (
-                f"{error}; as with DDP, forward() broadcasts the buffers, so if only some ranks make this "
-                "call, use model.module or pass forward_sync_buffers=False",
+        if self.forward_buffers and self.active and self._reduces_exactly():
+            remedy = (
+                "as with DDP, forward() broadcasts the buffers, so if only some ranks make this call, use "
+                "model.module or pass forward_sync_buffers=False"
             )
-            raise
-        self.forward_buffers.read(vector, self.rank == 0)
+            broadcast_buffers(self._comm, self.forward_buffers, remedy)
+
+    def training_passes(self) -> contextlib.AbstractContextManager[None]:
+        """Declares that the backward passes inside the block are for training, and that no others are."""
+        return self.sync_requests.marked()
+
+    def before_training_forward(self) -> None:
+        """Call where DDP's ``forward()`` would run. The model's own may be compiled, or may not be called."""
+        if self.active and not self.is_averaged:
+            self._buffers.before_forward(is_training=True)
 
     def finish(self) -> None:
         """Like ``Gossip.finish()``.

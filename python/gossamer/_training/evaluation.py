@@ -15,6 +15,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from .._checks.assumptions import LocalModelCheck
 from .._comm.communicator import Communicator, IsolatedError
 from .._core import Attendance
 from .._optim.optimizers import parameters_of
@@ -22,7 +23,6 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.peer import Peer
 from .._state.replica import Replica
-from .assumptions import LocalModelCheck
 from .losses import to_float
 from .snapshots import Snapshots
 
@@ -91,20 +91,24 @@ class Evaluations:
         averaged_model: Callable[[], contextlib.AbstractContextManager[None]],
         registered_modules: Callable[[], list[nn.Module]],
     ) -> None:
-        self._function, self._every, self._comm, self._peer = function, every, comm, comm.peer
-        self._local_model_check, self._averaged_model = local_model_check, averaged_model
-        self._registered_modules, self._is_running = registered_modules, False
+        self._function = function
+        self._every = every
+        self._comm = comm
+        self._peer = comm.peer
+        self._local_model_check = local_model_check
+        self._averaged_model = averaged_model
+        self._registered_modules = registered_modules
+        self._is_running = False
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         # A process that rejoins would be alone in the function's collectives.
         self._needs_trial = has_output and not every and not comm.peer.worker.rejoined
         self._last_step: int | None = None
         self._warns = (comm.rank == 0 or bool(Peer.simulated)) and not comm.peer.worker.elastic
-        self._snapshots = (
-            Snapshots(Peer.simulated, comm, replica, every, registered_modules)
-            if Peer.simulated and every
-            else None
-        )
-        self.enabled, self.is_final = function is not None, False
+        self._snapshots: Snapshots | None = None
+        if Peer.simulated and every:
+            self._snapshots = Snapshots(Peer.simulated, comm, replica, every, registered_modules)
+        self.enabled = function is not None
+        self.is_final = False
 
     def between_steps(self) -> None:
         """Call at each step boundary of an explicit loop."""
@@ -148,7 +152,9 @@ class Evaluations:
     def final(self) -> tuple[float, float]:
         """Returns the loss and the accuracy for the run's summary, and logs the other results."""
         self._evaluate_snapshots(run_has_ended=True)
-        results = self._call(self._function) if self._function else {}
+        results = {}
+        if self._function:
+            results = self._call(self._function)
         summary = results.pop("test_loss", math.nan), results.pop("accuracy", math.nan)
         self._log(results, self.is_final)
         return summary

@@ -17,6 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
+from .._checks.all_checks import Checks
+from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
 from .._comm.elastic_node import ElasticNode
 from .._comm.node import Node, ddp_wrappers
@@ -24,11 +26,10 @@ from .._comm.parameters import reshard
 from .._comm.serialization import deep_copy, dumps, encode, loads
 from .._comm.tensors import float_chunks, is_sharded
 from .._core import StateSource
-from .._optim.batch_statistics import BatchStatistics
 from .._optim.copies import WeightCopies
-from .._optim.lr_scale import LrScale
+from .._optim.estimators import Estimators
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.optimizers import unwrap_optimizer
+from .._optim.optimizers import unwrap_optimizers
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error
 from .._runtime.loop import check_count
@@ -38,13 +39,11 @@ from .._runtime.versions import check_version
 from .._state.epochs import Batches
 from .._state.loads import WeightLoadTracker
 from .._state.replica import Replica
-from .._state.state import Stateful, TrainingState
+from .._state.state import Stateful, StatePart, TrainingState
+from .buffers import BufferSync
 from .evaluation import EvaluationFunction
 from .losses import to_float
-from .steps import Steps
-
-# all_reduce() uses the data transport for float32 tensors with at least this many elements.
-_RING_REDUCE_MIN_SIZE = 1024
+from .steps import StepBoundaries
 
 
 def join(
@@ -84,11 +83,13 @@ _R = TypeVar("_R")
 
 
 def _collective(method: Callable[Concatenate[Gossip, _P], _R]) -> Callable[Concatenate[Gossip, _P], _R]:
-    """Makes errors name the method instead of the collectives that implement it."""
+    """Ends a skipped step first, and makes errors name the method instead of its inner collectives."""
 
     @functools.wraps(method)
     def call(self: Gossip, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
-        with self._peer.calling(f"{method.__name__}()"):
+        name = f"{method.__name__}()"
+        self._before_collective(name)
+        with self._peer.calling(name):
             return method(self, *args, **kwargs)
 
     return call
@@ -125,10 +126,11 @@ class Gossip:
             ``epochs()``. The averaged model is left out where waiting for it would change the run: in
             asynchronous and stale runs, with backup workers, and once a peer has finished.
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
-            alternative to ``no_sync()``.
-        broadcast_buffers: Whether all-reduce and the exact start copy rank 0's buffers to all peers in every
-            step, like DDP. They do by default, unless the run is elastic. Under gossip, buffers stay local
-            until the model is averaged.
+            alternative to ``no_sync()``. A step with fewer passes reduces them in ``clip_grad_norm_()`` or
+            ``optimizer.step()``, and nothing else may change them before.
+        broadcast_buffers: Whether all-reduce and the exact start copy rank 0's buffers to all peers before
+            the forward pass that follows a reduction, like DDP. They do by default, unless the run is
+            elastic. Under gossip, buffers stay local until the model is averaged.
         check_overflow: Whether to check local gradients for NaN and infinity, so that a peer keeps
             communicating when the loop skips its step. On a GPU this makes ``backward()`` wait, so by default
             it is done there only once a GradScaler has scaled a loss. Pass True if a loop without ``steps()``
@@ -189,9 +191,10 @@ class Gossip:
             check_count("evaluate_every", evaluate_every)
             if evaluate is None:
                 raise ConfigError("evaluate_every needs a function to call; pass evaluate=")
-        test = None if evaluate is None else EvaluationFunction(evaluate, model)
-        given = optimizer if isinstance(optimizer, list | tuple) else [optimizer]
-        optimizers = [unwrap_optimizer(item) for item in given if item is not None]
+        test = None
+        if evaluate is not None:
+            test = EvaluationFunction(evaluate, model)
+        optimizers = _list_optimizers(optimizer)
         options = make_options(
             config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
         )
@@ -205,10 +208,14 @@ class Gossip:
                 "the model is wrapped in DistributedDataParallel; remove the wrapper, or restrict it to one "
                 "node and pass its process group to join(node_group=...)"
             )
-        node = None
-        if node_group:
-            node = ElasticNode(node_group, model) if options.is_elastic() else Node(node_group, model)
-        module = model.module if isinstance(model, DistributedDataParallel) else model
+        node: Node | None = None
+        if node_group and options.is_elastic():
+            node = ElasticNode(node_group, model)
+        elif node_group:
+            node = Node(node_group, model)
+        module = model
+        if isinstance(model, DistributedDataParallel):
+            module = model.module
 
         self.model = model
         self._broadcasts_in_forward &= not options.is_elastic()  # rank 0 may be absent
@@ -226,41 +233,49 @@ class Gossip:
         with comm.worker(recoverable=False) as worker:
             self.rank, self.world_size = comm.rank, comm.world_size
             self.node_rank, self.num_nodes = worker.rank, worker.peers
-            self.local_rank = node.local_rank if node else worker.local_rank
-            self.local_world_size = node.size if node else worker.local_world_size
-            self.algorithm, self.config, self.mixes_models = (
-                worker.algorithm,
-                worker.config,
-                comm.mixes_models,
-            )
+            self.local_rank, self.local_world_size = worker.local_rank, worker.local_world_size
+            if node:
+                self.local_rank, self.local_world_size = node.local_rank, node.size
+            self.algorithm = worker.algorithm
+            self.config = worker.config
+            self.mixes_models = comm.mixes_models
+            if worker.elastic and not broadcast_buffers:
+                buffers_with_gradients = False  # one member's bad statistics must not reach all members
+
             self._optimizers = OptimizerSet(comm)
             self._replica = Replica(comm, WeightCopies(self._optimizers))
-            self._anchor = WeightLoadTracker(comm)
-            self._lr_scale = LrScale(comm, self._optimizers)
-            self._statistics = BatchStatistics(comm)
-            self._state = TrainingState(
-                comm, self._replica, self._optimizers, self._lr_scale, self._statistics
-            )
+            self._loads = WeightLoadTracker(comm)
+            self._estimators = Estimators(comm, self._optimizers)
+            self._checks = Checks(comm, self._optimizers, self._collectives_remedy)
+            self._buffers = BufferSync(comm, model, buffers_with_gradients)
+            parts: dict[str, StatePart] = {
+                "estimators": self._estimators,
+                "buffers": self._buffers,
+                "mixing_check": self._checks.mixing,
+            }
+            self._state = TrainingState(comm, self._replica, self._optimizers, parts)
             self.attach(*optimizers)
-            self.output_dir: str = node.all_gather(worker.output_dir)[0] if node else worker.output_dir
-            self._steps = Steps(
+            self.output_dir: str = worker.output_dir
+            if node:  # only the leader has one
+                self.output_dir = node.all_gather(worker.output_dir)[0]
+            self._steps = StepBoundaries(
                 comm,
                 self._optimizers,
-                self._lr_scale,
-                self._statistics,
+                self._estimators,
                 self._replica,
                 self._state,
-                self._anchor,
+                self._loads,
+                self._buffers,
+                self._checks,
                 output_dir=self.output_dir,
-                collectives_remedy=self._collectives_remedy,
                 evaluate=test,
                 evaluate_every=evaluate_every,
                 accumulation_steps=gradient_accumulation_steps,
-                # One member's bad statistics must not reach all members of an elastic run.
-                broadcast_buffers=buffers_with_gradients and (broadcast_buffers or not worker.elastic),
+                broadcast_buffers=buffers_with_gradients,
                 check_overflow=check_overflow,
             )
-            self._hooks, self._loop = self._steps.hooks, self._steps.loop
+            self._step = self._steps.step
+            self._loop = self._steps.loop
             self._start()
 
     def _start(self) -> None:
@@ -274,7 +289,7 @@ class Gossip:
             worker.start(self._state)
         self._replica.broadcast_initial_state(self._syncs_initial_buffers)
         self._comm.accept_model()
-        self._anchor.mark(verify=not worker.rejoined)
+        self._loads.mark(verify=not worker.rejoined)
         if worker.rejoined:
             self._state.guard_progress()
             rng.branch(worker.steps)  # do not replay the first batches
@@ -291,7 +306,9 @@ class Gossip:
         """Number of completed steps of the job, including those before resuming or rejoining."""
         if self._peer.earlier_step is not None:
             return self._peer.earlier_step
-        return self._peer.worker.job_step if self.active else self.stats()["step"]
+        if self.active:
+            return self._peer.worker.job_step
+        return self.stats()["step"]
 
     @property
     def rejoined(self) -> bool:
@@ -337,7 +354,7 @@ class Gossip:
                 already run to ``total``.
         """
         check_count("total", total, minimum=0)
-        return self._loop.steps(total)
+        return self._steps.watch_loop(self._loop.steps(total))
 
     def epochs(
         self,
@@ -390,7 +407,8 @@ class Gossip:
             raise ConfigError(
                 "an iterator can be read only once; pass the data loader itself, or use steps()"
             )
-        return self._state.epochs.run(self._loop, loader, total, batches_per_step, repeat_epoch)
+        loop = self._state.epochs.run(self._loop, loader, total, batches_per_step, repeat_epoch)
+        return self._steps.watch_loop(loop)
 
     def end_step(self, lr: float) -> None:
         """Takes the place of ``optimizer.step()`` after a hand-written update in ``steps()`` or ``epochs()``.
@@ -410,7 +428,19 @@ class Gossip:
         Raises:
             ConfigError: The model has an optimizer, or the algorithm changes the gradients before the update.
         """
-        self._steps.end_manual_step(lr)
+        self._step.end_manual_step(float(lr))
+
+    def skip_step(self) -> None:
+        """Takes the place of ``optimizer.step()`` in a step that this process skips, as after a bad batch.
+
+        The step counts, and the peer still mixes its model, so no other peer waits for it. It leaves the
+        gradients alone. ``steps()`` and ``epochs()`` do this at the end of an iteration without a step. Under
+        gossip, so does any loop that discards its gradients after ``clip_grad_norm_()``.
+
+        Raises:
+            ConfigError: The algorithm needs gradients from all peers, and the step has not reduced any.
+        """
+        self._step.skip()
 
     def request_stop(self) -> None:
         """Makes ``steps()`` or ``epochs()`` save and exit, as SIGTERM does.
@@ -425,27 +455,35 @@ class Gossip:
         """Attaches optimizers that were not passed to ``join()``. Only attached ones can resume or rejoin.
 
         Args:
-            *optimizers: Optimizers of the model, or wrappers such as Accelerate's and Lightning's.
+            *optimizers: Optimizers of the model, containers of such optimizers, or wrappers such as
+                Accelerate's and Lightning's.
 
         Raises:
             ConfigError: An optimizer has parameters outside the model or does not suit the algorithm.
         """
-        for optimizer in optimizers:
-            self._optimizers.attach(unwrap_optimizer(optimizer))
+        for optimizer in _list_optimizers(optimizers):
+            self._optimizers.attach(optimizer)
         if optimizers:
-            self._lr_scale.check(self._optimizers.attached)
+            self._estimators.lr_scale.validate()
 
     @contextlib.contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Accumulates gradients locally. The next backward pass outside the block reduces their sum."""
-        previous, self._hooks.sync.enabled = self._hooks.sync.enabled, False
+        """Accumulates gradients locally. The next backward pass outside the block reduces their sum.
+
+        Also use it for backward passes that are not for training, as for a saliency map, and then call
+        ``zero_grad()``.
+        """
+        requests = self._step.sync.requests
+        previous = requests.enabled
+        requests.enabled = False
         try:
             with contextlib.ExitStack() as stack:
-                for wrapper in self._comm.node.wrappers if self._comm.node else ():
-                    stack.enter_context(wrapper.no_sync())
+                if self._comm.node:
+                    for wrapper in self._comm.node.wrappers:
+                        stack.enter_context(wrapper.no_sync())
                 yield
         finally:
-            self._hooks.sync.enabled = previous
+            requests.enabled = previous
 
     def clip_grad_norm_(
         self, max_norm: float, norm_type: float = 2.0, *, parameters: Tensor | Iterable[Tensor] | None = None
@@ -476,9 +514,9 @@ class Gossip:
             )
         if parameters is None:
             parameters = self._comm.flat.parameters
-        self._hooks.reduce_assigned_gradients()
-        selected = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        return self._statistics.clip(selected, float(max_norm), float(norm_type))
+        elif isinstance(parameters, Tensor):
+            parameters = [parameters]
+        return self._step.clip(list(parameters), float(max_norm), float(norm_type))
 
     def estimate_mean(self, value: Tensor | float, name: str = "") -> Tensor:
         """Returns the mean of a number over all processes, such as their token counts, without waiting.
@@ -497,11 +535,11 @@ class Gossip:
         Raises:
             ConfigError: ``value`` has several elements.
         """
-        tensor = value if isinstance(value, Tensor) else torch.tensor(float(value), device="cpu")
-        if tensor.numel() != 1:
-            raise ConfigError(f"value must have one element, got the shape {list(tensor.shape)}")
-        self._hooks.lockstep.begin_mean(name)
-        return self._statistics.mean(tensor, name)
+        if not isinstance(value, Tensor):
+            value = torch.tensor(float(value), device="cpu")
+        if value.numel() != 1:
+            raise ConfigError(f"value must have one element, got the shape {list(value.shape)}")
+        return self._step.estimate_mean(value, name)
 
     def extend_timeout(self, seconds: float) -> contextlib.AbstractContextManager[None]:
         """Lets this process keep the others waiting for longer than ``timeouts.hang`` inside the block.
@@ -522,6 +560,7 @@ class Gossip:
     def set_local_steps(self, steps: int) -> None:
         """Collective: sets the number of optimizer steps between exchanges."""
         check_count("steps", steps)
+        self._before_collective("set_local_steps()")
         self._peer.worker.set_local_steps(min(steps, 2**31))
 
     @_collective
@@ -530,11 +569,11 @@ class Gossip:
 
         This happens automatically after ``load_state_dict()`` and for changes before the first step.
         """
-        self._anchor.clear()
+        self._loads.clear()
         if not self.rejoined:
             self._state.release_progress()
-        self._steps.require_local_model("reset_algorithm()")
-        self._anchor.reset()
+        self._steps.guard.require_local("reset_algorithm()")
+        self._loads.reset()
 
     @contextlib.contextmanager
     def averaged_model(self) -> Iterator[nn.Module]:
@@ -582,12 +621,17 @@ class Gossip:
         if any(id(parameter) in self._comm.flat.index for parameter in module.parameters()):
             raise ConfigError("average_module() is for copies of the model; use averaged_model() instead")
         self._replica.average_module(module)
-        self._steps.local_model_check.module_averaged()
+        self._checks.local_model.module_averaged()
 
     # Collectives
 
+    def _before_collective(self, name: str) -> None:
+        if self.active:
+            self._step.before_collective(name)
+
     def barrier(self) -> None:
         """Collective: blocks until all processes have called it."""
+        self._before_collective("barrier()")
         self._comm.barrier()
 
     def broadcast(self, value: Any, src: int = 0) -> Any:
@@ -606,10 +650,12 @@ class Gossip:
         """
         if not 0 <= src < self.world_size:
             raise ConfigError(f"src must be a rank from 0 to {self.world_size - 1}, got {src}")
+        self._before_collective("broadcast()")
         return _to_device_of(value, self._comm.broadcast(value, src))
 
     def all_gather(self, value: Any) -> list[Any]:
         """Collective: returns every process's value in rank order. Accepts the types of ``broadcast()``."""
+        self._before_collective("all_gather()")
         return [_to_device_of(value, item) for item in self._comm.all_gather(value, copies=True).values()]
 
     @_collective
@@ -622,23 +668,18 @@ class Gossip:
 
         Returns:
             A number or tensor that is bitwise identical on all processes.
+
+        Raises:
+            ConfigError: ``op`` is unknown, or the shapes differ.
         """
-        reductions: dict[str, Any] = {
-            "mean": torch.mean,
-            "sum": torch.sum,
-            "min": torch.amin,
-            "max": torch.amax,
-        }
-        if op not in reductions:
-            raise ConfigError(f"op must be one of {', '.join(reductions)}, got {op!r}")
-        tensor = torch.as_tensor(value, dtype=torch.float64 if isinstance(value, float) else None)
-        if op == "mean" and tensor.dtype == torch.float32 and tensor.numel() >= _RING_REDUCE_MIN_SIZE:
-            return self._comm.average(tensor)
-        values = torch.stack(self.all_gather(tensor))
-        if op == "mean" and not (values.is_floating_point() or values.is_complex()):
-            values = values.double()
-        result = reductions[op](values, 0)
-        return result if isinstance(value, Tensor) or result.dim() else result.item()
+        if isinstance(value, Tensor):
+            return all_reduce(self._comm, value, op)
+        if isinstance(value, float):  # PyTorch would round it to float32
+            return all_reduce(self._comm, torch.tensor(value, dtype=torch.float64), op).item()
+        result = all_reduce(self._comm, torch.as_tensor(value), op)
+        if result.dim():
+            return result
+        return result.item()
 
     # Custom graphs and mixing rules
 
@@ -682,18 +723,23 @@ class Gossip:
                 this call or a later one fails, at the latest ``finish()``.
         """
         targets = [operator.index(rank) for rank in send_to]
-        sources = targets if receive_from is None else [operator.index(rank) for rank in receive_from]
-        if invalid := [rank for rank in targets + sources if not 0 <= rank < self.num_nodes]:
-            remedy = (
-                "; the peers are nodes, so use node_rank or pass node_group=False" if self._comm.node else ""
-            )
+        sources = targets
+        if receive_from is not None:
+            sources = [operator.index(rank) for rank in receive_from]
+        invalid = [rank for rank in targets + sources if not 0 <= rank < self.num_nodes]
+        if invalid:
+            remedy = ""
+            if self._comm.node:
+                remedy = "; the peers are nodes, so use node_rank or pass node_group=False"
             raise ConfigError(
                 f"neighbours must be ranks from 0 to {self.num_nodes - 1}, got {invalid[0]}{remedy}"
             )
-        message = dumps(value) if targets else b""
+        message = b""
+        if targets:
+            message = dumps(value)
         with self._comm.worker() as worker:
             received = worker.send_receive(message, targets, sources)
-        self._steps.script_exchanged()
+        self._step.script_exchanged()
         device = self._comm.flat.device
         return {
             rank: tree_map_only(Tensor, lambda t: t.to(device), loads(data))
@@ -712,6 +758,7 @@ class Gossip:
         Raises:
             ConfigError: The run is elastic.
         """
+        self._before_collective("links()")
         with self._comm.worker() as worker:
             return measure_links(worker)
 
@@ -732,15 +779,16 @@ class Gossip:
                 Inside ``averaged_model()``, every value is kept, and its name gets the prefix ``averaged_``.
         """
         averaged = self._replica.is_averaged or self._steps.evaluations.is_final
-        if averaged or not self.active:
-            scalars["loss"] = loss
-        elif loss is not None:
-            self._steps.log_loss(loss)
+        if averaged or not self.active:  # these values belong to no training step
+            for name, value in {**scalars, "loss": loss}.items():
+                if value is not None:
+                    self._peer.log(name, to_float(value), averaged)
+            return
+        if loss is not None:
+            self._step.log_loss(loss)
         for name, value in scalars.items():
-            if value is not None and (averaged or not self.active):
-                self._peer.log(name, to_float(value), averaged)
-            elif value is not None:
-                self._steps.losses.add_scalar(name, value)
+            if value is not None:
+                self._step.losses.add_scalar(name, value)
 
     def stats(self) -> dict[str, Any]:
         """Returns this process's counters without communicating. They do not include evaluations.
@@ -756,7 +804,7 @@ class Gossip:
 
     def metrics(self) -> dict[str, float]:
         """Returns the known ``stats()`` and ``lr_scale`` as plain floats, for loggers such as TensorBoard."""
-        stats = {**self.stats(), "lr_scale": self._lr_scale.value}
+        stats = {**self.stats(), "lr_scale": self._estimators.lr_scale.value}
         stats["max_staleness"] = max(stats.pop("staleness").values(), default=0)
         return {name: float(value) for name, value in stats.items() if value is not None}
 
@@ -801,9 +849,9 @@ class Gossip:
         directory = self._peer.checkpoint_path(directory)
         previous, self._state.user_values = self._state.user_values, values
         with self._replica.unaveraged():
-            self._steps.check_model()
+            self._steps.guard.check()
             with self._comm.updating_model(recoverable=False) as worker:
-                self._steps.losses.flush()
+                self._step.losses.flush()
                 worker.save_checkpoint(directory, keep)
         if worker.checkpoint_dir and Path(directory).resolve() != Path(worker.checkpoint_dir).resolve():
             self._state.user_values = previous  # automatic checkpoints do not repeat those of a side copy
@@ -845,7 +893,9 @@ class Gossip:
         """
         self._steps.resumes |= not read_only
         source = self._loop.resume(directory, read_only)
-        return {} if source == StateSource.NONE else dict(self._state.user_values)
+        if source == StateSource.NONE:
+            return {}
+        return dict(self._state.user_values)
 
     @_collective
     def start_from(self, directory: StrPath) -> bool:
@@ -875,7 +925,7 @@ class Gossip:
         which may change the model.
         """
         with self._replica.unaveraged():
-            self._steps.check_model()
+            self._steps.guard.check()
             with self._comm.updating_model() as worker:
                 worker.check_model()
                 algorithm = torch.frombuffer(worker.save_algorithm_state(), dtype=torch.uint8)
@@ -893,7 +943,7 @@ class Gossip:
         """
         if self.rejoined:
             return
-        self._steps.require_local_model("load_state_dict()")
+        self._steps.guard.require_local("load_state_dict()")
         self._state.validate(state)
         self._state.release_progress()
         with self._comm.worker() as worker:
@@ -903,7 +953,7 @@ class Gossip:
             if worker.elastic:  # restarts the algorithm from the loaded weights
                 worker.load_algorithm_state(state["algorithm"].cpu())
         self._comm.accept_model()
-        self._anchor.mark()
+        self._loads.mark()
 
     # Shutdown
 
@@ -924,14 +974,16 @@ class Gossip:
         if not self.active:
             return
         with self._comm.worker(recoverable=False), contextlib.ExitStack() as cleanup:
-            self._steps.require_local_model("finish()")
-            self._steps.losses.flush()
+            self._steps.guard.require_local("finish()")
+            self._step.before_collective("finish()")
+            self._step.losses.flush()
+            self._buffers.apply_received()
             self._steps.follow_node()
             self._steps.evaluations.end_training()
             modes = cleanup.enter_context(contextlib.ExitStack())
             modes.enter_context(self._replica.in_training_mode())
             self._comm.push_model()
-            restore = cleanup.enter_context(self._anchor.final_weights())
+            restore = cleanup.enter_context(self._loads.final_weights())
             ending = Ending(
                 self._state.model_file,
                 lambda: self._after_rounds(restore),
@@ -948,8 +1000,8 @@ class Gossip:
     def _after_rounds(self, restore_weights: Callable[[], None]) -> None:
         self._comm.pull_model()
         restore_weights()
-        self._hooks.batch_check.poll()
-        self._steps.local_model_check.finish()
+        for check in self._checks:
+            check.training_ended()
         self._replica.copies.select_result()
         self._comm.push_model()
 
@@ -978,11 +1030,22 @@ class Gossip:
             self.abort(error)
 
     def __repr__(self) -> str:
-        node = f", node {self.node_rank} of {self.num_nodes}" if self._comm.node else ""
-        return f"<Gossip rank {self.rank} of {self.world_size}{node}{'' if self.active else ', inactive'}>"
+        text = f"rank {self.rank} of {self.world_size}"
+        if self._comm.node:
+            text += f", node {self.node_rank} of {self.num_nodes}"
+        if not self.active:
+            text += ", inactive"
+        return f"<Gossip {text}>"
+
+
+def _list_optimizers(given: Any) -> list[Optimizer]:
+    """Takes None, an optimizer, a wrapper, or a list or tuple of those."""
+    if not isinstance(given, list | tuple):
+        given = [given]
+    return [optimizer for item in given if item is not None for optimizer in unwrap_optimizers(item)]
 
 
 def _to_device_of(reference: Any, value: Any) -> Any:
-    return (
-        value.to(reference.device) if isinstance(reference, Tensor) and isinstance(value, Tensor) else value
-    )
+    if isinstance(reference, Tensor) and isinstance(value, Tensor):
+        return value.to(reference.device)
+    return value

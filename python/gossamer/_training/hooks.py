@@ -2,8 +2,10 @@
 
 import collections
 import contextlib
+import dataclasses
+import enum
 import functools
-import math
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -13,21 +15,16 @@ from torch import Tensor
 from torch._dynamo import compiled_autograd
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
-from .._comm.reducer import ExactReducer, Reducer
-from .._comm.tensors import local, measure_magnitudes
-from .._optim.batch_statistics import BatchStatistics
-from .._optim.lr_scale import LrScale
+from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.optimizers import is_hooked_wrapper, parameters_of
-from .._runtime.errors import ConfigError
+from .._optim.optimizers import count_hooked_steps, is_hooked_wrapper
 from .._runtime.peer import Peer
-from .assumptions import CommunicatingOptimizerCheck
-from .diagnostics import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck
-from .lockstep import Lockstep
+from .step import TrainingStep
+
+_Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class BackwardHooks:
@@ -44,7 +41,8 @@ class BackwardHooks:
         on_end: Callable[[set[int]], None],
         cleanup: contextlib.ExitStack,
     ) -> None:
-        self._on_gradient, self._on_end = on_gradient, on_end
+        self._on_gradient = on_gradient
+        self._on_end = on_end
         self._indices: set[int] = set()
         self._tasks: set[int] = set()
         self._deferred = cleanup.enter_context(contextlib.ExitStack())
@@ -74,7 +72,8 @@ class BackwardHooks:
 
     @torch.compiler.disable
     def _schedule(self, *_: object) -> None:
-        if (task := torch._C._current_graph_task_id()) not in self._tasks:
+        task = torch._C._current_graph_task_id()
+        if task not in self._tasks:
             self._tasks.add(task)
             # Queueing twice runs _end() after the callbacks in which DDP and FSDP2 finalize their gradients.
             queue = torch.autograd.Variable._execution_engine.queue_callback
@@ -84,7 +83,10 @@ class BackwardHooks:
     def _end(self) -> None:
         # Reentrant checkpointing runs a nested backward pass inside a node. Defer to the outer pass.
         outer = torch._C._current_autograd_node()
-        if successors := [node for node, _ in outer.next_functions if node] if outer else []:
+        successors = []
+        if outer:
+            successors = [node for node, _ in outer.next_functions if node]
+        if successors:
             for node in successors:
                 self._deferred.enter_context(node.register_prehook(self._schedule))
             return
@@ -94,433 +96,238 @@ class BackwardHooks:
         self._on_end(indices)
 
 
-class SyncRequests:
-    """Tracks ``no_sync()``. With ``GossipDataParallel`` it applies to forward passes, as with DDP.
+class _Role(enum.Enum):
+    """What a call of ``step()`` means for the training step."""
 
-    Attributes:
-        forward_called: Set by the wrapper. It reads nothing, so one compiled graph serves both modes.
-    """
-
-    def __init__(self) -> None:
-        self.forward_called = False
-        self._enabled = True
-        self._wrapped = False  # the wrapper has ever run
-        self._pending = False  # a forward pass since the last backward pass has requested a reduction
-        self._decision: bool | None = None
-
-    @property
-    def enabled(self) -> bool:
-        """False inside ``no_sync()``."""
-        return self._enabled
-
-    @enabled.setter
-    def enabled(self, value: bool) -> None:
-        self._count_forward()
-        self._enabled = value
-
-    def decision(self) -> bool | None:
-        """Returns whether the running backward pass reduces, or None if it has bypassed the wrapper."""
-        self._count_forward()
-        return self._decision if self._wrapped else self._enabled
-
-    def end_backward(self) -> None:
-        self._count_forward()
-        self._pending = False
-
-    def end_step(self) -> None:
-        self._count_forward()
-        self._decision = self._pending or None
-
-    def _count_forward(self) -> None:
-        if self.forward_called:
-            self.forward_called, self._wrapped = False, True
-            self._decision = self._pending = self._pending or self._enabled
+    OUTERMOST = enum.auto()  # the script's own call
+    INNER = enum.auto()  # updates other parameters inside that call, as a part of a container does
+    IGNORED = enum.auto()  # belongs to the update around it, as super().step() does, or is no update at all
 
 
-class _StepCall:
-    """Tells the script's call of ``step()`` from those that a subclass or wrapper makes inside it.
+@dataclasses.dataclass(eq=False)
+class _Call:
+    """A call of ``step()`` that has begun, and is not known to have ended."""
 
-    PyTorch runs the hooks for all of them, but skips the post-step hooks after an exception. A depth count
-    alone would then go stale, so a call also ends when its arguments are released or a backward pass follows.
-    """
+    optimizer: Optimizer
+    role: _Role
+    handled_error: int  # identifies the exception that the script was handling at its start, if any
+    arguments: Callable[[], object] = lambda: None  # a weak reference, which dies with the call's frames
+    in_pre_hooks: bool = False
+    in_closure: bool = False
+    saw_backward: bool = False  # outside of its closure
+    is_updating: bool = False  # between before_update() and after_update()
+    update: Update | None = None
+    stepped: list[Optimizer] = dataclasses.field(default_factory=list)  # inside it, with turns of their own
+    hooks: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
 
-    def __init__(self) -> None:
-        self._depth = 0
-        self._arguments: weakref.ref[dict[str, Any]] | None = None
-        self._in_closure = False
-
-    @property
-    def is_running(self) -> bool:
-        return self._arguments is not None and self._arguments() is not None
-
-    def enter_nested(self) -> bool:
-        """Counts a call and returns True if another one is running."""
-        nested = self.is_running
-        self._depth += nested
-        return nested
-
-    def enter(self, kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Starts the outermost call, and returns the keyword arguments that it must use."""
+    def track(self, kwargs: dict[str, Any]) -> dict[str, Any]:
+        """Returns the keyword arguments that the call must use."""
         arguments = collections.OrderedDict(kwargs)  # a plain dict does not support weak references
-        self._depth, self._arguments = 1, weakref.ref(arguments)
+        self.arguments = weakref.ref(arguments)
         return arguments
-
-    def exit(self) -> bool:
-        """Ends a call and returns whether it was the outermost."""
-        self._depth -= 1
-        if self._depth == 0:
-            self._arguments = None
-        return self._depth == 0
-
-    @contextlib.contextmanager
-    def closure(self) -> Iterator[None]:
-        self._in_closure = True
-        try:
-            yield
-        finally:
-            self._in_closure = False
-
-    def end_backward(self) -> None:
-        if not self._in_closure:
-            self._arguments = None
 
 
 class StepHooks:
-    """Decides when gradients are reduced and when a training step ends.
+    """Translates PyTorch's hooks into the events of a ``TrainingStep``.
 
-    A step ends when every optimizer that is not idle has stepped. If one steps twice first, the optimizers
-    that did not step become idle.
+    PyTorch runs the optimizer hooks for the script's call of ``step()``, and for those that a subclass, a
+    container or a hook makes inside it. After an exception it skips the post-step hooks, so a call that has
+    failed looks like one that is still running. ``_drop_failed_calls()`` tells them apart.
 
-    GradScaler skips ``optimizer.step()`` after an overflow. With local gradients this happens on one peer
-    only, whose neighbours would wait for it. A backward pass with non-finite gradients therefore counts as
-    the step, and the peer exchanges its unchanged model.
-
-    Attributes:
-        sync: Which backward passes reduce. As with DDP, one that bypasses the wrapper does not.
-        backward: The hooks of the parameters.
-        lockstep: Runs the reductions, within the node first.
+    Args:
+        personal_step: Called for the steps of optimizers whose parameters are all outside the model.
     """
 
     def __init__(
         self,
         comm: Communicator,
         optimizers: OptimizerSet,
-        lr_scale: LrScale,
-        statistics: BatchStatistics,
-        *,
-        accumulation_steps: int,
-        broadcast_buffers: bool,
-        check_overflow: bool | None,
-        check_model: Callable[[], None],
-        check_blocks: Callable[[], bool],
-        before_update: Callable[[], None],
-        look_ahead: Callable[[], None],
-        end_step: Callable[[], None],
+        step: TrainingStep,
         personal_step: Callable[[Optimizer], None],
     ) -> None:
-        self.sync = SyncRequests()
-        self.updated = False  # an optimizer has run since this was last cleared
-        self._update_check = ManualUpdateCheck()
-        self._reduction_check = ForeignReductionCheck(comm)
-        self._communication_check = CommunicatingOptimizerCheck(comm)
-        self._call = _StepCall()
-        self._initializing = False  # the running step() only creates the optimizer's state
-        self.batch_check = IdenticalBatchCheck(comm)
-        self._comm, self._flat = comm, comm.flat
-        self._optimizers, self._lr_scale, self._statistics = optimizers, lr_scale, statistics
-        self._exact_reducer = ExactReducer(comm, broadcast_buffers, check_model)
-        always_exact = comm.peer.worker.averages_exactly and not comm.mixes_models
-        self._algorithm_reducer = self._exact_reducer if always_exact else Reducer(comm)
-        self._check_blocks = check_blocks
-        self.lockstep = Lockstep(
-            comm, check_model, lambda: self._reducer.reduce(), self._exact_reducer.early, statistics
-        )
-        self._accumulation_steps = accumulation_steps
-        self._check_overflow = False if comm.peer.worker.averages_gradients else check_overflow
-        if self._check_overflow is None and (self._flat.device.type == "cpu" or Peer.simulated):
-            self._check_overflow = True
-        elif self._check_overflow is None:  # the check waits for the GPU, but so does a GradScaler
-            comm.peer.cleanup.enter_context(_observe_scalers(self._expect_overflows))
-        self._before_update, self._end_step, self._personal_step = before_update, end_step, personal_step
-        self._look_ahead = look_ahead
-        self._backward_passes = 0  # since the last optimizer step
-        self._reduced = False  # Reducer.reduce() has seen the current gradients
-        self._exchanged = False  # Reducer.exchange_for_step() has run in this step
-        self._just_ended = False  # there was no backward pass since the last step ended
-        self.has_seen_backward = False
-        self._unchecked: set[int] = set()  # gradients not yet checked for overflow
-        # Optimizers whose overflowed step was already counted. None stands for one that is not yet known.
-        self._overflowed: dict[Optimizer | None, RemovableHandle] = {}
+        self._optimizers = optimizers
+        self._step = step
+        self._personal_step = personal_step
+        self._calls: list[_Call] = []  # the outermost comes first
         cleanup = comm.peer.cleanup
-        self.backward = BackwardHooks(self._flat, self._on_gradient, self._on_backward_end, cleanup)
+        self.backward = BackwardHooks(comm.flat, step.on_gradient, self._end_backward, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
-        if self._flat.device.type != "cpu" and not Peer.simulated:
+        if comm.flat.device.type != "cpu" and not Peer.simulated:
             # A backward pass can wait for other peers, and Ctrl-C does not reach autograd's device threads.
             cleanup.enter_context(torch.autograd.set_multithreading_enabled(False))
-        cleanup.callback(lr_scale.restore)
-        cleanup.callback(self._algorithm_reducer.release)
+        cleanup.callback(self.drop_calls)
 
-    @property
-    def _reducer(self) -> Reducer:
-        return self._exact_reducer if self._comm.peer.worker.in_exact_start else self._algorithm_reducer
+    def _end_backward(self, indices: set[int]) -> None:
+        if not any(call.in_closure for call in self._calls):
+            for call in self._calls:
+                call.saw_backward = True
+        self._step.end_backward(indices)
 
-    @property
-    def is_between_steps(self) -> bool:
-        """Whether there was no backward pass since the last step ended."""
-        return self._just_ended
-
-    def _expect_overflows(self) -> None:
-        self._check_overflow = True
-
-    def _sync_requested(self) -> bool | None:
-        reduces = self._reducer.exchanges_in_backward or self.lockstep.reduces
-        return self.sync.decision() if reduces else self.sync.enabled
-
-    def _should_sync(self) -> bool:
-        wrappers = self._comm.node.wrappers if self._comm.node else ()
-        return (
-            bool(self._sync_requested())
-            and (self._backward_passes + 1) % self._accumulation_steps == 0
-            and all(wrapper.require_backward_grad_sync for wrapper in wrappers)
-        )
-
-    def _on_gradient(self, index: int) -> None:
-        self.batch_check.observe(self._flat.parameters[index].grad)
-        # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
-        if sync := self._should_sync() and not self._check_blocks():
-            self.lockstep.gradient_ready(index)
-        self._reducer.gradient_ready(index, sync)
-        self._reduction_check.observe(self._flat.parameters[index])
-
-    def _on_backward_end(self, indices: set[int]) -> None:
-        self._call.end_backward()
-        self._reduction_check.end_backward()
-        self._reduced = self._should_sync()
-        self._backward_passes += self._sync_requested() is not None
-        self.sync.end_backward()
-        self._just_ended, self.has_seen_backward = False, True
-        if self._reduced:
-            self.lockstep.reduce()
-        self._reducer.end_backward()
-        if indices and not self._optimizers.attached and not self._algorithm_reducer.exchanges_in_backward:
-            self._update_check.observe(self._flat.parameters[max(indices)])
-        self.batch_check.end_backward()
-        self._statistics.end_backward(indices)
-        self._unchecked |= indices
-        if self._reduced and self._check_overflow:
-            self._count_overflowed_steps(self._unchecked)
-            self._unchecked.clear()
-
-    def _count_overflowed_steps(self, indices: set[int]) -> None:
-        finite = _are_finite([self._flat.parameters[index].grad for index in indices], self._flat.device)
-        overflowed = {index for index, ok in zip(indices, finite, strict=True) if not ok}
-        if self._comm.node and self._flat.sharded:
-            overflowed = set().union(*self._comm.node.all_gather(overflowed))
-        if not overflowed and not self._overflowed:
-            return
-        if not self._comm.mixes_models:
-            raise ConfigError(
-                "a gradient is NaN or infinite, and steps cannot be skipped when gradients are compressed "
-                "or delayed; use bfloat16 instead of GradScaler, or lower the learning rate"
-            )
-        owners: dict[Optimizer | None, set[int]] = {
-            optimizer: indices.intersection(self._optimizers.indices(optimizer))
-            for optimizer in self._optimizers.attached
-            if optimizer not in self._optimizers.stepped and optimizer not in self._optimizers.idle
-        }
-        if not overflowed:
-            self._forget_overflow(None)
-        for optimizer, owned in (owners or {None: indices}).items():
-            if owned and not owned & overflowed:
-                self._forget_overflow(optimizer)
-            elif owned and optimizer not in self._overflowed:
-                self._remember_overflow(optimizer, self._flat.parameters[min(owned & overflowed)])
-                self._before_update()
-                if self._reducer.exchanges_in_step and not self._exchanged:
-                    self._reducer.exchange_zeros()
-                    self._exchanged = True
-                self._count_step(optimizer)
-
-    def _remember_overflow(self, optimizer: Optimizer | None, parameter: Tensor) -> None:
-        @torch.compiler.disable
-        def before_accumulation(_: Tensor) -> None:
-            # Until zero_grad() clears the overflow, backward passes accumulate into the same step.
-            if _are_finite([parameter.grad], parameter.device)[0]:
-                self._forget_overflow(optimizer)
-
-        self._overflowed[optimizer] = parameter.register_hook(before_accumulation)
-
-    def _forget_overflow(self, optimizer: Optimizer | None) -> None:
-        if handle := self._overflowed.pop(optimizer, None):
-            handle.remove()
-
-    def pre_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def pre_step(
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> _Arguments | None:
+        """Runs at the start of every optimizer's ``step()``, before the optimizer's own hooks."""
+        self._drop_failed_calls(optimizer)
         if not self._optimizers.indices(optimizer):
-            if not self._call.is_running:  # a wrapper may step an optimizer of master weights
+            if not self._calls:  # a wrapper may step an optimizer of master weights
                 self._personal_step(optimizer)
             return None
-        if self._call.enter_nested():
-            return None
-        if torch._C._current_graph_task_id() != -1 and self._reducer.needs_all_gradients:
-            raise ConfigError(
-                "optimizer.step() runs during backward(), before the gradients are reduced; step after "
-                "backward(), or use an algorithm that only mixes models, with exact_steps=0 and "
-                "node_group=False"
+
+        call = _Call(optimizer, self._role_of(optimizer), _handled_error())
+        if call.role is _Role.OUTERMOST:
+            self._step.begin_optimizer(optimizer)
+            if not callable(_closure_of(args, kwargs)):
+                self._step.reduce_for(optimizer)
+        elif call.role is _Role.INNER and not self._is_part(optimizer):
+            self._step.admit(optimizer)
+        self._calls.append(call)
+        if call.role is _Role.IGNORED:
+            return args, call.track(kwargs)
+
+        # The optimizer's hooks are the script's code, so the update begins after them and ends before them.
+        if optimizer._optimizer_step_post_hooks:
+            handle = optimizer.register_step_post_hook(self._for_call(call, self._end_update))
+            optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)  # type: ignore[attr-defined]
+            call.hooks.enter_context(handle)
+        if optimizer._optimizer_step_pre_hooks:
+            call.in_pre_hooks = True
+            call.hooks.enter_context(
+                optimizer.register_step_pre_hook(self._for_call(call, self._after_hooks))
             )
-        self._lr_scale.restore()  # in case the previous step raised
-        self._initializing = not (self._backward_passes or self._optimizers.stepped) and _is_null_step(
-            optimizer
-        )
-        if self._initializing:
-            return args, self._call.enter(kwargs)
-        self._before_update()
-        self.updated = True
-        if optimizer in self._optimizers.attached:
-            self._optimizers.validate(optimizer)
-        else:
-            self._optimizers.discover(optimizer)
-            self._lr_scale.check(self._optimizers.attached)
-            self._just_ended &= len(self._optimizers.attached) > 1
-        if not self._optimizers.stepped and not self._already_counted(optimizer):
-            self._look_ahead()
-        closure: Any = args[1] if len(args) > 1 else kwargs.get("closure")
+            return args, call.track(kwargs)
+        return self._after_hooks(call, args, kwargs)
+
+    def _role_of(self, optimizer: Optimizer) -> _Role:
+        if not self._calls:
+            if self._step.only_creates_state(optimizer):
+                return _Role.IGNORED
+            return _Role.OUTERMOST
+        if self._calls[0].role is _Role.IGNORED:
+            return _Role.IGNORED
+        indices = set(self._optimizers.indices(optimizer))
+        for call in self._calls:
+            if call.optimizer is optimizer:
+                return _Role.IGNORED
+            if call.update and not indices.isdisjoint(self._optimizers.indices(call.optimizer)):
+                return _Role.IGNORED
+        return _Role.INNER
+
+    def _is_part(self, optimizer: Optimizer) -> bool:
+        return any(optimizer in self._optimizers.parts(call.optimizer) for call in self._calls)
+
+    def _for_call(self, call: _Call, method: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a hook that calls ``method``, except inside the calls that a subclass makes."""
+
+        def hook(_: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+            if self._find(call.optimizer, kwargs) is call:
+                return method(call, args, kwargs)
+            return None
+
+        return torch.compiler.disable(hook)
+
+    def _after_hooks(self, call: _Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments:
+        """Begins the update, or arranges for it to begin whenever the closure has computed gradients."""
+        call.in_pre_hooks = False
+        closure = _closure_of(args, kwargs)
+        if not callable(closure):
+            self._begin_update(call)
+            return args, call.track(kwargs)
 
         def closure_with_reduction() -> Any:
-            self._lr_scale.restore()
-            with self._call.closure(), self._optimizers.mixing_check.unshifted():
+            self._cancel_update(call)
+            call.in_closure = True
+            try:
                 loss = closure()
-                self._prepare_update(optimizer)
+            finally:
+                call.in_closure = False
+            if call.role is _Role.OUTERMOST:
+                self._step.reduce_for(call.optimizer)
+            self._begin_update(call)
             return loss
 
-        if not callable(closure):
-            self._prepare_update(optimizer)
-        elif len(args) > 1:
-            args = (args[0], closure_with_reduction, *args[2:])
-        else:
-            kwargs = {**kwargs, "closure": closure_with_reduction}
-        self._optimizers.mixing_check.begin(optimizer, self._optimizers.key)
-        return args, self._call.enter(kwargs)
+        if len(args) > 1:
+            return (args[0], closure_with_reduction, *args[2:]), call.track(kwargs)
+        return args, call.track({**kwargs, "closure": closure_with_reduction})
 
-    def _already_counted(self, optimizer: Optimizer) -> bool:
-        """Whether the optimizer's step is part of a training step that was counted without it."""
-        late = self._just_ended and optimizer in self._optimizers.idle
-        return late or optimizer in self._overflowed or None in self._overflowed
+    def _begin_update(self, call: _Call) -> None:
+        call.update = self._step.before_update(call.optimizer, call.role is _Role.OUTERMOST)
+        call.is_updating = True
 
-    def reduce_assigned_gradients(self) -> None:
-        """Reduces gradients that no backward pass has produced. Otherwise, only ``step()`` would."""
-        if not (self._reduced or self._backward_passes or self._optimizers.stepped):
-            self.lockstep.reduce()
+    def _cancel_update(self, call: _Call) -> None:
+        if call.is_updating:
+            call.is_updating = False
+            self._step.cancel_update(call.optimizer, call.update, call.role is _Role.OUTERMOST)
 
-    def _prepare_update(self, optimizer: Optimizer) -> None:
-        self._statistics.rescaling_check.before_update(self._optimizers.indices(optimizer))
-        if not self._already_counted(optimizer):
-            if optimizer in self._optimizers.stepped:
-                self._optimizers.idle = set(self._optimizers.attached) - self._optimizers.stepped
-                self._finish_step()
-                self._just_ended = False
-            if not self._reduced:  # gradients were assigned by hand or computed under no_sync()
-                self.lockstep.reduce()
-                self._reduced = True
-            if self._reducer.exchanges_in_step:
-                self._exchange_gradients(optimizer)
-            if (worker := self._comm.peer.worker).compares_gradients:
-                gradients = [self._flat.parameters[i].grad for i in self._optimizers.indices(optimizer)]
-                groups = [[] if gradient is None else [_values(gradient)] for gradient in gradients]
-                worker.applied_gradient(measure_magnitudes(groups)())
-        self._backward_passes = 0
-        self._lr_scale.apply(optimizer)
-        self._communication_check.begin()
+    def _end_update(self, call: _Call, *_: object) -> None:
+        if call.is_updating:
+            call.is_updating = False
+            self._step.after_update(call.optimizer, call.update, call.role is _Role.OUTERMOST)
 
-    def _exchange_gradients(self, optimizer: Optimizer) -> None:
-        algorithm = self._comm.peer.worker.algorithm
-        if self._exchanged and self._backward_passes:
-            raise ConfigError(
-                f"{algorithm} processes gradients once per step with these settings; finish all backward "
-                "passes before the first optimizer.step(), or use d-psgd or plain all-reduce"
-            )
-        if getattr(optimizer, "grad_scale", None) is not None:
-            raise ConfigError(f"{algorithm} needs unscaled gradients; call scaler.unscale_() before step()")
-        if not self._exchanged:
-            lr = self._optimizers.lr()
-            self._reducer.exchange_for_step(
-                lr, self._optimizers.relative_lrs(lr) if self._comm.mixes_models else ()
-            )
-            self._exchanged = True
-
-    def post_step(self, optimizer: Optimizer) -> None:
-        if not self._optimizers.indices(optimizer) or not self._call.exit() or self._initializing:
+    def post_step(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> None:
+        """Runs at the end of every ``step()`` that has succeeded, after the optimizer's own hooks."""
+        call = self._find(optimizer, kwargs)
+        if call is None:
             return
-        self._optimizers.mixing_check.end(optimizer)
-        self._lr_scale.finish_update(optimizer)
-        self._communication_check.end(optimizer)
-        counted = self._already_counted(optimizer)
-        overflowed = bool(self._overflowed)
-        self._optimizers.idle.discard(optimizer)
-        self._forget_overflow(optimizer)
-        self._forget_overflow(None)
-        if not counted:
-            self._count_step(optimizer)
-        elif overflowed:  # the step was expected to be skipped, so nothing has checked its result
-            self._comm.check_model()
+        self.drop_calls(self._calls.index(call) + 1)  # this call has handled their exceptions
+        self._calls.pop()
+        call.hooks.close()
+        self._end_update(call)
+        if call.role is _Role.OUTERMOST:
+            self._step.end_optimizer([optimizer, *call.stepped])
+        elif call.role is _Role.INNER and not self._is_part(optimizer):
+            self._calls[0].stepped.append(optimizer)
 
-    def _count_step(self, optimizer: Optimizer | None) -> None:
-        if optimizer is not None:
-            self._optimizers.stepped.add(optimizer)
-        if self._optimizers.all_stepped():
-            self._finish_step()
+    def _find(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> _Call | None:
+        """Returns the call with these arguments or, if a hook has replaced them, the innermost one."""
+        calls = [call for call in self._calls if call.optimizer is optimizer]
+        for call in calls:
+            if call.arguments() is kwargs:
+                return call
+        if calls:
+            return calls[-1]
+        return None
 
-    def end_manual_step(self) -> None:
-        """Ends a step whose update the script has applied without an optimizer."""
-        algorithm = self._comm.peer.worker.algorithm
-        if self._algorithm_reducer.exchanges_in_step:
-            raise ConfigError(
-                f"{algorithm} processes the gradients inside optimizer.step() with these settings; put the "
-                "update into a torch.optim.Optimizer, or use d-psgd or plain all-reduce"
-            )
-        if not (self._comm.mixes_models or self._reduced):
-            raise ConfigError(f"{algorithm} has no gradients to reduce; call backward() before the update")
-        self._update_check = ManualUpdateCheck()
-        self._before_update()
-        self.updated, self._backward_passes = True, 0
-        if None in self._overflowed:  # the backward pass has already counted the step
-            self._forget_overflow(None)
-            self._comm.check_model()
-        else:
-            self._finish_step()
+    def _drop_failed_calls(self, optimizer: Optimizer) -> None:
+        """Call when ``optimizer`` starts to step. A traceback keeps a failed call's arguments alive."""
+        error = _handled_error()
+        for position, call in enumerate(self._calls):
+            # The script has gone on to other things, or is handling an exception that arose since.
+            has_ended = call.arguments() is None or call.saw_backward
+            has_raised = error != call.handled_error and error != id(None)
+            if call.optimizer is optimizer:
+                has_ended |= has_raised or not self._may_call_base_class(self._calls[position:])
+            elif optimizer not in self._optimizers.updaters_in(
+                call.optimizer
+            ):  # a container may retry a part
+                has_ended |= has_raised
+            if has_ended:
+                self.drop_calls(position)
+                return
 
-    def complete_step(self) -> None:
-        """Ends the step of a loop iteration in which some or all optimizers were skipped."""
-        if self._optimizers.stepped:
-            self._optimizers.idle = set(self._optimizers.attached) - self._optimizers.stepped
-            return self._finish_step()
-        gradients = [parameter.grad for parameter in self._flat.parameters if parameter.grad is not None]
-        finite = all(_are_finite(list(gradients), self._flat.device))
-        if self._backward_passes and finite and any(_values(g).any() for g in gradients):
-            raise ConfigError(
-                "an iteration of the training loop left gradients without a step, and a checkpoint would "
-                "lose them; accumulate within one iteration, as with epochs(batches_per_step=N), or call "
-                "zero_grad() to skip the step; after a hand-written update, call gossip.end_step(lr)"
-            )
-        if not self._comm.mixes_models and not (self._reduced and self._reducer.exchanges_in_backward):
-            raise ConfigError(
-                "an iteration of the training loop did not reduce gradients, but this algorithm needs them "
-                "from all peers in every step; call backward() and optimizer.step() in every iteration"
-            )
-        self._before_update()
-        if self._reducer.exchanges_in_step:
-            self._reducer.exchange_zeros()
-        self._backward_passes = 0
-        self._finish_step()
+    @staticmethod
+    def _may_call_base_class(calls: list[_Call]) -> bool:
+        """Only ``super().step()`` enters the optimizer of the first call again without being a retry."""
+        optimizer = calls[0].optimizer
+        if calls[0].in_pre_hooks or any(call.optimizer is not optimizer for call in calls):
+            return False
+        return len(calls) < count_hooked_steps(optimizer)
 
-    def _finish_step(self) -> None:
-        self._optimizers.stepped.clear()
-        self.sync.end_step()
-        self._reduced = self._exchanged = False
-        self._just_ended = True
-        self._reduction_check.stop()
-        self._exact_reducer.early.reset()
-        self._end_step()
-        self.batch_check.poll()
+    def drop_calls(self, first: int = 0) -> None:
+        """Undoes the preparations of the calls from this position on, which have failed."""
+        while len(self._calls) > first:
+            call = self._calls.pop()
+            call.hooks.close()
+            self._cancel_update(call)
+
+
+def _handled_error() -> int:
+    return id(sys.exc_info()[1])
+
+
+def _closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    if len(args) > 1:  # the first one is the optimizer
+        return args[1]
+    return kwargs.get("closure")
 
 
 _hooks_by_peer: dict[Peer | None, StepHooks] = {}
@@ -559,7 +366,8 @@ def _observe_compiled_autograd() -> Iterator[None]:
         @torch.compiler.disable
         def run_and_report(*inputs: Any) -> Any:
             outputs = run(*inputs)
-            if hooks := _hooks_by_peer.get(Peer.current()):
+            hooks = _hooks_by_peer.get(Peer.current())
+            if hooks:
                 hooks.backward.end_compiled()
             return outputs
 
@@ -572,50 +380,14 @@ def _observe_compiled_autograd() -> Iterator[None]:
         compiler.end_capture = original
 
 
-@contextlib.contextmanager
-def _observe_scalers(on_scale: Callable[[], None]) -> Iterator[None]:
-    """Reports when an enabled GradScaler scales a loss, for which PyTorch has no hook."""
-    kind: Any = torch.amp.GradScaler
-    original = kind.scale
-
-    @functools.wraps(original)
-    def scale(scaler: torch.amp.GradScaler, outputs: Any) -> Any:
-        if scaler.is_enabled():
-            on_scale()
-        return original(scaler, outputs)
-
-    kind.scale = scale
-    try:
-        yield
-    finally:
-        kind.scale = original
-
-
-def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments | None:
     hooks = _hooks_by_peer.get(Peer.current())
-    return hooks.pre_step(optimizer, args, kwargs) if hooks and not is_hooked_wrapper(optimizer) else None
+    if hooks and not is_hooked_wrapper(optimizer):
+        return hooks.pre_step(optimizer, args, kwargs)
+    return None
 
 
-def _post_step(optimizer: Optimizer, *_: object) -> None:
-    if (hooks := _hooks_by_peer.get(Peer.current())) and not is_hooked_wrapper(optimizer):
-        hooks.post_step(optimizer)
-
-
-def _is_null_step(optimizer: Optimizer) -> bool:
-    """Whether all learning rates and gradients are zero, as when distributed checkpointing creates state."""
-    return not any(group.get("lr") for group in optimizer.param_groups) and all(
-        parameter.grad is not None and not _values(parameter.grad).any()
-        for parameter in parameters_of(optimizer)
-        if parameter.requires_grad
-    )
-
-
-def _values(gradient: Tensor) -> Tensor:
-    return gradient._values() if gradient.is_sparse else local(gradient)
-
-
-def _are_finite(gradients: list[Tensor | None], device: torch.device) -> list[bool]:
-    """Checks each gradient with one pass over the data and a single device synchronization."""
-    zero = torch.zeros((), dtype=torch.float32, device=device)
-    sums = [zero if g is None else _values(g).sum(dtype=torch.float32) for g in gradients]
-    return list(map(math.isfinite, torch.stack(sums).tolist())) if sums else []
+def _post_step(optimizer: Optimizer, _: object, kwargs: dict[str, Any]) -> None:
+    hooks = _hooks_by_peer.get(Peer.current())
+    if hooks and not is_hooked_wrapper(optimizer):
+        hooks.post_step(optimizer, kwargs)

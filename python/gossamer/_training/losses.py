@@ -38,7 +38,8 @@ class LossLog:
         if position == Position.IN_STEP or (position != Position.AFTER_STEP and self._logs_before_backward):
             self._current.append(value)
         elif position == Position.BETWEEN_STEPS and isinstance(loss, Tensor) and loss.grad_fn:
-            read = value if callable(value) else lambda: value
+            # It belongs to the last step, unless its own backward pass is still to come.
+            read = _reader(value)
             self._downloads.append(read)
             loss.register_hook(lambda _: self._move_to_current_step(read))
         elif callable(value):
@@ -50,8 +51,9 @@ class LossLog:
         """Records a value for the last completed step, in the order of the calls."""
         download = _start_download(value)
         if Peer.simulated or self._peer.evaluating or not (download or self._scalars):
-            return self._peer.log(name, download() if download else to_float(value))
-        self._scalars.append((name, download or to_float(value).__float__))
+            self._peer.log(name, to_float(value))
+        else:  # a number must not overtake the values that are still on the GPU
+            self._scalars.append((name, download or _reader(to_float(value))))
 
     def end_step(self) -> list[float]:
         """Returns those losses of the step that is ending which are known already."""
@@ -75,7 +77,15 @@ class LossLog:
 
 
 def to_float(value: SupportsFloat) -> float:
-    return float(value.detach() if isinstance(value, Tensor) else value)
+    if isinstance(value, Tensor):  # PyTorch warns about converting one that requires a gradient
+        value = value.detach()
+    return float(value)
+
+
+def _reader(value: float | Callable[[], float]) -> Callable[[], float]:
+    if callable(value):
+        return value
+    return lambda: value
 
 
 def _start_download(value: SupportsFloat) -> Callable[[], float] | None:

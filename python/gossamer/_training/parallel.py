@@ -67,7 +67,7 @@ class GossipDataParallel(DistributedDataParallel):
             if self.broadcast_buffers and self.gossip.forward_buffers is not None:
                 self._sync_buffers()
             if torch.is_grad_enabled():
-                self.gossip._hooks.sync.forward_called = True
+                self.gossip.sync_requests.forward_called = True
         if self.device_ids:
             device = self.device_ids[0]
             args, kwargs = tree_map_only(torch.Tensor, lambda tensor: tensor.to(device), (args, kwargs))
@@ -76,7 +76,7 @@ class GossipDataParallel(DistributedDataParallel):
     @torch.compiler.disable
     def _sync_buffers(self) -> None:
         if not self.gossip.is_averaged:  # the buffers are equal, and one rank may be evaluating alone
-            if self.require_forward_param_sync:
+            if self.require_forward_param_sync and not self.gossip.is_accumulating:  # as under no_sync()
                 self.gossip.broadcast_buffers()
             self.require_forward_param_sync = torch.is_grad_enabled() and self.require_backward_grad_sync
 
@@ -88,11 +88,11 @@ class GossipDataParallel(DistributedDataParallel):
     @property
     def require_backward_grad_sync(self) -> bool:
         """Whether forward passes request a gradient reduction. Assigning it replaces ``no_sync()``."""
-        return self.gossip._hooks.sync.enabled
+        return self.gossip.sync_requests.enabled
 
     @require_backward_grad_sync.setter
     def require_backward_grad_sync(self, value: bool) -> None:
-        self.gossip._hooks.sync.enabled = value
+        self.gossip.sync_requests.enabled = value
 
     def no_sync(self) -> AbstractContextManager[None]:  # type: ignore[override]
         """Accumulates gradients locally. As with DDP, the block must contain the forward pass."""

@@ -103,7 +103,9 @@ class Snapshots:
         self._registered_modules = registered_modules
         self._host, self._comm, self._replica, self._every = host, comm, replica, every
         self.asynchronous = comm.peer.worker.asynchronous
-        self._priority = -1 if comm.rank == comm.peer.worker.server else comm.rank
+        self._priority = comm.rank  # the lowest provides the tensors that are not averaged
+        if comm.rank == comm.peer.worker.server:
+            self._priority = -1
         self._averages = comm.mixes_models and comm.peer.worker.server is None
         self._all: list[Snapshots]
         self._means: weakref.WeakValueDictionary[int, _Mean]  # by step
@@ -180,7 +182,9 @@ class Snapshots:
         return [peer for peer in self._all if peer is self or not peer._host.crashed]
 
     def _add(self, due: int) -> list[_Mean]:
-        first = self._passed + 1 if self.asynchronous else max(self._passed + 1, due)
+        first = self._passed + 1
+        if not self.asynchronous:  # its model belongs only to the mean of its own step
+            first = max(first, due)
         means = [mean for step, mean in self._means.items() if first <= step <= due and not mean.is_closed]
         for mean in means:
             with self._replica.in_training_mode():

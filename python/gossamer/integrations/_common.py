@@ -275,7 +275,7 @@ class FrameworkGossip(DdpGossip):
     @property
     def estimates_statistics(self) -> bool:
         """Whether ``clip_grad_norm_()`` and ``estimate_mean()`` return estimates in the current step."""
-        return not self._statistics._averages_gradients()
+        return not self._estimators.statistics.is_exact
 
     def estimate_mean(self, value: Tensor | float, name: str = "") -> Tensor:
         """Like ``Gossip.estimate_mean()``. Once the result is an estimate, ``log_loss()`` records nothing."""
@@ -310,6 +310,13 @@ def reporting_replaced_settings(
 def averaged(gossip: Gossip | None) -> contextlib.AbstractContextManager[Any]:
     """Returns ``gossip.averaged_model()`` during training, and a no-op before and after it."""
     return gossip.averaged_model() if gossip and gossip.active else contextlib.nullcontext()
+
+
+def training_passes(gossip: DdpGossip | None) -> contextlib.AbstractContextManager[None]:
+    """Returns ``gossip.training_passes()``, or a no-op before the run has begun."""
+    if gossip is None:
+        return contextlib.nullcontext()
+    return gossip.training_passes()
 
 
 def no_sync(gossip: Gossip | None) -> contextlib.AbstractContextManager[None]:

@@ -16,7 +16,14 @@ from torch.utils.data import DataLoader
 
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.versions import check_version
-from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync, reporting_replaced_settings
+from ._common import (
+    PEER_STATE,
+    FrameworkGossip,
+    averaged,
+    no_sync,
+    reporting_replaced_settings,
+    training_passes,
+)
 from ._data import shard_in_place
 
 __all__ = ["GossipAccelerator"]
@@ -197,7 +204,8 @@ class GossipAccelerator(Accelerator):
                 )
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)
-        super().backward(loss, **kwargs)
+        with training_passes(gossip):
+            super().backward(loss, **kwargs)
 
     def clip_grad_norm_(self, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2) -> Tensor:
         """Unscales the gradients, and clips them with ``Gossip.clip_grad_norm_()``."""

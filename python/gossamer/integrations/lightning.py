@@ -30,7 +30,14 @@ from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath, logger, reject_in_simulation
 from .._runtime.versions import check_version
 from .._state.epochs import samplers_of
-from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync, reporting_replaced_settings
+from ._common import (
+    PEER_STATE,
+    FrameworkGossip,
+    averaged,
+    no_sync,
+    reporting_replaced_settings,
+    training_passes,
+)
 from ._data import ShardedBatches, shard_in_place
 from ._job import Job, continued, default_directory, is_elastic
 
@@ -330,6 +337,7 @@ class GossipStrategy(DDPStrategy):
             "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
             "train_time_interval with numbers of steps",
         )
+        self.gossip.sync_requests.only_marked = True  # a callback may run a pass before the first step
         self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
         plugin: Any = self.precision_plugin
         plugin.clip_grad_by_norm = self._clip_grad_by_norm  # a strategy has no hook for clipping
@@ -400,6 +408,17 @@ class GossipStrategy(DDPStrategy):
         dataloader = copy.copy(dataloader)  # the script may also validate with it
         shard_in_place(dataloader, shard)
         return dataloader
+
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Runs the module's training step, with rank 0's buffers while gradients are averaged."""
+        if self.gossip:
+            self.gossip.before_training_forward()
+        return super().training_step(*args, **kwargs)
+
+    def backward(self, *args: Any, **kwargs: Any) -> Any:
+        """Runs a backward pass for training. As with DDP, those of callbacks are not reduced."""
+        with training_passes(self.gossip):
+            return super().backward(*args, **kwargs)
 
     def block_backward_sync(self) -> Any:
         """Suspends gradient reduction during gradient accumulation."""

@@ -20,7 +20,14 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
 from .._runtime.versions import check_version
-from ._common import PEER_STATE, FrameworkGossip, averaged, no_sync, reporting_replaced_settings
+from ._common import (
+    PEER_STATE,
+    FrameworkGossip,
+    averaged,
+    no_sync,
+    reporting_replaced_settings,
+    training_passes,
+)
 from ._job import Job, continued, is_elastic
 from ._token_loss import TokenLoss
 from .accelerate import clip_grad_norm, divide_data, settings_for
@@ -172,8 +179,11 @@ class GossipTrainer(Trainer):
 
     def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
         """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""
+        if self.gossip:
+            self.gossip.before_training_forward()
         with no_sync(None if self.accelerator.sync_gradients else self.gossip), self._metric_scope():
-            loss = super().training_step(*args, **kwargs)
+            with training_passes(self.gossip):
+                loss = super().training_step(*args, **kwargs)
         loss = self._token_loss.measure(loss, self._backward_scale(loss))
         if self.gossip and self.gossip.active:
             self.gossip.log(loss.detach().mean() * self.current_gradient_accumulation_steps)

@@ -3,16 +3,18 @@
 import itertools
 import math
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 
 import torch
 from torch import Tensor
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import local, start_download
+from .._optim.batch_statistics import Clipping, Mean
+from .observer import StepObserver
 
 
-class LocalRescalingCheck:
+class LocalRescalingCheck(StepObserver):
     """Warns once, on rank 0, if the loop rescales most of its local gradients by a factor that varies.
 
     It follows the largest element of each gradient from the backward pass to the optimizer, because any kind
@@ -24,6 +26,7 @@ class LocalRescalingCheck:
     _TOLERANCE = 0.02  # in the logarithm to base 2; it exceeds the rounding error of bfloat16
 
     def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
         self._flat = comm.flat
         self._active = comm.rank == 0 and comm.peer.worker.peers > 1
         self._steps = 0
@@ -36,37 +39,46 @@ class LocalRescalingCheck:
 
     @property
     def _watches(self) -> bool:
-        return self._active and self._steps < self._STEPS
+        return self._active and self._steps < self._STEPS and not self._comm.sync_mode.reduces_in_backward
 
-    def end_backward(self, indices: Iterable[int]) -> None:
-        """Takes the positions of the parameters that have new local gradients."""
-        for index in indices if self._watches else ():
-            if (gradient := self._gradient(index)) is not None:
-                rows = _rows(gradient)
-                row = torch.maximum(rows.amax(1), -rows.amin(1)).argmax(0, keepdim=True)
-                column = rows.index_select(0, row)[0].abs().argmax(0, keepdim=True)
-                if gradient.is_sparse:
-                    row = gradient._indices().index_select(1, row)
-                self._watched[index] = row, column, _element(gradient, row, column)
-
-    def allow_factor(self, indices: Iterable[int], factor: Tensor) -> None:
-        """Takes the factor by which ``Gossip.clip_grad_norm_()`` has scaled some gradients."""
-        for index in self._watched.keys() & indices:
-            self._watched[index][2].mul_(factor)
-
-    def allow_divisor(self, name: str, call: str, mean: Tensor) -> None:
-        """Takes a result of ``Gossip.estimate_mean()``. A loop may divide by it, or by a step's sum."""
+    def backward_ended(self, indices: Collection[int]) -> None:
         if self._watches:
-            mean = mean.to(self._flat.device, non_blocking=self._flat.device.type == "cuda")
-            for key in (self._steps, call), (self._steps, f"sum/{name}"):
-                self._values[key] = mean + self._values.get(key, 0)
+            for index in indices:
+                self._watch(index)
 
-    def before_update(self, indices: Iterable[int]) -> None:
-        """Takes the positions of the parameters that an optimizer is about to update."""
+    def gradients_reduced(self) -> None:
+        for index in list(self._watched):  # the mean within a node has replaced the values
+            self._watch(index)
+
+    def _watch(self, index: int) -> None:
+        gradient = self._gradient(index)
+        if gradient is None:
+            return
+        rows = _rows(gradient)
+        row = torch.maximum(rows.amax(1), -rows.amin(1)).argmax(0, keepdim=True)
+        column = rows.index_select(0, row)[0].abs().argmax(0, keepdim=True)
+        if gradient.is_sparse:
+            row = gradient._indices().index_select(1, row)
+        self._watched[index] = row, column, _element(gradient, row, column)
+
+    def gradients_clipped(self, clipping: Clipping) -> None:
+        if clipping.factor is not None:
+            for index in self._watched.keys() & clipping.indices:
+                self._watched[index][2].mul_(clipping.factor)
+
+    def mean_estimated(self, mean: Mean) -> None:
+        """A loop may divide by the result, or by the sum of a step's results."""
+        if self._watches:
+            value = mean.value.to(self._flat.device, non_blocking=self._flat.device.type == "cuda")
+            for key in (self._steps, mean.call), (self._steps, f"sum/{mean.name}"):
+                self._values[key] = value + self._values.get(key, 0)
+
+    def gradients_final(self, indices: Collection[int]) -> None:
         pairs = {}
         for index in self._watched.keys() & indices:
             row, column, expected = self._watched.pop(index)
-            if (gradient := self._gradient(index)) is not None and gradient.is_sparse == (row.ndim > 1):
+            gradient = self._gradient(index)
+            if gradient is not None and gradient.is_sparse == (row.ndim > 1):
                 pairs[index] = torch.stack([_element(gradient, row, column), expected])
         if not pairs:
             return
@@ -76,8 +88,9 @@ class LocalRescalingCheck:
         for index, factor in zip(pairs, torch.where(matters, actual / expected, math.nan), strict=True):
             self._values[self._steps, index] = factor
 
-    def end_step(self) -> None:
-        """Call after each step that does not average gradients."""
+    def step_ending(self, lr: float, has_updated: bool) -> None:
+        if self._comm.sync_mode.reduces_in_backward:
+            return
         self._watched.clear()
         self._steps = (self._steps + 1) % self._PERIOD
         download, self._download = self._download, None
@@ -91,16 +104,13 @@ class LocalRescalingCheck:
         factors: dict[int | str, dict[int, float]] = {}
         divisors: dict[int | str, dict[int, float]] = {}
         for (step, key), value in values.items():
-            if 0 < value < math.inf:
-                (divisors if isinstance(key, str) else factors).setdefault(key, {})[step] = math.log2(value)
-        if any(
-            all(
-                self._varies([factor + divisor.get(step - age, 0) for step, factor in series.items()])
-                for divisor in [{}, *divisors.values()]
-                for age in (0, 1)  # a loop may count the tokens of its next batch
-            )
-            for series in factors.values()
-        ):
+            if not 0 < value < math.inf:
+                continue
+            if isinstance(key, str):
+                divisors.setdefault(key, {})[step] = math.log2(value)
+            else:
+                factors.setdefault(key, {})[step] = math.log2(value)
+        if any(self._is_unexplained(series, list(divisors.values())) for series in factors.values()):
             self._active = False
             warnings.warn(
                 "the loop rescales most gradients by a factor that depends on this peer's batch, as clipping "
@@ -109,6 +119,16 @@ class LocalRescalingCheck:
                 "token counts from gossip.estimate_mean()",
                 stacklevel=1,
             )
+
+    def _is_unexplained(self, factors: dict[int, float], divisors: list[dict[int, float]]) -> bool:
+        """Returns whether factors vary, with or without any of the divisors. All are logarithms by step."""
+        for divisor in [{}, *divisors]:
+            for age in (0, 1):  # a loop may count the tokens of its next batch
+                if not self._varies(
+                    [factor + divisor.get(step - age, 0) for step, factor in factors.items()]
+                ):
+                    return False
+        return True
 
     def _varies(self, logarithms: list[float]) -> bool:
         changes = sum(
@@ -121,15 +141,20 @@ class LocalRescalingCheck:
         gradient = self._flat.parameters[index].grad
         if gradient is None:
             return None
-        gradient = gradient if gradient.is_sparse else local(gradient)
-        return gradient if _rows(gradient).numel() else None
+        if not gradient.is_sparse:
+            gradient = local(gradient)
+        if not _rows(gradient).numel():
+            return None
+        return gradient
 
 
 def _rows(gradient: Tensor) -> Tensor:
     """Returns the stored values as a matrix. Unlike ``argmax()``, the maximum of each row is fast."""
     if gradient.is_sparse:
         return gradient._values().unsqueeze(-1).flatten(1)
-    return gradient.flatten(1) if gradient.ndim > 1 else gradient.reshape(1, gradient.numel())
+    if gradient.ndim > 1:
+        return gradient.flatten(1)
+    return gradient.reshape(1, gradient.numel())
 
 
 def _element(gradient: Tensor, row: Tensor, column: Tensor) -> Tensor:

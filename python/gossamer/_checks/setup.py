@@ -2,17 +2,20 @@
 
 import math
 import warnings
+from collections.abc import Collection
 
 import torch
 from torch import Tensor
 
 from .._comm.communicator import Communicator
 from .._comm.node import has_process_group
-from .._comm.tensors import checksum, local
+from .._comm.tensors import checksum, stored_values
+from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
+from .observer import StepObserver
 
 
-class ForeignReductionCheck:
+class ForeignReductionCheck(StepObserver):
     """Rejects a model whose gradients something else, such as DistributedDataParallel, reduces across peers.
 
     It observes the first training step. A backward pass fails the check if it runs a collective that spans
@@ -25,14 +28,14 @@ class ForeignReductionCheck:
         self._collectives = 0
         self._gradients: dict[Tensor, tuple[int, int]] = {}
 
-    def observe(self, parameter: Tensor) -> None:
-        """Records the gradient that a parameter has just received."""
+    def gradient_collected(self, index: int) -> None:
         if self._active and has_process_group():
+            parameter = self._comm.flat.parameters[index]
             if not self._gradients:
                 self._collectives = self._comm.count_collectives()
             self._gradients[parameter] = _identity(parameter.grad)
 
-    def end_backward(self) -> None:
+    def backward_ended(self, indices: Collection[int]) -> None:
         gradients, self._gradients = self._gradients, {}
         rewritten = any(_identity(parameter.grad) != old for parameter, old in gradients.items())
         if rewritten and self._comm.count_collectives() != self._collectives:
@@ -43,31 +46,38 @@ class ForeignReductionCheck:
                 "gossamer.integrations instead of join()"
             )
 
-    def stop(self) -> None:
+    def step_ended(self, gossiped: bool) -> None:
         self._active = False
 
 
 def _identity(tensor: Tensor | None) -> tuple[int, int]:
     """Returns a value that changes when a tensor is replaced or modified."""
-    return (0, 0) if tensor is None else (tensor._cdata, tensor._version)
+    if tensor is None:
+        return 0, 0
+    return tensor._cdata, tensor._version
 
 
-class ManualUpdateCheck:
+class ManualUpdateCheck(StepObserver):
     """Rejects a loop that updates the weights without an optimizer, because it would never communicate."""
 
     _MAX_VERSIONS = 4  # methods such as SAM perturb the weights before their first step
 
-    def __init__(self) -> None:
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
+        self._comm = comm
+        self._optimizers = optimizers
         self._parameter: Tensor | None = None
         self._checksums: set[int] = set()
 
-    def observe(self, parameter: Tensor) -> None:
-        """Takes a parameter that has a gradient.
+    def updated_by_hand(self) -> None:
+        self._parameter = None
+        self._checksums.clear()
 
-        Call it after each backward pass until an optimizer steps.
-        """
+    def backward_ended(self, indices: Collection[int]) -> None:
+        # Gradients that are averaged in the backward pass keep the models equal without any step.
+        if not indices or self._optimizers.attached or self._comm.algorithm_mode.reduces_in_backward:
+            return
         if self._parameter is None:
-            self._parameter = parameter
+            self._parameter = self._comm.flat.parameters[max(indices)]
         self._checksums.add(checksum(self._parameter))
         if len(self._checksums) > self._MAX_VERSIONS:
             raise ConfigError(
@@ -77,7 +87,7 @@ class ManualUpdateCheck:
             )
 
 
-class IdenticalBatchCheck:
+class IdenticalBatchCheck(StepObserver):
     """Warns on rank 0 if all peers compute the same first gradient. No peer waits for the comparison."""
 
     _TOPIC = "first-gradient"
@@ -90,13 +100,18 @@ class IdenticalBatchCheck:
         self._norms: list[Tensor] = []
         self._received: dict[int, str] = {}
 
-    def observe(self, gradient: Tensor | None) -> None:
-        """Records a parameter's gradient before it is reduced."""
-        if self._sending and gradient is not None:
-            values = gradient.coalesce().values() if gradient.is_sparse else local(gradient)
-            self._norms.append(torch.linalg.vector_norm(values, dtype=torch.float32))
+    def gradient_accumulated(self, index: int) -> None:
+        if not self._sending:
+            return
+        gradient = self._comm.flat.parameters[index].grad
+        if gradient is not None:
+            if gradient.is_sparse:  # a row may appear several times
+                gradient = gradient.coalesce()
+            self._norms.append(
+                torch.linalg.vector_norm(stored_values(gradient).detach(), dtype=torch.float32)
+            )
 
-    def end_backward(self) -> None:
+    def backward_ended(self, indices: Collection[int]) -> None:
         if self._norms:
             total = sum(torch.stack(self._norms).tolist())
             self._norms.clear()
@@ -105,7 +120,13 @@ class IdenticalBatchCheck:
                 with self._comm.worker() as worker:
                     worker.send(0, self._TOPIC, repr(total))
 
-    def poll(self) -> None:
+    def step_ended(self, gossiped: bool) -> None:
+        self._compare()
+
+    def training_ended(self) -> None:
+        self._compare()
+
+    def _compare(self) -> None:
         if not self._receiving:
             return
         worker = self._comm.peer.worker

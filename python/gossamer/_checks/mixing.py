@@ -1,9 +1,7 @@
 """Detects, by their behaviour, optimizers that undo the mixing."""
 
-import contextlib
 import dataclasses
-from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -11,8 +9,10 @@ from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import flatten, has_strides_of, local
+from .._optim.optimizer_set import OptimizerSet
+from .._optim.optimizers import is_built_in, weight_copies_of
 from .._runtime.errors import ConfigError
-from .optimizers import is_built_in, parameters_of, weight_copies_of
+from .observer import StepObserver
 
 
 @dataclasses.dataclass
@@ -26,7 +26,16 @@ class _Evidence:
     support: int = 0  # not negative if three quarters of the moves went in the direction of their shift
 
 
-class DiscardedMixingCheck:
+class _Sample(NamedTuple):
+    """What ``DiscardedMixingCheck`` watches during one update."""
+
+    evidence: _Evidence
+    parameter: Tensor
+    before: Tensor
+    shift: Tensor | None
+
+
+class DiscardedMixingCheck(StepObserver):
     """Rejects an optimizer that overwrites the weights from a private copy, which undoes the mixing.
 
     It samples the optimizer's largest parameter after the first exchanges. A step that returns to the values
@@ -34,46 +43,48 @@ class DiscardedMixingCheck:
     steps then start from shifted values, which the gradient has not seen. An ordinary update keeps the shift,
     which is removed again. Clipping, rounding or strong decay may erase most of it, but unlike with a private
     copy, the weights then still move in its direction.
+
+    The shift can change the rounding. This is the only check with any effect on training, and it leaves the
+    optimizers of the built-in table alone.
     """
 
     _SAMPLE_SIZE = 256
     _PROBES = 4
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         self._comm = comm
-        self._evidence: dict[str, _Evidence] = {}
-        # In the running step: the evidence, the sampled parameter, its values and their shift.
-        self._step: tuple[_Evidence, Tensor, Tensor, Tensor | None] | None = None
+        self._optimizers = optimizers
+        self._evidence: dict[str, _Evidence] = {}  # by a name that identifies the optimizer across restarts
+        self._running: _Sample | None = None
 
-    def begin(self, optimizer: Optimizer, name_of: Callable[[Optimizer], str]) -> None:
-        """Call before the update. ``name_of`` identifies the optimizer across restarts."""
-        self._shift(-1)  # in case the previous step raised
-        self._step = None
-        if not self._comm.has_local_model or self._comm.peer.worker.in_exact_start or is_built_in(optimizer):
+    def optimizer_starts(self, optimizer: Optimizer) -> None:
+        if not (self._comm.has_local_model and self._comm.sync_mode.gossips) or is_built_in(optimizer):
             return
-        evidence = self._evidence.setdefault(name_of(optimizer), _Evidence())
-        if not evidence.exchanges_left or (parameter := self._choose(optimizer)) is None:
+        evidence = self._evidence.setdefault(self._optimizers.key(optimizer), _Evidence())
+        if not evidence.exchanges_left:
             return
-        before, shift = self._sample(parameter).clone(), None
+        parameter = self._choose(optimizer)
+        if parameter is None:
+            return
+        before = self._sample(parameter).clone()
+        shift = None
         if evidence.probe:
             signs = 1 - 2 * ((torch.arange(len(before), device=before.device) + evidence.lost_probes) % 2)
             shift = (evidence.probe * signs).to(before.dtype)
-        self._step = evidence, parameter, before, shift
-        self._shift(1)
+            self._sample(parameter).add_(shift)
+        self._running = _Sample(evidence, parameter, before, shift)
 
-    @contextlib.contextmanager
-    def unshifted(self) -> Iterator[None]:
-        """Hides the shift from a closure."""
-        self._shift(-1)
-        try:
-            yield
-        finally:
-            self._shift(1)
+    def optimizer_interrupted(self, optimizer: Optimizer) -> None:
+        """Hides the shift from a closure, and from the script after an exception."""
+        if self._running and self._running.shift is not None:
+            self._sample(self._running.parameter).sub_(self._running.shift)
+        self._running = None
 
-    def end(self, optimizer: Optimizer) -> None:
-        if self._step is None:
+    def optimizer_finished(self, optimizer: Optimizer) -> None:
+        if self._running is None:
             return
-        (evidence, parameter, before, shift), self._step = self._step, None
+        evidence, parameter, before, shift = self._running
+        self._running = None
         sample = self._sample(parameter)
         if shift is None:
             self._observe(evidence, before.float().cpu(), sample.to("cpu", torch.float32, copy=True))
@@ -98,7 +109,7 @@ class DiscardedMixingCheck:
         """A probe changes the rounding, so a resumed run must make it at the same step."""
         return {name: dataclasses.asdict(evidence) for name, evidence in self._evidence.items()}
 
-    def load_state_dict(self, state: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._evidence = {name: _Evidence(**values) for name, values in state.items()}
 
     def _observe(self, evidence: _Evidence, before: Tensor, after: Tensor) -> None:
@@ -111,21 +122,20 @@ class DiscardedMixingCheck:
             evidence.exchanges_left -= 1
 
     def _choose(self, optimizer: Optimizer) -> Tensor | None:
-        flat, declared = self._comm.flat, weight_copies_of(optimizer)
-        candidates = [
-            parameter
-            for index in flat.positions(parameters_of(optimizer))
-            if (parameter := flat.parameters[index]).requires_grad
-            and parameter not in declared
-            and flat.views[index].numel()
-            and has_strides_of(local(parameter), flat.views[index])
-        ]
+        """Returns the largest parameter that can be sampled, and that has no declared copy."""
+        flat = self._comm.flat
+        declared: set[Tensor] = set()
+        for updater in self._optimizers.updaters_in(optimizer):
+            declared.update(weight_copies_of(updater))
+        candidates = []
+        for index in self._optimizers.indices(optimizer):
+            parameter, view = flat.parameters[index], flat.views[index]
+            if not parameter.requires_grad or parameter in declared:
+                continue
+            if view.numel() and has_strides_of(local(parameter), view):
+                candidates.append(parameter)
         return max(candidates, key=Tensor.numel, default=None)
 
     def _sample(self, parameter: Tensor) -> Tensor:
         values = flatten(local(parameter))
         return values[:: len(values) // self._SAMPLE_SIZE | 1]  # an odd stride visits different columns
-
-    def _shift(self, sign: int) -> None:
-        if self._step and (shift := self._step[3]) is not None:
-            self._sample(self._step[1]).add_(shift, alpha=sign)

@@ -14,9 +14,10 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .._state.local_hook import LocalHook
+from .observer import StepObserver
 
 
-class CommunicatingOptimizerCheck:
+class CommunicatingOptimizerCheck(StepObserver):
     """Rejects an optimizer that runs collectives across peers, as one that shards its work does."""
 
     # A single later step proves nothing, because another thread may have communicated during it.
@@ -27,11 +28,14 @@ class CommunicatingOptimizerCheck:
         self._before: int | None = None
         self._recent: dict[type, collections.deque[bool]] = {}
 
-    def begin(self) -> None:
-        """Call before the update, and again after each closure, which is the script's code."""
-        self._before = self._comm.count_collectives() if self._comm.has_local_model else None
+    def optimizer_starts(self, optimizer: Optimizer) -> None:
+        if self._comm.has_local_model:
+            self._before = self._comm.count_collectives()
 
-    def end(self, optimizer: Optimizer) -> None:
+    def optimizer_interrupted(self, optimizer: Optimizer) -> None:
+        self._before = None
+
+    def optimizer_finished(self, optimizer: Optimizer) -> None:
         before, self._before = self._before, None
         if before is None:
             return
@@ -39,13 +43,14 @@ class CommunicatingOptimizerCheck:
         recent.append(self._comm.count_collectives() > before)
         if all(recent):
             raise ConfigError(
-                f"{type(optimizer).__name__}.step() or one of its hooks runs torch.distributed collectives "
-                "across peers, which assumes that all ranks have the same gradients and weights; use the "
-                "optimizer's single-device variant, or algorithm='all-reduce'"
+                f"{type(optimizer).__name__}.step() runs torch.distributed collectives across peers, which "
+                "assumes that all ranks have the same gradients and weights; use the optimizer's "
+                "single-device variant, give it the process group of gossamer.node_group() and pass that to "
+                "join() too, or use algorithm='all-reduce'"
             )
 
 
-class PerStepCollectiveCheck:
+class PerStepCollectiveCheck(StepObserver):
     """Warns once, on rank 0, if the script runs torch.distributed collectives across peers in every step."""
 
     _STEPS = 10
@@ -57,12 +62,13 @@ class PerStepCollectiveCheck:
         self._timer = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         self._timed_since = self._blocked_s = 0.0
 
-    def end_step(self) -> None:
-        """Call after each step that does not average gradients."""
-        if not self._active:
+    def step_ended(self, gossiped: bool) -> None:
+        if not (self._active and gossiped):
             return
         count = self._comm.count_collectives()
-        self._counts = [*self._counts, count] if self._counts and count > self._counts[-1] else [count]
+        if self._counts and count <= self._counts[-1]:  # this step had none
+            self._counts.clear()
+        self._counts.append(count)
         if len(self._counts) == 1:
             self._timer.close()
         elif len(self._counts) == self._STEPS // 2:
@@ -72,7 +78,9 @@ class PerStepCollectiveCheck:
             self._timer.close()
             share = self._blocked_s / (time.perf_counter() - self._timed_since)
             # On a GPU, a collective blocks the stream instead of the process.
-            cost = f"They take at least {share:.0%} of the step time. " if share >= 0.01 else ""
+            cost = ""
+            if share >= 0.01:
+                cost = f"They take at least {share:.0%} of the step time. "
             warnings.warn(
                 f"the script or a library runs {(count - self._counts[0]) / self._STEPS:.3g} "
                 f"torch.distributed collectives per step. {cost}Each makes all {self._comm.world_size} "
@@ -101,7 +109,7 @@ class PerStepCollectiveCheck:
         work.wait = timed_wait
 
 
-class LocalModelCheck:
+class LocalModelCheck(StepObserver):
     """Warns once, on rank 0, if the script saves or evaluates the local model.
 
     Reading the model in every step is part of training, as with a moving average or a teacher, so only an
@@ -123,8 +131,9 @@ class LocalModelCheck:
         self._last_reads: dict[str, int] = {}
         self._copies_every_step = self._averages_copy = False
 
-    def end_step(self) -> None:
-        """Call after each step that does not average gradients."""
+    def step_ended(self, gossiped: bool) -> None:
+        if not gossiped:
+            return
         self._steps += 1
         if self._steps == 1:
             self._watch()
@@ -141,7 +150,7 @@ class LocalModelCheck:
     def module_averaged(self) -> None:
         self._averages_copy = True
 
-    def finish(self) -> None:
+    def training_ended(self) -> None:
         if self._active and self._copies_every_step and not self._averages_copy:
             warnings.warn(
                 "the script read state_dict() in every step, as an EMA does, so the result follows only one "
@@ -161,7 +170,10 @@ class LocalModelCheck:
             trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
             if trainable and not isinstance(module, torch.jit.ScriptModule):
                 self._hooks.enter_context(module.register_state_dict_pre_hook(LocalHook(self._saving)))
-        for module in self._model if isinstance(self._model, nn.ModuleList) else [self._model]:
+        roots = [self._model]
+        if isinstance(self._model, nn.ModuleList):
+            roots = list(self._model)
+        for module in roots:
             if not isinstance(module, torch.jit.ScriptModule):
                 hook = LocalHook(self._forward, on_copy=lambda: self._read("the script is saving or copying"))
                 self._hooks.enter_context(module.register_forward_pre_hook(hook))

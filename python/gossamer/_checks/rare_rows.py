@@ -1,0 +1,195 @@
+"""Detects rarely used rows and parameters that the estimators cannot make learn as fast as under DDP."""
+
+import collections
+import json
+import math
+import warnings
+
+from torch import Tensor, nn
+
+from .._comm.communicator import Communicator
+from .._comm.tensors import local
+from .._optim.estimator import ParameterUse, TableUse, Update
+from .._optim.optimizers import parameters_of
+from .observer import StepObserver
+
+
+class UnevenRowsCheck(StepObserver):
+    """Warns on rank 0 if the peers use different rows of a table. No peer waits for the comparison.
+
+    Each peer sends rows that it has used in a second period. With shuffled data, rank 0 has used as many of
+    them in the first period as the sender has.
+    """
+
+    _TOPIC = "sparse-rows"
+    _FIRST_END, _SECOND_END = 24, 48  # by the table's clock
+    _SAMPLE_SIZE = 1024
+    _MIN_SHARE = 0.7  # above 1/2, because one table may hold both users and items
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._active = comm.is_node_leader
+        self._seen: dict[str, Tensor] = {}  # by table: whether the first period has used each row
+        self._waiting: list[tuple[str, list[int], int]] = []
+        self._theirs: collections.Counter[str] = collections.Counter()
+        self._ours: collections.Counter[str] = collections.Counter()
+
+    def update_prepared(self, update: Update) -> None:
+        for table in update.tables:
+            if self._active and table.is_first_owner:
+                self._observe(table.name, table)
+
+    def _observe(self, name: str, table: TableUse) -> None:
+        if table.clock == self._FIRST_END:
+            self._seen[name] = (table.last_use > 0).cpu()
+        if self._comm.rank == 0:
+            self._compare()
+        elif table.clock == self._SECOND_END and name in self._seen:
+            rows = (table.last_use > self._FIRST_END).nonzero()[:, 0].cpu()
+            sample = rows[:: len(rows) // self._SAMPLE_SIZE + 1]
+            message = name, sample.tolist(), int(self._seen.pop(name)[sample].sum())
+            with self._comm.worker() as worker:
+                worker.send(0, self._TOPIC, json.dumps(message))
+
+    def _compare(self) -> None:
+        messages = self._waiting + [
+            json.loads(text) for _, text in self._comm.peer.worker.receive(self._TOPIC)
+        ]
+        self._waiting = [message for message in messages if message[0] not in self._seen]
+        for name, rows, repeated in messages:
+            if name not in self._seen:
+                continue
+            self._theirs[name] += repeated
+            self._ours[name] += int(self._seen[name][rows].sum())
+            theirs, ours = self._theirs[name], self._ours[name]
+            if ours < self._MIN_SHARE * theirs and theirs - ours > 3 * math.sqrt(theirs + ours):
+                self._active = False
+                warnings.warn(
+                    f"the peers use different rows of '{name}', and such rows learn more slowly than with "
+                    "DDP; shuffle the data across the peers, or use algorithm='all-reduce'",
+                    stacklevel=1,
+                )
+                return
+
+
+class PartlySharedRowsCheck(StepObserver):
+    """Warns on rank 0 if one estimate of how the peers share rows may not fit all rows of a table."""
+
+    _STEPS = 48  # longer than the estimate takes to follow a change
+    _MIN_SHARED = 0.15  # above its noise
+    _MAX_EXCESS = 1.4
+
+    def __init__(self, comm: Communicator) -> None:
+        self._active = comm.rank == 0
+        self._steps: collections.Counter[str] = collections.Counter()
+
+    def update_prepared(self, update: Update) -> None:
+        for table in update.tables:
+            self._observe(table.name, table)
+
+    def _observe(self, name: str, table: TableUse) -> None:
+        if table.shared > self._MIN_SHARED and table.excess > self._MAX_EXCESS:
+            self._steps[name] += 1
+        else:
+            self._steps[name] = 0
+        if self._active and self._steps[name] >= self._STEPS:
+            self._active = False
+            warnings.warn(
+                f"the peers share some rows of '{name}' in each step and choose others independently, so "
+                "rows may move further or less far than with DDP; shuffle the data and draw negatives per "
+                "peer, use a table for each kind of row, or use algorithm='all-reduce'",
+                stacklevel=1,
+            )
+
+
+class RareParameterCheck(StepObserver):
+    """Warns on rank 0 if a rarely used dense parameter gets too few updates, or too small a multiplier."""
+
+    _TOPIC = "unused-parameters"
+    _WINDOW = 32  # updates per check
+    _MAX_SHORTFALL = 1.4
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._active = comm.is_node_leader
+        self._steps = 0  # since the exact start
+        # By key: the step of each update, and whether this peer had a gradient for it.
+        self._windows: dict[int, list[tuple[int, bool]]] = collections.defaultdict(list)
+
+    def update_prepared(self, update: Update) -> None:
+        for use in update.parameters:
+            if self._active:
+                self._observe(use, update.peers)
+
+    def step_ended(self, gossiped: bool) -> None:
+        if not gossiped:
+            return
+        self._steps += 1
+        if self._active and self._comm.rank == 0:
+            messages = self._comm.peer.worker.receive(self._TOPIC)
+            if messages:
+                self._warn(messages[0][1])
+
+    def _observe(self, use: ParameterUse, peers: float) -> None:
+        self._windows[use.key].append((self._steps, use.has_own_gradient))
+        if len(self._windows[use.key]) < self._WINDOW:
+            return
+        steps, uses = zip(*self._windows.pop(use.key), strict=True)
+        # The smallest multiplier that it can need, while the moments still remember the exact start.
+        share = self._steps / max(self._comm.peer.worker.steps, self._steps, 1)
+        needed = (1 - share + share * (1 + (peers - 1) * use.overlap) / peers) ** -0.5
+        if needed / use.scale * math.sqrt(use.updates * sum(uses) / len(uses)) <= self._MAX_SHORTFALL:
+            return
+        remedy = "shuffle the data across the peers and give such parameters their own parameter group"
+        if all(uses) and steps[-1] - steps[0] >= len(steps):  # there was no chance for the additional updates
+            remedy = "keep it trainable and call its optimizer's step() in every iteration"
+        self._warn(
+            f"the peers have gradients for '{use.name}' in different steps, and it learns more slowly than "
+            f"with DDP; {remedy}, or use algorithm='all-reduce'"
+        )
+
+    def _warn(self, message: str) -> None:
+        """Warns once on rank 0, which may never use the parameter itself."""
+        self._active = False
+        if self._comm.rank == 0:
+            warnings.warn(message, stacklevel=1)
+        else:
+            with self._comm.worker() as worker:
+                worker.send(0, self._TOPIC, message)
+
+
+class DenseTableCheck(StepObserver):
+    """Warns on rank 0 if the model consists mostly of rarely used rows whose gradients are dense.
+
+    An adaptive optimizer then moves all rows in every step, so they cannot be scaled individually.
+    """
+
+    _MODEL_SHARE = 0.9  # language models stay below this
+    _USED_SHARE = 0.1
+
+    def __init__(self, comm: Communicator) -> None:
+        self._tables: list[Tensor] = []
+        self._size = comm.flat.offsets[-1]
+        if comm.rank == 0:
+            kinds = nn.Embedding, nn.EmbeddingBag
+            weights = {module.weight for module in comm.flat.model.modules() if isinstance(module, kinds)}
+            self._tables = [weight for weight in weights if id(weight) in comm.flat.index]
+
+    def update_prepared(self, update: Update) -> None:
+        """Checks each table once, when an adaptive optimizer first gets its local gradient."""
+        if not self._tables or update.keys is None or update.traits is None:
+            return
+        updated = set(parameters_of(update.optimizer))
+        gradients = [table.grad for table in self._tables if table in updated]
+        self._tables = [table for table in self._tables if table not in updated]
+        dense = [local(gradient) for gradient in gradients if gradient is not None and not gradient.is_sparse]
+        if sum(map(Tensor.numel, dense)) < self._MODEL_SHARE * self._size:
+            return
+        used = sum(int(gradient.any(1).sum()) for gradient in dense) / sum(map(len, dense))
+        if 0 < used < self._USED_SHARE:
+            warnings.warn(
+                f"the model consists mostly of embedding rows, of which a batch uses {used:.1%}, and "
+                "rarely used rows with dense gradients learn more slowly than with DDP; use sparse=True with "
+                "SparseAdam or Adagrad, or algorithm='all-reduce'",
+                stacklevel=1,
+            )

@@ -1,0 +1,129 @@
+"""The interface of the estimators that make a peer's update resemble DDP's. See docs/optimizers.md."""
+
+import dataclasses
+from typing import Any, Generic, NamedTuple, TypeVar
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from .optimizers import Traits
+
+_Value = TypeVar("_Value")
+
+
+class TableUse(NamedTuple):
+    """How an update has treated a parameter with a sparse gradient."""
+
+    name: str
+    clock: int  # the number of its gradients since the exact start
+    last_use: Tensor  # the clock's value for each row, or 0
+    shared: float  # the probability that another peer has the same row beyond chance
+    excess: float  # how many times too far a row can move if the peers always share it
+    is_first_owner: bool  # whether no earlier optimizer has the same parameter
+
+
+class ParameterUse(NamedTuple):
+    """How an update has treated a dense parameter for which the peers have gradients in different steps."""
+
+    name: str
+    key: int
+    has_own_gradient: bool
+    overlap: float  # the probability that another peer has a gradient in the same step
+    updates: float  # under DDP, per local gradient
+    scale: float
+
+
+@dataclasses.dataclass(eq=False)
+class Update:
+    """One optimizer's update. Each estimator sees what the earlier ones have filled in.
+
+    Attributes:
+        optimizer: An optimizer that changes the parameters itself, and not a container.
+        keys: Numbers the pairs of this optimizer and its parameters, by the parameter's index. It is None
+            unless the multiplier is measured from local gradients.
+        traits: The optimizer's, if it has a multiplier.
+        scaled_groups: The parameter groups with their multipliers.
+        peers: The number of members that the multiplier assumes.
+        tables: For the checks, as is ``parameters``.
+    """
+
+    optimizer: Optimizer
+    keys: dict[int, int] | None = None
+    traits: Traits | None = None
+    scaled_groups: list[tuple[dict[str, Any], float]] = dataclasses.field(default_factory=list)
+    peers: float = 1.0
+    tables: list[TableUse] = dataclasses.field(default_factory=list)
+    parameters: list[ParameterUse] = dataclasses.field(default_factory=list)
+
+
+class Estimator:
+    """Estimates something that DDP knows exactly. All methods do nothing by default."""
+
+    def before_update(self, update: Update) -> None:
+        """May change the optimizer's hyperparameters, state and gradients for the duration of the update."""
+
+    def after_update(self, update: Update) -> None:
+        """Completes the update, and undoes the temporary changes."""
+
+    def cancel_update(self, update: Update) -> None:
+        """Undoes the temporary changes of an update that has failed, or that runs its closure again."""
+
+    def end_updates(self) -> None:
+        """Runs when the optimizers of a step are done, before the processes of a node meet."""
+
+    def copy_within_node(self, source: int, is_behind: bool) -> None:
+        """Collective in a node: gives the processes that have missed an update the estimates of another."""
+
+    def end_step(self) -> None:
+        """Runs just before the exchange, also in a process that only follows the others of its node."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        """Loads the state, which is another peer's unless it is this process's ``own``."""
+
+
+class DelayedValues(Generic[_Value]):
+    """Holds values whose tensors are on their way to the host for one step, so that nothing waits for a GPU.
+
+    Attributes:
+        current: Those of the current step.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._previous: list[_Value] = []
+        self.current: list[_Value] = []
+        self._copied: torch.cuda.Event | None = None  # marks when those of the previous step are complete
+
+    def end_step(self) -> list[_Value]:
+        """Returns the values of the previous step."""
+        if self._copied:
+            self._copied.synchronize()
+        complete = self._previous
+        self._previous = self.current
+        self.current = []
+        self._copied = None
+        if self._previous and self._device.type == "cuda":
+            self._copied = torch.cuda.current_stream(self._device).record_event()
+        return complete
+
+    def steps(self) -> list[list[_Value]]:
+        """Waits for all copies, and returns the lists of the previous and the current step."""
+        if self._device.type == "cuda":
+            torch.cuda.current_stream(self._device).synchronize()
+        return [self._previous, self.current]
+
+    def load(self, steps: list[list[Any]], *, own: bool) -> None:
+        """Restores ``steps()``, whose values must be tuples. Those of another peer are dropped."""
+        self._previous = []
+        self.current = []
+        if own:
+            self._previous = [_on_host(value) for value in steps[0]]
+            self.current = [_on_host(value) for value in steps[1]]
+
+
+def _on_host(value: tuple[Any, ...]) -> Any:
+    return tuple(item.cpu() if isinstance(item, Tensor) else item for item in value)

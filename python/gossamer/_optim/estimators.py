@@ -1,0 +1,62 @@
+"""All estimators of a peer, behind the interface of one."""
+
+from typing import Any
+
+from .._comm.communicator import Communicator
+from .batch_statistics import BatchStatistics
+from .estimator import Estimator, Update
+from .lr_scale import AdagradSums, LrScale
+from .optimizer_set import OptimizerSet
+from .rare_rows import SparseRowScale, UnusedParameters
+
+
+class Estimators(Estimator):
+    """Runs the estimators in the order in which they depend on each other.
+
+    Attributes:
+        lr_scale: The learning-rate multiplier.
+        statistics: The norms and means of the combined batch.
+    """
+
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
+        self.lr_scale = LrScale(comm, optimizers)
+        self.statistics = BatchStatistics(comm)
+        rows = SparseRowScale(comm)
+        self._all: dict[str, Estimator] = {
+            "lr_scale": self.lr_scale,
+            "rows": rows,
+            "unused": UnusedParameters(comm, optimizers, rows),
+            "adagrad": AdagradSums(comm),  # also applies to the gradients that the previous one adds
+            "statistics": self.statistics,
+        }
+
+    def before_update(self, update: Update) -> None:
+        for estimator in self._all.values():
+            estimator.before_update(update)
+
+    def after_update(self, update: Update) -> None:
+        for estimator in reversed(self._all.values()):
+            estimator.after_update(update)
+
+    def cancel_update(self, update: Update) -> None:
+        for estimator in reversed(self._all.values()):
+            estimator.cancel_update(update)
+
+    def end_updates(self) -> None:
+        for estimator in reversed(self._all.values()):
+            estimator.end_updates()
+
+    def copy_within_node(self, source: int, is_behind: bool) -> None:
+        for estimator in self._all.values():
+            estimator.copy_within_node(source, is_behind)
+
+    def end_step(self) -> None:
+        for estimator in self._all.values():
+            estimator.end_step()
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: estimator.state_dict() for name, estimator in self._all.items()}
+
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        for name, estimator in self._all.items():
+            estimator.load_state_dict(state[name], own=own)

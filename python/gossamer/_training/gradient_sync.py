@@ -1,0 +1,270 @@
+"""Takes the gradients from autograd to the state in which an optimizer may apply them."""
+
+from collections.abc import Collection, Iterable
+
+from torch.optim import Optimizer
+
+from .._checks.all_checks import Checks
+from .._comm.communicator import Communicator
+from .._comm.early_gradients import EarlyGradients
+from .._comm.ready_gradients import GradientStamp, ReadyGradients
+from .._comm.reducer import ExactReducer, Reducer
+from .._comm.sync_mode import SyncMode
+from .._comm.tensors import measure_magnitudes, stored_values
+from .._optim.estimators import Estimators
+from .._optim.optimizer_set import OptimizerSet
+from .._runtime.errors import ConfigError
+from .buffers import BufferSync
+from .model_guard import ModelGuard
+from .node_meetings import NodeMeetings
+from .step_state import Phase, StepState
+from .sync_requests import PassKind, SyncRequests
+
+
+class GradientHistory:
+    """Tells what the script has done to the gradients since ``remember()``. PyTorch has no hooks for that."""
+
+    def __init__(self, comm: Communicator) -> None:
+        self._parameters = comm.flat.parameters
+        self._stamps: list[GradientStamp] = []
+        self.remember()
+
+    def remember(self) -> None:
+        self._stamps = [GradientStamp(parameter) for parameter in self._parameters]
+
+    def present(self) -> set[int]:
+        """Returns the indices of the parameters that had a gradient."""
+        return {index for index, stamp in enumerate(self._stamps) if stamp.had_gradient}
+
+    def any_written(self) -> bool:
+        """Returns whether the script has assigned a gradient, or modified one in place."""
+        pairs = zip(self._parameters, self._stamps, strict=True)
+        return any(parameter.grad is not None and stamp.is_changed() for parameter, stamp in pairs)
+
+    def replaced(self, indices: Iterable[int]) -> set[int]:
+        """Returns those of the parameters whose ``grad`` is another object now."""
+        return {index for index in indices if self._stamps[index].is_replaced()}
+
+    def cleared(self, accumulated: int | None = None) -> set[int]:
+        """Returns the indices of the parameters whose gradients the script has cleared.
+
+        Args:
+            accumulated: A parameter that has just received the first gradient of a new backward pass.
+        """
+        others = self.present() - {accumulated}
+        cleared = {index for index in others if self._stamps[index].is_cleared()}
+        if accumulated is None or not self._stamps[accumulated].had_gradient:
+            return cleared
+        # Its old value is gone, but any write besides autograd's shows that it was cleared with the others.
+        if (cleared or not others) and self._stamps[accumulated].is_changed(expected_writes=1):
+            cleared.add(accumulated)
+        return cleared
+
+
+class GradientSync:
+    """Reduces the gradients within the node, and over the peers if the step's ``SyncMode`` asks for that.
+
+    Args:
+        broadcast_buffers: Whether an exact average carries rank 0's buffers.
+
+    Attributes:
+        requests: Which backward passes reduce.
+        history: What the script has done to the gradients.
+        node: Keeps the processes of a node in step.
+        window_is_open: Whether the last training pass was not reduced only because more were expected.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        state: StepState,
+        optimizers: OptimizerSet,
+        estimators: Estimators,
+        guard: ModelGuard,
+        buffers: BufferSync,
+        checks: Checks,
+        broadcast_buffers: bool,
+    ) -> None:
+        self._comm = comm
+        self._state = state
+        self._optimizers = optimizers
+        self._guard = guard
+        self._buffers = buffers
+        self._checks = checks
+        self.requests = SyncRequests()
+        self.history = GradientHistory(comm)
+
+        self._ready = ReadyGradients(comm.flat.parameters)
+        self._exact_reducer = ExactReducer(comm, self._ready, broadcast_buffers)
+        self._algorithm_reducer: Reducer = self._exact_reducer
+        # The runtime averages the gradients of a plain all-reduce in the same way as those of an exact start.
+        if comm.mixes_models or not comm.peer.worker.averages_exactly:
+            self._algorithm_reducer = Reducer(comm, self._ready)
+        comm.peer.cleanup.callback(self._algorithm_reducer.release)
+        self._early = EarlyGradients(comm, self._ready, self._exact_reducer.header_size)
+        self.node = NodeMeetings(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
+
+        self.window_is_open = False
+        self._exchanged = False  # the algorithm has had this step's gradients; see SyncMode.exchanges_in_step
+        self._reported: set[Optimizer] = set()  # whose current gradients the runtime has compared
+
+    @property
+    def _reducer(self) -> Reducer:
+        if self._comm.sync_mode is SyncMode.EXACT_START:
+            return self._exact_reducer
+        return self._algorithm_reducer
+
+    @property
+    def _communicates(self) -> bool:
+        """Whether a reduction involves other processes."""
+        return self._comm.sync_mode.reduces_in_backward or self.node.reduces
+
+    @property
+    def needs_all_gradients(self) -> bool:
+        """Whether an update must wait for the end of the backward pass."""
+        return self._comm.sync_mode is not SyncMode.GOSSIP or self._comm.node is not None
+
+    # During a backward pass
+
+    def pass_kind(self) -> PassKind:
+        """Returns the purpose of the running backward pass."""
+        kind = self.requests.kind(self._communicates)
+        node = self._comm.node
+        if kind is PassKind.SYNCED and node:
+            if not all(wrapper.require_backward_grad_sync for wrapper in node.wrappers):
+                return PassKind.LOCAL
+        return kind
+
+    def gradient_ready(self, index: int, may_overlap: bool) -> None:
+        """Takes a parameter's new gradient. If the pass is going to reduce, sends what is complete."""
+        sends = may_overlap and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
+        # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
+        sends = sends and self._communicates and not self._guard.may_block()
+        reducer = self._reducer
+        if sends:
+            self._ready.add(index)
+            self.node.gradient_ready(index)
+        if reducer is not self._exact_reducer:
+            reducer.collect_gradient(index, sends)
+        elif sends and not self._comm.node:  # a node's gradients come from its own sum instead
+            self._early.begin()
+            self._early.take(self._early.own_gradient)
+
+    def end_backward(self, kind: PassKind) -> None:
+        """Records the pass, and reduces the gradients if it completes an accumulation window."""
+        completes_window = self._state.completes_window
+        self._state.end_backward(is_training=kind is not PassKind.OTHER)
+        self.requests.end_backward()
+        if kind is not PassKind.OTHER:
+            self.window_is_open = kind is PassKind.SYNCED and not completes_window
+        if kind is PassKind.SYNCED and completes_window:
+            self.ensure_reduced()
+        else:
+            self.history.remember()
+        self._reducer.end_backward()
+
+    # The reduction
+
+    def ensure_reduced(self) -> None:
+        """Reduces the gradients, unless that has been done and there are no new ones since.
+
+        The end of a backward pass, clipping and ``optimizer.step()`` all call it.
+
+        Raises:
+            ConfigError: The script has changed gradients that it could expect to be reduced already.
+        """
+        if self._state.is_reduced:
+            return
+        self._reject_changes_in_short_window()
+        self.reduce_again()
+        self._state.reduce()
+
+    def reduce_again(self) -> None:
+        """Reduces gradients whose age is unknown. This leaves their values alone if they were reduced."""
+        if self._communicates:
+            self._ready.note_unused()
+            self.node.reduce()
+            self._reduce_over_peers(is_first=self._state.reductions == 0)
+            for check in self._checks:
+                check.gradients_reduced()
+        self.window_is_open = False
+        self._reported.clear()
+        self.history.remember()
+
+    def _reject_changes_in_short_window(self) -> None:
+        if not (self.window_is_open and self._state.phase is Phase.ACCUMULATING):
+            return
+        if (
+            self._comm.sync_mode.reduces_in_backward
+            and self._comm.world_size > 1
+            and self.history.any_written()
+        ):
+            raise ConfigError(
+                f"this step has fewer backward passes than gradient_accumulation_steps="
+                f"{self._state.accumulation_steps}, so the script has clipped or scaled gradients that were "
+                "still local; call gossip.clip_grad_norm_() before anything else changes them, or remove "
+                "that argument and run all passes of a step but the last under no_sync()"
+            )
+
+    def _reduce_for_others(self) -> None:
+        self._reduce_over_peers(is_first=None)
+
+    def _reduce_over_peers(self, is_first: bool | None) -> None:
+        reducer = self._reducer
+        if reducer is self._exact_reducer:
+            if not self._comm.node and self._ready.any_outdated(self._early.taken):
+                self._early.discard()
+            self._early.reset()
+            self._guard.check_in_backward()  # other peers may reach its collectives without a backward pass
+        if self._comm.sync_mode.reduces_in_backward:
+            buffers = reducer.reduce(is_first)
+            if buffers is not None:
+                self._buffers.receive(buffers)
+        self._ready.clear()
+
+    # Around the update
+
+    def finalize(self, optimizer: Optimizer, indices: Collection[int]) -> None:
+        """Shows the runtime the gradients that an optimizer is about to apply. A retry does not repeat it."""
+        if self._comm.sync_mode.exchanges_in_step:
+            self._exchange(optimizer)
+        worker = self._comm.peer.worker
+        if worker.compares_gradients and optimizer not in self._reported:
+            self._reported.add(optimizer)
+            groups = []
+            for index in indices:
+                gradient = self._comm.flat.parameters[index].grad
+                groups.append([] if gradient is None else [stored_values(gradient)])
+            worker.applied_gradient(measure_magnitudes(groups)())
+
+    def _exchange(self, optimizer: Optimizer) -> None:
+        algorithm = self._comm.peer.worker.algorithm
+        if self._exchanged and self._state.passes:
+            raise ConfigError(
+                f"{algorithm} processes gradients once per step with these settings; finish all backward "
+                "passes before the first optimizer.step(), or use d-psgd or plain all-reduce"
+            )
+        if getattr(optimizer, "grad_scale", None) is not None:
+            raise ConfigError(f"{algorithm} needs unscaled gradients; call scaler.unscale_() before step()")
+        if self._exchanged:
+            return
+        lr = self._optimizers.lr()
+        relative_lrs = []
+        if self._comm.sync_mode is SyncMode.CORRECTED_GOSSIP:
+            relative_lrs = self._optimizers.relative_lrs(lr)
+        self._reducer.exchange_for_step(lr, relative_lrs)
+        self._exchanged = True
+        self.history.remember()
+
+    def finalize_skipped(self) -> None:
+        """Gives an algorithm that needs gradients in every step zeros instead."""
+        if self._comm.sync_mode.exchanges_in_step and not self._exchanged:
+            self._reducer.exchange_zeros()
+            self._exchanged = True
+
+    def end_step(self) -> None:
+        self.requests.end_step(self._state.has_backward)
+        self.window_is_open = False
+        self._exchanged = False
+        self._reported.clear()
+        self._early.reset()

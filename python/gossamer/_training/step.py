@@ -1,0 +1,504 @@
+"""One training step, in the order in which it happens. ``hooks.py`` reports the script's calls to it."""
+
+import contextlib
+import math
+from collections.abc import Callable, Collection, Hashable
+from typing import SupportsFloat, cast
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from .._checks.all_checks import Checks
+from .._comm.communicator import Communicator
+from .._comm.tensors import are_finite, stored_values
+from .._optim.estimator import Update
+from .._optim.estimators import Estimators
+from .._optim.moments import average_moments
+from .._optim.optimizer_set import OptimizerSet
+from .._optim.optimizers import parameters_of
+from .._runtime.errors import ConfigError
+from .._runtime.loop import Loop
+from .._state.replica import Replica
+from .._state.state import TrainingState
+from .buffers import BufferSync
+from .gradient_sync import GradientSync
+from .losses import LossLog, Position
+from .model_guard import ModelGuard
+from .overflow import OverflowTracker
+from .step_state import Phase, StepState
+from .sync_requests import PassKind
+
+
+class TrainingStep:
+    """Owns the current step, from its first gradient to the exchange of the model.
+
+    The main path is ``on_gradient()``, ``end_backward()``, ``clip()``, ``begin_optimizer()``,
+    ``before_update()``, ``after_update()``, ``end_optimizer()`` and ``_end_step()``. The methods after it
+    cover steps that no optimizer ends. All of them lead to ``_end_step()``.
+
+    Args:
+        after_step: Called at the very end of each step.
+        accumulation_steps: See ``Gossip``, which also describes the remaining arguments.
+
+    Attributes:
+        state: The phase of the step.
+        sync: Reduces the gradients.
+        losses: Attributes logged values to their steps.
+        taken: The steps that this process has ended, unlike the worker's count.
+        updated_in_iteration: Whether an optimizer has run in this iteration of an explicit loop.
+    """
+
+    def __init__(
+        self,
+        comm: Communicator,
+        optimizers: OptimizerSet,
+        estimators: Estimators,
+        replica: Replica,
+        saved_state: TrainingState,
+        guard: ModelGuard,
+        buffers: BufferSync,
+        checks: Checks,
+        loop: Loop,
+        *,
+        after_step: Callable[[], None],
+        accumulation_steps: int,
+        broadcast_buffers: bool,
+        check_overflow: bool | None,
+    ) -> None:
+        self._comm = comm
+        self._optimizers = optimizers
+        self._estimators = estimators
+        self._replica = replica
+        self._saved_state = saved_state
+        self._guard = guard
+        self._buffers = buffers
+        self._checks = checks
+        self._loop = loop
+        self._after_step = after_step
+        self.state = StepState(optimizers.turns, accumulation_steps)
+        self.sync = GradientSync(
+            comm, self.state, optimizers, estimators, guard, buffers, checks, broadcast_buffers
+        )
+        self._overflows = OverflowTracker(comm, self.state, optimizers, check_overflow)
+        self.losses = LossLog(comm.peer)
+        self.taken = 0
+        self.updated_in_iteration = False
+        self._in_backward = False
+        self._owes_skip = False  # the running backward pass has shown that the previous step was skipped
+        self._skipped_at = ""  # the collective that has ended this iteration's step
+        self._script_mixed = False  # it has exchanged values with its neighbours after the last step
+        self._last_lr = math.nan
+
+    # The backward pass
+
+    def on_gradient(self, index: int) -> None:
+        """Autograd has accumulated the gradient of a parameter."""
+        if not self._in_backward:
+            self._in_backward = True
+            self._notice_discarded_gradients(index)
+        for check in self._checks.per_gradient:
+            check.gradient_accumulated(index)
+        self.sync.gradient_ready(index, may_overlap=not self._owes_skip)
+        for check in self._checks.per_gradient:
+            check.gradient_collected(index)
+
+    def end_backward(self, indices: Collection[int]) -> None:
+        """A backward pass has ended. It has given gradients to the parameters with these indices."""
+        self._in_backward = False
+        kind = self.sync.pass_kind()
+        if self._owes_skip:  # the pass was using the weights until now, so they could not be mixed
+            self._owes_skip = False
+            self._skip()
+        for check in self._checks:
+            check.backward_ended(indices)
+        self.sync.end_backward(kind)
+        if kind is PassKind.SYNCED and self._loop.in_iteration:
+            self.state.may_be_skipped = True
+        for optimizer in self._overflows.after_backward(indices):
+            self._require_trainable()
+            self.sync.finalize_skipped()
+            self._end_turns([optimizer])
+
+    # Statistics of the combined batch
+
+    def estimate_mean(self, value: Tensor, name: str) -> Tensor:
+        """Implements ``Gossip.estimate_mean()``."""
+        self.sync.node.begin_mean(name)
+        mean = self._estimators.statistics.mean(value, name)
+        for check in self._checks:
+            check.mean_estimated(mean)
+        return mean.value
+
+    def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
+        """Implements ``Gossip.clip_grad_norm_()``."""
+        statistics = self._estimators.statistics
+        statistics.validate_clipping(parameters, norm_type)
+        if not self._await_late_optimizer(self._comm.flat.positions(parameters)):
+            self._reduce_for_clipping()
+        clipping = statistics.clip(parameters, max_norm, norm_type)
+        self.sync.history.remember()
+        for check in self._checks:
+            check.gradients_clipped(clipping)
+        return clipping.norm
+
+    def _reduce_for_clipping(self) -> None:
+        history = self.sync.history
+        if not self.state.has_backward and self._discarding_skips():
+            if history.replaced(history.present()) == history.present():  # assigned anew
+                self._skip()
+        self._notice_assigned_gradients()
+        if self.state.phase in (Phase.IDLE, Phase.COUNTED):
+            # The gradients look like those of the last step, but a CUDA graph may have rewritten them.
+            self.sync.reduce_again()
+            return
+        self.sync.ensure_reduced()
+        # The norm is often the reason to skip a step, and under gossip each peer has its own.
+        self.state.may_be_skipped = not self.state.has_updated
+
+    # optimizer.step()
+
+    def only_creates_state(self, optimizer: Optimizer) -> bool:
+        """Returns whether a call is not a step at all, as when distributed checkpointing makes it."""
+        if self.state.passes or self.state.turns.stepped:
+            return False
+        for updater in self._optimizers.updaters_in(optimizer):
+            if any(group.get("lr") for group in updater.param_groups):
+                return False
+        for parameter in parameters_of(optimizer):
+            if parameter.requires_grad and (parameter.grad is None or stored_values(parameter.grad).any()):
+                return False
+        return True
+
+    def begin_optimizer(self, optimizer: Optimizer) -> None:
+        """The script has called ``step()``, and none of the optimizer's hooks has run yet."""
+        if torch._C._current_graph_task_id() != -1 and self.sync.needs_all_gradients:
+            raise ConfigError(
+                "optimizer.step() runs during backward(), before the gradients are reduced; step after "
+                "backward(), or use an algorithm that only mixes models, with exact_steps=0 and "
+                "node_group=False"
+            )
+        if self._skipped_at:
+            raise ConfigError(
+                f"this iteration had discarded its gradients when it called {self._skipped_at}, so its step "
+                "was counted as skipped; make that call before zero_grad() or after optimizer.step(), and "
+                "run backward passes that are not for training under no_sync()"
+            )
+        self._require_trainable()
+        self.updated_in_iteration = True
+        self.state.may_be_skipped = False
+        self.admit(optimizer)
+
+    def admit(self, optimizer: Optimizer) -> None:
+        """Makes sure that the step knows an optimizer. Raises ConfigError if that does not suit the run."""
+        if self._optimizers.admit(optimizer):
+            self._estimators.lr_scale.validate()
+
+    def reduce_for(self, optimizer: Optimizer) -> None:
+        """The gradients for that call exist now: at once without a closure, and otherwise after it."""
+        if self.state.is_counted(optimizer):
+            is_late = self.state.phase is Phase.COUNTED and not self.state.overflowed
+            if is_late and self.sync.history.replaced(self._optimizers.indices(optimizer)):
+                self.sync.reduce_again()
+            return
+        self._notice_assigned_gradients()
+        if optimizer in self.state.turns.stepped:
+            self._end_step_without_the_others()
+        self.sync.ensure_reduced()
+
+    def before_update(self, optimizer: Optimizer, is_outermost: bool) -> Update | None:
+        """The optimizer's own code is about to run, after its hooks and its closure.
+
+        Args:
+            optimizer: The optimizer that the script has called, or one that is stepped inside that call.
+            is_outermost: Whether it is the former.
+
+        Returns:
+            The argument for ``after_update()``. It is None for a container, whose parts have their own.
+        """
+        if is_outermost:
+            indices = self._optimizers.indices(optimizer)
+            for check in self._checks:
+                check.gradients_final(indices)
+            if self.state.is_counted(optimizer):
+                self.state.update_late()
+            else:
+                self.sync.ensure_reduced()  # a hook may have run another backward pass
+                self.sync.finalize(optimizer, indices)
+                if not self.state.has_updated:
+                    self._look_ahead()
+                self.state.update()
+            for check in self._checks:
+                check.optimizer_starts(optimizer)
+        if self._optimizers.parts(optimizer):
+            return None
+        update = Update(optimizer)
+        try:
+            self._estimators.before_update(update)
+            for check in self._checks:
+                check.update_prepared(update)
+        except BaseException:
+            self._estimators.cancel_update(update)
+            raise
+        return update
+
+    def _look_ahead(self) -> None:
+        """Applies the previous exchange just before the step's first update, so that it sees that alone."""
+        if self._comm.peer.worker.looks_ahead:
+            with self._replica.copies.following():
+                self._comm.begin_update(self._optimizers.momenta())
+
+    def cancel_update(self, optimizer: Optimizer, update: Update | None, is_outermost: bool) -> None:
+        """Undoes ``before_update()``, because the optimizer has failed or runs its closure again."""
+        if update:
+            self._estimators.cancel_update(update)
+        if is_outermost:
+            for check in self._checks:
+                check.optimizer_interrupted(optimizer)
+
+    def after_update(self, optimizer: Optimizer, update: Update | None, is_outermost: bool) -> None:
+        """The optimizer's own code has run. Its hooks follow, and may step a scheduler."""
+        if update:
+            self._estimators.after_update(update)
+        if is_outermost:
+            for check in self._checks:
+                check.optimizer_finished(optimizer)
+
+    def end_optimizer(self, optimizers: list[Optimizer]) -> None:
+        """The script's call of ``step()`` returns. It has stepped its optimizer, and maybe some others."""
+        self.sync.history.remember()  # the optimizer may have written to the gradients
+        uncounted: list[Hashable] = [item for item in optimizers if not self.state.is_counted(item)]
+        was_expected_to_skip = bool(self.state.overflowed)
+        for optimizer in optimizers:
+            self.state.turns.idle.discard(optimizer)
+            self._overflows.forget(optimizer)
+        self._overflows.forget(None)
+        if uncounted:
+            self._end_turns(uncounted)
+        elif was_expected_to_skip:  # the step is over, so nothing else would check the result
+            self._comm.check_model()
+
+    def _end_turns(self, optimizers: list[Hashable]) -> None:
+        """A step ends with the turn of the last optimizer that it waits for."""
+        self.state.turns.stepped.update(optimizer for optimizer in optimizers if optimizer is not None)
+        if not self.state.turns.awaited():
+            self._end_step()
+
+    # The end of the step
+
+    def _end_step(self) -> None:
+        """Counts the step and exchanges the model. Nothing else ends a step."""
+        comm, worker = self._comm, self._comm.peer.worker
+        has_updated = self.state.has_updated
+        self.sync.end_step()
+        self.state.end()
+        self._loop.count_step()
+        self.taken += 1
+        self._guard.mark_trained()
+        self._script_mixed = False
+        self._last_lr = self._optimizers.lr()
+        loss, *further_losses = self.losses.end_step() or [math.nan]
+        for check in self._checks:
+            check.step_ending(self._last_lr, has_updated)
+
+        # The processes of a node agree on one model, and the estimates travel with the exchange.
+        self._estimators.end_updates()
+        self.sync.node.end_step(has_updated)
+        self._estimators.end_step()
+
+        gossips = comm.has_local_model and comm.sync_mode.gossips
+        with contextlib.ExitStack() as stack:
+            if comm.has_local_model and worker.next_step_reads_model:
+                stack.enter_context(self._replica.copies.following())
+            comm.step(self._last_lr, loss)
+        if worker.optimizer_average_due:
+            average_moments(comm, self._optimizers)
+
+        for loss in further_losses:
+            worker.log("loss", loss)
+        self._estimators.lr_scale.log()
+        self._buffers.end_step()
+        self._saved_state.end_step()
+        for check in self._checks:
+            check.step_ended(gossips)
+        self._after_step()
+
+    # Steps that no optimizer ends
+
+    def _end_step_without_the_others(self) -> None:
+        """An optimizer steps a second time, so those that have not stepped have missed the previous step."""
+        # A worker that averages gradients in every step cannot count a step without a reduction of its own.
+        keeps_reduction = self.state.is_reduced and self._comm.mixes_models
+        self.state.turns.stop_waiting()
+        self._end_step()
+        self.state.assign_gradients()  # the current ones belong to the new step
+        if keeps_reduction:
+            self.state.reduce()
+
+    def end_manual_step(self, lr: float) -> None:
+        """Implements ``Gossip.end_step()``."""
+        if not self._loop.in_iteration:
+            raise ConfigError("end_step() needs a loop; call it inside `for step in gossip.steps(N)`")
+        if self._optimizers.attached:
+            raise ConfigError("end_step() is for models without an optimizer; optimizer.step() ends the step")
+        self._estimators.lr_scale.validate()
+        algorithm = self._comm.peer.worker.algorithm
+        if self._comm.algorithm_mode.exchanges_in_step:
+            raise ConfigError(
+                f"{algorithm} processes the gradients inside optimizer.step() with these settings; put the "
+                "update into a torch.optim.Optimizer, or use d-psgd or plain all-reduce"
+            )
+        if not (self._comm.mixes_models or self.state.is_reduced):
+            raise ConfigError(f"{algorithm} has no gradients to reduce; call backward() before the update")
+        for check in self._checks:
+            check.updated_by_hand()
+        self._require_trainable()
+        self._optimizers.manual_lr = lr
+        self.updated_in_iteration = True
+        if None in self.state.overflowed:  # the backward pass has already counted the step
+            self.state.update_late()
+            self._overflows.forget(None)
+            self._comm.check_model()
+        else:
+            self.state.has_updated = True
+            self._end_step()
+
+    def skip(self) -> None:
+        """Implements ``Gossip.skip_step()``."""
+        is_counted = bool(self.state.overflowed) and not self.state.turns.stepped
+        if not (is_counted or self._skipped_at):
+            self._skip()
+
+    def _skip(self) -> None:
+        """Ends a step in which some or all optimizers were skipped."""
+        if self.state.turns.stepped:
+            self.state.turns.stop_waiting()
+        else:
+            has_reduced = self.state.reductions > 0 and self._comm.sync_mode.reduces_in_backward
+            if not (self._comm.mixes_models or has_reduced):
+                raise ConfigError(
+                    "an iteration of the training loop did not reduce gradients, but this algorithm needs "
+                    "them from all peers in every step; call backward() and optimizer.step() in every "
+                    "iteration"
+                )
+            self._require_trainable()
+            self.sync.finalize_skipped()
+        self._end_step()
+
+    def before_collective(self, name: str) -> None:
+        """Ends the step if the script has skipped it, because the other peers have ended theirs by now."""
+        if not (self.state.may_be_skipped and self._comm.mixes_models) or self._in_backward:
+            return
+        if self._replica.is_averaged or self._loop.has_stepped or self.state.overflowed:
+            return
+        if not (self._loop.in_iteration or self._discarding_skips()):
+            return
+        if self._covers_optimizers(self.sync.history.cleared()):
+            self._skip()
+            if self._loop.in_iteration:
+                self._skipped_at = name
+
+    def begin_iteration(self) -> None:
+        """Call between the iterations of an explicit loop."""
+        self.updated_in_iteration = False
+        self._skipped_at = ""
+        self.state.may_be_skipped = False
+        self._notice_discarded_gradients(None)
+
+    def end_iteration(self, has_stepped: bool) -> None:
+        """Each iteration of an explicit loop is one step, whatever the script has done in it."""
+        self._in_backward = False  # an exception may have ended the pass
+        if not has_stepped:
+            if self.state.passes and not self.state.turns.stepped and self._has_usable_gradients():
+                raise ConfigError(
+                    "an iteration of the training loop left gradients without a step, and a checkpoint would "
+                    "lose them; accumulate within one iteration, as with epochs(batches_per_step=N), or call "
+                    "zero_grad() to skip the step; after a hand-written update, call gossip.end_step(lr)"
+                )
+            self._skip()
+        self._record_mixed_model()
+
+    def _has_usable_gradients(self) -> bool:
+        flat = self._comm.flat
+        gradients = [parameter.grad for parameter in flat.parameters if parameter.grad is not None]
+        return all(are_finite(gradients, flat.device)) and any(stored_values(g).any() for g in gradients)
+
+    # What the script has done to the gradients
+
+    def _notice_assigned_gradients(self) -> None:
+        """After a backward pass, a change only processes the reduced gradient, as it does under DDP."""
+        if not self.state.has_backward and self.sync.history.any_written():
+            self.state.assign_gradients()
+
+    def _notice_discarded_gradients(self, accumulated: int | None) -> None:
+        """Call before new gradients arrive. See ``GradientHistory.cleared()`` for the argument."""
+        if self.state.phase in (Phase.IDLE, Phase.COUNTED):
+            return
+        cleared = self.sync.history.cleared(accumulated)
+        if not cleared:
+            return
+        self._owes_skip = self._discarding_skips() and self._covers_optimizers(cleared)
+        self.state.discard()
+        self.sync.node.note_discarded()
+
+    def _discarding_skips(self) -> bool:
+        """Returns whether a plain loop would skip a step by discarding the current gradients.
+
+        Such a loop has no iterations that could be counted. While gradients are averaged, all peers see the
+        same norm and skip together, so they need no count.
+        """
+        if self._loop.in_iteration or self.state.overflowed:
+            return False
+        return self.state.may_be_skipped and self._comm.sync_mode.gossips
+
+    def _covers_optimizers(self, cleared: set[int]) -> bool:
+        """Returns whether no optimizer has a gradient left, now that these parameters have lost theirs."""
+        remaining = self.sync.history.present() - cleared
+        if not cleared or not self._optimizers.updaters:
+            return bool(cleared) and not remaining
+        return all(remaining.isdisjoint(self._optimizers.indices(item)) for item in self._optimizers.updaters)
+
+    def _await_late_optimizer(self, indices: list[int]) -> bool:
+        """Returns whether the step that has ended has reduced these gradients, but has not applied them."""
+        if self.state.phase is not Phase.COUNTED or self.sync.history.replaced(indices):
+            return False
+        active = self.state.turns.awaited()
+        owned = {
+            index for optimizer in active for index in self._optimizers.indices(cast(Optimizer, optimizer))
+        }
+        return bool(active) and owned.isdisjoint(indices)
+
+    # Metrics
+
+    def log_loss(self, loss: SupportsFloat) -> None:
+        """Records a training loss for the step to which it belongs."""
+        if self._loop.has_stepped:
+            position = Position.AFTER_STEP
+        elif self._loop.in_iteration:
+            position = Position.IN_STEP
+        elif self.state.phase is Phase.COUNTED:
+            position = Position.BETWEEN_STEPS
+        elif self.state.phase is Phase.IDLE and not self.taken:
+            position = Position.START
+        else:
+            position = Position.IN_STEP
+        self.losses.add(loss, position)
+
+    def script_exchanged(self) -> None:
+        """Call after the script has exchanged values with its neighbours."""
+        if self._loop.in_iteration or self.state.phase is Phase.COUNTED:
+            self._script_mixed = True
+
+    def _record_mixed_model(self) -> None:
+        """The metrics of a built-in rule describe the mixed model, so those of the script's rule must too."""
+        if self._script_mixed and self._comm.peer.worker.record_due:
+            self._guard.check()
+            with self._comm.worker() as worker:
+                self._comm.push_model()
+                worker.record(self._last_lr)
+        self._script_mixed = False
+
+    def _require_trainable(self) -> None:
+        self._guard.require_trainable("optimizer.step()")
+        if not self._loop.in_iteration:  # this is the last moment at which a plain loop has the mixed model
+            self._record_mixed_model()

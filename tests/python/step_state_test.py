@@ -1,0 +1,96 @@
+"""The phases of a training step, without any tensors or peers."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from gossamer._optim.turns import OptimizerTurns
+from gossamer._training.step_state import Event, Phase, StepState
+
+pytestmark = pytest.mark.quick
+
+METHODS = {
+    "GRADIENTS": lambda state: state.end_backward(is_training=True),
+    "REDUCE": StepState.reduce,
+    "UPDATE": StepState.update,
+    "DISCARD": StepState.discard,
+    "END": StepState.end,
+}
+PATHS = {
+    "IDLE": [],
+    "ACCUMULATING": ["GRADIENTS"],
+    "REDUCED": ["GRADIENTS", "REDUCE"],
+    "UPDATING": ["GRADIENTS", "REDUCE", "UPDATE"],
+    "COUNTED": ["GRADIENTS", "REDUCE", "UPDATE", "END"],
+}
+
+
+def documented_transitions():
+    """Reads the table in the architecture overview. A dash marks an event that must not happen."""
+    text = (Path(__file__).parents[2] / "docs/architecture.md").read_text()
+    header, _, *rows = (
+        re.search(r"^\| Phase \|.*?\n\n", text, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
+    )
+    events = [cell.strip().upper() for cell in header.split("|")[2:-1]]
+    table = {}
+    for row in rows:
+        phase, *cells = (cell.strip().upper() for cell in row.split("|")[1:-1])
+        table |= {(phase, event): cell for event, cell in zip(events, cells, strict=True)}
+    return table
+
+
+def state_after(events, *optimizers, accumulation_steps=1):
+    state = StepState(OptimizerTurns(), accumulation_steps)
+    for optimizer in optimizers:
+        state.turns.add(optimizer)
+    for event in events:
+        METHODS[event](state)
+    return state
+
+
+@pytest.mark.parametrize("phase", Phase)
+@pytest.mark.parametrize("event", Event)
+def test_every_transition_is_the_documented_one(phase, event):
+    state, expected = state_after(PATHS[phase.name]), documented_transitions()[phase.name, event.name]
+    assert state.phase is phase
+    assert state.is_reduced == (phase.name in ("REDUCED", "UPDATING"))
+    if expected == "-":
+        with pytest.raises(AssertionError, match=f"cannot {event.name} in the phase {phase.name}"):
+            METHODS[event.name](state)
+        assert state.phase is phase
+    else:
+        METHODS[event.name](state)
+        assert state.phase.name == expected
+
+
+@pytest.mark.parametrize("interruption", [["REDUCE", "UPDATE"], ["DISCARD"], ["END"]], ids=str)
+def test_a_short_window_does_not_shift_the_next(interruption):
+    state = state_after(["GRADIENTS", *interruption], accumulation_steps=3)
+    completes = []
+    for _ in range(6):
+        state.end_backward(is_training=False)
+        completes.append(state.completes_window)
+        state.end_backward(is_training=True)
+    assert completes == [False, False, True] * 2
+
+
+def test_an_optimizer_that_misses_a_step_is_late_in_the_next():
+    state = state_after(PATHS["UPDATING"], "generator", "critic")
+    state.turns.stepped.add("critic")
+    assert state.turns.awaited() == ["generator"]
+    state.turns.stop_waiting()
+    state.end()
+    assert state.turns.awaited() == ["critic"]
+    assert state.is_counted("generator") and not state.is_counted("critic")
+    state.end_backward(is_training=True)
+    assert not state.is_counted("generator")
+
+
+@pytest.mark.parametrize(("overflowed", "counted"), [("a", [True, False]), (None, [True, True])])
+def test_an_overflow_outlasts_its_step(overflowed, counted):
+    state = state_after(PATHS["REDUCED"], "a", "b")
+    state.overflowed.add(overflowed)
+    state.end()
+    state.end_backward(is_training=True)
+    assert [state.is_counted("a"), state.is_counted("b")] == counted

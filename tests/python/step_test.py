@@ -1,0 +1,361 @@
+"""Single features of the training step. composed_loops_test.py combines them."""
+
+import contextlib
+import copy
+import math
+import warnings
+
+import pytest
+import torch
+from composed_loops_test import Container, Model
+from hosts_test import on_hosts
+from torch import nn
+from training import (
+    adamw,
+    assert_close,
+    assert_identical,
+    flat,
+    join,
+    loss_of,
+    mlp,
+    raises,
+    scalar_model,
+    sgd,
+)
+
+import gossamer
+
+ALGORITHMS = [{"exact_steps": 2}, {"algorithm": "choco-sgd"}, {"algorithm": "gradient-tracking"}]
+
+
+def messages(function, peers, fragment, **settings):
+    """Returns the warnings of a simulation that contain ``fragment``."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        gossamer.simulate(function, peers, **settings)
+    return [str(item.message) for item in caught if fragment in str(item.message)]
+
+
+def saliency_map(model):
+    model(torch.full((16,), 100.0, requires_grad=True)).sum().backward()
+
+
+@pytest.mark.parametrize(
+    ("hosts", "settings"),
+    [("aabb", {"exact_steps": 2}), ("aabb", {"exact_steps": 20}), ("aa", {"algorithm": "all-reduce"})],
+    ids=str,
+)
+def test_pass_on_one_rank_is_refused_unless_it_is_local(hosts, settings):
+    def run(is_local, when):
+        model = nn.Linear(16, 1, bias=when == 5)
+        nn.init.zeros_(model.weight)
+        optimizer = sgd(model)
+        with join(model, optimizer, **settings) as gossip:
+            for step in range(8):
+                optimizer.zero_grad(set_to_none=when != 4)
+                model(torch.ones(16)).sum().backward()
+                optimizer.step()
+                if gossip.rank == 0 and step == when:
+                    with gossip.no_sync() if is_local else contextlib.nullcontext():
+                        saliency_map(model)
+        return model.weight.mean().item()
+
+    assert on_hosts(hosts, run, True, 3) == pytest.approx([-0.8] * len(hosts), abs=1e-3)
+    for when in 3, 4, 5:
+        with raises("no_sync()"):
+            on_hosts(hosts, run, False, when)
+
+
+def test_processes_of_a_node_may_accumulate_different_numbers_of_passes():
+    def run():
+        model = nn.Linear(16, 1)
+        nn.init.zeros_(model.weight)
+        optimizer = sgd(model, lr=1)
+        with join(model, optimizer) as gossip:
+            assert gossip.num_nodes == 2
+            for _ in range(1 + gossip.local_rank):
+                model(torch.ones(16)).sum().backward()
+            optimizer.step()
+        return model.weight.mean().item()
+
+    assert on_hosts("aabb", run) == pytest.approx([-1.5] * 4)
+
+
+@pytest.mark.parametrize("settings", ALGORITHMS, ids=str)
+@pytest.mark.parametrize("explicit", [False, True])
+@pytest.mark.parametrize("spike_at", [7, 9, 19])
+def test_one_peer_skips_a_spike_before_an_evaluation(settings, explicit, spike_at):
+    def run():
+        model = mlp(device="cpu")
+        optimizer, skipped, counts = sgd(model, lr=0.01), [], []
+        with gossamer.join(model, optimizer) as gossip:
+            for step in gossip.steps(20) if explicit else range(20):
+                optimizer.zero_grad()
+                factor = 1e4 if (step, gossip.rank) == (spike_at, 1) else 1
+                (factor * loss_of(model, step, gossip.rank)).backward()
+                if gossip.clip_grad_norm_(1.0) > 100:
+                    optimizer.zero_grad(set_to_none=step != 9)
+                    skipped.append(step)
+                else:
+                    optimizer.step()
+                if step % 10 == 9:
+                    with gossip.averaged_model():
+                        counts.append(gossip.step)
+        return counts, skipped
+
+    results = gossamer.simulate(run, 2, **settings).values
+    assert [counts for counts, _ in results] == [[10, 20]] * 2
+    assert spike_at in results[1][1]
+
+
+def test_skip_step_needs_no_backward_pass_and_counts_an_overflow_once():
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            for step in range(8):
+                optimizer.zero_grad()
+                if gossip.rank == 0 or step % 3 == 0:
+                    loss_of(model, step, gossip.rank).backward()
+                    optimizer.step()
+                else:
+                    if step == 5:
+                        (math.inf * loss_of(model, step)).backward()
+                    gossip.skip_step()
+                assert gossip.all_gather(gossip.step) == [step + 1] * 2
+
+    gossamer.simulate(run, 2)
+
+
+def test_measuring_the_norm_after_a_step_is_not_a_skip():
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for step in range(5):
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                gossip.clip_grad_norm_(math.inf)
+                optimizer.zero_grad()
+            return gossip.step
+
+    assert gossamer.simulate(run, 2).values == [5, 5]
+
+
+def test_update_after_a_step_was_counted_as_skipped_is_an_error():
+    model = mlp()
+    optimizer = sgd(model)
+    with raises("when it called barrier()", "no_sync()"), join(model, optimizer) as gossip:
+        for step in gossip.steps(2):
+            loss_of(model, step).backward()
+            optimizer.zero_grad()
+            gossip.barrier()
+            loss_of(model, step).backward()
+            optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("settings", "explicit"),
+    [({"algorithm": "all-reduce"}, True), ({"exact_steps": 20}, True), ({"exact_steps": 20}, False)],
+    ids=str,
+)
+def test_optimizers_that_step_at_different_rates_add_no_reduction(settings, explicit):
+    def run():
+        model = mlp(device="cpu")
+        always, sometimes = sgd(model[0]), sgd(model[2])
+        with gossamer.join(model) as gossip:
+            average, calls = gossip._comm.average_gradient, []
+            gossip._comm.average_gradient = lambda segments: calls.append(average(segments))
+            for step in gossip.steps(9) if explicit else range(9):
+                model.zero_grad()
+                loss_of(model, step, gossip.rank).backward()
+                for optimizer in [always, sometimes] if step % 3 == 0 else [always]:
+                    gossip.clip_grad_norm_(0.1, parameters=optimizer.param_groups[0]["params"])
+                    optimizer.step()
+            return len(calls), gossip.step, flat(model)
+
+    first, second = gossamer.simulate(run, 2, **settings).values
+    assert first[:2] == (9, 9)
+    assert_identical(first, second)
+
+
+def train_on_noise(model, gossip, optimizer, total):
+    for step in gossip.steps(total):
+        generator = torch.Generator().manual_seed(2 * step + gossip.rank)
+        for parameter in model.parameters():
+            parameter.grad = torch.randn(parameter.shape, generator=generator)
+        optimizer.step()
+
+
+@pytest.mark.filterwarnings("error:.*multiplier")
+@pytest.mark.parametrize("kind", ["container", "nested", "parts", "unnamed", "hook", "sets its rate"])
+def test_inner_optimizers_train_as_they_do_alone(kind, tmp_path):
+    def run(kind, total):
+        model = nn.ParameterList([torch.zeros(256), torch.zeros(256)])
+        parts = [torch.optim.AdamW([parameter], betas=(0.9, 0.9)) for parameter in model]
+        stepped = Container(parts)
+        named = {"parts": parts, "unnamed": None}.get(kind, stepped)
+        if kind == "nested":
+            named = stepped = Container([Container(parts[:1]), parts[1]])
+        elif kind in ("alone", "hook", "sets its rate"):
+            named = parts
+            stepped = type("Both", (), {"step": lambda _: [part.step() for part in parts]})()
+        if kind == "hook":
+            stepped = parts[0]
+            stepped.register_step_post_hook(lambda *_: parts[1].step())
+        if kind == "sets its rate":
+            parts[0].register_step_pre_hook(lambda *_: parts[0].param_groups[0].update(lr=float("1e-3")))
+        with gossamer.join(model, named, exact_steps=2) as gossip:
+            if named:
+                gossip.resume(tmp_path / kind)
+            train_on_noise(model, gossip, stepped, total)
+            return flat(model), gossip.metrics()["lr_scale"], gossip.step
+
+    expected = gossamer.simulate(lambda: run("alone", 20), 2).values
+    assert expected[0][1] > 1.1
+    gossamer.simulate(lambda: run(kind, 12), 2)
+    assert_close(gossamer.simulate(lambda: run(kind, 20), 2).values, expected)
+
+
+def test_failed_step_leaves_the_hyperparameters_alone():
+    model = scalar_model()
+    optimizer = adamw(model, lr=0.1, weight_decay=0)
+    with join(model, optimizer, lr_scale=2) as gossip:
+        model.weight.grad = torch.ones_like(model.weight).to_sparse()
+        with pytest.raises(RuntimeError, match="sparse") as failure:
+            optimizer.step()
+        model.weight.grad = torch.ones_like(model.weight)
+        optimizer.step()
+        assert failure.traceback and gossip.step == 1
+    assert_close([model.weight.item(), optimizer.param_groups[0]["lr"]], [-0.2, 0.1])
+
+
+@pytest.mark.parametrize("settings", [{"algorithm": "all-reduce"}, {"exact_steps": 9}], ids=str)
+def test_unchanged_buffers_need_no_collective(settings):
+    """Rank 0 evaluates alone, also with other weights, and the last rank runs out of data."""
+
+    def run():
+        model = mlp(norm=True, device="cpu")
+        optimizer, other = sgd(model), copy.deepcopy(model.state_dict())
+        with gossamer.join(model, optimizer) as gossip:
+            for step in range(4 - gossip.rank):
+                optimizer.zero_grad()
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                if gossip.rank == 0 and step == 1:
+                    own = copy.deepcopy(model.state_dict())
+                    model.load_state_dict(other)
+                    with torch.no_grad():
+                        loss_of(model, 99)
+                    model.load_state_dict(own)
+        return model.state_dict()
+
+    assert_identical(*gossamer.simulate(run, 2, **settings).values)
+
+
+def test_buffers_in_waiting_resume_bitwise(tmp_path):
+    def run(name, total):
+        model = Model("between steps")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, "all-reduce") as gossip:
+            gossip.resume(tmp_path / name)
+            for step in gossip.steps(total):
+                optimizer.zero_grad()
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                if name.endswith("changed"):
+                    model.balance += model.counts / 100
+            return copy.deepcopy(model.state_dict())
+
+    def simulate(name, total):
+        return gossamer.simulate(lambda: run(name, total), 2).values
+
+    for name in "left alone", "changed":
+        simulate(f"resumed, {name}", 3)
+        assert_identical(simulate(f"resumed, {name}", 5), simulate(name, 5))
+
+
+def test_buffer_that_changes_on_one_rank_is_an_error():
+    def run(**settings):
+        model = mlp(norm=True, device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, **settings) as gossip:
+            for step in range(3):
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                if gossip.rank == 0:
+                    model[1].running_mean.zero_()
+
+    with raises("forward()"):
+        gossamer.simulate(run, 2)
+    gossamer.simulate(lambda: run(broadcast_buffers=False), 2)
+
+
+@pytest.mark.parametrize("settings", ALGORITHMS[:2], ids=str)
+@pytest.mark.parametrize("cause", ["local metric", "common metric", "overflow"])
+def test_different_learning_rates_are_reported_at_once(settings, cause):
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+        with gossamer.join(model, optimizer) as gossip:
+            for step in gossip.steps(9):
+                optimizer.zero_grad()
+                if (cause, step, gossip.rank) == ("overflow", 4, 1):
+                    continue  # and the scheduler lags from now on
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                metric = 1.0 if cause == "overflow" else -step + 5.0 * (step == 5 and gossip.rank == 2)
+                plateau.step(gossip.all_reduce(metric) if cause == "common metric" else metric)
+
+    found = messages(run, 3, "learning rate at step", **settings)
+    assert len(found) == (cause == "local metric")
+    assert all("step 6 is 0.05 on rank 2, but 0.1 on rank 0" in message for message in found)
+
+
+@pytest.mark.parametrize("together", [False, True])
+@pytest.mark.parametrize("settings", [{"exact_steps": 2}, {"algorithm": "all-reduce"}], ids=str)
+def test_stopping_alone_is_reported(together, settings):
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer) as gossip:
+            for total in 8, 12:
+                for step in gossip.steps(total):
+                    optimizer.zero_grad()
+                    loss_of(model, step, gossip.rank).backward()
+                    optimizer.step()
+                    if step == 4 and (together or gossip.rank == 1):
+                        break
+                if not together:
+                    break
+
+    found = messages(run, 3, "left its training loop", **settings)
+    assert len(found) == (not together)
+    assert all("rank 1 left its training loop at step 5" in message for message in found)
+
+
+@pytest.mark.parametrize("hosts", ["abc", "aabb"])
+def test_all_reduce_of_large_tensors_is_exact_and_does_not_gather(hosts):
+    def values(rank, dtype):
+        numbers = torch.randint(50, (3, 2731), generator=torch.Generator().manual_seed(rank))
+        return (numbers + 2**55 * (dtype == torch.int64)).to(dtype).t()
+
+    def run():
+        with join(nn.Linear(64, 64)) as gossip:
+            for dtype in torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.uint8, torch.bool:
+                rows = torch.stack([values(rank, dtype) for rank in range(len(hosts))])
+                for op, expected in ("sum", rows.sum(0)), ("min", rows.amin(0)), ("max", rows.amax(0)):
+                    actual = gossip.all_reduce(rows[gossip.rank], op)
+                    assert actual.dtype == expected.dtype and torch.equal(actual, expected)
+            mean = gossip.all_reduce(torch.full((2000,), gossip.rank))
+            assert_identical(mean, torch.full((2000,), (len(hosts) - 1) / 2, dtype=torch.float64))
+            with raises("[2000] and [2001]"):
+                gossip.all_reduce(torch.zeros(2000 + gossip.rank), "sum")
+            before = gossip.stats()["bytes_sent"]
+            gossip.all_reduce(torch.ones(1 << 16), "sum")
+            gossip.barrier()
+            return gossip.stats()["bytes_sent"] - before
+
+    ring = 2 * (len(set(hosts)) - 1) * 4 * (1 << 16)
+    assert sum(on_hosts(hosts, run)) == pytest.approx(ring, rel=0.1)

@@ -630,7 +630,9 @@ def test_all_reduce_resumes_gossip_checkpoint(tmp_path):
     launch(resume_and_train, 2, tmp_path, 3, algorithm="d-psgd")
     first, second = launch(resume_and_train, 2, tmp_path, 6, algorithm="all-reduce")
     assert first[0] == 3
-    assert_identical(first[2], second[2])
+    # As with DDP, each rank has the statistics of its own last batch until the next forward pass.
+    for name, _ in mlp(norm=True).named_parameters():
+        assert_identical(first[2][name], second[2][name])
 
 
 @pytest.mark.parametrize("ranks", [[0], [0, 1]])

@@ -13,6 +13,7 @@ nav:
       - python.md
       - migrating-from-ddp.md
       - frameworks.md
+      - differences-from-ddp.md
       - optimizers.md
       - clusters.md
       - gpu.md

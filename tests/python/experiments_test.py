@@ -3,6 +3,7 @@
 import argparse
 import collections
 import contextlib
+import dataclasses
 import functools
 import gc
 import statistics
@@ -238,11 +239,15 @@ def test_asynchronous_simulations_have_an_averaged_curve():
         )
 
     measured = simulate("periodic")
-    assert_same_run(measured, simulate(None))
+    # A slow peer also evaluates at steps that it has jumped to, which have no record of training.
+    trained = dataclasses.replace(measured, metrics=measured.metrics.dropna(subset="learning_rate"))
+    assert_same_run(trained, simulate(None))
     by_mean = measured.metrics.groupby("averaged_step").averaged_accuracy
     assert len(by_mean) == 5 and (by_mean.nunique() == 1).all()
     assert by_mean.first().iloc[0] == pytest.approx(measured.values[0][0][0].sum().item(), abs=1e-4)
-    assert by_mean.first().iloc[-1] == pytest.approx(measured.runs.accuracy[0], abs=0.05)
+    # The final model also has the exchanges that were in flight when the loops ended.
+    last = statistics.fmean(history[-1].sum().item() for history, _ in measured.values)
+    assert by_mean.first().iloc[-1] == pytest.approx(last, abs=0.05)
 
 
 def test_final_results_of_unequal_shards_belong_to_the_last_step():

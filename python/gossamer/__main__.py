@@ -10,7 +10,7 @@ import signal
 import sys
 from importlib import resources
 
-from . import _core
+from ._core import ErrorCode, exit_code
 from ._experiments.results import require_pandas
 
 
@@ -48,7 +48,7 @@ def _sweep(arguments: list[str]) -> None:
     try:
         require_pandas("sweep")
     except ImportError as error:
-        parser.exit(_core.exit_code(_core.ErrorCode.UNSUPPORTED), f"{parser.prog}: {error}\n")
+        parser.exit(exit_code(ErrorCode.UNSUPPORTED), f"{parser.prog}: {error}\n")
     from ._experiments.sweep.command import run_file
 
     run_file(**vars(flags))

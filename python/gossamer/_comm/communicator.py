@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .. import _core
+from .._core import ErrorCode, Options, Worker, check_device
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import Peer
@@ -52,7 +52,7 @@ class Communicator:
 
     def __init__(
         self,
-        options: _core.Options,
+        options: Options,
         model: torch.nn.Module,
         node: Node | None,
         broadcast_buffers: bool,
@@ -134,7 +134,7 @@ class Communicator:
         self.peer.worker.set_model(self._model)
 
     @contextlib.contextmanager
-    def worker(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
+    def worker(self, *, recoverable: bool = True) -> Iterator[Worker]:
         """Yields the worker, ordered after the current CUDA stream. See ``Peer.guard()``."""
         if self._is_isolated:
             raise IsolatedError
@@ -153,7 +153,7 @@ class Communicator:
             self._is_isolated = False
 
     @contextlib.contextmanager
-    def updating_model(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
+    def updating_model(self, *, recoverable: bool = True) -> Iterator[Worker]:
         """Yields the worker for a call that reads the model and may change it."""
         with self.worker(recoverable=recoverable) as worker:
             self.push_model()
@@ -386,7 +386,7 @@ class Communicator:
             try:
                 worker.broadcast(as_bytes(staged), source)
             except Error as error:
-                if error.code == _core.ErrorCode.NOT_FOUND:
+                if error.code == ErrorCode.NOT_FOUND:
                     raise SourceLostError(*error.args) from None
                 raise
         return values.copy_(staged)
@@ -402,14 +402,14 @@ def _select_device(device: torch.device) -> int | None:
     if device.type != "cuda" or Peer.simulated:  # the simulated network carries only host memory
         return None
     try:
-        _core.check_device(device.index)
+        check_device(device.index)
     except Error as error:
         warnings.warn(f"every exchange will copy the model through host memory: {error}", stacklevel=2)
         return None
     return device.index
 
 
-def _share_allocator(options: _core.Options, device: torch.device) -> None:
+def _share_allocator(options: Options, device: torch.device) -> None:
     """Makes the runtime take its device memory from PyTorch, so that both share one cache."""
     index = -1
     if device.type == "cuda":

@@ -14,12 +14,12 @@ from typing import Any, cast
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from .. import _core
+from .._core import Options, StateSource, Worker
 from .._runtime.errors import ConfigError, Error, from_core
 from .node import Layout, Node, share_address
 from .tensors import float_chunks
 
-_PROPERTIES = [name for name, value in vars(_core.Worker).items() if isinstance(value, property)]
+_PROPERTIES = [name for name, value in vars(Worker).items() if isinstance(value, property)]
 # Methods that processes call independently. All other methods are collective within the node.
 _LEADER_ONLY = {
     "abort",
@@ -72,7 +72,7 @@ class ElasticNode(Node):
             )
         self.device = next(p.device for p in model.parameters() if p.requires_grad)
 
-    def configure(self, options: _core.Options, port: int) -> None:
+    def configure(self, options: Options, port: int) -> None:
         options.consistency += [("processes per node", str(self.size))]
         ranks = set(self.all_gather(os.environ.get("GOSSAMER_RANK")))
         has_one_rank = len(ranks) == 1 and None not in ranks
@@ -80,12 +80,12 @@ class ElasticNode(Node):
             return  # the environment places the node in the run, even if the run starts with only this node
         options.set_launch(self.node_rank, len(self.ranks_by_node), share_address(port, 0))
 
-    def create_worker(self, options: _core.Options) -> _core.Worker:
-        worker = cast(_core.Worker, SharedWorker(self, options))
+    def create_worker(self, options: Options) -> Worker:
+        worker = cast(Worker, SharedWorker(self, options))
         self._number_processes(worker.rank, worker.peers)
         return worker
 
-    def split_layout(self, options: _core.Options, layout: Layout) -> Layout:
+    def split_layout(self, options: Options, layout: Layout) -> Layout:
         return layout
 
     def slice(self, vector: list[Tensor], local_rank: int | None = None) -> list[Tensor]:
@@ -105,7 +105,7 @@ class ElasticNode(Node):
 class SharedWorker:
     """Has the interface of ``_core.Worker``. The leader runs each call and broadcasts its effects."""
 
-    def __init__(self, node: ElasticNode, options: _core.Options) -> None:
+    def __init__(self, node: ElasticNode, options: Options) -> None:
         self._node = node
         self._is_leader = node.local_rank == 0
         self._worker: Any = None
@@ -118,7 +118,7 @@ class SharedWorker:
         self._in_call = False  # the other processes are waiting for the leader, and can serve its callbacks
 
         def join() -> None:
-            self._worker = _core.Worker(options, None)
+            self._worker = Worker(options, None)
 
         self._run(join)
 
@@ -223,7 +223,7 @@ class SharedWorker:
     def export_state(self, with_parameters: bool) -> Any:
         return self._provider.export_state(with_parameters)
 
-    def import_state(self, metadata: bytes, source: _core.StateSource) -> None:
+    def import_state(self, metadata: bytes, source: StateSource) -> None:
         self._call_on_followers("import_state", metadata, source)
         self._state_loaded = True
         self._provider.import_state(metadata, source)

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .. import _core
+from .._core import Options, Worker
 from .local_group import LocalGroup
 from .node import NodeAssignment, format_address
 from .parameters import trainable_parameters
@@ -48,7 +48,7 @@ class HostGrouping:
         assignment: This process's node, or None if each process remains a peer.
     """
 
-    def __init__(self, options: _core.Options, model: nn.Module, port: int) -> None:
+    def __init__(self, options: Options, model: nn.Module, port: int) -> None:
         self.assignment: NodeAssignment | None = None
         parameters = trainable_parameters(model)
         device = next(iter(parameters.values())).device
@@ -86,7 +86,7 @@ class HostGrouping:
         rendezvous = format_address(survey.root_address, counterpart.rendezvous_port)
         self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
 
-    def warn_about_cost(self, worker: _core.Worker) -> None:
+    def warn_about_cost(self, worker: Worker) -> None:
         """Warns on rank 0 if hosts with several processes could not be grouped."""
         if self._obstacle and worker.rank == 0 and 1 < self._per_host < worker.peers:
             warnings.warn(

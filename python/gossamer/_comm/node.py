@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .. import _core
+from .._core import Options, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
@@ -106,7 +106,7 @@ def _init_process_group() -> str:
             lazy_backend = "nccl"
     arguments: dict[str, Any] = {}
     if not {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
-        rank, world_size, address = _core.launch_info()
+        rank, world_size, address = launch_info()
         _master_host = address.rpartition(":")[0].strip("[]")
         arguments = {"rank": rank, "world_size": world_size}
         if address:  # it is free for this use, because nodes choose their own rendezvous ports
@@ -114,7 +114,7 @@ def _init_process_group() -> str:
         else:
             arguments["store"] = dist.HashStore()
     elif not {"TORCHELASTIC_RUN_ID", "GOSSAMER_RANK"} & os.environ.keys():
-        _core.launch_info()  # fails if the variables were inherited and conflict with srun's or mpirun's
+        launch_info()  # fails if the variables were inherited and conflict with srun's or mpirun's
     # Rank 0 may host the store, which has a socket for every process.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     sockets = arguments.get("world_size") or int(os.environ["WORLD_SIZE"])
@@ -207,7 +207,7 @@ def format_address(host: str, port: int) -> str:
     return f"{host}:{port}"
 
 
-def use_world_as_run(options: _core.Options, port: int) -> None:
+def use_world_as_run(options: Options, port: int) -> None:
     """Collective: makes each process of torch.distributed a peer. ``port`` is a free port on this host."""
     if _world_is_one_peer():
         raise ConfigError(
@@ -388,7 +388,7 @@ class Node:
                         "process, and divide it with fully_shard() or parallelize_module()"
                     )
 
-    def configure(self, options: _core.Options, port: int) -> None:
+    def configure(self, options: Options, port: int) -> None:
         """Collective: describes the node in ``options``. ``port`` is a free port on this host."""
         if self._has_own_world:
             rendezvous = self._find_other_nodes(options, port)
@@ -407,7 +407,7 @@ class Node:
             rendezvous=rendezvous,
         )
 
-    def _find_other_nodes(self, options: _core.Options, port: int) -> str:
+    def _find_other_nodes(self, options: Options, port: int) -> str:
         """Places a node with its own world in the run, and returns the rendezvous of this local rank.
 
         The job has one rendezvous address, but each local rank needs its own. The leaders therefore meet at
@@ -439,9 +439,9 @@ class Node:
             list(range(node * self.size, (node + 1) * self.size)) for node in range(num_nodes)
         ]
 
-    def create_worker(self, options: _core.Options) -> _core.Worker:
+    def create_worker(self, options: Options) -> Worker:
         """Collective: joins the run."""
-        worker = _core.Worker(options, self.all_gather)
+        worker = Worker(options, self.all_gather)
         if self.shards:
             self.shards.add_hooks(self._hooks)
         return worker
@@ -451,7 +451,7 @@ class Node:
         self._hooks.close()
         self.group.close(aborted)
 
-    def split_layout(self, options: _core.Options, layout: Layout) -> Layout:
+    def split_layout(self, options: Options, layout: Layout) -> Layout:
         """Collective: records the full size in ``options`` and returns the layout of this process's slice."""
         size = sum(math.prod(shape) for _, shape in layout)
         if self.sharded:
@@ -471,7 +471,7 @@ class Node:
         """Returns how many elements to allocate for a vector that is passed to ``gather_slices()``."""
         if self.sharded:
             return size
-        return self.size * _core.slice_size(size, self.size)
+        return self.size * slice_size(size, self.size)
 
     def slice(self, vector: list[Tensor], local_rank: int | None = None) -> list[Tensor]:
         """Returns the segments of a vector that a process exchanges, by default this one."""
@@ -483,7 +483,7 @@ class Node:
         """Returns the range of ``slice()`` in a vector of ``size`` elements. It may extend beyond the end."""
         if self.sharded:
             return 0, size
-        length = _core.slice_size(size, self.size)
+        length = slice_size(size, self.size)
         if local_rank is None:
             local_rank = self.local_rank
         start = length * local_rank

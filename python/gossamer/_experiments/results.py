@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .. import _core
+from .._core import read_summary
 from .._runtime.errors import ConfigError
 from .._runtime.peer import AVERAGED_PREFIX, StrPath
 
@@ -213,7 +213,7 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     import pandas
     import yaml
 
-    summary = json.loads(_core.read_summary(str(directory)), object_hook=_decode_numbers)
+    summary = json.loads(read_summary(str(directory)), object_hook=_decode_numbers)
     config = dict(_flatten(yaml.safe_load(_read_text(directory / "run.yaml")) or {}))
     finished = summary.get("ended", True)
     by_rank = {peer["peer"]: peer for peer in summary["peers"]}

@@ -22,7 +22,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NoReturn, TextIO
 
-from .. import _core
+from .._core import ErrorCode, Options, Simulation, Terminated, add_late_values
+from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core
 from .._runtime.peer import Peer, StrPath, close_at_exit, reject_in_simulation
@@ -109,7 +110,7 @@ def simulate(
         settings["seed"] = labels["seed"] = seed = int(seed)
     if out is None:
         settings["report.save_models"] = False
-    core = _core.Simulation.create(peers, load_network(network, faults))
+    core = Simulation.create(peers, load_network(network, faults))
     if progress is None:
         progress = sys.stderr.isatty() or "ipykernel" in sys.modules
     with (
@@ -162,7 +163,7 @@ class SimulatedProcess:
         location: If it was terminated, the line of the user's code at which it was.
     """
 
-    def __init__(self, simulation: _Simulation, core: _core.SimulatedProcess) -> None:
+    def __init__(self, simulation: _Simulation, core: NativeSimulatedProcess) -> None:
         self.core = core
         self.thread = threading.Thread(
             target=core.run, args=(self._run,), name=f"gossamer peer {core.rank}", daemon=True
@@ -203,7 +204,7 @@ class SimulatedProcess:
         kept = {key: value for key, value in settings.items() if not f"{key}.".startswith(replaced)}
         return config, simulation.directory, simulation.force, kept | simulation.settings
 
-    def configure(self, options: _core.Options) -> None:
+    def configure(self, options: Options) -> None:
         """Makes ``options`` join the simulated run."""
         options.name = self._simulation.name
         self.core.host(options)
@@ -231,7 +232,7 @@ class SimulatedProcess:
             rng.branch(self.core.index)  # as in launch()
         os.environ["RANK"] = os.environ["GOSSAMER_RANK"] = str(self.core.rank)
 
-    def _run(self) -> tuple[_core.ErrorCode, bytes] | None:
+    def _run(self) -> tuple[ErrorCode, bytes] | None:
         try:
             try:
                 if torch := sys.modules.get("torch"):
@@ -242,7 +243,7 @@ class SimulatedProcess:
                 return None
             except BaseException as error:
                 self.activate()  # Ctrl-C may have interrupted the switch to this process
-                if isinstance(error, _core.Terminated):
+                if isinstance(error, Terminated):
                     self.location = _user_location(error)
                 else:
                     self.error = error
@@ -260,7 +261,7 @@ class _Simulation:
 
     def __init__(
         self,
-        core: _core.Simulation,
+        core: Simulation,
         function: Callable[..., Any],
         call: Callable[[], Any],
         name: str,
@@ -299,7 +300,7 @@ class _Simulation:
             self.shared.clear()
         try:
             if self.late_values:
-                _core.add_late_values(str(self.directory), self.late_values)
+                add_late_values(str(self.directory), self.late_values)
         finally:
             self._raise_failure()
         return {
@@ -318,7 +319,7 @@ class _Simulation:
                 process.thread.join()
         self._done.set()
 
-    def _start_thread(self, core: _core.SimulatedProcess) -> None:
+    def _start_thread(self, core: NativeSimulatedProcess) -> None:
         process = self._processes[core.index] = SimulatedProcess(self, core)
         process.thread.start()
 
@@ -331,7 +332,7 @@ class _Simulation:
             return None
         process = self._processes[running]  # it computes, and may not call the runtime for a long time
         ctypes.pythonapi.PyThreadState_SetAsyncExc(
-            ctypes.c_ulong(process.thread.ident or 0), ctypes.py_object(_core.Terminated)
+            ctypes.c_ulong(process.thread.ident or 0), ctypes.py_object(Terminated)
         )
         self._done.wait()
         return process.location and f"peer {process.core.rank} was at {process.location}"
@@ -368,7 +369,7 @@ class _Simulation:
 class _StatusLine:
     """Shows the progress on one line, which terminals and notebooks overwrite after a carriage return."""
 
-    def __init__(self, core: _core.Simulation, peers: int, stream: TextIO | None) -> None:
+    def __init__(self, core: Simulation, peers: int, stream: TextIO | None) -> None:
         self._core, self._peers, self._stream = core, peers, stream
         self._started = time.monotonic()
         self._width = 0
@@ -452,7 +453,7 @@ def _reject_process_group(*_: object, **__: object) -> NoReturn:
 
 
 def _joined_too_late(error: BaseException | None) -> bool:
-    return isinstance(error, Error) and error.code == _core.ErrorCode.FINISHED
+    return isinstance(error, Error) and error.code == ErrorCode.FINISHED
 
 
 def _user_location(error: BaseException) -> str:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy
 import pandas
 
-from .. import _core
+from .._core import parse_bytes, parse_seconds, student_t_quantile
 from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath
 from .._runtime.validate import check_names, to_plain
@@ -61,7 +61,7 @@ def label(value: Any) -> str:
 def read_number(value: Any, name: str) -> float:
     """Accepts a number, or a string with a unit such as ``"90 %"``, ``"8 MB"`` or ``"10 min"``."""
     if isinstance(value, str) and name in ("bytes_sent", "seconds"):
-        return (_core.parse_bytes if name == "bytes_sent" else _core.parse_seconds)(value, name)
+        return (parse_bytes if name == "bytes_sent" else parse_seconds)(value, name)
     try:
         return float(value[:-1]) / 100 if str(value).endswith("%") else float(value)
     except (TypeError, ValueError):
@@ -80,7 +80,7 @@ def interval(values: Any, confidence: float) -> tuple[Any, Any]:
     values = numpy.asarray(values, float)
     if len(values) < 2:
         return values.mean(axis=0), numpy.full(values.shape[1:], math.nan)[()]
-    quantile = _core.student_t_quantile(len(values) - 1, (1 + confidence) / 2)
+    quantile = student_t_quantile(len(values) - 1, (1 + confidence) / 2)
     return values.mean(axis=0), quantile * values.std(axis=0, ddof=1) / math.sqrt(len(values))
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pandas
 
-from .. import _core
+from .._core import format_bytes, format_duration
 from .._runtime.errors import ConfigError
 from .._runtime.validate import check_names
 from .results import METRICS, PROGRESS
@@ -286,8 +286,8 @@ def _format(mean: float, width: float, metric: Metric, signed: bool) -> str:
         return "-"
     sign = "+" if signed and mean >= 0 else "-" if mean < 0 else ""
     formats: dict[str, Any] = {
-        "B": _core.format_bytes,
-        "s": _core.format_duration,
+        "B": format_bytes,
+        "s": format_duration,
         "%": lambda x: f"{100 * x:.1f}",
     }
     if metric.unit in ("B", "s") and not width >= _MIN_RELATIVE_INTERVAL * abs(mean):

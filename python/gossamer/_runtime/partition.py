@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy
 
-from .. import _core
+from .._core import partition as native_partition
 from .errors import ConfigError
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ def partition(
             f"scheme={scheme!r} needs the class of each sample; pass labels=, such as labels=dataset.targets"
         )
     classes = [] if labels is None else _number_classes(labels, len(dataset))
-    indices = _core.partition(len(dataset), classes, peers, scheme, alpha, shards, min_samples, seed)
+    indices = native_partition(len(dataset), classes, peers, scheme, alpha, shards, min_samples, seed)
     return [Subset(dataset, shard) for shard in indices]
 
 

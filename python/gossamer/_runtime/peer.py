@@ -18,7 +18,17 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, Protocol
 
-from .. import _core
+from .._core import (
+    Attendance,
+    ErrorCode,
+    Options,
+    StateSource,
+    Terminated,
+    Worker,
+    exit_code,
+    exit_with_failure_later,
+    set_topology_function,
+)
 from .errors import ConfigError, Error, PeerLostError, SourceLostError, to_core
 from .validate import dump_setting
 
@@ -39,7 +49,7 @@ AVERAGED_PREFIX = "averaged_"
 class PeerGroup(Protocol):
     """Processes that act as one peer."""
 
-    def create_worker(self, options: _core.Options) -> _core.Worker:
+    def create_worker(self, options: Options) -> Worker:
         """Collective: returns this process's worker."""
 
     def describe_peers(self) -> str:
@@ -68,7 +78,7 @@ class SimulatedHost(Protocol):
     ) -> tuple[StrPath | None, StrPath, bool, dict[str, Any]]:
         """Returns the config file, ``out``, ``force`` and settings that replace those of ``join()``."""
 
-    def configure(self, options: _core.Options) -> None:
+    def configure(self, options: Options) -> None:
         """Makes ``options`` join the simulated run."""
 
     def claim(self, parameters: Iterable[Any]) -> None:
@@ -99,7 +109,7 @@ class Ending:
         return None
 
 
-def make_options(config: StrPath | None, out: StrPath | None, force: bool, **settings: Any) -> _core.Options:
+def make_options(config: StrPath | None, out: StrPath | None, force: bool, **settings: Any) -> Options:
     """Converts the arguments of ``join()`` and ``Session`` to worker options.
 
     This is the first stage of joining, so it also installs the exception hook.
@@ -125,9 +135,9 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
         settings["compression"] = "none"
     elif settings["compression"] == "auto":
         del settings["compression"]
-    options = _core.Options()
+    options = Options()
     if callable(topology):
-        _core.set_topology_function(options, lambda round, peers: to_native(topology(round), peers))
+        set_topology_function(options, lambda round, peers: to_native(topology(round), peers))
     options.name = os.path.basename(getattr(sys.modules["__main__"], "__file__", None) or "notebook")
     options.config_file = os.fspath(config or "")
     keys = sorted(settings, key=lambda key: key.count("."))  # a section would replace the keys before it
@@ -148,7 +158,7 @@ def reject_in_simulation(feature: str, remedy: str) -> None:
 
 
 @contextlib.contextmanager
-def _stack_dumps(options: _core.Options) -> Iterator[None]:
+def _stack_dumps(options: Options) -> Iterator[None]:
     """Lets the runtime's watchdog read the Python stacks after a hang."""
     with tempfile.TemporaryFile() as file:
         faulthandler.register(_STACK_DUMP_SIGNAL, file)
@@ -165,9 +175,9 @@ def _exit_if_ended() -> Iterator[None]:
     try:
         yield
     except Error as error:
-        if error.code == _core.ErrorCode.INTERRUPTED:
+        if error.code == ErrorCode.INTERRUPTED:
             raise SystemExit(error.exit_code) from error
-        if error.code != _core.ErrorCode.FINISHED or Peer.simulated:
+        if error.code != ErrorCode.FINISHED or Peer.simulated:
             raise
         logger.warning("gossamer: %s", error)
         raise SystemExit(error.exit_code) from error
@@ -190,7 +200,7 @@ class Peer:
     simulated: ClassVar[SimulatedHost | None] = None
     _current: ClassVar[Peer | None] = None
 
-    def __init__(self, options: _core.Options, node: PeerGroup | None = None) -> None:
+    def __init__(self, options: Options, node: PeerGroup | None = None) -> None:
         self.aborting = False
         self.failure: BaseException | None = None
         self.loss_remedy = ""
@@ -206,9 +216,7 @@ class Peer:
         with _exit_if_ended(), contextlib.ExitStack() as cleanup:
             if not Peer.simulated:
                 cleanup.enter_context(_stack_dumps(options))
-            self._worker: _core.Worker | None = (
-                node.create_worker(options) if node else _core.Worker(options, None)
-            )
+            self._worker: Worker | None = node.create_worker(options) if node else Worker(options, None)
             self.cleanup = cleanup.pop_all()
         Peer._current = self
         atexit.register(close_at_exit)
@@ -227,7 +235,7 @@ class Peer:
         return self._worker is not None
 
     @property
-    def worker(self) -> _core.Worker:
+    def worker(self) -> Worker:
         if self._worker is None:
             raise Error(self._closed_message)
         return self._worker
@@ -236,7 +244,7 @@ class Peer:
         return dict(self._final_stats or self.worker.stats())
 
     @contextlib.contextmanager
-    def guard(self, *, recoverable: bool = True) -> Iterator[_core.Worker]:
+    def guard(self, *, recoverable: bool = True) -> Iterator[Worker]:
         """Yields the worker and aborts the run if the block fails.
 
         Args:
@@ -295,7 +303,7 @@ class Peer:
             self.worker.log(name, value)
 
     @contextlib.contextmanager
-    def evaluation(self, attendance: _core.Attendance) -> Iterator[bool]:
+    def evaluation(self, attendance: Attendance) -> Iterator[bool]:
         """Keeps the block's time and traffic out of those of training. Yields whether all peers attend."""
         if self.evaluating:
             yield False
@@ -306,7 +314,7 @@ class Peer:
                 is_joint = worker.begin_evaluation(attendance)
             yield is_joint
         except BaseException as error:
-            if Peer.current() is self and not isinstance(error, _core.Terminated):
+            if Peer.current() is self and not isinstance(error, Terminated):
                 with contextlib.suppress(Error):
                     self.worker.end_evaluation(False)
             raise
@@ -323,7 +331,7 @@ class Peer:
             return os.fspath(directory)
         return str(root / "checkpoints" / path.relative_to(path.anchor))
 
-    def resume(self, directory: StrPath, read_only: bool = False) -> _core.StateSource:
+    def resume(self, directory: StrPath, read_only: bool = False) -> StateSource:
         """Loads the newest checkpoint. Unless ``read_only``, the directory also receives the next ones."""
         if read_only:
             return self.worker.resume(os.fspath(directory))
@@ -380,7 +388,7 @@ class Peer:
                     error = SystemExit("the script exited without finish(); call finish() after training")
                 with contextlib.suppress(Error):
                     self.worker.drain_checkpoint()
-            if not isinstance(error, _core.Terminated):  # like a killed process, it tells nobody
+            if not isinstance(error, Terminated):  # like a killed process, it tells nobody
                 self.worker.abort(*to_core(error))
         finally:
             self._close()
@@ -409,7 +417,7 @@ class Peer:
                 "the script exited without finish(), so %s has no model; call finish() after training",
                 directory,
             )
-            _core.exit_with_failure_later()
+            exit_with_failure_later()
         elif not self.worker.averages_gradients:  # otherwise the models are equal
             logger.warning(
                 "the script exited without finish(), or Accelerate's end_training(), so the models were not "
@@ -450,7 +458,7 @@ class _ExceptHook:
         if isinstance(error, ConfigError) and is_secondary:
             time.sleep(_DUPLICATE_ERROR_DELAY_S)
         if isinstance(error, KeyboardInterrupt) and is_secondary:
-            sys.exit(_core.exit_code(_core.ErrorCode.INTERRUPTED))  # rank 0 prints the traceback
+            sys.exit(exit_code(ErrorCode.INTERRUPTED))  # rank 0 prints the traceback
         if isinstance(error, PeerLostError):
             # torch.distributed's hook buffers sys.stderr and would lose the message at sys.exit().
             with contextlib.redirect_stderr(sys.__stderr__):

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from types import FrameType
 
-from .. import _core
+from .._core import StopPolicy, accept_signal_only_from
 
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
 _PEER_PID = "_GOSSAMER_PEER_PID"
@@ -24,7 +24,7 @@ class StopSignals:
 
     def __init__(self, request: Callable[[], None]) -> None:
         self.request = request
-        self._policy = _core.StopPolicy()
+        self._policy = StopPolicy()
         os.environ[_PEER_PID] = str(os.getpid())
         multiprocessing.util.register_after_fork(self, _protect_worker)
 
@@ -61,7 +61,7 @@ def _protect_worker(_: object) -> None:
 
     def filter_signals() -> None:
         for number in STOP_SIGNALS:
-            _core.accept_signal_only_from(peer_pid, number)  # Process.terminate() must still work
+            accept_signal_only_from(peer_pid, number)  # Process.terminate() must still work
 
     def exit_with_parent() -> None:  # which may have died of a signal that this process ignored
         parent.join()

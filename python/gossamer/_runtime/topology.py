@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy
 from numpy.typing import NDArray
 
-from .. import _core
+from .._core import PLACEMENT_KEYS, Worker, parse_yaml
+from .._core import Topology as NativeTopology
 from .errors import ConfigError
 from .validate import load_network, to_json, to_plain, typed
 
@@ -69,7 +70,7 @@ class Topology:
         if "file" in section:
             self._label = Path(section["file"]).stem
             requests = {key: options[key] for key in ("weights", "allow_disconnected") if key in options}
-            section = _section_of(_core.Topology(_to_json(section | requests)))
+            section = _section_of(NativeTopology(_to_json(section | requests)))
         size = section.get("peers", peers)
         size = len(size) if isinstance(size, list) else size
         if peers is not None and size != peers:
@@ -86,7 +87,7 @@ class Topology:
         return hashlib.sha256(_to_json(self._config).encode()).hexdigest()[:6]
 
     @functools.cached_property
-    def _native(self) -> _core.Topology:
+    def _native(self) -> NativeTopology:
         if not self._is_sized:
             raise ConfigError(f"the topology {self} has no size; pass the number of peers to Topology()")
         return _parse(self._section)
@@ -251,11 +252,11 @@ class Links(NamedTuple):
     throughput: NDArray[numpy.float64]
 
 
-def measure_links(worker: _core.Worker) -> Links:
+def measure_links(worker: Worker) -> Links:
     return Links(*numpy.array(worker.measure_links()).T.reshape(2, worker.peers, worker.peers))
 
 
-def to_native(topology: Any, peers: int) -> _core.Topology:
+def to_native(topology: Any, peers: int) -> NativeTopology:
     """Builds a graph for a run that has ``peers`` peers. The run rejects a ``Topology`` of another size."""
     if callable(topology):
         raise ConfigError("expected a graph, but got a function; only join() accepts a topology function")
@@ -295,11 +296,11 @@ def topology_label(topology: Any) -> str:
 
 
 # Simulated peers share a process, and build the same graph at about the same time.
-_parse = functools.lru_cache(maxsize=8)(_core.Topology)
+_parse = functools.lru_cache(maxsize=8)(NativeTopology)
 
 
-def _section_of(native: _core.Topology) -> dict[str, Any]:
-    return typed(_core.parse_yaml(native.to_yaml(), "topology"), text_keys=("name", "host", "env"))
+def _section_of(native: NativeTopology) -> dict[str, Any]:
+    return typed(parse_yaml(native.to_yaml(), "topology"), text_keys=("name", "host", "env"))
 
 
 def _to_json(section: Mapping[str, Any]) -> str:
@@ -344,7 +345,7 @@ def _list_peers(graphs: list[Any], ranks: dict[Any, int]) -> list[dict[str, Any]
     placements: dict[Any, dict[str, Any]] = {node: {} for node in sorted(ranks, key=ranks.__getitem__)}
     for graph in graphs:
         for node, attributes in graph.nodes(data=True):
-            for key in attributes.keys() & _core.PLACEMENT_KEYS:
+            for key in attributes.keys() & PLACEMENT_KEYS:
                 if placements[node].setdefault(key, value := to_plain(attributes[key])) != value:
                     raise ConfigError(f"the rounds differ in the `{key}` of node {node}; set it only once")
     if not any(isinstance(node, str) or placement for node, placement in placements.items()):
@@ -354,7 +355,7 @@ def _list_peers(graphs: list[Any], ranks: dict[Any, int]) -> list[dict[str, Any]
     nodes = [{"id": name, **placement} for name, placement in zip(ids, placements.values())]
     # The importer validates a whole graph, so it gets a path through the nodes.
     edges = [{"source": u, "target": v} for u, v in zip(ids, ids[1:])]
-    peers = _section_of(_core.Topology.from_node_link(_to_json({"nodes": nodes, "edges": edges})))["peers"]
+    peers = _section_of(NativeTopology.from_node_link(_to_json({"nodes": nodes, "edges": edges})))["peers"]
     return peers if isinstance(peers, list) else []
 
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import Any
 
-from .. import _core
+from .._core import Network
 from .errors import ConfigError
 
 
@@ -77,7 +77,7 @@ def typed(value: Any, text_keys: Collection[str] = ()) -> Any:
     return {"true": True, "false": False}.get(value, value)
 
 
-def load_network(network: Any, faults: Any = None) -> _core.Network:
+def load_network(network: Any, faults: Any = None) -> Network:
     """Reads the settings of the simulator. Each is a path, a mapping or None."""
 
     def source(value: Any) -> tuple[bool, str]:
@@ -85,4 +85,4 @@ def load_network(network: Any, faults: Any = None) -> _core.Network:
             return True, os.fspath(value)
         return False, json.dumps(dict(value or {}), default=to_json)
 
-    return _core.Network.load(source(network), source(faults))
+    return Network.load(source(network), source(faults))

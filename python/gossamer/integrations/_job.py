@@ -6,7 +6,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from .. import _core
+from .._core import FrameworkJob
 from .._runtime.errors import ConfigError, Error
 from .._runtime.peer import StrPath, logger
 
@@ -40,7 +40,7 @@ class Job:
         existing: Iterable[StrPath],
         force: bool,
     ) -> None:
-        self._core = _core.FrameworkJob(os.fspath(directory), max(steps, 0), max(epochs, 0))
+        self._core = FrameworkJob(os.fspath(directory), max(steps, 0), max(epochs, 0))
         self._is_root = _is_root()
         self.saved_step: int | None = None
         self._saved_path = ""
@@ -105,7 +105,7 @@ class Job:
 def default_directory(fresh: StrPath, earlier: Iterable[StrPath]) -> str:
     """Collective: returns ``fresh``, unless a launcher has restarted a job that used one of ``earlier``."""
     paths = (os.fspath(path) for path in earlier)  # only rank 0 reads them
-    return str(_decide(lambda: _core.FrameworkJob.default_directory(os.fspath(fresh), list(paths))))
+    return str(_decide(lambda: FrameworkJob.default_directory(os.fspath(fresh), list(paths))))
 
 
 def _is_root() -> bool:

@@ -15,7 +15,7 @@ from typing import Any
 
 import pandas
 
-from ... import _core
+from ..._core import ErrorCode, exit_code
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.validate import check_names, typed
 from .. import plot
@@ -95,7 +95,7 @@ def run_file(
         sys.exit(error.exit_code)
     except KeyboardInterrupt:
         log("interrupted; repeat the command to continue")
-        sys.exit(_core.exit_code(_core.ErrorCode.INTERRUPTED))
+        sys.exit(exit_code(ErrorCode.INTERRUPTED))
 
 
 def _read_file(file: str) -> dict[str, Any]:

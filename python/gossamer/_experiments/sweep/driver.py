@@ -15,7 +15,7 @@ from typing import Any
 
 import pandas
 
-from ... import _core
+from ..._core import format_duration, parse_bytes, parse_seconds
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
@@ -217,7 +217,7 @@ class Sweep:
         if estimate and runs and self.workload.built_in:
             count = len(tuning) + len(runs)
             seconds = self._seconds_per_run(cells) * count / min(count, self._runner.jobs)
-            text += f", about {_core.format_duration(seconds)}"
+            text += f", about {format_duration(seconds)}"
         return text
 
     def _seconds_per_run(self, cells: list[Cell]) -> float:
@@ -293,10 +293,10 @@ def _read_budget(budget: Mapping[str, Any]) -> Budget:
     check_names(budget, ("steps", "bytes", "time"), "budget")
     return Budget(
         check_count(budget["steps"], "budget.steps") if "steps" in budget else 0,
-        check_count(_core.parse_bytes(str(budget["bytes"]), "budget.bytes"), "budget.bytes")
+        check_count(parse_bytes(str(budget["bytes"]), "budget.bytes"), "budget.bytes")
         if "bytes" in budget
         else 0,
-        _core.parse_seconds(str(budget["time"]), "budget.time") if "time" in budget else 0,
+        parse_seconds(str(budget["time"]), "budget.time") if "time" in budget else 0,
     )
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
-from ... import _core
+from ..._core import __file__ as native_file
 from ..._runtime.errors import ConfigError
 from ..._runtime.topology import Topology
 from .grid import read_yaml
@@ -38,7 +38,7 @@ def fingerprint(value: Any) -> str:
 
 def runtime() -> str:
     """Identifies the installed build of Gossamer."""
-    return fingerprint([Path(_core.__file__), sorted(Path(__file__).parents[2].rglob("*.py"))])
+    return fingerprint([Path(native_file), sorted(Path(__file__).parents[2].rglob("*.py"))])
 
 
 def named_files(value: Any, directory: Path = Path(), seen: frozenset[Path] = frozenset()) -> list[Path]:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from ... import _core
+from ..._core import config_keys, parse_yaml, shorthand_key
 from ..._runtime.errors import ConfigError
 from ..._runtime.topology import Topology, to_config, topology_label
 from ..._runtime.validate import check_names, suggest, to_plain, typed
@@ -32,7 +32,7 @@ _SELECTORS = {"compression": {"codec"}, "topology": {"file", "family", "edges", 
 def read_yaml(path: str | os.PathLike[str]) -> Any:
     """Reads a file with the parser of config files. All scalars are strings."""
     try:
-        return _core.parse_yaml(Path(path).read_text(), os.fspath(path))
+        return parse_yaml(Path(path).read_text(), os.fspath(path))
     except (OSError, UnicodeError) as error:
         raise ConfigError(f"cannot read {path}: {error}") from None
 
@@ -77,7 +77,7 @@ class Keys:
 
     def __init__(self, parameters: Collection[str], built_in: bool) -> None:
         self._parameters = parameters
-        self._keys = [key for key in _core.config_keys() if built_in or not key.startswith("trainer.")]
+        self._keys = [key for key in config_keys() if built_in or not key.startswith("trainer.")]
 
     def find(self, name: str, section: bool = False) -> str | None:
         """Accepts a full key or section, or its last components if they are unambiguous."""
@@ -130,7 +130,7 @@ class Keys:
             value = to_config(value)
         if key == "compression" and value is None:
             value = "none"
-        if isinstance(value, str | os.PathLike) and (leaf := _core.shorthand_key(key, os.fspath(value))):
+        if isinstance(value, str | os.PathLike) and (leaf := shorthand_key(key, os.fspath(value))):
             value = {leaf: os.fspath(value)}
         if (
             not isinstance(value, Mapping)

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
-from ... import _core
+from ..._core import format_duration
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.forks import forks_suffice, in_new_interpreter
 from ..._runtime.launch import die_with_parent
@@ -104,7 +104,7 @@ class Runner:
                     trial, scratch, process = running.pop(sentinel)
                     outcome = self._outcomes[trial.key] = self._collect(trial, scratch, process.exitcode)
                     left = len(pending) + len(running)
-                    remaining = _core.format_duration((time.monotonic() - started) / (total - left) * left)
+                    remaining = format_duration((time.monotonic() - started) / (total - left) * left)
                     self._log(
                         f"{total - left}/{total} {trial.label}"
                         + (f": failed: {outcome.error}" if outcome.error else "")

@@ -21,7 +21,8 @@ from typing import Any
 
 import numpy
 
-from ... import _core
+from ..._core import ErrorCode, Network, TrialConfig, config_keys, parse_yaml
+from ..._core import check_values as native_check_values
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.launch import die_with_parent, prepare_to_fork
 from ..._runtime.peer import Peer
@@ -94,7 +95,7 @@ class Workload:
             self._config(cell).check()
         except Error as error:
             check_values(cell)
-            if error.code == _core.ErrorCode.NOT_FOUND:
+            if error.code == ErrorCode.NOT_FOUND:
                 raise
             return str(error)
         return ""
@@ -117,10 +118,10 @@ class Workload:
     def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
         raise NotImplementedError
 
-    def _config(self, cell: Cell) -> _core.TrialConfig:
+    def _config(self, cell: Cell) -> TrialConfig:
         settings = cell.settings()
         layers = [(origin, _to_sets(layer)) for origin, layer in cell.layers()]
-        load = functools.partial(_core.TrialConfig.load, self.options.base)
+        load = functools.partial(TrialConfig.load, self.options.base)
         if "topology" in settings and not has_peers(settings["topology"]):
             peers = settings.get("topology.peers") or load([], not self.built_in, self.simulated).peers
             layers.append(("peers", [("topology.peers", json.dumps(peers))]))
@@ -206,7 +207,7 @@ class SimulatedTrainer(Workload):
     def _simulation(
         self,
         label: str,
-        config: _core.TrialConfig,
+        config: TrialConfig,
         settings: Settings,
         points: int,
         evaluate: bool = True,
@@ -283,7 +284,7 @@ class Processes(Workload):
             )
         return Trial(_label(cell), key, functools.partial(self._run, config, words), reuse=reuse)
 
-    def _run(self, config: _core.TrialConfig, words: list[str], out: Path) -> Outcome:
+    def _run(self, config: TrialConfig, words: list[str], out: Path) -> Outcome:
         file = out.with_name("config.yaml")
         file.write_text(config.to_yaml())
         for name in _config_variables():  # the file contains their values, unless the grid overrides them
@@ -378,12 +379,12 @@ class Function(Workload):
 def check_values(cell: Cell) -> None:
     """Raises if a value is invalid by itself, such as a typo."""
     for origin, layer in cell.layers():
-        _core.check_values(
+        native_check_values(
             origin, _to_sets({key: value for key, value in layer.items() if not callable(value)})
         )
 
 
-def read_network(settings: Settings) -> _core.Network:
+def read_network(settings: Settings) -> Network:
     return load_network(*map(settings.get, SIMULATOR_KEYS))
 
 
@@ -400,8 +401,8 @@ def _to_sets(settings: Settings) -> list[tuple[str, str]]:
     ]
 
 
-def _load_topology(settings: Settings) -> _core.TrialConfig:
-    return _core.TrialConfig.load("", [("topology", _to_sets(settings))], True, True)
+def _load_topology(settings: Settings) -> TrialConfig:
+    return TrialConfig.load("", [("topology", _to_sets(settings))], True, True)
 
 
 def _sets(settings: Settings, key: str) -> bool:
@@ -409,15 +410,15 @@ def _sets(settings: Settings, key: str) -> bool:
     return key in settings or (isinstance(settings.get(section), Mapping) and name in settings[section])
 
 
-def _describe(config: _core.TrialConfig) -> tuple[str, list[Path]]:
+def _describe(config: TrialConfig) -> tuple[str, list[Path]]:
     """Returns the resolved config, which contains the topology, and the files of the dataset."""
     text = config.to_yaml()
-    return text, named_files(_core.parse_yaml(text, "config").get("trainer"))
+    return text, named_files(parse_yaml(text, "config").get("trainer"))
 
 
 def _config_variables() -> dict[str, str]:
     """Returns the environment variables that set config keys."""
-    keys = {part for key in _core.config_keys() for part in (key, key.partition(".")[0])}
+    keys = {part for key in config_keys() for part in (key, key.partition(".")[0])}
     names = {f"GOSSAMER_{key.upper().replace('.', '_')}" for key in keys}
     return {name: value for name, value in sorted(os.environ.items()) if name in names}
 
@@ -441,15 +442,15 @@ def _arguments(
     return arguments
 
 
-def _shorten(config: _core.TrialConfig, shortening: Shortening) -> None:
+def _shorten(config: TrialConfig, shortening: Shortening) -> None:
     config.hold_out(shortening.validation)
     config.steps = shortening.apply(config.steps)
     config.epochs /= shortening.divisor
     config.seconds = 0 if shortening.steps else config.seconds / shortening.divisor
 
 
-def _exact_steps(config: _core.TrialConfig) -> int:
-    return int(_core.parse_yaml(config.to_yaml(), "config").get("exact_steps", 0))
+def _exact_steps(config: TrialConfig) -> int:
+    return int(parse_yaml(config.to_yaml(), "config").get("exact_steps", 0))
 
 
 def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int, exact_steps: int) -> int:

@@ -72,7 +72,9 @@ NETWORKS = {
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
 METHODS = {
-    "Default": Method({"exact_steps": 0}, 9 / 64, lambda nodes: min(4, math.ceil(math.log2(nodes))), exact_start=True),
+    "Default": Method(
+        {"exact_steps": 0}, 9 / 64, lambda nodes: min(4, math.ceil(math.log2(nodes))), exact_start=True
+    ),
     "DiLoCo over gossip": Method(
         {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1, lambda _: 1 / 12
     ),

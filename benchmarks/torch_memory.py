@@ -193,7 +193,9 @@ def main() -> int:
     group.add_argument(
         "--shards", type=int, default=1, help="FSDP2 processes per peer; the baseline is then HSDP"
     )
-    group.add_argument("--replicas", type=int, default=1, help="processes per peer, each with the whole model")
+    group.add_argument(
+        "--replicas", type=int, default=1, help="processes per peer, each with the whole model"
+    )
     group.add_argument("--model", help="a Hugging Face language model, such as openai-community/gpt2")
     args = parser.parse_args()
     args.processes = args.shards * args.replicas

@@ -6,7 +6,8 @@ import numpy
 import pytest
 import torch
 from torch import nn
-from training import adamw, assert_identical, flat, loss_of, mlp, raises, sgd
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from training import adamw, assert_identical, flat, loss_of, mlp, raises, sgd, train
 
 import gossamer
 
@@ -70,7 +71,9 @@ def test_follows_its_equations(graph, peers, hops, momentum):
             return model.copy()
 
     matrices = gossamer.Topology(graph, peers).matrices()
-    errors = numpy.abs(gossamer.simulate(run, peers).values - models_by_the_equations(matrices, hops, momentum, 4))
+    errors = numpy.abs(
+        gossamer.simulate(run, peers).values - models_by_the_equations(matrices, hops, momentum, 4)
+    )
     # Rounding can flip the sign of a distance near zero, which changes that element by about an update.
     assert numpy.quantile(errors, 0.95) < 1e-4
 
@@ -139,7 +142,9 @@ def spread_with_persistent_gradients(create, **settings):
     [{}, {"compression": "bf16"}, {"algorithm": "choco-sgd", "preset": "tuned", "overlap": "delayed"}],
     ids=["default", "whole models", "choco-sgd"],
 )
-@pytest.mark.parametrize("create", [adamw, lambda model: sgd(model, 0.001, momentum=0.9)], ids=["adamw", "sgd"])
+@pytest.mark.parametrize(
+    "create", [adamw, lambda model: sgd(model, 0.001, momentum=0.9)], ids=["adamw", "sgd"]
+)
 def test_lookahead_cancels_the_delay(create, settings):
     delayed = spread_with_persistent_gradients(create, mixing={"lookahead": False}, **settings)
     assert spread_with_persistent_gradients(create, **settings) < 0.95 * delayed
@@ -209,10 +214,31 @@ def test_resumes_bitwise(tmp_path, dtype):
     assert_identical(gossamer.launch(run, 3, tmp_path / "parts", 12), expected)
 
 
+@pytest.mark.full
+def test_sharded_optimizer_within_a_node_keeps_the_corrections():
+    def run(sharded):
+        node, model = gossamer.node_group(2), mlp()
+        if sharded:
+            optimizer = ZeroRedundancyOptimizer(
+                model.parameters(), torch.optim.SGD, node, lr=0.1, momentum=0.9
+            )
+        else:
+            optimizer = sgd(model, momentum=0.9)
+        settings = {"exact_steps": 2, "mixing": {"lookahead": sharded}, "out": None}
+        with gossamer.join(model, optimizer, node_group=node, **settings):
+            train(model, optimizer, 8)
+            return flat(model)
+
+    assert_identical(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
+
+
 def test_rejects_an_invalid_momentum():
     def run():
         model = initial_model()
-        with gossamer.Session(model, exact_steps=0, out=None) as session, raises("momentum must be from 0 to 1"):
+        with (
+            gossamer.Session(model, exact_steps=0, out=None) as session,
+            raises("momentum must be from 0 to 1"),
+        ):
             session.begin_update(model, 1.5)
 
     gossamer.launch(run, 2)

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .hyperparameters import hyperparameters
-from .optimizers import parameters_of, parts_of, traits_of
+from .optimizers import is_built_in, parameters_of, parts_of, traits_of
 from .turns import OptimizerTurns
 
 
@@ -209,6 +209,10 @@ class OptimizerSet:
                     ratio = float(group["lr"]) / lr
                     ratios += [(index, ratio) for index in self._comm.flat.positions(group["params"])]
         return ratios
+
+    def are_built_in(self) -> bool:
+        """Returns whether Gossamer describes all optimizers itself, which implies that none communicates."""
+        return all(map(is_built_in, [*self.attached, *self.updaters]))
 
     def momenta(self) -> dict[int, float]:
         """Returns the momentum with which each parameter is updated, by its index, if that is known."""

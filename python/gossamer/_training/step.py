@@ -244,9 +244,19 @@ class TrainingStep:
 
     def _look_ahead(self) -> None:
         """Applies the previous exchange just before the step's first update, so that it sees that alone."""
-        if self._comm.peer.worker.looks_ahead:
+        comm = self._comm
+        if not comm.peer.worker.looks_ahead:
+            return
+        if torch._C._current_graph_task_id() != -1:  # the backward pass is still using the weights
+            return
+        # Until the step ends, only the process that owns a slice has its correction. An optimizer that copies
+        # weights between the processes of the node, as ZeRO does, would erase it.
+        if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
+            return
+        momenta = self._optimizers.momenta()
+        if any(momenta.values()):
             with self._replica.copies.following():
-                self._comm.begin_update(self._optimizers.momenta())
+                comm.begin_update(momenta)
 
     def cancel_update(self, optimizer: Optimizer, update: Update | None, is_outermost: bool) -> None:
         """Undoes ``before_update()``, because the optimizer has failed or runs its closure again."""

@@ -15,7 +15,7 @@ from torch import Tensor
 from .._core import ErrorCode, Options, Worker, check_device
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
-from .._runtime.peer import Peer
+from .._runtime.peer import WorkerHandle
 from .header import GradientHeader
 from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
@@ -60,14 +60,14 @@ class Communicator:
     ) -> None:
         self._is_isolated = False
         num_parameters = len(trainable_parameters(model))
-        if Peer.simulated:
-            Peer.simulated.claim(trainable_parameters(model).values())
+        if WorkerHandle.simulated:
+            WorkerHandle.simulated.claim(trainable_parameters(model).values())
         with reserve_port() as holder:
             port = holder.getsockname()[1]
             if not node and has_process_group() and "GOSSAMER_RENDEZVOUS" not in os.environ:
                 use_world_as_run(options, port)
             hosts = None
-            if groups_hosts and not Peer.simulated:
+            if groups_hosts and not WorkerHandle.simulated:
                 hosts = HostGrouping(options, model, port)
                 if hosts.assignment:
                     node = Node(hosts.assignment, model)
@@ -94,7 +94,7 @@ class Communicator:
             bf16 = flat.bfloat16_segments()
             for name, shape in layout:
                 options.add_tensor(name, shape, name in bf16)
-            self.peer = Peer(options, node)
+            self.peer = WorkerHandle(options, node)
         worker = self.peer.worker
         if node:
             self.peer.cleanup.callback(lambda: node.close(self.peer.aborting))
@@ -135,7 +135,7 @@ class Communicator:
 
     @contextlib.contextmanager
     def worker(self, *, recoverable: bool = True) -> Iterator[Worker]:
-        """Yields the worker, ordered after the current CUDA stream. See ``Peer.guard()``."""
+        """Yields the worker, ordered after the current CUDA stream. See ``WorkerHandle.guard()``."""
         if self._is_isolated:
             raise IsolatedError
         with self.peer.guard(recoverable=recoverable) as worker:
@@ -399,7 +399,7 @@ def _copy_segments(sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None
 
 def _select_device(device: torch.device) -> int | None:
     """Returns the CUDA device on which the runtime works, or None for the host."""
-    if device.type != "cuda" or Peer.simulated:  # the simulated network carries only host memory
+    if device.type != "cuda" or WorkerHandle.simulated:  # the simulated network carries only host memory
         return None
     try:
         check_device(device.index)

@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from .._core import Options, Worker
-from .local_group import LocalGroup
+from .local_group import NodeCollectives
 from .node import NodeAssignment, format_address
 from .parameters import trainable_parameters
 
@@ -153,13 +153,13 @@ def _connect_nccl(store: dist.Store, local_rank: int, size: int, device: torch.d
     return nccl(*arguments)
 
 
-def _connect(store: dist.Store, ranks: list[int], local_rank: int, device: torch.device) -> LocalGroup:
+def _connect(store: dist.Store, ranks: list[int], local_rank: int, device: torch.device) -> NodeCollectives:
     """Collective in a host: uses NCCL for tensors where that is possible, and otherwise Gloo."""
     tensors = messages = _connect_gloo(store, local_rank, len(ranks))
     gpu = None
     if device.type == "cuda" and dist.is_nccl_available():
         gpu = str(torch.cuda.get_device_properties(device).uuid)
-    gpus = LocalGroup(messages, messages, ranks, owned=False).all_gather(gpu)
+    gpus = NodeCollectives(messages, messages, ranks, owned=False).all_gather(gpu)
     if None not in gpus and len(set(gpus)) == len(gpus):  # NCCL rejects processes that share a GPU
         tensors = _connect_nccl(store, local_rank, len(ranks), device)
-    return LocalGroup(tensors, messages, ranks, owned=True)
+    return NodeCollectives(tensors, messages, ranks, owned=True)

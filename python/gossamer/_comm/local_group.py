@@ -62,7 +62,7 @@ class Meeting(NamedTuple):
     rows: Tensor  # receives the call and the value of each process
 
 
-class LocalGroup:
+class NodeCollectives:
     """Runs the collectives of a node, and turns the failure of one of its processes into an error.
 
     Messages travel through host memory, so that they never wait for a GPU. The processes also meet there

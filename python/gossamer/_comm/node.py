@@ -28,7 +28,7 @@ from .._core import Options, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
-from .local_group import LocalGroup
+from .local_group import NodeCollectives
 from .parameters import trainable_parameters
 from .shards import ShardMap
 from .tensors import CHUNK_SIZE, is_sharded, slice_segments
@@ -262,7 +262,7 @@ class NodeAssignment:
         has_own_world: Whether torch.distributed spans only this node, so that the others are not yet known.
     """
 
-    group: LocalGroup
+    group: NodeCollectives
     ranks_by_node: list[list[int]]
     rendezvous: str = ""
     has_own_world: bool = False
@@ -297,7 +297,7 @@ def _assignment_of(group: object) -> NodeAssignment:
         name = _reduce(None, lambda _: os.urandom(8).hex())  # torchrun's store outlives a restart
         store = dist.PrefixStore(f"gossamer/{name}/{ranks[0]}", dist.distributed_c10d._get_default_store())
         messages = dist.ProcessGroupGloo(store, group.rank(), len(ranks))
-    collectives = LocalGroup(group, messages, ranks, owned=False)
+    collectives = NodeCollectives(group, messages, ranks, owned=False)
     return NodeAssignment(collectives, nodes, has_own_world=has_own_world)
 
 

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from .early_gradients import Ready
-from .local_group import LocalGroup, PendingSum
+from .local_group import NodeCollectives, PendingSum
 from .ready_gradients import ReadyGradients
 from .tensors import gradient_dtype, on_stream
 
@@ -40,7 +40,11 @@ class NodeReducer:
     """
 
     def __init__(
-        self, group: LocalGroup, parameters: Sequence[Tensor], ready: ReadyGradients, meet: Callable[[], None]
+        self,
+        group: NodeCollectives,
+        parameters: Sequence[Tensor],
+        ready: ReadyGradients,
+        meet: Callable[[], None],
     ) -> None:
         self._group = group
         self._parameters = parameters

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
-from .local_group import LocalGroup
+from .local_group import NodeCollectives
 from .parameters import trainable_parameters
 from .tensors import CHUNK_SIZE, clean_name, is_sharded, local
 
@@ -50,7 +50,7 @@ class ShardMap:
         ConfigError: The sharding is unsupported, or the processes would train separate models.
     """
 
-    def __init__(self, group: LocalGroup, model: nn.Module) -> None:
+    def __init__(self, group: NodeCollectives, model: nn.Module) -> None:
         _check_fsdp_covers(model)
         _check_meshes(model, group.ranks)
         self._group = group

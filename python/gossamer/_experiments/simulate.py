@@ -26,7 +26,7 @@ from .._core import ErrorCode, Options, Simulation, Terminated, add_late_values
 from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core
-from .._runtime.peer import Peer, StrPath, close_at_exit, reject_in_simulation
+from .._runtime.peer import StrPath, WorkerHandle, close_at_exit, reject_in_simulation
 from .._runtime.validate import load_network, to_plain
 from .arguments import PrivateCall
 from .results import LABELS_FILE, Results, read_run, require_pandas
@@ -172,7 +172,7 @@ class SimulatedProcess:
         self.error: BaseException | None = None
         self.location: str | None = None
         self._simulation = simulation
-        self._state: tuple[dict[str, Any], Peer | None, TextIO, TextIO] | None = None
+        self._state: tuple[dict[str, Any], WorkerHandle | None, TextIO, TextIO] | None = None
 
     @property
     def shared(self) -> dict[type, Any]:
@@ -221,12 +221,14 @@ class SimulatedProcess:
 
     def activate(self) -> None:
         """Saves the global state of the process that ran last, and installs this one's."""
-        if (previous := Peer.simulated) is self:
+        if (previous := WorkerHandle.simulated) is self:
             return
         if isinstance(previous, SimulatedProcess):
-            previous._state = rng.get_state(), Peer._current, sys.stdout, sys.stderr
-        generators, Peer._current, sys.stdout, sys.stderr = self._state or self._simulation.initial_state
-        Peer.simulated = self
+            previous._state = rng.get_state(), WorkerHandle._current, sys.stdout, sys.stderr
+        generators, WorkerHandle._current, sys.stdout, sys.stderr = (
+            self._state or self._simulation.initial_state
+        )
+        WorkerHandle.simulated = self
         rng.set_state(generators)
         if self._state is None:
             rng.branch(self.core.index)  # as in launch()
@@ -403,7 +405,12 @@ def _isolate(peers: int, settings: Iterable[str]) -> Iterator[None]:
     with contextlib.ExitStack() as restore:
         restore.callback(_one_simulation.release)
         restore.enter_context(rng.preserved())
-        for owner, name in (Peer, "simulated"), (Peer, "_current"), (sys, "stdout"), (sys, "stderr"):
+        for owner, name in (
+            (WorkerHandle, "simulated"),
+            (WorkerHandle, "_current"),
+            (sys, "stdout"),
+            (sys, "stderr"),
+        ):
             restore.callback(setattr, owner, name, getattr(owner, name))
         # Hides the variables of the caller's launcher, and those that would override the settings.
         hidden = ["RUN", "OUT", "FORCE", *(key.upper().replace(".", "_") for key in settings)]

@@ -8,13 +8,13 @@ from typing import TypeVar
 
 from .._core import ErrorCode, StateSource, Worker, exit_code
 from .errors import ConfigError, Error, PeerLostError
-from .peer import Peer, StrPath
+from .peer import StrPath, WorkerHandle
 from .signals import StopSignals
 
 _Item = TypeVar("_Item")
 
 
-class Loop:
+class ExplicitLoop:
     """Runs the worker's step boundary between iterations, each of which is one training step.
 
     Args:
@@ -30,7 +30,7 @@ class Loop:
 
     def __init__(
         self,
-        peer: Peer,
+        peer: WorkerHandle,
         output_dir: str,
         remedy: str,
         boundary: Callable[[], bool],
@@ -42,7 +42,7 @@ class Loop:
         self._peer, self._output_dir = peer, output_dir
         self._boundary, self._load, self._end_iteration = boundary, load, end_iteration
         # Simulations always have an output directory, but are rarely meant to be continued.
-        self._continues = not Peer.simulated or peer.worker.requests_checkpoints
+        self._continues = not WorkerHandle.simulated or peer.worker.requests_checkpoints
         self._iteration: object = (
             None  # identifies the latest one; abandoned ones may be finalized at any time
         )

@@ -116,13 +116,13 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
     """
     from .topology import to_config, to_native  # imports NumPy, which the `gossamer` command does not need
 
-    if Peer.current():
+    if WorkerHandle.current():
         raise ConfigError(
             "this process has already joined a run; call finish() first, or combine several models in one "
             "torch.nn.ModuleList"
         )
-    if Peer.simulated:
-        config, out, force, settings = Peer.simulated.override(config, settings)
+    if WorkerHandle.simulated:
+        config, out, force, settings = WorkerHandle.simulated.override(config, settings)
     elif not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
     if "trainer" in settings:
@@ -144,14 +144,14 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
     options.arguments = [(key, dump_setting(key, settings[key])) for key in keys if settings[key] is not None]
     options.output_dir = None if out is None else os.fspath(out)
     options.force = force
-    if Peer.simulated:
-        Peer.simulated.configure(options)
+    if WorkerHandle.simulated:
+        WorkerHandle.simulated.configure(options)
     return options
 
 
 def reject_in_simulation(feature: str, remedy: str) -> None:
     """Raises ConfigError if a simulated peer uses a feature that needs processes."""
-    if Peer.simulated:
+    if WorkerHandle.simulated:
         raise ConfigError(
             f"{feature} is not available in simulate(), whose peers share one process; {remedy}"
         )
@@ -177,13 +177,13 @@ def _exit_if_ended() -> Iterator[None]:
     except Error as error:
         if error.code == ErrorCode.INTERRUPTED:
             raise SystemExit(error.exit_code) from error
-        if error.code != ErrorCode.FINISHED or Peer.simulated:
+        if error.code != ErrorCode.FINISHED or WorkerHandle.simulated:
             raise
         logger.warning("gossamer: %s", error)
         raise SystemExit(error.exit_code) from error
 
 
-class Peer:
+class WorkerHandle:
     """Owns the worker and notifies the other peers if this process fails.
 
     Attributes:
@@ -198,7 +198,7 @@ class Peer:
 
     checkpoint_root: ClassVar[Path | None] = None
     simulated: ClassVar[SimulatedHost | None] = None
-    _current: ClassVar[Peer | None] = None
+    _current: ClassVar[WorkerHandle | None] = None
 
     def __init__(self, options: Options, node: PeerGroup | None = None) -> None:
         self.aborting = False
@@ -214,11 +214,11 @@ class Peer:
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
         with _exit_if_ended(), contextlib.ExitStack() as cleanup:
-            if not Peer.simulated:
+            if not WorkerHandle.simulated:
                 cleanup.enter_context(_stack_dumps(options))
             self._worker: Worker | None = node.create_worker(options) if node else Worker(options, None)
             self.cleanup = cleanup.pop_all()
-        Peer._current = self
+        WorkerHandle._current = self
         atexit.register(close_at_exit)
         if self.worker.standalone:
             logger.warning(
@@ -226,7 +226,7 @@ class Peer:
             )
 
     @classmethod
-    def current(cls) -> Peer | None:
+    def current(cls) -> WorkerHandle | None:
         """Returns this process's active peer. A peer inherited through fork() does not count."""
         return cls._current if cls._current and cls._current._pid == os.getpid() else None
 
@@ -297,8 +297,8 @@ class Peer:
                 "`evaluate` to join() to test the final model"
             )
         name = AVERAGED_PREFIX * averaged + name
-        if Peer.simulated and self.earlier_step is not None:
-            Peer.simulated.log_late(self.earlier_step, name, value)
+        if WorkerHandle.simulated and self.earlier_step is not None:
+            WorkerHandle.simulated.log_late(self.earlier_step, name, value)
         else:
             self.worker.log(name, value)
 
@@ -314,7 +314,7 @@ class Peer:
                 is_joint = worker.begin_evaluation(attendance)
             yield is_joint
         except BaseException as error:
-            if Peer.current() is self and not isinstance(error, Terminated):
+            if WorkerHandle.current() is self and not isinstance(error, Terminated):
                 with contextlib.suppress(Error):
                     self.worker.end_evaluation(False)
             raise
@@ -326,7 +326,7 @@ class Peer:
 
     def checkpoint_path(self, directory: StrPath) -> str:
         """Returns where the checkpoints for ``directory`` go. The runs of a sweep must not share any."""
-        root, path = Peer.checkpoint_root, Path(directory).resolve()
+        root, path = WorkerHandle.checkpoint_root, Path(directory).resolve()
         if root is None or path.is_relative_to(root):
             return os.fspath(directory)
         return str(root / "checkpoints" / path.relative_to(path.anchor))
@@ -338,7 +338,12 @@ class Peer:
         path = self.checkpoint_path(directory)
         self.worker.claim_checkpoint_dir(path)
         source = self.worker.resume(path)
-        if Peer.simulated and self.worker.rank == 0 and self.worker.steps and not self.worker.rejoined:
+        if (
+            WorkerHandle.simulated
+            and self.worker.rank == 0
+            and self.worker.steps
+            and not self.worker.rejoined
+        ):
             logger.warning(  # a simulation hides the runtime's own message
                 "the simulation continues from step %d in %s; to start from step 0, use another directory",
                 self.worker.steps,
@@ -375,7 +380,7 @@ class Peer:
 
     def abort(self, error: BaseException) -> None:
         """Reports ``error`` to the other peers and leaves the run."""
-        if Peer.current() is not self:
+        if WorkerHandle.current() is not self:
             return
         if self._finishing:  # the worker is on the stack
             self._deferred_abort = error
@@ -412,7 +417,7 @@ class Peer:
         return None
 
     def _report_missing_finish(self) -> None:
-        if (directory := self.worker.output_dir) and not Peer.simulated:
+        if (directory := self.worker.output_dir) and not WorkerHandle.simulated:
             logger.error(
                 "the script exited without finish(), so %s has no model; call finish() after training",
                 directory,
@@ -426,14 +431,14 @@ class Peer:
 
     def _close(self) -> None:
         self.worker.close()
-        self._worker = Peer._current = None
+        self._worker = WorkerHandle._current = None
         atexit.unregister(close_at_exit)
         self.cleanup.close()
 
 
 def close_at_exit(error: BaseException | None = None) -> None:
     """Aborts a run that the process is about to abandon."""
-    if peer := Peer.current():
+    if peer := WorkerHandle.current():
         peer.abort(error or getattr(sys, "last_value", None) or SystemExit())
 
 
@@ -448,7 +453,7 @@ class _ExceptHook:
         self.previous = sys.excepthook
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-        peer = Peer.current()
+        peer = WorkerHandle.current()
         if peer and peer._node and (lost := peer._node.explain_failure(error)):
             with contextlib.redirect_stderr(sys.__stderr__):  # the script's own error may be the cause
                 sys.__excepthook__(kind, error, trace)

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from .._core import Attendance, StateSource, Worker, parse_yaml
 from . import rng
 from .errors import ConfigError
-from .loop import Loop, check_count
-from .peer import Ending, Peer, StrPath, make_options
+from .loop import ExplicitLoop, check_count
+from .peer import Ending, StrPath, WorkerHandle, make_options
 from .topology import Links, measure_links, to_native
 
 Array = NDArray[numpy.float32]
@@ -71,10 +71,10 @@ class Session:
         options = make_options(
             config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
         )
-        if Peer.simulated:
-            Peer.simulated.claim([model])
+        if WorkerHandle.simulated:
+            WorkerHandle.simulated.claim([model])
         options.add_tensor("model", model.shape)
-        self._peer = Peer(options)
+        self._peer = WorkerHandle(options)
         with self._peer.guard(recoverable=False) as worker:
             if int(parse_yaml(worker.config, "config").get("mixing", {}).get("optimizer_state_every", 0)):
                 raise ConfigError(
@@ -94,7 +94,7 @@ class Session:
         if worker.rejoined:
             rng.branch(worker.steps)  # do not replay the first batches
         remedy = "iterate with `for step in session.steps(N)`"
-        self._loop = Loop(
+        self._loop = ExplicitLoop(
             self._peer, self.output_dir, remedy, self._between_steps, self._load, self._end_iteration
         )
 
@@ -273,7 +273,7 @@ class Session:
 class _State:
     """Passes a session's arrays and the global generators to the worker, and back."""
 
-    def __init__(self, peer: Peer, model: Array, arrays: Mapping[str, NDArray[Any]]) -> None:
+    def __init__(self, peer: WorkerHandle, model: Array, arrays: Mapping[str, NDArray[Any]]) -> None:
         for name, array in arrays.items():
             if not (isinstance(array, numpy.ndarray) and array.flags.carray and not array.dtype.hasobject):
                 raise ConfigError(f"state[{name!r}] must be a writable, contiguous array of numbers")

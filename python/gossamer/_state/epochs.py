@@ -16,7 +16,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from .._comm.serialization import encode
 from .._runtime import rng
 from .._runtime.errors import ConfigError
-from .._runtime.loop import Loop, check_total
+from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
 
 _END = object()
@@ -166,7 +166,7 @@ class Epochs:
         return self._open not in (None, self._epoch)
 
     def run(
-        self, loop: Loop, loader: Iterable[Any], total: int, group: int | None, repeat: bool
+        self, loop: ExplicitLoop, loader: Iterable[Any], total: int, group: int | None, repeat: bool
     ) -> Iterator[tuple[int, Batches]]:
         """Implements ``Gossip.epochs()``."""
         check_total("epochs", total, min(self._completed, self._epoch))
@@ -215,7 +215,7 @@ class Epochs:
         if "global" not in self._random:
             self._random = {}
 
-    def _begin(self, loop: Loop, group: int | None, repeat: bool) -> Batches:
+    def _begin(self, loop: ExplicitLoop, group: int | None, repeat: bool) -> Batches:
         loader, epoch = self._loader, self._epoch
         if self._saved_loader and not self._position(loop) and _is_stateful(loader):
             if self._division:  # the epoch had begun, but it was interrupted before its first step
@@ -238,7 +238,7 @@ class Epochs:
         loop.set_total(None)
         return Batches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
 
-    def _divide(self, loop: Loop, group: int, repeat: bool) -> None:
+    def _divide(self, loop: ExplicitLoop, group: int, repeat: bool) -> None:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""
         loader, old, position = self._loader, self._division, self._position(loop)
         self._division = new = self._describe_division(group)
@@ -278,7 +278,7 @@ class Epochs:
             division["samples_per_step"] = sampler.num_replicas * loader.batch_size * group
         return division
 
-    def _repeat(self, loop: Loop) -> None:
+    def _repeat(self, loop: ExplicitLoop) -> None:
         self._first_step, self._offset = loop.step, 0
         self._random, self._saved_loader, self._digests = {}, {}, {}
 
@@ -287,14 +287,16 @@ class Epochs:
             return _without_samples(self._loader, self._offset)
         return self._loader
 
-    def _position(self, loop: Loop) -> int:
+    def _position(self, loop: ExplicitLoop) -> int:
         return loop.step - (self._first_step or 0)
 
     def _end(self, next_step: int) -> None:
         self._epoch, self._first_step, self._length, self._random = self._epoch + 1, next_step, 0, {}
         self._open, self._division, self._offset, self._digests = None, {}, 0, {}
 
-    def _iterate_shared(self, loop: Loop, epoch: int, length: int, group: int | None) -> Iterator[Any]:
+    def _iterate_shared(
+        self, loop: ExplicitLoop, epoch: int, length: int, group: int | None
+    ) -> Iterator[Any]:
         """Serves batches until the asynchronous peers have taken ``length`` steps each on average.
 
         A slow peer leaves some of its batches out, and a fast one begins them again.
@@ -322,7 +324,9 @@ class Epochs:
             finally:
                 self._in_batch = False
 
-    def _iterate(self, loop: Loop, epoch: int, length: int, group: int | None, repeat: bool) -> Iterator[Any]:
+    def _iterate(
+        self, loop: ExplicitLoop, epoch: int, length: int, group: int | None, repeat: bool
+    ) -> Iterator[Any]:
         items: Iterator[Any] = iter(())
         served = -1
         while self._open == self._epoch == epoch:

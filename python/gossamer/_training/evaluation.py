@@ -21,7 +21,7 @@ from .._core import Attendance
 from .._optim.optimizers import parameters_of
 from .._runtime import rng
 from .._runtime.errors import ConfigError
-from .._runtime.peer import Peer
+from .._runtime.peer import WorkerHandle
 from .._state.replica import Replica
 from .losses import to_float
 from .snapshots import Snapshots
@@ -103,10 +103,10 @@ class Evaluations:
         # A process that rejoins would be alone in the function's collectives.
         self._needs_trial = has_output and not every and not comm.peer.worker.rejoined
         self._last_step: int | None = None
-        self._warns = (comm.rank == 0 or bool(Peer.simulated)) and not comm.peer.worker.elastic
+        self._warns = (comm.rank == 0 or bool(WorkerHandle.simulated)) and not comm.peer.worker.elastic
         self._snapshots: Snapshots | None = None
-        if Peer.simulated and every:
-            self._snapshots = Snapshots(Peer.simulated, comm, replica, every, registered_modules)
+        if WorkerHandle.simulated and every:
+            self._snapshots = Snapshots(WorkerHandle.simulated, comm, replica, every, registered_modules)
         self.enabled = function is not None
         self.is_final = False
 
@@ -222,7 +222,7 @@ class Evaluations:
     def _warn_about_local_models(self, step: int) -> None:
         # In a simulation, only the first peer that reaches the step may notice.
         if self._warns and (
-            not Peer.simulated or Peer.simulated.shared.setdefault(Evaluations, self) is self
+            not WorkerHandle.simulated or WorkerHandle.simulated.shared.setdefault(Evaluations, self) is self
         ):
             self._warns = False
             warnings.warn(

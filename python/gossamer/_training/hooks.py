@@ -21,7 +21,7 @@ from .._comm.parameters import FlatParameters
 from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import count_hooked_steps, is_hooked_wrapper
-from .._runtime.peer import Peer
+from .._runtime.peer import WorkerHandle
 from .step import TrainingStep
 
 _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -152,7 +152,7 @@ class StepHooks:
         cleanup = comm.peer.cleanup
         self.backward = BackwardHooks(comm.flat, step.on_gradient, self._end_backward, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
-        if comm.flat.device.type != "cpu" and not Peer.simulated:
+        if comm.flat.device.type != "cpu" and not WorkerHandle.simulated:
             # A backward pass can wait for other peers, and Ctrl-C does not reach autograd's device threads.
             cleanup.enter_context(torch.autograd.set_multithreading_enabled(False))
         cleanup.callback(self.drop_calls)
@@ -330,12 +330,12 @@ def _closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     return kwargs.get("closure")
 
 
-_hooks_by_peer: dict[Peer | None, StepHooks] = {}
+_hooks_by_peer: dict[WorkerHandle | None, StepHooks] = {}
 _global_hooks = contextlib.ExitStack()
 
 
 @contextlib.contextmanager
-def _dispatch_steps(peer: Peer, hooks: StepHooks) -> Iterator[None]:
+def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
     """Passes the peer's optimizer steps to ``hooks``.
 
     Global hooks also see optimizers that are created after joining. Simulated peers share one pair, because
@@ -366,7 +366,7 @@ def _observe_compiled_autograd() -> Iterator[None]:
         @torch.compiler.disable
         def run_and_report(*inputs: Any) -> Any:
             outputs = run(*inputs)
-            hooks = _hooks_by_peer.get(Peer.current())
+            hooks = _hooks_by_peer.get(WorkerHandle.current())
             if hooks:
                 hooks.backward.end_compiled()
             return outputs
@@ -381,13 +381,13 @@ def _observe_compiled_autograd() -> Iterator[None]:
 
 
 def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments | None:
-    hooks = _hooks_by_peer.get(Peer.current())
+    hooks = _hooks_by_peer.get(WorkerHandle.current())
     if hooks and not is_hooked_wrapper(optimizer):
         return hooks.pre_step(optimizer, args, kwargs)
     return None
 
 
 def _post_step(optimizer: Optimizer, _: object, kwargs: dict[str, Any]) -> None:
-    hooks = _hooks_by_peer.get(Peer.current())
+    hooks = _hooks_by_peer.get(WorkerHandle.current())
     if hooks and not is_hooked_wrapper(optimizer):
         hooks.post_step(optimizer, kwargs)

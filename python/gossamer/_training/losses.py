@@ -7,7 +7,7 @@ from typing import SupportsFloat
 from torch import Tensor
 
 from .._comm.tensors import start_download
-from .._runtime.peer import Peer
+from .._runtime.peer import WorkerHandle
 
 
 class Position(enum.Enum):
@@ -25,7 +25,7 @@ class LossLog:
     A step's record stays open until the next step ends, so a value on a GPU is read only then.
     """
 
-    def __init__(self, peer: Peer) -> None:
+    def __init__(self, peer: WorkerHandle) -> None:
         self._peer = peer
         self._logs_before_backward = False  # as the first step of a plain loop has shown
         self._current: list[float | Callable[[], float]] = []
@@ -50,7 +50,7 @@ class LossLog:
     def add_scalar(self, name: str, value: SupportsFloat) -> None:
         """Records a value for the last completed step, in the order of the calls."""
         download = _start_download(value)
-        if Peer.simulated or self._peer.evaluating or not (download or self._scalars):
+        if WorkerHandle.simulated or self._peer.evaluating or not (download or self._scalars):
             self._peer.log(name, to_float(value))
         else:  # a number must not overtake the values that are still on the GPU
             self._scalars.append((name, download or _reader(to_float(value))))

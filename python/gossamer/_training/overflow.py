@@ -15,7 +15,7 @@ from .._comm.sync_mode import SyncMode
 from .._comm.tensors import are_finite
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
-from .._runtime.peer import Peer
+from .._runtime.peer import WorkerHandle
 from .step_state import StepState
 
 
@@ -42,7 +42,7 @@ class OverflowTracker:
         self._enabled = bool(enabled)
         if comm.algorithm_mode is SyncMode.ALL_REDUCE:  # all peers skip together
             self._enabled = False
-        elif enabled is None and (self._flat.device.type == "cpu" or Peer.simulated):
+        elif enabled is None and (self._flat.device.type == "cpu" or WorkerHandle.simulated):
             self._enabled = True
         elif enabled is None:  # the check waits for the GPU, but so does a GradScaler
             comm.peer.cleanup.enter_context(_observe_scalers(self._enable))

@@ -18,7 +18,7 @@ from .._optim.moments import average_moments
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import parameters_of
 from .._runtime.errors import ConfigError
-from .._runtime.loop import Loop
+from .._runtime.loop import ExplicitLoop
 from .._state.replica import Replica
 from .._state.state import TrainingState
 from .buffers import BufferSync
@@ -59,7 +59,7 @@ class TrainingStep:
         guard: ModelGuard,
         buffers: BufferSync,
         checks: Checks,
-        loop: Loop,
+        loop: ExplicitLoop,
         *,
         after_step: Callable[[], None],
         accumulation_steps: int,

@@ -14,8 +14,8 @@ from .._optim.moments import average_moments
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime import rng
 from .._runtime.errors import Error
-from .._runtime.loop import Loop
-from .._runtime.peer import Peer
+from .._runtime.loop import ExplicitLoop
+from .._runtime.peer import WorkerHandle
 from .._state.loads import WeightLoadTracker
 from .._state.replica import Replica
 from .._state.state import TrainingState
@@ -83,7 +83,7 @@ class StepBoundaries:
             state.registered_modules,
         )
         remedy = "iterate with `for step in gossip.steps(N)` or with gossip.epochs()"
-        self.loop = Loop(
+        self.loop = ExplicitLoop(
             comm.peer,
             output_dir,
             remedy,
@@ -115,7 +115,7 @@ class StepBoundaries:
             yield from loop
         except GeneratorExit:
             # An abandoned loop may be finalized at any time, also during a call of the worker.
-            if Peer.current() is self._peer:
+            if WorkerHandle.current() is self._peer:
                 with contextlib.suppress(Error, Terminated):
                     for check in self._checks:
                         check.loop_left()

@@ -25,7 +25,7 @@ from ..._core import ErrorCode, Network, TrialConfig, config_keys, parse_yaml
 from ..._core import check_values as native_check_values
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.launch import die_with_parent, prepare_to_fork
-from ..._runtime.peer import Peer
+from ..._runtime.peer import WorkerHandle
 from ..._runtime.validate import dump_setting, load_network
 from ..results import curves, results
 from ..simulate import simulate
@@ -369,7 +369,7 @@ class Function(Workload):
         function = functools.partial(self._function, **arguments)
 
         def run(out: Path) -> Outcome:
-            Peer.checkpoint_root = out.resolve()
+            WorkerHandle.checkpoint_root = out.resolve()
             values = simulate(function, peers, seed=cell.seed, out=out, progress=False, **settings).values
             return _read_run(out, values)
 

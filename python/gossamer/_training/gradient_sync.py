@@ -268,3 +268,5 @@ class GradientSync:
         self._exchanged = False
         self._reported.clear()
         self._early.reset()
+        if not self.node.reduces:  # a node has yet to complete the reduction of a pass that has failed
+            self._ready.clear()

@@ -15,10 +15,9 @@ try:
         import numpy as np
     else:
         import networkx as nx
-except ImportError as error:
-    sys.exit(
-        f"reading {FILE_FORMAT} requires {error.name}; run `{sys.executable} -m pip install {error.name}`"
-    )
+except ImportError:
+    package = "numpy" if FILE_FORMAT == ".npy" else "networkx"
+    sys.exit(f"reading {FILE_FORMAT} requires {package}; run `{sys.executable} -m pip install {package}`")
 
 
 def read_gml(data: bytes) -> "nx.Graph":

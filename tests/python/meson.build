@@ -14,7 +14,6 @@ python_parts = {
   'python-step': quick_part + {'files': ['composed_loops', 'recorded_steps', 'step', 'step_state']},
   'python-optimizers': quick_part + {
     'files': ['batch_statistics', 'defaults', 'identical_replicas', 'rare_rows']},
-  'python-step': quick_part + {'files': ['composed_loops', 'recorded_steps', 'step', 'step_state']},
   'python-experiments': quick_part + {
     'files': ['documented_settings', 'experiments', 'graph_settings', 'plot', 'simulate', 'sweep']},
   'python-native': quick_part + {'files': ['native_restart'], 'needs': noisy_line},

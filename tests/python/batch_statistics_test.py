@@ -467,7 +467,7 @@ def test_new_member_does_not_count_as_zero_before_its_first_step():
         model = nn.ParameterList([torch.zeros(8)])
         optimizer, means = sgd(model), []
         with gossamer.join(model, optimizer) as gossip:
-            for _ in gossip.steps(60):
+            for _ in gossip.steps(90):
                 means.append(gossip.estimate_mean(3).item())
                 model[0].grad = torch.ones(8)
                 optimizer.step()
@@ -476,7 +476,9 @@ def test_new_member_does_not_count_as_zero_before_its_first_step():
     faults = {"crashes": [{"peer": 2, "at": "1500 ms", "restart_after": "1 s"}]}
     network = {"compute": "100 ms", "latency": "20 ms"}
     settings = {"exact_steps": 0, "membership": {"mode": "elastic"}, "network": network}
-    assert numpy.concatenate(gossamer.simulate(run, 4, faults=faults, **settings).values) == pytest.approx(3)
+    means = gossamer.simulate(run, 4, faults=faults, **settings).values
+    assert 0 < len(means[2]) < 90
+    assert numpy.concatenate(means) == pytest.approx(3)
 
 
 def test_elastic_run_counts_its_current_members():

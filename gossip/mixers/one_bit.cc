@@ -17,6 +17,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <limits>
 #include <map>
 #include <optional>
@@ -25,6 +26,7 @@
 #include "gossip/mixers/hops.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/edge_reference.h"
+#include "kernels/reference_tiles.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -46,6 +48,36 @@ double one_bit_step_size(const MixerSetup& setup) {
 constexpr AlgorithmOption kOneBitStepSize = step_size_option(one_bit_step_size);
 constexpr AlgorithmOption kOneBitOptions[] = {kHops, kOneBitStepSize};
 
+// A reference rounds to a multiple of about 2^-15 of its tile's largest magnitude, and the rounding error
+// acts as noise on the models. Returns whether that step exceeds both any usual update, and an eighth of
+// most nonzero weights of the tile.
+bool hides_small_weights(std::span<const float> tile) {
+  constexpr float kHarmlessStep = 0x1p-8f;
+  float largest = 0;
+  for (const float weight : tile) largest = std::max(largest, std::abs(weight));
+  const float step = largest / kReferenceCodeMax;
+  if (step < kHarmlessStep || !std::isfinite(step)) return false;  // pack_reference() reports infinities
+  const auto resolved = std::ranges::count_if(tile, [&](float x) { return std::abs(x) >= 8 * step; });
+  const auto nonzero = std::ranges::count_if(tile, [](float x) { return x != 0; });
+  return 2 * resolved < nonzero;
+}
+
+Result<> check_outliers(Stream& stream, const Layout& layout, std::span<const float> model) {
+  const OnHost<float> weights(&stream, model);
+  for (const Tensor& tensor : layout.tensors()) {
+    for (std::size_t first = 0; first < tensor.count; first += kTile) {
+      const std::size_t count = std::min<std::size_t>(kTile, tensor.count - first);
+      if (hides_small_weights(weights.span().subspan(tensor.offset + first, count)))
+        return fail(Errc::invalid_argument,
+                    fmt::format("parameter '{}' has weights over 4,096 times larger than most of their "
+                                "neighbours, which one-bit-gossip cannot resolve. Set `compression: dither8` "
+                                "with `algorithm: auto`, or move constants such as masks into buffers",
+                                tensor.name));
+    }
+  }
+  return {};
+}
+
 // The references of one peer's edges.
 class EdgeReferences {
  public:
@@ -61,6 +93,7 @@ class EdgeReferences {
   }
 
   Result<> start(Stream& stream, std::span<const float> common) {
+    GOSSAMER_TRY(check_outliers(stream, *setup_.layout, common));
     keep_only(neighbours_);
     for (const PeerId peer : neighbours_) {
       GOSSAMER_TRY(pack_reference(stream, *setup_.layout, common, values(peer)));

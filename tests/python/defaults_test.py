@@ -389,10 +389,11 @@ class Unknown(torch.optim.AdamW):
 
 
 def test_unknown_optimizer_trains_without_the_multiplier():
-    def run(kind, lr_scale):
+    def run(kind, lr_scale, **settings):
         model = mlp()
         optimizer = kind(model.parameters())
-        with warnings.catch_warnings(record=True) as caught, join(model, optimizer, lr_scale=lr_scale):
+        settings["lr_scale"] = lr_scale
+        with warnings.catch_warnings(record=True) as caught, join(model, optimizer, **settings):
             warnings.simplefilter("always")
             train(model, optimizer, 40)
         return flat(model), sum("register_optimizer()" in str(warning.message) for warning in caught)
@@ -400,7 +401,9 @@ def test_unknown_optimizer_trains_without_the_multiplier():
     (weights, count), _ = launch(run, 2, Unknown, "auto")
     assert count == 1
     assert_identical(launch(run, 2, Unknown, 1)[0], (weights, 0))
-    assert_identical(launch(run, 2, torch.optim.AdamW, 1)[0], (weights, 0))
+    # Its momentum is unknown too, so it does not look ahead.
+    known = functools.partial(run, torch.optim.AdamW, 1, mixing={"lookahead": False})
+    assert_identical(launch(known, 2)[0], (weights, 0))
 
 
 def test_rejects_scaling_an_unknown_optimizer():
@@ -609,8 +612,26 @@ def test_logs_default(capfd):
     assert capfd.readouterr().out.count("compression: sign, mixing.hops: 1, overlap: delayed") == 1
 
 
-@pytest.mark.parametrize("outlier", [2, -1e4, -1e9])
-def test_outliers_do_not_turn_other_weights_into_noise(outlier):
+@pytest.mark.parametrize("outlier", [200, -1e4, -1e9])
+def test_default_rejects_outliers_that_it_cannot_resolve(outlier):
+    def run():
+        model = nn.ParameterDict({"masked": torch.full((16, 256), 0.02)})
+        model["masked"].data[9, 7] = outlier
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, exact_steps=0):
+            for _ in range(5):
+                model["masked"].grad = torch.ones(16, 256)
+                optimizer.step()
+
+    with raises("parameter 'masked'", "compression: dither8"):
+        gossamer.simulate(run, 4)
+
+
+@pytest.mark.parametrize(
+    ("outlier", "settings"),
+    [(2, {}), (-120, {})] + [(outlier, {"compression": "dither8"}) for outlier in (2, -1e4, -1e9)],
+)
+def test_outliers_do_not_turn_other_weights_into_noise(outlier, settings):
     def run():
         torch.manual_seed(0)
         model = nn.ParameterList([0.02 * torch.randn(16, 256)])
@@ -618,7 +639,7 @@ def test_outliers_do_not_turn_other_weights_into_noise(outlier):
         weight.data[:, 0] = outlier
         share = weight.detach().double() / 4
         torch.manual_seed(rank() + 1)
-        with gossamer.join(model, optimizer, exact_steps=0):
+        with gossamer.join(model, optimizer, exact_steps=0, **settings):
             for _ in range(20):
                 weight.grad = 1e-3 * torch.randn(16, 256)
                 share -= weight.grad.double() / 4

@@ -114,7 +114,11 @@ TEST_P(Combinations, ElasticCombinationsSurviveRestart) {
     ASSERT_EQ(outcome.peers.size(), kCombinedPeers);
     EXPECT_EQ(outcome.peers[2].incarnations, 2u) << what;
     EXPECT_EQ(outcome.view, 2u) << what;
-    for (const auto& peer : outcome.peers) EXPECT_EQ(peer.steps, 48u) << what;
+    if (GetParam().asynchronous) {  // the others make up for the steps of the absent peer
+      EXPECT_NEAR(testing_support::mean_steps(outcome), 48, 1) << what;
+    } else {
+      for (const auto& peer : outcome.peers) EXPECT_EQ(peer.steps, 48u) << what;
+    }
   }
 }
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
-from training import adamw, assert_identical, flat, loss_of, mlp, raises, sgd, train
+from training import adamw, assert_close, assert_identical, flat, loss_of, mlp, raises, rank, sgd, train
 
 import gossamer
 
@@ -230,6 +230,24 @@ def test_sharded_optimizer_within_a_node_keeps_the_corrections():
             return flat(model)
 
     assert_identical(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
+
+
+@pytest.mark.parametrize("leaving", [0, 2])
+def test_process_that_runs_out_of_data_loses_no_correction(leaving):
+    def run(lookahead):
+        node, model = gossamer.node_group(3), nn.ParameterList([torch.zeros(3000)])
+        optimizer = sgd(model, momentum=0.5)
+        torch.manual_seed(rank())
+        settings = {"exact_steps": 0, "mixing": {"lookahead": lookahead}, "out": None}
+        with gossamer.join(model, optimizer, node_group=node, **settings):
+            for _ in range(4 if rank() == leaving else 10):
+                optimizer.zero_grad()
+                model[0].dot(torch.randn(3000)).backward()
+                optimizer.step()
+        return flat(model)
+
+    # The gradients do not depend on the weights, so every run that preserves the mean has the same result.
+    assert_close(gossamer.launch(run, 6, True)[1], gossamer.launch(run, 6, False)[1])
 
 
 def test_rejects_an_invalid_momentum():

@@ -32,9 +32,10 @@ class Call(enum.IntEnum):
     LOOP_END = 1  # the last checkpoint of a loop
     BOUNDARY = 2  # the checkpoints and stop requests between two steps
     STEP = 3
-    GRADIENTS = 4
-    MEAN = 5
-    COLLECTIVE = 6
+    UPDATE = 4  # the lookahead before the first update of a step
+    GRADIENTS = 5
+    MEAN = 6
+    COLLECTIVE = 7
 
 
 _DESCRIPTIONS = {
@@ -42,6 +43,7 @@ _DESCRIPTIONS = {
     Call.LOOP_END: "has reached the end of steps() or epochs()",
     Call.BOUNDARY: "is between two iterations of steps() or epochs()",
     Call.STEP: "ends a step",
+    Call.UPDATE: "steps an optimizer",
     Call.GRADIENTS: "reduces gradients",
     Call.MEAN: "has called estimate_mean()",
     Call.COLLECTIVE: "is in a collective",

@@ -111,6 +111,17 @@ class NodeMeetings:
         if any(statuses):  # only the followers announce a status
             self._group.all_gather(name)
 
+    def all_update(self) -> bool:
+        """Call before a lookahead. Returns whether all processes are about to make the same update.
+
+        Otherwise none may look ahead. The copy of the model in ``end_step()`` would erase its correction, and
+        it would wait for other nodes while the rest of its own does not answer them.
+        """
+        if not self._follows:
+            return True
+        calls, statuses = self._meet(Call.UPDATE)
+        return set(calls) == {Call.UPDATE} and not any(_Status.MISSED in status for status in statuses)
+
     def end_step(self, has_updated: bool) -> None:
         """Call before the exchange. Afterwards, all processes of the node have the same model."""
         if self._follows:
@@ -135,7 +146,8 @@ class NodeMeetings:
         """Yields each call that this process must make for others, until none is short of call ``own``."""
         self._finishing = True
         while self._follows:
-            call, statuses = self._meet(own)
+            calls, statuses = self._meet(own)
+            call = max(calls)
             if call == own:
                 break
             if call == Call.STEP:
@@ -169,22 +181,23 @@ class NodeMeetings:
             self._early.begin()
         self._reducer.start()
 
-    def _meet(self, own: Call) -> tuple[Call, list[_Status]]:
-        """Takes part in others' reductions. Returns the node's next call, and the status of each process."""
+    def _meet(self, own: Call) -> tuple[list[Call], list[_Status]]:
+        """Takes part in others' reductions. Returns the next call and the status of each process."""
         with self._comm.peer.guard(recoverable=False):
             if self._reducer.started:  # an exception has ended the backward pass
                 self._early.discard()
                 self._reduce_for_others()
             while True:
-                leading, statuses = self._complete(self._announce(own))
+                calls, statuses = self._complete(self._announce(own))
+                leading = max(calls)
                 if leading == Call.GRADIENTS:
                     self._begin()
                     self._reduce_for_others()
                 elif leading == Call.MEAN:
                     name = next(name for name in self._group.all_gather(None) if name is not None)
                     self._estimators.statistics.mean(torch.zeros((), device="cpu"), name)
-                else:
-                    return leading, statuses
+                elif leading != Call.UPDATE or own == Call.UPDATE:
+                    return calls, statuses
 
     def _announce(self, own: Call) -> Meeting:
         status = self._status
@@ -192,8 +205,8 @@ class NodeMeetings:
             status |= _Status.MISSED
         return self._group.start_meeting(own, int(status))
 
-    def _complete(self, meeting: Meeting) -> tuple[Call, list[_Status]]:
-        """Waits for the others, and returns the call that comes first. Raises ConfigError for a mismatch."""
+    def _complete(self, meeting: Meeting) -> tuple[list[Call], list[_Status]]:
+        """Returns all calls, of which the greatest comes first. Raises ConfigError for a mismatch."""
         # The watchdog of the process that is late decides whether it hangs.
         calls, values = self._group.complete_meeting(
             meeting, lambda: self._comm.peer.extend_timeout(math.inf)
@@ -203,8 +216,8 @@ class NodeMeetings:
         may_wait = {leading}
         if self._follows:
             may_wait |= {Call.FINISH, Call.LOOP_END}
-        if self._follows and leading == Call.GRADIENTS:
-            may_wait.add(Call.STEP)
+        if self._follows and leading in (Call.GRADIENTS, Call.UPDATE):
+            may_wait |= {Call.STEP, Call.UPDATE}
         if leading == Call.COLLECTIVE or not may_wait.issuperset(calls):
             error = self._group.mismatch(calls)
             if Call.GRADIENTS in calls:
@@ -212,7 +225,7 @@ class NodeMeetings:
             raise error
         if leading == Call.GRADIENTS:
             self._reject_mixed_passes(calls, statuses)
-        return leading, statuses
+        return calls, statuses
 
     def _reject_mixed_passes(self, calls: list[Call], statuses: list[_Status]) -> None:
         """A pass that one process has discarded was not for training, so no other may keep its gradients."""

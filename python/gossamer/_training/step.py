@@ -254,7 +254,7 @@ class TrainingStep:
         if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
             return
         momenta = self._optimizers.momenta()
-        if any(momenta.values()):
+        if any(momenta.values()) and self.sync.node.all_update():
             with self._replica.copies.following():
                 comm.begin_update(momenta)
 

@@ -87,6 +87,7 @@ class BufferSync:
         self._last_forward_in_eval = False  # of those with gradients
         self._trains_in_eval = False  # that held at the last reduction, as when BatchNorm is frozen
         self._needs_hooks = enabled and comm.world_size > 1 and any(True for _ in model.buffers())
+        self._pauses = 0  # the depth of paused()
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         self._add_hooks()
 
@@ -154,11 +155,13 @@ class BufferSync:
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Removes the hooks, so that they do not get into exported models."""
+        """Removes the hooks, so that they neither act in evaluations nor get into exported models."""
         self._hooks.close()
+        self._pauses += 1
         try:
             yield
         finally:
+            self._pauses -= 1
             self._add_hooks()
 
     def _all_changes(self) -> set[int]:
@@ -167,7 +170,7 @@ class BufferSync:
         return self._changed | self._snapshot.changed()
 
     def _add_hooks(self) -> None:
-        if not (self._needs_hooks and self._comm.peer.active):
+        if self._pauses or not (self._needs_hooks and self._comm.peer.active):
             return
         for module in _entry_points(self._model):
             self._hooks.enter_context(module.register_forward_pre_hook(LocalHook(self._forward_hook)))

@@ -23,6 +23,7 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.peer import WorkerHandle
 from .._state.replica import Replica
+from .buffers import BufferSync
 from .losses import to_float
 from .snapshots import Snapshots
 
@@ -87,6 +88,7 @@ class Evaluations:
         has_output: bool,
         comm: Communicator,
         replica: Replica,
+        buffers: BufferSync,
         local_model_check: LocalModelCheck,
         averaged_model: Callable[[], contextlib.AbstractContextManager[None]],
         registered_modules: Callable[[], list[nn.Module]],
@@ -95,6 +97,7 @@ class Evaluations:
         self._every = every
         self._comm = comm
         self._peer = comm.peer
+        self._buffers = buffers
         self._local_model_check = local_model_check
         self._averaged_model = averaged_model
         self._registered_modules = registered_modules
@@ -177,7 +180,8 @@ class Evaluations:
     def _call(self, function: EvaluationFunction) -> dict[str, float]:
         self._is_running = True
         try:
-            return function(self._comm, self._registered_modules())
+            with self._buffers.paused():  # rank 0's buffers wait for the script's next forward pass
+                return function(self._comm, self._registered_modules())
         finally:
             self._is_running = False
 

@@ -78,6 +78,7 @@ class StepBoundaries:
             bool(output_dir),
             comm,
             replica,
+            buffers,
             checks.local_model,
             self.averaged_model,
             state.registered_modules,

@@ -1,6 +1,7 @@
 """Counts the bytes on each host's network interface, with several ranks per host and default settings."""
 
 import json
+import math
 import subprocess
 import sys
 from pathlib import Path
@@ -16,7 +17,7 @@ SCRIPT = Path(__file__).with_name("traffic_script.py")
 @pytest.mark.parametrize(
     ("hosts", "ranks"), [(2, 4), *(pytest.param(hosts, 8, marks=pytest.mark.long) for hosts in (2, 4, 8))]
 )
-def test_default_sends_less_than_a_bf16_ring(tmp_path, hosts, ranks):
+def test_default_sends_about_one_bit_per_hop(tmp_path, hosts, ranks):
     with Cluster(hosts, tmp_path) as cluster:
         processes = [
             host.start(sys.executable, SCRIPT, str(index), str(hosts), str(ranks), stdout=subprocess.PIPE)
@@ -25,5 +26,6 @@ def test_default_sends_less_than_a_bf16_ring(tmp_path, hosts, ranks):
         sent = [json.loads(process.communicate()[0]) for process in processes]
     print(sent)
     ring = 2 * (1 - 1 / (hosts * ranks))  # elements per parameter; a ring all-reduce leaves each host once
-    assert 0.4 < max(host["gossip"] for host in sent) <= 0.65 * 2 * ring
+    signs = math.log2(hosts) / 8  # one bit per hop
+    assert signs < max(host["gossip"] for host in sent) <= (0.32 if hosts <= 4 else 0.48)
     assert max(host["exact"] for host in sent) <= 1.5 * 4 * ring

@@ -36,6 +36,7 @@ backend_sources = files('gpu_affinity_test.cc')
 backend_args = [fabric_process_arg,
   '-DDGX_H100="@0@"'.format(meson.project_source_root() / 'tests/cli/machines/dgx-h100.xml')]
 backend_tests = {}
+backend_options = fabric_options
 if ucx_dep.found()
   subdir('ucx')
 endif
@@ -46,14 +47,16 @@ if libfabric_dep.found()
     dependencies: libfabric_dep)
   backend_sources += files('libfabric/ofi_test.cc')
   backend_args += '-DFAKE_EFA="@0@"'.format(fake_efa.full_path())
-  backend_tests += {'libfabric': ['Efa.*:Ofi*', {'depends': fake_efa}]}
+  backend_tests += {'libfabric': ['Efa.*:Ofi*']}
+  # The program loads this library at start-up, whichever tests it runs.
+  backend_options += {'depends': fabric_options['depends'] + fake_efa}
 endif
 transports_test = executable('transports_test', backend_sources,
   'common/ring_test.cc', 'common/shared_memory_test.cc', 'common/shm_transport_test.cc',
   'common/wire_test.cc', 'cuda_memory_test.cc', 'fabric_wireup_test.cc', 'tcp/tcp_test.cc',
   cpp_args: backend_args, link_with: fabric_backends, override_options: unoptimized,
   dependencies: [libfabric_dep, transports_dep, gtest_dep, gmock_dep])
-gtests += {'program': transports_test, 'common': fabric_options, 'tests': backend_tests + {
+gtests += {'program': transports_test, 'common': backend_options, 'tests': backend_tests + {
   'cuda-memory': ['*/CudaMemory.*:FakeCuda*:NoCuda.*'],
   'fabric-wire-up': ['*/FabricWireUp.*'],
   'fabric-wire-up-stress': ['*/FabricWireUpChaos.*', {'suite': 'chaos', 'timeout': 900}],

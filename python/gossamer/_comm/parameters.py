@@ -116,7 +116,7 @@ class FlatParameters:
 
     def positions(self, parameters: Iterable[Tensor]) -> list[int]:
         """Returns the indices of those parameters that are part of the vector."""
-        return [self.index[id(p)] for p in parameters if id(p) in self.index]
+        return [index for index in map(self.index.get, map(id, parameters)) if index is not None]
 
     def new_header(self) -> Tensor:
         """Allocates the first segment of a segmented vector."""

@@ -75,13 +75,14 @@ class _Sketcher:
     def _project(self, gradient: Tensor) -> Tensor:
         left = None  # vectors and matrices with few rows are taken whole
         if gradient.ndim > 1:
-            left = self._left.get((len(gradient), gradient.dtype))
-        if left is not None and gradient.is_sparse and gradient.sparse_dim() == 1:
-            return (left.index_select(1, gradient._indices()[0]) @ gradient._values().flatten(1)).view(-1)
-        matrix = _as_matrix(gradient.to_dense())
+            left = self._left.get((gradient.shape[0], gradient.dtype))
+        if gradient.is_sparse:
+            if left is not None and gradient.sparse_dim() == 1:
+                return (left.index_select(1, gradient._indices()[0]) @ gradient._values().flatten(1)).view(-1)
+            gradient = gradient.to_dense()
         if left is not None:
-            matrix = left @ matrix
-        return matrix.reshape(-1)
+            gradient = torch.mm(left, gradient.flatten(1))
+        return gradient.flatten()
 
 
 def _as_matrix(tensor: Tensor) -> Tensor:

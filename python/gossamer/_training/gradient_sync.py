@@ -137,6 +137,8 @@ class GradientSync:
 
     def gradient_ready(self, index: int, may_overlap: bool) -> None:
         """Takes a parameter's new gradient. If the pass is going to reduce, sends what is complete."""
+        if not self.needs_all_gradients:  # they stay in this process
+            return
         sends = may_overlap and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
         # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
         sends = sends and self._communicates and not self._guard.may_block()

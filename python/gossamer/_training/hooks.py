@@ -68,7 +68,8 @@ class BackwardHooks:
     def _process(self, index: int) -> None:
         self._indices.add(index)
         self._on_gradient(index)
-        self._schedule()
+        if torch._C._current_graph_task_id() not in self._tasks:  # the decorator costs more than this test
+            self._schedule()
 
     @torch.compiler.disable
     def _schedule(self, *_: object) -> None:

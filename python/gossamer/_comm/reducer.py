@@ -267,7 +267,7 @@ class Reducer:
             elif dense and local(gradient).data_ptr() != view.data_ptr():
                 local(gradient).copy_(view)
             elif sparse and not dense:
-                parameter.grad = view.to_sparse(1).to(parameter.dtype)
+                parameter.grad = _nonzero_rows(view).to(parameter.dtype)
         if self._segmented:
             self._allocate()  # drops the references, so that zero_grad() frees the gradients
 
@@ -309,3 +309,11 @@ class ExactReducer(Reducer):
 
     def _send(self, segments: list[Tensor], lr: float) -> None:
         self._comm.average_gradient(segments)
+
+
+def _nonzero_rows(table: Tensor) -> Tensor:
+    """Returns ``table.to_sparse(1)``, which would list every nonzero element to find the rows."""
+    rows = table.reshape(len(table), -1).any(1).nonzero().T
+    return torch.sparse_coo_tensor(
+        rows, table[rows[0]], table.shape, is_coalesced=True, check_invariants=False
+    )

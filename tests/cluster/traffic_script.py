@@ -14,7 +14,7 @@ import torch
 from gossamer import join
 
 HOST, HOSTS, RANKS = map(int, sys.argv[1:])
-STEPS = {"exact": 4, "gossip": 20}
+STEPS = {"exact": 4, "gossip": 16, "spikes": 16}
 
 
 def sent_bytes(gossip):
@@ -36,18 +36,24 @@ def train(local_rank):
     os.environ.update({name: str(value) for name, value in variables.items()})
     os.environ.update(MASTER_ADDR="n1", MASTER_PORT="29500")
     torch.manual_seed(rank)
-    model = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(4)))
-    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    table = torch.nn.Embedding(3072, 256, sparse=True)
+    layers = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(4)))
+    model = torch.nn.Sequential(table, layers)
+    optimizers = [torch.optim.SparseAdam(table.parameters()), torch.optim.AdamW(layers.parameters())]
     size, result = sum(parameter.numel() for parameter in model.parameters()), {}
     with join(
-        model, optimizer, exact_steps=STEPS["exact"], out=None, timeouts={"heartbeat": "120 s"}
+        model, optimizers, exact_steps=STEPS["exact"], out=None, timeouts={"heartbeat": "120 s"}
     ) as gossip:
         for phase, steps in STEPS.items():
             before = sent_bytes(gossip)
-            for _ in range(steps):
-                optimizer.zero_grad()
-                model(torch.randn(2, 256)).square().mean().backward()
-                optimizer.step()
+            for step in range(steps):
+                if phase == "spikes" and step % 4 == 0 and HOST == 0:
+                    layers[0].weight.data += 0.1
+                model.zero_grad()
+                model(torch.randint(3072, (32,))).square().mean().backward()
+                gossip.clip_grad_norm_(1.0)
+                for optimizer in optimizers:
+                    optimizer.step()
             result[phase] = (sent_bytes(gossip) - before) / steps / size
     if local_rank == 0:
         print(json.dumps(result), flush=True)

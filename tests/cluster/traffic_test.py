@@ -15,7 +15,12 @@ SCRIPT = Path(__file__).with_name("traffic_script.py")
 
 
 @pytest.mark.parametrize(
-    ("hosts", "ranks"), [(2, 4), *(pytest.param(hosts, 8, marks=pytest.mark.long) for hosts in (2, 4, 8))]
+    ("hosts", "ranks"),
+    [
+        (2, 4),
+        (4, 1),
+        *(pytest.param(*size, marks=pytest.mark.long) for size in [(8, 1), (16, 1), (2, 8), (4, 8), (8, 8)]),
+    ],
 )
 def test_default_sends_about_one_bit_per_hop(tmp_path, hosts, ranks):
     with Cluster(hosts, tmp_path) as cluster:
@@ -27,5 +32,7 @@ def test_default_sends_about_one_bit_per_hop(tmp_path, hosts, ranks):
     print(sent)
     ring = 2 * (1 - 1 / (hosts * ranks))  # elements per parameter; a ring all-reduce leaves each host once
     signs = math.log2(hosts) / 8  # one bit per hop
-    assert signs < max(host["gossip"] for host in sent) <= (0.32 if hosts <= 4 else 0.48)
+    limit = {2: 0.32, 4: 0.32, 8: 0.48, 16: 0.64}[hosts]
+    for phase in "gossip", "spikes":
+        assert signs < max(host[phase] for host in sent) <= limit
     assert max(host["exact"] for host in sent) <= 1.5 * 4 * ring

@@ -40,9 +40,7 @@ def installed(methods: list[str]) -> list[str]:
 
 
 def resized(case: Case, args: argparse.Namespace) -> Case:
-    steps = args.steps or case.steps
-    exact_steps = case.exact_steps and case.exact_steps * steps // case.steps
-    return dataclasses.replace(case, peers=args.peers or case.peers, steps=steps, exact_steps=exact_steps)
+    return dataclasses.replace(case, peers=args.peers or case.peers, steps=args.steps or case.steps)
 
 
 def run_stopwatch(args: argparse.Namespace) -> int:

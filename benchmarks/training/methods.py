@@ -184,6 +184,7 @@ METHODS = {
         configurable=False,
     ),
     "default": _ours("default", {}, exact_start=True),
+    "8-bit": _ours("8-bit models", {"compression": "dither8"}, exact_start=True),
     "choco-sgd": _ours("CHOCO-SGD", {"algorithm": "choco-sgd", "preset": "tuned"}, exact_start=True),
     "ad-psgd": _ours("AD-PSGD", {"algorithm": "ad-psgd", "preset": "tuned"}, exact_start=True),
     "diloco": _ours("DiLoCo", {"algorithm": "diloco"}, tuned=True, period=DILOCO_PERIOD),

@@ -45,23 +45,17 @@ class Case:
     peers: int
     steps: int
     lr: float  # also where a search for the best learning rate starts
-    exact_steps: int | None = None  # of Gossamer's methods that have an exact start; by default, their own
-
-
-def _real(workload: str, peers: int, steps: int, lr: float) -> Case:
-    """A case with a usual learning rate, and an exact start of a tenth of the run."""
-    return Case(workload, peers, steps, lr, exact_steps=steps // 10)
 
 
 CASES = {
-    "minilm": _real("minilm", 8, 120, 5e-5),
-    "distilgpt2": _real("distilgpt2", 4, 120, 5e-5),
-    "lora": _real("lora", 4, 120, 5e-4),
-    "vit": _real("vit", 8, 120, 1e-4),
-    "embedding": _real("embedding", 4, 100, 5e-4),
-    "recommender": _real("recommender", 8, 500, 0.04),
-    "gpt": _real("gpt", 8, 400, 0.001),
-    "muon": _real("muon", 8, 200, 0.01),
+    "minilm": Case("minilm", 8, 120, 5e-5),
+    "distilgpt2": Case("distilgpt2", 4, 120, 5e-5),
+    "lora": Case("lora", 4, 120, 5e-4),
+    "vit": Case("vit", 8, 120, 1e-4),
+    "embedding": Case("embedding", 4, 100, 5e-4),
+    "recommender": Case("recommender", 8, 500, 0.04),
+    "gpt": Case("gpt", 8, 400, 0.001),
+    "muon": Case("muon", 8, 200, 0.01),
     "transformer-8": Case("transformer", 8, 800, 0.01),
     "transformer-16": Case("transformer", 16, 800, 0.02),
     "transformer-64": Case("transformer", 64, 500, 0.02),
@@ -89,9 +83,7 @@ class _Run:
 
     def __init__(self, method: str, case: Case, lr: float, seed: int, settings: dict[str, Any]) -> None:
         self.method, self.case, self.lr, self.seed = METHODS[method], case, lr, seed
-        if self.method.exact_start:
-            settings = {"exact_steps": case.exact_steps} | settings
-        self.settings = {key: value for key, value in settings.items() if value is not None}
+        self.settings = settings
         self.workload = load(case.workload)
         self.ranks = 1 if self.method.linear else case.peers
 
@@ -148,7 +140,7 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
         case: What to train.
         lr: The peak learning rate.
         seed: Selects the initial weights and the batches.
-        settings: Config keys that override those of a Gossamer method or the case. None selects the default.
+        settings: Config keys that override those of a Gossamer method.
     """
     run = _Run(method, case, lr, seed, settings)
     gc.freeze()  # a collection would copy the pages of forked ranks
@@ -231,5 +223,5 @@ class QualityBenchmark:
         return Quality(lr, [self.result(method, case, lr, seed + 1) for seed in range(seeds)])
 
     def result(self, method: str, case: Case, lr: float, seed: int) -> Result:
-        key = [case.workload, case.peers, case.steps, case.exact_steps, lr, seed]
+        key = [case.workload, case.peers, case.steps, lr, seed]
         return Result(*self.cache.get(method, key, lambda settings: train(method, case, lr, seed, settings)))

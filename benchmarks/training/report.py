@@ -61,10 +61,11 @@ def step_time_table(timings: dict[str, dict[int, list[dict[str, float]]]]) -> st
     for method, links in timings.items():
         seconds = [statistics.median(run["seconds"] for run in runs) for runs in links.values()]
         traffic = statistics.median(run["bytes"] for runs in links.values() for run in runs)
-        times = [f"{1000 * value:.0f}" for value in seconds]
+        cpu_seconds = statistics.median(run["cpu_seconds"] for runs in links.values() for run in runs)
+        times = [f"{1000 * value:.0f}" for value in (cpu_seconds, *seconds)]
         rows.append([METHODS[method].label, f"{traffic:.2f}", *times, f"{seconds[-1] / seconds[0]:.2f}"])
     rates = map(_rate, next(iter(timings.values())))
-    return _table("Milliseconds per step:", ["Method", "Bytes per parameter", *rates, "Ratio"], rows)
+    return _table("Milliseconds per step:", ["Method", "Bytes per parameter", "CPU", *rates, "Ratio"], rows)
 
 
 def _runs(watch: Stopwatch, name: str) -> dict[str, Run]:

@@ -112,14 +112,16 @@ def launch_on_hosts(
 
 
 def time_steps(name: str, megabits: int, setup: Setup, settings: dict[str, Any]) -> dict[str, float]:
-    """Returns mean ``seconds`` per step after the exact start, and ``bytes`` per step, rank and parameter."""
+    """Returns the means of a step after the exact start: ``seconds``, ``cpu_seconds`` of all threads of a rank,
+    and ``bytes`` per rank and parameter.
+    """
     method = METHODS[name]
     # Connecting to all neighbours takes log2(peers) exchanges.
     untimed = START_STEPS + (setup.peers - 1).bit_length() * method.period
     timed = method.period * max(2, -(-setup.timed_steps // method.period))
     settings = {"transport": "tcp"} | ({"exact_steps": START_STEPS} if method.exact_start else {}) | settings
 
-    def run_rank(index: int) -> list[tuple[float, int]]:
+    def run_rank(index: int) -> list[tuple[float, int, float]]:
         torch.manual_seed(0)
         model = EmulatedModel(setup.parameters, setup.compute_ms / 1000)
         torch.manual_seed(index)
@@ -131,13 +133,15 @@ def time_steps(name: str, megabits: int, setup: Setup, settings: dict[str, Any])
             for steps in untimed, timed:
                 for _ in range(steps):
                     loop.step([torch.randn(1, model.width)], 1e-4)
-                marks.append((time.monotonic(), sent_bytes()))
+                marks.append((time.monotonic(), sent_bytes(), time.process_time()))
         return marks
 
     starts, ends = zip(*launch_on_hosts(run_rank, setup.peers, megabits))
     sent = sum(end[1] - start[1] for start, end in zip(starts, ends))
+    cpu_seconds = sum(end[2] - start[2] for start, end in zip(starts, ends))
     parameters = sum(parameter.numel() for parameter in EmulatedModel(setup.parameters, 0).parameters())
     return {
         "seconds": (max(ends)[0] - max(starts)[0]) / timed,
+        "cpu_seconds": cpu_seconds / setup.peers / timed,
         "bytes": sent / setup.peers / timed / parameters,
     }

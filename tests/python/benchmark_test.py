@@ -111,12 +111,12 @@ def test_quality_table():
     assert table.endswith("| 3.000 | 1.500 | +0.500 (+0.500 to +0.500) | 75.0% | 12.50% |\n")
 
 
-def test_case_sets_the_exact_start():
-    def loss(method, exact_steps):
-        case = dataclasses.replace(CASES["recommender"], peers=2, steps=40, exact_steps=exact_steps)
-        return train(method, case, case.lr, 1, {}).loss
+def test_settings_reach_the_run():
+    def loss(method, **settings):
+        case = dataclasses.replace(CASES["recommender"], peers=2, steps=40)
+        return train(method, case, case.lr, 1, settings).loss
 
-    assert loss("default", 40) == pytest.approx(loss("ddp", 40), rel=1e-5) != loss("default", 1)
+    assert loss("default", exact_steps=40) == pytest.approx(loss("ddp"), rel=1e-5) != loss("default")
 
 
 def test_ranks_draw_the_samples_of_one_process():

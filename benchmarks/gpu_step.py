@@ -22,7 +22,11 @@ import gossamer
 LIMIT = 1.1  # of the default, relative to DDP
 WARM_UP_STEPS = 4
 # The arguments of join(), or None for DDP.
-METHODS: dict[str, dict[str, Any] | None] = {"DDP": None, "Default": {"exact_steps": 0}, "Exact start": {}}
+METHODS: dict[str, dict[str, Any] | None] = {
+    "DDP": None,
+    "Default": {"exact_steps": 0},
+    "Exact start": {"exact_steps": 1_000_000},
+}
 
 
 def run_rank(settings: dict[str, Any] | None, args: argparse.Namespace) -> float:

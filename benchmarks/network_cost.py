@@ -27,7 +27,7 @@ METHODS: dict[str, dict[str, Any] | None] = {
     "DDP": None,
     "DDP, bf16 hook": None,
     "Default": {"exact_steps": 0},
-    "Exact start": {},
+    "Exact start": {"exact_steps": 1_000_000},
     "All-reduce": {"algorithm": "all-reduce"},
 }
 

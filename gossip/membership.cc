@@ -11,7 +11,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x56535347;  // "GSSV"
-constexpr std::uint16_t kVersion = 7;
+constexpr std::uint16_t kVersion = 8;
 enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5, links = 6 };
 enum PromiseFlag : std::uint8_t { kClosed = 1, kViewsPending = 2 };
 
@@ -125,9 +125,10 @@ void Membership::learn(PeerId peer, Incarnation incarnation) {
   if (join_requested_ && !member_) send_join_request();
 }
 
-void Membership::request_join() {
+void Membership::request_join(Round first_round, std::uint64_t first_step) {
   GOSSAMER_CHECK(!member_, "request_join() called by a member");
   join_requested_ = true;
+  requested_starts_[setup_.self] = {first_round, first_step};
   send_join_request();
 }
 
@@ -135,6 +136,8 @@ void Membership::request_join() {
 void Membership::send_join_request() {
   Writer writer = begin(Kind::apply);
   writer.put(setup_.incarnation);
+  writer.put(requested_starts_[setup_.self].first);
+  writer.put(requested_starts_[setup_.self].second);
   messages_.push_back({kAllPeers, {writer.view().begin(), writer.view().end()}});
 }
 
@@ -281,6 +284,11 @@ void Membership::count_promises() {
     if (promised == proposal_->promises.end()) return;
     first = std::max(first, promised->second);
   }
+  for (const auto& [peer, start] : requested_starts_) {
+    if (proposal_->incarnations[peer] == 0 || survives(peer)) continue;
+    first = std::max(first, start.first);
+    set_step(start.second);
+  }
   // A link is used again only after the engines at both ends have discarded its earlier payloads.
   View next{proposal_->ballot.number,
             setup_.rounds_shared ? first : 0,
@@ -411,7 +419,10 @@ Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round n
   const auto kind = reader.get<Kind>();
   if (kind == Kind::apply) {
     const auto incarnation = reader.get<Incarnation>();
+    const auto first_round = reader.get<Round>();
+    const auto first_step = reader.get<std::uint64_t>();
     if (!reader.ok() || reader.left() > 0) return corrupt();
+    if (incarnation >= join_requests_[from]) requested_starts_[from] = {first_round, first_step};
     join_requests_[from] = std::max(join_requests_[from], incarnation);
     return {};
   }

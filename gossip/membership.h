@@ -77,8 +77,9 @@ class Membership {
   // An event from the data transport: the link to a peer has broken or has been restored.
   void set_reachable(PeerId peer, Incarnation incarnation, bool reachable);
 
-  // This joining peer has a model and asks the members to include it.
-  void request_join();
+  // This joining peer has a model and asks the members to include it, in a view that begins no earlier than
+  // the given round and step.
+  void request_join(Round first_round = 0, std::uint64_t first_step = 0);
   // Stops admitting peers at the end of a run. Returns true if no later view can admit one while this peer is
   // alive. Returns false during a view change; retry after that view is installed.
   bool close();
@@ -178,7 +179,9 @@ class Membership {
   std::optional<Proposal> proposal_;
   std::vector<Incarnation> ended_;          // latest dead incarnation of each rank
   std::vector<Incarnation> join_requests_;  // latest incarnation of each rank that has asked to join
-  std::map<PeerId, Incarnation> left_;      // latest incarnation that announced its departure
+  // The round and step that each rank has asked for, including this one.
+  std::map<PeerId, std::pair<Round, std::uint64_t>> requested_starts_;
+  std::map<PeerId, Incarnation> left_;  // latest incarnation that announced its departure
   std::map<PeerId, Incarnation> unreachable_;
   std::map<PeerId, LinkReport> link_reports_;  // the latest of each member, including this one
   // State of a joining peer.

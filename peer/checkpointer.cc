@@ -58,6 +58,13 @@ Result<> Checkpointer::create_run_id() {
 Result<> Checkpointer::begin_attempt() {
   GOSSAMER_TRY_ASSIGN(attempt_, agree_on_attempt(*peer_.session, peer_.clock));
   if (tracks_directories()) member_directories_.begin(peer_.session->group());
+  return share_attempt();
+}
+
+// The files of a node form a checkpoint only if they belong to the same attempt.
+Result<> Checkpointer::share_attempt() {
+  GOSSAMER_TRY_ASSIGN(const auto attempts, peer_.options.local_group.all_gather(std::to_string(attempt_)));
+  attempt_ = std::stoull(attempts.front());
   return {};
 }
 
@@ -105,13 +112,13 @@ void Checkpointer::record_membership() {
   record_run_id();
   if (tracks_directories()) member_directories_.poll(peer_.session->group());
   // Until the first step, resume() may still need the lists of the previous attempt.
-  if (peer_.elastic() && peer_.has_stepped() && !directory_.empty())
+  if (peer_.elastic() && peer_.has_stepped() && !directory_.empty() && peer_.options.local_group.is_leader())
     coordinator_->record_members(directory_, attempt_);
 }
 
 // Without this record, a restart only waits.
 void Checkpointer::record_no_members(std::uint32_t view) const {
-  if (peer_.has_stepped() && !directory_.empty())
+  if (peer_.has_stepped() && !directory_.empty() && peer_.options.local_group.is_leader())
     (void)write_member_list(directory_, *peer_.options.session.rank, {attempt_, view, {}}).has_value();
 }
 
@@ -153,12 +160,12 @@ Result<> Checkpointer::start_clocks() {
 }
 
 void Checkpointer::forward_stop_request() {
-  if (peer_.stop_requested && enabled()) coordinator_->request_stop();
+  if (peer_.stops() && enabled()) coordinator_->request_stop();
 }
 
 // All peers must decide exactly once per step, however often their loops reach the boundary.
 Result<> Checkpointer::save_if_due() {
-  if (!enabled()) return peer_.stop_requested ? fail(Errc::interrupted, "asked to stop") : Result<>();
+  if (!enabled()) return peer_.stops() ? fail(Errc::interrupted, "asked to stop") : Result<>();
   saves_between_steps_ = true;
   if (std::exchange(decided_step_, peer_.steps) == peer_.steps) return {};
   forward_stop_request();
@@ -217,11 +224,14 @@ Result<> Checkpointer::end_loop(std::uint64_t completed, std::uint64_t total, st
   if (std::exchange(loop_end_, peer_.steps) == peer_.steps || !enabled()) return {};
   allow_rerun();
   // The time of the last checkpoint would distort the comparison of short runs.
-  const Result<> status = peer_.reporter->untimed([this] { return save_loop_end(); });
+  const LocalGroup& group = peer_.options.local_group;
+  const Result<> status = group.agree(peer_.reporter->untimed([this] { return save_loop_end(); }));
   // The last rounds repair these.
   const bool repairable = !status && peer_.elastic() &&
                           (status.error().code == Errc::evicted || status.error().code == Errc::diverged);
-  return repairable ? Result<>() : status;
+  if (!repairable) return status;
+  group.forget_failure();
+  return {};
 }
 
 Result<> Checkpointer::save_loop_end() {
@@ -334,6 +344,7 @@ Result<> Checkpointer::check_former_members(const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const Restart restart,
                       find_former_members(*peer_.session, started_with_, directory, peer_.clock, peer_.log));
   attempt_ = restart.attempt;
+  GOSSAMER_TRY(share_attempt());
   if (restart.missing.empty()) return {};
   const std::string problem =
       fmt::format("the job is restarting without its former member{} {}",
@@ -351,6 +362,10 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
                                                                  bool continues) {
   Manifest run = describe_run();
   GOSSAMER_TRY_ASSIGN(run.run, identify_run(*peer_.session, directory, continues));
+  if (peer_.node_membership) {  // a node may have failed after only some processes had heard from it
+    GOSSAMER_TRY_ASSIGN(const auto runs, peer_.options.local_group.all_gather(run.run));
+    run.run = runs.front();
+  }
   if (continues && !run.run.empty()) run_ = run.run;
   if (peer_.elastic() && continues) GOSSAMER_TRY(check_former_members(directory));
   GOSSAMER_TRY_ASSIGN(

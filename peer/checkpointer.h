@@ -89,6 +89,7 @@ class Checkpointer {
   // The identity of the run: new, or transferred from a member to a joining peer.
   Result<> create_run_id();
   Result<> begin_attempt();
+  Result<> share_attempt();
   void next_attempt() { ++attempt_; }
   void save_identity(Writer& to) const;
   Result<> load_identity(Reader& from);

@@ -42,9 +42,13 @@ PeerContext::PeerContext(const RunConfig& run, WorkerOptions worker, const Clock
       options(std::move(worker)),
       clock(time),
       log(messages),
-      full_layout(options.full_size > 0 ? Layout::flat(options.full_size) : options.layout) {}
+      full_layout(options.full_size > 0 ? Layout::flat(options.full_size) : options.layout) {
+  options.local_group.elastic = elastic() && options.local_group.size > 1;
+  if (options.local_group.elastic) node_membership.emplace(*this);
+}
 
 std::size_t PeerContext::member_count() const {
+  if (node_membership) return node_membership->member_count();
   std::size_t count = 0;
   for (PeerId peer = 0; peer < session->group().size(); ++peer) count += session->group().member(peer);
   return count;

@@ -7,6 +7,7 @@
 #include <string>
 
 #include "peer/job_progress.h"
+#include "peer/node_membership.h"
 #include "peer/sample_exchange.h"
 #include "peer/sketch_queue.h"
 #include "peer/worker.h"
@@ -32,6 +33,8 @@ class PeerContext {
   bool has_stepped() const { return stage != PeerStage::ready; }
   bool finished() const { return stage == PeerStage::finished || stage == PeerStage::saved; }
   std::size_t member_count() const;
+  // Whether to act on a stop request. The processes of an elastic node do so at the same step boundary.
+  bool stops() const { return node_membership ? node_membership->stops() : stop_requested.load(); }
   const std::string& output_dir() const { return reporter->directory(); }
   // The part of a full vector, and of the model, that this process exchanges.
   Vector slice(Vector full) const;
@@ -72,12 +75,14 @@ class PeerContext {
   std::unique_ptr<SketchQueue> sketches;
   std::atomic<Duration> hang_extension{};  // read by the session's watchdog thread
   std::unique_ptr<Reporter> reporter;
-  std::unique_ptr<Session> session;  // null while the peer is rejoining
+  std::optional<NodeMembership> node_membership;  // if this process belongs to a node of an elastic run
+  std::unique_ptr<Session> session;               // null while the peer is rejoining
   std::unique_ptr<SampleExchange> samples;
   TrainingState* state = nullptr;
 
   PeerStage stage = PeerStage::ready;
   std::uint64_t steps = 0;  // this peer's own count
+  std::uint64_t rejoins = 0;
   JobProgress progress{*this};
   std::optional<double> last_lr;  // of the last step of this process
   Time step_started;

@@ -38,7 +38,9 @@ Result<bool> Evaluator::begin(Attendance attendance) {
   GOSSAMER_TRY(assemble());
   // The collectives of a peer that has only just joined, or has been evicted, cover only itself.
   joint_ = !awaited_.empty() || peer_.member_count() == 1;
-  return joint_;
+  if (!peer_.node_membership) return joint_;
+  GOSSAMER_TRY_ASSIGN(const auto findings, peer_.options.local_group.all_gather(joint_ ? "joint" : ""));
+  return !std::ranges::max(findings).empty();
 }
 
 // A collective would not do, because a peer that has finished must keep serving the rounds of the others.

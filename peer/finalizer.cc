@@ -20,10 +20,11 @@ Result<FinalModel> Finalizer::finish(const FinishOptions& options) {
   GOSSAMER_TRY_ASSIGN(const auto directories, peer_.options.local_group.all_gather(peer_.output_dir()));
   has_output_ = !directories.front().empty();
   Evaluation local{kUnknown, kUnknown};
-  Result<FinalModel> model = reach_final_model(options, local);
+  const LocalGroup& group = peer_.options.local_group;
+  Result<FinalModel> model = group.agree(reach_final_model(options, local));
   while (!model && !peer_.options.caller_rejoins && recovery_.can_rejoin(model.error())) {
     GOSSAMER_TRY(recovery_.rejoin(model.error()));
-    model = reach_final_model(options, local);
+    model = group.agree(reach_final_model(options, local));
   }
   if (model && !options.combines) checkpoints_.save_uneven_end();
   if (!model || !options.combines) return model;
@@ -49,6 +50,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   GOSSAMER_TRY(recovery_.load_received_state());
   // Session::finish() checks the weights, whose fault would be the cause of one in the state.
   if (const Result<> healthy = peer_.check_state(); !healthy) return peer_.check_weights_and_state();
+  if (peer_.node_membership) GOSSAMER_TRY(peer_.node_membership->poll());
   GOSSAMER_TRY(peer_.progress.finish());
   GOSSAMER_TRY(checkpoints_.begin_finish());
   if (const auto* const estimator = peer_.state->lr_scale_estimator())
@@ -72,6 +74,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
     return fail(Errc::interrupted, "asked to stop");
   }
   peer_.reporter->stop_counters();
+  GOSSAMER_TRY(peer_.options.local_group.agree(Result<>()));  // the callbacks have collectives of their own
   GOSSAMER_TRY(peer_.gather_model());
   peer_.stage = PeerStage::finished;
   if (options.after_rounds) GOSSAMER_TRY(options.after_rounds());
@@ -100,7 +103,7 @@ Result<std::optional<PeerId>> Finalizer::final_source() {
 }
 
 Result<FinalModel> Finalizer::combine(Vector result) {
-  GOSSAMER_TRY_ASSIGN(const auto source, final_source());
+  GOSSAMER_TRY_ASSIGN(auto source, final_source());
   const auto combined =
       combine_models(*peer_.session, peer_.device.get(), peer_.model(), peer_.slice(result), source);
   // The replica with the most steps has failed, so the next one takes its place.
@@ -112,6 +115,10 @@ Result<FinalModel> Finalizer::combine(Vector result) {
     GOSSAMER_TRY_ASSIGN(const auto slices, peer_.options.local_group.all_gather(fmt::format("{}", squared)));
     squared = 0;
     for (const std::string& slice : slices) squared += std::strtod(slice.c_str(), nullptr);
+  }
+  if (source && peer_.node_membership) {  // it may have failed after sending only some of the slices
+    GOSSAMER_TRY_ASSIGN(const auto sources, peer_.options.local_group.all_gather(std::to_string(*source)));
+    source = static_cast<PeerId>(std::stoul(sources.front()));
   }
   return FinalModel{std::sqrt(squared), source};
 }
@@ -244,8 +251,11 @@ void Finalizer::abort(const Error& error) {
   // An asynchronous peer has not saved at the end of its loop.
   const bool after_loop =
       find_algorithm(peer_.config.algorithm)->asynchronous && checkpoints_.loop_end_ == peer_.steps;
-  if (peer_.finished() || after_loop || is_secondary_failure(error.code) || error.code == Errc::evicted ||
-      (error.code == Errc::interrupted && peer_.stop_requested && !coordinator.should_stop()))
+  // The other members would wait for a checkpoint that lacks the shard of the lost process.
+  const bool lost_sibling = peer_.node_membership && error.code == Errc::peer_gone;
+  if (!lost_sibling &&
+      (peer_.finished() || after_loop || is_secondary_failure(error.code) || error.code == Errc::evicted ||
+       (error.code == Errc::interrupted && peer_.stop_requested && !coordinator.should_stop())))
     checkpoints_.save_emergency();
   // The members count the failures of their program, which those of another job's must not add to.
   const bool foreign = error.code == Errc::internal && checkpoints_.may_be_foreign();

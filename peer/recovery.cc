@@ -10,6 +10,8 @@
 namespace gossamer {
 namespace {
 
+constexpr Duration kNodePause = std::chrono::milliseconds(100);
+
 Result<> load_member_state(TrainingState& state, std::span<const std::byte> bytes) {
   GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(bytes));
   return state.load(file.state(), StateSource::peer);
@@ -18,6 +20,7 @@ Result<> load_member_state(TrainingState& state, std::span<const std::byte> byte
 }  // namespace
 
 void Recovery::disconnect(const Error& cause) {
+  if (!peer_.session) return;  // only the leader of its node had connected
   peer_.session->abort(cause);
   peer_.reporter->detach();
   checkpoints_.detach();
@@ -43,6 +46,7 @@ Result<> Recovery::report_bad_update(const Error& cause) {
 
 Result<> Recovery::rejoin(Error cause) {
   peer_.progress.end_iteration();  // the collectives of rejoining are not the loop's
+  ++peer_.rejoins;
   const bool bad_update = cause.code == Errc::diverged;
   if (bad_update)
     GOSSAMER_TRY(report_bad_update(cause));
@@ -62,7 +66,7 @@ Result<> Recovery::rejoin(Error cause) {
   disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = peer_.clock.now() + peer_.config.timeouts.rejoin;
   Result<> status;
-  while (!(status = reconnect(Reader(algorithm.view()), view))) {
+  while (!(status = peer_.options.local_group.agree(reconnect(Reader(algorithm.view()), view)))) {
     if (peer_.session) {
       former = peer_.session->group().former_run();
       disconnect(status.error());
@@ -106,6 +110,7 @@ Result<> Recovery::reconnect(Reader algorithm, std::uint32_t view) {
                  peer_.progress.step());
   GOSSAMER_TRY(peer_.session->start(*this));
   peer_.progress.session_started();
+  if (peer_.node_membership) GOSSAMER_TRY(peer_.node_membership->started());
   checkpoints_.next_attempt();  // the view numbers start again
   GOSSAMER_TRY(peer_.reporter->begin(*peer_.session));
   GOSSAMER_TRY(checkpoints_.load_algorithm_state(algorithm));
@@ -133,17 +138,33 @@ Result<> Recovery::wait_for_min_peers() {
     peer_.reporter->event(
         {Event::Kind::quorum_lost, peer_.session->group().rank(), problem + "; waiting for more"});
   if (!pause_deadline_) pause_deadline_ = peer_.clock.now() + peer_.config.timeouts.rejoin;
-  Result<> status;
-  GOSSAMER_TRY(peer_.session->group().wait([&] {
-    status = peer_.session->poll();
+  for (;;) {
+    GOSSAMER_TRY(poll());
     // The transfer to a joining peer has its own timeout.
     for (PeerId peer = 0; peer < peer_.session->group().size(); ++peer)
       if (peer_.session->group().alive(peer) && !peer_.session->group().member(peer))
         pause_deadline_ = peer_.clock.now() + peer_.config.timeouts.rejoin;
-    return !status || !below_min_peers() || peer_.clock.now() > *pause_deadline_;
-  }));
-  if (!status || !below_min_peers()) return status;
-  return fail(Errc::peer_gone, problem + "; start more peers within timeouts.rejoin");
+    GOSSAMER_TRY_ASSIGN(const bool pauses, decide_for_node(below_min_peers()));
+    if (!pauses) return {};
+    if (peer_.options.local_group.is_leader() && peer_.clock.now() > *pause_deadline_)
+      return fail(Errc::peer_gone, problem + "; start more peers within timeouts.rejoin");
+    // Waits for one event. The processes of a node wait for the same time instead, or one that is sending its
+    // state would make progress only as often as the others wake up.
+    const Time until = peer_.clock.now() + (peer_.node_membership ? kNodePause : Duration());
+    bool woke = false;
+    GOSSAMER_TRY(
+        peer_.session->group().wait([&] { return std::exchange(woke, true) && peer_.clock.now() >= until; }));
+  }
+}
+
+Result<bool> Recovery::decide_for_node(bool own) const {
+  if (!peer_.node_membership) return own;
+  GOSSAMER_TRY_ASSIGN(const auto decisions, peer_.options.local_group.all_gather(own ? "yes" : ""));
+  return !decisions.front().empty();
+}
+
+Result<> Recovery::poll() {
+  return peer_.node_membership ? peer_.node_membership->poll() : peer_.session->poll();
 }
 
 Result<> Recovery::load_received_state() {
@@ -152,6 +173,7 @@ Result<> Recovery::load_received_state() {
 }
 
 Result<> Recovery::repair(Result<> status) {
+  status = peer_.options.local_group.agree(std::move(status));
   return !status && can_rejoin(status.error()) ? rejoin(status.error()) : status;
 }
 
@@ -169,7 +191,10 @@ void Recovery::exchanged(const Result<>& status) {
 }
 
 Result<> Recovery::require_min_peers() {
-  if (below_min_peers()) GOSSAMER_TRY(wait_for_min_peers());
+  if (peer_.member_count() < peer_.config.membership.min_peers) {
+    GOSSAMER_TRY_ASSIGN(const bool pauses, decide_for_node(below_min_peers()));
+    if (pauses) GOSSAMER_TRY(wait_for_min_peers());
+  }
   if (pause_deadline_ && peer_.member_count() >= peer_.config.membership.min_peers) pause_deadline_.reset();
   return {};
 }

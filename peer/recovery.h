@@ -26,12 +26,14 @@ class Recovery final : public ModelState {
   // See the Worker methods of the same names.
   bool can_rejoin(const Error& error) const;
   Result<> rejoin(Error cause);
-  // Returns `status`, or the result of rejoining if that can repair it.
+  // Returns `status`, or the result of rejoining if that can repair it. Collective within an elastic node.
   Result<> repair(Result<> status);
   // Like repair(), but the received state waits for load_received_state().
   Result<> repair_during_step(Result<> status);
   Result<> load_received_state();
 
+  // Handles membership events between steps, and sends the state to joining peers.
+  Result<> poll();
   // Call with the result of each step's exchange.
   void exchanged(const Result<>& status);
   // Blocks while the run has fewer than membership.min_peers members.
@@ -51,6 +53,7 @@ class Recovery final : public ModelState {
   Result<> reconnect(Reader algorithm, std::uint32_t view);
   Result<> report_bad_update(const Error& cause);
   Duration next_rejoin_delay();
+  Result<bool> decide_for_node(bool own) const;
   bool below_min_peers() const;
   Result<> wait_for_min_peers();
 

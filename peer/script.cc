@@ -28,7 +28,8 @@ Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunC
   LaunchDefaults defaults = launch_defaults(config);
   defaults.alone = true;
   defaults.processes_per_peer = options.node_size;
-  if (!options.node) return detect_launch_info(options.launch, environment, defaults);
+  if (!options.node || config.membership.mode == MembershipMode::elastic)
+    return detect_launch_info(options.launch, environment, defaults);
   const ScriptNode& node = *options.node;
   const std::size_t world_size = node.group.size * node.num_nodes;
   const auto launched = detect_launch_info({}, environment, {.alone = true});
@@ -162,7 +163,13 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
     return fail(Errc::unsupported,
                 "priority_scheduling is not supported in training scripts, whose optimizers update all "
                 "layers at once; remove it");
-  if (options.node || options.node_size > 1) GOSSAMER_TRY(check_slices(config));
+  if (options.node_size > 1) GOSSAMER_TRY(check_native_node(config));
+  if (options.node) GOSSAMER_TRY(check_slices(config));
+  if (options.node && options.node->group.size > 1 && config.membership.mode == MembershipMode::elastic &&
+      (config.control_port != 0 || !config.control_advertise.empty()))
+    return fail(Errc::invalid_argument,
+                "each process of an elastic node needs its own port; remove control.port and "
+                "control.advertise, or make each process a member");
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
   if (const MembershipOptions& membership = config.membership; !options.host)
     report_to_launcher({membership.mode == MembershipMode::elastic, membership.restarts,
@@ -180,7 +187,7 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
     script->log->info(
         "each of the {} nodes is one peer, whose {} processes average their gradients in every step; "
         "node_group=False makes each process a peer",
-        node->num_nodes, node->group.size);
+        config.topology.peers, node->group.size);
   return script;
 }
 
@@ -192,8 +199,10 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     script.launch.rendezvous = fmt::format("127.0.0.1:{}", port.number);
     script.launch.port = std::make_shared<const ReservedPort>(std::move(port));
   }
-  GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface, config.timeouts.join,
-                               options.interrupted));
+  // The leader of an elastic node tells the other processes where to connect.
+  if (!options.node || options.node->group.is_leader() || config.membership.mode != MembershipMode::elastic)
+    GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface, config.timeouts.join,
+                                 options.interrupted));
 
   WorkerOptions worker{.session = session_options_for(script.launch),
                        .layout = std::move(layout),

@@ -7,7 +7,8 @@
 
 namespace gossamer {
 
-// A peer that consists of several processes, each of which exchanges a slice of the model.
+// A peer that consists of several processes, each of which exchanges a slice of the model. In an elastic run,
+// ScriptOptions::launch or the environment places it instead of `node_rank`, `num_nodes` and `rendezvous`.
 struct ScriptNode {
   LocalGroup group;
   std::size_t node_rank = 0;

@@ -85,28 +85,32 @@ Result<> Worker::join() {
   };
   peer.reporter = std::make_unique<Reporter>(peer.config, *peer.topology, peer.full_layout, options.reporter,
                                              peer.clock, peer.log);
-  GOSSAMER_TRY(connect());
-  GOSSAMER_TRY(checkpoints_->create_run_id());
+  // A restarted process may have reached members that had lost their quorum, and are about to form the run
+  // again. The donor of a node may have failed.
+  for (const Time deadline = peer.clock.now() + peer.config.timeouts.rejoin;;) {
+    const Result<> entered = options.local_group.agree(enter_run());
+    if (entered) break;
+    if (entered.error().code != Errc::evicted || peer.clock.now() > deadline) return entered;
+    peer.log.warn("{}; joining again", entered.error().message);
+    if (peer.session) options.session.rank = session().group().rank();
+    recovery_->disconnect(entered.error());
+    // Without a pause, restarted processes would keep accepting each other.
+    std::this_thread::sleep_for(peer.config.timeouts.heartbeat_interval);
+  }
   if (const auto choice = peer.is_root() ? describe_default(peer.config) : std::nullopt)
     peer.log.info("{}", *choice);
   if (options.session.device) {
     GOSSAMER_TRY_ASSIGN(peer.device, make_cuda_stream(*options.session.device, {options.session.allocator}));
   }
   peer.sketches = std::make_unique<SketchQueue>(peer.device.get());
-  if (!options.choose_output_dir) return {};
-  // A restarted process may have reached members that had lost their quorum, and are about to form the run
-  // again.
-  for (const Time deadline = peer.clock.now() + peer.config.timeouts.rejoin;;) {
-    const Result<> shared = peer.reporter->share_directory(session(), options.choose_output_dir);
-    if (shared || shared.error().code != Errc::evicted || peer.clock.now() > deadline) return shared;
-    peer.log.warn("{}; joining again", shared.error().message);
-    options.session.rank = session().group().rank();
-    recovery_->disconnect(shared.error());
-    // Without a pause, restarted processes would keep accepting each other.
-    std::this_thread::sleep_for(peer.config.timeouts.heartbeat_interval);
-    GOSSAMER_TRY(connect());
-    GOSSAMER_TRY(checkpoints_->create_run_id());
-  }
+  return {};
+}
+
+Result<> Worker::enter_run() {
+  GOSSAMER_TRY(connect());
+  GOSSAMER_TRY(checkpoints_->create_run_id());
+  const auto& choose = peer_->options.choose_output_dir;
+  return choose ? peer_->reporter->share_directory(session(), choose) : Result<>();
 }
 
 Result<> Worker::connect() {
@@ -118,6 +122,13 @@ Result<> Worker::connect() {
   options.log = &peer.log;
   options.local_world_size = peer.options.local_group.size;
   options.watchdog.extension = [&peer] { return peer.hang_extension.load(); };
+  if (!peer.node_membership) return open_session(std::move(options));
+  return peer.node_membership->connect(std::move(options),
+                                       [this](SessionOptions own) { return open_session(std::move(own)); });
+}
+
+Result<> Worker::open_session(SessionOptions options) {
+  PeerContext& peer = *peer_;
   // Members that have finished and exited look the same as ones that have crashed, except for their results.
   const Error finished{Errc::finished, "the run has finished without this peer"};
   if (peer.reporter->run_finished()) return Failure(finished);
@@ -146,9 +157,11 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (peer.options.node) GOSSAMER_TRY(peer.options.node->share(state.model()));
   Result<> started = session().start(*recovery_);
   peer.progress.session_started();
+  if (started && peer.node_membership) started = peer.node_membership->started();
   if (started) started = peer.gather_model();
   if (started && peer.elastic() && resume_from.empty() && !session().joining())
     started = checkpoints_->begin_attempt();
+  started = peer.options.local_group.agree(std::move(started));
   if (!started) {
     const bool rejoining = peer.options.session.former_run.has_value();  // rejoin() retries by itself
     return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
@@ -218,7 +231,7 @@ void Worker::begin_step() {
 
 Result<> Worker::poll() {
   GOSSAMER_TRY(peer_->report_sketches(false));
-  GOSSAMER_TRY(session().poll());
+  GOSSAMER_TRY(recovery_->poll());
   checkpoints_->record_membership();
   GOSSAMER_TRY(recovery_->require_min_peers());
   GOSSAMER_TRY(peer_->reporter->waiting());
@@ -254,7 +267,11 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   const Duration waited = std::exchange(update_wait_, {});
   const Duration compute_time = options.compute_time.value_or(peer.clock.now() - peer.step_started - waited);
   Result<> status = std::exchange(began_update_, {});
+  // An evicted process has kept its own gradient, so no process of its node may compare the update.
+  if (peer.node_membership && session().in_exact_start())
+    status = peer.options.local_group.agree(session().poll());
   if (status) status = exchange(lr);
+  status = peer.options.local_group.agree(std::move(status));
   recovery_->exchanged(status);
   if (status) {
     ++peer.steps;
@@ -302,6 +319,8 @@ bool Worker::blocks_stop() const {
 }
 
 bool Worker::has_pending_state() const { return peer_->received_state.has_value(); }
+
+std::uint64_t Worker::rejoins() const { return peer_->rejoins; }
 
 bool Worker::next_step_reads_model() const {
   return session().next_step_exchanges() || reporter().due(progress().step() + 1) || peer_->elastic() ||

@@ -160,6 +160,8 @@ class Worker {
   Result<> step(double lr, double loss, const StepOptions& options = {});
   // Whether that has happened, and the state is waiting for between_steps().
   bool has_pending_state() const;
+  // How often this process has rejoined the run, which replaces model().
+  std::uint64_t rejoins() const;
   // Whether the next step() reads model(). If not, the caller need not bring the vector up to date.
   bool next_step_reads_model() const;
   // See StepOptions::record.
@@ -215,6 +217,8 @@ class Worker {
 
  private:
   Result<> connect();
+  Result<> open_session(SessionOptions options);
+  Result<> enter_run();
   Result<> exchange(double lr);
   Result<> poll();
   bool blocks_stop() const;

@@ -389,6 +389,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("optimizer_average_due", [](Self self) { return self.worker().optimizer_average_due(); })
       .def_prop_ro("loop_requirement", [](Self self) { return self.worker().loop_requirement(); })
       .def_prop_ro("has_pending_state", [](Self self) { return self.worker().has_pending_state(); })
+      .def_prop_ro("rejoins", [](Self self) { return self.worker().rejoins(); })
       .def_prop_ro("checkpoint_dir", [](Self self) { return self.worker().checkpoints().directory(); })
       .def_prop_ro("saves_checkpoints", [](Self self) { return self.worker().checkpoints().enabled(); })
       .def_prop_ro("requests_checkpoints", [](Self self) { return self.worker().checkpoints().requested(); })

@@ -301,6 +301,7 @@ class Worker:
     optimizer_average_due: bool
     loop_requirement: str
     has_pending_state: bool
+    rejoins: int
     checkpoint_dir: str
     saves_checkpoints: bool
     requests_checkpoints: bool

@@ -177,6 +177,7 @@ void CheckpointCoordinator::write_members() {
 }
 
 Result<CheckpointStatus> CheckpointCoordinator::wait() {
+  if (group_.elastic) return wait_within_node();
   if (elastic_ && stopping_) return wait_alone();
   auto result = committer_.wait();
   return result || result.error().code != Errc::evicted ? result : wait_alone();  // the next step handles it
@@ -189,6 +190,16 @@ Result<CheckpointStatus> CheckpointCoordinator::wait_alone() {
     GOSSAMER_TRY(committer_.poll());
   }
   return status();
+}
+
+// It does not use the session, which may have failed in only some of the processes.
+Result<CheckpointStatus> CheckpointCoordinator::wait_within_node() {
+  committer_.join_threads();
+  GOSSAMER_TRY(committer_.poll_group());
+  GOSSAMER_TRY_ASSIGN(CheckpointStatus result, wait_alone());
+  GOSSAMER_TRY_ASSIGN(const auto errors, group_.all_gather(result.error));
+  result.error = errors.front();
+  return result;
 }
 
 void CheckpointCoordinator::drain(Duration timeout) {
@@ -305,13 +316,18 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
 }
 
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
-  if (stop_requested_ || take_interval()) {
+  if (stop_requested_ || (group_.is_leader() && take_interval())) {
     requested_at_ = step;
     const std::string request = fmt::format("{}{}", step, stop_requested_ ? kStoppingSuffix : "");
     GOSSAMER_TRY(session_.group().send(kAllPeers, kRequestTopic, request));
   }
   boundary_ = step;
   GOSSAMER_TRY(release_stopping_peers());
+  // Requests reach the processes of a node at different times, so local rank 0 decides.
+  GOSSAMER_TRY_ASSIGN(const auto requests,
+                      group_.all_gather(requested_at_ ? std::to_string(*requested_at_) : ""));
+  requested_at_.reset();
+  if (!requests.front().empty()) requested_at_ = std::stoull(requests.front());
   return ends_step_interval(step) || requested_at_;
 }
 

@@ -100,6 +100,7 @@ class CheckpointCoordinator {
   Result<> release_stopping_peers();
   Result<> wait_for_release();
   Result<CheckpointStatus> wait_alone();
+  Result<CheckpointStatus> wait_within_node();
   void write_members();
 
   Session& session_;

@@ -8,6 +8,7 @@
 #include <filesystem>
 #include <map>
 #include <set>
+#include <tuple>
 
 #include "base/file.h"
 #include "base/json.h"
@@ -50,10 +51,11 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
       std::ranges::none_of(names, is_marker))
     listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
   // The processes of a peer that saves independently each commit their own file. All of them are needed.
-  std::map<std::pair<std::string, PeerId>, std::vector<CheckpointFile>> parts;
+  std::map<std::tuple<std::string, std::uint64_t, PeerId>, std::vector<CheckpointFile>> parts;
   const auto add = [&](Manifest manifest) {
     if (manifest.independent_since && manifest.files.size() < manifest.local_world_size) {
-      std::vector<CheckpointFile>& files = parts[{manifest.run, manifest.files.front().peer}];
+      std::vector<CheckpointFile>& files =
+          parts[{manifest.run, manifest.attempt, manifest.files.front().peer}];
       files.push_back(manifest.files.front());
       if (files.size() < manifest.local_world_size) return;
       manifest.files = files;

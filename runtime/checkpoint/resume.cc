@@ -171,6 +171,14 @@ class ResumeSearch {
             : fmt::format("remove the directories after step {} from {}", common->front().step, root_));
   }
 
+  // The processes of an elastic node may notice the failure of another node in different collectives.
+  Result<> require_same_in_node(const std::string& findings) {
+    if (!group_.elastic) return {};
+    GOSSAMER_TRY_ASSIGN(const auto all, group_.all_gather(findings));
+    if (std::ranges::all_of(all, [&](const std::string& each) { return each == findings; })) return {};
+    return fail(Errc::not_found, "a node has failed during the resume");
+  }
+
   // Records the errors of all processes. Returns whether there were none.
   Result<bool> all_succeeded(const std::string& error) {
     GOSSAMER_TRY_ASSIGN(const auto local, group_.all_gather(error));
@@ -215,6 +223,9 @@ class ResumeSearch {
         }
       }
     }
+    std::string findings = errors_.empty() ? "" : "errors";
+    for (const Manifest& manifest : known) findings += to_json(manifest);
+    GOSSAMER_TRY(require_same_in_node(findings));
     return known;
   }
 
@@ -344,7 +355,9 @@ class ResumeSearch {
   Result<bool> all_agree(bool own) {
     GOSSAMER_TRY_ASSIGN(const auto local, group_.all_gather(own ? "" : "no"));
     GOSSAMER_TRY_ASSIGN(const auto all, session_.group().all_gather(std::ranges::max(local)));
-    return std::ranges::all_of(all, &std::string::empty);
+    const bool result = std::ranges::all_of(all, &std::string::empty);
+    GOSSAMER_TRY(require_same_in_node(result ? "" : "no"));
+    return result;
   }
 
   // A common checkpoint is named after the largest step, and only its files have the others.
@@ -477,6 +490,10 @@ class ResumeSearch {
     std::erase_if(replicas, [&](const SavedReplica& replica) {
       return !replica.reader || !seen.insert(replica.entry.peer).second;
     });
+    std::string findings;
+    for (const SavedReplica& replica : replicas)
+      findings += fmt::format("{} {} {}\n", replica.step, replica.entry.peer, *replica.reader);
+    GOSSAMER_TRY(require_same_in_node(findings));
     return replicas;
   }
 
@@ -569,9 +586,10 @@ class ResumeSearch {
 Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
                                                      const std::string& root, const Manifest& run, Log& log) {
   for (;;) {
-    auto point = ResumeSearch(session, group, root, run, log).find();
+    auto point = group.agree(ResumeSearch(session, group, root, run, log).find());
     // In an elastic run, the survivors search again if a peer fails while it sends its files.
     if (point || point.error().code != Errc::not_found || !run.elastic) return point;
+    group.forget_failure();
   }
 }
 

@@ -299,7 +299,7 @@ Result<> check_compatibility(const RunConfig& run) {
   GOSSAMER_TRY(check_time(run));
   GOSSAMER_TRY(check_catching_up(run));
   if (run.local_world_size > 1) {
-    GOSSAMER_TRY(check_slices(run));
+    GOSSAMER_TRY(check_native_node(run));
     if (run.transport.backend == "loopback")
       return fail(Errc::invalid_argument,
                   "node.local_world_size > 1 needs separate processes, but the loopback transport only works "
@@ -350,6 +350,14 @@ Result<> check_exchange(const ExchangeOptions& run) {
   return relies_on_weights(run, *algorithm, setup) ? check_reaches_consensus(*topology) : Result<>();
 }
 
+Result<> check_native_node(const ExchangeOptions& run) {
+  GOSSAMER_TRY(check_slices(run));
+  if (run.membership.mode != MembershipMode::elastic) return {};
+  return fail(Errc::invalid_argument,
+              "cannot use membership.mode: elastic with nodes as peers: only a PyTorch script can replace a "
+              "node; use membership: {mode: fixed} with checkpoints, or node_group in PyTorch");
+}
+
 Result<> check_slices(const ExchangeOptions& run) {
   const auto reject = [&](std::string_view what, std::string_view reason, std::string_view remedy) {
     return fail(Errc::invalid_argument,
@@ -363,9 +371,6 @@ Result<> check_slices(const ExchangeOptions& run) {
   if (algorithm && algorithm->needs_full_tensors)
     return reject(run.algorithm, "it compresses whole matrices, which slicing would split",
                   "use choco-sgd, whose codecs work on any vector");
-  if (run.membership.mode == MembershipMode::elastic)
-    return reject("membership.mode: elastic", "only a PyTorch script can replace a node",
-                  "use membership: {mode: fixed} with checkpoints, or node_group in PyTorch");
   if (std::ranges::any_of(run.topology.members, [](const PeerSpec& peer) { return peer.port != 0; }))
     return reject("ports in the topology", "each process of a node needs its own port",
                   "remove them, and set control.port if there is a firewall");

@@ -1,7 +1,12 @@
 // The processes that together form one peer, as seen by checkpoints and metrics.
+//
+// In an elastic run, each of them has its own session, which may fail while the others work. They must
+// recover together, so a process that fails takes its error to agree(). The others receive it from whichever
+// call of this class they make next. Later calls return it at once, until forget_failure().
 #pragma once
 
 #include <functional>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -16,11 +21,49 @@ struct LocalGroup {
   bool sharded = false;
   // Blocking all-gather of small messages of any length, indexed by local rank. Required if size > 1.
   std::function<Result<std::vector<std::string>>(const std::string&)> collective = {};
+  // Several processes form a member of an elastic run.
+  bool elastic = false;
+  mutable std::optional<Error> failure = {};  // that all processes know of
 
   bool is_leader() const { return rank == 0; }
+
   Result<std::vector<std::string>> all_gather(const std::string& message) const {
     if (size == 1) return std::vector{message};
-    return collective(message);
+    return elastic ? vote(Errc::ok, message) : collective(message);
+  }
+
+  // Collective if `elastic`. Returns `result` unless a process passes an error, and then the same one to all.
+  template <class T>
+  Result<T> agree(Result<T> result) const {
+    if (!elastic) return result;
+    const auto votes = result ? vote(Errc::ok, "") : vote(result.error().code, result.error().message);
+    if (!votes) return Failure(votes.error());
+    return result;
+  }
+
+  // All processes call this before they recover from the error.
+  void forget_failure() const { failure.reset(); }
+
+ private:
+  // Rejoining cannot repair most errors. If it can, it must know whether the state is worth saving.
+  static int severity(Errc code) {
+    if (code == Errc::ok) return 0;
+    if (code == Errc::evicted) return 1;
+    return code == Errc::diverged ? 2 : 3;
+  }
+
+  Result<std::vector<std::string>> vote(Errc code, const std::string& message) const {
+    if (failure) return Failure(*failure);
+    auto messages = collective(static_cast<char>(code) + message);
+    Error worst = messages ? Error{Errc::ok, ""} : messages.error();
+    for (std::size_t index = 0; messages && index < size; ++index) {
+      std::string& text = (*messages)[index];
+      const auto theirs = static_cast<Errc>(text.front());
+      text.erase(0, 1);
+      if (severity(theirs) > severity(worst.code)) worst = {theirs, text};
+    }
+    if (worst.code == Errc::ok) return messages;
+    return Failure(failure.emplace(std::move(worst)));
   }
 };
 

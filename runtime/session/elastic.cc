@@ -19,7 +19,7 @@ Failure malformed_state(PeerId sender) {
 
 Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchronization,
                  const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
-                 ModelState& state)
+                 ModelState& state, const std::optional<SliceOptions>& slice)
     : self_(setup.self),
       peers_(setup.alive.size()),
       synchronization_(synchronization),
@@ -28,6 +28,7 @@ Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchroniz
       data_(data),
       engine_(engine),
       state_(state),
+      slice_(slice),
       membership_(std::move(setup)),
       member_(membership_.view().has(self_)) {
   request_state();
@@ -82,12 +83,15 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   std::ranges::stable_sort(std::span(peers).last(peers_), {},
                            [this](PeerId peer) { return roster_.peers[peer].incarnation; });
   if (suggested && *suggested < peers_) peers.insert(peers.begin(), *suggested);
+  if (slice_) peers = {slice_->donor()};
   const auto is_candidate = [&](PeerId peer) {
     return peer != self_ && membership_.alive(peer) && !skipped_.contains(peer);
   };
   const auto found = std::find_if(peers.begin(), peers.end(), is_candidate);
   if (found == peers.end()) {
-    error_ = Error{Errc::timed_out, "no running peer could send the training state to this peer"};
+    error_ = Error{Errc::timed_out,
+                   slice_ ? fmt::format("node {} could not send the training state", peers.front())
+                          : "no running peer could send the training state to this peer"};
     return;
   }
   source_ = Source{*found};
@@ -97,9 +101,8 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
 
 Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view bytes) {
   if (topic == kViews) {
-    membership_.set_step(completed_steps());
-    GOSSAMER_TRY(membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())),
-                                     engine_.next_round()));
+    GOSSAMER_TRY(
+        membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())), prepare_promise()));
     advance();
   } else if (topic == kStateRequest) {
     // The sender may have failed since.
@@ -147,9 +150,13 @@ Result<> Elastic::load_state() {
   has_state_ = true;
   source_.reset();
   data_.transport().reset_traffic();
-  membership_.request_join();
-  advance();
+  if (!slice_) apply({});
   return {};
+}
+
+void Elastic::apply(ViewStart earliest) {
+  membership_.request_join(earliest.round, earliest.step);
+  advance();
 }
 
 void Elastic::stop_receiving() {
@@ -157,12 +164,23 @@ void Elastic::stop_receiving() {
   source_.reset();
 }
 
-Result<> Elastic::serve_state() {
+// Rounds would use the new channel until a view has removed the previous incarnation.
+std::vector<PeerId> Elastic::state_requests() const {
+  std::vector<PeerId> peers;
+  for (const PeerId rank : requesters_)
+    if (!engine_.view().has(rank)) peers.push_back(rank);
+  return peers;
+}
+
+void Elastic::decline_requests() {
+  for (const PeerId rank : std::exchange(requesters_, {})) messages_.push_back({rank, kStateOffer, ""});
+}
+
+Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   if (error()) return {};
   std::optional<Transfers::Chunks> snapshot;
-  for (const PeerId rank : std::set(requesters_)) {
-    // Rounds would use the new channel until a view has removed the previous incarnation.
-    if (engine_.view().has(rank)) continue;
+  for (const PeerId rank : state_requests()) {
+    if (std::ranges::count(peers, rank) == 0) continue;
     requesters_.erase(rank);
     const Roster::Entry& peer = roster_.peers[rank];
     if (!snapshot) {
@@ -197,8 +215,22 @@ std::uint64_t Elastic::completed_steps() const {
   return std::min(position_.step, synchronization_.step_of(exchanges + 1) - 1);
 }
 
+// Sets the step that this peer promises, and returns the round. While a node is joining, the leading session
+// promises one step more, which the node's other sessions cannot pass before they know of the view.
+Round Elastic::prepare_promise() {
+  bool delays = false;
+  for (PeerId peer = 0; slice_ && slice_->leads && peer < peers_; ++peer)
+    delays |= membership_.alive(peer) && !view().has(peer, roster_.peers[peer].incarnation);
+  const std::uint64_t step = completed_steps() + delays;
+  membership_.set_step(step);
+  if (!delays || engine_.traits().asynchronous) return engine_.next_round();
+  const Round skipped = synchronization_.exchanges_in(base_step_);
+  return std::max(engine_.next_round() + skipped, synchronization_.exchanges_in(step)) - skipped;
+}
+
 void Elastic::enter(const View& view) {
   member_ = true;
+  admission_ = {view.first_round, view.first_step};
   admitted_at_[self_] = view.first_step;
   const Round skipped = synchronization_.exchanges_in(base_step_);
   if (engine_.traits().asynchronous) {
@@ -228,8 +260,7 @@ void Elastic::leave_if_unroutable() {
 
 // Applies the Membership's output after each event or message.
 void Elastic::advance() {
-  membership_.set_step(completed_steps());
-  membership_.advance(engine_.next_round());
+  membership_.advance(prepare_promise());
   const std::vector<View> views = membership_.take_views();
   if (!views.empty()) {
     const View before = member_ ? engine_.view() : View{.incarnations = std::vector<Incarnation>(peers_)};

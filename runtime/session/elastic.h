@@ -9,6 +9,8 @@
 // transport, and then asks to become a member. It starts at the first round and step of the view that admits
 // it, with a slightly older model.
 //
+// In a session for a slice of a node, the node names the source, and decides when to send and to apply.
+//
 // Requires the engine's lock.
 #pragma once
 
@@ -40,7 +42,7 @@ class Elastic {
   // The references, except `synchronization`, must outlive this object.
   Elastic(MembershipSetup setup, const SynchronizationOptions& synchronization,
           const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
-          ModelState& state);
+          ModelState& state, const std::optional<SliceOptions>& slice);
 
   void died(PeerId peer, Incarnation incarnation);
   void left(PeerId peer, Incarnation incarnation) { membership_.left(peer, incarnation); }
@@ -52,10 +54,20 @@ class Elastic {
   // Stops admitting peers once training has finished. See Membership::close().
   bool close() { return membership_.close(); }
 
-  // Starts sending the training state to the peers that have requested it. Call only between steps.
-  Result<> serve_state();
-  // On a joining peer, loads the state and asks for admission once the transfer is complete.
+  // The peers that have requested the training state, and can receive it now.
+  std::vector<PeerId> state_requests() const;
+  // Starts sending the state to those of `peers` that have. Call only between steps.
+  Result<> serve_state(std::span<const PeerId> peers);
+  // Makes them look for another source.
+  void decline_requests();
+  // On a joining peer, loads the state once the transfer is complete. Except for a slice, it then applies.
   Result<> load_state();
+  bool has_state() const { return has_state_; }
+  std::uint64_t state_step() const { return state_.step(); }
+  // Asks for admission. REQUIRES: has_state().
+  void apply(ViewStart earliest);
+  // The start of the view that has admitted this peer.
+  ViewStart admission() const { return admission_; }
   // Stops writing to the model, if a transfer is in progress.
   void stop_receiving();
   // Whether a transfer has started, after which the previous model is lost.
@@ -102,6 +114,7 @@ class Elastic {
   void skip_source(std::optional<PeerId> suggested = {});
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
+  Round prepare_promise();
   void enter(const View& view);
   void leave_if_unroutable();
   void advance();
@@ -114,12 +127,14 @@ class Elastic {
   DataPlane& data_;
   Engine& engine_;
   ModelState& state_;
+  const std::optional<SliceOptions>& slice_;
   Membership membership_;
   bool member_;
   std::uint64_t base_step_ = state_.step();
   std::map<PeerId, std::uint64_t> admitted_at_;  // View::first_step of each member that joined later
   // Used on joining peers only.
   bool overwrote_model_ = false, has_state_ = false;
+  ViewStart admission_;
   std::optional<Source> source_;
   PeerId last_asked_ = self_;
   std::set<PeerId> skipped_;     // peers that are joining themselves, or are unreachable

@@ -295,7 +295,8 @@ Result<> ExactSteps::finish() {
     if (status.flags & kEndsStep) continue;
     if (!(status.flags & kAdmits)) break;
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.elastic()->close(); }));
-    admits = false;
+    const auto guard = data_.lock();
+    admits = peers_.elastic()->view().first_step > position_.step;  // a node enters one step ahead
   }
   return start_gossip();
 }

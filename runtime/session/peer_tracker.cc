@@ -55,7 +55,7 @@ void PeerTracker::start_elastic(ModelState& state) {
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) setup.absent.push_back(peer);
   elastic_ = std::make_unique<Elastic>(std::move(setup), options_.exchange.synchronization, position_,
-                                       roster_, data_, *engine, state);
+                                       roster_, data_, *engine, state, options_.slice);
   // Replay the absences, and the failures since the rendezvous.
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) elastic_->died(peer, roster_.peers[peer].incarnation);
@@ -399,7 +399,11 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
     for (const auto& [peer, bytes] : messenger_.take(topic))
       GOSSAMER_TRY(elastic_->receive(peer, topic, bytes));
   GOSSAMER_TRY(elastic_->load_state());
-  if (between_steps || position_.stage == SessionStage::finishing) GOSSAMER_TRY(elastic_->serve_state());
+  const bool is_finishing = position_.stage == SessionStage::finishing;
+  if (!options_.slice && (between_steps || is_finishing))
+    GOSSAMER_TRY(elastic_->serve_state(elastic_->state_requests()));
+  // The processes of a node have no further step boundary at which they could agree to send.
+  if (options_.slice && is_finishing) elastic_->decline_requests();
   for (auto& message : elastic_->take_messages())
     messenger_.send(message.to, message.topic, std::move(message.bytes));
 

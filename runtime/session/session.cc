@@ -291,6 +291,31 @@ Result<> Session::poll() {
   return peers_->poll(true);
 }
 
+std::vector<PeerId> Session::state_requests() const {
+  const auto turn = peers_->exclude_background();
+  const auto guard = data_->lock();
+  return peers_->elastic()->state_requests();
+}
+
+Result<> Session::send_state(std::span<const PeerId> peers) {
+  const auto turn = peers_->exclude_background();
+  {
+    const auto guard = data_->lock();
+    GOSSAMER_TRY(peers_->elastic()->serve_state(peers));
+  }
+  return peers_->poll();
+}
+
+bool Session::view_is_changing() const {
+  const auto turn = peers_->exclude_background();
+  return peers_->elastic()->changing();
+}
+
+ViewStart Session::admission() const {
+  const auto turn = peers_->exclude_background();
+  return peers_->elastic()->admission();
+}
+
 Result<> Session::finish(Vector model, double lr, bool* stopped) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("finish()", model));
@@ -526,7 +551,7 @@ Result<> Session::wait_for_former_members() {
 // Keeps the peer that has formed the run again from training or finishing alone. It stops waiting once it
 // sends nothing, because a late peer may have asked a member that is blocked by this one.
 Result<> Session::admit_former_members() {
-  if (!std::exchange(awaits_former_members_, false)) return {};
+  if (!std::exchange(awaits_former_members_, false) || options_.slice) return {};  // a node waits as a whole
   ProgressTimeout timeout(*world_->clock, options_.exchange.timeouts.stall);
   Result<> status;
   GOSSAMER_TRY(wait_->for_caller([&] {
@@ -544,7 +569,8 @@ Result<> Session::wait_for_admission() {
   const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
   ProgressTimeout timeout(*world_->clock, limit);
   const Result<> status = wait_->for_control([&](Engine& engine) {
-    return peers_->missed_run() || elastic.member() || timeout.expired(engine.transfers().bytes_received());
+    return peers_->missed_run() || elastic.member() || (options_.slice && elastic.has_state()) ||
+           timeout.expired(engine.transfers().bytes_received());
   });
   {
     const auto guard = data_->lock();
@@ -552,6 +578,7 @@ Result<> Session::wait_for_admission() {
   }
   GOSSAMER_TRY(status);
   GOSSAMER_TRY(group_->leave_if_run_missed());
+  if (options_.slice && elastic.has_state()) GOSSAMER_TRY(apply_with_node());
   if (!elastic.member())
     return fail(Errc::timed_out,
                 fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
@@ -562,6 +589,25 @@ Result<> Session::wait_for_admission() {
       {Event::Kind::joined, group_->rank(),
        fmt::format("member of view {} from round {} on", elastic.view().number, data_->stats().next_round)});
   return {};
+}
+
+// The members wait for a node whose leader they have admitted. If this session cannot admit it too, as after
+// its last step, it must leave soon. A view takes at most as long as the eviction of a silent member.
+Result<> Session::apply_with_node() {
+  Elastic& elastic = *peers_->elastic();
+  GOSSAMER_TRY_ASSIGN(const ViewStart earliest, options_.slice->agree_on_start(elastic.state_step()));
+  {
+    const auto guard = data_->lock();
+    elastic.apply(earliest);
+  }
+  GOSSAMER_TRY(peers_->poll());
+  const TimeoutOptions& timeouts = options_.exchange.timeouts;
+  const Time deadline = world_->clock->now() + timeouts.heartbeat + timeouts.stall;
+  GOSSAMER_TRY(wait_->for_control(
+      [&] { return peers_->missed_run() || elastic.member() || world_->clock->now() > deadline; }));
+  GOSSAMER_TRY(group_->leave_if_run_missed());
+  if (elastic.member()) return {};
+  return fail(Errc::evicted, "the running nodes did not admit all processes of this node");
 }
 
 Result<> Session::average_exact_gradient(Vector gradient) {

@@ -162,6 +162,15 @@ class Session {
   // peers wait until this peer finishes.
   Result<> poll();
 
+  // For SessionOptions::slice, between steps. The joining peers that wait for this peer's state.
+  std::vector<PeerId> state_requests() const;
+  // Starts sending the state to those of `peers` that still wait for it.
+  Result<> send_state(std::span<const PeerId> peers);
+  // Whether this peer has promised a view that it has not installed yet.
+  bool view_is_changing() const;
+  // The start of the view that has admitted a joining peer.
+  ViewStart admission() const;
+
   bool exchanges_gradients() const;
   // Whether the algorithm exchanges or corrects gradients, so that every step must call gradient().
   bool needs_gradients() const;
@@ -215,6 +224,7 @@ class Session {
   Result<> wait_for_former_members();
   Result<> admit_former_members();
   Result<> wait_for_admission();
+  Result<> apply_with_node();
   bool overlaps_on_device() const;
   bool needs_snapshot() const;
   Result<> check_step_call(std::string_view call, Vector vector) const;

@@ -118,26 +118,33 @@ std::uint16_t configured_port(const SessionOptions& options) {
 
 ControlOptions control_options(const SessionOptions& options, Key key) {
   const ExchangeOptions& exchange = options.exchange;
-  return {.rank = options.rank,
-          .peers = exchange.topology.peers,
-          .rendezvous = options.rendezvous,
-          .first_on_host = options.first_on_host,
-          .launch = options.launch,
-          .host = single_host_address(options),
-          .port = own_port(options),
-          .first_port = configured_port(options),
-          .advertise = exchange.control_advertise,
-          .key = std::move(key),
-          .software_version = std::string(gossamer_version()),
-          .elastic = exchange.membership.mode == MembershipMode::elastic,
-          .fallback_addresses = options.fallback_addresses,
-          .former_run = options.former_run,
-          .initial_peers = exchange.initial_peers(),
-          .min_peers = exchange.membership.min_peers,
-          .last_call = exchange.membership.last_call,
-          .join_timeout = options.former_run ? exchange.timeouts.rejoin : exchange.timeouts.join,
-          .heartbeat_interval = exchange.timeouts.heartbeat_interval,
-          .heartbeat_timeout = exchange.timeouts.heartbeat};
+  ControlOptions result{
+      .rank = options.rank,
+      .peers = exchange.topology.peers,
+      .rendezvous = options.rendezvous,
+      .first_on_host = options.first_on_host,
+      .launch = options.launch,
+      .host = single_host_address(options),
+      .port = own_port(options),
+      .first_port = configured_port(options),
+      .advertise = exchange.control_advertise,
+      .key = std::move(key),
+      .software_version = std::string(gossamer_version()),
+      .elastic = exchange.membership.mode == MembershipMode::elastic,
+      .fallback_addresses = options.fallback_addresses,
+      .former_run = options.former_run,
+      .initial_peers = exchange.initial_peers(),
+      .min_peers = exchange.membership.min_peers,
+      .last_call = exchange.membership.last_call,
+      .join_timeout = options.former_run ? exchange.timeouts.rejoin : exchange.timeouts.join,
+      .heartbeat_interval = exchange.timeouts.heartbeat_interval,
+      .heartbeat_timeout = exchange.timeouts.heartbeat};
+  if (options.slice && !options.slice->leads) {
+    result.former_run = options.slice->contacts;
+    result.initial_peers = options.slice->initial_peers;
+    result.min_peers = std::min(result.min_peers, result.initial_peers);
+  }
+  return result;
 }
 
 std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, const Layout& layout) {

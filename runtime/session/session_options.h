@@ -81,6 +81,26 @@ struct WatchdogOptions {
 // Returns the topology whose edges at `round` are used in that round. It need not be connected.
 using TopologyFunction = std::function<Result<TopologySpec>(Round round, std::size_t peers)>;
 
+// Where a view begins.
+struct ViewStart {
+  Round round = 0;
+  std::uint64_t step = 0;
+};
+
+// For a session that exchanges one slice of a node in an elastic run; see peer/node_membership.h. It sends
+// its state only in Session::send_state().
+struct SliceOptions {
+  // Whether the views of this session decide when nodes enter. They then leave the other sessions one step.
+  bool leads = false;
+  // On a joining peer: the only peer to ask for the state. Without it, start() fails with Errc::evicted.
+  std::function<PeerId()> donor = {};
+  // Called by start() with the step of the received state. Returns the earliest start to apply for.
+  std::function<Result<ViewStart>(std::uint64_t step)> agree_on_start = {};
+  // The rendezvous uses these instead of `former_run` and the configured number of peers, unless it `leads`.
+  std::optional<FormerRun> contacts = {};
+  std::size_t initial_peers = 0;
+};
+
 struct SessionOptions {
   ExchangeOptions exchange;                // must be equal on all peers
   std::vector<ConfigField> config_fields;  // further values that must be equal on all peers
@@ -107,6 +127,7 @@ struct SessionOptions {
   SessionObserver* observer = nullptr;  // outlives the session
   Log* log = nullptr;                   // optional; outlives the session
   std::size_t local_world_size = 1;     // processes per peer that have a session; for the memory check
+  std::optional<SliceOptions> slice = {};
 };
 
 struct LaunchInfo;

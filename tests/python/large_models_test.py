@@ -11,8 +11,10 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 from node_test import needs_fsdp
 from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, FullyShardedDataParallel, fully_shard
 from torch.distributed.tensor import Shard
@@ -133,14 +135,19 @@ def train_one_process(max_norms):
     return flat(model), norms
 
 
-def layouts(size, *names):
-    return [
-        pytest.param(name, size, marks=[pytest.mark.long] * (size > 2 and name == "peer")) for name in names
-    ]
-
-
-@pytest.mark.parametrize(("layout", "size"), [*layouts(2, "job", "peer"), *layouts(4, "job", "peer")])
-def test_fixed_membership_equals_one_process(layout, size):
+@pytest.mark.parametrize(
+    ("mode", "layout", "size"),
+    [
+        ("fixed", "job", 2),
+        ("fixed", "peer", 2),
+        ("fixed", "job", 4),
+        ("elastic", "peer", 2),
+        pytest.param("elastic", "peer", 4, marks=pytest.mark.long),
+        pytest.param("fixed", "peer", 4, marks=pytest.mark.long),
+        pytest.param("elastic", "job", 2, marks=pytest.mark.long),
+    ],
+)
+def test_nodes_equal_one_process(mode, layout, size):
     """After the exact start, two nodes that average their models in every step still follow plain SGD."""
     max_norms = [0.1, 0.1, 0.1, math.inf, math.inf]
     kinds = SHARDED_BY_SIZE[size] + REPLICATED * (size == 2)
@@ -148,7 +155,8 @@ def test_fixed_membership_equals_one_process(layout, size):
     def train(kind):
         job, norms = Job(kind), []
         optimizer = sgd(job.model, foreach=False)
-        with job.join(optimizer, "d-psgd", "complete", exact_steps=3, out=kind) as gossip:
+        settings = {"exact_steps": 3, "out": kind, "membership": {"mode": mode}}
+        with job.join(optimizer, "d-psgd", "complete", **settings) as gossip:
             assert (gossip.world_size, gossip.num_nodes) == (NODES * size, NODES)
             for step in gossip.steps(len(max_norms)):
                 job.backward(step)
@@ -216,27 +224,64 @@ def test_tensor_parallel_checkpoint_resumes_in_the_other_layout():
     assert_identical(resumed, [(4, weights) for _, weights in whole])
 
 
-@pytest.mark.parametrize("layout", ["peer", *long("job")])
-def test_elastic_membership_needs_whole_models(layout):
-    elastic = {"membership": {"mode": "elastic"}}
+def test_no_process_of_an_elastic_node_sends_more_than_its_share():
+    def train(sharded):
+        torch.manual_seed(0)
+        model = nn.Linear(1024, 1024)
+        if sharded:
+            fully_shard(model, mesh=node_mesh(shard=2)["shard"])
+        optimizer = adamw(model)
+        with join(model, optimizer, node_group=True, exact_steps=1, membership={"mode": "elastic"}) as gossip:
+            for _ in gossip.steps(6):
+                optimizer.zero_grad()
+                model(torch.randn(2, 1024)).square().mean().backward()
+                optimizer.step()
+            return gossip.stats()["bytes_sent"]
 
-    def run():
-        for kind in SHARDED_BY_SIZE[2]:
-            with raises("an elastic node cannot hold a sharded model", "mode: fixed"):
-                Job(kind).join(None, **elastic)
-        results = []
-        for kind in REPLICATED:
-            job = Job(kind)
-            optimizer = sgd(job.model)
-            with job.join(optimizer, "d-psgd", "complete", **elastic) as gossip:
-                for step in gossip.steps(3):
-                    job.backward(step)
-                    optimizer.step()
-            results.append(flat(job.model))
-        return results
+    for sent in zip(*on_nodes("peer", 2, lambda: [train(False), train(True)]), strict=True):
+        assert 0 < max(sent) <= 1.2 * sum(sent) / len(sent)
 
-    weights, _ = gossamer.launch(train_one_process, 1, [math.inf] * 3)[0]
-    assert_close(on_nodes(layout, 2, run), [[weights] * 2] * 4)
+
+def test_distributed_checkpoint_resumes_with_another_number_of_processes():
+    def train(size, total):
+        model = fully_shard(build(), mesh=node_mesh(shard=size)["shard"])
+        optimizer, first = sgd(model, momentum=0.9, foreach=False), 0
+        if Path("portable").exists():
+            weights, moments = get_state_dict(model, optimizer)
+            state = {"model": weights, "optimizer": moments, "step": 0}
+            dcp.load(state, checkpoint_id="portable")
+            set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
+            first = state["step"]
+        elastic = {"membership": {"mode": "elastic"}, "node_group": True}
+        with join(model, optimizer, "d-psgd", "complete", **elastic) as gossip:
+            for step in gossip.steps(total - first):
+                optimizer.zero_grad()
+                rows = batch(first + step).chunk(gossip.world_size)[gossip.rank]
+                loss(model(rows), rows).backward()
+                optimizer.step()
+            with gossip.averaged_model():
+                if gossip.node_rank == 0 and not first:
+                    weights, moments = get_state_dict(model, optimizer)
+                    state = {"model": weights, "optimizer": moments, "step": gossip.step}
+                    dcp.save(state, checkpoint_id="portable")
+        return flat(model)
+
+    def train_alone():
+        """The momentum after the restart is that of node 0, and each node adds its own gradients to it."""
+        model = build()
+        momenta = [[0] * len(list(model.parameters())) for _ in range(NODES)]
+        for step in range(4):
+            if step == 2:
+                momenta[1] = momenta[0]
+            for node, rows in enumerate(batch(step).chunk(NODES)):
+                gradients = torch.autograd.grad(loss(model(rows), rows), list(model.parameters()))
+                momenta[node] = [0.9 * old + new for old, new in zip(momenta[node], gradients, strict=True)]
+            for parameter, *terms in zip(model.parameters(), *momenta, strict=True):
+                parameter.data -= 0.1 * sum(terms) / NODES
+        return flat(model)
+
+    on_nodes("peer", 2, train, 2, 2)
+    assert_close(on_nodes("peer", 1, train, 1, 4), gossamer.launch(train_alone, 1) * NODES)
 
 
 @pytest.mark.parametrize("layout", ["job", *long("peer")])
@@ -307,6 +352,15 @@ def test_worlds_that_would_train_separate_models_are_errors():
             join(build(), node_group=True)
 
     on_nodes("peer", 2, run)
+
+
+def test_each_torchrun_of_an_elastic_run_is_a_node_by_default():
+    def run():
+        os.environ.update(TORCHELASTIC_RUN_ID="standalone", LOCAL_WORLD_SIZE="2", GROUP_WORLD_SIZE="1")
+        with join(build(), membership={"mode": "elastic"}) as gossip:
+            return gossip.rank, gossip.node_rank, gossip.num_nodes
+
+    assert on_nodes("peer", 2, run) == [(0, 0, 2), (1, 0, 2), (2, 1, 2), (3, 1, 2)]
 
 
 SCRIPT = """

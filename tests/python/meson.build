@@ -8,6 +8,7 @@ quick_part = {'suite': ['python', 'quick']}
 python_parts = {
   'python-scripts': {'files': ['benchmark', 'examples', 'launchers', 'memory', 'scale']},
   'python-membership': {'files': ['containment', 'elastic', 'membership']},
+  'python-nodes': {'files': ['elastic_nodes', 'large_models']},
   'python-restarts': quick_part + {'files': ['checkpoint', 'data_position', 'failures', 'loop', 'restart']},
   'python-ddp': quick_part + {
     'files': ['ddp', 'exact_overlap', 'exact_start', 'hosts', 'node', 'torch', 'validation']},

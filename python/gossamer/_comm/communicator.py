@@ -100,7 +100,6 @@ class Communicator:
             self.peer.cleanup.callback(lambda: node.close(self.peer.aborting))
         elif hosts:
             hosts.warn_about_cost(worker)
-        self._elastic = worker.elastic
         self.mixes_models = not worker.exchanges_gradients
         self.has_local_model = self.mixes_models and worker.peers > 1
         self.algorithm_mode = SyncMode.of_algorithm(worker)
@@ -172,12 +171,12 @@ class Communicator:
         if self.stages_on_host:
             _copy_segments(self._slice, self._model)
 
-    def pull_model(self) -> None:
-        """Applies the worker's changes to the parameters."""
+    def pull_model(self, *, gathers: bool = True) -> None:
+        """Applies the worker's changes to the parameters. If it ``gathers``, it is collective in a node."""
         if self.stages_on_host:
             _copy_segments(self._model, self._slice)
-        # With fixed membership, the processes of a node abort and save independently.
-        if self.node and (self._elastic or not self.peer.aborting):
+        # The processes of a node abort and save independently.
+        if self.node and gathers and not self.peer.aborting:
             self.node.gather_slices(self.flat.segments)
         self.flat.write()
 
@@ -211,8 +210,9 @@ class Communicator:
             reads_model = worker.next_step_reads_model
             if reads_model or (self.flat.segmented and not self.stages_on_host):
                 self.push_model()
+            rejoins = worker.rejoins
             worker.step(lr, loss)
-            if worker.exchanged or (reads_model and worker.elastic):  # rejoining also replaces the model
+            if worker.exchanged or worker.rejoins > rejoins:
                 self.pull_model()
             elif reads_model and self.mixes_models:
                 self.flat.write()
@@ -274,9 +274,10 @@ class Communicator:
             # With fixed membership only a checkpoint reads the model, and it asks for the update.
             if worker.elastic or self.flat.segmented:
                 self.push_model()
+            rejoins = worker.rejoins
             proceed = worker.between_steps()
             if worker.elastic:
-                self.pull_model()
+                self.pull_model(gathers=worker.rejoins > rejoins)
             return proceed
 
     def average(self, tensor: Tensor, sharded: bool = False) -> Tensor:
@@ -285,9 +286,13 @@ class Communicator:
         ``sharded`` marks a plain tensor as consisting of local shards.
         """
         values = local(tensor).to(self.flat.device, torch.float32, copy=True).contiguous()
-        if self.node and not (sharded or is_sharded(tensor)):
+        sharded = sharded or is_sharded(tensor)
+        if self.node and not sharded:
             self.node.average(values)
-        return self._average_over_peers(values.view(-1)).view(values.shape).to(tensor.device)
+        mean = self._average_over_peers(values.view(-1))
+        if self.node and self.node.elastic and not sharded:  # a node may have failed in only some averages
+            self.node.broadcast(mean)
+        return mean.view(values.shape).to(tensor.device)
 
     def average_statistic(self, value: Tensor) -> Tensor:
         """Returns the mean of one float32 number over the peers. Those that have finished count as zero."""
@@ -301,15 +306,22 @@ class Communicator:
         """Overwrites a dense tensor with that of rank ``src``. Shards come from that rank's node."""
         source = next(node for node, ranks in enumerate(self.ranks_by_node) if src in ranks)
         target, data = local(tensor), as_bytes(tensor)
-        if not data.numel():
-            return
-        for chunk in data.split(4 * CHUNK_SIZE):
+        failure = ""
+        for start in range(0, data.numel(), 4 * CHUNK_SIZE):
+            chunk = data[start : start + 4 * CHUNK_SIZE]
             if self.node and not (sharded or is_sharded(tensor)):
                 staged = chunk.to(self.flat.device)
                 self.node.broadcast(staged, self.ranks_by_node[source].index(src))
                 chunk.copy_(staged)
-            self._broadcast_over_peers(chunk, source)
-        if data.data_ptr() != target.data_ptr():
+            try:
+                self._broadcast_over_peers(chunk, source)
+            except SourceLostError as error:
+                failure = str(error)
+        if self.node and self.node.elastic:  # the source may have failed after serving some processes
+            failure = max(self.node.all_gather(failure))
+        if failure:
+            raise SourceLostError(failure)
+        if data.numel() and data.data_ptr() != target.data_ptr():
             target.copy_(data.view(target.dtype).view(target.shape))
 
     def broadcast(self, value: Any, src: int) -> Any:
@@ -337,12 +349,13 @@ class Communicator:
         by_rank = sorted(
             (rank, by_local_rank[local_rank][node])
             for node, ranks in enumerate(self.ranks_by_node)
+            if all(heard[node] for heard in by_local_rank)  # a node that fails is absent as a whole
             for local_rank, rank in enumerate(ranks)
         )
         decode: Callable[[bytes], Any] = loads
         if not copies:
             decode = functools.cache(loads)
-        return {rank: decode(message) for rank, message in by_rank if message}
+        return {rank: decode(message) for rank, message in by_rank}
 
     def barrier(self) -> None:
         with self.worker() as worker:

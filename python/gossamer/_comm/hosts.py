@@ -97,6 +97,14 @@ class HostGrouping:
             )
 
 
+def shares_rank_with_siblings() -> bool:
+    """Returns whether torchrun has passed one ``GOSSAMER_RANK`` on to several processes."""
+    run = os.environ.get("TORCHELASTIC_RUN_ID")
+    if run is None or run.startswith("gossamer-"):  # `gossamer run` imitates torchrun
+        return False
+    return "GOSSAMER_RANK" in os.environ and os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
+
+
 def _host_identity() -> str:
     """Returns a value that is equal for processes that reach each other over the loopback interface."""
     return f"{socket.gethostname()} {os.stat('/proc/self/ns/net').st_ino}"

@@ -4,8 +4,10 @@ import contextlib
 import datetime
 import enum
 import itertools
+import logging
 import os
 import socket
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .._core import ErrorCode
+from .._core import ErrorCode, exit_code
 from .._runtime.errors import ConfigError, Error, PeerLostError, from_core
 from .serialization import dumps, loads
 
@@ -147,15 +149,6 @@ class NodeCollectives:
         self._wait(lambda: _gather(self._messages, rows.view(-1), own))
         return [loads(row[:size].tobytes()) for row, size in zip(rows.numpy(), sizes, strict=True)]
 
-    def broadcast_bytes(self, message: bytes) -> bytes:
-        """Returns the message of local rank 0, which must not be empty."""
-        size = self._begin_collective(len(message))[0]
-        data = bytearray(size)
-        if self.rank == 0:
-            data[:] = message
-        self._wait(lambda: _broadcast(self._messages, torch.frombuffer(data, dtype=torch.uint8), 0))
-        return bytes(data)
-
     def run_on_leader(self, function: Callable[[], _T]) -> _T:
         """Calls ``function`` on local rank 0, and returns its result or raises its Error in all processes."""
         outcome: dict[str, Any] = {}
@@ -202,11 +195,17 @@ class NodeCollectives:
             return None
         deadline = time.monotonic() + 1  # connections close shortly before their process disappears
         while time.monotonic() < deadline:
-            exited = [f"rank {rank} (pid {pid})" for rank, pid in self._pids.items() if not _alive(pid)]
-            if exited:
-                return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
+            if lost := self.find_exited():
+                return lost
             time.sleep(0.05)
         return None
+
+    def find_exited(self) -> PeerLostError | None:
+        """Returns an error that names the node's processes on this host that have exited, if any have."""
+        exited = [f"rank {rank} (pid {pid})" for rank, pid in self._pids.items() if not _alive(pid)]
+        if not exited:
+            return None
+        return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
 
     def _begin_collective(self, value: int = 0) -> list[int]:
         """Waits until all processes are about to run a collective, and returns their values."""
@@ -279,6 +278,32 @@ class NodeCollectives:
             if lost := self.explain_failure(error):
                 raise lost from error
             raise
+
+
+class SiblingWatch:
+    """Ends this process soon after another one of its node has exited, unless it notices that by itself.
+
+    It may be blocked in a collective of NCCL, which does not fail. It would still send heartbeats, and all
+    other members of an elastic run would wait for its slice.
+    """
+
+    _INTERVAL_S = 0.2
+    _GRACE_S = 2.0
+
+    def __init__(self, group: NodeCollectives) -> None:
+        self._group = group
+        self._stopped = threading.Event()
+        threading.Thread(target=self._watch, name="gossamer-siblings", daemon=True).start()
+
+    def stop(self) -> None:
+        self._stopped.set()
+
+    def _watch(self) -> None:
+        while not self._stopped.wait(self._INTERVAL_S):
+            lost = self._group.find_exited()
+            if lost and not self._stopped.wait(self._GRACE_S):
+                logging.getLogger("gossamer").error("gossamer: %s", lost)
+                os._exit(exit_code(ErrorCode.PEER_GONE))
 
 
 def _backend_for(group: Any, device: torch.device) -> Any:

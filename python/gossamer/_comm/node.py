@@ -2,7 +2,7 @@
 
 The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
 have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
-docs/gpu.md and docs/large-models.md.
+docs/gpu.md and docs/large-models.md, and peer/node_membership.h for how a node enters an elastic run.
 """
 
 import contextlib
@@ -28,7 +28,7 @@ from .._core import Options, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
-from .local_group import NodeCollectives
+from .local_group import NodeCollectives, SiblingWatch
 from .parameters import trainable_parameters
 from .shards import ShardMap
 from .tensors import CHUNK_SIZE, is_sharded, slice_segments
@@ -313,6 +313,7 @@ class Node:
         ranks_by_node: The ranks in the run of every node's processes. Final once the worker exists.
         shards: Which process holds which part of the model, or None if each holds all of it.
         wrappers: The DistributedDataParallel modules in the model.
+        elastic: Whether the node is a member of an elastic run. Set by ``configure()``.
         reduces_gradients: Whether PyTorch's parallelism already gives the node one gradient.
 
     Raises:
@@ -331,6 +332,8 @@ class Node:
         self.local_rank, self.size = self.group.rank, self.group.size
         self.node_rank = self.ranks_by_node.index(self.group.ranks)
         self._hooks = contextlib.ExitStack()
+        self._watch: SiblingWatch | None = None
+        self.elastic = False
 
         self._check_wrappers(model)
         self._check_same_parameters(model)
@@ -390,7 +393,11 @@ class Node:
 
     def configure(self, options: Options, port: int) -> None:
         """Collective: describes the node in ``options``. ``port`` is a free port on this host."""
-        if self._has_own_world:
+        self.elastic = options.is_elastic()
+        if self.elastic:
+            rendezvous = ""
+            self._place_in_elastic_run(options, port)
+        elif self._has_own_world:
             rendezvous = self._find_other_nodes(options, port)
         elif self._rendezvous:
             rendezvous = self._rendezvous
@@ -406,6 +413,15 @@ class Node:
             num_nodes=len(self.ranks_by_node),
             rendezvous=rendezvous,
         )
+
+    def _place_in_elastic_run(self, options: Options, port: int) -> None:
+        """Only the leaders use the job's rendezvous. The runtime finds those of the other local ranks."""
+        options.consistency += [("processes per node", str(self.size))]
+        ranks = set(self.all_gather(os.environ.get("GOSSAMER_RANK")))
+        has_one_rank = len(ranks) == 1 and None not in ranks
+        if has_one_rank and len(self.ranks_by_node) == 1:
+            return  # the environment places the node in the run, even if the run starts with only this node
+        options.set_launch(self.node_rank, len(self.ranks_by_node), share_address(port, 0))
 
     def _find_other_nodes(self, options: Options, port: int) -> str:
         """Places a node with its own world in the run, and returns the rendezvous of this local rank.
@@ -441,13 +457,27 @@ class Node:
 
     def create_worker(self, options: Options) -> Worker:
         """Collective: joins the run."""
-        worker = Worker(options, self.all_gather)
+        if self.elastic:
+            self._watch = SiblingWatch(self.group)
+        try:
+            worker = Worker(options, self.all_gather)
+        except BaseException:
+            self.begin_leaving()
+            raise
+        if self.elastic:
+            self._number_processes(worker.rank, worker.peers)
         if self.shards:
             self.shards.add_hooks(self._hooks)
         return worker
 
+    def begin_leaving(self) -> None:
+        """From now on, the other processes of the node may exit."""
+        if self._watch:
+            self._watch.stop()
+
     def close(self, aborted: bool) -> None:
         """Removes the hooks and releases the connections."""
+        self.begin_leaving()
         self._hooks.close()
         self.group.close(aborted)
 

@@ -103,14 +103,14 @@ class BatchStatistics(Estimator):
 
     Where the processes of a node have to combine their values, only the leader has estimates. They reach the
     others with the same reduction. Processes that hold the whole gradient clip without a collective, so that
-    they may skip steps, except in an elastic node, where only the leader has a worker.
+    they may skip steps.
 
     Like collectives, the calls of different peers are matched by their order within a step.
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._clips_alone = not (comm.node and (comm.flat.sharded or comm.peer.worker.elastic))
+        self._clips_alone = not (comm.node and comm.flat.sharded)
         self._estimates_norms = self._clips_alone or comm.is_node_leader
         self._sketcher: _Sketcher | None = None
         self._calls: collections.Counter[str] = collections.Counter()  # in the current step

@@ -49,8 +49,13 @@ AVERAGED_PREFIX = "averaged_"
 class PeerGroup(Protocol):
     """Processes that act as one peer."""
 
+    elastic: bool
+
     def create_worker(self, options: Options) -> Worker:
         """Collective: returns this process's worker."""
+
+    def begin_leaving(self) -> None:
+        """From now on, the other processes may exit."""
 
     def describe_peers(self) -> str:
         """Explains the peer numbers in the runtime's messages."""
@@ -356,6 +361,7 @@ class WorkerHandle:
         if self._finishing:
             raise ConfigError("finish() is in progress; do not call it from `evaluate`")
         self._finishing = True
+        self._begin_leaving()
         if sys.exc_info()[1]:  # as in a `finally` block
             self.worker.interrupt_loop()
         try:
@@ -371,6 +377,7 @@ class WorkerHandle:
 
     def leave(self, message: str | None = None) -> None:
         """Leaves the run normally. Later calls raise an error with ``message``."""
+        self._begin_leaving()
         self._final_stats = self.stats()
         self.worker.leave()
         self._closed_message = message or self._closed_message
@@ -385,8 +392,12 @@ class WorkerHandle:
         if self._finishing:  # the worker is on the stack
             self._deferred_abort = error
             return
+        self._begin_leaving()
         self.aborting, self.failure = True, error
         try:
+            # The members count the failures of their program, and the loss of a process is not one.
+            if self._node and self._node.elastic:
+                error = self._node.explain_failure(error) or error
             if isinstance(error, SystemExit):
                 if not error.code:
                     self._report_missing_finish()
@@ -415,6 +426,10 @@ class WorkerHandle:
         except Error as found:
             return found if isinstance(found, PeerLostError) else None
         return None
+
+    def _begin_leaving(self) -> None:
+        if self._node:
+            self._node.begin_leaving()
 
     def _report_missing_finish(self) -> None:
         if (directory := self.worker.output_dir) and not WorkerHandle.simulated:

@@ -183,7 +183,7 @@ class TensorCombiner:
         groups = [tuple(digests)]
         if sharded:  # shards are comparable only between processes with the same local rank
             groups = list(zip(*self._comm.ranks_by_node, strict=True))
-        return any(len({digests[rank][name] for rank in ranks}) > 1 for ranks in groups)
+        return any(len({digests[rank][name] for rank in ranks if rank in digests}) > 1 for ranks in groups)
 
     def _fetch_from_survivor(self, batch: dict[str, Tensor], root: int) -> tuple[dict[str, Tensor], int]:
         """Like ``_fetch()``, but turns to the lowest live rank if the root fails. Also returns the root."""

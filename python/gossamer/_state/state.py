@@ -326,7 +326,9 @@ class TrainingState:
     def export_state(self, with_parameters: bool) -> tuple[bytes, list[_Entry]]:
         """Called by the worker for a checkpoint or a rejoining peer. Returns the metadata and the tensors."""
         if with_parameters:
-            self._comm.pull_model()  # completing the exchanges in flight may have changed it
+            # Completing the exchanges in flight may have changed it. An elastic run does not do that, and the
+            # processes of its nodes may save without each other.
+            self._comm.pull_model(gathers=not self._elastic)
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}

@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_map_only
 from .._checks.all_checks import Checks
 from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
-from .._comm.elastic_node import ElasticNode
+from .._comm.hosts import shares_rank_with_siblings
 from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
 from .._comm.serialization import deep_copy, dumps, encode, loads
@@ -137,9 +137,9 @@ class Gossip:
             or ``epochs()`` skips such steps by itself.
         node_group: Whether each node is one peer, whose processes average their gradients in every step. By
             default, each host is a node if there are several, and the algorithm is ``"auto"`` without a
-            ``topology``, or all-reduce with more than 32 processes. False makes each process a peer, and True
-            always groups them. For DDP or FSDP2 within the node, pass the result of
-            ``gossamer.node_group()``.
+            ``topology``, or all-reduce with more than 32 processes. In an elastic run, each torchrun that has
+            a ``GOSSAMER_RANK`` is a node. False makes each process a peer, and True always groups them. For
+            DDP or FSDP2 within the node, pass the result of ``gossamer.node_group()``.
         **settings: Any other config key, such as ``lr_scale=1`` or ``mixing={"step_size": 0.4}``.
 
     Attributes:
@@ -201,6 +201,8 @@ class Gossip:
         if evaluate_every:
             options.consistency = [("evaluate_every", str(evaluate_every))]
         reshard(model)
+        if node_group is None and options.is_elastic() and shares_rank_with_siblings():
+            node_group = True
         if not node_group and any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
         if not node_group and any(part.process_group.size() > 1 for part in ddp_wrappers(model)):
@@ -209,9 +211,7 @@ class Gossip:
                 "node and pass its process group to join(node_group=...)"
             )
         node: Node | None = None
-        if node_group and options.is_elastic():
-            node = ElasticNode(node_group, model)
-        elif node_group:
+        if node_group:
             node = Node(node_group, model)
         module = model
         if isinstance(model, DistributedDataParallel):
@@ -550,7 +550,7 @@ class Gossip:
                 if gossip.rank == 0:
                     evaluate(model)
 
-        If DDP or FSDP2 runs within a node, or the node is elastic, all its processes must enter the block.
+        If DDP or FSDP2 runs within a node, all its processes must enter the block.
 
         Args:
             seconds: The additional time. May be ``math.inf``.

@@ -71,13 +71,11 @@ class NodeMeetings:
             self._group = node.group
             self._reducer = NodeReducer(node.group, comm.flat.parameters, ready, self._complete_pending)
             # The buckets of a wrapped submodule could interleave with these differently in each process.
-            self._overlaps = not node.wrappers
-            # Every call of an elastic node's worker is collective.
-            self._follows = self._overlaps and not comm.peer.worker.elastic
+            self._overlaps = self._follows = not node.wrappers
         self._pending: Meeting | None = None  # announces a reduction that has not sent anything yet
         self._status = _Status(0)
         self._finishing = False
-        self._boundary_step = -1
+        self._last_boundary: tuple[int, int] | None = None
 
     def gradient_ready(self, index: int) -> None:
         """Takes a parameter's gradient in a backward pass that will reduce."""
@@ -135,10 +133,9 @@ class NodeMeetings:
         """Returns whether to run the worker's step boundary, which the node's processes do equally often."""
         if not self._follows or self._finishing:
             return True
-        step = self._comm.peer.worker.steps
-        if step == self._boundary_step:
+        if self._position() == self._last_boundary:
             return False
-        self._boundary_step = step
+        self._last_boundary = self._position()
         self._meet(Call.BOUNDARY)
         return True
 
@@ -155,7 +152,12 @@ class NodeMeetings:
                 self._status = _Status(0)
             yield call
         self._finishing = own == Call.FINISH
-        self._boundary_step = self._comm.peer.worker.steps
+        self._last_boundary = self._position()
+
+    def _position(self) -> tuple[int, int]:
+        """Identifies a step boundary. A node that rejoins may return to an earlier step."""
+        worker = self._comm.peer.worker
+        return worker.rejoins, worker.steps
 
     def _start(self) -> None:
         """Announces a reduction, unless it has begun."""

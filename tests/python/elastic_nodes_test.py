@@ -1,0 +1,278 @@
+"""Nodes of two processes that fail and return while the others train."""
+
+import contextlib
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from membership_test import Job, history, read, wait_until
+from node_test import needs_fsdp
+from torch.distributed.fsdp import fully_shard
+from training import adamw, flat, long, loss_of, mlp
+
+import gossamer
+from gossamer._comm.tensors import checksum
+
+pytestmark = [needs_fsdp, pytest.mark.full]
+
+SIZE = 2
+TUNED = {"auto": {}, "ad-psgd": {"preset": "tuned"}, "choco-sgd": {"preset": "tuned"}}
+
+
+def takes(order):
+    """Returns True in the one process that finds the file of this name first."""
+    with contextlib.suppress(FileNotFoundError):
+        Path(order).unlink()
+        return True
+    return False
+
+
+def die_if_ordered(moment):
+    node, local_rank = os.environ["GOSSAMER_RANK"], os.environ["RANK"]
+    if takes(f"kill-{moment}-{node}.{local_rank}") or takes(f"kill-{moment}-any.{local_rank}"):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Witness:
+    """Travels with the state, and says where and when that was taken, and what the optimizer had then."""
+
+    def __init__(self, optimizer):
+        self.optimizer, self.step, self.received = optimizer, 0, None
+
+    def moments(self):
+        return [checksum(state["exp_avg"]) for state in self.optimizer.state.values()]
+
+    def state_dict(self):
+        if self.step:
+            die_if_ordered("saving")  # a checkpoint, or the state for a joining node
+        return {"origin": [os.environ["GOSSAMER_RANK"], self.step], "moments": self.moments()}
+
+    def load_state_dict(self, state):
+        die_if_ordered("loading")
+        self.received = state
+
+
+def train_until_done(algorithm="auto", sharded=True, **settings):
+    dist.init_process_group("gloo")
+    model = mlp(norm=True)
+    if sharded:
+        fully_shard(model, mesh=dist.DeviceMesh("cpu", list(range(SIZE))))
+    optimizer = adamw(model, foreach=False)
+    witness = Witness(optimizer)
+    defaults = {
+        "exact_steps": 2,
+        "membership": {"mode": "elastic"},
+        "timeouts": {"heartbeat_interval": "200 ms"},
+        "checkpoint": {"every": "1 h"},
+    }
+    settings = defaults | TUNED[algorithm] | settings
+    with gossamer.join(model, optimizer, algorithm, node_group=True, out="out", **settings) as gossip:
+        gossip.register_state(witness=witness)
+        gossip.resume("checkpoints")
+        first_step = gossip.step
+        for step in gossip.steps(sys.maxsize):
+            if received := witness.received:
+                assert witness.moments() == received["moments"]
+                with open(f"origins-{gossip.rank}", "a") as file:
+                    file.write(json.dumps(received["origin"]) + "\n")
+                witness.received = None
+            optimizer.zero_grad()
+            loss_of(model, step, shard=gossip.rank).backward()
+            gossip.clip_grad_norm_(1.0)
+            die_if_ordered("update")
+            if takes(f"corrupt-{gossip.rank}"):
+                next(model.parameters()).grad.fill_(torch.nan)
+            optimizer.step()
+            die_if_ordered("round")  # the exchange is still running in the background
+            witness.step = gossip.step
+            time.sleep(0.1)
+            members, done = zip(*gossip.all_gather((gossip.rank, Path("done").exists())), strict=True)
+            with open(f"steps-{gossip.rank}", "a") as file:
+                file.write(json.dumps([gossip.step, members]) + "\n")
+            if any(done):
+                break
+    result = {"model": flat(model), "first step": first_step}
+    torch.save(result, f"result-{gossip.rank}")
+
+
+class Nodes(Job):
+    """Gives each node its own torch.distributed world. The keys of ``processes`` are ranks in the run."""
+
+    def launch(self, count, *args, **settings):
+        self.count = count
+        self.function = lambda: train_until_done(*args, **settings)
+        for node in range(count):
+            self.start_node(node)
+        self.wait_for_nodes(*range(count))
+
+    def start_node(self, node):
+        store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": self.free_port(), "WORLD_SIZE": SIZE}
+        for local_rank in range(SIZE):
+            self.start(
+                SIZE * node + local_rank, peers=self.count, GOSSAMER_RANK=node, RANK=local_rank, **store
+            )
+
+    def ranks(self, *nodes):
+        return [SIZE * node + local_rank for node in nodes for local_rank in range(SIZE)]
+
+    def wait_for_nodes(self, *nodes):
+        self.wait_for_members(*self.ranks(*nodes))
+
+    def has_exited(self, node):
+        return not any(self.processes[process].is_alive() for process in self.ranks(node))
+
+    def fail(self, moment, node, local_rank):
+        """Kills one process at a moment of its step, and waits until its node is gone."""
+        Path(f"kill-{moment}-{node}.{local_rank}").touch()
+        wait_until(lambda: self.has_exited(node))
+
+    def restart(self, *nodes):
+        for node in nodes:
+            self.start_node(node)
+        self.wait_for_nodes(*range(self.count))
+
+    def finish(self):
+        """Also checks that the processes of a node had the same members, and received the same state."""
+        results = super().finish()
+        for node in range(self.count):
+            first, second = (dict(history(process)) for process in self.ranks(node))
+            assert all(first[step] == second[step] for step in first.keys() & second.keys())
+            assert len({read(f"origins-{process}") for process in self.ranks(node)}) == 1
+        assert results[0]["model"].isfinite().all()
+        return results
+
+
+@pytest.fixture
+def nodes(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with contextlib.ExitStack() as cleanup:
+        yield Nodes(cleanup)
+
+
+def origins(process):
+    return [json.loads(line) for line in read(f"origins-{process}").splitlines()]
+
+
+def assert_never_restarted(nodes, node):
+    """The node has taken every step, in the processes with which the job began."""
+    for process in nodes.ranks(node):
+        steps = [step for step, _ in history(process)]
+        assert steps == list(range(1, len(steps) + 1)) and not origins(process)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd", "choco-sgd")])
+def test_sharded_node_returns_after_a_kill_in_a_round(nodes, algorithm):
+    nodes.launch(3, algorithm)
+    wait_until(lambda: len(history(0)) > 3)
+    nodes.fail("round", 2, 1)
+    nodes.wait_for_nodes(0, 1)
+    nodes.restart(2)
+    nodes.kill(*nodes.ranks(0))  # it has the rendezvous address, and writes the results
+    nodes.wait_for_nodes(1, 2)
+    nodes.restart(0)
+    nodes.finish()
+    assert_never_restarted(nodes, 1)
+    assert len(origins(0)) == len(origins(4)) == 1
+    assert Path("out/model.safetensors").exists()
+
+
+@pytest.mark.parametrize("sharded", [True, *long(False)])
+def test_node_returns_during_the_exact_start(nodes, sharded):
+    nodes.launch(3, sharded=sharded, exact_steps=10**6)
+    nodes.fail("update", 1, 0)
+    nodes.wait_for_nodes(0, 2)
+    nodes.restart(1)
+    nodes.finish()
+    assert_never_restarted(nodes, 0)
+
+
+def test_kill_during_a_checkpoint_and_restart_of_the_job(nodes):
+    nodes.launch(3, checkpoint={"every": "3 steps"})
+    nodes.fail("saving", 1, 1)
+    nodes.wait_for_nodes(0, 2)
+    nodes.restart(1)
+    assert_never_restarted(nodes, 0)
+    wait_until(lambda: len(history(0)) > 9)
+    reached = len(history(0))
+    nodes.kill(*nodes.ranks(0, 1, 2))
+    nodes.restart(0, 1, 2)
+    (resumed,) = {result["first step"] for result in nodes.finish()}
+    assert reached - 6 <= resumed and resumed % 3 == 0
+
+
+def test_kill_during_a_recovery(nodes):
+    """First the joining node loses a process, and then its donor does."""
+    nodes.launch(3)
+    nodes.kill(*nodes.ranks(2))
+    nodes.wait_for_nodes(0, 1)
+    nodes.start_node(2)
+    nodes.fail("loading", 2, 1)
+    nodes.wait_for_nodes(0, 1)
+    Path("kill-saving-any.1").touch()
+    nodes.start_node(2)
+    wait_until(lambda: nodes.has_exited(0) or nodes.has_exited(1))
+    nodes.restart(0 if nodes.has_exited(0) else 1)
+    nodes.finish()
+
+
+def test_bad_update_of_one_shard_replaces_the_state_of_its_node(nodes):
+    nodes.launch(2)
+    wait_until(lambda: len(history(0)) > 3)
+    Path("corrupt-3").touch()
+    wait_until(lambda: origins(2))
+    nodes.wait_for_nodes(0, 1)
+    nodes.finish()
+    assert_never_restarted(nodes, 0)
+
+
+def test_node_without_a_quorum_forms_the_run_again(nodes):
+    nodes.launch(2, timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
+    wait_until(lambda: len(history(2)) > 3)
+    nodes.kill(*nodes.ranks(0))
+    wait_until(lambda: list(Path("checkpoints").glob("*/manifest-1.local-1.json")))
+    nodes.restart(0)
+    nodes.finish()
+    assert origins(0)[0][0] == "1" and not origins(2)
+
+
+def test_stop_request_of_one_process_saves_its_node_and_pauses_the_others(nodes):
+    nodes.launch(2, membership={"mode": "elastic", "min_peers": 2})
+    os.kill(nodes.processes[3].pid, signal.SIGTERM)
+    wait_until(lambda: nodes.has_exited(1))
+    assert [nodes.processes[process].exitcode for process in nodes.ranks(1)] == [130, 130]
+    last = history(2)[-1][0]
+    assert len(list(Path("checkpoints", str(last)).glob("manifest-1*.json"))) == SIZE
+    nodes.restart(1)
+    nodes.finish()
+    assert_never_restarted(nodes, 0)
+    assert origins(2)[0][1] <= last + 5
+
+
+@pytest.mark.long
+def test_two_nodes_return_at_once(nodes):
+    nodes.launch(3)
+    for node in 2, 1:
+        nodes.kill(*nodes.ranks(node))
+        nodes.wait_for_nodes(*range(node))
+    nodes.restart(1, 2)
+    nodes.finish()
+    assert_never_restarted(nodes, 0)
+
+
+def test_process_that_is_blocked_exits_with_its_sibling(nodes):
+    def block():
+        with gossamer.join(mlp(), node_group=True, out=None, membership={"mode": "elastic"}):
+            Path(f"joined-{os.environ['RANK']}").touch()
+            time.sleep(3600)  # as in a collective of NCCL
+
+    nodes.count, nodes.function = 1, block
+    nodes.start_node(0)
+    wait_until(lambda: Path("joined-0").exists() and Path("joined-1").exists())
+    nodes.kill(1)
+    assert nodes.exit_codes() == [5]

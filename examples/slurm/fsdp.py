@@ -1,7 +1,7 @@
 """Shards a Transformer over the GPUs of each node with FSDP2, and gossips between the nodes.
 
-Submit it with fsdp.sbatch. It also runs without GPUs. The task, adding one to each token,
-needs no dataset.
+Submit it with fsdp.sbatch, or with elastic.sbatch to replace failed nodes. It also runs without GPUs. The
+task, adding one to each token, needs no dataset.
 """
 
 import argparse
@@ -20,6 +20,9 @@ VOCABULARY = 64
 parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument(
     "--topology", default=str(Path(__file__).with_name("topology.yaml")), help="one peer per node"
+)
+parser.add_argument(
+    "--elastic", action="store_true", help="continue without failed nodes, on the default graph"
 )
 parser.add_argument("--checkpoints", default="checkpoints", help="directory on a shared file system")
 parser.add_argument("--steps", type=int, default=1000)
@@ -43,9 +46,11 @@ for module in *layers, model:
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.3 / args.width)
 
 # Without "auto", a topology selects D-PSGD as published, which neither compresses nor overlaps.
-with gossamer.join(model, optimizer, "auto", topology=args.topology, node_group=node) as gossip:
-    torch.manual_seed(gossip.rank)
+settings = {"membership": {"mode": "elastic"}} if args.elastic else {"topology": args.topology}
+with gossamer.join(model, optimizer, "auto", node_group=node, **settings) as gossip:
     gossip.resume(args.checkpoints)
+    if gossip.step == 0:  # a node that resumes or rejoins must not repeat its first batches
+        torch.manual_seed(gossip.rank)
     for step in gossip.steps(args.steps):
         tokens = torch.randint(VOCABULARY, (8, 32), device=device)
         loss = nn.functional.cross_entropy(model(tokens).transpose(1, 2), (tokens + 1) % VOCABULARY)

@@ -283,6 +283,36 @@ def test_fsdp_example():
     assert float(re.search(r"2 nodes, 4 processes: loss (\S+)", log)[1]) < 1, "guessing gives ln 64 = 4.2"
 
 
+def test_elastic_example():
+    """Kills one process of the second of two nodes, and cancels the job once that node has returned."""
+    directory = cluster().directory
+    script = (ROOT / "examples/slurm/elastic.sbatch").read_text()
+    (directory / "elastic.sbatch").write_text(script.replace("#SBATCH --gpus-per-node=8\n", ""))
+    [[_, command, _]] = blocks("Replace failed nodes")
+    command = command.strip().replace("examples/slurm/", "--nodelist='n[1-2]' --nodes=2 --parsable ")
+    command += " --steps 1000000 --width 32 --layers 1"
+    job = wait_for(start("sh", "-c", command, **slurm().env, **prepare(), PROCESSES_PER_NODE=2)).strip()
+    output = directory / f"slurm-{job}.out"
+
+    def wait_for_line(text):
+        wait_until(lambda: output.exists() and text in output.read_text(), f"'{text}' in {output}", 200)
+
+    try:
+        wait_for_line("the exact start has ended")
+        host = cluster().hosts[1]
+        for line in host.processes(f"python.* -u .*fsdp.py .*checkpoints-{job}"):
+            pid = line.split()[0]
+            if {"GOSSAMER_RANK=1", "LOCAL_RANK=1"} <= set(
+                host.run("cat", f"/proc/{pid}/environ").split("\0")
+            ):
+                host.run("kill", "-KILL", pid)
+        wait_for_line("peer 1 is a member again")
+        assert re.findall(r"node (\d) on \S+ has failed", output.read_text()) == ["1"]
+    finally:
+        slurm().run("scancel", "--signal=KILL", "--full", job)
+        wait_until(lambda: not slurm().run("squeue", "--noheader", "-j", job), "the job to exit", 200)
+
+
 def test_sweep_job_array(console_script):
     directory = cluster().directory
     (directory / "sweep.yaml").write_text(

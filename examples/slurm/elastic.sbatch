@@ -1,0 +1,35 @@
+#!/bin/bash
+# Trains a sharded model on eight nodes. If a process fails, only its node restarts, and the others keep
+# training. Submit it from the repository root:
+#   sbatch examples/slurm/elastic.sbatch [ARGUMENTS OF fsdp.py...]
+#SBATCH --job-name=gossamer-elastic
+#SBATCH --nodes=8 --ntasks-per-node=1
+#SBATCH --gpus-per-node=8
+#SBATCH --exclusive --time=08:00:00
+# The allocation outlives a host that goes down.
+#SBATCH --no-kill
+# RDMA pins memory, so do not inherit the login node's locked-memory limit.
+#SBATCH --propagate=NONE
+
+mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
+port=$((20000 + SLURM_JOB_ID % 10000))
+# A node that returns tries all addresses, so it finds the run even if the first host is down.
+addresses=$(printf "%s:$port," "${hosts[@]}")
+export GOSSAMER_RENDEZVOUS=${addresses%,} GOSSAMER_PEERS=${#hosts[@]} GOSSAMER_OUT=out/elastic-$SLURM_JOB_ID
+
+# Each node is a job step with its own torchrun, so its failure ends no other node.
+run_node() {
+  local node=$1
+  shift
+  for attempt in $(seq "${MAX_ATTEMPTS:-20}"); do
+    GOSSAMER_RANK=$node srun --nodes=1 --ntasks=1 --nodelist="${hosts[node]}" \
+      torchrun --standalone --nproc-per-node="${PROCESSES_PER_NODE:-gpu}" \
+      examples/slurm/fsdp.py --elastic --checkpoints "checkpoints-$SLURM_JOB_ID" "$@" && return
+    [ -e "$GOSSAMER_OUT/model.safetensors" ] && return  # the others have finished
+    echo "node $node on ${hosts[node]} has failed in attempt $attempt"
+  done
+}
+
+for node in "${!hosts[@]}"; do run_node "$node" "$@" & done
+wait
+[ -e "$GOSSAMER_OUT/model.safetensors" ]

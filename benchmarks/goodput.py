@@ -1,102 +1,187 @@
-"""Measures the goodput of an elastic Gossamer job and of DDP with torchrun restarts, under the same kills.
+"""Measures the goodput of sharded nodes under the same kills: with Gossamer, torchft and restarted HSDP.
 
-Goodput is the rate of local steps that reach the final model, relative to an undisturbed run of the same
-system. Steps and the start-up of a process take fixed times, so the result does not depend on the CPU.
+Goodput is the rate of the nodes' steps that reach the final model, relative to an undisturbed run of the same
+system. Each node shards the model with FSDP2. Its computation and the start-up of a process are padded to
+fixed times, so the result depends little on the CPU. torchft must be installed for its row.
 """
 
 import argparse
+import contextlib
+import itertools
 import json
 import os
 import random
 import signal
+import socket
+import statistics
 import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 WORKER = str(Path(__file__).with_name("goodput_worker.py"))
-TIMEOUT_S = 120  # for a job to take its first step, or to stop
-
-Kill = tuple[float, int]  # seconds after the first step, and the rank
-
-
-def command_for(system: str, peers: int, restarts: int) -> list[str]:
-    if system == "gossamer":
-        launcher = f"gossamer run --peers {peers} --set membership.restarts={restarts} --"
-        return [*launcher.split(), sys.executable, WORKER]
-    launcher = f"--standalone --nproc-per-node {peers} --max-restarts {restarts} --monitor-interval 0.1"
-    return [sys.executable, "-m", "torch.distributed.run", *launcher.split(), WORKER]
+TITLES = {"gossamer": "Gossamer, elastic", "torchft": "torchft, HSDP", "hsdp": "HSDP, restarted"}
+TIMEOUT_S = 300  # for a job to warm up
+WARM_UP_STEPS = 4  # longer than the exact start, so that the kills strike during gossip
 
 
-def run_job(args: argparse.Namespace, job: dict, duration: float, kills: list[Kill]) -> list[dict]:
-    """Runs a job for `duration` seconds from its first step, and returns a record of each local step."""
-    with tempfile.TemporaryDirectory() as name, open(Path(name, "output"), "w") as output:
-        log = Path(name, "steps.jsonl")
-        log.touch()
-
-        def read() -> list[dict]:
-            return [json.loads(line) for line in log.read_text().split("\n")[:-1]]
-
-        def wait_until(done) -> None:
-            deadline = time.time() + duration + TIMEOUT_S
-            while not done():
-                if process.poll() is not None or time.time() > deadline:
-                    sys.exit(f"the job has failed:\n{Path(output.name).read_text()}")
-                time.sleep(0.02)
-
-        settings = json.dumps(job | {"step_time": args.step_time, "startup": args.startup})
-        command = [*command_for(job["system"], args.peers, max(len(kills), 1)), settings]
-        process = subprocess.Popen(command, cwd=name, stdout=output, stderr=output)
-        try:
-            wait_until(read)
-            start = read()[0]["time"]
-            for at, rank in kills:
-                wait_until(lambda at=at: time.time() > start + at)
-                os.kill([record["pid"] for record in read() if record["rank"] == rank][-1], signal.SIGKILL)
-            wait_until(lambda: time.time() > start + duration)
-        finally:
-            process.terminate()
-            process.wait(TIMEOUT_S)
-        return [record for record in read() if record["time"] < start + duration]
+class Kill(NamedTuple):
+    time: float  # seconds after the warm-up
+    node: int
+    local_rank: int
 
 
-def useful_steps(system: str, records: list[dict], kills: list[Kill]) -> int:
-    """Counts repeated steps once. A killed Gossamer peer may not have sent its last step yet."""
-    distinct = len({(record["rank"], record["step"]) for record in records})
+class Step(NamedTuple):
+    time: float  # seconds after the warm-up
+    node: int
+    number: int
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+class Job:
+    """Starts the processes of a job, and restarts each torch.distributed world that has lost one."""
+
+    def __init__(self, system: str, args: argparse.Namespace, cleanup: contextlib.ExitStack) -> None:
+        self._args = args
+        self._directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory()))
+        self._output = cleanup.enter_context((self._directory / "output").open("w"))
+        (self._directory / "steps.jsonl").touch()
+        self._settings = vars(args) | {"system": system, "rendezvous": f"127.0.0.1:{free_port()}"}
+        if system == "torchft":
+            from torchft.coordination import LighthouseServer
+
+            lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1)
+            cleanup.callback(lighthouse.shutdown)
+            self._settings["lighthouse"] = f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}"
+        self._worlds = [[node] for node in range(args.nodes)]
+        if system == "hsdp":
+            self._worlds = [list(range(args.nodes))]
+        self._processes: dict[tuple[int, int], subprocess.Popen] = {}
+        for world in self._worlds:
+            cleanup.callback(self._stop, world)
+            self._start(world)
+
+    def _places(self, world: list[int]) -> list[tuple[int, int]]:
+        return list(itertools.product(world, range(self._args.processes)))
+
+    def _start(self, world: list[int]) -> None:
+        places = self._places(world)
+        store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(len(places))}
+        for rank, (node, local_rank) in enumerate(places):
+            self._processes[node, local_rank] = subprocess.Popen(
+                [sys.executable, WORKER, json.dumps(self._settings | {"node": node})],
+                env=os.environ | store | {"RANK": str(rank), "LOCAL_RANK": str(local_rank)},
+                cwd=self._directory,
+                stdout=self._output,
+                stderr=self._output,
+            )
+
+    def _stop(self, world: list[int]) -> None:
+        for place in self._places(world):
+            self._processes[place].kill()
+            self._processes[place].wait()
+
+    def kill(self, kill: Kill) -> None:
+        self._processes[kill.node, kill.local_rank].kill()
+        (world,) = [world for world in self._worlds if kill.node in world]
+        self._stop(world)
+        self._start(world)
+
+    def steps(self) -> list[Step]:
+        lines = (self._directory / "steps.jsonl").read_text().split("\n")[:-1]
+        return [Step(*json.loads(line)) for line in lines]
+
+    def run_until(self, deadline: float) -> None:
+        """Exits if a process fails without having been killed."""
+        while time.time() < deadline:
+            if any(process.poll() is not None for process in self._processes.values()):
+                self._fail("a process has failed")
+            time.sleep(min(0.1, max(0, deadline - time.time())))
+
+    def warm_up(self) -> float:
+        """Returns the time at which all nodes had passed the first steps."""
+        deadline = time.time() + TIMEOUT_S
+        while len({step.node for step in self.steps() if step.number >= WARM_UP_STEPS}) < self._args.nodes:
+            if time.time() > deadline:
+                self._fail("the job has not started")
+            self.run_until(time.time() + 0.1)
+        return time.time()
+
+    def _fail(self, problem: str) -> None:
+        sys.exit(f"{problem}:\n{(self._directory / 'output').read_text()}")
+
+
+def run_job(system: str, args: argparse.Namespace, duration: float, kills: list[Kill]) -> list[Step]:
+    """Returns the steps that end within `duration` seconds after the warm-up, and the last ones before."""
+    with contextlib.ExitStack() as cleanup:
+        job = Job(system, args, cleanup)
+        start = job.warm_up()
+        for kill in kills:
+            job.run_until(start + kill.time)
+            job.kill(kill)
+        job.run_until(start + duration)
+        return [step._replace(time=step.time - start) for step in job.steps() if step.time < start + duration]
+
+
+def useful_steps(system: str, steps: list[Step], kills: list[Kill]) -> int:
+    """Counts repeated steps once. A killed Gossamer node may not have sent its last step yet."""
+    earlier = {(step.node, step.number) for step in steps if step.time <= 0}
+    distinct = len({(step.node, step.number) for step in steps} - earlier)
     return distinct - (len(kills) if system == "gossamer" else 0)
+
+
+def step_times(steps: list[Step], kills: list[Kill]) -> list[float]:
+    """Returns the seconds between consecutive steps of a node, except where that node was killed."""
+    times = []
+    for node in {step.node for step in steps}:
+        for before, after in itertools.pairwise(step.time for step in steps if step.node == node):
+            if after > 0 and not any(kill.node == node and before < kill.time < after for kill in kills):
+                times.append(after - before)
+    return times
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--kills", type=int, default=3)
-    parser.add_argument("--interval", type=float, default=60, help="mean seconds between kills")
-    parser.add_argument("--step-time", type=float, default=0.5, help="seconds per step")
-    parser.add_argument("--startup", type=float, default=10, help="seconds that a process needs to start")
+    parser.add_argument("--systems", nargs="+", choices=list(TITLES), default=list(TITLES))
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--processes", type=int, default=2, help="per node")
     parser.add_argument(
-        "--checkpoint-steps", type=int, nargs="+", default=[1, 20], help="checkpoint intervals of DDP"
+        "--width", type=int, default=1792, help="of 8 square layers; 1792 gives 25.7M weights"
     )
+    parser.add_argument("--kills", type=int, default=2)
+    parser.add_argument("--interval", type=float, default=180, help="mean seconds between kills")
+    parser.add_argument("--step-time", type=float, default=3, help="seconds of computation per step")
+    parser.add_argument("--startup", type=float, default=10, help="seconds that a process needs to start")
+    parser.add_argument("--checkpoint-steps", type=int, default=10, help="checkpoint interval of HSDP")
     parser.add_argument("--seed", type=int, default=0, help="selects the kills")
     args = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))  # stops the job's processes too
     rng = random.Random(args.seed)
-    kills = [
-        ((index + rng.uniform(0.2, 0.5)) * args.interval, rng.randrange(args.peers))
-        for index in range(args.kills)
-    ]
-    jobs = {"Gossamer, elastic": {"system": "gossamer"}} | {
-        f"DDP, checkpoint interval {steps}": {"system": "ddp", "checkpoint_steps": steps}
-        for steps in args.checkpoint_steps
-    }
-    undisturbed: dict[str, int] = {}
-    print("| System | Useful steps | Undisturbed | Goodput |\n|---|---|---|---|")
-    for title, job in jobs.items():
-        system = job["system"]
-        if system not in undisturbed:
-            undisturbed[system] = args.kills * len(run_job(args, job, args.interval, []))
-        useful = useful_steps(system, run_job(args, job, args.kills * args.interval, kills), kills)
-        possible = undisturbed[system]
-        print(f"| {title} | {useful} | {possible} | {useful / possible:.1%} |", flush=True)
+    kills = []
+    for index in range(args.kills):
+        at = (index + rng.uniform(0.1, 0.3)) * args.interval
+        kills.append(Kill(at, rng.randrange(args.nodes), rng.randrange(args.processes)))
+
+    print("| System | Useful steps | Undisturbed | Goodput | Step | Survivors' longest pause |")
+    print("|---|---|---|---|---|---|")
+    for system in args.systems:
+        usual = statistics.mean(step_times(run_job(system, args, args.interval / 3, []), []))
+        duration = args.kills * args.interval
+        steps = run_job(system, args, duration, kills)
+        useful, possible = useful_steps(system, steps, kills), args.nodes * duration / usual
+        ends = [Step(duration, node, 0) for node in range(args.nodes)]  # a pause may last until the end
+        pause = max(step_times(steps + ends, kills)) - usual
+        print(
+            f"| {TITLES[system]} | {useful} | {possible:.0f} | {useful / possible:.1%} | {usual:.2f} s "
+            f"| {pause:.1f} s |",
+            flush=True,
+        )
 
 
 if __name__ == "__main__":

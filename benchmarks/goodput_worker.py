@@ -1,76 +1,151 @@
-"""The training script of goodput.py. It runs until it is stopped, and logs one JSON line per step."""
+"""One process of goodput.py. It trains until it is killed, and its node logs one JSON line per step."""
 
+import itertools
 import json
 import os
 import sys
 import time
 from pathlib import Path
+from typing import Any
 
 STARTED = time.monotonic()  # importing PyTorch is part of the start-up
 
 import torch  # noqa: E402
-from torch import distributed  # noqa: E402
+import torch.distributed as dist  # noqa: E402
+from torch import nn  # noqa: E402
+from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
+from torch.distributed.fsdp import fully_shard  # noqa: E402
 
-STEPS = 10**6
-EXACT_STEPS = 10  # so that the kills strike during gossip
+LAYERS = 8
+EXACT_STEPS = 2
 
 
 def sleep_until(deadline: float) -> None:
     time.sleep(max(0, deadline - time.monotonic()))
 
 
-def train_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer, step_time: float) -> None:
-    ready = time.monotonic() + step_time
-    inputs = torch.randn(32, 64)
-    loss = (model(inputs) - inputs).square().mean()
-    optimizer.zero_grad()
-    sleep_until(ready)  # stands for the time on a GPU
-    loss.backward()
-    optimizer.step()
+class Training:
+    """The sharded model and its optimizer."""
+
+    def __init__(self, job: dict[str, Any]) -> None:
+        self.job = job
+        if job["system"] == "hsdp":
+            shape = job["nodes"], job["processes"]
+            mesh = init_device_mesh("cpu", shape, mesh_dim_names=("replicate", "shard"))
+        else:
+            mesh = init_device_mesh("cpu", (job["processes"],))
+        torch.manual_seed(0)
+        self.model = nn.Sequential(*(nn.Linear(job["width"], job["width"]) for _ in range(LAYERS)))
+        for module in *self.model, self.model:
+            fully_shard(module, mesh=mesh)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5)
+        torch.seed()
+
+    def backward(self) -> None:
+        ready = time.monotonic() + self.job["step_time"]
+        inputs = torch.randn(4, self.job["width"])
+        loss = (self.model(inputs) - inputs).square().mean()
+        self.optimizer.zero_grad()
+        sleep_until(ready)  # stands for the time on a GPU
+        loss.backward()
+
+    def log(self, step: int) -> None:
+        if os.environ["LOCAL_RANK"] == "0":
+            with open("steps.jsonl", "a") as file:
+                file.write(json.dumps([time.time(), self.job["node"], step]) + "\n")
+
+    def shards(self) -> list[torch.Tensor]:
+        """Returns this process's part of the weights and of the optimizer's state, which it may create."""
+        tensors = []
+        for parameter in self.model.parameters():
+            state = self.optimizer.state[parameter]
+            if not state:
+                zeros = torch.zeros_like(parameter)
+                state.update(step=torch.zeros(()), exp_avg=zeros, exp_avg_sq=zeros.clone())
+            sharded = parameter.detach(), state["exp_avg"], state["exp_avg_sq"]
+            tensors += [state["step"], *(tensor.to_local() for tensor in sharded)]
+        return tensors
+
+    @torch.no_grad()
+    def load_shards(self, tensors: list[torch.Tensor]) -> None:
+        for own, saved in zip(self.shards(), tensors, strict=True):
+            own.copy_(saved)
 
 
-def log(rank: int, step: int) -> None:
-    with open("steps.jsonl", "a") as file:
-        file.write(json.dumps({"rank": rank, "step": step, "pid": os.getpid(), "time": time.time()}) + "\n")
-
-
-def train_gossamer(model: torch.nn.Module, optimizer: torch.optim.Optimizer, job: dict) -> None:
+def train_gossamer(training: Training, job: dict[str, Any]) -> None:
     import gossamer
 
-    sleep_until(STARTED + job["startup"])
-    with gossamer.join(model, optimizer, membership={"mode": "elastic"}, exact_steps=EXACT_STEPS) as gossip:
+    os.environ.update(
+        GOSSAMER_RANK=str(job["node"]),
+        GOSSAMER_PEERS=str(job["nodes"]),
+        GOSSAMER_RENDEZVOUS=job["rendezvous"],
+    )
+    settings = {"membership": {"mode": "elastic"}, "exact_steps": EXACT_STEPS, "out": None}
+    with gossamer.join(training.model, training.optimizer, node_group=dist.group.WORLD, **settings) as gossip:
         gossip.resume("checkpoints")
-        for step in gossip.steps(STEPS):
-            train_step(model, optimizer, job["step_time"])
-            log(gossip.rank, step)
+        for step in gossip.steps(sys.maxsize):
+            training.backward()
+            training.optimizer.step()
+            training.log(step)
 
 
-def train_ddp(model: torch.nn.Module, optimizer: torch.optim.Optimizer, job: dict) -> None:
-    sleep_until(STARTED + job["startup"])
-    # torchrun's store keeps the addresses of the previous attempt.
-    store, rank, size = next(distributed.rendezvous("env://"))
-    store = distributed.PrefixStore(os.environ["TORCHELASTIC_RESTART_COUNT"], store)
-    distributed.init_process_group("gloo", store=store, rank=rank, world_size=size)
-    checkpoint, first = Path("checkpoint.pt"), 0
-    if checkpoint.exists():
-        weights, optimizer_state, first = torch.load(checkpoint)
-        model.load_state_dict(weights)
-        optimizer.load_state_dict(optimizer_state)
-    replica = torch.nn.parallel.DistributedDataParallel(model)
-    for step in range(first, STEPS):
-        train_step(replica, optimizer, job["step_time"])
-        log(rank, step)
-        if rank == 0 and (step + 1) % job["checkpoint_steps"] == 0:
-            torch.save([model.state_dict(), optimizer.state_dict(), step + 1], "partial.pt")
-            Path("partial.pt").replace(checkpoint)
+def train_torchft(training: Training, job: dict[str, Any]) -> None:
+    from torchft import Manager, ProcessGroupGloo
+
+    training.shards()  # creates the optimizer's state before another thread can ask for it
+    manager = Manager(
+        ProcessGroupGloo(),
+        load_state_dict=training.load_shards,
+        state_dict=training.shards,
+        min_replica_size=1,
+        lighthouse_addr=job["lighthouse"],
+        replica_id=str(job["node"]),
+        hostname="127.0.0.1",
+        init_sync=False,
+    )
+    while True:
+        manager.start_quorum()
+        training.backward()
+        for work in [manager.allreduce(p.grad.to_local()) for p in training.model.parameters()]:
+            work.wait()
+        contributes = manager.is_participating()  # a node that heals sends zeros
+        if manager.should_commit():
+            training.optimizer.step()
+            if contributes:
+                training.log(manager.current_step() - 1)
+
+
+def train_hsdp(training: Training, job: dict[str, Any]) -> None:
+    """Node 0 saves, and a checkpoint counts once all of its shards are complete."""
+    latest, first = Path("latest"), 0
+    local_rank = os.environ["LOCAL_RANK"]
+    if latest.exists():
+        first = int(latest.read_text())
+        training.load_shards(torch.load(f"{first}-{local_rank}.pt"))
+    for step in itertools.count(first):
+        training.backward()
+        training.optimizer.step()
+        training.log(step)
+        if (step + 1) % job["checkpoint_steps"] != 0:
+            continue
+        if job["node"] == 0:
+            torch.save(training.shards(), f"{step + 1}-{local_rank}.pt")
+        dist.barrier()
+        if dist.get_rank() == 0:
+            Path("next").write_text(str(step + 1))
+            Path("next").replace(latest)
+            for path in Path().glob(f"{step + 1 - job['checkpoint_steps']}-*.pt"):
+                path.unlink()
 
 
 def main() -> None:
     job = json.loads(sys.argv[1])
     torch.set_num_threads(1)
-    model = torch.nn.Linear(64, 64)
-    train = train_gossamer if job["system"] == "gossamer" else train_ddp
-    train(model, torch.optim.AdamW(model.parameters()), job)
+    dist.init_process_group("gloo")
+    training = Training(job)
+    sleep_until(STARTED + job["startup"])
+    train = {"gossamer": train_gossamer, "torchft": train_torchft, "hsdp": train_hsdp}[job["system"]]
+    train(training, job)
 
 
 if __name__ == "__main__":

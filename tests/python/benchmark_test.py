@@ -1,6 +1,7 @@
 """Tests the benchmark against DDP, and uses it to check the default and the presets."""
 
 import dataclasses
+import importlib.util
 import math
 import os
 import subprocess
@@ -218,12 +219,13 @@ def test_traffic(tmp_path):
 
 @pytest.mark.long
 def test_goodput():
-    arguments = "--peers 3 --kills 1 --interval 30 --startup 0 --checkpoint-steps 5".split()
-    command = [sys.executable, ROOT / "benchmarks/goodput.py", *arguments]
+    systems = ["gossamer", "hsdp", *["torchft"] * bool(importlib.util.find_spec("torchft"))]
+    arguments = "--nodes 2 --kills 1 --interval 40 --startup 0 --width 32 --checkpoint-steps 5 --systems"
+    command = [sys.executable, ROOT / "benchmarks/goodput.py", *arguments.split(), *systems]
     lines = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.splitlines()
     useful = {line.split("|")[1].strip(): int(line.split("|")[2]) for line in lines[2:]}
-    assert list(useful) == ["Gossamer, elastic", "DDP, checkpoint interval 5"]
-    assert all(0 < steps <= 3 * 61 for steps in useful.values())  # steps sleep, so load cannot break this
+    assert len(useful) == len(systems)
+    assert all(0 < steps <= 2 * 14 for steps in useful.values())  # steps sleep, so load cannot break this
 
 
 @pytest.mark.full

@@ -1,4 +1,4 @@
-"""The errors in the frameworks' column of the table in docs/large-models.md."""
+"""The errors in the columns of Trainer and Accelerate of the table in docs/large-models.md."""
 
 import os
 from types import SimpleNamespace
@@ -27,6 +27,19 @@ def test_rejects_model_parallelism(kind, parallelism):
     accelerator = SimpleNamespace(distributed_type=kind, parallelism_config=parallelism)
     with pytest.raises(gossamer.ConfigError, match=r"cannot be combined with .*node_group"):
         settings_for(accelerator, None)
+
+
+@pytest.mark.parametrize(
+    ("is_fsdp2", "parallelism"),
+    [(False, None), (True, SimpleNamespace(total_size=8, dp_replicate_size=2, dp_shard_size=2))],
+    ids=["fsdp1", "fsdp2+tp"],
+)
+def test_trainer_accepts_only_fsdp2_alone(is_fsdp2, parallelism):
+    accelerator = SimpleNamespace(
+        distributed_type=DistributedType.FSDP, is_fsdp2=is_fsdp2, parallelism_config=parallelism
+    )
+    with pytest.raises(gossamer.ConfigError, match="cannot be combined with .*FSDP2 alone"):
+        settings_for(accelerator, None, allows_fsdp2=True)
 
 
 def test_fixed_run_rejects_one_world_per_peer():

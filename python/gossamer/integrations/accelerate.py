@@ -280,16 +280,22 @@ class GossipAccelerator(Accelerator):
         self._trained_models, self._joined_models = [], 0
 
 
-def settings_for(accelerator: Accelerator, settings: Mapping[str, Any] | None) -> dict[str, Any]:
+def settings_for(
+    accelerator: Accelerator, settings: Mapping[str, Any] | None, allows_fsdp2: bool = False
+) -> dict[str, Any]:
     """Adds the accelerator's DDP options to ``settings``. Raises ConfigError for unsupported options."""
     kind = accelerator.distributed_type.value
+    is_sharded = allows_fsdp2 and kind == "FSDP" and accelerator.is_fsdp2
+    is_supported = is_sharded or kind == "NO" or kind.startswith("MULTI_")
     parallelism = accelerator.parallelism_config
-    if parallelism and parallelism.total_size > parallelism.dp_replicate_size:
-        kind = "parallelism_config"
-    if kind != "NO" and not kind.startswith("MULTI_"):
+    if parallelism:
+        shards = parallelism.dp_shard_size if is_sharded else 1
+        if parallelism.total_size > parallelism.dp_replicate_size * shards:
+            kind, is_supported = "parallelism_config", False
+    if not is_supported:
         raise ConfigError(
-            f"this integration replaces DDP and cannot be combined with {kind}; disable it, or use FSDP2 "
-            "with gossamer.join(node_group=...) in a plain PyTorch loop"
+            f"this integration replaces DDP and cannot be combined with {kind}; disable it, use FSDP2 alone "
+            "with GossipTrainer, or call gossamer.join(node_group=...) in a plain PyTorch loop"
         )
     ddp = accelerator.ddp_handler
     if ddp and ddp.comm_hook != DDPCommunicationHookType.NO:

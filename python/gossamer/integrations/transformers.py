@@ -28,6 +28,7 @@ from ._common import (
     reporting_replaced_settings,
     training_passes,
 )
+from ._fsdp import saving_from_first_node, shard_within, sharding_group
 from ._job import Job, continued, is_elastic
 from ._token_loss import TokenLoss
 from .accelerate import clip_grad_norm, divide_data, settings_for
@@ -43,6 +44,8 @@ class GossipTrainer(Trainer):
     Evaluation, checkpoints and the final model use the average over all peers. To extend another trainer,
     list this class first: ``class MyTrainer(GossipTrainer, SFTTrainer)``.
 
+    With ``fsdp=True``, FSDP2 shards the model within each node, and the nodes are the peers.
+
     Args:
         *args: Arguments of ``Trainer``.
         gossip: Arguments of ``gossamer.Gossip``, such as ``{"algorithm": "d-psgd", "topology": "ring"}``.
@@ -56,7 +59,7 @@ class GossipTrainer(Trainer):
         gossip: The ``Gossip`` handle of the latest ``train()`` call, or None.
 
     Raises:
-        ConfigError: The training arguments ask for anything other than plain data parallelism.
+        ConfigError: The training arguments ask for anything other than data parallelism and FSDP2.
     """
 
     def __init__(
@@ -75,7 +78,12 @@ class GossipTrainer(Trainer):
         self._token_loss = TokenLoss(keeps_steps=False)
         self._norm_is_estimate = False  # the gradient norm of the last step
         super().__init__(*args, **kwargs)
-        self._gossip_settings = settings_for(self.accelerator, gossip)
+        self._gossip_settings = settings_for(self.accelerator, gossip, allows_fsdp2=True)
+        if self.is_fsdp_enabled:
+            node = sharding_group(self.accelerator, self._gossip_settings.get("node_group"))
+            shard_within(self.accelerator, node)
+            # Like FSDP2's own replication, this copies no buffers in each step.
+            self._gossip_settings = {"broadcast_buffers": False, **self._gossip_settings, "node_group": node}
         if self.args.auto_find_batch_size:
             raise ConfigError(
                 "auto_find_batch_size would restart one peer without the others; set "
@@ -321,6 +329,8 @@ class GossipTrainer(Trainer):
             self._save_checkpoint(self.model_wrapped, None)
 
     def _save_alone(self) -> None:
+        if self.is_fsdp_enabled:  # gathering the shards needs the process group, which has failed
+            return
         # With save_on_each_node, the other hosts would lack the checkpoint.
         if self._job and not (self.args.save_only_model or self.args.save_on_each_node):
             self._job.save_alone(
@@ -352,7 +362,11 @@ class GossipTrainer(Trainer):
             self.gossip.save_peer_state(checkpoint / PEER_STATE)
         else:
             shutil.rmtree(checkpoint / PEER_STATE, ignore_errors=True)
-        super()._save_checkpoint(model, trial)
+        with contextlib.ExitStack() as stack:
+            if self.is_fsdp_enabled:  # Trainer then saves the model a second time, with the optimizer
+                stack.enter_context(averaged(self.gossip))
+                stack.enter_context(saving_from_first_node())
+            super()._save_checkpoint(model, trial)
         if self._job:
             self.accelerator.wait_for_everyone()  # each rank writes its random state
             self._job.record(checkpoint, self.state.global_step, self.state.epoch or 0, self._division())

@@ -86,6 +86,8 @@ if build_binding
         '--ignore=frameworks/elastic_frameworks_test.py']},
     'frameworks-restarts': {'args': ['frameworks/rerun_test.py', 'frameworks/elastic_frameworks_test.py'],
       'suite': 'frameworks'},
+    'torchtitan': {'args': ['titan'], 'suite': 'frameworks'},
+    'torchtitan-long': {'args': ['titan', '-m', 'long'], 'suite': 'long'},
     'frameworks-oldest': {'args': ['frameworks', '-m', 'long'], 'suite': 'long'},
     'network-faults': {'args': ['network/faults_test.py'], 'suite': ['full', 'network']},
     'cluster-long': {'args': ['cluster/requeue_test.py', 'cluster/ssh_test.py', '-m', 'long'],

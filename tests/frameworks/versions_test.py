@@ -14,7 +14,7 @@ import gossamer
 from gossamer._runtime.versions import TESTED, check_version, requirement
 
 ROOT = Path(__file__).resolve().parents[2]
-FRAMEWORKS = [name for name in TESTED if name != "torch"]
+FRAMEWORKS = ["accelerate", "lightning", "transformers"]  # tests/titan installs and checks torchtitan
 
 
 def test_extras_and_documentation_have_the_tested_ranges():
@@ -57,6 +57,7 @@ def test_oldest_releases(tmp_path):
     subprocess.run([*install, "--no-deps", accelerate, lightning], check=True)  # they depend on PyTorch
     subprocess.run([*install, transformers.replace("==", "[kernels]==")], check=True)
     command = [sys.executable, "-m", "pytest", "-p", "pytest_timeout", Path(__file__).parent]
+    command.append(f"--ignore={Path(__file__).with_name('fsdp_trainer_test.py')}")  # for the newest releases
     # The installed releases register pytest plugins that the old ones lack.
     environment = {**os.environ, "PYTHONPATH": str(tmp_path), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     subprocess.run(command, env=environment, check=True)

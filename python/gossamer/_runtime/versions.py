@@ -12,6 +12,7 @@ TESTED: dict[str, tuple[str, str | None]] = {
     "accelerate": ("1.10", "1.16"),
     "lightning": ("2.5.3", "2.6"),
     "torch": ("2.6", None),  # the tests install the latest release
+    "torchtitan": ("0.4", "0.4"),
     "transformers": ("5.6", "5.27"),
 }
 

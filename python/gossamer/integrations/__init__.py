@@ -1,6 +1,6 @@
-"""Replacements for DDP in Hugging Face Trainer, Accelerate and Lightning.
+"""Gossip in Hugging Face Trainer, Accelerate, Lightning and torchtitan.
 
 The framework keeps its process group, which it uses to shard data and gather metrics. Gossamer only takes the
-place of the DistributedDataParallel wrapper. Each submodule imports its framework and has an extra of the
-same name, such as ``gossamer[lightning]``.
+place of the DistributedDataParallel wrapper, or of FSDP2's replication over the nodes. Each submodule imports
+its framework and has an extra of the same name, such as ``gossamer[lightning]``.
 """

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DistributedSampler
 
+from .._comm.tensors import local
 from .._core import StateSource
 from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng
@@ -38,7 +39,8 @@ class FrameworkGossip(DdpGossip):
         settings: Arguments of ``Gossip`` and DDP. ``out`` defaults to None, because the framework writes the
             results. ``save_peer_state=False`` leaves the per-peer state out of the framework's checkpoints.
             Elastic runs instead need ``checkpoint_dir``, and accept ``shard_data``.
-        world_size: Number of processes over which the framework shards the data.
+        world_size: Number of processes over which the framework shards the data, or None if the integration
+            divides it between the nodes.
         sharding_remedy: What to do if that is not the number of processes in the run.
         collectives_remedy: How to avoid the framework's collectives in every step.
         has_loop: Whether the script writes the loop, and so can use ``steps()`` and ``checkpoint_dir``.
@@ -53,7 +55,7 @@ class FrameworkGossip(DdpGossip):
         self,
         model: nn.Module,
         settings: Mapping[str, Any],
-        world_size: int,
+        world_size: int | None,
         sharding_remedy: str,
         collectives_remedy: str,
         has_loop: bool = False,
@@ -89,14 +91,14 @@ class FrameworkGossip(DdpGossip):
                 )
             elif "shard_data" in settings:
                 raise ConfigError("shard_data is for elastic runs; remove it, because the framework shards")
-            elif world_size != self.world_size:
+            elif world_size not in (None, self.world_size):
                 raise ConfigError(
                     f"the run has {self.world_size} processes, but the framework shards the data over "
                     f"{world_size}; {sharding_remedy}"
                 )
 
-    def _start_elastic(self, world_size: int, checkpoint_dir: str | None) -> None:
-        if world_size != self.world_size // self.num_nodes:
+    def _start_elastic(self, world_size: int | None, checkpoint_dir: str | None) -> None:
+        if world_size not in (None, self.world_size // self.num_nodes):
             raise ConfigError(
                 "the framework's process group cannot survive a failure, so it must not span several elastic "
                 "members; start each with its own `torchrun --standalone`, or remove the 'membership' "
@@ -138,7 +140,7 @@ class FrameworkGossip(DdpGossip):
         """Like ``abort()``. A healthy peer of a fixed run then calls ``save``, which must not communicate."""
 
         def save_if_finite() -> None:
-            if all(p.isfinite().all() for p in self.model.parameters() if p.requires_grad):
+            if all(local(p).isfinite().all() for p in self.model.parameters() if p.requires_grad):
                 save()
 
         self._loop.abort_framework_loop(error, save_if_finite)

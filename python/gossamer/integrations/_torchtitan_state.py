@@ -1,0 +1,186 @@
+"""Saves and restores a torchtitan job whose nodes are separate torch.distributed worlds."""
+
+import os
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torchtitan.components.checkpointer import DATALOADER
+from torchtitan.tools import filesystem
+
+from .._comm.serialization import dumps, loads
+from .._runtime.errors import ConfigError
+from .._runtime.peer import logger
+from ._common import PEER_STATE, FrameworkGossip
+
+# What from_pretrained() reads besides the weights, which are all that torchtitan exports.
+_HUGGING_FACE_FILES = [
+    "chat_template.jinja",
+    "config.json",
+    "generation_config.json",
+    "merges.txt",
+    "special_tokens_map.json",
+    "tokenizer.json",
+    "tokenizer.model",
+    "tokenizer_config.json",
+    "vocab.json",
+]
+
+
+class Checkpoints:
+    """Drives torchtitan's ``CheckpointManager``, through which one node saves for all.
+
+    A checkpoint has the averaged model, the optimizer state of node 0, and the data positions of all nodes.
+    It is therefore what torchtitan would have saved with HSDP, and has the per-peer state in a subdirectory.
+
+    Args:
+        engine: A ``TrainingEngine`` that has a checkpointer.
+    """
+
+    _gossip: FrameworkGossip
+
+    def __init__(self, engine: Any) -> None:
+        self._engine, self._manager = engine, engine.checkpointer
+        self._loader: Any = None
+        self._saved_step = 0
+
+    def load_without_data(self) -> None:
+        """Call before joining, when this node's part of the data is not yet known."""
+        self._manager.states[DATALOADER] = {}
+        self._manager.load(step=self._engine.config.checkpointer.load_step)
+        self._saved_step = self._engine.num_completed_steps
+
+    def start(self, gossip: FrameworkGossip, loader: Any) -> None:
+        """Collective: loads the rest of the checkpoint.
+
+        Raises:
+            ConfigError: The nodes do not share a directory for the checkpoints.
+        """
+        self._gossip, self._loader = gossip, loader
+        manager, step = self._manager, self._engine.num_completed_steps
+        if gossip.elastic:
+            return
+        if gossip.saves_peer_state and filesystem.is_remote(manager.folder):
+            raise ConfigError(
+                f"cannot save the per-peer state to {manager.folder}; use a shared file system, or add the "
+                "setting save_peer_state=False"
+            )
+        steps = sorted(set(gossip.all_gather(step)))
+        if len(steps) > 1:
+            raise ConfigError(
+                f"the nodes have loaded the checkpoints of steps {steps}; put {manager.folder} on a shared "
+                "file system"
+            )
+        if step == 0:
+            return
+        directory = manager._create_checkpoint_id(step)
+        if not manager._is_resumable_checkpoint(directory):
+            directory = manager.initial_load_path
+        if DATALOADER not in manager.exclude_from_loading:
+            dcp.load({DATALOADER: loader}, checkpoint_id=directory)
+        if not manager.exclude_from_loading or manager.exclude_from_loading == [DATALOADER]:
+            gossip.load_peer_state(Path(directory, PEER_STATE))  # it would restore what the others exclude
+
+    def save_if_due(self, last_step: bool) -> bool:
+        """Collective: call after each step. Returns whether it has saved."""
+        if not self._manager._should_save(self._engine.num_completed_steps, last_step):
+            return False
+        if last_step and self._manager.last_save_model_only:  # finish() exports the final model
+            return False
+        self._save(waits=last_step)
+        return True
+
+    def stop_if_requested(self) -> None:
+        """Call between the steps of a fixed run. After a stop request, all nodes save and exit."""
+        if not self._manager.load_only:
+            self._gossip.stop_if_requested(self._save_to_stop)
+
+    def _save_to_stop(self) -> None:
+        if self._saved_step != self._engine.num_completed_steps:
+            self._save(waits=True)
+        self._manager.maybe_wait_for_saving()
+        self._gossip.barrier()  # a launcher may end node 0 once the others have exited
+
+    def _save(self, waits: bool) -> None:
+        gossip, manager, step = self._gossip, self._manager, self._engine.num_completed_steps
+        # torchtitan's metadata marks the checkpoint as complete, so it must come last.
+        if not filesystem.is_remote(manager.folder):
+            gossip.save_peer_state(Path(manager._create_checkpoint_id(step), PEER_STATE))
+        manager.states[DATALOADER] = _merge(gossip.all_gather(self._loader.state_dict()))
+        interval, manager.interval = manager.interval, 1  # a stop request may come at any step
+        try:
+            with gossip.averaged_model():
+                if gossip.node_rank == 0:
+                    manager.save(step)
+                    manager.maybe_wait_for_staging()  # it reads the weights in the background
+                    if waits:
+                        manager.maybe_wait_for_saving()
+        finally:
+            manager.interval = interval
+        self._saved_step = step
+
+    def finish(self) -> None:
+        """Collective: finishes the run, and exports its final model if the recipe asks for that."""
+        gossip, manager, config = self._gossip, self._manager, self._engine.config
+        writer = min(gossip.all_gather(gossip.node_rank)) if gossip.elastic else 0
+        gossip.finish()
+        step = self._engine.num_completed_steps
+        is_due = manager.last_save_model_only and step == config.training.steps != self._saved_step
+        if not (is_due and gossip.node_rank == writer and manager.save(step, last_step=True)):
+            return
+        if manager.last_save_in_hf and dist.get_rank() == 0:
+            for name in _HUGGING_FACE_FILES:
+                source = Path(config.hf_assets_path, name)
+                if source.exists():
+                    shutil.copyfile(source, Path(manager._create_checkpoint_id(step), name))
+
+
+def _merge(states: list[Any]) -> Any:
+    """Combines the processes' state dicts as torch.distributed.checkpoint does: equal keys are replicas."""
+    if not all(isinstance(state, Mapping) for state in states):
+        return states[0]
+    values_by_key: dict[Any, list[Any]] = {}
+    for state in states:
+        for key, value in state.items():
+            values_by_key.setdefault(key, []).append(value)
+    return {key: _merge(values) for key, values in values_by_key.items()}
+
+
+class DataPosition:
+    """Lets a process of an elastic run continue with its own part of the data.
+
+    The state that a returning node receives is another node's, so each process keeps its position in a file.
+
+    Args:
+        loader: This process's loader. If the run has begun earlier, it is moved to the saved position.
+        directory: The dump folder of this node.
+        gossip: The handle of a process that has just joined.
+    """
+
+    INTERVAL = 10  # steps; a node that is killed repeats the batches of at most so many
+
+    def __init__(self, loader: Any, directory: str, gossip: FrameworkGossip) -> None:
+        self._loader = loader
+        self._path = Path(directory, "data_positions", f"rank-{gossip.rank}")
+        self._unsaved_steps = 0
+        if gossip.step and self._path.exists():
+            loader.load_state_dict(loads(self._path.read_bytes()))
+        elif gossip.step and gossip.local_rank == 0:
+            logger.warning("gossamer: %s does not exist, so this node's data begins anew", self._path)
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        self.save()
+
+    def save_if_due(self) -> None:
+        """Call between the steps."""
+        if self._unsaved_steps == self.INTERVAL:
+            self.save()
+        self._unsaved_steps += 1
+
+    def save(self) -> None:
+        partial = self._path.with_suffix(".partial")
+        partial.write_bytes(dumps(self._loader.state_dict()))
+        os.replace(partial, self._path)
+        self._unsaved_steps = 0

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <map>
 #include <set>
 
@@ -14,6 +15,8 @@
 
 namespace gossamer {
 namespace {
+
+constexpr const char* kCopiedTensors = "copied_tensors";  // see StateTensor::is_model
 
 // The name in safetensors files.
 const char* dtype_of(const TensorView& tensor) {
@@ -35,6 +38,33 @@ Failure invalid_model(fmt::format_string<Args...> format, Args&&... args) {
   return fail(Errc::invalid_argument, fmt::format(format, std::forward<Args>(args)...));
 }
 
+// Returns whether the averaged model takes a buffer from the first peer, because a mean makes no sense. That
+// holds for integers and for masks, which consist of zeros and ones and have both.
+Result<bool> is_copied(const TensorMemory& memory, const TensorView& buffer) {
+  if (buffer.type == DataType::int64) return true;
+  if (element_count(buffer) < 2) return false;
+  TensorList list(memory, {&buffer, 1});
+  list.read();
+  std::vector<float> values(list.size());
+  GOSSAMER_TRY(memory.download(std::as_bytes(list.copy()), values.data()));
+  const auto zeros = std::ranges::count(values, 0.f), ones = std::ranges::count(values, 1.f);
+  return zeros > 0 && ones > 0 && zeros + ones == std::ssize(values);
+}
+
+// Collective: overwrites `bytes` with those of peer `root` or, if it is absent, of the next member.
+Result<> broadcast_from_member(Session& session, Node* node, std::vector<std::byte>& bytes, PeerId root) {
+  Result<> status;
+  for (std::size_t i = 0; i < session.group().size(); ++i) {
+    std::vector<std::byte> received = bytes;  // a failed broadcast may have overwritten a part
+    const auto source = static_cast<PeerId>((root + i) % session.group().size());
+    status = node ? node->broadcast(session, received, source * node->size())
+                  : session.group().broadcast(received, source);
+    if (status) bytes = std::move(received);
+    if (status || status.error().code != Errc::not_found) break;
+  }
+  return status;
+}
+
 Result<> validate_tensors(const Model& model) {
   std::set<std::string_view> names;
   std::map<const std::byte*, const TensorView*> by_address;
@@ -43,6 +73,8 @@ Result<> validate_tensors(const Model& model) {
       if (tensor.name.empty() || !names.insert(tensor.name).second)
         return invalid_model("the tensor name '{}' is empty or repeated; give each tensor its own name",
                              tensor.name);
+      if (tensor.name == kCopiedTensors)
+        return invalid_model("checkpoints reserve the name '{}'; rename the tensor", tensor.name);
       if (bytes_of(tensor).empty()) continue;
       if (tensor.data == nullptr)
         return invalid_model("tensor {} has no data; allocate it before join()", tensor.name);
@@ -164,6 +196,14 @@ Result<StateDict> ModelAdapter::save(bool with_parameters) {
   saved_ = estimator.string();
   if (model_.save_state) GOSSAMER_TRY(call_program([&] { saved_ += model_.save_state(); }));
   StateDict state{.metadata = std::as_bytes(std::span(saved_))};
+  copied_names_.clear();
+  for (const TensorView& buffer : model_.buffers) {
+    GOSSAMER_TRY_ASSIGN(const bool copied, is_copied(memory_, buffer));
+    if (copied) copied_names_ += buffer.name + '\n';
+  }
+  if (!copied_names_.empty())
+    state.tensors.push_back(
+        {kCopiedTensors, "U8", {copied_names_.size()}, std::as_bytes(std::span(copied_names_))});
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters))
     state.tensors.push_back(
         {tensor->name, dtype_of(*tensor), tensor->shape, bytes_of(*tensor), memory_.kind(), is_model});
@@ -177,6 +217,7 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   const bool only_model = source == StateSource::weights;
   for (const StateTensor& tensor : state.tensors)
     if (tensor.is_model || !only_model) unused[tensor.name] = &tensor;
+  unused.erase(kCopiedTensors);
   std::vector<std::pair<const StateTensor*, const TensorView*>> copies;
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
     if (only_model && !is_model) continue;
@@ -225,24 +266,29 @@ Result<> ModelAdapter::average(Session& session, Node* node, std::span<const Ten
 
 Result<> ModelAdapter::broadcast(Session& session, Node* node, const TensorView& tensor, PeerId root) {
   std::vector<std::byte> bytes(bytes_of(tensor).size());
-  Result<> status;
-  for (std::size_t i = 0; i < session.group().size(); ++i) {
-    GOSSAMER_TRY(memory_.download(bytes_of(tensor), bytes.data()));
-    const auto source = static_cast<PeerId>((root + i) % session.group().size());
-    status = node ? node->broadcast(session, bytes, source * node->size())
-                  : session.group().broadcast(bytes, source);
-    if (status || status.error().code != Errc::not_found) break;
-  }
-  return status ? memory_.upload(bytes.data(), bytes_of(tensor)) : status;
+  GOSSAMER_TRY(memory_.download(bytes_of(tensor), bytes.data()));
+  GOSSAMER_TRY(broadcast_from_member(session, node, bytes, root));
+  return memory_.upload(bytes.data(), bytes_of(tensor));
 }
 
 Result<> ModelAdapter::combine_buffers(Session& session, Node* node, std::optional<PeerId> source) {
+  const std::vector<TensorView>& buffers = model_.buffers;
+  if (buffers.empty()) return {};
+  std::vector<std::byte> copied(buffers.size(), std::byte{1});
+  if (!source) {
+    for (std::size_t i = 0; i < buffers.size(); ++i) {
+      GOSSAMER_TRY_ASSIGN(const bool verdict, is_copied(memory_, buffers[i]));
+      copied[i] = static_cast<std::byte>(verdict);
+    }
+    // The first peer decides, because a buffer may look like a mask on only some peers.
+    GOSSAMER_TRY(broadcast_from_member(session, node, copied, 0));
+  }
   std::vector<TensorView> averaged;
-  for (const TensorView& tensor : model_.buffers) {
-    if (source || tensor.type == DataType::int64)
-      GOSSAMER_TRY(broadcast(session, node, tensor, source.value_or(0)));
+  for (std::size_t i = 0; i < buffers.size(); ++i) {
+    if (copied[i] == std::byte{0})
+      averaged.push_back(buffers[i]);
     else
-      averaged.push_back(tensor);
+      GOSSAMER_TRY(broadcast(session, node, buffers[i], source.value_or(0)));
   }
   return average(session, node, averaged);
 }

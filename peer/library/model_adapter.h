@@ -39,7 +39,7 @@ class ModelAdapter final : public TrainingState {
   std::exception_ptr take_exception() { return std::exchange(exception_, nullptr); }
 
   // Collectives. With `source`, all buffers are copied from that peer or, if it is absent, the next member.
-  // Without, floating-point buffers are averaged. `node` may be null.
+  // Without, floating-point buffers other than masks are averaged. `node` may be null.
   Result<> combine_buffers(Session& session, Node* node, std::optional<PeerId> source);
   Result<> average_moments(Session& session, Node* node);
 
@@ -58,7 +58,8 @@ class ModelAdapter final : public TrainingState {
   const bool uses_copy_;
   bool copy_is_current_ = false;
   LrScaleEstimator lr_scale_;
-  std::string saved_;  // the estimator, followed by the program's state
+  std::string saved_;         // the estimator, followed by the program's state
+  std::string copied_names_;  // of the buffers that a resume must not average, one per line
   std::exception_ptr exception_;
 };
 

@@ -42,7 +42,8 @@ struct Model {
 
   /// Tensors that belong to the model but are not trained, such as the statistics of batch normalization.
   ///
-  /// Each peer keeps its own during training. Peer::finish() averages those that are floating-point.
+  /// Each peer keeps its own during training. Peer::finish() averages those that are floating-point, except
+  /// for masks: if rank 0's tensor consists of zeros and ones and has both, all peers receive that one.
   std::vector<TensorView> buffers;
 
   /// The optimizer's moving averages, such as momentum buffers, as float32.

@@ -493,6 +493,30 @@ TEST_F(PeerTest, SameProgramRepeatsExtendsOrForksTheRun) {
   }
 }
 
+TEST_F(PeerTest, CopiesTheFirstPeersMasksAndAveragesOtherBuffers) {
+  // Only rank 0 has a mask in `first`, and only rank 1 in `second`.
+  const std::array<Floats, 2> firsts = {Floats{1, 0, 1}, Floats{0, 0, 0}};
+  const std::array<Floats, 2> seconds = {Floats{1, 1, 1}, Floats{0, 1, 0}};
+  for (const bool starts_from_checkpoint : {false, true})
+    run_peers(2, {{"algorithm", "d-psgd"}}, [&](PeerOptions options) {
+      if (starts_from_checkpoint) options.start_from = directory_;
+      Program program(options);
+      Floats first(3), second(3);
+      program.model.buffers = {{"first", first.data(), {3}}, {"second", second.data(), {3}}};
+      program.peer.join(program.model);
+      if (!starts_from_checkpoint) {
+        std::ranges::copy(firsts[*options.rank], first.begin());
+        std::ranges::copy(seconds[*options.rank], second.begin());
+        while (program.peer.next_step(1)) program.step();
+        program.peer.save_checkpoint(directory_);
+        program.peer.finish();
+      }
+      EXPECT_THAT(first, ::testing::ElementsAre(1, 0, 1));
+      EXPECT_THAT(second, ::testing::ElementsAre(0.5f, 1, 0.5f));
+      if (starts_from_checkpoint) program.peer.finish();
+    });
+}
+
 TEST_F(PeerTest, RestartedPeerReceivesTheStateOfAMember) {
   std::atomic<std::uint64_t> total = UINT64_MAX;
   std::atomic<int> noticed = 0;

@@ -284,6 +284,17 @@ void Checkpointer::save_uneven_end() {
     peer_.log.warn("a restart would continue the loop that the script has left: {}", written.error().message);
 }
 
+namespace {
+
+struct SavedPosition {
+  std::uint64_t job_step = 0;
+  std::uint64_t own_step = 0;
+};
+
+SavedPosition read_position(Reader& from) { return {from.get<std::uint64_t>(), from.get<std::uint64_t>()}; }
+
+}  // namespace
+
 // A job that cannot restore the algorithm state reads only the first number.
 void Checkpointer::write_position(Writer& to) const {
   to.put(peer_.progress.step());
@@ -310,12 +321,11 @@ Result<> Checkpointer::load_algorithm_state(Reader& from) {
 }
 
 Result<> Checkpointer::read_algorithm_state(Reader& from) {
-  const auto job_step = from.get<std::uint64_t>();
-  const auto step = from.get<std::uint64_t>();
-  if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), step));
+  const SavedPosition saved = read_position(from);
+  if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), saved.own_step));
   GOSSAMER_TRY(peer_.session->load(from));
-  peer_.set_step(step);
-  peer_.progress.set_step(job_step);
+  peer_.set_step(saved.own_step);
+  peer_.progress.set_step(saved.job_step);
   GOSSAMER_TRY(peer_.progress.resume());
   return start_clocks();
 }
@@ -415,7 +425,7 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
                            : peer_.session->reset_algorithm(peer_.model(), peer_.steps));
   if (!point.exact) GOSSAMER_TRY(peer_.progress.resume());
   if (peer_.elastic() && point.manifest.settings == describe_run().settings) {
-    algorithm.bytes(2 * sizeof(std::uint64_t));  // the position at which this file was saved
+    read_position(algorithm);  // the members' files may differ in it, and the run has chosen its own
     GOSSAMER_TRY(peer_.session->load(algorithm));
   }
   GOSSAMER_TRY(peer_.accept_model());

@@ -9,7 +9,7 @@
 // for a fixed sample of the elements. The multiplier is 1 / sqrt(r), where r is the mean of their ratios.
 // Elements that share their divisor in the optimizer have a common ratio, namely that of their sums.
 //
-// The estimator does no I/O; worker/sample_exchange.h delivers the samples. Not thread-safe.
+// The estimator does no I/O; peer/sample_exchange.h delivers the samples. Not thread-safe.
 #pragma once
 
 #include <cstddef>

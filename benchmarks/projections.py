@@ -10,6 +10,7 @@ import math
 import random
 import statistics
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -129,7 +130,12 @@ def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: in
                 f"--network={network_path}",
                 f"--peers={nodes}",
             ]
-            [run] = json.loads(subprocess.check_output([*command, "--json"]))
+            result = subprocess.run([*command, "--json"], capture_output=True, text=True, check=False)
+        # The run of one step is meant to end before DiLoCo's first round, which the command warns about.
+        if steps > 1 or result.returncode:
+            sys.stderr.write(result.stderr)
+        result.check_returncode()
+        [run] = json.loads(result.stdout)
         return float(run["summary"]["wall_s"])
 
     # The first step has no delayed hop to wait for.

@@ -16,7 +16,7 @@ from .._comm.tensors import CHUNK_SIZE, as_bytes, flatten
 MIN_FILE_BYTES = 4 << 20
 
 
-class Snapshot:
+class TensorCopy:
     """A copy of tensors outside the memory that trains them: on the host for a GPU, in a file for the CPU.
 
     It does not keep the tensors alive. The file has no name, so it disappears even if the process is killed.
@@ -75,8 +75,8 @@ class Snapshot:
             raise OSError("cannot read the local model from its temporary file; resume from a checkpoint")
 
 
-class Backup(Snapshot):
-    """A snapshot that can be written back to its tensors, which must have no gaps or overlaps."""
+class Backup(TensorCopy):
+    """A copy that can be written back to its tensors, which must have no gaps or overlaps."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._targets = [flatten(tensor).view(torch.uint8) for tensor in tensors]

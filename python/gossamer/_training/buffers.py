@@ -27,7 +27,7 @@ def broadcast_buffers(comm: Communicator, packing: BufferPacking, remedy: str) -
         packing.read(vector)
 
 
-class _Snapshot:
+class _BufferChanges:
     """Finds the buffers that the script changes. Versions alone would miss writes through ``.data``."""
 
     def __init__(self, packing: BufferPacking, device: torch.device) -> None:
@@ -81,7 +81,7 @@ class BufferSync:
         self._model = model
         self._packing = BufferPacking(comm.flat.model)  # the layout that a GradientHeader has
         self._received: Tensor | None = None  # rank 0's buffers at the last reduction, until they are applied
-        self._snapshot: _Snapshot | None = None  # from that reduction until the next forward pass
+        self._changes: _BufferChanges | None = None  # from that reduction until the next forward pass
         self._changed: set[int] = set()  # by the script during that time, so that a broadcast is due
         self._has_seen_forward = False  # in the current step
         self._last_forward_in_eval = False  # of those with gradients
@@ -95,10 +95,10 @@ class BufferSync:
         """Takes the buffers that a reduction has carried."""
         self._trains_in_eval = self._last_forward_in_eval
         self._received = vector
-        self._snapshot = None
+        self._changes = None
         self._changed.clear()
         if self._has_seen_forward:
-            self._snapshot = _Snapshot(self._packing, self._comm.flat.device)
+            self._changes = _BufferChanges(self._packing, self._comm.flat.device)
         else:  # hooks see neither compiled code nor other methods of the model, so this is the last chance
             self.apply_received()
 
@@ -116,7 +116,7 @@ class BufferSync:
     def apply_received(self) -> None:
         """Applies the received values without a collective, and stops watching for changes."""
         self._changed = self._all_changes()
-        self._snapshot = None
+        self._changes = None
         if self._received is not None and self._comm.rank != 0:
             self._packing.read(self._received, kept=self._changed)
         self._received = None
@@ -138,14 +138,14 @@ class BufferSync:
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._received = None
-        self._snapshot = None
+        self._changes = None
         self._changed.clear()
         if not own:
             return
         self._changed.update(state["changed"])
         if state["received"] is not None and len(state["received"]) == self._packing.size:
             self._received = state["received"].to(self._comm.flat.device)
-            self._snapshot = _Snapshot(self._packing, self._comm.flat.device)
+            self._changes = _BufferChanges(self._packing, self._comm.flat.device)
 
     def end_step(self) -> None:
         self._has_seen_forward = False
@@ -165,9 +165,9 @@ class BufferSync:
             self._add_hooks()
 
     def _all_changes(self) -> set[int]:
-        if self._snapshot is None:
+        if self._changes is None:
             return self._changed
-        return self._changed | self._snapshot.changed()
+        return self._changed | self._changes.changed()
 
     def _add_hooks(self) -> None:
         if self._pauses or not (self._needs_hooks and self._comm.peer.active):

@@ -64,7 +64,8 @@ class OptimizerStates:
                 self._optimizers.settings[optimizer],
                 entry["settings"],
                 "the run continues with the optimizer of its checkpoint, which began with",
-                "change param_groups after resume(), or begin a new run with start_from()",
+                "change param_groups and any scheduler's base_lrs after resume(), or begin a new run with "
+                "start_from()",
             )
         self._optimizers.settings[optimizer] = entry["settings"]
         if entry["idle"]:

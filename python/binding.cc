@@ -565,6 +565,7 @@ void bind_collectives(nb::class_<PythonWorker>& type) {
   type.def("send", [](Self self, PeerId to, std::string_view topic, const std::string& text) {
     self.call([&](Worker& worker) { return worker.session().group().send(to, topic, text); });
   });
+  type.def("set_monitor", &PythonWorker::set_monitor);
   type.def("receive",
            [](Self self, std::string_view topic) { return self.session().group().receive(topic); });
 }

@@ -16,6 +16,7 @@
 #include <unistd.h>
 
 #include <algorithm>
+#include <chrono>
 #include <exception>
 #include <memory>
 #include <utility>
@@ -258,6 +259,7 @@ class PythonWorker {
         }));
         return messages;
       };
+    if (options.interrupted) options.interrupted = [this] { return signal_raised() || monitor_raised(); };
     state_.set_device(options.device.has_value());
     call_runtime([&] { return join_script(*script_, options, std::move(options.layout)); });
   }
@@ -291,6 +293,8 @@ class PythonWorker {
     if (script_) script_->worker->request_stop();
   }
   PythonState& state() { return state_; }
+  // Makes calls that block run `monitor` twice per second, except in simulations. It may receive messages.
+  void set_monitor(nb::object monitor) { monitor_ = std::move(monitor); }
 
   // Calls function(Worker&), which may block.
   template <class Function>
@@ -330,12 +334,22 @@ class PythonWorker {
     // Python's garbage collector cannot see these references, which form cycles.
     state_ = {};
     local_all_gather_.reset();
+    monitor_.reset();
   }
 
  private:
+  bool monitor_raised() {
+    const auto now = std::chrono::steady_clock::now();
+    if (now < next_monitor_call_) return false;
+    next_monitor_call_ = now + std::chrono::milliseconds(500);
+    return monitor_.is_valid() && busy_ && !call_back([&] { monitor_(); });
+  }
+
   const pid_t pid_ = ::getpid();
   bool busy_ = false;  // protected by the GIL
   nb::object local_all_gather_;
+  nb::object monitor_;
+  std::chrono::steady_clock::time_point next_monitor_call_;
   PythonState state_;
   std::unique_ptr<ScriptWorker> script_;
 };

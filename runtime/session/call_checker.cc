@@ -128,7 +128,8 @@ Result<> CallChecker::check() {
       return fail(Errc::invalid_argument,
                   fmt::format("peer {} called {} at step {}, but this peer {}; all peers must make the same "
                               "collective calls at the same step. Averaging the model and saving a "
-                              "checkpoint are collective, so they need epochs of equal length",
+                              "checkpoint are collective, so they need epochs of equal length. A Python loop "
+                              "that skips optimizer.step() on some peers must call skip_step() instead",
                               peer, call.label, call.position.step, conflict));
   return {};
 }

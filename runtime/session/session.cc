@@ -165,6 +165,7 @@ void Session::discard_gradient() { wait_->abort_incomplete_average(); }
 
 Result<> Session::gradient(Vector gradient, double lr) {
   const auto turn = peers_->exclude_background();
+  if (exchanges_gradients()) exchange_->count_reduction();
   if (exact_->averages()) return average_exact_gradient(gradient);
   GOSSAMER_TRY(check_step_call("gradient()", gradient));
   if (overlaps_on_device() && exchanges_gradients()) GOSSAMER_TRY(exchange_->wait_until_ready());
@@ -202,7 +203,8 @@ Result<> Session::exchange(Vector model, double lr) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "exchange()"));
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   if (exact_->active()) return end_exact_step(model);
-  if (needs_gradients() && !std::exchange(position_.has_gradient, false))
+  const bool has_reduction = exchange_->take_reduction();
+  if (needs_gradients() && !std::exchange(position_.has_gradient, false) && !has_reduction)
     return fail(Errc::invalid_argument,
                 fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
                             options_.exchange.algorithm));

@@ -4,6 +4,9 @@
 // Methods that take no vector work on DataPlane::model().
 #pragma once
 
+#include <algorithm>
+#include <utility>
+
 #include "kernels/buffer.h"
 #include "runtime/session/wait_loop.h"
 
@@ -22,6 +25,12 @@ class VectorExchange {
 
   // Allocates the buffers for vectors of `size` elements. Call it once, after DataPlane::open().
   void reserve(std::size_t size);
+
+  // Match the steps with the reductions. A loop may learn only after a step's reduction that the previous
+  // step is over, so one reduction can be carried into the next step. take_reduction() ends a step, and
+  // returns whether it had one.
+  void count_reduction() { reductions_ = std::min(reductions_ + 1, 2); }
+  bool take_reduction() { return std::exchange(reductions_, std::max(reductions_ - 1, 0)) > 0; }
 
   // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
   // zero in the first step.
@@ -64,6 +73,7 @@ class VectorExchange {
   DataPlane& data_;
   WaitLoop& wait_;
   const bool free_running_, late_, delayed_;
+  int reductions_ = 0;              // that no step has taken
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
   Buffer<float> swap_block_;

@@ -334,7 +334,7 @@ def test_gossiping_nodes_count_every_step_although_one_process_skips(seed):
     def run():
         move_to("aabb")
         for loop in loops_of(seed):
-            if loop.skips:
+            if loop.skips and not expected_error(loop):
                 assert count_steps(loop, {"exact_steps": 1}) == len(WINDOWS), loop
 
     launch(run, 4)

@@ -12,7 +12,8 @@ python_parts = {
   'python-restarts': quick_part + {'files': ['checkpoint', 'data_position', 'failures', 'loop', 'restart']},
   'python-ddp': quick_part + {
     'files': ['ddp', 'exact_overlap', 'exact_start', 'hosts', 'node', 'torch', 'validation']},
-  'python-step': quick_part + {'files': ['composed_loops', 'recorded_steps', 'step', 'step_state']},
+  'python-step': quick_part + {
+    'files': ['common_loops', 'composed_loops', 'recorded_steps', 'step', 'step_state']},
   'python-optimizers': quick_part + {
     'files': ['batch_statistics', 'defaults', 'identical_replicas', 'rare_rows']},
   'python-experiments': quick_part + {

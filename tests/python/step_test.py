@@ -2,7 +2,9 @@
 
 import contextlib
 import copy
+import itertools
 import math
+import multiprocessing
 import warnings
 
 import pytest
@@ -156,7 +158,7 @@ def test_update_after_a_step_was_counted_as_skipped_is_an_error():
 
 @pytest.mark.parametrize(
     ("settings", "explicit"),
-    [({"algorithm": "all-reduce"}, True), ({"exact_steps": 20}, True), ({"exact_steps": 20}, False)],
+    list(itertools.product([{"algorithm": "all-reduce"}, {"exact_steps": 20}], [False, True])),
     ids=str,
 )
 def test_optimizers_that_step_at_different_rates_add_no_reduction(settings, explicit):
@@ -333,6 +335,49 @@ def test_stopping_alone_is_reported(together, settings):
     found = messages(run, 3, "left its training loop", **settings)
     assert len(found) == (not together)
     assert all("rank 1 left its training loop at step 5" in message for message in found)
+
+
+@pytest.mark.parametrize(
+    "settings", [{"exact_steps": 1}, {"exact_steps": 20}, {"algorithm": "choco-sgd"}], ids=str
+)
+def test_stopping_alone_is_reported_by_a_peer_that_already_waits(settings):
+    """Rank 0 stops once rank 1 is in its next step, and then blocks outside of Gossamer until the warning."""
+    is_ahead, has_warned = (multiprocessing.get_context("fork").Event() for _ in range(2))
+
+    def show(message, *_):
+        if "rank 0 left its training loop at step 3" in str(message):
+            has_warned.set()
+
+    def run():
+        warnings.simplefilter("always")
+        warnings.showwarning = show
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with join(model, optimizer, **settings) as gossip:
+            for step in gossip.steps(9):
+                if step == 3:
+                    is_ahead.set()
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+                if (step, gossip.rank) == (2, 0):
+                    assert is_ahead.wait(120)
+                    break
+            assert has_warned.wait(120)
+
+    gossamer.launch(run, 2)
+
+
+def test_all_reduce_carries_at_most_one_reduction_into_the_next_step():
+    model = mlp(device="cpu")
+    optimizer = sgd(model)
+    with join(model, optimizer, "all-reduce") as gossip:
+        for step in range(3):
+            loss_of(model, step).backward()
+        optimizer.step()
+        gossip._comm.step(0.1, 0)
+        with raises("needs the gradients"):
+            gossip._comm.step(0.1, 0)
 
 
 @pytest.mark.parametrize("hosts", ["abc", "aabb"])

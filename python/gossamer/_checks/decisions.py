@@ -8,6 +8,7 @@ import collections
 import json
 import math
 import warnings
+from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from .._comm.communicator import Communicator
@@ -105,28 +106,63 @@ class LearningRateCheck(_DecisionCheck):
         return own.step >= theirs.step and own.updates >= theirs.updates
 
 
+class _LoopPosition(NamedTuple):
+    """How far a peer has come in ``steps()`` or ``epochs()``. Later positions compare as greater."""
+
+    iteration: int  # the number of steps before the latest one
+    has_stepped: bool  # whether that iteration has begun its update, or has skipped it
+
+
 class EarlyStopCheck(_DecisionCheck):
-    """Warns if a peer breaks out of its loop while another goes on, as when it stops on a local metric."""
+    """Warns if a peer breaks out of its loop while another goes on, as when it stops on a local metric.
+
+    The one that goes on may be waiting for the other by the time that the message arrives, and would never
+    end its step. It therefore also looks for messages while the runtime blocks.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         super().__init__(comm, "left-loop")
-        self._own_exits: set[int] = set()
-        self._their_exits: list[tuple[int, int]] = []  # the step and the rank
+        self._position = _LoopPosition(-1, False)
+        self._own_exits: set[_LoopPosition] = set()
+        self._their_exits: list[tuple[_LoopPosition, int]] = []  # each with its rank
+        if self._enabled:
+            comm.peer.worker.set_monitor(self._while_blocked)
+
+    def iteration_started(self) -> None:
+        if self._enabled:
+            self._position = _LoopPosition(self._comm.peer.worker.steps, False)
+
+    def gradients_final(self, indices: Collection[int]) -> None:
+        self._position = _LoopPosition(self._position.iteration, True)
+
+    def step_ending(self, lr: float, has_updated: bool) -> None:
+        self._position = _LoopPosition(self._position.iteration, True)
+        self._collect()
+        self._compare()
 
     def loop_left(self) -> None:
         if self._enabled:
-            step = self._comm.peer.worker.steps
-            self._own_exits.add(step)
-            self._send([step, self._comm.rank])
+            self._own_exits.add(self._position)
+            self._send([self._position, self._comm.rank])
 
-    def step_ending(self, lr: float, has_updated: bool) -> None:
-        if not self._enabled:
-            return
-        self._their_exits += self._receive()
-        completed = self._comm.peer.worker.steps
-        while self._their_exits and self._their_exits[0][0] <= completed:
-            step, rank = self._their_exits.pop(0)
-            if step not in self._own_exits:
+    def training_ended(self) -> None:
+        self._collect()
+        self._compare()
+
+    def _while_blocked(self) -> None:
+        # An exception also leaves the loop. New messages wait for the next call, to let it arrive first.
+        self._compare()
+        self._collect()
+
+    def _collect(self) -> None:
+        if self._enabled:
+            self._their_exits += [(_LoopPosition(*position), rank) for position, rank in self._receive()]
+
+    def _compare(self) -> None:
+        while self._their_exits and self._their_exits[0][0] < self._position:
+            position, rank = self._their_exits.pop(0)
+            if position not in self._own_exits:
+                step = position.iteration + position.has_stepped
                 self._warn(
                     f"rank {rank} left its training loop at step {step}, but rank {self._comm.rank} goes on, "
                     "and has to wait until that rank calls finish(); to stop early, decide from a value that "

@@ -14,6 +14,9 @@ class StepObserver:
     Training never depends on an observer. The methods appear in the order of the events.
     """
 
+    def iteration_started(self) -> None:
+        """``steps()`` or ``epochs()`` is about to run the body of the script's loop."""
+
     def mean_estimated(self, mean: Mean) -> None:
         """The script has called ``estimate_mean()``."""
 

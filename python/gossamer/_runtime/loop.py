@@ -26,6 +26,7 @@ class ExplicitLoop:
         end_iteration: Called after each iteration with whether it took a step. If not, it must take one.
         meet_at_end: Waits for the loops of the peer's other processes. It takes whether this one is beyond
             its total, and returns whether all are.
+        begin_iteration: Called before each iteration.
     """
 
     def __init__(
@@ -37,7 +38,9 @@ class ExplicitLoop:
         load: Callable[[Callable[[Worker], StateSource]], StateSource],
         end_iteration: Callable[[bool], None],
         meet_at_end: Callable[[bool], bool] = bool,
+        begin_iteration: Callable[[], None] = lambda: None,
     ) -> None:
+        self._begin_iteration = begin_iteration
         self._remedy, self._meet_at_end = remedy, meet_at_end
         self._peer, self._output_dir = peer, output_dir
         self._boundary, self._load, self._end_iteration = boundary, load, end_iteration
@@ -190,6 +193,7 @@ class ExplicitLoop:
         iteration = self._iteration = object()
         self._stepped = False
         self._peer.worker.begin_step()
+        self._begin_iteration()
         try:
             yield item
             self._end_iteration(bool(self._stepped))

@@ -435,12 +435,13 @@ class Gossip:
 
         The step counts, and the peer still mixes its model, so no other peer waits for it. It leaves the
         gradients alone. ``steps()`` and ``epochs()`` do this at the end of an iteration without a step. Under
-        gossip, so does any loop that discards its gradients after ``clip_grad_norm_()``.
+        gossip, so does any loop that discards its gradients after ``clip_grad_norm_()``. With several
+        optimizers, call it once, after those that do step.
 
         Raises:
             ConfigError: The algorithm needs gradients from all peers, and the step has not reduced any.
         """
-        self._step.skip()
+        self._steps.skip_step()
 
     def request_stop(self) -> None:
         """Makes ``steps()`` or ``epochs()`` save and exit, as SIGTERM does.
@@ -627,7 +628,7 @@ class Gossip:
 
     def _before_collective(self, name: str) -> None:
         if self.active:
-            self._step.before_collective(name)
+            self._steps.before_collective(name)
 
     def barrier(self) -> None:
         """Collective: blocks until all processes have called it."""
@@ -846,6 +847,7 @@ class Gossip:
         if keep is not None:
             check_count("keep", keep)
         encode(values, "save()", {})
+        self._step.before_using_model()
         directory = self._peer.checkpoint_path(directory)
         previous, self._state.user_values = self._state.user_values, values
         with self._replica.unaveraged():
@@ -924,6 +926,7 @@ class Gossip:
         Every process has different state and must store its own. Exchanges in flight are completed first,
         which may change the model.
         """
+        self._step.before_using_model()
         with self._replica.unaveraged():
             self._steps.guard.check()
             with self._comm.updating_model() as worker:
@@ -975,7 +978,7 @@ class Gossip:
             return
         with self._comm.worker(recoverable=False), contextlib.ExitStack() as cleanup:
             self._steps.guard.require_local("finish()")
-            self._step.before_collective("finish()")
+            self._steps.before_collective("finish()")
             self._step.losses.flush()
             self._buffers.apply_received()
             self._steps.follow_node()

@@ -41,6 +41,16 @@ class GradientHistory:
         pairs = zip(self._parameters, self._stamps, strict=True)
         return any(parameter.grad is not None and stamp.is_changed() for parameter, stamp in pairs)
 
+    def assigned(self, indices: Collection[int]) -> bool:
+        """Like ``any_written()``, but ignores the other parameters' gradients if they are merely cleared."""
+        used = set(indices)
+        for index, (parameter, stamp) in enumerate(zip(self._parameters, self._stamps, strict=True)):
+            if parameter.grad is None or not stamp.is_changed():
+                continue
+            if index in used or not stamp.is_cleared():
+                return True
+        return False
+
     def replaced(self, indices: Iterable[int]) -> set[int]:
         """Returns those of the parameters whose ``grad`` is another object now."""
         return {index for index in indices if self._stamps[index].is_replaced()}
@@ -107,6 +117,8 @@ class GradientSync:
         self.window_is_open = False
         self._exchanged = False  # the algorithm has had this step's gradients; see SyncMode.exchanges_in_step
         self._reported: set[Optimizer] = set()  # whose current gradients the runtime has compared
+        self._applied: set[int] = set()  # the parameters that have been updated since the last reduction
+        self._has_spare_reduction = False  # the step that has ended had several, and its gradients remain
 
     @property
     def _reducer(self) -> Reducer:
@@ -123,6 +135,11 @@ class GradientSync:
     def needs_all_gradients(self) -> bool:
         """Whether an update must wait for the end of the backward pass."""
         return self._comm.sync_mode is not SyncMode.GOSSIP or self._comm.node is not None
+
+    @property
+    def has_final_values(self) -> bool:
+        """Whether an optimizer could get the gradients as they are. Any window may turn out to be short."""
+        return self._state.is_reduced or (self.window_is_open and not self._communicates)
 
     # During a backward pass
 
@@ -191,16 +208,19 @@ class GradientSync:
                 check.gradients_reduced()
         self.window_is_open = False
         self._reported.clear()
+        self._applied.clear()
         self.history.remember()
+
+    def has_left_over(self, indices: Collection[int]) -> bool:
+        """Returns whether the step that has ended has averaged these gradients without needing them."""
+        if not (self._has_spare_reduction and self._comm.sync_mode.reduces_in_backward):
+            return False
+        return self._applied.isdisjoint(indices) and not self.history.replaced(indices)
 
     def _reject_changes_in_short_window(self) -> None:
         if not (self.window_is_open and self._state.phase is Phase.ACCUMULATING):
             return
-        if (
-            self._comm.sync_mode.reduces_in_backward
-            and self._comm.world_size > 1
-            and self.history.any_written()
-        ):
+        if self._communicates and self._comm.world_size > 1 and self.history.any_written():
             raise ConfigError(
                 f"this step has fewer backward passes than gradient_accumulation_steps="
                 f"{self._state.accumulation_steps}, so the script has clipped or scaled gradients that were "
@@ -228,6 +248,7 @@ class GradientSync:
 
     def finalize(self, optimizer: Optimizer, indices: Collection[int]) -> None:
         """Shows the runtime the gradients that an optimizer is about to apply. A retry does not repeat it."""
+        self._applied.update(indices)
         if self._comm.sync_mode.exchanges_in_step:
             self._exchange(optimizer)
         worker = self._comm.peer.worker
@@ -265,6 +286,7 @@ class GradientSync:
             self._exchanged = True
 
     def end_step(self) -> None:
+        self._has_spare_reduction = self._state.is_reduced and self._state.reductions > 1
         self.requests.end_step(self._state.has_backward)
         self.window_is_open = False
         self._exchanged = False

@@ -297,10 +297,8 @@ class StepHooks:
             has_raised = error != call.handled_error and error != id(None)
             if call.optimizer is optimizer:
                 has_ended |= has_raised or not self._may_call_base_class(self._calls[position:])
-            elif optimizer not in self._optimizers.updaters_in(
-                call.optimizer
-            ):  # a container may retry a part
-                has_ended |= has_raised
+            elif optimizer not in self._optimizers.updaters_in(call.optimizer):
+                has_ended |= has_raised  # whereas a container may retry one of its parts
             if has_ended:
                 self.drop_calls(position)
                 return
@@ -319,6 +317,13 @@ class StepHooks:
             call = self._calls.pop()
             call.hooks.close()
             self._cancel_update(call)
+            if call.role is _Role.OUTERMOST:
+                self._step.optimizer_failed()
+
+    def drop_ended_calls(self) -> None:
+        """Like ``drop_calls()``, for a moment that may be inside a call, as in a closure."""
+        if self._calls and self._calls[0].arguments() is None:
+            self.drop_calls()
 
 
 def _handled_error() -> int:

@@ -50,14 +50,18 @@ class OverflowTracker:
     def _enable(self) -> None:
         self._enabled = True
 
-    def after_backward(self, indices: Collection[int]) -> list[Hashable]:
-        """Takes the parameters of a backward pass, and returns the optimizers whose turn it has just ended.
+    def after_backward(self, indices: Collection[int], are_final: bool) -> list[Hashable]:
+        """Returns the optimizers whose turn a backward pass has just ended.
+
+        Args:
+            indices: The parameters of that pass.
+            are_final: Whether an optimizer could get the gradients as they are.
 
         Raises:
             ConfigError: A gradient has overflowed, and the algorithm cannot skip a step.
         """
         self._unchecked.update(indices)
-        if not (self._enabled and self._state.is_reduced):
+        if not (self._enabled and are_final):
             return []
         checked = self._unchecked
         self._unchecked = set()

@@ -115,7 +115,7 @@ class TrainingStep:
         self.sync.end_backward(kind)
         if kind is PassKind.SYNCED and self._loop.in_iteration:
             self.state.may_be_skipped = True
-        for optimizer in self._overflows.after_backward(indices):
+        for optimizer in self._overflows.after_backward(indices, self.sync.has_final_values):
             self._require_trainable()
             self.sync.finalize_skipped()
             self._end_turns([optimizer])
@@ -134,27 +134,28 @@ class TrainingStep:
         """Implements ``Gossip.clip_grad_norm_()``."""
         statistics = self._estimators.statistics
         statistics.validate_clipping(parameters, norm_type)
-        if not self._await_late_optimizer(self._comm.flat.positions(parameters)):
-            self._reduce_for_clipping()
+        indices = self._comm.flat.positions(parameters)
+        if not self._belong_to_counted_step(indices):
+            self._reduce_for_clipping(indices)
         clipping = statistics.clip(parameters, max_norm, norm_type)
         self.sync.history.remember()
         for check in self._checks:
             check.gradients_clipped(clipping)
         return clipping.norm
 
-    def _reduce_for_clipping(self) -> None:
+    def _reduce_for_clipping(self, indices: list[int]) -> None:
         history = self.sync.history
         if not self.state.has_backward and self._discarding_skips():
             if history.replaced(history.present()) == history.present():  # assigned anew
                 self._skip()
-        self._notice_assigned_gradients()
+        self._notice_assigned_gradients(indices)
         if self.state.phase in (Phase.IDLE, Phase.COUNTED):
             # The gradients look like those of the last step, but a CUDA graph may have rewritten them.
             self.sync.reduce_again()
             return
         self.sync.ensure_reduced()
         # The norm is often the reason to skip a step, and under gossip each peer has its own.
-        self.state.may_be_skipped = not self.state.has_updated
+        self.state.may_be_skipped = not (self.state.has_updated or self.state.overflowed)
 
     # optimizer.step()
 
@@ -196,12 +197,13 @@ class TrainingStep:
 
     def reduce_for(self, optimizer: Optimizer) -> None:
         """The gradients for that call exist now: at once without a closure, and otherwise after it."""
+        indices = self._optimizers.indices(optimizer)
         if self.state.is_counted(optimizer):
             is_late = self.state.phase is Phase.COUNTED and not self.state.overflowed
-            if is_late and self.sync.history.replaced(self._optimizers.indices(optimizer)):
+            if is_late and self.sync.history.replaced(indices):
                 self.sync.reduce_again()
             return
-        self._notice_assigned_gradients()
+        self._notice_assigned_gradients(indices)
         if optimizer in self.state.turns.stepped:
             self._end_step_without_the_others()
         self.sync.ensure_reduced()
@@ -265,6 +267,10 @@ class TrainingStep:
         if is_outermost:
             for check in self._checks:
                 check.optimizer_interrupted(optimizer)
+
+    def optimizer_failed(self) -> None:
+        """The script's call of ``step()`` has raised an exception. It may retry the call, or give it up."""
+        self.state.may_be_skipped = self._loop.in_iteration and not self.state.turns.stepped
 
     def after_update(self, optimizer: Optimizer, update: Update | None, is_outermost: bool) -> None:
         """The optimizer's own code has run. Its hooks follow, and may step a scheduler."""
@@ -337,8 +343,8 @@ class TrainingStep:
 
     def _end_step_without_the_others(self) -> None:
         """An optimizer steps a second time, so those that have not stepped have missed the previous step."""
-        # A worker that averages gradients in every step cannot count a step without a reduction of its own.
-        keeps_reduction = self.state.is_reduced and self._comm.mixes_models
+        # A worker that averages gradients needs one reduction for each of the two steps.
+        keeps_reduction = self.state.is_reduced and (self._comm.mixes_models or self.state.reductions > 1)
         self.state.turns.stop_waiting()
         self._end_step()
         self.state.assign_gradients()  # the current ones belong to the new step
@@ -376,13 +382,21 @@ class TrainingStep:
     def skip(self) -> None:
         """Implements ``Gossip.skip_step()``."""
         is_counted = bool(self.state.overflowed) and not self.state.turns.stepped
-        if not (is_counted or self._skipped_at):
-            self._skip()
+        if is_counted or self._loop.has_stepped:
+            return
+        # A script that announces its skips is worth waiting for. Otherwise, its next step could end before
+        # the next announcement, which would then count as a step of its own.
+        self._skip(keeps_waiting=True)
 
-    def _skip(self) -> None:
-        """Ends a step in which some or all optimizers were skipped."""
+    def _skip(self, keeps_waiting: bool = False) -> None:
+        """Ends a step in which some or all optimizers were skipped.
+
+        Args:
+            keeps_waiting: Whether later steps wait for an optimizer that has missed this one.
+        """
         if self.state.turns.stepped:
-            self.state.turns.stop_waiting()
+            if not keeps_waiting:
+                self.state.turns.stop_waiting()
         else:
             has_reduced = self.state.reductions > 0 and self._comm.sync_mode.reduces_in_backward
             if not (self._comm.mixes_models or has_reduced):
@@ -407,6 +421,13 @@ class TrainingStep:
             self._skip()
             if self._loop.in_iteration:
                 self._skipped_at = name
+
+    def before_using_model(self) -> None:
+        """Call before a collective that belongs between steps, so that no optimizer of this step follows."""
+        if not self._loop.in_iteration or self._loop.has_stepped:
+            return
+        if self.updated_in_iteration and self.state.turns.stepped:
+            self._skip()
 
     def begin_iteration(self) -> None:
         """Call between the iterations of an explicit loop."""
@@ -435,10 +456,16 @@ class TrainingStep:
 
     # What the script has done to the gradients
 
-    def _notice_assigned_gradients(self) -> None:
-        """After a backward pass, a change only processes the reduced gradient, as it does under DDP."""
-        if not self.state.has_backward and self.sync.history.any_written():
+    def _notice_assigned_gradients(self, indices: list[int]) -> None:
+        """Call before the gradients of these parameters are used.
+
+        After a backward pass, a change only processes the reduced gradient, as it does under DDP.
+        """
+        if not self.state.has_backward and self.sync.history.assigned(indices):
             self.state.assign_gradients()
+        elif self.state.phase is Phase.COUNTED and self.sync.has_left_over(indices):
+            # An optimizer that had missed the previous step has just ended it, with this step's gradients.
+            self.state.reduce()
 
     def _notice_discarded_gradients(self, accumulated: int | None) -> None:
         """Call before new gradients arrive. See ``GradientHistory.cleared()`` for the argument."""
@@ -468,11 +495,13 @@ class TrainingStep:
             return bool(cleared) and not remaining
         return all(remaining.isdisjoint(self._optimizers.indices(item)) for item in self._optimizers.updaters)
 
-    def _await_late_optimizer(self, indices: list[int]) -> bool:
+    def _belong_to_counted_step(self, indices: list[int]) -> bool:
         """Returns whether the step that has ended has reduced these gradients, but has not applied them."""
         if self.state.phase is not Phase.COUNTED or self.sync.history.replaced(indices):
             return False
-        active = self.state.turns.awaited()
+        if self.state.overflowed:  # GradScaler has unscaled them since, but they are not new
+            return True
+        active = self.state.turns.awaited()  # the gradients of the others are for a late update
         owned = {
             index for optimizer in active for index in self._optimizers.indices(cast(Optimizer, optimizer))
         }

@@ -92,6 +92,7 @@ class StepBoundaries:
             self.load,
             self._end_iteration,
             self._meet_at_loop_end,
+            self._begin_iteration,
         )
         self.step = TrainingStep(
             comm,
@@ -121,6 +122,16 @@ class StepBoundaries:
                     for check in self._checks:
                         check.loop_left()
             raise
+
+    def before_collective(self, name: str) -> None:
+        """Ends a step that the script has skipped, because the other peers have ended theirs by now."""
+        self._hooks.drop_ended_calls()
+        self.step.before_collective(name)
+
+    def skip_step(self) -> None:
+        """Implements ``Gossip.skip_step()``."""
+        self._hooks.drop_calls()  # a scheduler may follow, and must not see the multiplier of a failed call
+        self.step.skip()
 
     def follow_node(self, own: Call = Call.FINISH) -> None:
         """Exchanges this process's slice of the model for as long as the others of its node keep training."""
@@ -166,7 +177,8 @@ class StepBoundaries:
     @contextlib.contextmanager
     def averaged_model(self) -> Iterator[None]:
         """Collective: swaps in the averaged model."""
-        self.step.before_collective("averaged_model()")
+        self.before_collective("averaged_model()")
+        self.step.before_using_model()
         self.guard.check()
         self._comm.check_model()
         with self._peer.evaluation(Attendance.REQUIRED):
@@ -192,6 +204,10 @@ class StepBoundaries:
         if proceed:
             self.evaluations.between_steps()
         return proceed
+
+    def _begin_iteration(self) -> None:
+        for check in self._checks:
+            check.iteration_started()
 
     def _end_iteration(self, has_stepped: bool) -> None:
         self._hooks.drop_calls()

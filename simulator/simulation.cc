@@ -44,16 +44,17 @@ class SimDriver final : public Driver {
     const Progress progress(*peer_.engine);
     GOSSAMER_TRY(simulation_.step(peer_));
     if (progress) return {};
-    return pause(guard);
+    return pause(guard, std::nullopt);
   }
 
-  Result<> pause(std::unique_lock<std::mutex>& guard) override {
+  Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override {
     GOSSAMER_TRY(simulation_.step(peer_));
     // Events that arrived while the peer was computing have not woken it. The caller cannot always take them,
     // so it sleeps the next time.
     skipped_sleep_ = !skipped_sleep_ && simulation_.has_control_events(peer_);
     if (skipped_sleep_) return {};
-    const Time due = peer_.clock->when(peer_.engine->next_deadline());
+    const Time next = peer_.engine->next_deadline();
+    const Time due = peer_.clock->when(std::min(next, deadline.value_or(next)));
     guard.unlock();
     simulation_.wait(peer_, std::min(due, simulation_.queue().now() + wait_max_));
     guard.lock();

@@ -39,11 +39,12 @@ void CallChecker::announce(PeerId peer) {
   messenger_.send(peer, kStalledCallTopic, writer.string());
 }
 
-void CallChecker::announce_blocked(PeerId peer) {
+void CallChecker::announce_blocked(PeerId peer, bool before_call) {
   if (lockstep_) return;
+  const CallId passed = before_call && active_ ? previous_ : latest_.id;
   Writer writer;
-  writer.put(latest_.id.step);
-  writer.put(latest_.id.number);
+  writer.put(passed.step);
+  writer.put(passed.number);
   messenger_.send(peer, kBlockedTopic, writer.string());
 }
 

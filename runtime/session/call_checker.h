@@ -54,8 +54,9 @@ class CallChecker {
   void set_caller(std::string name) { caller_ = std::move(name); }
   // Sends the call in progress, if any, to `peer`.
   void announce(PeerId peer);
-  // Tells `peer` that this one has stalled for lack of its reply.
-  void announce_blocked(PeerId peer);
+  // Tells `peer` that this one has stalled for lack of its reply. `before_call` means that it needs the reply
+  // to take part in the call in progress.
+  void announce_blocked(PeerId peer, bool before_call);
   // Call before blocking. See Engine::needs_snapshot().
   void set_can_reply(bool can_reply) {
     if (can_reply) could_reply_ = latest_.id;

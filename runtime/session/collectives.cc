@@ -351,7 +351,7 @@ Result<> Collectives::run_average(AverageTask task) {
 Result<> Collectives::begin_average(AverageTask task, Round number) {
   task.shares_hosts = data_.shares_hosts();
   GOSSAMER_TRY(peers_.poll());
-  GOSSAMER_TRY(wait_.for_rounds());
+  GOSSAMER_TRY(wait_.for_rounds_before_call());
   LockedEngine engine = data_.lock();
   for (const PeerId peer : Average::neighbours(peers_.rank(), peers_.size(), task.shares_hosts))
     GOSSAMER_TRY(connect(peer));

@@ -38,7 +38,7 @@ class LockedEngine {
   // See Driver.
   Result<> progress() { return driver_->progress(guard_); }
   Result<> wait() { return driver_->wait(guard_); }
-  Result<> pause() { return driver_->pause(guard_); }
+  Result<> pause(std::optional<Time> deadline) { return driver_->pause(guard_, deadline); }
 
  private:
   Engine* engine_;

@@ -6,6 +6,7 @@
 #include <functional>
 #include <memory>
 #include <mutex>
+#include <optional>
 
 #include "base/clock.h"
 #include "base/result.h"
@@ -32,9 +33,9 @@ class Driver {
   // Blocks until a round may have completed, the control plane has events, or a short timeout expires.
   virtual Result<> wait(std::unique_lock<std::mutex>& guard) = 0;
 
-  // Blocks until the control plane has events or a short timeout expires. The engine keeps serving
-  // neighbours.
-  virtual Result<> pause(std::unique_lock<std::mutex>& guard) = 0;
+  // Blocks until the control plane has events, a short timeout expires, or `deadline` has come. The engine
+  // keeps serving neighbours.
+  virtual Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) = 0;
 
   // Sleeps without driving the engine. Call it without the lock.
   virtual void sleep(Duration length) = 0;

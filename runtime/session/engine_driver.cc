@@ -109,20 +109,23 @@ Result<> EngineDriver::spin(const Progress& progress, Time last) {
   return {};
 }
 
-Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard) {
+Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) {
   // The caller may be waiting for acknowledgements, which do not signal the control descriptor.
   constexpr std::chrono::milliseconds kDeliveryPoll(5);
   const bool delivered = engine_.drained();
+  const Time latest = deadline.value_or(clock_.now() + kSleepMax);
   if (running_) {
     guard.unlock();
+    const auto left =
+        std::chrono::ceil<std::chrono::milliseconds>(std::max(latest - clock_.now(), Duration()));
     pollfd control{wake_fd_, POLLIN, 0};
-    ::poll(&control, 1, static_cast<int>((delivered ? kSleepMax : kDeliveryPoll).count()));
+    ::poll(&control, 1, static_cast<int>(std::min(left, delivered ? kSleepMax : kDeliveryPoll).count()));
     guard.lock();
     return progress(guard);
   }
   GOSSAMER_TRY(engine_.step());
   if ((!delivered && engine_.drained()) || engine_.waits_for_device()) return {};
-  if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
+  if (fabric_.arm()) sleep(std::min(engine_.next_deadline(), latest), wake_fd_);
   return engine_.step();
 }
 

@@ -115,9 +115,9 @@ Messenger::Messages Group::receive(std::string_view topic) {
   return messenger_.take(application_topic(topic));
 }
 
-Result<> Group::wait(const std::function<bool()>& done) {
+Result<> Group::wait(const std::function<bool()>& done, std::optional<Time> deadline) {
   const auto turn = peers_.exclude_background();
-  GOSSAMER_TRY(wait_.for_caller([&] { return done() || peers_.missed_run(); }));
+  GOSSAMER_TRY(wait_.for_caller([&] { return done() || peers_.missed_run(); }, deadline));
   return leave_if_run_missed();
 }
 

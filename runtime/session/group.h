@@ -84,8 +84,9 @@ class Group {
   // Returns the pending messages of a topic with their senders.
   std::vector<std::pair<PeerId, std::string>> receive(std::string_view topic);
 
-  // Blocks until `done` returns true, while still responding to peers. Polls it on events and every 100 ms.
-  Result<> wait(const std::function<bool()>& done);
+  // Blocks until `done` returns true or `deadline` has come, while still responding to peers. Polls `done` on
+  // events and every 100 ms.
+  Result<> wait(const std::function<bool()>& done, std::optional<Time> deadline = {});
 
   // Makes another thread call `handler` about every 50 ms during training, so that this peer can answer
   // messages while its program computes or is blocked elsewhere. Simulations have no such thread. The handler

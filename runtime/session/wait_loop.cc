@@ -19,7 +19,8 @@ void WaitLoop::abort_incomplete_average() {
   if (engine->current_average().incomplete()) engine->current_average().abort();
 }
 
-Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condition& done_unlocked) {
+Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condition& done_unlocked,
+                        std::optional<Time> deadline) {
   constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
   const auto turn = peers_.exclude_background();
   const Duration stall = options_.exchange.timeouts.stall;
@@ -27,21 +28,21 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   // Its slices occupy receive buffers until the caller adds the rest, which it cannot do while it waits.
   abort_incomplete_average();
   for (Time next_report = start + stall;;) {
-    if (done_unlocked && done_unlocked()) break;
+    if ((done_unlocked && done_unlocked()) || (deadline && clock_.now() >= *deadline)) break;
     LockedEngine engine = data_.lock();
     calls_.set_can_reply(!engine->needs_snapshot());
     if (done && done(*engine)) break;
     waiting_since_ = start;
     Result<> status;
     if (!peers_.is_ahead())  // events that the background thread has taken would not end the wait
-      status = source == Source::engine && !engine->held() ? engine.wait() : engine.pause();
+      status = source != Source::control && !engine->held() ? engine.wait() : engine.pause(deadline);
     engine.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));
     GOSSAMER_TRY(peers_.poll());
     GOSSAMER_TRY(calls_.check());
     if (options_.observer) GOSSAMER_TRY(options_.observer->waiting());
     if (!reports_stalls_ || clock_.now() < next_report) continue;
-    report_stall(clock_.now() - start);
+    report_stall(source, clock_.now() - start);
     next_report = clock_.now() + kRepeatFactor * stall;
   }
   waited_ += current_wait();
@@ -49,7 +50,7 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   return {};
 }
 
-void WaitLoop::report_stall(Duration waited) {
+void WaitLoop::report_stall(Source source, Duration waited) {
   LockedEngine engine = data_.lock();
   const std::vector<PeerId> missing = engine->waiting_for();
   const Round round = engine->rounds_closed();
@@ -61,7 +62,7 @@ void WaitLoop::report_stall(Duration waited) {
     peers_.notify({Event::Kind::stalled, missing.front(),
                    fmt::format("round {} has waited for peer{} {} for {:.0f} s", round,
                                missing.size() > 1 ? "s" : "", fmt::join(missing, ", "), seconds(waited))});
-  for (const PeerId peer : missing) calls_.announce_blocked(peer);
+  for (const PeerId peer : missing) calls_.announce_blocked(peer, source == Source::earlier_rounds);
   // Only the coordinator of collectives has a connection to every participant.
   const View participants = peers_.participants();
   PeerId coordinator = 0;

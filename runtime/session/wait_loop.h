@@ -28,12 +28,19 @@ class WaitLoop {
   Result<> for_control(const Condition& done) {
     return for_control([&](Engine&) { return done(); });
   }
-  // Like for_control(), but evaluates `done` without the lock, so that it can call the session.
-  Result<> for_caller(const Condition& done) { return wait(Source::control, {}, done); }
+  // Like for_control(), but evaluates `done` without the lock, so that it can call the session. Also returns
+  // at `deadline`.
+  Result<> for_caller(const Condition& done, std::optional<Time> deadline = {}) {
+    return wait(Source::control, {}, done, deadline);
+  }
 
   // Waits until no round is open.
   Result<> for_rounds() {
     return for_engine([](Engine& engine) { return engine.open_rounds() == 0; });
+  }
+  // The same, for a collective call that cannot begin until then.
+  Result<> for_rounds_before_call() {
+    return wait(Source::earlier_rounds, [](Engine& engine) { return engine.open_rounds() == 0; }, {});
   }
   // Waits until all sent payloads are acknowledged.
   Result<> for_delivery() {
@@ -50,11 +57,12 @@ class WaitLoop {
   Duration completed_waits() const { return waited_; }
 
  private:
-  enum class Source : std::uint8_t { engine, control };
+  enum class Source : std::uint8_t { engine, earlier_rounds, control };
 
   // Exactly one of the conditions is set.
-  Result<> wait(Source source, const EngineCondition& done, const Condition& done_unlocked);
-  void report_stall(Duration waited);
+  Result<> wait(Source source, const EngineCondition& done, const Condition& done_unlocked,
+                std::optional<Time> deadline = {});
+  void report_stall(Source source, Duration waited);
 
   const SessionOptions& options_;
   const Clock& clock_;

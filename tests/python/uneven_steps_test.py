@@ -72,6 +72,15 @@ def test_collective_before_the_first_step_that_blocks_a_neighbour_is_an_error(st
         simulate(steps, call, algorithm="ad-psgd")
 
 
+def test_collective_before_the_first_step_with_a_request_that_is_set_aside():
+    """Peer 1 mixes with peer 0, and so reaches the call. Only average() waits for peer 2's reply."""
+    with raises("waits for its model", "take a step before this call"):
+        simulate([1, 30, 0], "average", algorithm="ad-psgd")
+    for call in "barrier", "averaged_model":
+        models, mean_steps = simulate([1, 30, 0], call, algorithm="ad-psgd")
+        numpy.testing.assert_allclose(models, mean_steps, rtol=1e-4)
+
+
 @pytest.mark.parametrize("call", COLLECTIVES)
 @pytest.mark.parametrize("stale", [1, 4])
 def test_stale_peers_must_call_collectives_at_the_same_step(stale, call):

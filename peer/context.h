@@ -83,7 +83,7 @@ class PeerContext {
   PeerStage stage = PeerStage::ready;
   std::uint64_t steps = 0;  // this peer's own count
   std::uint64_t rejoins = 0;
-  JobProgress progress{*this};
+  JobProgress progress{*this, clock};
   std::optional<double> last_lr;  // of the last step of this process
   Time step_started;
   std::atomic<bool> stop_requested = false;

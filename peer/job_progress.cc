@@ -141,8 +141,14 @@ Result<> JobProgress::exchange_messages() {
   return counts_.receive(group);
 }
 
+Result<> JobProgress::wait_for_news() {
+  if (!has_stepped_ || !total_ || step() >= *total_ || meeting_ || !communicates()) return {};
+  GOSSAMER_TRY(exchange_messages());
+  return counts_.wait_for_news(peer_.session->group(), *total_);
+}
+
 Result<> JobProgress::update() {
-  if (!std::exchange(has_stepped_, false) || !total_) return {};
+  if (!std::exchange(has_stepped_, false) || !(total_ || makes_up_steps())) return {};
   std::uint64_t next = step();
   if (communicates()) {
     GOSSAMER_TRY(exchange_messages());

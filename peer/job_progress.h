@@ -24,9 +24,9 @@ class PeerContext;
 
 class JobProgress {
  public:
-  explicit JobProgress(PeerContext& peer) : peer_(peer) {}
+  JobProgress(PeerContext& peer, const Clock& clock) : peer_(peer), counts_(clock) {}
 
-  // The number of completed steps. Worker::step() adds one, and only Worker::between_steps() corrects it.
+  // The number of completed steps. Worker::step() adds one, and only the end of the iteration corrects it.
   std::uint64_t step() const;
   // This rank's part of the work, including that of earlier incarnations in an asynchronous run.
   std::uint64_t steps_taken() const;
@@ -64,6 +64,8 @@ class JobProgress {
   void begin_iteration();
   // Call after each step. `in_loop` is false if no Worker::between_steps() has preceded it.
   Result<> count_step(Duration compute_time, bool in_loop);
+  // Call before update(). Blocks while this peer knows too little about the others to take another step.
+  Result<> wait_for_news();
   // Corrects step() at a step boundary. Collective within a node.
   Result<> update();
   // Call while the session waits.

@@ -31,6 +31,9 @@ std::vector<PeerId> counting_partners(const Group& group) {
   return partners;
 }
 
+// The most messages that news needs to reach any peer.
+std::size_t counting_hops(std::size_t peers) { return std::bit_width(peers / 2); }
+
 }  // namespace
 
 bool StepCounts::Entry::is_newer_than(const Entry& other) const {
@@ -43,11 +46,12 @@ void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
   for (const std::uint64_t count : steps) entries_.push_back({.steps = count});
   reached_ = 0;
   backlogs_.clear();
+  window_ = {};
 }
 
 // News that is older than the time in which it spreads means that its peer is not taking steps.
 double StepCounts::mean(const Group& group) const {
-  const auto horizon = static_cast<float>(2 * std::bit_width(entries_.size() / 2));
+  const auto horizon = static_cast<float>(2 * counting_hops(entries_.size()));
   double sum = 0;
   for (PeerId peer = 0; peer < entries_.size(); ++peer) {
     const Entry& entry = entries_[peer];
@@ -66,6 +70,7 @@ void StepCounts::count_step(const Group& group, Duration compute_time) {
   for (Entry& entry : entries_) entry.age += step_time_;
   Entry& own = entries_.at(group.rank());
   own = {.steps = own.steps + 1, .step_time = step_time_};
+  window_.count_step(own.steps, from_seconds(step_time_), clock_.now());
 }
 
 Result<> StepCounts::send(Group& group) {
@@ -82,30 +87,71 @@ Result<> StepCounts::send(Group& group) {
   return {};
 }
 
+Duration StepCounts::time_to_wait(const Group& group, std::uint64_t total) {
+  window_.resize(static_cast<double>(total) - mean(group), counting_hops(entries_.size()));
+  Duration longest{};
+  for (const PeerId partner : counting_partners(group))
+    longest = std::max(longest, window_.time_to_wait(partner));
+  return longest;
+}
+
+Result<> StepCounts::wait_for_news(Group& group, std::uint64_t total) {
+  // A wait that lasts longer than intended means that this peer did not run either.
+  constexpr Duration kLongestWait = std::chrono::milliseconds(50);
+  for (Duration left; (left = time_to_wait(group, total)) > Duration::zero();) {
+    const Duration limit = std::min(left, kLongestWait);
+    const Time start = clock_.now();
+    Result<> status;
+    const auto may_continue = [&] {
+      status = receive(group);
+      return !status || time_to_wait(group, total) == Duration::zero();
+    };
+    GOSSAMER_TRY(group.wait(may_continue, start + limit));
+    GOSSAMER_TRY(status);
+    window_.count_wait(std::min(clock_.now() - start, limit));
+  }
+  for (const PeerId partner : counting_partners(group))
+    if (window_.asks(partner, clock_.now())) GOSSAMER_TRY(send_to(group, partner, true));
+  return {};
+}
+
 Result<> StepCounts::stop(Group& group, std::uint64_t reached) {
   reached_ = std::max(reached_, reached);
   const float before = std::exchange(entries_.at(group.rank()).step_time, kStoppedStepTime);
   return before == kStoppedStepTime ? Result<>() : send_to_all_partners(group);
 }
 
+// Returns whether `other` has any newer entry.
+bool StepCounts::merge(const StepCounts& other, bool stopped) {
+  bool has_news = false;
+  reached_ = std::max(reached_, other.reached_);
+  for (std::size_t peer = 0; peer < entries_.size(); ++peer) {
+    if (!other.entries_[peer].is_newer_than(entries_[peer])) continue;
+    entries_[peer] = other.entries_[peer];
+    if (!stopped) entries_[peer].age += step_time_ / 2;  // it has arrived at some point of the last step
+    has_news = true;
+  }
+  return has_news;
+}
+
 Result<> StepCounts::receive(Group& group) {
   const bool stopped = entries_.at(group.rank()).step_time == kStoppedStepTime;
   const std::uint64_t reached = reached_;
   bool has_news = false;
+  std::vector<PeerId> askers;
   for (const auto& [sender, message] : group.receive(kStepCountsTopic)) {
-    StepCounts other;
+    StepCounts other(clock_);
     other.entries_.resize(entries_.size());
     Reader reader(message);
     other.load(reader);
+    if (reader.get<std::uint8_t>() != 0) askers.push_back(sender);
     if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent malformed step counts", sender));
-    reached_ = std::max(reached_, other.reached_);
-    for (std::size_t peer = 0; peer < entries_.size(); ++peer) {
-      if (!other.entries_[peer].is_newer_than(entries_[peer])) continue;
-      entries_[peer] = other.entries_[peer];
-      if (!stopped) entries_[peer].age += step_time_ / 2;  // it has arrived at some point of the last step
-      has_news = true;
-    }
+    has_news |= merge(other, stopped);
+    const float step_time = other.entries_[sender].step_time;
+    window_.receive(sender, other.steps_of(group.rank()),
+                    from_seconds(std::isfinite(step_time) ? step_time : 0), clock_.now());
   }
+  for (const PeerId asker : askers) GOSSAMER_TRY(send_to(group, asker));
   if (stopped && reached_ > reached) return send_to_all_partners(group);
   return stopped && has_news ? send(group) : Result<>();
 }
@@ -118,6 +164,7 @@ void StepCounts::save(Writer& to) const {
 void StepCounts::load(Reader& from) {
   reached_ = from.get<std::uint64_t>();
   from.array(std::span(entries_));
+  window_ = {};
 }
 
 Result<> StepCounts::send_to_all_partners(Group& group) const {
@@ -125,9 +172,10 @@ Result<> StepCounts::send_to_all_partners(Group& group) const {
   return {};
 }
 
-Result<> StepCounts::send_to(Group& group, PeerId partner) const {
+Result<> StepCounts::send_to(Group& group, PeerId partner, bool is_query) const {
   Writer message;
   save(message);
+  message.put<std::uint8_t>(is_query);
   return group.send(partner, kStepCountsTopic, message.string());
 }
 

@@ -5,7 +5,7 @@
 // few steps to spread, so an entry also has its age and its peer's speed, from which mean() extrapolates.
 //
 // Ages count only the time in which the peers compute, so a pause of the whole job does not look like
-// progress. Not thread-safe.
+// progress. If steps are faster than messages, a StepWindow keeps the table recent. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -13,12 +13,16 @@
 #include <vector>
 
 #include "base/serial.h"
+#include "peer/step_window.h"
 #include "runtime/session/group.h"
 
 namespace gossamer {
 
 class StepCounts {
  public:
+  // `clock` must outlive this object.
+  explicit StepCounts(const Clock& clock) : clock_(clock) {}
+
   // Sets the count of each rank.
   void reset(const std::vector<std::uint64_t>& steps);
 
@@ -30,9 +34,11 @@ class StepCounts {
   void count_step(const Group& group, Duration compute_time);
   // Sends the table to the next partner.
   Result<> send(Group& group);
+  // Blocks until the table is recent enough for another step of a loop that ends at the mean `total`.
+  Result<> wait_for_news(Group& group, std::uint64_t total);
   // Tells all partners that this peer takes no steps for now. `reached` is a lower bound of the mean.
   Result<> stop(Group& group, std::uint64_t reached);
-  // Merges the tables that have arrived. A peer that has stopped passes on their news.
+  // Merges the tables that have arrived, and answers queries. A peer that has stopped passes on their news.
   Result<> receive(Group& group);
 
   // For a peer that joins an elastic run. load() fails `from` if it is malformed.
@@ -53,14 +59,19 @@ class StepCounts {
     std::uint32_t tables = 0;
   };
 
+  bool merge(const StepCounts& other, bool stopped);
+  Duration time_to_wait(const Group& group, std::uint64_t total);
   Result<> send_to_all_partners(Group& group) const;
-  Result<> send_to(Group& group, PeerId partner) const;
+  // The partner answers a query with its own table at once.
+  Result<> send_to(Group& group, PeerId partner, bool is_query = false) const;
 
+  const Clock& clock_;
   std::vector<Entry> entries_;  // by rank
   std::uint64_t reached_ = 0;   // the largest lower bound that a peer has announced
   float step_time_ = 0;         // of this peer
   std::size_t turn_ = 0;        // selects the next partner
   std::map<PeerId, Backlog> backlogs_;
+  StepWindow window_;
 };
 
 }  // namespace gossamer

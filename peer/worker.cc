@@ -212,7 +212,8 @@ Result<bool> Worker::between_steps() {
   checkpoints_->forward_stop_request();
   GOSSAMER_TRY(recovery_->load_received_state());
   in_step_since_ = peer.clock.now();
-  const Result<> status = recovery_->repair(poll());
+  Result<> status = recovery_->repair(poll());
+  if (status) status = recovery_->repair(peer.progress.wait_for_news());
   in_step_since_.reset();
   GOSSAMER_TRY(status);
   GOSSAMER_TRY(peer.progress.update());

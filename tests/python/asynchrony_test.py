@@ -66,6 +66,54 @@ def test_equally_fast_peers_take_every_step(peers, capfd):
     assert "of all steps" not in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("algorithm", ["ad-psgd", "gosgd"])
+@pytest.mark.parametrize(
+    ("peers", "network"),
+    [
+        (2, {"latency": "50 ms"}),
+        (3, {"latency": "300 ms", "stragglers": [{"peer": 0, "factor": 5}]}),
+        (8, {"control": "20 ms", "stragglers": [{"peer": 5, "factor": 2}]}),
+        (8, {"latency": {"lognormal": "10 ms", "sigma": 0.5}}),
+        pytest.param(32, {"latency": "20 ms"}, marks=pytest.mark.long),
+    ],
+    ids=str,
+)
+def test_total_is_accurate_if_steps_are_faster_than_messages(algorithm, peers, network):
+    settings = {"algorithm": algorithm, "exact_steps": 0, "network": {"compute": "100 us", **network}}
+    results = gossamer.simulate(lambda: count_up(500), peers, **settings)
+    assert results.peers.steps.mean() == pytest.approx(500, rel=0.01)
+
+
+@pytest.mark.parametrize("peers", [2, 4])
+@pytest.mark.parametrize("frozen_at", ["100 ms", "450 ms"])
+def test_fast_steps_end_without_a_frozen_peer_which_then_adds_few(peers, frozen_at):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        for _ in session.steps(500):
+            session.exchange(model, 0.1)
+        waited = session.stats()["waited_s"]
+        session.finish(model)
+        return waited
+
+    faults = {"pauses": [{"peer": 1, "at": frozen_at, "length": "20 s"}]}
+    settings = {"network": {"compute": "1 ms", "control": "2 ms"}, "timeouts": {"heartbeat": "1 min"}}
+    settings["synchronization"] = {"max_skips": 10**6}  # peer 0 may have no other neighbour
+    results = gossamer.simulate(run, peers, faults=faults, **AD_PSGD, **settings)
+    assert results.values[0] < 0.5
+    assert results.peers.steps.mean() == pytest.approx(500, rel=0.01)
+
+
+def test_total_is_accurate_with_processes_that_hardly_compute():
+    def run():
+        session = gossamer.Session(model := numpy.zeros(8, numpy.float32), **AD_PSGD, out=None)
+        for _ in session.steps(1000):
+            session.exchange(model, 0.1)
+        session.finish(model)
+        return session.stats()["steps_taken"]
+
+    assert sum(gossamer.launch(run, 4)) == pytest.approx(4 * 1000, rel=0.01)
+
+
 @pytest.mark.parametrize("peers", [32, *long(64, 256)])
 def test_random_pauses_delay_only_their_peer(peers):
     def run():

@@ -132,6 +132,7 @@ TEST(Straggler, MaxSkipsBoundsStepsPerExchange) {
     sim::SimulationSetup setup{.run = identity_run("ad-psgd", "ring", 180)};
     setup.run.synchronization = {.mode = Synchronization::async, .max_skips = skips};
     setup.network.latency = {.base = std::chrono::milliseconds(200)};
+    setup.network.control = sim::Delay{.base = std::chrono::milliseconds(1)};  // nobody waits for step counts
     setup.network.compute = {.base = std::chrono::milliseconds(10)};
     const auto outcome = must_simulate(setup);
     EXPECT_TRUE(outcome.good()) << describe(outcome);

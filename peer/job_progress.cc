@@ -28,6 +28,16 @@ std::uint64_t JobProgress::steps_taken() const {
 
 bool JobProgress::is_shared() const { return peer_.config.synchronization.mode == Synchronization::async; }
 
+bool JobProgress::makes_up_steps() const { return peer_.config.membership.make_up_steps; }
+
+std::int64_t JobProgress::count_repeats() const {
+  return static_cast<std::int64_t>(peer_.session->stats().missed_steps / peer_.session->group().size());
+}
+
+void JobProgress::apply_repeats() {
+  if (makes_up_steps()) offset_ = base_offset_ - repeats_;
+}
+
 // The peers take the steps of the exact start together, and local rank 0 speaks for its node.
 bool JobProgress::communicates() const {
   return is_shared() && peer_.options.local_group.is_leader() && !peer_.finished() &&
@@ -46,10 +56,19 @@ void JobProgress::set_total(std::optional<std::uint64_t> total) {
 
 void JobProgress::create(std::size_t peers) { counts_.reset(std::vector<std::uint64_t>(peers)); }
 
-void JobProgress::session_started() const { peer_.session->group().set_step_offset(offset_); }
+void JobProgress::session_started() {
+  if (is_shared()) peer_.session->group().set_step_offset(offset_);
+  if (!makes_up_steps()) return;
+  const bool joins = peer_.session->joining();
+  repeats_ = joins ? count_repeats() : 0;
+  if (!joins) base_offset_ = offset_;
+  apply_repeats();
+}
 
 void JobProgress::set_step(std::uint64_t step) {
   offset_ = static_cast<std::int64_t>(step - peer_.steps);
+  base_offset_ = offset_ + repeats_;
+  if (!is_shared()) return;  // synchronous peers have their own count in common
   follows_ |= offset_ != 0 && !meeting_;
   peer_.session->group().set_step_offset(offset_);
 }
@@ -69,6 +88,7 @@ Result<> JobProgress::resume() {
 
 // The size is a multiple of 8, which keeps the state that follows aligned.
 void JobProgress::save(Writer& to) const {
+  if (makes_up_steps()) to.put(base_offset_);
   if (!is_shared()) return;
   to.put(offset_);
   to.put<std::uint64_t>(follows_);
@@ -77,6 +97,7 @@ void JobProgress::save(Writer& to) const {
 }
 
 Result<> JobProgress::load(Reader& from) {
+  if (makes_up_steps()) base_offset_ = from.get<std::int64_t>();
   if (!is_shared()) return {};
   offset_ = from.get<std::int64_t>();
   follows_ = from.get<std::uint64_t>() != 0;
@@ -94,7 +115,9 @@ void JobProgress::begin_iteration() {
   if (total_ && communicates()) iteration_ = Iteration{step(), peer_.session->group().collectives_begun()};
 }
 
+// A repeat takes effect before the step boundary, so that the state which that sends to joining peers has it.
 void JobProgress::end_iteration() {
+  apply_repeats();
   check_for_collective();
   iteration_.reset();
 }
@@ -106,6 +129,10 @@ void JobProgress::check_for_collective() {
 }
 
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
+  if (makes_up_steps()) {
+    repeats_ = count_repeats();
+    has_stepped_ = true;
+  }
   if (!is_shared()) return {};
   Group& group = peer_.session->group();
   if (peer_.steps <= peer_.config.synchronization.exact_steps) {
@@ -157,7 +184,7 @@ Result<> JobProgress::update() {
   GOSSAMER_TRY_ASSIGN(const auto decisions, peer_.options.local_group.all_gather(std::to_string(next)));
   set_step(parse_step(decisions.front()));
   peer_.reporter->advance_to(step());
-  if (step() < *total_ || !communicates()) return {};
+  if (!communicates() || step() < *total_) return {};
   Group& group = peer_.session->group();
   return counts_.stop(group, std::min(static_cast<std::uint64_t>(counts_.mean(group)), *total_));
 }

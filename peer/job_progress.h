@@ -9,6 +9,9 @@
 // A loop that makes a collective call in an iteration needs all peers to see the same step numbers. The first
 // such call therefore calls the others to that iteration, and all count their own steps from there on.
 //
+// With membership.make_up_steps, the members of a synchronous run repeat a step number whenever the absent
+// ranks have missed one step per rank. All members see the same numbers.
+//
 // Worker::progress() returns it. Not thread-safe.
 #pragma once
 
@@ -52,7 +55,7 @@ class JobProgress {
 
   // Call once the number of ranks is known, and after every Session::start().
   void create(std::size_t peers);
-  void session_started() const;
+  void session_started();
   // Sets step() after a checkpoint has restored this peer's own count.
   void set_step(std::uint64_t step);
   // Collective. Continues from the counts that the peers have restored.
@@ -74,6 +77,9 @@ class JobProgress {
   Result<> finish();
 
   bool is_shared() const;
+  bool makes_up_steps() const;
+  std::int64_t count_repeats() const;
+  void apply_repeats();
   bool communicates() const;
   bool has_own_collectives() const;
   void check_for_collective();
@@ -88,6 +94,8 @@ class JobProgress {
   std::int64_t offset_ = 0;   // step() minus this peer's own count
   bool follows_ = false;      // step() has left the own count for the mean
   bool has_stepped_ = false;  // since the last update()
+  // The step numbers that a synchronous run has repeated since it was formed, and offset_ without them.
+  std::int64_t repeats_ = 0, base_offset_ = 0;
   std::optional<Iteration> iteration_;
   // The iteration of the first collective call: on this peer, and the earliest on any peer.
   std::optional<std::uint64_t> own_meeting_, meeting_;

@@ -438,6 +438,81 @@ def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
                 numpy.testing.assert_allclose(model, mean, atol=1e-7, err_msg=f"seed {seed}")
 
 
+MAKE_UP = {"membership": {"mode": "elastic", "make_up_steps": True}, "timeouts": {"heartbeat": "3 s"}}
+
+
+@pytest.mark.parametrize("seeds", [range(5), *long(range(5, 100))], ids=str)
+def test_synchronous_members_make_up_the_steps_of_absent_ones(seeds, tmp_path):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(4, numpy.float32))
+        session.resume(tmp_path / str(seed))
+        numbers.append(own := [])
+        for step in session.steps(total):
+            session.exchange(model, 0.1)
+            own.append(step)
+            if step % 25 == 24:
+                session.barrier()
+        session.finish(model)
+        return own
+
+    for seed in seeds:
+        generator = random.Random(seed)
+        draw, peers = generator.choice, generator.choice([3, 4, 6])
+        gossip = {"algorithm": "d-psgd", "exact_steps": draw([0, 30])}
+        local_steps = {**gossip, "synchronization": {"local_steps": 3}}
+        method = [{}, {"algorithm": "sgp"}, {"algorithm": "choco-sgd"}, gossip, local_steps][seed % 5]
+        crashes = [
+            {"peer": peer, "at": at, **draw([{}, {"restart_after": "1 s"}, {"restart_after": "4 s"}])}
+            for peer, at in zip(generator.sample(range(peers), 2 if peers > 3 else 1), ["1 s", "6 s"])
+        ]
+        settings = {**method, **MAKE_UP, "seed": seed, "checkpoint": {"every": "40 steps"}}
+        settings["network"] = {
+            "compute": {"lognormal": "100 ms", "sigma": 0.2},
+            "latency": draw(["1 ms", "30 ms"]),
+        }
+        for done, total in (0, 120), (120, 200):  # the second job resumes and extends the first
+            numbers = []
+            results = gossamer.simulate(run, peers, faults={"crashes": crashes}, **settings)
+            assert sum(map(len, numbers)) / peers == pytest.approx(total - done, abs=3), (seed, settings)
+            finished = [own for own in results.values if own]
+            longest = max(finished, key=len)
+            assert sorted(set(longest)) == list(range(done, total)) and len(longest) > total - done
+            assert all(own == longest[-len(own) :] for own in finished), (seed, settings)
+
+
+def test_schedulers_follow_the_steps_that_are_made_up():
+    def run():
+        torch.manual_seed(0)
+        optimizer = sgd(model := torch.nn.Linear(2, 1))
+        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.99)
+        with gossamer.join(model, optimizer) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            for step in gossip.steps(80):
+                assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * 0.99**step)
+                optimizer.zero_grad()
+                model(torch.full((1, 2), gossip.rank + 1.0)).sum().backward()
+                optimizer.step()
+                scheduler.step()
+                work.append(step)
+        return model.weight.tolist()
+
+    work, faults = [], {"crashes": [{"peer": 1, "at": "1 s", "restart_after": "4 s"}]}
+    settings = {"exact_steps": 1000, "network": {"compute": "100 ms"}, **MAKE_UP}  # replicas must stay equal
+    results = gossamer.simulate(run, 3, faults=faults, **settings)
+    assert len(work) == pytest.approx(3 * 80, abs=4) and work.count(20) < 3
+    assert results.values == [results.values[0]] * 3
+    assert results.curves.step.is_unique and results.curves.step.iloc[-1] == 80
+
+
+def test_epochs_cannot_make_up_steps():
+    def run():
+        with gossamer.join(model := scalar_model(), sgd(model)) as gossip:
+            next(gossip.epochs(range(10), 1))
+
+    with pytest.raises(gossamer.ConfigError, match=r"make_up_steps adds.*steps\(N\)"):
+        gossamer.simulate(run, 2, **MAKE_UP)
+
+
 def test_simulated_exact_steps_last_as_long_as_the_slowest_peer():
     network = {"compute": {"lognormal": "100 ms", "sigma": 0.2}}
     assert simulate_counting(50, 8, network=network, exact_steps=50, seed=1).runs.seconds.item() < 1.5 * 5

@@ -1,7 +1,8 @@
 """Keeps learning-rate schedulers in line with a step count that jumps.
 
 A run continues while a joining peer receives its state, so the restored schedulers have missed some steps.
-The step of an asynchronous job also jumps on a slow peer, and repeats on a fast one.
+The step of an asynchronous job also jumps on a slow peer, and repeats on a fast one. With
+``membership.make_up_steps``, it repeats while peers are absent.
 """
 
 import copy
@@ -49,15 +50,15 @@ class SchedulerSync:
     The calls are known if all steps of the run have advanced the scheduler equally. One that advances only
     between the epochs of ``epochs()`` misses none, because that loop repeats the ends of missed epochs.
 
-    In an asynchronous run, it also undoes the call of an iteration whose step number is repeated.
+    If the peers share their steps, it also undoes the call of an iteration whose step number is repeated.
 
     Attributes:
         step: The step count to which the schedulers' state belongs.
     """
 
-    def __init__(self, elastic: bool, asynchronous: bool = False) -> None:
+    def __init__(self, elastic: bool, shares_steps: bool = False) -> None:
         self.step = 0
-        self._elastic, self._asynchronous = elastic, asynchronous
+        self._elastic, self._shares_steps = elastic, shares_steps
         self._restored: list[str] = []  # until the step count after loading is known
         self._missed: dict[str, int] = {}
         self._advances: dict[str, int | None] = {}  # of last_epoch in every step so far; None if they differ
@@ -100,8 +101,8 @@ class SchedulerSync:
         self._surplus, self._rewinds = dict(state["surplus"]), {}
 
     def catch_up(self, objects: Mapping[str, object], step: int) -> None:
-        """Brings restored schedulers, or all in an asynchronous run, to ``step``. Call it between steps."""
-        jump = step - self.step if self._asynchronous and (step < self.step or not self._restored) else 0
+        """Brings restored schedulers, or all if steps are shared, to ``step``. Call it between steps."""
+        jump = step - self.step if self._shares_steps and (step < self.step or not self._restored) else 0
         for name in self._restored if step > self.step else ():
             self._missed[name] = self._missed.get(name, 0) + step - self.step
         self.step, self._began, self._restored = step, step, []
@@ -115,14 +116,14 @@ class SchedulerSync:
                         f"{_REMEDY}"
                     )
                 calls += advance * missed
-            if self._asynchronous:
+            if self._shares_steps:
                 calls = self._remove_surplus(name, scheduler, calls + jump * (self._advances.get(name) or 0))
             for _ in range(calls):
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                     scheduler.step()
             self._before[name] = scheduler.last_epoch
-            if self._asynchronous:
+            if self._shares_steps:
                 self._remember(name, scheduler)
 
     def _remember(self, name: str, scheduler: LRScheduler) -> None:

@@ -133,8 +133,15 @@ class FrameworkGossip(DdpGossip):
 
     def stop_if_requested(self, save: Callable[[], None]) -> None:
         """Call between the steps of a fixed run. After a stop request, all peers call ``save`` and exit."""
+
+        def save_and_settle() -> None:
+            save()
+            if not self.saves_peer_state:  # a peer may leave only after completing its exchanges like this
+                with self._comm.updating_model() as worker:
+                    worker.save_algorithm_state()
+
         if self.active:
-            self._loop.between_framework_steps(save)
+            self._loop.between_framework_steps(save_and_settle)
 
     def abort_and_save(self, error: BaseException, save: Callable[[], None]) -> None:
         """Like ``abort()``. A healthy peer of a fixed run then calls ``save``, which must not communicate."""

@@ -165,7 +165,10 @@ void Checkpointer::forward_stop_request() {
 
 // All peers must decide exactly once per step, however often their loops reach the boundary.
 Result<> Checkpointer::save_if_due() {
-  if (!enabled()) return peer_.stops() ? fail(Errc::interrupted, "asked to stop") : Result<>();
+  if (!enabled()) {
+    const bool stops = peer_.stops() && !coordinator_->stops_only();  // or else a framework saves
+    return stops ? fail(Errc::interrupted, "asked to stop") : Result<>();
+  }
   saves_between_steps_ = true;
   if (std::exchange(decided_step_, peer_.steps) == peer_.steps) return {};
   forward_stop_request();

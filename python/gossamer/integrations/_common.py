@@ -69,6 +69,7 @@ class FrameworkGossip(DdpGossip):
         self._omits_peer_state = not arguments.pop("save_peer_state", True)
         self._framework_loop: Iterator[int] | None = None
         self._total = 0
+        self._shared_step: Iterator[None] = iter(())
         self.checkpoint_dir = checkpoint_dir
         self.on_loop: Callable[[], None] = lambda: None
         self._loader_indices = itertools.count()
@@ -163,6 +164,21 @@ class FrameworkGossip(DdpGossip):
             self._framework_loop = self.steps(sys.maxsize)
         self._total = total
         next(self._framework_loop)
+
+    def begin_shared_step(self) -> None:
+        """Begins an iteration of an asynchronous loop that the framework saves."""
+        self._shared_step = self._loop.iteration(None)
+        next(self._shared_step)
+
+    def between_shared_steps(self, total: int | None) -> None:
+        """Ends that iteration, if any, and moves ``step`` to that of the job. See ``set_total()``."""
+        next(self._shared_step, None)
+        self._loop.set_total(total)
+        self._loop.between_steps()
+
+    def count_collectives(self) -> int:
+        """Returns how many ``torch.distributed`` collectives this process has run with other peers."""
+        return self._comm.count_collectives()
 
     def finish(self) -> None:
         """Like ``Gossip.finish()``. An elastic run first saves the end of the framework's loop."""

@@ -30,6 +30,7 @@ from ._common import (
 )
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
 from ._job import Job, continued, is_elastic
+from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss
 from .accelerate import clip_grad_norm, divide_data, settings_for
 
@@ -71,6 +72,7 @@ class GossipTrainer(Trainer):
     ) -> None:
         self.gossip: FrameworkGossip | None = None
         self._job: Job | None = None
+        self._shared: SharedSteps | None = None
         if local_metrics not in (False, True, "gather"):
             raise ConfigError(f"local_metrics must be False, True or 'gather', got {local_metrics!r}")
         self._local_metrics = local_metrics
@@ -116,7 +118,7 @@ class GossipTrainer(Trainer):
 
         A job that saves checkpoints continues from the newest one in ``output_dir``.
         """
-        self._job = None
+        self._job = self._shared = None
         self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
         if self.args.save_strategy != "no" and trial is None and not is_elastic(self._gossip_settings):
             self._job = self._open_job(resume_from_checkpoint)
@@ -276,7 +278,10 @@ class GossipTrainer(Trainer):
         if at_end or (job and job.complete):
             self.control.should_training_stop = True
             return
-        super()._run_epoch(*args, **kwargs)
+        if self._shared:
+            self._shared.run_epoch(functools.partial(super()._run_epoch, *args), kwargs)
+        else:
+            super()._run_epoch(*args, **kwargs)
         if job and self.control.should_training_stop:  # also after early stopping
             self._save_step()
             job.finish()
@@ -297,19 +302,31 @@ class GossipTrainer(Trainer):
         if reference is not None and self.state.global_step % args.ref_model_sync_steps == 0:
             gossip.average_module(reference)  # the update is linear, so this equals one towards the average
 
-    def _maybe_log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
+        for _ in self._shared.events() if self._shared else [None]:
+            self._log_save_evaluate(*args, **kwargs)
+
+    def _average_shared_loss(self, tr_loss: Tensor) -> None:
+        steps = self.state.global_step - self._globalstep_last_logged
+        if self._shared and steps > 0 and not self._shared.average_loss(tr_loss, steps):
+            self.control.should_log = False
+
+    def _log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
         self._average_reference_model()  # the callbacks have ended the step by now
         gossip = self.gossip if self._job and self.gossip and self.gossip.active else None
         if gossip and self.control.should_log:  # unlike Trainer's collective, this one answers a stop request
             gossip.barrier()
         if self.control.should_log:
             tr_loss += self._token_loss.take_correction(self.accelerator.gather)
+            self._average_shared_loss(tr_loss)
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
         # The last step of an epoch is followed by its evaluation, which a resumed job would not repeat.
         if gossip and (self.state.epoch or 0) % 1 and not self.control.should_training_stop:
             gossip.stop_if_requested(self._save_to_stop)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        if self._shared:
+            self._average_shared_loss(self._tr_loss)
         # With a limit of 1, Trainer would keep only the best checkpoint, but a rerun needs the last one.
         limit = self.args.save_total_limit
         if self._job and limit == 1:
@@ -394,8 +411,14 @@ class _RunCallback(TrainerCallback):
         )
         gossip.attach(objects["optimizer"])
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
+        shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])
+        if shares_steps:
+            gossip.register_state(scheduler_0=objects["lr_scheduler"])
+            trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
         if self._checkpoint:
             gossip.load_peer_state(Path(self._checkpoint, PEER_STATE))
+        if shares_steps:
+            trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
         if trainer._job and not trainer._job.complete:
             gossip.stop_if_requested(trainer._save_to_stop)
         if gossip.elastic:

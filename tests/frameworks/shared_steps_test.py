@@ -1,0 +1,156 @@
+"""The asynchronous peers of a Trainer share the steps, and its callbacks see each step once."""
+
+import contextlib
+import multiprocessing
+import os
+import signal
+from collections import Counter
+from statistics import mean
+
+import pytest
+import torch
+from entry_points import launch, rank
+from torch.utils.data import IterableDataset
+from transformers import TrainerCallback, TrainingArguments
+
+import gossamer
+from gossamer.integrations.transformers import GossipTrainer
+
+SLOWEST_DECIDES = "the slowest peer will decide"
+LR = 0.01
+
+
+class Model(torch.nn.Module):
+    """Its loss is the same in all steps of a rank. The ranks from `slow` on wait for rank 0 in each step."""
+
+    main_input_name = "index"
+
+    def __init__(self, turns, slow):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(4))
+        self.turns, self.slow, self.samples = turns, slow, []
+
+    def forward(self, index, labels=None):
+        if self.training:
+            self.samples.append(index.tolist())
+            if rank() == 0 and len(self.samples) % 4 == 0:
+                self.turns.release()
+            elif rank() == self.slow:
+                self.turns.acquire(timeout=0.1)  # rank 0 may be waiting to log
+        product = self.weight.sum() * index.float().mean()
+        return {"loss": product - product.detach() + rank() + 1}
+
+
+class Stream(IterableDataset):
+    def __init__(self, length):
+        self.length = length
+
+    def __iter__(self):
+        return ({"index": index, "labels": 0} for index in range(self.length))
+
+
+class Recorder(TrainerCallback):
+    def __init__(self, stop_at):
+        self.events, self.lags, self.stop_at = [], [], stop_at
+
+    def on_step_begin(self, args, state, control, **objects):
+        self.events.append(("begin", state.global_step))
+
+    def on_optimizer_step(self, args, state, control, optimizer, **objects):
+        self.lags.append((1 - optimizer.param_groups[0]["lr"] / LR) * state.max_steps - state.global_step)
+
+    def on_step_end(self, args, state, control, **objects):
+        self.events.append(("end", state.global_step, state.epoch))
+        control.should_evaluate |= state.global_step == 37
+        if state.global_step == self.stop_at and rank() == 0:
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    def on_epoch_end(self, args, state, control, **objects):
+        self.events.append(("epoch", state.global_step))
+
+
+def run(directory, data=None, peers=2, gossip=None, stop_at=None, **arguments):
+    """Returns each rank's callback, batches and logs."""
+
+    def peer():
+        options = {
+            "per_device_train_batch_size": 2,
+            "num_train_epochs": 2,
+            "logging_steps": 50,
+            "save_steps": 60,
+        }
+        args = TrainingArguments(
+            str(directory),
+            use_cpu=True,
+            disable_tqdm=True,
+            report_to="none",
+            learning_rate=LR,
+            **options | arguments,
+        )
+        settings = {"algorithm": "ad-psgd", "exact_steps": 0, **(gossip or {})}
+        if peers == 4:
+            settings["node_group"] = gossamer.node_group(2)
+        model, recorder = Model(turns, peers - 1), Recorder(stop_at)
+        trainer = GossipTrainer(
+            model,
+            args,
+            train_dataset=data or samples,
+            eval_dataset=samples[:8],
+            callbacks=[recorder],
+            gossip=settings,
+        )
+        with pytest.raises(SystemExit) if stop_at else contextlib.nullcontext():
+            trainer.train()
+        return recorder.events, recorder.lags, model.samples, trainer.state.log_history
+
+    turns, samples = multiprocessing.Semaphore(0), list(Stream(100 * peers))
+    return zip(*launch(peer, peers), strict=True)
+
+
+def expected_events(first, last, epoch):
+    events = []
+    for step in range(first, last):
+        events += [("begin", step), ("end", step + 1, pytest.approx((step + 1) / epoch))]
+        if (step + 1) % epoch == 0:
+            events.append(("epoch", step + 1))
+    return events
+
+
+@pytest.mark.parametrize("kind", ["epochs", "stream", "nodes"])
+def test_fast_peer_takes_over(kind, tmp_path, capfd):
+    stream = {"data": Stream(300), "max_steps": 100, "accelerator_config": {"dispatch_batches": False}}
+    options = {"epochs": {}, "stream": stream, "nodes": {"peers": 4}}[kind]
+    events, lags, batches, logs = run(tmp_path, **options)
+    assert list(events) == [expected_events(0, 100, 100 if kind == "stream" else 50)] * len(events)
+    taken = list(map(len, batches))
+    assert taken[0] > 1.5 * taken[-1] and mean(taken) == pytest.approx(100, abs=4)
+    assert max(abs(lag) for own in lags for lag in own) < 1e-6  # the schedule follows the job
+    assert [row["step"] for row in logs[0] if "loss" in row] == [50, 100]
+    assert [row["step"] for row in logs[0] if "eval_loss" in row] == [37]
+    weighted = sum(loss * count for loss, count in enumerate(taken, 1)) / sum(taken)
+    assert logs[0][-1]["train_loss"] == pytest.approx(weighted, abs=0.03)
+    assert SLOWEST_DECIDES not in "".join(capfd.readouterr())
+
+
+@pytest.mark.parametrize("save_peer_state", [True, False])
+def test_stopped_job_continues_at_its_step(save_peer_state, tmp_path):
+    gossip = {"save_peer_state": save_peer_state}
+    before, _, early, _ = run(tmp_path, gossip=gossip, stop_at=20)
+    stop = before[0][-1][1]
+    assert before[0] == before[1] and 20 <= stop < 50
+    after, lags, late, _ = run(tmp_path, gossip=gossip)
+    assert list(after) == [expected_events(stop, 100, 50)] * 2
+    assert sum(map(len, early + late)) / 2 == pytest.approx(100, abs=6)
+    assert max(abs(lag) for own in lags for lag in own) < 4
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"train_sampling_strategy": "sequential"}, {"include_num_input_tokens_seen": "all"}],
+    ids=str,
+)
+def test_every_peer_takes_every_step_of_a_loop_that_cannot_share_them(arguments, tmp_path, capfd):
+    events, _, batches, _ = run(tmp_path, max_steps=20, **arguments)
+    assert events[0] == events[1] and list(map(len, batches)) == [20, 20]
+    assert max(Counter(index for own in batches for batch in own for index in batch).values()) == 1
+    assert "".join(capfd.readouterr()).count(SLOWEST_DECIDES) == 1

@@ -341,6 +341,8 @@ def curves(results: Results) -> pandas.DataFrame:
         final["step"] = peers[key].steps.mean() if is_async else run["steps"]
         if is_async and key in records:  # the job's step, which the peers' own counts only approximate
             final["step"] = records[key].groupby("peer").step.max().mean()
+        elif run["config"].get("membership.make_up_steps") and key in records:  # the peers have taken more
+            final["step"] = records[key].step.max()
         others = peers[key].drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
         final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict() | final
         last = pandas.DataFrame([final])

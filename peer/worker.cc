@@ -212,8 +212,9 @@ Result<bool> Worker::between_steps() {
   checkpoints_->forward_stop_request();
   GOSSAMER_TRY(recovery_->load_received_state());
   in_step_since_ = peer.clock.now();
-  Result<> status = recovery_->repair(poll());
-  if (status) status = recovery_->repair(peer.progress.wait_for_news());
+  Result<> status = poll();
+  if (status) status = peer.progress.wait_for_news();
+  status = recovery_->repair(std::move(status));
   in_step_since_.reset();
   GOSSAMER_TRY(status);
   GOSSAMER_TRY(peer.progress.update());

@@ -17,11 +17,11 @@
 namespace gossamer {
 
 // From `step` on, this many ranks were not members.
-struct Absence {
+struct AbsentRanks {
   std::uint64_t step = 0;
   std::uint64_t ranks = 0;
 
-  friend bool operator==(const Absence&, const Absence&) = default;
+  friend bool operator==(const AbsentRanks&, const AbsentRanks&) = default;
 };
 
 struct View {
@@ -36,7 +36,7 @@ struct View {
   std::vector<std::pair<PeerId, PeerId>> broken = {};
   // Every change of the number of members so far, with the first_step of its view. Empty unless
   // MembershipSetup::records_absences.
-  std::vector<Absence> absences = {};
+  std::vector<AbsentRanks> absences = {};
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }
 

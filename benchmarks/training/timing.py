@@ -112,8 +112,9 @@ def launch_on_hosts(
 
 
 def time_steps(name: str, megabits: int, setup: Setup, settings: dict[str, Any]) -> dict[str, float]:
-    """Returns the means of a step after the exact start: ``seconds``, ``cpu_seconds`` of all threads of a rank,
-    and ``bytes`` per rank and parameter.
+    """Returns the means of a step after the exact start: ``seconds``, ``cpu_seconds`` and ``bytes``.
+
+    The last two are those of one rank, and the bytes are per parameter.
     """
     method = METHODS[name]
     # Connecting to all neighbours takes log2(peers) exchanges.

@@ -245,7 +245,13 @@ void bind_options(nb::module_& module) {
           "set_node",
           [](Options& options, std::size_t local_rank, std::size_t local_world_size, bool sharded,
              std::size_t node_rank, std::size_t num_nodes, const std::string& rendezvous) {
-            options.node = {{local_rank, local_world_size, sharded}, node_rank, num_nodes, rendezvous};
+            ScriptNode& node = options.node.emplace();
+            node.group.rank = local_rank;
+            node.group.size = local_world_size;
+            node.group.sharded = sharded;
+            node.node_rank = node_rank;
+            node.num_nodes = num_nodes;
+            node.rendezvous = rendezvous;
           },
           "local_rank"_a, "local_world_size"_a, "sharded"_a, "node_rank"_a, "num_nodes"_a, "rendezvous"_a)
       .def("set_node_size",

@@ -236,9 +236,20 @@ def scaler_with_a_fused_optimizer(job):
     scaled(job, [SGD(job.model.parameters(), 0.05, fused=True)], lambda _: 1, clips=False)
 
 
-@loop(sample=[False], explicit=[False], gradient_accumulation_steps=3, exact_steps=0)
+@loop(sample=[False], gradient_accumulation_steps=3)
 def scaler_in_short_windows(job):
-    scaled(job, [job.optimizer()], lambda step: 3 - step % 3, clips=False)
+    scaled(job, [job.optimizer()], lambda step: 3 - step % 3, clips=False, uses_no_sync=not job.gossip)
+
+
+@loop(sample=[True], gradient_accumulation_steps=3)
+def scaler_with_clipping_in_short_windows(job):
+    scaled(job, [job.optimizer()], lambda step: 3 - step % 3, clips=True, uses_no_sync=not job.gossip)
+
+
+@loop(gradient_accumulation_steps=3)
+def scaler_with_a_fused_optimizer_in_short_windows(job):
+    optimizer = SGD(job.model.parameters(), 0.05, fused=True)
+    scaled(job, [optimizer], lambda step: 3 - step % 3, clips=False, uses_no_sync=not job.gossip)
 
 
 @loop(sample=[True], gradient_accumulation_steps=3)
@@ -493,8 +504,6 @@ def test_weights_and_reductions_are_those_of_ddp(hosts, selection):
         differences = []
         for case in SELECTIONS[selection]:
             _, dtype, _, extras = case
-            if "exact_steps" in extras:  # only for gossip
-                continue
             expected, expected_reductions, _ = run(*case, None)
             for settings in {"algorithm": "all-reduce", "node_group": node}, {"exact_steps": 50}:
                 weights, reductions, _ = run(*case, settings)
@@ -514,7 +523,7 @@ def test_weights_and_reductions_are_those_of_ddp(hosts, selection):
 
 GOSSIP = [{"exact_steps": 1}, {"algorithm": "choco-sgd"}, {"algorithm": "ad-psgd"}]
 # A node averages the gradients of its processes, so none of them can decide about its own alone.
-ONLY_FOR_SINGLE_PROCESSES = scaler_in_short_windows, failed_step_that_is_repeated_with_another_batch
+ONLY_FOR_SINGLE_PROCESSES = (failed_step_that_is_repeated_with_another_batch,)
 
 
 @pytest.mark.filterwarnings("ignore")

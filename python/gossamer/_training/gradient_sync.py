@@ -187,7 +187,7 @@ class GradientSync:
     def ensure_reduced(self) -> None:
         """Reduces the gradients, unless that has been done and there are no new ones since.
 
-        The end of a backward pass, clipping and ``optimizer.step()`` all call it.
+        The end of a backward pass, unscaling, clipping and ``optimizer.step()`` all call it.
 
         Raises:
             ConfigError: The script has changed gradients that it could expect to be reduced already.

@@ -164,6 +164,10 @@ class StepHooks:
                 call.saw_backward = True
         self._step.end_backward(indices)
 
+    @torch.compiler.disable
+    def before_unscaling(self) -> None:
+        self._step.before_unscaling()
+
     def pre_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> _Arguments | None:
@@ -351,6 +355,8 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
         _global_hooks.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(_pre_step)))
         _global_hooks.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(_post_step)))
         _global_hooks.enter_context(_observe_compiled_autograd())
+        _global_hooks.enter_context(_observe_unscaling("unscale_"))
+        _global_hooks.enter_context(_observe_unscaling("step"))  # leaves the unscaling to a fused optimizer
     _hooks_by_peer[peer] = hooks
     try:
         yield
@@ -384,6 +390,25 @@ def _observe_compiled_autograd() -> Iterator[None]:
         yield
     finally:
         compiler.end_capture = original
+
+
+@contextlib.contextmanager
+def _observe_unscaling(method: str) -> Iterator[None]:
+    """Reports the calls of a method of GradScaler that looks for overflows, for which PyTorch has no hook."""
+    original = getattr(torch.amp.GradScaler, method)
+
+    @functools.wraps(original)
+    def report_and_call(*args: Any, **kwargs: Any) -> Any:
+        hooks = _hooks_by_peer.get(WorkerHandle.current())
+        if hooks:
+            hooks.before_unscaling()
+        return original(*args, **kwargs)
+
+    setattr(torch.amp.GradScaler, method, report_and_call)
+    try:
+        yield
+    finally:
+        setattr(torch.amp.GradScaler, method, original)
 
 
 def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments | None:

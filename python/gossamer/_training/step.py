@@ -115,6 +115,15 @@ class TrainingStep:
         self.sync.end_backward(kind)
         if kind is PassKind.SYNCED and self._loop.in_iteration:
             self.state.may_be_skipped = True
+        self._end_overflowed_turns(indices)
+
+    def before_unscaling(self) -> None:
+        """GradScaler is about to look for overflows. It must see them all, even if the window was short."""
+        if self.sync.window_is_open and self.state.phase is Phase.ACCUMULATING:
+            self.sync.ensure_reduced()
+            self._end_overflowed_turns(())
+
+    def _end_overflowed_turns(self, indices: Collection[int]) -> None:
         for optimizer in self._overflows.after_backward(indices, self.sync.has_final_values):
             self._require_trainable()
             self.sync.finalize_skipped()

@@ -56,19 +56,19 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
 void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step) {
   const double n = static_cast<double>(summary.peers.size());
   double spread = 0;
-  std::uint64_t most_steps = 0, all_steps = 0;
+  std::uint64_t all_steps = 0;
   summary.bytes_sent_per_peer = summary.wall_s = 0;
   for (const PeerSummary& peer : summary.peers) {
     const std::uint64_t steps = peer.steps - std::min(first_step, peer.steps);
     summary.bytes_sent_per_peer += static_cast<double>(peer.bytes_sent) / n;
     spread += peer.distance * peer.distance / n;
-    most_steps = std::max(most_steps, steps);
     all_steps += steps;
     summary.wall_s = std::max(summary.wall_s, peer.wall_s);
   }
   summary.consensus_distance = std::sqrt(spread);
+  const double mean_steps = static_cast<double>(all_steps) / n;  // an all-reduce would share them evenly
   summary.all_reduce_bytes_per_peer =
-      2 * (n - 1) / n * 4 * static_cast<double>(summary.parameters) * static_cast<double>(most_steps);
+      2 * (n - 1) / n * 4 * static_cast<double>(summary.parameters) * mean_steps;
   summary.samples_per_s = summary.wall_s > 0 && batch_size > 0
                               ? static_cast<double>(all_steps * batch_size) / summary.wall_s
                               : kUnknown;

@@ -83,6 +83,16 @@ TEST(Summary, HasStableKeyOrder) {
 )");
 }
 
+TEST(Summary, BaselineHasTheSameTotalOfSteps) {
+  RunSummary summary;
+  summary.parameters = 100;
+  summary.peers.resize(2);
+  summary.peers[0].steps = 20;
+  summary.peers[1].steps = 100;
+  compute_totals(summary, 1, 0);
+  EXPECT_EQ(summary.all_reduce_bytes_per_peer, 4 * 100 * 60);
+}
+
 TEST(Summary, RoundTrips) {
   const TempDir dir;
   ASSERT_TRUE(write_summary(dir / "summary.json", small_summary()));

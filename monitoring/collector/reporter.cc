@@ -458,7 +458,8 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
       log_.warn("{}", change.text);
       add_incident(change);
     }
-    log_.warn("peer {} is now the metrics aggregator and writes to {}", session_->group().rank(), setup_.out);
+    log_.warn("peer {} is now the metrics aggregator{}", session_->group().rank(),
+              setup_.out.empty() ? "" : " and writes to " + setup_.out);
   }
   for (PeerId peer = 0; peer < session_->group().size(); ++peer) {
     if (session_->group().member(peer)) continue;

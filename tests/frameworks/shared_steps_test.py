@@ -21,14 +21,14 @@ LR = 0.01
 
 
 class Model(torch.nn.Module):
-    """Its loss is the same in all steps of a rank. The ranks from `slow` on wait for rank 0 in each step."""
+    """Its loss is the same in all steps of a rank. Rank `slow` waits for four steps of rank 0 in each."""
 
     main_input_name = "index"
 
-    def __init__(self, turns, slow):
+    def __init__(self, turns, slow, patience):
         super().__init__()
         self.weight = torch.nn.Parameter(torch.zeros(4))
-        self.turns, self.slow, self.samples = turns, slow, []
+        self.turns, self.slow, self.patience, self.samples = turns, slow, patience, []
 
     def forward(self, index, labels=None):
         if self.training:
@@ -36,7 +36,7 @@ class Model(torch.nn.Module):
             if rank() == 0 and len(self.samples) % 4 == 0:
                 self.turns.release()
             elif rank() == self.slow:
-                self.turns.acquire(timeout=0.1)  # rank 0 may be waiting to log
+                self.turns.acquire(timeout=self.patience)  # rank 0 may be waiting to log
         product = self.weight.sum() * index.float().mean()
         return {"loss": product - product.detach() + rank() + 1}
 
@@ -69,7 +69,7 @@ class Recorder(TrainerCallback):
         self.events.append(("epoch", state.global_step))
 
 
-def run(directory, data=None, peers=2, gossip=None, stop_at=None, **arguments):
+def run(directory, data=None, peers=2, gossip=None, stop_at=None, patience=0.1, **arguments):
     """Returns each rank's callback, batches and logs."""
 
     def peer():
@@ -90,7 +90,7 @@ def run(directory, data=None, peers=2, gossip=None, stop_at=None, **arguments):
         settings = {"algorithm": "ad-psgd", "exact_steps": 0, **(gossip or {})}
         if peers == 4:
             settings["node_group"] = gossamer.node_group(2)
-        model, recorder = Model(turns, peers - 1), Recorder(stop_at)
+        model, recorder = Model(turns, peers - 1, patience), Recorder(stop_at)
         trainer = GossipTrainer(
             model,
             args,
@@ -120,7 +120,7 @@ def expected_events(first, last, epoch):
 def test_fast_peer_takes_over(kind, tmp_path, capfd):
     stream = {"data": Stream(300), "max_steps": 100, "accelerator_config": {"dispatch_batches": False}}
     options = {"epochs": {}, "stream": stream, "nodes": {"peers": 4}}[kind]
-    events, lags, batches, logs = run(tmp_path, **options)
+    events, lags, batches, logs = run(tmp_path, patience=1, **options)  # outlasts steps on a busy machine
     assert list(events) == [expected_events(0, 100, 100 if kind == "stream" else 50)] * len(events)
     taken = list(map(len, batches))
     assert taken[0] > 1.5 * taken[-1] and mean(taken) == pytest.approx(100, abs=4)

@@ -105,6 +105,8 @@ class Elastic : public testing::Test {
     if (const auto found = known.find(sets); found != known.end()) return found->second;
     double& loss = known[sets];
     const std::string baseline = scratch_ / "baseline";
+    // Without the run's pace, asynchronous peers would take turns on the cores, and end at another loss.
+    if (std::ranges::count(sets, "algorithm=ad-psgd") > 0) sets.push_back("trainer.min_step_time=20 ms");
     sets.push_back("transport={backend: loopback}");
     const ProcessResult result =
         gossamer(with({"run", file(), "--quiet", "--out", baseline}, sets), scratch_);

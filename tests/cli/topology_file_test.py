@@ -281,7 +281,7 @@ def test_edge_weights_have_an_effect_or_a_warning():
         ("--consensus --set algorithm=choco-sgd", "ignores the config's algorithm (choco-sgd)"),
         ("--consensus --set compression=fp16", "codec (fp16)"),
         ("--consensus --set mixing.hops=2", "and hops"),
-        ("--set algorithm=auto", "the topology had no effect"),
+        ("--set algorithm=auto --set exact_steps=20", "the topology had no effect"),
         ("--set algorithm=auto --set exact_steps=19", ""),
     ],
 )

@@ -37,7 +37,7 @@ for step in range(201):
     loss = nn.functional.cross_entropy(model(text[:, :-1]).flatten(0, 1), text[:, 1:].flatten())
     optimizer.zero_grad()
     loss.backward()
-    optimizer.step()  # after 10 steps like those of DDP, also mixes with the neighbours
+    optimizer.step()  # after 25 steps like those of DDP, also mixes with the neighbours
     if step % 50 == 0 and gossip.rank == 0:
         print(f"step {step}: loss {loss:.2f}")
 gossip.finish()  # replaces the local model with the average over all peers

@@ -90,7 +90,7 @@ void add_run(RunConfig& run, Options& options) {
       {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })});
   options.add("exact_steps", count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}),
               "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
-              "10 with `algorithm: auto` or `preset: tuned`, and 200 for the default on more than 8 peers",
+              "25 with `algorithm: auto` or `preset: tuned`, and 200 for the default on more than 8 peers",
               {{{"algorithm"}, "if the algorithm mixes models", [&run] {
                   const Algorithm* algorithm = find_algorithm(run.algorithm);
                   return !algorithm || algorithm->exchanges == Exchanges::model;

@@ -31,7 +31,7 @@ constexpr DefaultsUpTo kDefaultsByPeers[] = {
     {1, {.total = 1, .blocking = 1}, 0},
     {2, {.total = 1, .blocking = 0}, 1},
     {8, {.total = 2, .blocking = 0}, 1},
-    {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}, 20}};
+    {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}, 8}};
 
 const DefaultsUpTo& defaults_for(const ExchangeOptions& options) {
   return *std::ranges::lower_bound(kDefaultsByPeers, options.topology.peers, {}, &DefaultsUpTo::peers);

@@ -11,7 +11,7 @@ from runs import GOSSAMER, ROOT, cluster, slurm
 pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 HOST_COUNT = 2
-EXACT_STEPS = 10  # the default
+EXACT_STEPS = 25  # the default
 RECIPE, SCRIPT = ROOT / "examples/slurm/requeue.sbatch", ROOT / "examples/torch/resumable.py"
 
 

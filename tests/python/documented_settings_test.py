@@ -87,7 +87,7 @@ def test_arguments_of_join(key, value, tmp_path, monkeypatch):
     if key == "node_group":  # not a config key
         return
     expected = {
-        "'auto'": {"exact_steps": 10} if key == "algorithm" else {key: value},
+        "'auto'": {"exact_steps": 25} if key == "algorithm" else {key: value},
         "'config.yaml'": {"algorithm": "sgp"},
         "'topology.yaml'": {SHORTHANDS["topology"]: "star"},
         "None": {SHORTHANDS["compression"]: "none"},

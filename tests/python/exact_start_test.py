@@ -25,18 +25,18 @@ import gossamer
 from gossamer import launch
 
 
-def test_default_switches_to_gossip_after_10_steps():
+def test_default_switches_to_gossip_after_25_steps():
     def run():
         model = mlp(seed=rank())
         optimizer = adamw(model)
         with gossamer.join(model, optimizer, out=None) as gossip:
-            train(model, optimizer, 9)
+            train(model, optimizer, 24)
             assert gossip.in_exact_start
-            train(model, optimizer, 1, 9)
+            train(model, optimizer, 1, 24)
             common, metrics = flat(model), gossip.metrics()
             assert not gossip.in_exact_start and (metrics["rounds"], metrics["lr_scale"]) == (0, 1)
-            assert metrics["bytes_sent"] >= 10 * 4 * len(common)
-            train(model, optimizer, 20, 10)
+            assert metrics["bytes_sent"] >= 25 * 4 * len(common)
+            train(model, optimizer, 20, 25)
             assert gossip.stats()["rounds"] >= 19 and gossip.metrics()["lr_scale"] > 1.05
             return common, flat(model)
 

@@ -145,7 +145,7 @@ TEST(Presets, AreSelectedByOneSetting) {
   const auto parse = [](const std::string& yaml) {
     return parse_run_config("trainer: {task: quadratic}\n" + yaml, "test");
   };
-  EXPECT_EQ(parse("topology: {peers: 8}").value().synchronization.exact_steps, 10u);
+  EXPECT_EQ(parse("topology: {peers: 8}").value().synchronization.exact_steps, 25u);
   EXPECT_EQ(parse("topology: {peers: 9}").value().synchronization.exact_steps, 200u);
   EXPECT_EQ(parse("topology: {peers: 9}\nexact_steps: 30").value().synchronization.exact_steps, 30u);
   for (const Algorithm& algorithm : algorithms()) {
@@ -155,7 +155,7 @@ TEST(Presets, AreSelectedByOneSetting) {
     const auto tuned = parse(named + "preset: tuned");
     ASSERT_EQ(tuned.has_value(), algorithm.tuned.has_value());
     if (!tuned) continue;
-    EXPECT_EQ(tuned->synchronization.exact_steps, 10u);
+    EXPECT_EQ(tuned->synchronization.exact_steps, 25u);
     EXPECT_EQ(to_yaml(parse_run_config(to_yaml(*tuned), "test").value()), to_yaml(*tuned));
     const auto outcome = must_simulate({.run = default_run(6, named + "preset: tuned")});
     EXPECT_TRUE(outcome.good()) << describe(outcome);

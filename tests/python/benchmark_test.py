@@ -117,7 +117,8 @@ def test_settings_reach_the_run():
         case = dataclasses.replace(CASES["recommender"], peers=2, steps=40)
         return train(method, case, case.lr, 1, settings).loss
 
-    assert loss("default", exact_steps=40) == pytest.approx(loss("ddp"), rel=1e-5) != loss("default")
+    assert loss("default", exact_steps=40) == pytest.approx(loss("ddp"), rel=1e-5)
+    assert loss("default", exact_steps=1) != pytest.approx(loss("ddp"), rel=1e-5)
 
 
 def test_ranks_draw_the_samples_of_one_process():

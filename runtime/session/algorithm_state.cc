@@ -102,7 +102,8 @@ Result<> AlgorithmState::save(PeerId rank, const Schedule& schedule, Writer& to)
   return collectives_.barrier();  // no peer may start a round while another is still saving
 }
 
-Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from) {
+Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from,
+                                                      const RestoreGraph& restore_graph) {
   Result<> valid = check_fingerprint(rank, from);
   const auto round = from.get<std::uint64_t>();
   const Schedule schedule{from.get<std::uint64_t>(), from.get<std::uint32_t>(), from.get<std::uint64_t>(),
@@ -121,8 +122,10 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
                                                       "from round {}; load states that were saved together",
                                                       rounds[0], peer, rounds[peer]));
   }
+  GOSSAMER_TRY_ASSIGN(const bool rebuild, restore_graph(schedule.topology));
   {
     const LockedEngine engine = data_.lock();
+    if (rebuild) GOSSAMER_TRY(rebuild_mixers(*engine));
     initial_ = false;
     for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
       if (!data_.mixers().mixer(i).load(from)) return truncated_state();
@@ -136,15 +139,32 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from)
 
 Result<> AlgorithmState::reset_algorithm() {
   GOSSAMER_TRY(exchange_.prepare_save());
+  return restart_mixers(!initial_);
+}
+
+Result<> AlgorithmState::restart_on_new_graph() {
+  GOSSAMER_TRY(exchange_.prepare_save());
+  exchange_.apply(data_.model());
+  GOSSAMER_TRY(data_.check_update(data_.model(), 0, true));  // while the engine knows the correction's size
+  return restart_mixers(true);
+}
+
+Result<> AlgorithmState::rebuild_mixers(Engine& engine) {
+  exchange_.discard_pending();
+  GOSSAMER_TRY(data_.mixers().reset());
+  engine.set_buckets(data_.mixers().groups(), engine.next_round(), engine.stats());
+  return {};
+}
+
+// REQUIRES: no round is open.
+Result<> AlgorithmState::restart_mixers(bool rebuild) {
   // Replicas and outer optimizers must restart from the same model on all peers. Use the mean if they differ.
   GOSSAMER_TRY_ASSIGN(const bool equal,
                       collectives_.all_equal(buffers_of(data_.model(), data_.stream().kind())));
   {
     const LockedEngine engine = data_.lock();
-    if (!initial_) {
-      exchange_.discard_pending();
-      GOSSAMER_TRY(data_.mixers().reset());
-      engine->set_buckets(data_.mixers().groups(), engine->next_round(), engine->stats());
+    if (rebuild) {
+      GOSSAMER_TRY(rebuild_mixers(*engine));
     } else {  // an elastic run may have loaded its momentum
       for (const auto& [offset, optimizer] : data_.mixers().outer_optimizers())
         clear(data_.stream(), optimizer->momentum());

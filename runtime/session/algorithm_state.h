@@ -1,6 +1,8 @@
 // Saves and loads the algorithm state, and resets it when the weights are replaced. All calls are collective.
 #pragma once
 
+#include <functional>
+
 #include "runtime/session/collectives.h"
 #include "runtime/session/vector_exchange.h"
 
@@ -17,6 +19,9 @@ class AlgorithmState {
     bool optimizers_agree = false;  // see ExactSteps
   };
 
+  // Installs Schedule::topology. Returns whether the mixers must be built again for it.
+  using RestoreGraph = std::function<Result<bool>(const std::string&)>;
+
   // The references must outlive this object.
   AlgorithmState(const ExchangeOptions& options, const Layout& layout, DataPlane& data,
                  VectorExchange& exchange, Collectives& collectives)
@@ -32,10 +37,15 @@ class AlgorithmState {
   // See the Session methods of the same names.
   Result<> flush(double lr);
   Result<> save(PeerId rank, const Schedule& schedule, Writer& to);
-  Result<Schedule> load(PeerId rank, Reader& from);
+  Result<Schedule> load(PeerId rank, Reader& from, const RestoreGraph& restore_graph);
   Result<> reset_algorithm();
 
+  // Applies the last round to the model, and starts the mixers again, for the graph that is now installed.
+  Result<> restart_on_new_graph();
+
  private:
+  Result<> restart_mixers(bool rebuild);
+  Result<> rebuild_mixers(Engine& engine);
   Result<> start_from_mean();
   std::vector<ConfigField> fingerprint(PeerId rank) const;
   Result<> check_fingerprint(PeerId rank, Reader& from) const;

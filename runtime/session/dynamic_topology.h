@@ -27,6 +27,13 @@ class DynamicTopology final : public Topology {
     replaced_ = true;
   }
 
+  // Continues as if `graph` had been the initial one. The mixers must then be built again.
+  void reset(std::shared_ptr<const Topology> graph) {
+    graphs_ = {std::move(graph)};
+    first_ = 0;
+    replaced_ = false;
+  }
+
   std::string_view name() const override { return graphs_.back()->name(); }
   std::size_t peer_count() const override { return graphs_.back()->peer_count(); }
   std::size_t period() const override { return replaced_ ? 0 : graphs_.back()->period(); }

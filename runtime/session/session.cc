@@ -241,6 +241,7 @@ Result<> Session::exchange(Vector model, double lr) {
 Result<> Session::check_model(Vector model) {
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
+  data_->set_model(model.view());
   return data_->check_update(model.view(), 0, true);
 }
 
@@ -274,7 +275,8 @@ Result<> Session::set_topology(const TopologySpec& topology) {
     return fail(Errc::invalid_argument,
                 "the topology cannot change during a layerwise exchange; finish the step first");
   const CallChecker::Scope call(*calls_, "set_topology()");
-  return topology_->set(topology);
+  GOSSAMER_TRY(topology_->set(topology));
+  return topology_->restarts_mixers() ? state_->restart_on_new_graph() : Result<>();
 }
 
 Result<std::vector<LinkEstimate>> Session::measure_links() {
@@ -423,12 +425,16 @@ Result<> Session::load(Reader& from) {
     return fail(Errc::invalid_argument, "the algorithm state can be loaded only once, before the first step");
   const CallChecker::Scope call(*calls_, "load()");
   if (peers_->is_elastic()) return load_momentum(options_.exchange, layout_, *data_, *collectives_, from);
-  GOSSAMER_TRY_ASSIGN(const auto saved, state_->load(group_->rank(), from));
+  const auto restore_graph = [this](const std::string& graph) -> Result<bool> {
+    GOSSAMER_TRY(topology_->restore(graph));
+    return !graph.empty() && topology_->restarts_mixers();
+  };
+  GOSSAMER_TRY_ASSIGN(const auto saved, state_->load(group_->rank(), from, restore_graph));
   position_.step = saved.step;
   if (saved.optimizers_agree) exact_->set_optimizers_agree();
   schedule_.local_steps = saved.local_steps;
   schedule_.local_sgd_start_step = saved.local_sgd_start_step;
-  return topology_->restore(saved.topology);
+  return {};
 }
 
 Result<> Session::reset_algorithm(Vector model, std::optional<std::uint64_t> step) {

@@ -149,9 +149,9 @@ class Session {
   const SynchronizationOptions& schedule() const;
 
   // Collective, between steps. Replaces the graph, or the topology function, from the next round on. A
-  // schedule is indexed by the run's round. The models and the algorithm state are kept, and save() includes
-  // the graph. Fails with invalid_argument and changes nothing if the peers' graphs differ, if the run is
-  // elastic or asynchronous, or if the algorithm's state depends on the initial graph.
+  // schedule is indexed by the run's round. An algorithm with state per edge applies its last round to the
+  // model of the latest call, such as check_model(), and starts again from the mean. Fails with
+  // invalid_argument and changes nothing if the peers' graphs differ, or the run cannot use the graph.
   Result<> set_topology(const TopologySpec& topology);
 
   // Collective. Times transfers between all pairs of peers, disjoint pairs concurrently. All peers get the

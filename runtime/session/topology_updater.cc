@@ -110,6 +110,10 @@ Result<> TopologyUpdater::prepare_round() {
 }
 
 // Mixers that were built for a periodic graph may rely on its edges. The others expect any edge.
+bool TopologyUpdater::restarts_mixers() const {
+  return find_algorithm(options_.exchange.algorithm)->graph_state_vectors && data_.topology().period() != 0;
+}
+
 Result<> TopologyUpdater::check_replaceable() const {
   GOSSAMER_TRY(check_mode("set_topology()"));
   const Algorithm& algorithm = *find_algorithm(options_.exchange.algorithm);
@@ -117,12 +121,10 @@ Result<> TopologyUpdater::check_replaceable() const {
     return fail(Errc::invalid_argument,
                 fmt::format("cannot use set_topology() with {}: {}", algorithm.name, reason));
   };
-  if (algorithm.graph_state_vectors && algorithm.shape == Shape::any && data_.topology().period() != 0)
-    return reject(
-        "its state belongs to the edges of the initial graph; join with a topology function, or with "
-        "algorithm: auto and compression: dither8");
   if (!data_.traits().uses_graph) return reject("it does not use the topology; use d-psgd");
   if (algorithm.shape != Shape::any) return reject("it requires a static graph; use d-psgd or sgp");
+  if (restarts_mixers() && (algorithm.own_outer_optimizer || options_.exchange.outer.active()))
+    return reject("the outer optimizer would start again with the edges; join with a topology function");
   return {};
 }
 
@@ -132,6 +134,11 @@ Result<std::shared_ptr<const Topology>> TopologyUpdater::connect(const TopologyS
   GOSSAMER_TRY_ASSIGN(const ExchangeOptions options, with_topology(options_.exchange, spec));
   GOSSAMER_TRY(check_exchange(options));
   GOSSAMER_TRY_ASSIGN(std::shared_ptr<const Topology> graph, make_topology(spec));
+  if (restarts_mixers() && graph->period() == 0)
+    return fail(Errc::invalid_argument,
+                fmt::format("{} keeps state for each edge, but {} does not have a fixed set of edges; join "
+                            "with that graph, or with a topology function",
+                            options.algorithm, graph->name()));
   const auto guard = data_.lock();
   for (const PeerId rank : potential_neighbours(*graph, peers_.rank())) {
     const Roster::Entry& peer = peers_.roster().peers[rank];
@@ -144,7 +151,10 @@ void TopologyUpdater::install(std::shared_ptr<const Topology> graph, std::string
   uses_function_ = false;
   saved_ = std::move(yaml);
   const auto guard = data_.lock();
-  data_.topology().replace({std::move(graph)});
+  if (restarts_mixers())
+    data_.topology().reset(std::move(graph));
+  else
+    data_.topology().replace({std::move(graph)});
 }
 
 Result<> TopologyUpdater::set(const TopologySpec& spec) {
@@ -168,6 +178,9 @@ Result<> TopologyUpdater::set(const TopologySpec& spec) {
 }
 
 Result<> TopologyUpdater::restore(const std::string& saved) {
+  if (saved.empty() && !saved_.empty() && restarts_mixers())
+    return fail(Errc::invalid_argument,
+                "the saved algorithm state belongs to the initial graph; call set_topology() after resuming");
   if (saved.empty()) return {};
   GOSSAMER_TRY_ASSIGN(const TopologySpec spec, parse_topology_yaml(saved, "the saved topology", ""));
   GOSSAMER_TRY_ASSIGN(auto graph, connect(spec));

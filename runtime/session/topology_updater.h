@@ -21,7 +21,9 @@ class TopologyUpdater {
   // Further calls in the same round do nothing.
   Result<> prepare_round();
 
-  // Collective. See Session::set_topology().
+  // Whether the mixers keep state for the edges of one graph, and so must start again on another.
+  bool restarts_mixers() const;
+  // Collective. See Session::set_topology(). The caller restarts the mixers.
   Result<> set(const TopologySpec& spec);
   // For checkpoints: the last argument of set() as a topology file, or an empty string.
   const std::string& saved() const { return saved_; }

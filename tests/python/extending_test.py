@@ -172,6 +172,60 @@ class TestSetTopology:
         simulate(lambda: run(3))
         assert_identical(simulate(lambda: run(5)), expected)
 
+    @pytest.mark.parametrize("switch_at", [0, 1, 4], ids=["first", "exact start", "gossip"])
+    @pytest.mark.parametrize(
+        ("settings", "dtype"),
+        [
+            ({"algorithm": "auto"}, torch.float32),
+            ({"algorithm": "auto"}, torch.bfloat16),
+            ({"algorithm": "choco-sgd", "topology": "ring"}, torch.float32),
+        ],
+        ids=["default", "bf16", "choco-sgd"],
+    )
+    def test_state_per_edge_survives_a_checkpoint(self, settings, dtype, switch_at, tmp_path):
+        def run(directory, steps):
+            model = mlp().to(dtype)
+            optimizer = sgd(model, momentum=0.9)
+            with join(model, optimizer, exact_steps=2, **settings) as gossip:
+                if switch_at == 0:
+                    gossip.set_topology("one-peer-hypercube")
+                gossip.resume(tmp_path / directory)
+                for step in range(gossip.step, steps):
+                    if step == switch_at > 0:
+                        gossip.set_topology("one-peer-hypercube")
+                    train(model, optimizer, 1, step)
+                gossip.save(tmp_path / directory)
+                return flat(model)
+
+        expected = simulate(lambda: run("whole", 8), 4)
+        simulate(lambda: run("parts", 5), 4)
+        assert_identical(simulate(lambda: run("parts", 8), 4), expected)
+
+    @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+    def test_state_per_edge_follows_the_new_graph(self, algorithm):
+        def switch(session, step):
+            if step == 0:
+                with raises("does not have a fixed set of edges", kind=ConfigError):
+                    session.set_topology("random-matching")
+                session.set_topology({"edges": [[0, 3], [1, 4]], "allow_disconnected": True})
+
+        models = simulate(lambda: mix(60, switch, algorithm=algorithm, topology="ring", exact_steps=0))
+        np.testing.assert_allclose(models, [1.5, 2.5, 2, 1.5, 2.5], atol=1e-3)
+
+    def test_rejects_state_per_edge_that_was_saved_for_another_graph(self, tmp_path):
+        def run(switches):
+            model = mlp()
+            with join(model, optimizer := sgd(model), "choco-sgd", topology="ring") as gossip:
+                if switches:
+                    gossip.set_topology("star")
+                gossip.resume(tmp_path)
+                train(model, optimizer, 2)
+                gossip.save(tmp_path)
+
+        simulate(lambda: run(False))
+        with raises("call set_topology() after resuming"):
+            simulate(lambda: run(True))
+
     def test_a_rejected_call_changes_nothing(self):
         def switch(session, _):
             with raises("must pass the same graph", kind=ConfigError):
@@ -194,7 +248,7 @@ class TestSetTopology:
     @pytest.mark.parametrize(
         ("settings", "message"),
         [
-            ({"algorithm": "choco-sgd"}, "join with a topology function"),
+            ({"algorithm": "choco-sgd", "outer": {"momentum": 0.5}}, "join with a topology function"),
             ({"algorithm": "d2"}, "requires a static graph"),
             ({"algorithm": "all-reduce"}, "does not use the topology"),
             ({"algorithm": "ad-psgd"}, "asynchronous"),

@@ -5,6 +5,7 @@ import collections
 import numpy
 import pytest
 import torch
+from devices import DEVICE
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from training import adamw, assert_close, assert_identical, flat, loss_of, mlp, raises, rank, sgd, train
@@ -34,13 +35,18 @@ def update_of(peer, step):
     return 0.01 * numpy.random.default_rng([peer, step]).standard_normal(SIZE, numpy.float32)
 
 
-def models_by_the_equations(matrices, hops, momentum, steps):
-    """Returns the models after ``steps``, without the correction that is still pending."""
+def models_by_the_equations(matrices, hops, momentum, steps, switches=()):
+    """Returns the models after ``steps``, without the correction that is still pending.
+
+    ``switches`` maps steps to the matrices of the graph that is set before them.
+    """
     peers = len(matrices[0])
     models = numpy.tile(initial_model().astype(float), (peers, 1))
-    references = collections.defaultdict(lambda: to_16_bits(initial_model().astype(float)))
+    references = collections.defaultdict(to_16_bits(models[0]).copy)
     correction = numpy.zeros_like(models)
     for step in range(steps):
+        if step in switches:
+            matrices, references = switches[step], collections.defaultdict(to_16_bits(models.mean(0)).copy)
         updates = numpy.stack([update_of(peer, step) for peer in range(peers)])
         models += correction + updates
         predicted = models + momentum * updates
@@ -76,6 +82,49 @@ def test_follows_its_equations(graph, peers, hops, momentum):
     )
     # Rounding can flip the sign of a distance near zero, which changes that element by about an update.
     assert numpy.quantile(errors, 0.95) < 1e-4
+
+
+@pytest.mark.parametrize("buffer_mib", [0.01, 16])
+@pytest.mark.parametrize(
+    "graphs", [{2: "ring"}, {0: "path", 3: "matchings"}, {1: "star", 2: "complete"}], ids=str
+)
+def test_set_topology_starts_the_edges_from_the_mean(graphs, buffer_mib):
+    peers, hops = 7, 3
+
+    def run():
+        model = initial_model()
+        with gossamer.Session(model, exact_steps=0, buffer_mib=buffer_mib) as session:
+            for step in range(4):
+                if step in graphs:
+                    session.set_topology(graphs[step])
+                session.begin_update(model, 0.9)
+                model += update_of(session.rank, step)
+                session.exchange(model, 0.1)
+            return model.copy()
+
+    first = gossamer.Topology("matchings", peers).matrices()
+    switches = {step: gossamer.Topology(graph, peers).matrices() for step, graph in graphs.items()}
+    expected = models_by_the_equations(first, hops, 0.9, 4, switches)
+    assert numpy.quantile(numpy.abs(gossamer.simulate(run, peers).values - expected), 0.95) < 1e-4
+
+
+@pytest.mark.any_device
+def test_set_topology_on_nodes_loses_no_correction():
+    def run(switches):
+        node, model = gossamer.node_group(2), nn.ParameterList([torch.zeros(3000, device=DEVICE)])
+        optimizer = sgd(model, momentum=0.5)
+        generator = torch.Generator().manual_seed(rank())
+        with gossamer.join(model, optimizer, node_group=node, exact_steps=2, lr_scale=1, out=None) as gossip:
+            for step in range(8):
+                if switches and step in (1, 5):
+                    gossip.set_topology("path" if step == 1 else "complete")
+                optimizer.zero_grad()
+                model[0].dot(torch.randn(3000, generator=generator).to(DEVICE)).backward()
+                optimizer.step()
+        return flat(model)
+
+    # The gradients do not depend on the weights, so every run that preserves the mean has the same result.
+    assert_close(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
 
 
 @pytest.mark.parametrize("peers, limit", [(4, 0.32), (8, 0.48), (12, 0.64)])

@@ -235,9 +235,13 @@ class Session:
             worker.barrier()
 
     def set_topology(self, topology: Any) -> None:
-        """Uses another graph from the next round on. See ``Gossip.set_topology()``."""
+        """Uses another graph from the next round on. See ``Gossip.set_topology()``.
+
+        It may apply the last exchange to the model that was last passed to the session.
+        """
         graph = to_native(topology, self.world_size)
         with self._peer.guard() as worker:
+            worker.check_model()
             worker.set_topology(graph)
 
     def links(self) -> Links:

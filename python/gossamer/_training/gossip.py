@@ -689,17 +689,21 @@ class Gossip:
     def set_topology(self, topology: Any) -> None:
         """Collective: uses another graph from the next round on.
 
-        The local models, the algorithm's state and the step count are kept. Checkpoints include the graph.
+        The local models and the step count are kept, and checkpoints include the graph. An algorithm with
+        state per edge, such as the default, completes its last exchange and starts the edges from the mean of
+        the models, which costs an all-reduce. Other algorithms keep their state.
 
         Args:
             topology: A ``Topology``, or anything that it accepts. A schedule is indexed by the run's round.
 
         Raises:
             ConfigError: The graph is invalid or differs between peers, the run is elastic or asynchronous, or
-                the algorithm's state depends on the initial graph. The run keeps its graph.
+                the algorithm cannot use the graph. The run keeps its graph.
         """
         graph = to_native(topology, self.num_nodes)
-        with self._comm.worker() as worker:
+        self._step.before_using_model()
+        with self._replica.unaveraged(), self._comm.updating_model() as worker:
+            worker.check_model()
             worker.set_topology(graph)
 
     def exchange(

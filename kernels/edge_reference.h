@@ -57,6 +57,11 @@ struct SignMix {
 //   *squared_norm += |d|^2
 //
 // The first line is symmetric in q and p, so the references of both ends stay identical.
+//
+// In the bf16 tensors of the layout, q and p both get the mean of their scales, so d is zero wherever their
+// signs agree. Otherwise one differing weight would give its whole tile a tiny d. Stochastic rounding would
+// turn that into further differences, and the models would drift for ever, even without updates.
+//
 // Errors: corrupt or version if a payload is invalid; diverged if d or the reference overflows.
 Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix);
 

@@ -37,6 +37,11 @@ GOSSAMER_HD inline float from_reference(std::int32_t code, std::uint32_t exponen
   return static_cast<float>(code) * reference_scale(exponent);
 }
 
+// The scale that both payloads of a bf16 tile are given before they are mixed; see mix_signs().
+GOSSAMER_HD inline float common_scale(float q_scale, float p_scale) {
+  return 0.5f * q_scale + 0.5f * p_scale;
+}
+
 // Returns the sum of (weight (p - q))^2 over `count` elements, where p and q have fixed magnitudes and differ
 // in sign for `opposite` of the elements.
 GOSSAMER_HD inline double sign_mix_squares(float weight, float p_scale, float q_scale, unsigned count,

@@ -19,6 +19,7 @@ struct EdgeTile {
   unsigned count;
   ReferenceTiles reference;
   std::uint64_t codes, scale;  // byte offsets in a payload
+  std::uint32_t chunk;         // index in the table
 
   // Calls visit(index in the lane's Float8, index in the tile) for the elements of `lane`.
   template <class Visit>
@@ -69,7 +70,8 @@ struct EdgeTiles {
                      .count = static_cast<unsigned>(smaller(left, kTile)),
                      .reference = reference.advanced(chunk.first, chunk.first_tile).from_tile(tile),
                      .codes = chunk.codes + tile * tile_stride(Code::sign, kTile),
-                     .scale = chunk.scales + 4 * tile});
+                     .scale = chunk.scales + 4 * tile,
+                     .chunk = c});
     });
   }
 };
@@ -179,6 +181,7 @@ struct MixSigns {
   const float* origin = nullptr;
   float* out = nullptr;
   double* squared_norm = nullptr;
+  const std::byte* is_bf16 = nullptr;  // for each chunk; null if none is
   CodecHeader expected = {};
   Status* status = nullptr;
 
@@ -202,8 +205,10 @@ struct MixSigns {
   // Returns the sum of the squares of d.
   template <class Warp>
   GOSSAMER_HD double mix(Warp& warp, const EdgeTile& tile) const {
-    const float q_scale = checked_scale<Code::sign>(own + tile.scale, status),
-                p_scale = checked_scale<Code::sign>(theirs + tile.scale, status);
+    float q_scale = checked_scale<Code::sign>(own + tile.scale, status),
+          p_scale = checked_scale<Code::sign>(theirs + tile.scale, status);
+    if (is_bf16 != nullptr && is_bf16[tile.chunk] != std::byte{0})
+      q_scale = p_scale = common_scale(q_scale, p_scale);
     typename Warp::template PerLane<Float8> moved;
     const unsigned opposite = warp.sum([&](unsigned lane) {
       moved[lane] = tile.unpack(lane);

@@ -171,6 +171,28 @@ def test_keeps_peers_together_at_a_fine_tuning_rate():
     assert spread_of(gossamer.simulate(run, 4).values) < alone / 4
 
 
+@pytest.mark.parametrize("peers", [3, 4])
+def test_bf16_models_come_to_rest_without_updates(peers):
+    """Rounded corrections must not cause further corrections, which would move the mean at random."""
+
+    def run():
+        torch.manual_seed(0)
+        model = nn.ParameterList([(0.05 * torch.randn(8, 256)).bfloat16()])
+        generator, models = torch.Generator(), []
+        with gossamer.join(model, optimizer := sgd(model, lr=2e-5), exact_steps=0, lr_scale=1) as gossip:
+            generator.manual_seed(gossip.rank)
+            for step in range(90):
+                model[0].grad = (torch.randn(8, 256, generator=generator) * (step < 30)).bfloat16()
+                optimizer.step()
+                if step in (29, 59, 89):
+                    models.append(flat(model).float())
+        return torch.stack(models)
+
+    trained, later, last = torch.stack(list(gossamer.simulate(run, peers).values), dim=1)
+    assert spread_of(last) < spread_of(trained) / 2
+    assert (last - later).mean(0).square().mean().sqrt() < 2e-5  # one update
+
+
 def spread_with_persistent_gradients(create, **settings):
     def run():
         torch.manual_seed(0)

@@ -4,11 +4,13 @@ import collections
 import contextlib
 import multiprocessing
 import random
+import signal
 from pathlib import Path
 
 import numpy
 import pytest
 import torch
+from failures_test import LOST, run_peers
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
@@ -161,3 +163,23 @@ def test_registered_loader_continues_only_where_its_state_applies():
         launch(run_steps, PEERS + 1, True)
     launch(run_steps, PEERS, True)
     assert uses() == each_once(epochs=1)
+
+
+@pytest.mark.full
+def test_killed_peer_with_a_shorter_shard_continues_at_the_step_of_the_job():
+    lengths = 20, 10
+
+    def run(rank, fails):
+        model = nn.Linear(1, 1)
+        with gossamer.join(model, optimizer := sgd(model), exact_steps=0, out="out") as gossip:
+            for _, batches in gossip.epochs(range(lengths[rank]), 1):
+                for batch in batches:
+                    assert batch == gossip.step
+                    if fails and (rank, batch) == (1, 6):
+                        signal.raise_signal(signal.SIGKILL)
+                    Path(f"batch-{rank}-{batch}-{fails}").touch()
+                    optimizer.step()
+
+    assert run_peers(lambda rank: run(rank, True), 2) == [LOST, -signal.SIGKILL]
+    assert run_peers(lambda rank: run(rank, False), 2) == [0, 0]
+    assert Path("batch-1-9-False").exists() and not Path("batch-1-0-False").exists()

@@ -251,8 +251,10 @@ class Epochs:
             self._first_step, self._random = loop.step, {}
             self._offset -= _uneven_samples(loader, self._offset)
         elif old["processes"] == new["processes"] and not self._random:
-            # The position is that of another peer, whose shard has another size.
-            if old["steps"] and new["steps"]:
+            # The position is that of another peer, whose shard has another size. All began the first epoch
+            # at the same step, so there it is this peer's too. Otherwise, it gives an estimate.
+            is_common = self._epoch == 0 and old["batches"] == new["batches"]
+            if not is_common and old["steps"] and new["steps"]:
                 self._first_step = loop.step - round(position * new["steps"] / old["steps"])
         elif repeat:
             self._repeat(loop)

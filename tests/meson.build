@@ -94,11 +94,17 @@ if build_binding
       'suite': ['long', 'cluster']},
     'network-flood': {'args': ['network/faults_test.py', '-m', 'long'], 'suite': ['long', 'network']},
     'cluster-traffic': {'args': ['cluster/traffic_test.py', '-m', 'long'], 'suite': ['long', 'cluster']},
+    'cluster-fine-tuning': {'args': ['cluster/fine_tuning_test.py', '-m', 'long', '-k', 'pretrained'],
+      'suite': ['long', 'cluster']},
     'design-large': {'args': ['cli/topology_file_test.py', '-m', 'long'], 'suite': ['long', 'cli']},
     'cluster': {'args': ['cluster'], 'suite': ['full', 'cluster'], 'needs': fake_gpu_libraries},
     'docs': {'args': ['docs'], 'suite': ['full', 'docs']},
     'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'needs': gossamer_lib},
   }
+  if has_fake_gpus
+    pytest_suites += {'cluster-fine-tuning-device': on_fake_gpus + {'suite': ['long', 'cluster'],
+      'args': ['cluster/fine_tuning_test.py', '-m', 'long', '-k', 'on_gpus']}}
+  endif
 endif
 foreach name, entry : pytest_suites
   # The longest suites start first, so that none of them runs alone at the end.

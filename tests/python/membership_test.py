@@ -43,10 +43,18 @@ def read(path):
     return Path(path).read_text() if Path(path).exists() else ""
 
 
+def records(path):
+    """Returns the complete lines of a JSON Lines file that another process is appending to."""
+    return [json.loads(line) for line in read(path).split("\n")[:-1]]
+
+
+def wait_for_log(text):
+    """Reads pytest's capture file. readouterr() would truncate it, and lose what a peer writes meanwhile."""
+    wait_until(lambda: text.encode() in Path("/proc/self/fd/2").read_bytes())
+
+
 def incidents(kind):
-    return [
-        entry for entry in map(json.loads, read("out/incidents.jsonl").splitlines()) if entry["kind"] == kind
-    ]
+    return [entry for entry in records("out/incidents.jsonl") if entry["kind"] == kind]
 
 
 def train_until_done(node_group=None, timeouts=(), disk=None, exact_steps=0, **membership):
@@ -81,7 +89,7 @@ def train_until_done(node_group=None, timeouts=(), disk=None, exact_steps=0, **m
 
 
 def history(peer):
-    return [json.loads(line) for line in read(f"steps-{peer}").split("\n")[:-1]]
+    return records(f"steps-{peer}")
 
 
 class Job:
@@ -355,11 +363,6 @@ def start_on_hosts(job, network):
 
 @needs_sites
 def test_routes_around_broken_link(job, capfd):
-    output = []
-
-    def wait_for_log(text):
-        wait_until(lambda: output.append(capfd.readouterr().err) or text in "".join(output))
-
     with sites.Sites(4) as network:
         start_on_hosts(job, network)
         network.cut(0, 1)
@@ -401,8 +404,7 @@ def test_survivor_waits_for_restarted_majority(job, capfd, in_step):
     lost_at = history(0)[-1][0]
     job.start(0, 1, peers=3)
     if in_step:
-        output = []
-        wait_until(lambda: output.append(capfd.readouterr().err) or "rejoined the run" in "".join(output))
+        wait_for_log("rejoined the run")
         Path("pause-2").unlink()
     job.wait_for_members(0, 1, 2)
     job.finish()
@@ -567,10 +569,10 @@ def test_eviction_after_the_average_is_not_a_failure(job):
 def test_waiting_peer_succeeds_only_if_the_run_does(job, capfd, finishes):
     job.start(0, 1, peers=2, GOSSAMER_LOG="debug")
     job.wait_for_members(0, 1)
-    members, output = list(job.processes.values()), []
+    members = list(job.processes.values())
     job.processes = {}
     job.start(1, peers=2)  # waits for the previous peer 1 to exit
-    wait_until(lambda: output.append(capfd.readouterr().err) or "is waiting to rejoin" in "".join(output))
+    wait_for_log("is waiting to rejoin")
     if finishes:
         Path("done").touch()
     else:

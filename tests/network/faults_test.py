@@ -162,7 +162,12 @@ def test_corrupted_packet(expected, tmp_path):
 def test_connection_resets(expected, tmp_path, capfd, backend, membership):
     settings = {"transport": {"backend": backend}, "membership": {"mode": membership}}
     with Sites(PEERS, nat=backend == "auto") as sites, start_job(sites, tmp_path, **settings) as job:
-        sites.filter(f"{ONE_DATA_PACKET} reject with tcp reset")  # only the sender sees this reset
+        # Only the sender sees this reset. TCP ignores one that crosses incoming data, so the rule stays in
+        # force for that connection.
+        sites.filter(
+            f"iifname lan {ONE_DATA_PACKET} ct mark set 1",
+            "iifname lan ct mark 1 tcp flags & rst == 0 reject with tcp reset",
+        )
         job.train()
         assert sites.reset(1) > 0
     assert job.hashes == expected

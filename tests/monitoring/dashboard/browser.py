@@ -25,7 +25,7 @@ def find():
 class Browser:
     """One browser tab with a viewport of `width` x `height` pixels."""
 
-    def __init__(self, url, width=1400, height=1000, dark=False):
+    def __init__(self, width=1400, height=1000, dark=False):
         self._profile = tempfile.TemporaryDirectory(prefix="gossamer-browser-", ignore_cleanup_errors=True)
         to_read, self._to = os.pipe()
         self._from, to_write = os.pipe()
@@ -76,6 +76,8 @@ class Browser:
             "Emulation.setEmulatedMedia",
             features=[{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}],
         )
+
+    def open(self, url):
         self.call("Page.navigate", url=url)
         self.until("location.href !== 'about:blank' && document.readyState === 'complete'")
 
@@ -142,7 +144,8 @@ def main():
     parser.add_argument("--full", action="store_true", help="capture the whole page instead of the viewport")
     arguments = parser.parse_args()
     width, height = map(int, arguments.size.split("x"))
-    with Browser(arguments.url, width, height, arguments.dark) as browser:
+    with Browser(width, height, arguments.dark) as browser:
+        browser.open(arguments.url)
         time.sleep(arguments.wait)
         if arguments.full:
             height = browser.value("document.documentElement.scrollHeight")

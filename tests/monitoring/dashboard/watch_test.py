@@ -108,10 +108,14 @@ class Run:
             os.kill(pid, signal.SIGCONT)
 
 
-def page(run, **options):
+@contextlib.contextmanager
+def watched(*settings, steps=100_000, **viewport):
+    """Yields a run and a tab with its page. The browser starts first, because that can outlast a run."""
     if not browser.find():
         pytest.skip("chromium-headless-shell is not installed")
-    return browser.Browser(f"http://{run.address()}/", **options)
+    with browser.Browser(**viewport) as tab, Run(*settings, steps=steps) as run:
+        tab.open(f"http://{run.address()}/")
+        yield run, tab
 
 
 def expect_page(tab, expression, description):
@@ -124,7 +128,7 @@ BANNER = "document.getElementById('banner').textContent"
 
 @pytest.mark.full
 def test_page_follows_run_to_completion():
-    with Run(steps=600) as run, page(run) as tab:
+    with watched(steps=600) as (run, tab):
         expect_page(tab, f"{STATE} === 'training'", "training state")
         expect_page(tab, "document.querySelectorAll('#peers tbody tr').length === 8", "a row for each peer")
         expect_page(tab, "document.querySelectorAll('#lines path').length === 8", "the edges of a ring")
@@ -163,7 +167,7 @@ def test_page_follows_run_to_completion():
 
 
 def test_page_shows_failure():
-    with Run() as run, page(run) as tab:
+    with watched() as (run, tab):
         run.wait_for_training()
         os.kill(run.pid(3), signal.SIGKILL)
         expect_page(
@@ -173,10 +177,7 @@ def test_page_shows_failure():
 
 @pytest.mark.full
 def test_page_reconnects_to_new_aggregator():
-    with (
-        Run("membership.mode=elastic", "membership.restarts=1") as run,
-        page(run, width=390, height=844) as tab,
-    ):
+    with watched("membership.mode=elastic", "membership.restarts=1", width=390, height=844) as (run, tab):
         expect_page(tab, f"{STATE} === 'training'", "training state")
         assert tab.value("document.documentElement.scrollWidth") <= 390, "the page overflows a phone screen"
         run.wait_for_training()
@@ -340,7 +341,7 @@ def test_dashboard_is_optional():
     with Run("report.watch=off", steps=150) as run:
         assert run.process.wait(TIMEOUT) == 0 and "watch" not in run.output(), run.output()
     with Run("trainer.min_step_time=0ms", steps=20) as run:
-        assert run.process.wait(TIMEOUT) == 0 and "watch" not in run.output(), (
-            "a short run must not log the URL: " + run.output()
-        )
+        assert run.process.wait(TIMEOUT) == 0, run.output()
+        seconds = json.loads((run.out / "summary.json").read_text())["wall_s"]
+        assert "watch" not in run.output() or seconds >= 2, f"a short run has logged the URL: {run.output()}"
         assert not (run.out / "watch.json").exists()

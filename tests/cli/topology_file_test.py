@@ -1,6 +1,5 @@
 """Starts peers from topology files on one machine. tests/cluster has the tests with several hosts."""
 
-import contextlib
 import json
 import os
 import re
@@ -175,14 +174,22 @@ def test_design_keeps_the_peers_of_the_network():
     assert "--peers" in gossamer("topology", "design", "--network", "network.yaml", status=2).stderr
 
 
-def test_peers_listen_on_their_ports():
-    with contextlib.ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
-        a, b = (each.getsockname()[1] for each in sockets)
-        Path("ports.yaml").write_text(
-            f"{{peers: [{{name: a, port: {a}}}, {{name: b, port: {b}}}], family: ring}}"
-        )
-        sockets[0].close()
+@pytest.fixture
+def ports():
+    """Two ports on which a server can listen, and which the kernel gives to no other process."""
+    with socket.socket() as first, socket.socket() as second:
+        for holder in first, second:
+            holder.bind(("", 0))
+            holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        yield first.getsockname()[1], second.getsockname()[1]
+
+
+def test_peers_listen_on_their_ports(ports):
+    a, b = ports
+    Path("ports.yaml").write_text(
+        f"{{peers: [{{name: a, port: {a}}}, {{name: b, port: {b}}}], family: ring}}"
+    )
+    with socket.create_server(("127.0.0.1", b)):
         assert str(b) in gossamer("run", "config.yaml", "--topology", "ports.yaml", status=8).stderr
     log = gossamer("run", "config.yaml", "--topology", "ports.yaml", "--verbose").stderr
     listening = re.findall(r"\[peer (\d)\].*listening on 127.0.0.1:(\d+)", log)

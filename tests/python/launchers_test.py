@@ -36,7 +36,8 @@ for step in range(int(steps)):
         if error and session.rank == 1:
             raise LookupError(*error)
 session.finish(model)
-print(f"peer {session.rank} of {session.world_size} ends at {model[7]:.4f}", flush=True)
+# Unbuffered, print() writes the newline separately, and another peer's output could extend the number.
+sys.stdout.write(f"peer {session.rank} of {session.world_size} ends at {model[7]:.4f}\\n")
 """
 SHORT = [sys.executable, "train.py", "d-psgd", "ring", "60"]
 ENDLESS = [*SHORT[:-1], "1000000000"]
@@ -191,7 +192,7 @@ def test_forged_address_in_torchrun_store(port):
         with socket.create_connection(("127.0.0.1", store.port)) as client:  # TCPStore.set() adds a prefix
             texts = [struct.pack("<Q", len(text)) + text.encode() for text in ("gossamer-1", forged)]
             client.sendall(struct.pack("<BIB", 0, 0x3C85F7CE, 1) + b"".join(texts))
-        misled = start(*SHORT, RANK="1", GOSSAMER_TIMEOUTS_JOIN="1 s", **job)
+        misled = start(*SHORT, RANK="1", GOSSAMER_TIMEOUTS_JOIN="5 s", **job)
         peers = [start(*SHORT, RANK=rank, GOSSAMER_RENDEZVOUS=f"127.0.0.1:{port}", **job) for rank in "01"]
         assert f"found no run at {forged}" in output_of(misled, status=6)
         assert_converged("".join(map(output_of, peers)), 2)

@@ -1,14 +1,15 @@
 """Runs `gossamer peer` under real launchers. The model must be bitwise identical to a single-host run."""
 
+import importlib.util
 import json
 import re
-import subprocess
 import sys
 
 import pytest
 from hosts import require, wait_until
 from runs import (
     GOSSAMER,
+    SLOW_STEP,
     assert_reference_model,
     cluster,
     keep_only_common_checkpoints,
@@ -178,7 +179,7 @@ class Job:
     def __init__(self, name, settings=""):
         script = cluster().directory / f"{name}.sh"
         script.write_text(f"""#!/bin/sh
-            [ "$SLURM_RESTART_COUNT" ] || export GOSSAMER_TRAINER_MIN_STEP_TIME=100ms
+            [ "$SLURM_RESTART_COUNT" ] || export GOSSAMER_TRAINER_MIN_STEP_TIME={SLOW_STEP}
             srun {GOSSAMER} peer run.yaml {settings}
             status=$?
             if [ $status -gt 128 ]; then scontrol requeue "$SLURM_JOB_ID"; fi
@@ -271,7 +272,7 @@ def test_killed_peer_rejoins_in_new_step():
         for value in (
             "membership.mode=elastic",
             "trainer.min_step_time=50ms",
-            "trainer.steps=200",
+            "trainer.steps=400",  # outlasts the start of another job step
             "name=elastic",
         )
         for arg in ("--set", value)
@@ -397,7 +398,7 @@ def test_signal_to_mpirun_checkpoints():
         "4",
         "-H",
         "n1:2,n2:2",
-        *peer("stopped", "--set", "trainer.min_step_time=100ms"),
+        *peer("stopped", "--set", f"trainer.min_step_time={SLOW_STEP}"),
     )
     out = cluster().directory / "stopped"
     wait_until(
@@ -443,12 +444,7 @@ def test_mpich_mpiexec():
 
 
 def torchrun():
-    if (
-        subprocess.run(
-            [sys.executable, "-c", "import torch.distributed.run"], stderr=subprocess.DEVNULL
-        ).returncode
-        != 0
-    ):
+    if not importlib.util.find_spec("torch"):
         pytest.skip("PyTorch is not installed")
     return [sys.executable, "-m", "torch.distributed.run", "--no-python"]
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 from hosts import require, wait_until
-from runs import ANY_SPEED, GOSSAMER, RUN, cluster, slurm, ssh, start, wait_for
+from runs import ANY_SPEED, GOSSAMER, RUN, SLOW_STEP, cluster, slurm, ssh, start, wait_for
 
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT / "tests" / "docs"))
@@ -128,7 +128,7 @@ def test_ssh():
 
 def test_slurm():
     job = re.search(
-        r"Submitted batch job (\d+)", run("Slurm", GOSSAMER_TRAINER_MIN_STEP_TIME="50ms", **slurm().env)
+        r"Submitted batch job (\d+)", run("Slurm", GOSSAMER_TRAINER_MIN_STEP_TIME=SLOW_STEP, **slurm().env)
     )[1]
     out = cluster().directory / f"out/run-{job}.0"
 

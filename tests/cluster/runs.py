@@ -27,6 +27,10 @@ labels: {ROOT}/examples/data/digits-labels.idx1.gz}}
 # For `doctor --fabric`. On a busy machine, comparing the links with each other would measure the scheduler.
 ANY_SPEED = "--min-bandwidth=1kbit/s"
 
+# The step time of a run that a test interrupts. Its 40 steps must outlast the commands that do so, which take
+# seconds on a busy machine.
+SLOW_STEP = "300ms"
+
 host_count = 3  # a test module changes it with HOST_COUNT
 _cleanup = contextlib.ExitStack()
 

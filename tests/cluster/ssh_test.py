@@ -7,7 +7,16 @@ from pathlib import Path
 
 import pytest
 from hosts import wait_until
-from runs import GOSSAMER, assert_reference_model, cluster, keep_only_common_checkpoints, ssh, start, wait_for
+from runs import (
+    GOSSAMER,
+    SLOW_STEP,
+    assert_reference_model,
+    cluster,
+    keep_only_common_checkpoints,
+    ssh,
+    start,
+    wait_for,
+)
 
 pytestmark = pytest.mark.full
 
@@ -137,7 +146,7 @@ def test_no_shared_file_system():
     assert "model-2.safetensors\nmodel-3.safetensors\n" in cluster().hosts[2].run("ls", private / "run")
 
 
-def start_slow_run(out, *extra, steps=9999):
+def start_slow_run(out, *extra, steps=9999, step_time="50ms"):
     """Starts a throttled run and waits until it has logged metrics."""
     process = run(
         out,
@@ -145,11 +154,17 @@ def start_slow_run(out, *extra, steps=9999):
         "--set",
         f"trainer.steps={steps}",
         *extra,
-        GOSSAMER_TRAINER_MIN_STEP_TIME="50ms",
+        GOSSAMER_TRAINER_MIN_STEP_TIME=step_time,
     )
     file = cluster().directory / out / "peer-3.jsonl"
     wait_until(lambda: file.exists() and file.stat().st_size > 0, "the first metrics")
     return process
+
+
+def resume(out, *extra):
+    """Continues a throttled run at full speed."""
+    options = "--resume", "--set", "trainer.min_step_time=0s", *extra
+    return start(GOSSAMER, "run", out, *options, GOSSAMER_SSH=ssh().command)
 
 
 def signal_launcher(out, signal):
@@ -159,14 +174,14 @@ def signal_launcher(out, signal):
 
 
 def test_resume_after_sigint():
-    process = start_slow_run("asked", steps=40)
+    process = start_slow_run("asked", steps=40, step_time=SLOW_STEP)
     signal_launcher("asked", "INT")
     output = wait_for(process, 130)
     assert "stopped after saving a checkpoint" in output and "\ngossamer: stopped by a signal\n" in output, (
         output
     )
     assert not processes("gossamer peer .*--out asked"), "peers must exit before the launcher"
-    output = wait_for(start(GOSSAMER, "run", "asked", "--resume", GOSSAMER_SSH=ssh().command))
+    output = wait_for(resume("asked"))
     assert "4 peers on n2 (0 to 1), n1 (2), n3 (3) as before" in output and "resuming from step " in output, (
         output
     )
@@ -174,14 +189,16 @@ def test_resume_after_sigint():
 
 
 def test_signal_during_startup():
-    slow = cluster().directory / "slow-ssh"
-    slow.write_text(f'#!/bin/sh\nsleep 2\nexec {ssh().command} "$@"\n')
+    slow, probing, signalled = (cluster().directory / name for name in ("slow-ssh", "probing", "signalled"))
+    wait = f"touch {probing}; until [ -e {signalled} ]; do sleep .1; done"
+    slow.write_text(f'#!/bin/sh\n{wait}\nexec {ssh().command} "$@"\n')
     slow.chmod(0o755)
     process = start(
         GOSSAMER, "run", "--hosts", "n1:2,n2:2", "run.yaml", "--out", "early", "--quiet", GOSSAMER_SSH=slow
     )
-    wait_until(lambda: cluster().hosts[0].processes("^sleep 2"), "the ssh probe of n2")
+    wait_until(probing.exists, "the ssh probe of n2")
     signal_launcher("early", "TERM")
+    signalled.touch()
     output = wait_for(process, 130)
     assert (
         "stopped by a signal" in output
@@ -259,7 +276,7 @@ def test_frozen_host():
 
 
 def test_elastic_run_restarts_peer():
-    process = start_slow_run("elastic", "--set", "membership={mode: elastic, restarts: 1}", steps=150)
+    process = start_slow_run("elastic", "--set", "membership={mode: elastic, restarts: 1}", steps=250)
     victim = cluster().hosts[2].processes("gossamer peer .*--out elastic")[0].split()[0]
     cluster().hosts[2].run("kill", "-KILL", victim)
     output = wait_for(process)
@@ -281,7 +298,7 @@ def test_elastic_run_survives_host_loss():
         "--set",
         "membership.mode=elastic",
         "--set",
-        "trainer.steps=100",
+        "trainer.steps=200",
         GOSSAMER_SSH=ssh().command,
         GOSSAMER_TRAINER_MIN_STEP_TIME="50ms",
     )
@@ -331,6 +348,7 @@ def test_resume_without_lost_host():
         "--set",
         "timeouts={heartbeat_interval: 300 ms, heartbeat: 3 s}",
         steps=40,
+        step_time=SLOW_STEP,
     )
     wait_until(lambda: list(cluster().directory.glob("lost/checkpoints/*/manifest.json")), "a checkpoint")
     cluster().set_links(2)
@@ -338,12 +356,10 @@ def test_resume_without_lost_host():
         cause, remedy = wait_for(process, 5).splitlines()[-2:]
         assert cause == "gossamer: lost the connection to n3; its peers may still be running", cause
         assert remedy.startswith("gossamer: run `gossamer run lost --resume` to resume from step "), remedy
-        output = wait_for(start(GOSSAMER, "run", "lost", "--resume", GOSSAMER_SSH=ssh().command), 7)
+        output = wait_for(resume("lost"), 7)
         assert "cannot reach n3 (" in output and "to use others, pass e.g. --hosts" in output, output
         keep_only_common_checkpoints("lost")
-        wait_for(
-            start(GOSSAMER, "run", "lost", "--resume", "--hosts", "n1:2,n2:2", GOSSAMER_SSH=ssh().command)
-        )
+        wait_for(resume("lost", "--hosts", "n1:2,n2:2"))
         assert_reference_model("lost")
     finally:
         cluster().set_links(2, "up")

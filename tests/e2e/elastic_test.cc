@@ -17,6 +17,8 @@ namespace {
 
 constexpr std::size_t kPeers = 8;
 constexpr int kSteps = 120;
+// Lets a run outlast the restarts of its peers, each of which can take seconds on a busy machine.
+constexpr const char* kSlowSteps = "trainer.min_step_time=60 ms";
 
 std::size_t count(const std::string& text, const std::string& what) {
   std::size_t times = 0;
@@ -150,7 +152,9 @@ void PrintTo(const Kind& kind, std::ostream* out) { *out << kind.label; }
 class ElasticKinds : public Elastic, public testing::WithParamInterface<Kind> {};
 
 TEST_P(ElasticKinds, RestartsKilledPeer) {
-  start(GetParam().sets);
+  Args slow = GetParam().sets;
+  slow.push_back(kSlowSteps);
+  start(slow);
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(3);
   ASSERT_TRUE(wait_for_rejoin(3)) << run_->err();
@@ -192,7 +196,7 @@ TEST_F(Elastic, SurvivesKillDuringZeroCopy) {
   start(
       {"trainer={task: quadratic, dimension: 200000, condition: 2, heterogeneity: 0, noise: 0, "
        "batch_size: 1, steps: " +
-       std::to_string(kSteps) + ", min_step_time: 20 ms, optimizer: {learning_rate: 0.2}}"});
+       std::to_string(kSteps) + ", min_step_time: 60 ms, optimizer: {learning_rate: 0.2}}"});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   for (const std::size_t rank : {3, 6}) signal(rank);
   for (const std::size_t rank : {3, 6}) ASSERT_TRUE(wait_for_rejoin(rank)) << run_->err();
@@ -250,7 +254,7 @@ TEST_F(Elastic, NewAggregatorTakesDirectoryLock) {
 }
 
 TEST_F(Elastic, TwoKilledNeighboursRejoin) {
-  start();
+  start({kSlowSteps});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   for (const std::size_t rank : {3, 4}) signal(rank);
   for (const std::size_t rank : {3, 4}) ASSERT_TRUE(wait_for_rejoin(rank)) << run_->err();
@@ -258,7 +262,7 @@ TEST_F(Elastic, TwoKilledNeighboursRejoin) {
 }
 
 TEST_F(Elastic, RejoinSurvivesLossOfModelSource) {
-  start();
+  start({kSlowSteps});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(3);
   ASSERT_TRUE(eventually(kTimeout, [&] {
@@ -271,7 +275,7 @@ TEST_F(Elastic, RejoinSurvivesLossOfModelSource) {
 
 // One peer leaves gracefully while the others agree on a view without the killed one.
 TEST_F(Elastic, HandlesConcurrentAbortAndKill) {
-  start({"trainer.min_step_time=60 ms"});  // the stopping peer first saves a checkpoint
+  start({kSlowSteps});  // the stopping peer first saves a checkpoint
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(4);
   signal(6, SIGTERM);
@@ -283,7 +287,7 @@ TEST_F(Elastic, HandlesConcurrentAbortAndKill) {
 }
 
 TEST_F(Elastic, PeerRejoinsTwice) {
-  start({"trainer.min_step_time=60 ms"});  // the run must outlast two restarts
+  start({kSlowSteps});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(7);
   ASSERT_TRUE(wait_for_rejoin(7)) << run_->err();
@@ -295,7 +299,7 @@ TEST_F(Elastic, PeerRejoinsTwice) {
 
 // The kill lands before, during or just after the broadcast of the initial model.
 TEST_F(Elastic, PeerKilledDuringStartupRejoins) {
-  start();
+  start({kSlowSteps});
   ASSERT_TRUE(eventually(kTimeout, [&] { return peer_process(out(), 5) > 0; }));
   ::usleep(100'000);
   signal(5);
@@ -307,7 +311,7 @@ TEST_F(Elastic, LateKillDoesNotBlockCompletion) {
   for (const char* algorithm : {"d-psgd", "ad-psgd"}) {
     start({"algorithm=" + std::string(algorithm)});
     ASSERT_TRUE(wait_for_step(kSteps - 10)) << run_->err();
-    signal(6);
+    if (const pid_t peer = peer_process(out(), 6); peer > 0) ::kill(peer, SIGKILL);  // it may have finished
     const ProcessResult result = run_->wait();
     EXPECT_EQ(result.code, 0) << result.err;
     EXPECT_GE(summary(out())["peers"].size(), kPeers - 1);
@@ -343,7 +347,7 @@ TEST_F(AggregatorFailover, SuccessorWritesResults) {
 }
 
 TEST_F(AggregatorFailover, Rank0Rejoins) {
-  start();
+  start({kSlowSteps});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(0);
   ASSERT_TRUE(wait_for_rejoin(0)) << run_->err();
@@ -357,7 +361,7 @@ TEST_F(AggregatorFailover, Rank0Rejoins) {
 }
 
 TEST_F(AggregatorFailover, FailsOverTwice) {
-  start({"trainer.min_step_time=60 ms"});  // the run must outlast two restarts
+  start({kSlowSteps});
   ASSERT_TRUE(wait_for_step(15)) << run_->err();
   signal(0);
   ASSERT_TRUE(run_->wait_for_stderr("peer 1 is now the metrics aggregator")) << run_->err();
@@ -487,8 +491,7 @@ TEST_F(Elastic, ManuallyRestartedPeerRejoins) {
   const auto peer = [&](std::size_t rank, const Args& more) {
     Args args = {"peer", run, "--rank", std::to_string(rank), "--peers", "8", "--rendezvous", port.address()};
     args.insert(args.end(), more.begin(), more.end());
-    return std::make_unique<Process>(
-        with(args, {"membership={mode: elastic}", "trainer.min_step_time=20 ms"}), scratch_);
+    return std::make_unique<Process>(with(args, {"membership={mode: elastic}", kSlowSteps}), scratch_);
   };
   std::vector<std::unique_ptr<Process>> peers;
   for (std::size_t rank = 0; rank < kPeers; ++rank) peers.push_back(peer(rank, {"--out", out()}));

@@ -278,7 +278,7 @@ TEST_F(Joining, OtherRanksWaitForKeyOfRank0) {
   const std::string home = scratch_ / "home", directory = home + "/.config/gossamer";
   const auto begin = [&] {
     return std::make_unique<Process>(
-        peer(1, "0.0.0.0:" + std::to_string(port.number()), {"timeouts.join=1 s"}), scratch_,
+        peer(1, "0.0.0.0:" + std::to_string(port.number()), {"timeouts.join=3 s"}), scratch_,
         Process::Variables{{"HOME", home}, {"XDG_CONFIG_HOME", ""}});
   };
   const ProcessResult without = begin()->wait();

@@ -48,18 +48,16 @@ void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> sou
                 .source = source};
 }
 
-void Transfers::send_detached(PeerId to, Tag tag, Chunks chunks) {
-  Buffers data;
-  for (const auto& chunk : chunks)
-    data.push_back({reinterpret_cast<std::byte*>(chunk->data()), chunk->size()});
+void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release) {
   send(to, tag, std::move(data));
   sends_[to].detached = true;
-  sends_[to].chunks = std::move(chunks);
+  sends_[to].release = std::move(release);
 }
 
-void Transfers::receive(PeerId from, Tag tag, Allocate allocate) {
+void Transfers::receive(PeerId from, Tag tag, Allocate allocate, Release release) {
   receives_[from] = {.tag = tag,
                      .incarnation = transport_.incarnation(from),
+                     .release = std::move(release),
                      .allocate = std::move(allocate),
                      .request_due = clock_.now(),
                      .request_interval = kFirstRequestInterval};
@@ -110,20 +108,22 @@ Result<> Transfers::store(Message& message, const Arrival& arrival) {
 
 // Copies the next bytes of the message to or from a transport buffer, and completes it after the last ones.
 Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice) {
+  Buffers copied;
   for (std::size_t at = 0; at < slice.size;) {
     const MemoryView& buffer = message.buffers[message.buffer];
     const std::size_t count = std::min(slice.size - at, buffer.size - message.offset);
     const MemoryView own{buffer.data + message.offset, count, buffer.kind};
     const MemoryView part{slice.data + at, count, slice.kind};
     if (count > 0) copy_between(stream_, to_slice ? own : part, to_slice ? part : own);
+    copied.push_back(own);
     at += count;
     message.offset += count;
     if (message.offset < buffer.size) continue;
-    if (message.detached) message.chunks[message.buffer].reset();
     ++message.buffer;
     message.offset = 0;
   }
   GOSSAMER_TRY(stream_.finish());
+  if (message.release) std::ranges::for_each(copied, std::cref(message.release));
   message.done += slice.size;
   if (message.done == message.size) message.status = Errc::ok;
   return {};

@@ -12,9 +12,7 @@
 #include <cstdint>
 #include <functional>
 #include <map>
-#include <memory>
 #include <optional>
-#include <string>
 #include <vector>
 
 #include "transports/channel.h"
@@ -27,8 +25,8 @@ class Transfers {
   using Tag = std::uint64_t;
   // A message is the concatenation of its buffers. The two sides may divide it differently.
   using Buffers = std::vector<MemoryView>;
-  // The parts of a message that may go to several peers.
-  using Chunks = std::vector<std::shared_ptr<std::string>>;
+  // Called with each range of a message's buffers once the transfer no longer needs it.
+  using Release = std::function<void(MemoryView)>;
   // Returns the destination of a message of `size` bytes. Any other total size is a protocol violation.
   using Allocate = std::function<Buffers(std::size_t size)>;
 
@@ -40,9 +38,9 @@ class Transfers {
   // waiting_for() lists the peer. With `source`, they are being filled by a receive() from that peer, and
   // each slice is forwarded as soon as it has arrived.
   void send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source = {});
-  void receive(PeerId from, Tag tag, Allocate allocate);
-  // Sends a message that the caller does not wait for. Each chunk is released once it has been sent.
-  void send_detached(PeerId to, Tag tag, Chunks chunks);
+  void receive(PeerId from, Tag tag, Allocate allocate, Release release = {});
+  // Sends a message that the caller does not wait for. `release` must own the buffers.
+  void send_detached(PeerId to, Tag tag, Buffers data, Release release);
 
   // Empty while in progress, then ok, or peer_gone if the peer was lost or cancel() was called.
   std::optional<Errc> receive_status(PeerId from) const { return receives_.at(from).status; }
@@ -71,10 +69,10 @@ class Transfers {
     std::optional<Errc> status = {};
     std::size_t size = 0, done = 0;      // bytes
     std::size_t buffer = 0, offset = 0;  // the position of byte `done` in `buffers`
+    Release release = {};
     // Sends only.
     std::optional<PeerId> source = {};
     bool detached = false;
-    Chunks chunks = {};  // owns the buffers of a detached message
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
     Time request_due = {};

@@ -11,6 +11,7 @@
 #include "peer/sample_exchange.h"
 #include "peer/sketch_queue.h"
 #include "peer/worker.h"
+#include "runtime/session/spill_buffer.h"
 
 namespace gossamer {
 
@@ -21,6 +22,12 @@ enum class PeerStage : std::uint8_t {
   finished,  // all peers have taken their last step
   saved,     // the final model is on disk, or the run has no output
   left,      // the process is no longer a member
+};
+
+// A member's serialized TrainingState.
+struct ReceivedState {
+  std::span<const std::byte> bytes;
+  SpillBuffer buffer;  // contains `bytes`
 };
 
 class PeerContext {
@@ -88,7 +95,7 @@ class PeerContext {
   Time step_started;
   std::atomic<bool> stop_requested = false;
   // A member's state that was received during a step, and waits for the step boundary.
-  std::optional<std::vector<std::byte>> received_state;
+  std::optional<ReceivedState> received_state;
 
  private:
   StateGuard state_guard_{static_cast<double>(config.max_weight_growth)};

@@ -12,11 +12,6 @@ namespace {
 
 constexpr Duration kNodePause = std::chrono::milliseconds(100);
 
-Result<> load_member_state(TrainingState& state, std::span<const std::byte> bytes) {
-  GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(bytes));
-  return state.load(file.state(), StateSource::peer);
-}
-
 }  // namespace
 
 void Recovery::disconnect(const Error& cause) {
@@ -168,8 +163,12 @@ Result<> Recovery::poll() {
 }
 
 Result<> Recovery::load_received_state() {
-  const auto bytes = std::exchange(peer_.received_state, std::nullopt);
-  return bytes ? load_member_state(*peer_.state, *bytes) : Result<>();
+  const auto received = std::exchange(peer_.received_state, std::nullopt);
+  if (!received) return {};
+  GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(received->bytes));
+  StateDict state = file.state();
+  state.release = [&](std::span<const std::byte> range) { received->buffer.release(range); };
+  return peer_.state->load(state, StateSource::peer);
 }
 
 Result<> Recovery::repair(Result<> status) {
@@ -215,16 +214,11 @@ Result<> Recovery::save(Writer& to) {
   return status;
 }
 
-Result<> Recovery::load(Reader& from) {
+Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   GOSSAMER_TRY(checkpoints_.load_identity(from));
   GOSSAMER_TRY(peer_.progress.load(from));
-  const std::span<const std::byte> bytes = from.bytes(from.left());
-  if (defers_state_) {
-    peer_.received_state.emplace(bytes.begin(), bytes.end());
-    return {};
-  }
-  peer_.received_state.reset();
-  return load_member_state(*peer_.state, bytes);
+  peer_.received_state = ReceivedState{from.bytes(from.left()), buffer};
+  return defers_state_ ? Result<>() : load_received_state();
 }
 
 }  // namespace gossamer

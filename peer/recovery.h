@@ -44,7 +44,7 @@ class Recovery final : public ModelState {
   std::uint64_t step() const override;
   void set_step(std::uint64_t step) override;
   Result<> save(Writer& to) override;
-  Result<> load(Reader& from) override;
+  Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
 
   // Leaves the run, and frees the port and buffers that the next session needs.
   void disconnect(const Error& cause);

@@ -154,7 +154,9 @@ class PythonState final : public TrainingState {
   nb::bytearray read_tensor(const std::string& name) const {
     const auto found = loading_.find(name);
     if (found == loading_.end()) raise_error({Errc::corrupt, "the saved state has no tensor '" + name + "'"});
-    return nb::bytearray(found->second.data(), found->second.size());
+    nb::bytearray copy(found->second.data(), found->second.size());
+    if (release_loaded_) release_loaded_(found->second);
+    return copy;
   }
 
   Vector model() override { return vector(model_); }
@@ -205,10 +207,12 @@ class PythonState final : public TrainingState {
 
   Result<> load(const StateDict& state, StateSource source) override {
     for (const StateTensor& tensor : state.tensors) loading_[tensor.name] = tensor.bytes;
+    release_loaded_ = state.release;
     auto result = call_python([&] {
       provider_.attr("import_state")(nb::bytes(state.metadata.data(), state.metadata.size()), source);
     });
     loading_.clear();
+    release_loaded_ = {};
     return result;
   }
 
@@ -228,6 +232,7 @@ class PythonState final : public TrainingState {
   std::string metadata_;
   std::vector<ByteArray> exported_;  // keeps the views returned by save() alive
   std::map<std::string, std::span<const std::byte>> loading_;
+  decltype(StateDict::release) release_loaded_;
 };
 
 // The arguments for joining. Python chooses the layout after configure() has resolved the config.

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <functional>
 #include <span>
 #include <string>
 #include <vector>
@@ -26,6 +27,8 @@ struct StateTensor {
 struct StateDict {
   std::vector<StateTensor> tensors;
   std::span<const std::byte> metadata;  // opaque to the runtime
+  // If set, a reader may call it with the bytes of a tensor that it has copied, to lower its peak memory.
+  std::function<void(std::span<const std::byte>)> release = {};
 };
 
 }  // namespace gossamer

@@ -133,8 +133,8 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
-  engine_.transfers().receive(sender.rank, roster_.peers[self_].incarnation,
-                              state_destination(state_.model(), source_->saved));
+  receive_snapshot(engine_.transfers(), sender.rank, roster_.peers[self_].incarnation, state_.model(),
+                   source_->saved);
   return {};
 }
 
@@ -142,8 +142,8 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
 Result<> Elastic::load_state() {
   if (!source_ || !source_->offered || engine_.transfers().receive_status(source_->peer) != Errc::ok)
     return {};
-  Reader reader(source_->saved.span());
-  GOSSAMER_TRY(state_.load(reader));
+  Reader reader(source_->saved.bytes());
+  GOSSAMER_TRY(state_.adopt(reader, source_->saved));
   if (!reader.ok()) return malformed_state(source_->peer);
   state_.set_step(source_->step);
   base_step_ = source_->base_step;
@@ -178,7 +178,7 @@ void Elastic::decline_requests() {
 
 Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   if (error()) return {};
-  std::optional<Transfers::Chunks> snapshot;
+  std::optional<SpillBuffer> snapshot;
   for (const PeerId rank : state_requests()) {
     if (std::ranges::count(peers, rank) == 0) continue;
     requesters_.erase(rank);
@@ -188,7 +188,7 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
       GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
-    engine_.transfers().send_detached(rank, peer.incarnation, *snapshot);
+    send_snapshot(engine_.transfers(), rank, peer.incarnation, *snapshot);
     Writer offer;
     offer.put(state_.step());
     offer.put(base_step_);

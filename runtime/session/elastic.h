@@ -26,6 +26,7 @@
 #include "gossip/membership.h"
 #include "runtime/session/data_plane.h"
 #include "runtime/session/position.h"
+#include "runtime/session/spill_buffer.h"
 #include "topologies/topology.h"
 
 namespace gossamer {
@@ -109,7 +110,7 @@ class Elastic {
     PeerId peer = 0;
     bool offered = false;
     std::uint64_t step = 0, base_step = 0;
-    AlignedBuffer<std::byte> saved = {};
+    SpillBuffer saved = {};
   };
 
   void request_state(std::optional<PeerId> suggested = {});

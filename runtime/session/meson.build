@@ -1,6 +1,6 @@
 # The Session API, through which a training loop communicates with other peers.
 session_lib = static_library('gossamer_session',
-  'agreement.cc', 'state_transfer.cc',
+  'agreement.cc', 'spill_buffer.cc', 'state_transfer.cc',
   'algorithm_state.cc', 'barrier.cc', 'bucket_exchange.cc', 'bucket_mixers.cc', 'bucket_tuner.cc',
   'call_checker.cc', 'collectives.cc', 'config_fields.cc', 'data_plane.cc', 'elastic.cc', 'engine_driver.cc',
   'group.cc', 'handshake.cc', 'messenger.cc', 'peer_tracker.cc', 'session.cc', 'session_join.cc',

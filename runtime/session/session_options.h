@@ -24,6 +24,7 @@ namespace gossamer {
 
 class DeviceAllocator;  // kernels/cuda/cuda.h
 class LoopbackHub;
+class SpillBuffer;
 
 // The caller's training state, which an elastic run transfers to joining peers.
 class ModelState {
@@ -35,6 +36,8 @@ class ModelState {
   // All state other than the model vector, such as the optimizer's.
   virtual Result<> save(Writer&) { return {}; }
   virtual Result<> load(Reader&) { return {}; }  // the input is 8-byte aligned
+  // Override this instead of load() to keep the buffer that holds the input, or to release its pages.
+  virtual Result<> adopt(Reader& from, const SpillBuffer&) { return load(from); }
 };
 
 // A membership change, a stall or a fault.

@@ -75,11 +75,12 @@ TEST_F(TransfersTest, IgnoresRestOfCancelledMessage) {
   EXPECT_EQ(at(1).receive_status(0), Errc::peer_gone);
   at(1).receive(0, 8, into(second));
   ASSERT_TRUE(step_all(3));
-  at(0).send_detached(1, 8,
-                      {std::make_shared<std::string>(data_, 0, 5), std::make_shared<std::string>(data_, 5)});
+  std::size_t released = 0;
+  at(0).send_detached(1, 8, {view(data_)}, [&](MemoryView range) { released += range.size; });
   EXPECT_TRUE(at(0).has_detached());
   ASSERT_TRUE(step_all(200));
   EXPECT_EQ(second, data_);
+  EXPECT_EQ(released, data_.size());
   EXPECT_FALSE(at(0).has_detached());
 }
 

@@ -47,6 +47,16 @@ class OptimizerStates:
         # A checkpoint that is written before an optimizer exists must not lose that optimizer's state.
         return {**entries, **self.pending}
 
+    def discard(self) -> None:
+        """Frees state that is about to be replaced, so that the old and the new one never coexist.
+
+        Only PyTorch's own ``load_state_dict()`` is known to need nothing of the old state.
+        """
+        self.pending = {}
+        for optimizer in self._optimizers.attached:
+            if type(optimizer).load_state_dict is Optimizer.load_state_dict:
+                optimizer.state.clear()
+
     def load_pending(self, reports_changes: bool) -> list[Optimizer]:
         """Loads the entries whose optimizers are attached, and returns those optimizers."""
         if not self.pending:  # this runs between all steps, and naming the optimizers takes time

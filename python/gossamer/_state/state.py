@@ -369,6 +369,8 @@ class TrainingState:
         def read_bytes(name: str) -> Tensor:
             return torch.frombuffer(self._comm.peer.worker.read_tensor(name), dtype=torch.uint8).clone()
 
+        if source == StateSource.PEER:
+            self._optimizer_states.discard()
         try:
             saved = json.loads(metadata)
             devices = self._devices_for(saved["device"])

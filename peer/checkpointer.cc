@@ -49,9 +49,9 @@ void Checkpointer::detach() {
 
 // Each local rank has its own rendezvous, but all belong to one run.
 Result<> Checkpointer::create_run_id() {
-  GOSSAMER_TRY_ASSIGN(const auto runs, peer_.options.local_group.all_gather(
-                                           fmt::format("{:016x}", peer_.session->group().rendezvous_id())));
-  run_ = runs.front();
+  GOSSAMER_TRY_ASSIGN(const std::string id, peer_.options.local_group.from_leader(fmt::format(
+                                                "{:016x}", peer_.session->group().rendezvous_id())));
+  run_ = id;
   return {};
 }
 
@@ -63,8 +63,9 @@ Result<> Checkpointer::begin_attempt() {
 
 // The files of a node form a checkpoint only if they belong to the same attempt.
 Result<> Checkpointer::share_attempt() {
-  GOSSAMER_TRY_ASSIGN(const auto attempts, peer_.options.local_group.all_gather(std::to_string(attempt_)));
-  attempt_ = std::stoull(attempts.front());
+  GOSSAMER_TRY_ASSIGN(const std::string attempt,
+                      peer_.options.local_group.from_leader(std::to_string(attempt_)));
+  attempt_ = std::stoull(attempt);
   return {};
 }
 
@@ -246,8 +247,8 @@ Result<> Checkpointer::save_loop_end() {
     if (group.is_leader()) {
       GOSSAMER_TRY_ASSIGN(saves, end_vote_->all_end_at(peer_.steps));
     }
-    GOSSAMER_TRY_ASSIGN(const auto decisions, group.all_gather(saves ? "common" : ""));
-    saves = !decisions.front().empty();
+    GOSSAMER_TRY_ASSIGN(const std::string decision, group.from_leader(saves ? "common" : ""));
+    saves = !decision.empty();
   }
   if (saves) GOSSAMER_TRY(save_automatic());
   GOSSAMER_TRY(wait());
@@ -376,8 +377,8 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
   Manifest run = describe_run();
   GOSSAMER_TRY_ASSIGN(run.run, identify_run(*peer_.session, directory, continues));
   if (peer_.node_membership) {  // a node may have failed after only some processes had heard from it
-    GOSSAMER_TRY_ASSIGN(const auto runs, peer_.options.local_group.all_gather(run.run));
-    run.run = runs.front();
+    GOSSAMER_TRY_ASSIGN(const std::string id, peer_.options.local_group.from_leader(run.run));
+    run.run = id;
   }
   if (continues && !run.run.empty()) run_ = run.run;
   if (peer_.elastic() && continues) GOSSAMER_TRY(check_former_members(directory));

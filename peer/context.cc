@@ -48,10 +48,7 @@ PeerContext::PeerContext(const RunConfig& run, WorkerOptions worker, const Clock
 }
 
 std::size_t PeerContext::member_count() const {
-  if (node_membership) return node_membership->member_count();
-  std::size_t count = 0;
-  for (PeerId peer = 0; peer < session->group().size(); ++peer) count += session->group().member(peer);
-  return count;
+  return node_membership ? node_membership->member_count() : session->group().member_count();
 }
 
 Vector PeerContext::slice(Vector full) const { return options.node ? options.node->slice(full) : full; }

@@ -17,8 +17,8 @@ namespace gossamer {
 Result<FinalModel> Finalizer::finish(const FinishOptions& options) {
   peer_.progress.end_iteration();
   GOSSAMER_TRY(checkpoints_.check_job());
-  GOSSAMER_TRY_ASSIGN(const auto directories, peer_.options.local_group.all_gather(peer_.output_dir()));
-  has_output_ = !directories.front().empty();
+  GOSSAMER_TRY_ASSIGN(const std::string directory, peer_.options.local_group.from_leader(peer_.output_dir()));
+  has_output_ = !directory.empty();
   Evaluation local{kUnknown, kUnknown};
   const LocalGroup& group = peer_.options.local_group;
   Result<FinalModel> model = group.agree(reach_final_model(options, local));
@@ -117,8 +117,9 @@ Result<FinalModel> Finalizer::combine(Vector result) {
     for (const std::string& slice : slices) squared += std::strtod(slice.c_str(), nullptr);
   }
   if (source && peer_.node_membership) {  // it may have failed after sending only some of the slices
-    GOSSAMER_TRY_ASSIGN(const auto sources, peer_.options.local_group.all_gather(std::to_string(*source)));
-    source = static_cast<PeerId>(std::stoul(sources.front()));
+    GOSSAMER_TRY_ASSIGN(const std::string decided,
+                        peer_.options.local_group.from_leader(std::to_string(*source)));
+    source = static_cast<PeerId>(std::stoul(decided));
   }
   return FinalModel{std::sqrt(squared), source};
 }

@@ -181,8 +181,8 @@ Result<> JobProgress::update() {
     GOSSAMER_TRY(exchange_messages());
     next = meeting_ ? step_in_lockstep() : step_of_job();
   }
-  GOSSAMER_TRY_ASSIGN(const auto decisions, peer_.options.local_group.all_gather(std::to_string(next)));
-  set_step(parse_step(decisions.front()));
+  GOSSAMER_TRY_ASSIGN(const std::string decided, peer_.options.local_group.from_leader(std::to_string(next)));
+  set_step(parse_step(decided));
   peer_.reporter->advance_to(step());
   if (!communicates() || step() < *total_) return {};
   Group& group = peer_.session->group();

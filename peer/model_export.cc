@@ -52,8 +52,8 @@ Result<> ModelExport::on_leader(const std::function<Result<>()>& work) {
     return status;
   }
   for (;;) {
-    GOSSAMER_TRY_ASSIGN(const auto messages, group_.all_gather(""));
-    Reader reader(messages.front());
+    GOSSAMER_TRY_ASSIGN(const std::string message, group_.from_leader(""));
+    Reader reader(message);
     const auto request = reader.get<ExportRequest>();
     const auto number = reader.get<std::uint64_t>();
     if (!reader.ok() || (request == ExportRequest::read_tensor && number >= model_.tensors.size()))

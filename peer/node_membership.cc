@@ -109,8 +109,8 @@ Result<> NodeMembership::connect(SessionOptions options,
   Result<Route> own = Route();
   if (group.is_leader()) own = join(options).and_then([&] { return find_route(listeners); });
   GOSSAMER_TRY_ASSIGN(const Route decided, group.agree(std::move(own)));
-  GOSSAMER_TRY_ASSIGN(const auto routes, group.all_gather(decided.pack()));
-  const Route route = Route::unpack(routes.front());
+  GOSSAMER_TRY_ASSIGN(const std::string packed, group.from_leader(decided.pack()));
+  const Route route = Route::unpack(packed);
   donor_ = route.donor;
 
   Result<> joined;
@@ -149,8 +149,7 @@ Result<NodeMembership::Route> NodeMembership::find_route(const std::vector<std::
 // The processes of node 0 coordinate the start of their sessions.
 Result<NodeMembership::Route> NodeMembership::share_rendezvous(const std::vector<std::string>& listeners) {
   Group& group = peer_.session->group();
-  Route route;
-  for (PeerId peer = 0; peer < group.size(); ++peer) route.members += group.member(peer);
+  Route route{.members = group.member_count()};
   if (group.rank() == 0) {
     // The leader's address is known to be reachable, whereas a host name may not resolve.
     const std::string name = host_part(listeners.front());
@@ -220,8 +219,8 @@ Result<ViewStart> NodeMembership::agree_on_start(std::uint64_t state_step) {
   GOSSAMER_TRY_ASSIGN(const auto steps, group.all_gather(std::to_string(state_step)));
   if (!are_equal(steps)) return fail(Errc::evicted, "the processes of this node received different steps");
   if (group.is_leader()) return ViewStart();
-  GOSSAMER_TRY_ASSIGN(const auto starts, group.all_gather(""));  // the leader is in started()
-  Reader reader(starts.front());
+  GOSSAMER_TRY_ASSIGN(const std::string start, group.from_leader(""));  // the leader is in started()
+  Reader reader(start);
   return ViewStart{reader.get<Round>(), reader.get<std::uint64_t>()};
 }
 
@@ -236,10 +235,9 @@ Result<> NodeMembership::started() {
       return fail(Errc::evicted, "the processes of this node were admitted at different steps");
   }
   GOSSAMER_TRY_ASSIGN(addresses_, group.all_gather(session.group().former_run().address));
-  std::size_t members = 0;
-  for (PeerId peer = 0; peer < session.group().size(); ++peer) members += session.group().member(peer);
-  GOSSAMER_TRY_ASSIGN(const auto counts, group.all_gather(std::to_string(members)));
-  member_count_ = std::stoull(counts.front());
+  GOSSAMER_TRY_ASSIGN(const std::string count,
+                      group.from_leader(std::to_string(session.group().member_count())));
+  member_count_ = std::stoull(count);
   return {};
 }
 

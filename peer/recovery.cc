@@ -154,8 +154,8 @@ Result<> Recovery::wait_for_min_peers() {
 
 Result<bool> Recovery::decide_for_node(bool own) const {
   if (!peer_.node_membership) return own;
-  GOSSAMER_TRY_ASSIGN(const auto decisions, peer_.options.local_group.all_gather(own ? "yes" : ""));
-  return !decisions.front().empty();
+  GOSSAMER_TRY_ASSIGN(const std::string decision, peer_.options.local_group.from_leader(own ? "yes" : ""));
+  return !decision.empty();
 }
 
 Result<> Recovery::poll() {

@@ -180,8 +180,8 @@ bool TrainingPeer::interrupted() {
 }
 
 Result<> TrainingPeer::begin() {
-  GOSSAMER_TRY_ASSIGN(const auto output_dirs, local_group().all_gather(worker_->output_dir()));
-  const std::string directory = output_dirs.front().empty() ? "" : checkpoint_root(output_dirs.front());
+  GOSSAMER_TRY_ASSIGN(const std::string output_dir, local_group().from_leader(worker_->output_dir()));
+  const std::string directory = output_dir.empty() ? "" : checkpoint_root(output_dir);
   bool resume = setup_.resume;
   if (setup_.checkpoints) {  // without a shared file system, only some hosts may know of the earlier job
     GOSSAMER_TRY_ASSIGN(const auto local, local_group().all_gather(resume ? "resume" : ""));

@@ -182,8 +182,8 @@ Result<CheckpointStatus> CheckpointCommitter::wait(const std::function<bool()>& 
     return !status || !busy() || (expired && expired());
   }));
   GOSSAMER_TRY(status);
-  GOSSAMER_TRY_ASSIGN(const auto errors, group_.all_gather(status_.error));
-  status_.error = errors.front();
+  GOSSAMER_TRY_ASSIGN(const std::string error, group_.from_leader(status_.error));
+  status_.error = error;
   return status_;
 }
 

@@ -197,8 +197,8 @@ Result<CheckpointStatus> CheckpointCoordinator::wait_within_node() {
   committer_.join_threads();
   GOSSAMER_TRY(committer_.poll_group());
   GOSSAMER_TRY_ASSIGN(CheckpointStatus result, wait_alone());
-  GOSSAMER_TRY_ASSIGN(const auto errors, group_.all_gather(result.error));
-  result.error = errors.front();
+  GOSSAMER_TRY_ASSIGN(const std::string error, group_.from_leader(result.error));
+  result.error = error;
   return result;
 }
 
@@ -324,10 +324,10 @@ Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
   boundary_ = step;
   GOSSAMER_TRY(release_stopping_peers());
   // Requests reach the processes of a node at different times, so local rank 0 decides.
-  GOSSAMER_TRY_ASSIGN(const auto requests,
-                      group_.all_gather(requested_at_ ? std::to_string(*requested_at_) : ""));
+  GOSSAMER_TRY_ASSIGN(const std::string request,
+                      group_.from_leader(requested_at_ ? std::to_string(*requested_at_) : ""));
   requested_at_.reset();
-  if (!requests.front().empty()) requested_at_ = std::stoull(requests.front());
+  if (!request.empty()) requested_at_ = std::stoull(request);
   return ends_step_interval(step) || requested_at_;
 }
 

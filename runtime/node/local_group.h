@@ -32,6 +32,12 @@ struct LocalGroup {
     return elastic ? vote(Errc::ok, message) : collective(message);
   }
 
+  // Collective. Returns the message of local rank 0.
+  Result<std::string> from_leader(const std::string& message) const {
+    GOSSAMER_TRY_ASSIGN(auto messages, all_gather(is_leader() ? message : ""));
+    return std::move(messages.front());
+  }
+
   // Collective if `elastic`. Returns `result` unless a process passes an error, and then the same one to all.
   template <class T>
   Result<T> agree(Result<T> result) const {

@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <set>
 
 #include "runtime/session/algorithm_state.h"
@@ -31,6 +32,11 @@ std::string_view Group::backend() const { return world_.fabric->name(); }
 std::uint64_t Group::rendezvous_id() const { return peers_.roster().id; }
 
 bool Group::member(PeerId peer) const { return peer < size() && peers_.known().peers[peer].member; }
+
+std::size_t Group::member_count() const {
+  return static_cast<std::size_t>(
+      std::ranges::count(peers_.known().peers, true, &PeerTracker::Known::Peer::member));
+}
 
 bool Group::alive(PeerId peer) const { return peers_.known().peers[peer].alive; }
 

@@ -42,7 +42,8 @@ class Group {
   std::uint64_t rendezvous_id() const;
 
   bool member(PeerId peer) const;  // whether the peer is currently a member
-  bool alive(PeerId peer) const;   // also true for a peer that is joining
+  std::size_t member_count() const;
+  bool alive(PeerId peer) const;  // also true for a peer that is joining
   // The sequence number of the latest view. It increases whenever the membership changes.
   std::uint32_t view() const;
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer

@@ -63,15 +63,14 @@ class NodeMeetings:
         self._estimators = estimators
         self._reduce_over_peers = reduce_for_others
         self.reduces = False
-        self._overlaps = False
-        self._follows = False  # whether a process can stand in for the others
+        self._follows = False  # whether a process can stand in for the others, and reduce during its pass
         node = comm.node
         if node and not node.reduces_gradients:
             self.reduces = True
             self._group = node.group
             self._reducer = NodeReducer(node.group, comm.flat.parameters, ready, self._complete_pending)
             # The buckets of a wrapped submodule could interleave with these differently in each process.
-            self._overlaps = self._follows = not node.wrappers
+            self._follows = not node.wrappers
         self._pending: Meeting | None = None  # announces a reduction that has not sent anything yet
         self._status = _Status(0)
         self._finishing = False
@@ -79,7 +78,7 @@ class NodeMeetings:
 
     def gradient_ready(self, index: int) -> None:
         """Takes a parameter's gradient in a backward pass that will reduce."""
-        if self._overlaps:
+        if self._follows:
             self._start()
             self._reducer.send_complete_buckets(index)
             self._early.take(self._reducer.early_mean)
@@ -179,7 +178,7 @@ class NodeMeetings:
 
     def _begin(self) -> None:
         # A process without gradients begins too, or its counterparts on other nodes could not overlap.
-        if self._overlaps:
+        if self._follows:
             self._early.begin()
         self._reducer.start()
 

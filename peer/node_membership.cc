@@ -14,8 +14,7 @@
 namespace gossamer {
 namespace {
 
-// Messages between leaders. The last two carry one address for each local rank.
-constexpr std::string_view kDonorWantedTopic = "donor-wanted";
+// Messages between leaders. They carry one address for each local rank.
 constexpr std::string_view kDonorTopic = "donor";
 constexpr std::string_view kNodeRendezvousTopic = "node-rendezvous";
 
@@ -170,27 +169,23 @@ Result<NodeMembership::Route> NodeMembership::share_rendezvous(const std::vector
   return route;
 }
 
-// The question is repeated, because nodes that were joining themselves may have become members.
 Result<NodeMembership::Route> NodeMembership::find_donor() {
   Group& group = peer_.session->group();
   const TimeoutOptions& timeouts = peer_.config.timeouts;
   const Duration limit =
       peer_.options.session.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
-  std::vector<std::pair<PeerId, std::string>> answers;
-  for (const Time deadline = peer_.clock.now() + limit; answers.empty();) {
-    if (peer_.clock.now() > deadline)
-      return fail(Errc::timed_out,
-                  fmt::format("no running node offered its state within {:g} s; check that they are making "
-                              "progress, or increase timeouts.join",
-                              seconds(limit)));
-    GOSSAMER_TRY(group.send(kAllPeers, kDonorWantedTopic, ""));
-    const Time repeat = peer_.clock.now() + timeouts.stall;
-    GOSSAMER_TRY(group.wait([&] {
-      answers = group.receive(kDonorTopic);
-      return !answers.empty() || peer_.clock.now() > repeat;
-    }));
-  }
-  const auto& [donor, addresses] = answers.front();
+  const Time deadline = peer_.clock.now() + limit;
+  std::vector<std::pair<PeerId, std::string>> offers;
+  GOSSAMER_TRY(group.wait([&] {
+    offers = group.receive(kDonorTopic);
+    return !offers.empty() || peer_.clock.now() > deadline;
+  }));
+  if (offers.empty())
+    return fail(Errc::timed_out,
+                fmt::format("no running node offered its state within {:g} s; check that they are making "
+                            "progress, or increase timeouts.join",
+                            seconds(limit)));
+  const auto& [donor, addresses] = offers.front();
   GOSSAMER_TRY(unpack_addresses(addresses, peer_.options.local_group.size));
   return Route{.kind = Route::Kind::joins, .donor = donor, .addresses = addresses};
 }
@@ -241,14 +236,12 @@ Result<> NodeMembership::started() {
   return {};
 }
 
-// Runs on the leader.
-Result<> NodeMembership::offer_state() {
+// A joining node that had to wait for a step boundary to learn of its donor would miss one more step.
+void NodeMembership::offer_state(bool offers) {
+  if (!peer_.options.local_group.is_leader()) return;
   Group& group = peer_.session->group();
-  group.receive(kDonorTopic);  // late answers to this node's own question
-  for (const auto& [sender, text] : group.receive(kDonorWantedTopic))
-    if (sender != group.rank() && !peer_.stop_requested)
-      GOSSAMER_TRY(group.send(sender, kDonorTopic, pack_addresses(addresses_)));
-  return {};
+  group.receive(kDonorTopic);  // late offers from when this node joined
+  group.greet_joiners(kDonorTopic, offers ? pack_addresses(addresses_) : "");
 }
 
 // It stops waiting once it sends nothing, because a late node may have asked a member that this one blocks.
@@ -272,11 +265,10 @@ Result<NodeMembership::Report> NodeMembership::make_report() {
     report.standings += group.member(peer)  ? Report::kMember
                         : group.alive(peer) ? Report::kJoining
                                             : Report::kAbsent;
-  if (peer_.options.local_group.is_leader()) {
+  offer_state(!peer_.stop_requested);
+  if (peer_.options.local_group.is_leader())
     report.waits |=
         session.view_is_changing() && report.standings.find(Report::kJoining) != std::string::npos;
-    GOSSAMER_TRY(offer_state());
-  }
   for (const PeerId peer : session.state_requests()) report.standings[peer] = Report::kRequesting;
   return report;
 }

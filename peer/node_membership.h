@@ -5,8 +5,8 @@
 // apart, which is harmless because mixing treats each element alone. A node that joins must enter all of them
 // at the same step, with the state of one step. Local rank 0, the leader, decides:
 //
-//   1. The leader connects and asks for a donor. The first member to answer tells where its processes listen,
-//      and the other processes connect there. All ask their counterpart in the donor for the state.
+//   1. The leader connects, and the members tell it at once where their processes listen. The first is the
+//      donor, to which the other processes connect. All ask their counterpart in the donor for the state.
 //   2. The donor sends the state at the first step boundary at which all of its processes have a request.
 //   3. Once all processes have the state, the leader applies for membership. Its view begins one step later
 //      than necessary, so every member reaches a step boundary first.
@@ -43,6 +43,8 @@ class NodeMembership {
   // Takes the place of Session::poll() between steps. Also sends the state to joining nodes, and agrees on
   // stop requests. A node that has formed the run again waits here for a quorum of the former members.
   Result<> poll();
+  // Not collective. Sets whether this node offers to be a donor, which poll() does unless the node stops.
+  void offer_state(bool offers);
 
   // The leader's count, as of the last poll().
   std::size_t member_count() const { return member_count_; }
@@ -59,7 +61,6 @@ class NodeMembership {
   Result<Route> find_donor();
   void follow(const Route& route, SessionOptions& options) const;
   Result<ViewStart> agree_on_start(std::uint64_t state_step);
-  Result<> offer_state();
   Result<Report> make_report();
   bool awaits_quorum();
 

@@ -65,7 +65,7 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
       GOSSAMER_TRY(session.group().send(other, messages::kDirectory, setup_.out));
     return {};
   }
-  // The aggregator answers a rejoining peer between two steps, and may exit before it does.
+  // The aggregator greets a rejoining peer with the directory, but may exit before it does.
   const Time deadline = clock_.now() + run_.timeouts.join;
   GOSSAMER_TRY(session.group().wait([&] {
     for (auto& [peer, directory] : session.group().receive(messages::kDirectory))
@@ -78,13 +78,6 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
                                              "`gossamer peer`, pass it with --out",
                                              seconds(run_.timeouts.join)));
   return make_output_directory(setup_.out);  // the file system may not be shared
-}
-
-// Sends the output directory to a rejoining peer, which may have been started without --out.
-Result<> Reporter::send_directory(PeerId joining) {
-  if (setup_.out.empty()) return {};
-  return session_->group().send(joining, messages::kDirectory,
-                                std::filesystem::absolute(setup_.out).string());
 }
 
 Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed) {
@@ -392,7 +385,6 @@ void Reporter::event(const Event& event) {
     aggregator_->left(event.peer);
     status_reports_->gone(event.peer);
   }
-  if (event.kind == Event::Kind::returned) (void)send_directory(event.peer).has_value();
   if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer, run_seconds());
   if (event.kind == Event::Kind::stalled) return;
   for (const auto& observer : observers_) observer->event(event);
@@ -461,12 +453,10 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
     log_.warn("peer {} is now the metrics aggregator{}", session_->group().rank(),
               setup_.out.empty() ? "" : " and writes to " + setup_.out);
   }
-  for (PeerId peer = 0; peer < session_->group().size(); ++peer) {
-    if (session_->group().member(peer)) continue;
-    aggregator_->left(peer);
-    // The peer may be rejoining and still waiting for the previous aggregator's reply.
-    GOSSAMER_TRY(send_directory(peer));
-  }
+  for (PeerId peer = 0; peer < session_->group().size(); ++peer)
+    if (!session_->group().member(peer)) aggregator_->left(peer);
+  if (!setup_.out.empty())  // a rejoining peer may have been started without --out
+    session_->group().greet_joiners(messages::kDirectory, std::filesystem::absolute(setup_.out).string());
   if (setup_.show_progress) status_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return {};
   RunInfo info{.name = run_.name,

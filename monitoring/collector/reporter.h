@@ -154,7 +154,6 @@ class Reporter final : public SessionObserver {
 
   Result<> become_aggregator(bool takes_over, std::optional<std::uint64_t> resumed = {});
   SessionStats stats() const;  // includes the totals before a checkpoint
-  Result<> send_directory(PeerId joining);
   Result<> exchange_status_reports();
   double run_seconds() const;
   void add_incident(Incident incident);

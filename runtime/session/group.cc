@@ -121,6 +121,11 @@ Messenger::Messages Group::receive(std::string_view topic) {
   return messenger_.take(application_topic(topic));
 }
 
+void Group::greet_joiners(std::string_view topic, std::string bytes) {
+  const auto turn = peers_.exclude_background();
+  peers_.set_greeting(application_topic(topic), std::move(bytes));
+}
+
 Result<> Group::wait(const std::function<bool()>& done, std::optional<Time> deadline) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(wait_.for_caller([&] { return done() || peers_.missed_run(); }, deadline));

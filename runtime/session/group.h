@@ -85,6 +85,10 @@ class Group {
   // Returns the pending messages of a topic with their senders.
   std::vector<std::pair<PeerId, std::string>> receive(std::string_view topic);
 
+  // Sends an application message once to every peer that is joining now or later, even while the program
+  // computes. It replaces the earlier greeting of that topic. Empty bytes only withdraw that one.
+  void greet_joiners(std::string_view topic, std::string bytes);
+
   // Blocks until `done` returns true or `deadline` has come, while still responding to peers. Polls `done` on
   // events and every 100 ms.
   Result<> wait(const std::function<bool()>& done, std::optional<Time> deadline = {});

@@ -291,6 +291,17 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
                                  first_time ? "joining" : "back", peer.pid, peer.host, peer.incarnation),
                      peer.host});
   if (elastic_) elastic_->returned(peer.rank, peer.incarnation);
+  for (const auto& [topic, bytes] : greetings_)
+    if (!bytes.empty()) messenger_.send(peer.rank, topic, bytes);
+}
+
+void PeerTracker::set_greeting(const std::string& topic, std::string bytes) {
+  if (std::exchange(greetings_[topic], bytes) == bytes || bytes.empty()) return;
+  for (const Roster::Entry& peer : roster_.peers) {
+    const bool admitted = elastic_ ? elastic_->view().has(peer.rank, peer.incarnation)
+                                   : initial_[peer.rank] == peer.incarnation;
+    if (peer.rank != rank() && is_alive(peer.rank) && !admitted) messenger_.send(peer.rank, topic, bytes);
+  }
 }
 
 Result<> PeerTracker::handle_hangs() {

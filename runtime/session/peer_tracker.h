@@ -9,6 +9,7 @@
 #pragma once
 
 #include <functional>
+#include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
@@ -45,6 +46,8 @@ class PeerTracker {
   // In an elastic run, all methods require this lock, except poll(), rank(), size(), is_elastic() and
   // known(). It is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
+  // See Group::greet_joiners().
+  void set_greeting(const std::string& topic, std::string bytes);
   // Keeps views from changing between the calls that publish the buckets of one round.
   void set_publishing(bool publishing) { publishing_ = publishing; }
   // Whether the background thread has handled events since the last poll().
@@ -143,6 +146,7 @@ class PeerTracker {
   CallId agreement_id_;
   std::optional<PeerId> aggregator_;
   std::optional<std::uint32_t> view_;
+  std::map<std::string, std::string> greetings_;  // by topic
   std::set<PeerId> crashed_;       // members whose program has failed, and that have not returned
   std::vector<Event> events_;      // delivered after the lock is released
   bool failure_reported_ = false;  // an error that names the failed peer was returned

@@ -244,6 +244,15 @@ void NodeMembership::offer_state(bool offers) {
   group.greet_joiners(kDonorTopic, offers ? pack_addresses(addresses_) : "");
 }
 
+Result<> NodeMembership::share_eviction() {
+  Group& group = peer_.session->group();
+  const std::string own =
+      group.isolation() ? "a process of this node was evicted: " + group.isolation()->message : "";
+  GOSSAMER_TRY_ASSIGN(const auto reasons, peer_.options.local_group.all_gather(own));
+  if (const std::string reason = std::ranges::max(reasons); !reason.empty()) group.isolate(reason);
+  return {};
+}
+
 // It stops waiting once it sends nothing, because a late node may have asked a member that this one blocks.
 bool NodeMembership::awaits_quorum() {
   if (!former_members_) return false;

@@ -43,6 +43,9 @@ class NodeMembership {
   // Takes the place of Session::poll() between steps. Also sends the state to joining nodes, and agrees on
   // stop requests. A node that has formed the run again waits here for a quorum of the former members.
   Result<> poll();
+  // Isolates all processes if a collective has found one of them evicted. The others would go on to calls
+  // that differ from those of the members, whose results cover other nodes.
+  Result<> share_eviction();
   // Not collective. Sets whether this node offers to be a donor, which poll() does unless the node stops.
   void offer_state(bool offers);
 

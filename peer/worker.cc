@@ -353,6 +353,10 @@ Result<> Worker::average_model() {
   return peer_->gather_model();
 }
 
+Result<> Worker::share_eviction() {
+  return peer_->node_membership ? peer_->node_membership->share_eviction() : Result<>();
+}
+
 bool Worker::can_rejoin(const Error& error) const { return recovery_->can_rejoin(error); }
 
 Result<> Worker::rejoin(Error cause) { return recovery_->rejoin(std::move(cause)); }

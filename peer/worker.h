@@ -180,6 +180,9 @@ class Worker {
   Result<> reset_algorithm();
   // Collective, during training. Overwrites model() with the average, or with the parameter server's model.
   Result<> average_model();
+  // Collective within an elastic node, and otherwise does nothing. Call it after each collective of session()
+  // whose results the node's processes combine. If one of them has been evicted, all then are.
+  Result<> share_eviction();
 
   // Whether rejoin() can repair the error: an eviction, which includes the loss of the quorum, or a bad
   // update.

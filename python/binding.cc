@@ -486,6 +486,7 @@ void bind_training(nb::class_<PythonWorker>& type) {
            [](Self self, std::string name) { self.worker().session().group().set_caller(std::move(name)); });
   type.def("between_steps", blocking(&Worker::between_steps));
   type.def("average_model", blocking(&Worker::average_model));
+  type.def("share_eviction", blocking(&Worker::share_eviction));
   type.def("flush", blocking(&Worker::flush));
   type.def("check_model", blocking(&Worker::check_model));
   type.def("accept_model", blocking(&Worker::accept_model));

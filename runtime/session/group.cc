@@ -176,8 +176,16 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
   return {};
 }
 
-bool Group::is_isolated_by(const Error& error) const {
-  return error.code == Errc::evicted && position_.stage == SessionStage::training && !state_.is_initial();
+bool Group::is_isolated_by(const Error& error) {
+  if (error.code != Errc::evicted || position_.stage != SessionStage::training || state_.is_initial())
+    return false;
+  isolation_ = error;
+  return true;
+}
+
+void Group::isolate(const std::string& reason) {
+  const auto turn = peers_.exclude_background();
+  if (!isolation_) peers_.withdraw(isolation_.emplace(Error{Errc::evicted, reason}));
 }
 
 }  // namespace gossamer

@@ -64,6 +64,11 @@ class Group {
   // Returns every peer's bytes by rank. Sizes may differ. The entries of absent peers are empty.
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
 
+  // The eviction because of which a collective of this session has covered only this peer, if any.
+  const std::optional<Error>& isolation() const { return isolation_; }
+  // Makes a member of an elastic run behave as if it had been evicted, and the others continue without it.
+  void isolate(const std::string& reason);
+
   // For asynchronous peers that share their work: adds `offset` to this peer's number of steps wherever it is
   // compared with those of the others, as for the collectives of an elastic run.
   void set_step_offset(std::int64_t offset);
@@ -110,10 +115,10 @@ class Group {
   // An evicted peer completes collectives alone. Its next step reports the eviction, because the caller can
   // replace its state and rejoin there.
   template <class T>
-  bool is_isolated(const Result<T>& result) const {
+  bool is_isolated(const Result<T>& result) {
     return !result && is_isolated_by(result.error());
   }
-  bool is_isolated_by(const Error& error) const;
+  bool is_isolated_by(const Error& error);
   Result<> require_fixed(std::string_view operation, Errc code) const;
   Result<> leave_if_run_missed();
   Result<> check_collective(std::string_view call) const;
@@ -128,6 +133,7 @@ class Group {
   WaitLoop& wait_;
   Collectives& collectives_;
   const AlgorithmState& state_;
+  std::optional<Error> isolation_;
 };
 
 }  // namespace gossamer

@@ -224,6 +224,7 @@ Result<> PeerTracker::poll(bool between_steps) {
 }
 
 Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool between_steps, bool in_background) {
+  if (withdrawal_) return Failure(*withdrawal_);
   std::vector<PeerId> departed;
   if (has_events) {
     const std::vector<Death> deaths = world_.control->deaths();
@@ -468,6 +469,11 @@ Error PeerTracker::diagnose(Error error) {
   return error;
 }
 
+void PeerTracker::withdraw(const Error& error) {
+  withdrawal_ = error;
+  messenger_.send(kAllPeers, kAbortedTopic, error.message.substr(0, kBroadcastLimit));
+}
+
 void PeerTracker::abort(const Error& error) {
   if (world_.watchdog) world_.watchdog->stop();
   // Every peer sees the failures that the control plane reports. A failure that only this peer's transport
@@ -475,7 +481,7 @@ void PeerTracker::abort(const Error& error) {
   const bool lost_peer = error.code == Errc::peer_gone;
   const bool own_fault = !lost_peer && error.code != Errc::interrupted && error.code != Errc::timed_out &&
                          error.code != Errc::evicted;
-  if (lost_peer ? !failure_reported_ && !is_elastic() : error.code != Errc::aborted)
+  if (!withdrawal_ && (lost_peer ? !failure_reported_ && !is_elastic() : error.code != Errc::aborted))
     messenger_.send(kAllPeers,
                     error.code == Errc::internal ? kCrashedTopic
                     : own_fault                  ? kFailedTopic

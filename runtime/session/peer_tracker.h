@@ -107,6 +107,8 @@ class PeerTracker {
   Error diagnose(Error error);
   // Sends the reason to the other peers and closes the control plane.
   void abort(const Error& error);
+  // Sends the reason to the other peers, and makes every later poll() fail with it.
+  void withdraw(const Error& error);
   void notify(const Event& event) const;
 
  private:
@@ -147,6 +149,7 @@ class PeerTracker {
   std::optional<PeerId> aggregator_;
   std::optional<std::uint32_t> view_;
   std::map<std::string, std::string> greetings_;  // by topic
+  std::optional<Error> withdrawal_;
   std::set<PeerId> crashed_;       // members whose program has failed, and that have not returned
   std::vector<Event> events_;      // delivered after the lock is released
   bool failure_reported_ = false;  // an error that names the failed peer was returned

@@ -291,6 +291,7 @@ class Communicator:
             self.node.average(values)
         mean = self._average_over_peers(values.view(-1))
         if self.node and self.node.elastic and not sharded:  # a node may have failed in only some averages
+            self._share_eviction()
             self.node.broadcast(mean)
         return mean.view(values.shape).to(tensor.device)
 
@@ -318,6 +319,7 @@ class Communicator:
             except SourceLostError as error:
                 failure = str(error)
         if self.node and self.node.elastic:  # the source may have failed after serving some processes
+            self._share_eviction()
             failure = max(self.node.all_gather(failure))
         if failure:
             raise SourceLostError(failure)
@@ -345,6 +347,7 @@ class Communicator:
             messages = worker.all_gather(message)
             by_local_rank = [messages]
             if self.node:  # each process has heard only from those with its own local rank
+                worker.share_eviction()
                 by_local_rank = self.node.all_gather(messages)
         by_rank = sorted(
             (rank, by_local_rank[local_rank][node])
@@ -385,6 +388,10 @@ class Communicator:
         if self.node:
             return self.node.slice(vector)
         return vector
+
+    def _share_eviction(self) -> None:
+        with self.worker() as worker:
+            worker.share_eviction()
 
     def _average_over_peers(self, values: Tensor) -> Tensor:
         mean = torch.empty_like(values, device=self._runtime_device)

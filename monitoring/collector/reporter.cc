@@ -362,6 +362,8 @@ Result<> Reporter::load(Reader& from) {
 void Reporter::event(const Event& event) {
   if (event.kind == Event::Kind::aggregator) return;  // the new aggregator logs this
   const std::optional<Incident::Kind> kind = incident_kind(event.kind);
+  // No successor of the aggregator will log the cause in time.
+  if (event.kind == Event::Kind::quorum_lost) log_unrecorded_changes();
   if (event.kind >= Event::Kind::hung) {
     log_.warn("{}", event.text);
     if (kind) add_incident({*kind, event.peer, event.text, steps_});
@@ -378,7 +380,7 @@ void Reporter::event(const Event& event) {
   if (kind && aggregator_)
     add_incident({*kind, event.peer, event.text, steps_});
   else if (kind && (event.peer == known_aggregator_ || !unrecorded_changes_.empty()))
-    unrecorded_changes_.push_back({*kind, event.peer, event.text, steps_});
+    unrecorded_changes_.push_back(observe({*kind, event.peer, event.text, steps_}));
   if (!aggregator_) return;
   if (event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
       event.kind == Event::Kind::aborted) {
@@ -394,21 +396,49 @@ double Reporter::run_seconds() const {
   return aggregator_ ? aggregator_->run_seconds(rank_, elapsed()) : elapsed();
 }
 
+Reporter::Observed Reporter::observe(Incident incident) const {
+  incident.seconds = detached_at_ && !session_ ? detached_at_->seconds : run_seconds();
+  return {std::move(incident), clock_.now()};
+}
+
+void Reporter::log_unrecorded_changes() {
+  for (Observed& change : unrecorded_changes_)
+    if (!std::exchange(change.logged, true)) log_.warn("{}", change.incident.text);
+}
+
 void Reporter::add_incident(Incident incident) {
-  if (!aggregator_) return unsent_incidents_.push_back(std::move(incident));
-  incident.seconds = run_seconds();
+  if (!aggregator_) return unsent_incidents_.push_back(observe(std::move(incident)));
+  record_incident(std::move(incident), Duration());
+}
+
+// Both estimates of the time can only be too early: the observer's clock lacks the time before it joined, and
+// the age includes any time without a quorum, in which the run's clock stood still.
+void Reporter::record_incident(Incident incident, Duration age) {
+  const double now = run_seconds();
+  incident.seconds = std::min(now, std::max(incident.seconds, now - seconds(age)));
   aggregator_->add_incident(incident);
   for (const auto& observer : observers_) observer->incident(incident);
 }
 
 Result<> Reporter::exchange_incidents() {
   if (!session_->group().member(*known_aggregator_)) return {};
-  for (const Incident& incident : std::exchange(unsent_incidents_, {}))
-    GOSSAMER_TRY(session_->group().send(*known_aggregator_, messages::kIncident, to_json_line(incident)));
+  for (const Observed& observed : std::exchange(unsent_incidents_, {})) {
+    const Duration age = clock_.now() - observed.at;
+    if (aggregator_) {
+      record_incident(observed.incident, age);
+      continue;
+    }
+    Writer message;
+    message.put(age.count());
+    message.text(to_json_line(observed.incident));
+    GOSSAMER_TRY(session_->group().send(*known_aggregator_, messages::kIncident, message.string()));
+  }
   if (!aggregator_) return {};
   for (const auto& [peer, bytes] : session_->group().receive(messages::kIncident)) {
-    GOSSAMER_TRY_ASSIGN(Incident incident, parse_incident(bytes));
-    add_incident(std::move(incident));
+    Reader reader(bytes);
+    const Duration age(reader.get<Duration::rep>());
+    GOSSAMER_TRY_ASSIGN(Incident incident, parse_incident(reader.text()));
+    record_incident(std::move(incident), age);
   }
   return {};
 }
@@ -446,10 +476,9 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
   else
     GOSSAMER_TRY(aggregator_->open(takes_over ? RecordWriter::Start::resume : RecordWriter::Start::fresh));
   if (takes_over) {
-    for (const Incident& change : unrecorded_changes_) {
-      log_.warn("{}", change.text);
-      add_incident(change);
-    }
+    log_unrecorded_changes();
+    for (const Observed& change : unrecorded_changes_)
+      record_incident(change.incident, clock_.now() - change.at);
     log_.warn("peer {} is now the metrics aggregator{}", session_->group().rank(),
               setup_.out.empty() ? "" : " and writes to " + setup_.out);
   }

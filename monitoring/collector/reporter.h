@@ -156,7 +156,16 @@ class Reporter final : public SessionObserver {
   SessionStats stats() const;  // includes the totals before a checkpoint
   Result<> exchange_status_reports();
   double run_seconds() const;
+  // An incident whose `seconds` are those of the peer that has observed it.
+  struct Observed {
+    Incident incident;
+    Time at;
+    bool logged = false;
+  };
+  Observed observe(Incident incident) const;
+  void log_unrecorded_changes();
   void add_incident(Incident incident);
+  void record_incident(Incident incident, Duration age);
   Result<> exchange_incidents();
   void show_progress();
   IntervalRecord counters(std::uint64_t step) const;
@@ -234,9 +243,9 @@ class Reporter final : public SessionObserver {
   std::string packed_summary_;               // resent to a new aggregator
   std::optional<std::int64_t> old_summary_;  // its modification time at the first begin(), or 0
 
-  std::vector<Incident> unsent_incidents_;  // held until an aggregator is reachable
+  std::vector<Observed> unsent_incidents_;  // held until an aggregator is reachable
   // Membership changes since the aggregator failed. All peers see them, and its successor records them.
-  std::vector<Incident> unrecorded_changes_;
+  std::vector<Observed> unrecorded_changes_;
 };
 
 }  // namespace gossamer

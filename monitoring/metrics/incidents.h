@@ -42,7 +42,7 @@ struct Incident {
   PeerId peer = 0;  // the affected peer; for incidents of the whole run, the reporting peer
   std::string text;
   std::uint64_t step = 0;  // of the reporting peer, or of the checkpoint
-  double seconds = 0;      // training time at which the metrics aggregator recorded it
+  double seconds = 0;      // training time at which a peer noticed it
 
   std::string_view kind_name() const { return kKindNames[static_cast<std::size_t>(kind)]; }
   bool is_fault() const { return kind < Kind::join; }

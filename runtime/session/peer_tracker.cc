@@ -24,6 +24,8 @@ constexpr std::string_view kCrashedTopic = "crashed";  // the sender's program f
 constexpr std::string_view kFailedTopic = "failed";    // the sender failed with another local error
 constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped or lost another peer
 
+constexpr std::string_view kContinuing = "; continuing without it";
+
 }  // namespace
 
 Result<> PeerTracker::rendezvous() {
@@ -274,7 +276,7 @@ Result<> PeerTracker::handle_death(Engine& engine, const Death& death) {
     if (is_elastic()) text += "; it had not finished broadcasting the initial model";
     return fail(Errc::peer_gone, std::move(text));
   }
-  events_.push_back({Event::Kind::died, death.rank, text + "; continuing without it"});
+  events_.push_back({Event::Kind::died, death.rank, text + std::string(kContinuing)});
   peer.incarnation = death.incarnation;
   remove(engine, death.rank, Presence::failed);
   return {};
@@ -351,8 +353,8 @@ Result<> PeerTracker::handle_aborts(Engine& engine) {
                                   roster_.peers[peer].host, reason));
         }
       }
-      events_.push_back({Event::Kind::aborted, peer,
-                         fmt::format("peer {} aborted: {}; continuing without it", peer, reason)});
+      events_.push_back(
+          {Event::Kind::aborted, peer, fmt::format("peer {} aborted: {}{}", peer, reason, kContinuing)});
       remove(engine, peer, Presence::aborted);
     }
   }
@@ -372,7 +374,7 @@ Result<> PeerTracker::handle_departure(Engine& engine, PeerId peer) {
     failure_reported_ = true;
     return fail(Errc::peer_gone, "peer 0 left before all peers had started");
   }
-  events_.push_back({Event::Kind::left, peer, fmt::format("peer {} has left; continuing without it", peer)});
+  events_.push_back({Event::Kind::left, peer, fmt::format("peer {} has left{}", peer, kContinuing)});
   remove(engine, peer, Presence::left);
   return {};
 }
@@ -435,8 +437,11 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
   }
   if (!elastic_->error() || shutting_down_ || missed_run()) return {};
   Error error = *elastic_->error();
-  if (error.code == Errc::evicted && !std::exchange(failure_reported_, true))
+  if (error.code == Errc::evicted && !std::exchange(failure_reported_, true)) {
+    for (Event& event : events_)  // this peer does not continue after all
+      if (event.text.ends_with(kContinuing)) event.text.resize(event.text.size() - kContinuing.size());
     events_.push_back({Event::Kind::quorum_lost, rank(), error.message});
+  }
   if (error.code == Errc::timed_out) error.code = Errc::evicted;
   return Failure(std::move(error));
 }

@@ -321,6 +321,26 @@ def test_process_that_runs_out_of_data_loses_no_correction(leaving):
     assert_close(gossamer.launch(run, 6, True)[1], gossamer.launch(run, 6, False)[1])
 
 
+def test_process_that_misses_the_second_update_of_a_step_loses_no_correction():
+    def run(lookahead):
+        node, model = gossamer.node_group(2), nn.ParameterList([torch.zeros(2000), torch.zeros(1000)])
+        optimizers = [torch.optim.SGD([parameter], lr=0.1, momentum=0.5) for parameter in model]
+        torch.manual_seed(rank())
+        settings = {"exact_steps": 0, "mixing": {"lookahead": lookahead}, "out": None}
+        with gossamer.join(model, optimizers, node_group=node, **settings) as gossip:
+            for step in gossip.steps(8):
+                model.zero_grad()
+                for parameter, optimizer in zip(model, optimizers, strict=True):
+                    if (rank(), step) == (1, 4) and optimizer is optimizers[1]:
+                        gossip.skip_step()
+                        break
+                    parameter.dot(torch.randn(len(parameter))).backward()
+                    optimizer.step()
+        return flat(model)
+
+    assert_close(*gossamer.launch(lambda: [run(True), run(False)], 4)[0])
+
+
 def test_rejects_an_invalid_momentum():
     def run():
         model = initial_model()

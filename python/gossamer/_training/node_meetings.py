@@ -73,6 +73,7 @@ class NodeMeetings:
             self._follows = not node.wrappers
         self._pending: Meeting | None = None  # announces a reduction that has not sent anything yet
         self._status = _Status(0)
+        self._share_corrections: Callable[[], None] | None = None  # set while only their owners have them
         self._finishing = False
         self._last_boundary: tuple[int, int] | None = None
 
@@ -92,6 +93,7 @@ class NodeMeetings:
             revised = self._reducer.finish()
             if revised & self._early.taken:
                 self._early.discard()
+        self._complete_lookahead()
         self._status = (self._status | _Status.CONTRIBUTED) & ~_Status.DISCARDED
 
     def note_discarded(self) -> None:
@@ -108,16 +110,28 @@ class NodeMeetings:
         if any(statuses):  # only the followers announce a status
             self._group.all_gather(name)
 
-    def all_update(self) -> bool:
+    def all_update(self, share_corrections: Callable[[], None]) -> bool:
         """Call before a lookahead. Returns whether all processes are about to make the same update.
 
         Otherwise none may look ahead. The copy of the model in ``end_step()`` would erase its correction, and
         it would wait for other nodes while the rest of its own does not answer them.
+
+        Args:
+            share_corrections: Gathers the slices. It is called if the step has another reduction, because a
+                process that misses that one causes such a copy too.
         """
         if not self._follows:
             return True
         calls, statuses = self._meet(Call.UPDATE)
-        return set(calls) == {Call.UPDATE} and not any(_Status.MISSED in status for status in statuses)
+        if set(calls) != {Call.UPDATE} or any(_Status.MISSED in status for status in statuses):
+            return False
+        self._share_corrections = share_corrections
+        return True
+
+    def _complete_lookahead(self) -> None:
+        share, self._share_corrections = self._share_corrections, None
+        if share:
+            share()
 
     def end_step(self, has_updated: bool) -> None:
         """Call before the exchange. Afterwards, all processes of the node have the same model."""
@@ -250,6 +264,7 @@ class NodeMeetings:
                 stack.enter_context(self._without_gradients())
             self._status |= _Status.MISSED
             self._reducer.finish()
+            self._complete_lookahead()
             self._reduce_over_peers()
 
     @contextlib.contextmanager
@@ -266,6 +281,7 @@ class NodeMeetings:
 
     def _copy_model_to_lagging(self, statuses: list[_Status]) -> None:
         """Gives all processes the model and the estimates of the first one that has done the most."""
+        self._share_corrections = None  # the exchange gathers the slices
         lags = [status & (_Status.SKIPPED | _Status.MISSED) for status in statuses]
         if set(lags) in ({_Status(0)}, {_Status.SKIPPED}):  # all have done the same
             return

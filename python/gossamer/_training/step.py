@@ -265,9 +265,15 @@ class TrainingStep:
         if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
             return
         momenta = self._optimizers.momenta()
-        if any(momenta.values()) and self.sync.node.all_update():
+        if any(momenta.values()) and self.sync.node.all_update(self._share_corrections):
             with self._replica.copies.following():
                 comm.begin_update(momenta)
+
+    def _share_corrections(self) -> None:
+        """Collective within a node: gives all processes what ``_look_ahead()`` has applied to each slice."""
+        with self._replica.copies.following(), self._comm.worker(recoverable=False):
+            self._comm.push_model()
+            self._comm.pull_model()
 
     def cancel_update(self, optimizer: Optimizer, update: Update | None, is_outermost: bool) -> None:
         """Undoes ``before_update()``, because the optimizer has failed or runs its closure again."""

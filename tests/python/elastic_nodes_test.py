@@ -58,7 +58,7 @@ class Witness:
         self.received = state
 
 
-def train_until_done(algorithm="auto", sharded=True, **settings):
+def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings):
     dist.init_process_group("gloo")
     model = mlp(norm=True)
     if sharded:
@@ -92,7 +92,16 @@ def train_until_done(algorithm="auto", sharded=True, **settings):
             die_if_ordered("round")  # the exchange is still running in the background
             witness.step = gossip.step
             time.sleep(0.1)
-            members, done = zip(*gossip.all_gather((gossip.rank, Path("done").exists())), strict=True)
+            if evaluates:
+                if takes(f"suspend-{gossip.rank}"):
+                    os.kill(os.getpid(), signal.SIGSTOP)
+                with gossip.averaged_model():  # compares, fetches and averages the buffers
+                    pass
+            orders = gossip.all_gather((gossip.rank, Path("done").exists(), Path("pause").exists()))
+            members, done, pause = zip(*orders, strict=True)
+            while any(pause) and Path("pause").exists():
+                Path(f"paused-{gossip.rank}").touch()
+                time.sleep(0.02)
             with open(f"steps-{gossip.rank}", "a") as file:
                 file.write(json.dumps([gossip.step, members]) + "\n")
             if any(done):
@@ -104,9 +113,14 @@ def train_until_done(algorithm="auto", sharded=True, **settings):
 class Nodes(Job):
     """Gives each node its own torch.distributed world. The keys of ``processes`` are ranks in the run."""
 
-    def launch(self, count, *args, **settings):
+    def launch(self, count, *args, log=None, **settings):
+        def run():
+            if log:  # capfd would lose what the processes write while it is read
+                os.dup2(os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND), 2)
+            train_until_done(*args, **settings)
+
         self.count = count
-        self.function = lambda: train_until_done(*args, **settings)
+        self.function = run
         for node in range(count):
             self.start_node(node)
         self.wait_for_nodes(*range(count))
@@ -206,6 +220,20 @@ def test_kill_during_a_checkpoint_and_restart_of_the_job(nodes):
     assert reached - 6 <= resumed and resumed % 3 == 0
 
 
+def test_node_learns_of_its_donor_while_that_computes(nodes):
+    """Each further step boundary that it had to wait for would cost it a step."""
+    nodes.launch(3, log="log")
+    nodes.kill(*nodes.ranks(2))
+    nodes.wait_for_nodes(0, 1)
+    Path("pause").touch()
+    wait_until(lambda: all(Path(f"paused-{process}").exists() for process in nodes.ranks(0, 1)))
+    nodes.start_node(2)
+    wait_until(lambda: read("log").count("requesting the model") >= SIZE)
+    Path("pause").unlink()
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+
+
 def test_kill_during_a_recovery(nodes):
     """First the joining node loses a process, and then its donor does."""
     nodes.launch(3)
@@ -231,11 +259,24 @@ def test_bad_update_of_one_shard_replaces_the_state_of_its_node(nodes):
     assert_never_restarted(nodes, 0)
 
 
+def test_eviction_of_one_process_during_an_evaluation(nodes):
+    """Its sibling is still a member, but must not go on to other collectives than the remaining nodes."""
+    nodes.launch(3, log="log", evaluates=True, timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
+    wait_until(lambda: len(history(0)) > 3)
+    Path("suspend-5").touch()
+    wait_until(lambda: f"(pid {nodes.processes[5].pid}) is gone" in read("log"))
+    os.kill(nodes.processes[5].pid, signal.SIGCONT)
+    wait_until(lambda: origins(4) or any(map(nodes.has_exited, range(3))))
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+
+
 def test_node_without_a_quorum_forms_the_run_again(nodes):
-    nodes.launch(2, timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
+    nodes.launch(2, log="log", timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
     wait_until(lambda: len(history(2)) > 3)
     nodes.kill(*nodes.ranks(0))
     wait_until(lambda: list(Path("checkpoints").glob("*/manifest-1.local-1.json")))
+    assert "is gone" in read("log"), "the cause must appear before the node waits"
     nodes.restart(0)
     nodes.finish()
     assert origins(0)[0][0] == "1" and not origins(2)

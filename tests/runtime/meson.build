@@ -16,7 +16,7 @@ session_test = executable('session_test',
   'session/agreement_test.cc', 'session/barrier_test.cc', 'session/collectives_test.cc',
   'session/device_test.cc', 'session/elastic_test.cc', 'session/engine_driver_test.cc', 'session/gpu_test.cc',
   'session/handshake_test.cc', 'session/jitter_test.cc', 'session/session_test.cc', 'session/state_test.cc',
-  'session/update_guard_test.cc',
+  'session/spill_buffer_test.cc', 'session/update_guard_test.cc',
   override_options: unoptimized, dependencies: [runtime_dep, cuda_dep, gtest_dep, gmock_dep])
 gtests += {'program': session_test, 'except': ['*SessionOnADevice.*', '*OnAGpu.*'], 'tests': {
   'engine-driver': ['EngineDriver.*'],

@@ -1,23 +1,26 @@
 """One process of goodput.py. It trains until it is killed, and its node logs one JSON line per step."""
 
+import contextlib
+import datetime
 import itertools
 import json
 import os
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-STARTED = time.monotonic()  # importing PyTorch is part of the start-up
-
-import torch  # noqa: E402
-import torch.distributed as dist  # noqa: E402
-from torch import nn  # noqa: E402
-from torch.distributed.device_mesh import init_device_mesh  # noqa: E402
-from torch.distributed.fsdp import fully_shard  # noqa: E402
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 
 LAYERS = 8
 EXACT_STEPS = 2
+# A survivor whose all-reduce does not notice the kill waits this long, and by default for 60 s.
+GLOO_TIMEOUT = datetime.timedelta(seconds=5)
 
 
 def sleep_until(deadline: float) -> None:
@@ -37,17 +40,23 @@ class Training:
         torch.manual_seed(0)
         self.model = nn.Sequential(*(nn.Linear(job["width"], job["width"]) for _ in range(LAYERS)))
         for module in *self.model, self.model:
-            fully_shard(module, mesh=mesh)
-        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5)
+            fully_shard(module, mesh=mesh, reshard_after_forward=False)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-5, fused=True)
         torch.seed()
 
-    def backward(self) -> None:
+    @contextlib.contextmanager
+    def computing(self) -> Iterator[None]:
+        """Runs the forward and backward pass and then the block, and pads them to the time on a GPU."""
         ready = time.monotonic() + self.job["step_time"]
-        inputs = torch.randn(4, self.job["width"])
-        loss = (self.model(inputs) - inputs).square().mean()
+        inputs = torch.randn(1, self.job["width"])
         self.optimizer.zero_grad()
-        sleep_until(ready)  # stands for the time on a GPU
-        loss.backward()
+        (self.model(inputs) - inputs).square().mean().backward()
+        yield
+        sleep_until(ready)
+
+    def backward(self) -> None:
+        with self.computing():
+            pass
 
     def log(self, step: int) -> None:
         if os.environ["LOCAL_RANK"] == "0":
@@ -57,7 +66,8 @@ class Training:
     def shards(self) -> list[torch.Tensor]:
         """Returns this process's part of the weights and of the optimizer's state, which it may create."""
         tensors = []
-        for parameter in self.model.parameters():
+        # During a pass, when torchft may call this, the model has its unsharded parameters instead.
+        for parameter in self.optimizer.param_groups[0]["params"]:
             state = self.optimizer.state[parameter]
             if not state:
                 zeros = torch.zeros_like(parameter)
@@ -80,7 +90,7 @@ def train_gossamer(training: Training, job: dict[str, Any]) -> None:
         GOSSAMER_PEERS=str(job["nodes"]),
         GOSSAMER_RENDEZVOUS=job["rendezvous"],
     )
-    settings = {"membership": {"mode": "elastic"}, "exact_steps": EXACT_STEPS, "out": None}
+    settings = {"membership": {"mode": "elastic"}, "exact_steps": EXACT_STEPS, "out": "out"}
     with gossamer.join(training.model, training.optimizer, node_group=dist.group.WORLD, **settings) as gossip:
         gossip.resume("checkpoints")
         for step in gossip.steps(sys.maxsize):
@@ -94,7 +104,7 @@ def train_torchft(training: Training, job: dict[str, Any]) -> None:
 
     training.shards()  # creates the optimizer's state before another thread can ask for it
     manager = Manager(
-        ProcessGroupGloo(),
+        ProcessGroupGloo(timeout=GLOO_TIMEOUT),
         load_state_dict=training.load_shards,
         state_dict=training.shards,
         min_replica_size=1,
@@ -103,11 +113,20 @@ def train_torchft(training: Training, job: dict[str, Any]) -> None:
         hostname="127.0.0.1",
         init_sync=False,
     )
+
+    def reduce(module: nn.Module) -> list[Any]:
+        return [manager.allreduce(parameter.grad.to_local()) for parameter in module.parameters()]
+
+    def backward() -> None:
+        # As with FSDP2's all-reduce hook, all layers but the first overlap with the backward pass.
+        with training.computing():
+            works = reduce(nn.ModuleList(list(training.model)[1:]))
+        for work in works + reduce(training.model[0]):
+            work.wait()
+
     while True:
         manager.start_quorum()
-        training.backward()
-        for work in [manager.allreduce(p.grad.to_local()) for p in training.model.parameters()]:
-            work.wait()
+        backward()
         contributes = manager.is_participating()  # a node that heals sends zeros
         if manager.should_commit():
             training.optimizer.step()
@@ -138,15 +157,12 @@ def train_hsdp(training: Training, job: dict[str, Any]) -> None:
                 path.unlink()
 
 
-def main() -> None:
-    job = json.loads(sys.argv[1])
+def main(job: dict[str, Any]) -> None:
+    """Joins ``job["delay"]`` seconds after the call, which stands for starting Python and loading a model."""
+    started = time.monotonic()
     torch.set_num_threads(1)
     dist.init_process_group("gloo")
     training = Training(job)
-    sleep_until(STARTED + job["startup"])
+    sleep_until(started + job["delay"])
     train = {"gossamer": train_gossamer, "torchft": train_torchft, "hsdp": train_hsdp}[job["system"]]
     train(training, job)
-
-
-if __name__ == "__main__":
-    main()

@@ -14,6 +14,7 @@ import torch
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.append(str(ROOT))
 
+from benchmarks import goodput  # noqa: E402
 from benchmarks.training import report, stopwatch  # noqa: E402
 from benchmarks.training.cache import Cache  # noqa: E402
 from benchmarks.training.methods import METHODS  # noqa: E402
@@ -218,15 +219,41 @@ def test_traffic(tmp_path):
     assert traffic["DDP"] / traffic["Gossamer DiLoCo"] >= 50
 
 
+def test_goodput_counts_lost_and_repeated_steps():
+    def steps(node, times, numbers):
+        return [goodput.Step(time, node, number) for time, number in zip(times, numbers, strict=True)]
+
+    kills = [goodput.Kill(5, 1, 0)]
+    start = [-2, 0, 2, 4]
+    # Node 0 pauses for 2 s, and node 1 misses four steps.
+    elastic = steps(0, [*start, 6, *range(10, 22, 2)], range(3, 14))
+    elastic += steps(1, [*start, 16, 18, 20], [3, 4, 5, 6, 11, 12, 13])
+    assert goodput.evaluate("torchft", elastic, kills, 21) == (14, 20, 2, 11, 2)
+    assert goodput.evaluate("gossamer", elastic, kills, 21).useful == 13
+    # Both nodes repeat two steps.
+    restarted = [step for node in (0, 1) for step in steps(node, [*start, 16, 18, 20], [3, 4, 5, 6, 5, 6, 7])]
+    assert goodput.evaluate("hsdp", restarted, kills, 21) == (6, 20, 2, 11, 10)
+
+
 @pytest.mark.long
-def test_goodput():
-    systems = ["gossamer", "hsdp", *["torchft"] * bool(importlib.util.find_spec("torchft"))]
-    arguments = "--nodes 2 --kills 1 --interval 40 --startup 0 --width 32 --checkpoint-steps 5 --systems"
-    command = [sys.executable, ROOT / "benchmarks/goodput.py", *arguments.split(), *systems]
-    lines = subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.splitlines()
-    useful = {line.split("|")[1].strip(): int(line.split("|")[2]) for line in lines[2:]}
-    assert len(useful) == len(systems)
-    assert all(0 < steps <= 2 * 14 for steps in useful.values())  # steps sleep, so load cannot break this
+def test_goodput(tmp_path):
+    titles = {"gossamer": "Gossamer, elastic", "hsdp": "HSDP, restarted"}
+    if importlib.util.find_spec("torchft"):
+        titles["torchft"] = "torchft, HSDP"
+    arguments = "--kills 1 --interval 20 --startup 0 --step-time 1 --width 32 --checkpoint-steps 5 --systems"
+    command = [
+        sys.executable,
+        ROOT / "benchmarks/goodput.py",
+        "--cache",
+        tmp_path,
+        *arguments.split(),
+        *titles,
+    ]
+    table = subprocess.check_output(command, text=True)
+    useful = {line.split("|")[1].strip(): int(line.split("|")[2]) for line in table.splitlines()[2:]}
+    assert list(useful) == list(titles.values())
+    assert all(0 < steps <= 3 * 21 for steps in useful.values())  # a step sleeps for a second
+    assert subprocess.check_output(command, text=True) == table
 
 
 @pytest.mark.full

@@ -4,7 +4,8 @@
 Every process joins, trains with AdamW, evaluates, saves a checkpoint and finishes. The table shows the worst
 process's resident-set high-water mark in each phase, in multiples of the fp32 model size, and its time. The
 mark includes the model, gradients and optimizer, but not the interpreter and libraries. Exits with status 1
-if a case exceeds the limit.
+if a case exceeds the limit. With --elastic, the last peer also loses its state after training, and recovers
+from another one.
 """
 
 import argparse
@@ -17,7 +18,7 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -29,7 +30,7 @@ import gossamer
 
 M_MMAP_THRESHOLD = -3
 PR_SET_THP_DISABLE = 41
-PHASES = "Join", "Train", "Evaluate", "Save", "Finish"
+PHASES = "Join", "Train", "Recover", "Evaluate", "Save", "Finish"
 LIMIT = 1.15  # relative to the peak of PyTorch alone
 # With fewer processes per peer, each may also hold its share of the default's references.
 PROCESSES_WITHIN_LIMIT = 8
@@ -97,6 +98,20 @@ class LanguageModel(nn.Module):
         return self.model(tokens, labels=tokens).loss
 
 
+def recover(gossip: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    """Gives the last process a bad update, and trains until its peer is a member again."""
+    spoils = gossip.rank == dist.get_world_size() - 1
+    for _ in gossip.steps(sys.maxsize):
+        optimizer.zero_grad()
+        model(gossip.rank).backward()
+        if spoils:
+            cast(Tensor, next(model.parameters()).grad).fill_(math.nan)
+            spoils = False
+        optimizer.step()
+        if len(gossip.all_gather(None)) == dist.get_world_size():
+            return
+
+
 def run_job(settings: Settings, args: argparse.Namespace, mesh: Any, directory: str) -> Result:
     """Runs all phases."""
     take_peak()
@@ -123,6 +138,7 @@ def run_job(settings: Settings, args: argparse.Namespace, mesh: Any, directory: 
             node_group=group,
             transport={"backend": "ucx", "ucx_tls": "tcp,self"},  # so that the peers share no pages
             timeouts={"join": "10 min", "stall": "10 min"},
+            membership={"mode": "elastic" if args.elastic else "fixed"},
             **settings,
         )
     elif not mesh:
@@ -131,11 +147,16 @@ def run_job(settings: Settings, args: argparse.Namespace, mesh: Any, directory: 
 
     with torch.no_grad():
         losses = [model(0).item()]
-    for _ in range(args.steps):
+    for _ in gossip.steps(args.steps) if gossip and args.elastic else range(args.steps):
         optimizer.zero_grad()
         model(rank).backward()
         optimizer.step()
     end_phase()
+
+    if args.elastic:
+        if gossip:
+            recover(gossip, model, optimizer)
+        end_phase()
 
     with gossip.averaged_model() if gossip else contextlib.nullcontext(), torch.no_grad():
         losses.append(model(0).item())
@@ -189,6 +210,7 @@ def main() -> int:
     parser.add_argument("--mib", type=int, default=128, help="size of the synthetic model in fp32")
     parser.add_argument("--dtype", choices=["float32", "bfloat16"], default="float32")
     parser.add_argument("--steps", type=int, default=3)
+    parser.add_argument("--elastic", action="store_true", help="also measure a recovery")
     group = parser.add_mutually_exclusive_group()
     group.add_argument(
         "--shards", type=int, default=1, help="FSDP2 processes per peer; the baseline is then HSDP"
@@ -202,8 +224,9 @@ def main() -> int:
     if args.model:
         LanguageModel(args.model, torch.float32)  # download and import once, before forking
 
+    phases = [phase for phase in PHASES if args.elastic or phase != "Recover"]
     print(
-        f"| Case | {' | '.join(PHASES)} | Peak / PyTorch | Loss |\n{'|---' * (len(PHASES) + 3)}|", flush=True
+        f"| Case | {' | '.join(phases)} | Peak / PyTorch | Loss |\n{'|---' * (len(phases) + 3)}|", flush=True
     )
     baseline, exceeded = 0.0, False
     for name in "pytorch", *args.cases:

@@ -28,8 +28,9 @@ from typing import Any, NamedTuple
 TITLES = {"gossamer": "Gossamer, elastic", "torchft": "torchft, HSDP", "hsdp": "HSDP, restarted"}
 TIMEOUT_S = 300  # for a job to warm up
 WARM_UP_STEPS = 4  # longer than the exact start, so that the kills strike during gossip
-# How long torchft's quorum waits for a node, and thus for a killed one. Its README uses 10 s.
-JOIN_TIMEOUT_MS = 1000
+# torchft's quorum must wait longer than a step, or it keeps dropping the nodes that have just healed. Its
+# README uses these 10 s. The default heartbeat timeout would make it wait 5 s for a killed node.
+LIGHTHOUSE = {"min_replicas": 1, "join_timeout_ms": 10_000, "heartbeat_timeout_ms": 1000}
 # Processes are forked after these imports. Otherwise their start would take as long as the CPUs allow.
 PRELOADED = ["torch._dynamo", "torch.distributed.fsdp", "gossamer._training.gossip", "torchft"]
 # Freed tensors stay in the process, as with a GPU's caching allocator.
@@ -76,7 +77,7 @@ class Job:
         if system == "torchft":
             from torchft.coordination import LighthouseServer
 
-            lighthouse = LighthouseServer(bind="127.0.0.1:0", min_replicas=1, join_timeout_ms=JOIN_TIMEOUT_MS)
+            lighthouse = LighthouseServer(bind="127.0.0.1:0", **LIGHTHOUSE)
             cleanup.callback(lighthouse.shutdown)
             self._settings["lighthouse"] = f"http://127.0.0.1:{lighthouse.address().rpartition(':')[2]}"
         self._worlds = [[node] for node in range(args.nodes)]

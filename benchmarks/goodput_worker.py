@@ -20,7 +20,7 @@ from torch.distributed.fsdp import fully_shard
 LAYERS = 8
 EXACT_STEPS = 2
 # A survivor whose all-reduce does not notice the kill waits this long, and by default for 60 s.
-GLOO_TIMEOUT = datetime.timedelta(seconds=5)
+GLOO_TIMEOUT = datetime.timedelta(seconds=10)
 
 
 def sleep_until(deadline: float) -> None:

@@ -12,6 +12,7 @@
 #include <algorithm>
 #include <csignal>
 #include <cstring>
+#include <functional>
 #include <set>
 #include <sstream>
 #include <string_view>
@@ -43,14 +44,46 @@ constexpr Duration kHeartbeatInterval = std::chrono::seconds(5), kHeartbeatTimeo
 // acknowledged the stop within kStopAckTimeout.
 constexpr Duration kUnresponsiveTimeout = std::chrono::seconds(8), kStopAckTimeout = std::chrono::seconds(3);
 
+// The read end of a pipe, which yields whole lines.
+struct LinePipe {
+  FileDescriptor end;
+  std::string partial;
+
+  // Returns the write end, or an empty descriptor with errno set.
+  FileDescriptor open() {
+    int ends[2];
+    if (::pipe2(ends, O_CLOEXEC) != 0) return {};
+    end = FileDescriptor(ends[0]);
+    ::fcntl(ends[0], F_SETFL, O_NONBLOCK);
+    return FileDescriptor(ends[1]);
+  }
+
+  // Passes each available line to `forward`, without its newline. Closes the pipe at its end.
+  void read(const std::function<void(std::string_view)>& forward) {
+    char piece[16384];
+    while (end) {
+      const ssize_t bytes_read = ::read(end.number(), piece, sizeof piece);
+      if (bytes_read < 0 && errno == EINTR) continue;
+      if (bytes_read < 0) return;  // no more data yet
+      if (bytes_read == 0) end.close();
+      partial.append(piece, static_cast<std::size_t>(bytes_read));
+      std::size_t begin = 0;
+      for (std::size_t stop; (stop = partial.find('\n', begin)) != std::string::npos; begin = stop + 1)
+        forward(std::string_view(partial).substr(begin, stop - begin));
+      partial.erase(0, begin);
+      if (partial.size() > (end ? kMaxLineBytes : 0)) forward(std::exchange(partial, {}));
+    }
+  }
+};
+
 struct Child {
   pid_t pid = -1;
   FileDescriptor pidfd;     // readable once the child has exited
-  FileDescriptor lines;     // read end of its output pipe
+  LinePipe lines;           // its output, which gets a prefix
+  LinePipe own_output;      // rank 0's stdout, unless it inherits that
   FileDescriptor input;     // write end of a remote launcher's stdin
   FileDescriptor reader;    // its read end, kept open so that writing to a dead child does not raise SIGPIPE
   FileDescriptor lifeline;  // see kill_group_at_eof()
-  std::string partial;
   bool alive = false;
   bool kill_sent = false;
   bool stop_requested = false;
@@ -93,6 +126,15 @@ bool is_secondary_failure(const ExitStatus& status) {
 bool kill_group_at_eof(int read_end) {
   return ::fcntl(read_end, F_SETOWN, -::getpid()) == 0 && ::fcntl(read_end, F_SETSIG, SIGKILL) == 0 &&
          ::fcntl(read_end, F_SETFL, O_ASYNC) == 0 && ::fcntl(read_end, F_SETFD, 0) == 0;
+}
+
+// Whether `descriptor` and stdout write to the same file or pipe, as after `2>&1`.
+bool shares_file_with_stdout(int descriptor) {
+  struct stat first {};
+  struct stat second {};
+  return ::isatty(descriptor) == 0 && ::fstat(descriptor, &first) == 0 &&
+         ::fstat(STDOUT_FILENO, &second) == 0 && first.st_dev == second.st_dev &&
+         first.st_ino == second.st_ino;
 }
 
 class Launcher {
@@ -251,15 +293,19 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   for (std::string& variable : variables) environment.push_back(variable.data());
   environment.push_back(nullptr);
 
-  int lines[2];
-  if (::pipe2(lines, O_CLOEXEC) != 0) return start_error(errno);
-  child.lines = FileDescriptor(lines[0]);
-  const FileDescriptor output(lines[1]);
+  const FileDescriptor output = child.lines.open();
+  if (!output) return start_error(errno);
+  // Programs write a line in several pieces, between which those of the other peers would land.
+  const bool owns_stdout = options_.rank_of(index) == 0;
+  const bool relayed =
+      owns_stdout && options_.user_program && shares_file_with_stdout(options_.error_descriptor);
+  const FileDescriptor relay = relayed ? child.own_output.open() : FileDescriptor();
+  if (relayed && !relay) return start_error(errno);
+  const FileDescriptor& standard_output = relayed ? relay : output;
   const FileDescriptor no_input(::open("/dev/null", O_RDONLY | O_CLOEXEC));
   if (!no_input) return start_error(errno);
   if (!options_.hosts.empty()) GOSSAMER_TRY(send_request(index, child));
   const FileDescriptor& input = child.reader ? child.reader : no_input;
-  ::fcntl(child.lines.number(), F_SETFL, O_NONBLOCK);
   int ends[2] = {-1, -1};
   if (options_.user_program && options_.hosts.empty() && ::pipe2(ends, O_CLOEXEC) != 0)
     return start_error(errno);
@@ -274,7 +320,7 @@ Result<> Launcher::start(std::size_t index, Child& child) {
     const bool dies_with_parent = ::prctl(PR_SET_PDEATHSIG, SIGKILL) == 0 && ::getppid() == parent &&
                                   (!lifeline || kill_group_at_eof(lifeline.number()));
     if (dies_with_parent && ::dup2(input.number(), 0) >= 0 && ::dup2(output.number(), 2) >= 0 &&
-        (options_.rank_of(index) == 0 || ::dup2(output.number(), 1) >= 0)) {
+        ((owns_stdout && !relayed) || ::dup2(standard_output.number(), 1) >= 0)) {
       // Otherwise a stop signal before exec would run an inherited handler.
       for (const int signal : {SIGINT, SIGTERM, SIGHUP, SIGUSR1})
         if (signals_.handles(signal)) ::signal(signal, SIG_DFL);
@@ -319,7 +365,7 @@ void Launcher::wait() {
   const Time until = clock_.now() + kDrainTimeout;
   const auto open = [this] {
     return std::any_of(children_.begin(), children_.end(),
-                       [](const Child& child) { return bool(child.lines); });
+                       [](const Child& child) { return child.lines.end || child.own_output.end; });
   };
   while (open() && clock_.now() < until) poll_once(until - clock_.now());
 }
@@ -328,7 +374,8 @@ void Launcher::poll_once(Duration timeout) {
   std::vector<pollfd> watched{{signals_.descriptor(), POLLIN, 0}};
   for (const Child& child : children_) {
     watched.push_back({child.alive ? child.pidfd.number() : -1, POLLIN, 0});
-    watched.push_back({child.lines.number(), POLLIN, 0});
+    watched.push_back({child.lines.end.number(), POLLIN, 0});
+    watched.push_back({child.own_output.end.number(), POLLIN, 0});
   }
   watched.push_back({policies_.number(), POLLIN, 0});
   watched.push_back({has_parent_ ? options_.parent_fd : -1, POLLIN, 0});
@@ -344,9 +391,9 @@ void Launcher::poll_once(Duration timeout) {
   if (policies_) read_policies();
   // Read output first, because the exit report includes a child's last line.
   for (std::size_t i = 0; i < children_.size(); ++i)
-    if (watched[2 * i + 2].revents != 0) read_lines(i, children_[i]);
+    if (watched[3 * i + 2].revents != 0 || watched[3 * i + 3].revents != 0) read_lines(i, children_[i]);
   for (std::size_t i = 0; i < children_.size(); ++i)
-    if (watched[2 * i + 1].revents != 0) reap(i, children_[i]);
+    if (watched[3 * i + 1].revents != 0) reap(i, children_[i]);
   if (signals_.take() > 0) handle_signal(signals_.last());
   if (watched.back().revents != 0) read_from_parent();
 }
@@ -413,24 +460,8 @@ void Launcher::read_from_parent() {
 }
 
 void Launcher::read_lines(std::size_t index, Child& child) {
-  char piece[16384];
-  for (;;) {
-    const ssize_t bytes_read = ::read(child.lines.number(), piece, sizeof piece);
-    if (bytes_read < 0 && errno == EINTR) continue;
-    if (bytes_read < 0) return;  // no more data yet
-    if (bytes_read == 0) break;
-    child.partial.append(piece, static_cast<std::size_t>(bytes_read));
-    std::size_t begin = 0;
-    for (std::size_t end; (end = child.partial.find('\n', begin)) != std::string::npos; begin = end + 1)
-      forward_line(index, std::string_view(child.partial).substr(begin, end - begin));
-    child.partial.erase(0, begin);
-    if (child.partial.size() > kMaxLineBytes) {
-      forward_line(index, child.partial);
-      child.partial.clear();
-    }
-  }
-  if (!child.partial.empty()) forward_line(index, std::exchange(child.partial, {}));
-  child.lines.close();
+  child.own_output.read([this](std::string_view line) { print(fmt::format("{}\n", line)); });
+  child.lines.read([&](std::string_view line) { forward_line(index, line); });
 }
 
 void Launcher::forward_line(std::size_t index, std::string_view line) {
@@ -520,7 +551,7 @@ void Launcher::reap(std::size_t index, Child& child) {
   finish(child);
   if (child.status.signal == SIGKILL && !child.status.killed)
     child.status.oom_kills = oom_kill_count() - initial_oom_kills_;
-  if (child.lines) read_lines(index, child);
+  read_lines(index, child);
   if (!options_.hosts.empty() && child.status.code > kSignalCode && child.status.code < kSshFailed &&
       child.status.code != exit_code(Errc::interrupted))
     child.status.signal = std::exchange(child.status.code, 0) - kSignalCode;

@@ -16,7 +16,8 @@
 // - When a child exits, the rest of its process group is killed.
 //
 // Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as
-// "[peer 3] " unless the line already has one. See peer_environment.h for the children's environment.
+// "[peer 3] " unless the line already has one. If both are the same file or pipe, a user program's stdout is
+// forwarded by lines too, without a prefix. See peer_environment.h for the children's environment.
 //
 // In a multi-host run (cli/hosts.h), each child is the connection to a remote launcher.
 #pragma once

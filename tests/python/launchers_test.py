@@ -269,8 +269,27 @@ print("finished", flush=True)
     assert run(*gossamer_run(3), sys.executable, "train.py").count("finished\n") == 2
 
 
+def test_lines_stay_whole_in_a_shared_file():
+    """Rank 0 ends its line only after the launcher has forwarded a line of rank 1."""
+    script = """
+    wait_for() { until [ -e "$1" ]; do sleep 0.01; done; }
+    if [ "$GOSSAMER_RANK" = 0 ]; then
+      printf 'first '; touch begun; wait_for forwarded; echo half; printf unended
+    else
+      wait_for begun; echo other
+    fi
+    """
+    launcher = start(*gossamer_run(2), "sh", "-c", script)
+    line = next(line for line in launcher.stdout if "other" in line)
+    Path("forwarded").touch()
+    rest = launcher.stdout.read().splitlines()
+    assert launcher.wait() == 0
+    assert line == "[peer 1] other\n" and rest[:2] == ["first half", "unended"], (line, rest)
+
+
 def test_peers_behind_a_shell_die_with_the_launcher():
-    launcher = start(*gossamer_run(1), "sh", "-c", "sh -c 'echo started; exec sleep 1000'; true")
+    command = [*gossamer_run(1), "sh", "-c", "sh -c 'echo started; exec sleep 1000'; true"]
+    launcher = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
     wait_for_line(launcher, "started")
     launcher.kill()
     output_of(launcher, -signal.SIGKILL)  # returns once the grandchild has closed its output

@@ -31,10 +31,29 @@ Result<bool> gains_from_groups(const ScriptOptions& options, const RunConfig& co
   return leaves_graph_to_preset(options.config_file, {.arguments = options.arguments});
 }
 
+// Whether the ranks were assigned by hand or by a service, which may also start a single process again.
+bool started_individually(const LaunchInfo& launch, const Environment& environment) {
+  return launch.launch.empty() ||
+         (launch.source == "torchrun" && !environment.contains("TORCHELASTIC_RUN_ID"));
+}
+
+// A survey needs all processes, so it must never be repeated by one that joins a run in progress. Such a
+// process could not enter a torch.distributed world that spans the job either.
+std::string obstacle_to_survey(const MembershipOptions& membership, const LaunchInfo& launch,
+                               const Environment& environment, std::size_t world_size) {
+  if (membership.mode != MembershipMode::elastic) return "";
+  std::string cause;
+  if (membership.min_peers > 0 || membership.max_peers > 0)
+    cause = "membership.min_peers and max_peers let single processes join";
+  else if (world_size != launch.peers && membership.restarts > 0)
+    cause = "membership.restarts restarts single processes";
+  else if (world_size != launch.peers && started_individually(launch, environment))
+    cause = "processes that no launcher has started together may join an elastic run at any time";
+  if (cause.empty()) return "";
+  return cause + "; start each host as one member, with its own `torchrun --standalone`";
+}
+
 std::string obstacle_to_groups(const RunConfig& config) {
-  if (config.membership.mode == MembershipMode::elastic)
-    return "the members of an elastic run fail independently; start each host as one member, with its own "
-           "`torchrun --standalone` and node_group=True";
   if (config.control_port != 0 || !config.control_advertise.empty())
     return "each local rank would need its own rendezvous port; remove control.port and control.advertise";
   const Result<> sliced = check_slices(config);
@@ -60,6 +79,7 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
   Log log("rank " + std::to_string(launch.rank), level);
   SessionOptions session = session_options_for(launch);
   session.exchange = config;
+  session.exchange.membership = {};  // all processes must take part, even if the run is elastic
   session.name = config.name;
   session.log = &log;
   session.config_fields = {{"node_group", "None"}};
@@ -72,7 +92,8 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
 
 }  // namespace
 
-Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::string message) {
+Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::size_t world_size,
+                                std::string message) {
   if (options.host) return HostSurvey{};
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
@@ -87,8 +108,11 @@ Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parame
   if (!may_span_hosts(options, launch, environment)) return survey;
   GOSSAMER_TRY_ASSIGN(const RunConfig config, load_script_config(options, launch.peers));
   GOSSAMER_TRY_ASSIGN(const bool gains, gains_from_groups(options, config, environment));
-  if (gains) survey.obstacle = obstacle_to_groups(config);
-  if (!gains || !survey.obstacle.empty()) return survey;
+  if (!gains) return survey;
+  survey.obstacle = obstacle_to_groups(config);
+  if (survey.obstacle.empty())
+    survey.obstacle = obstacle_to_survey(config.membership, launch, environment, world_size);
+  if (!survey.obstacle.empty()) return survey;
 
   GOSSAMER_TRY(exchange_messages(options, config, launch, parameters, std::move(message), survey));
   return survey;

@@ -22,8 +22,10 @@ struct HostSurvey {
 // Collective. Exchanges `message` between all processes if a launcher has started them on several hosts, and
 // the run uses a tuned preset without an explicit graph, or all-reduce with more processes than its ring.
 // Otherwise it does not communicate. `parameters` is the size of the model, which must be the same in all.
+// `world_size` is that of torch.distributed, or 1 if the script does not use it.
 // Errors: those of configure_script() and Control::join().
-Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::string message);
+Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::size_t world_size,
+                                std::string message);
 
 // Exchanges `message` between nodes that each have their own torch.distributed world, and so know each other
 // only through GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS. One process of each node must call it.

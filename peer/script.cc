@@ -28,11 +28,16 @@ Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunC
   LaunchDefaults defaults = launch_defaults(config);
   defaults.alone = true;
   defaults.processes_per_peer = options.node_size;
-  if (!options.node || config.membership.mode == MembershipMode::elastic)
-    return detect_launch_info(options.launch, environment, defaults);
+  if (!options.node) return detect_launch_info(options.launch, environment, defaults);
+  const auto launched = detect_launch_info({}, environment, {.alone = true});
+  const auto detect = [&](const LaunchFlags& flags) {
+    auto info = detect_launch_info(flags, environment, defaults);
+    if (info && launched) info->job = launched->job;  // names the output directory
+    return info;
+  };
+  if (config.membership.mode == MembershipMode::elastic) return detect(options.launch);
   const ScriptNode& node = *options.node;
   const std::size_t world_size = node.group.size * node.num_nodes;
-  const auto launched = detect_launch_info({}, environment, {.alone = true});
   // GOSSAMER_RANK and GOSSAMER_PEERS count nodes if each has its own torch.distributed world.
   const bool counts_nodes = launched && launched->source == "environment" &&
                             launched->peers == node.num_nodes && launched->rank == node.node_rank;
@@ -42,11 +47,7 @@ Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunC
         fmt::format("torch.distributed has {} processes, but {} started {}; call init_process_group() for "
                     "all processes, and create each node's group with new_group()",
                     world_size, launched->source, launched->peers));
-  auto info =
-      detect_launch_info({.rank = node.node_rank, .peers = node.num_nodes, .rendezvous = node.rendezvous},
-                         environment, defaults);
-  if (info && launched) info->job = launched->job;  // names the output directory
-  return info;
+  return detect({.rank = node.node_rank, .peers = node.num_nodes, .rendezvous = node.rendezvous});
 }
 
 std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const Layout& layout) {

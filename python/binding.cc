@@ -228,9 +228,9 @@ void bind_options(nb::module_& module) {
                     MembershipMode::elastic;
            })
       .def("survey_hosts",
-           [](Options& options, std::size_t parameters, const std::string& message) {
+           [](Options& options, std::size_t parameters, std::size_t world_size, const std::string& message) {
              if (!options.host) options.interrupted = signal_raised;
-             return call_runtime([&] { return survey_hosts(options, parameters, message); });
+             return call_runtime([&] { return survey_hosts(options, parameters, world_size, message); });
            })
       .def("survey_nodes",
            [](Options& options, const std::string& message) {

@@ -240,7 +240,7 @@ class Options:
         """Whether a vector may consist of several arrays, including 16-bit ones. Resolves the config."""
     def set_stack_dump(self, signal: int, fd: int) -> None: ...
     def is_elastic(self) -> bool: ...
-    def survey_hosts(self, parameters: int, message: str, /) -> HostSurvey:
+    def survey_hosts(self, parameters: int, world_size: int, message: str, /) -> HostSurvey:
         """Collective: exchanges ``message`` if the hosts should become peers. Call it after set_launch()."""
     def survey_nodes(self, message: str, /) -> HostSurvey:
         """Exchanges ``message`` between one process of each node, if nodes have separate process groups."""

@@ -1,6 +1,7 @@
 """The default makes each host one peer. Hosts are emulated by their names; tests/cluster uses namespaces."""
 
 import contextlib
+import multiprocessing
 import os
 import signal
 import socket
@@ -94,6 +95,7 @@ def test_equals_ddp_and_then_one_peer_per_host(hosts):
 def test_which_runs_are_grouped(tmp_path):
     (tmp_path / "plain.yaml").write_text("exact_steps: 5\n")
     (tmp_path / "graph.yaml").write_text("algorithm: auto\ntopology: {family: one-peer-exponential}\n")
+    elastic = {"mode": "elastic"}
     cases = [
         ({}, 2, None),
         ({"algorithm": "auto"}, 2, None),
@@ -106,10 +108,21 @@ def test_which_runs_are_grouped(tmp_path):
         ({"algorithm": "all-reduce"}, 4, None),
         ({"algorithm": "auto", "topology": "one-peer-exponential"}, 4, None),
         ({"config": tmp_path / "graph.yaml"}, 4, None),
-        ({"membership": {"mode": "elastic"}}, 4, "torchrun --standalone"),
+        ({"membership": elastic}, 4, "torchrun --standalone"),
+    ]
+    with_one_world = [
+        ({"membership": elastic}, 2, None),
+        ({"membership": elastic, "algorithm": "ad-psgd", "preset": "tuned"}, 2, None),
+        ({"membership": elastic, "algorithm": "choco-sgd", "preset": "tuned"}, 2, None),
+        ({"membership": elastic, "node_group": False}, 4, None),
+        ({"membership": elastic | {"min_peers": 3}}, 4, "min_peers"),
+        ({"algorithm": "ad-psgd", "preset": "tuned"}, 2, None),
     ]
 
+    have_left = multiprocessing.get_context("fork").Barrier(4)
+
     def check(model, settings, peers, warning):
+        have_left.wait()  # the previous run may use the same rendezvous address
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             with join(model, **settings) as gossip:
@@ -125,9 +138,16 @@ def test_which_runs_are_grouped(tmp_path):
         check(nn.Linear(1, 1), {}, 4, "too few")
         with mock.patch.dict(os.environ, GOSSAMER_ALGORITHM="auto", GOSSAMER_TOPOLOGY="ring"):
             check(mlp(), {}, 4, None)
+        with mock.patch.dict(os.environ, TORCHELASTIC_RUN_ID="gossamer-1"):  # as under `gossamer run`
+            check(mlp(), {"membership": elastic}, 2, None)
+            check(mlp(), {"membership": elastic | {"restarts": 1}}, 4, "restarts single processes")
         for hosts, warning in ("aaab", "1 to 3 processes"), ("abcd", None), ("aaaa", None):
             move_to(hosts)
             check(mlp(), {}, 4, warning)
+        move_to("aabb")
+        dist.init_process_group("gloo")
+        for case in with_one_world:
+            check(mlp(), *case)
 
     launch(run, 4)
 

@@ -18,7 +18,7 @@ from torch import nn
 
 from .._core import Options, Worker
 from .local_group import NodeCollectives
-from .node import NodeAssignment, format_address
+from .node import NodeAssignment, format_address, has_process_group
 from .parameters import trainable_parameters
 
 _CONNECT_TIMEOUT = datetime.timedelta(minutes=5)
@@ -53,6 +53,7 @@ class HostGrouping:
         parameters = trainable_parameters(model)
         device = next(iter(parameters.values())).device
         size = sum(parameter.numel() for parameter in parameters.values())
+        world_size = dist.get_world_size() if has_process_group() else 1
         # Any process may turn out to be the first of its host, which serves the store of the host's group.
         with socket.create_server(("127.0.0.1", 0)) as listener:
             own = _Process(
@@ -62,7 +63,7 @@ class HostGrouping:
                 rendezvous_port=port,
                 store_port=listener.getsockname()[1],
             )
-            survey = options.survey_hosts(size, json.dumps(own))
+            survey = options.survey_hosts(size, world_size, json.dumps(own))
             self._obstacle, self._per_host = survey.obstacle, survey.local_world_size
             processes = [_Process(*json.loads(message)) for message in survey.messages]
             ranks_by_host: dict[str, list[int]] = {}

@@ -421,7 +421,11 @@ class Node:
         has_one_rank = len(ranks) == 1 and None not in ranks
         if has_one_rank and len(self.ranks_by_node) == 1:
             return  # the environment places the node in the run, even if the run starts with only this node
-        options.set_launch(self.node_rank, len(self.ranks_by_node), share_address(port, 0))
+        if self._rendezvous:  # the hosts have been grouped, and a replacement finds them at the job's address
+            rendezvous = os.environ.get("GOSSAMER_RENDEZVOUS") or self._rendezvous
+        else:
+            rendezvous = share_address(port, 0)
+        options.set_launch(self.node_rank, len(self.ranks_by_node), rendezvous)
 
     def _find_other_nodes(self, options: Options, port: int) -> str:
         """Places a node with its own world in the run, and returns the rendezvous of this local rank.

@@ -550,6 +550,35 @@ Result<bool> Checkpointer::start_from(const std::string& directory) {
   return true;
 }
 
+Result<bool> Checkpointer::start_at(std::uint64_t step) {
+  if (resumed_step_ || peer_.session->joining()) return false;
+  if (peer_.has_stepped() || peer_.steps > 0)
+    return fail(Errc::invalid_argument, "start_at() must be called before the first step");
+  const std::string own = std::to_string(step);
+  GOSSAMER_TRY_ASSIGN(auto steps, peer_.options.local_group.all_gather(own));
+  GOSSAMER_TRY_ASSIGN(const auto of_peers, peer_.session->group().all_gather(own));
+  steps.insert(steps.end(), of_peers.begin(), of_peers.end());
+  for (const std::string& other : steps)
+    if (!other.empty() && other != own)  // absent members have no step
+      return fail(Errc::invalid_argument,
+                  fmt::format("this process starts at step {}, but another one at step {}; load the same "
+                              "checkpoint in all processes",
+                              own, other));
+  if (step == 0) return true;
+
+  peer_.set_step(step);
+  GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), step));
+  GOSSAMER_TRY(peer_.progress.resume());
+  GOSSAMER_TRY(peer_.accept_model());
+  if (peer_.is_root())
+    peer_.log.info("continuing from step {} with the state that the script has loaded", step);
+  peer_.reporter->resumed(step);
+  resumed_step_ = step;
+  checks_total_ = true;
+  GOSSAMER_TRY(start_clocks());
+  return true;
+}
+
 // Only the root takes the lock. Directories inside the output directory are covered by its lock.
 Result<std::optional<DirectoryLock>> Checkpointer::lock_directory(const std::string& directory) const {
   const bool covered = !peer_.output_dir().empty() && (directory + "/").starts_with(peer_.output_dir() + "/");

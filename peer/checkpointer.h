@@ -48,6 +48,10 @@ class Checkpointer {
   // Collective, before the first step. Loads only the model of another run's newest checkpoint, which must
   // exist. Returns false, and does nothing, if this job continues its own run.
   Result<bool> start_from(const std::string& directory);
+  // Collective, before the first step and after resume(). Continues at `step` from the state that the program
+  // has loaded by itself. Returns false, and does nothing, if this job continues its own run. Fails with
+  // invalid_argument if the processes pass different steps.
+  Result<bool> start_at(std::uint64_t step);
 
   // Whether a loop that has `completed` of its `total` goes on. Both count `unit`s, such as "steps". It does
   // not if the resumed job had left a loop of at least that total early, and had then finished.

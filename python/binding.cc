@@ -596,6 +596,7 @@ void bind_checkpoints(nb::class_<PythonWorker>& type) {
   type.def("resume", blocking(&Checkpointer::resume));
   type.def("continue_in", blocking(&Checkpointer::continue_in));
   type.def("start_from", blocking(&Checkpointer::start_from));
+  type.def("start_at", blocking(&Checkpointer::start_at));
   type.def("continues_loop",
            [](Self self, std::uint64_t completed, std::uint64_t total, std::string_view unit) {
              return self.worker().checkpoints().continues_loop(completed, total, unit);

@@ -109,6 +109,14 @@ class ExplicitLoop:
         )
         return source == StateSource.WEIGHTS
 
+    def start_at(self, step: int) -> bool:
+        """Implements ``start_at()``."""
+        self._continue_run()
+        source = self._load(
+            lambda worker: StateSource.AVERAGED if worker.start_at(step) else StateSource.NONE
+        )
+        return source == StateSource.AVERAGED
+
     def _continue_run(self) -> StateSource:
         """Resumes from the output directory, unless the script has chosen where to save."""
         if not self._output_dir or self._peer.worker.checkpoint_dir or not self._continues:

@@ -229,7 +229,7 @@ class Gossip:
                 stacklevel=3,
             )
         self._peer = comm.peer
-        self._finished = False
+        self._finished = self._lacks_data_position = False
         with comm.worker(recoverable=False) as worker:
             self.rank, self.world_size = comm.rank, comm.world_size
             self.node_rank, self.num_nodes = worker.rank, worker.peers
@@ -407,6 +407,11 @@ class Gossip:
         if isinstance(loader, Iterator):
             raise ConfigError(
                 "an iterator can be read only once; pass the data loader itself, or use steps()"
+            )
+        if self._lacks_data_position:
+            raise ConfigError(
+                "epochs() would begin with the first batch, because start_at() restores no data position; "
+                "iterate with steps(), and restore the data loader together with the model"
             )
         loop = self._state.epochs.run(self._loop, loader, total, batches_per_step, repeat_epoch)
         return self._steps.watch_loop(loop)
@@ -923,6 +928,29 @@ class Gossip:
             Error: The directory has no usable checkpoint.
         """
         return self._loop.start_from(directory)
+
+    @_collective
+    def start_at(self, step: int) -> bool:
+        """Collective: continues a run whose state the script has loaded by itself.
+
+        Load the model, the optimizers and the schedulers first, as with ``torch.distributed.checkpoint``, and
+        call it after any ``resume()``. ``steps()``, checkpoints, metrics and the exact start then count from
+        ``step``. A job that is restarted continues from its own checkpoints instead, and a peer that rejoins
+        keeps the state that it has received.
+
+        Args:
+            step: The number of steps that the loaded state has completed.
+
+        Returns:
+            Whether the run starts at ``step``. False if this job continues its own run.
+
+        Raises:
+            ConfigError: The processes pass different steps, or this one has taken a step.
+        """
+        check_count("step", step, minimum=0)
+        starts = self._loop.start_at(step)
+        self._lacks_data_position |= starts and step > 0
+        return starts
 
     @_collective
     def state_dict(self) -> dict[str, Any]:

@@ -9,6 +9,7 @@ import torch
 import torch.distributed.checkpoint as dcp
 from accelerate import DistributedType, ParallelismConfig, PartialState
 from entry_points import launch
+from torch.distributed.fsdp import CPUOffloadPolicy
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainerCallback, TrainingArguments
 
 import gossamer
@@ -152,6 +153,23 @@ def test_trains_like_hsdp_then_gossips_and_resumes(algorithm, has_mesh, state_di
         state = {name: {"exp_avg_sq": torch.empty_like(value)} for name, value in variances.items()}
         dcp.load({"optimizer": {"state": state}}, checkpoint_id=f"out/{checkpoint}/optimizer_0", no_dist=True)
         assert_close({name: entry["exp_avg_sq"] for name, entry in state.items()}, variances, atol=0)
+
+
+@pytest.mark.long
+def test_cpu_offload_starts_like_hsdp(monkeypatch):
+    def run():
+        options = {"save_strategy": "no", "max_steps": EXACT_STEPS + 2}
+        reference = train(create("hsdp", None, **options))
+        fsdp_config = {"version": 2, "cpu_offload": True}
+        trainer = create("out", {"exact_steps": EXACT_STEPS}, fsdp_config=fsdp_config, **options)
+        run = train(trainer)
+        assert isinstance(trainer.accelerator.state.fsdp_plugin.cpu_offload, CPUOffloadPolicy)
+        assert_close(run.weights[EXACT_STEPS], reference.weights[EXACT_STEPS])
+        return run.final
+
+    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: tensor)  # it needs a GPU
+    final = launch(run, 4)
+    assert_close(final[0], final[-1], atol=0)
 
 
 @pytest.mark.long

@@ -61,7 +61,7 @@ def recipe(folder, tensor_parallel=1, **settings):
 
 def with_hsdp(config):
     fields = {field.name: getattr(config, field.name) for field in dataclasses.fields(Trainer.Config)}
-    config.parallelism.data_parallel_replicate_degree = NODES
+    config.parallelism.data_parallel_replicate_degree *= NODES
     return Trainer.Config(**fields)
 
 
@@ -199,10 +199,28 @@ def test_checkpoints_are_interchangeable_with_those_of_hsdp():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("size", "tensor_parallel"), [(2, 2), (4, 2)])
-def test_other_meshes_start_like_hsdp(size, tensor_parallel):
-    runs = on_nodes(lambda: train(recipe("out", tensor_parallel)), size)
-    references = gossamer.launch(lambda: train(with_hsdp(recipe("hsdp", tensor_parallel))), NODES * size)
+@pytest.mark.parametrize(
+    ("size", "tensor_parallel", "replicate", "offload"),
+    [
+        (1, 1, 1, False),
+        (2, 1, 1, True),
+        (2, 2, 1, False),
+        (4, 1, 2, False),
+        (4, 2, 1, False),
+        (4, 2, 2, False),
+    ],
+    ids=["whole", "offload", "tp", "hsdp", "fsdp+tp", "replicate+tp"],
+)
+def test_other_meshes_start_like_hsdp(monkeypatch, size, tensor_parallel, replicate, offload):
+    def configured(folder):
+        config = recipe(folder, tensor_parallel)
+        config.parallelism.data_parallel_replicate_degree = replicate
+        config.training.enable_cpu_offload = offload
+        return config
+
+    monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: tensor)  # it needs a GPU
+    runs = on_nodes(lambda: train(configured("out")), size)
+    references = gossamer.launch(lambda: train(with_hsdp(configured("hsdp"))), NODES * size)
     assert_starts_like_hsdp(runs, references)
     assert_close(runs[0].final, runs[-1].final, atol=0)
 

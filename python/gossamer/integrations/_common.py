@@ -15,7 +15,9 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DistributedSampler
 
-from .._comm.tensors import local
+from .._comm.hosts import shares_rank_with_siblings
+from .._comm.node import ddp_wrappers
+from .._comm.tensors import is_sharded, local
 from .._core import StateSource
 from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng
@@ -44,6 +46,7 @@ class FrameworkGossip(DdpGossip):
         sharding_remedy: What to do if that is not the number of processes in the run.
         collectives_remedy: How to avoid the framework's collectives in every step.
         has_loop: Whether the script writes the loop, and so can use ``steps()`` and ``checkpoint_dir``.
+        shards_model: Whether the framework has sharded the model.
 
     Attributes:
         elastic: Whether each member is a separate framework job, whose checkpoints Gossamer manages.
@@ -59,11 +62,16 @@ class FrameworkGossip(DdpGossip):
         sharding_remedy: str,
         collectives_remedy: str,
         has_loop: bool = False,
+        shards_model: bool = False,
     ) -> None:
         reject_in_simulation("a framework integration", "write the training loop with gossamer.join()")
         if "gradient_accumulation_steps" in settings:
             raise ConfigError("set gradient accumulation in the framework, not in Gossamer's settings")
+        if not shards_model:
+            _require_whole_model(model)
         arguments: dict[str, Any] = {"out": None, **settings}
+        if world_size == 1 and not shares_rank_with_siblings():  # an elastic member is one framework job
+            arguments.setdefault("node_group", False)
         checkpoint_dir = arguments.pop("checkpoint_dir", None)
         self.shard_data = arguments.pop("shard_data", True)
         self._omits_peer_state = not arguments.pop("save_peer_state", True)
@@ -323,6 +331,17 @@ class FrameworkGossip(DdpGossip):
         """Warns on rank 0 only."""
         if self.rank == 0:
             warnings.warn(message, stacklevel=2)
+
+
+def _require_whole_model(model: nn.Module) -> None:
+    """The framework would not know of the script's parallelism, and divide the data and save without it."""
+    if any(map(is_sharded, model.parameters())):
+        raise ConfigError(
+            "this integration cannot train a model that the script has sharded; use fsdp=True with "
+            "GossipTrainer, or call gossamer.join(node_group=...) in a plain PyTorch loop"
+        )
+    if any(wrapper.process_group.size() > 1 for wrapper in ddp_wrappers(model)):
+        raise ConfigError("this integration replaces DistributedDataParallel; remove the wrapper")
 
 
 def reporting_replaced_settings(

@@ -171,7 +171,7 @@ class GossipTrainer(Trainer):
         if self.engine.num_completed_steps:  # replaces the report of the earlier attempt
             settings["force"] = True
         self.gossip = gossip = FrameworkGossip(
-            self.engine.model_parts[0], settings, None, "", "increase validator.freq"
+            self.engine.model_parts[0], settings, None, "", "increase validator.freq", shards_model=True
         )
         if gossip.num_nodes == 1:
             raise ConfigError(

@@ -408,6 +408,7 @@ class _RunCallback(TrainerCallback):
             args.world_size,
             "pass use_cpu=True to TrainingArguments when training without GPUs",
             trainer._collectives_remedy(),
+            shards_model=trainer.is_fsdp_enabled,
         )
         gossip.attach(objects["optimizer"])
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])

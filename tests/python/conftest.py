@@ -15,6 +15,12 @@ if ON_GPU:
     gossamer.launch = server.launch
 
 
+@pytest.fixture
+def fork_server():
+    """For the tests that are marked `gpu`."""
+    return server
+
+
 def pytest_collection_modifyitems(config, items):
     def suits(item):
         markers = {marker.name for marker in item.iter_markers()}

@@ -13,7 +13,7 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from devices import FAKE_GPUS
+from devices import FAKE_GPUS, needs_gpus
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from training import (
@@ -46,11 +46,6 @@ TOLERANCE = 0 if FAKE_GPUS else 0.05
 
 fake_gpus = sys.modules.get("fake_gpus")
 needs_fake_gpus = pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs")
-
-
-def needs_gpus(count):
-    if torch.cuda.device_count() < count:
-        pytest.skip(f"needs {count} GPUs")
 
 
 def train_peer(device, path, dtype=torch.float32, amp=None, fused=False, wrap="", side=False, **settings):

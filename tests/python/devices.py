@@ -12,7 +12,9 @@ import pickle
 import signal
 import sys
 
+import pytest
 import torch
+import torch.distributed as dist
 
 from gossamer._runtime import launch as launcher
 from gossamer._runtime import rng
@@ -20,6 +22,20 @@ from gossamer._runtime.forks import by_value
 
 DEVICE = os.environ.get("TEST_DEVICE", "cpu")
 FAKE_GPUS = "fake_gpus" in sys.modules
+
+
+def init_node_world():
+    """Initializes torch.distributed for one node, as a script does under `torchrun --standalone`."""
+    if DEVICE == "cpu":
+        return dist.init_process_group("gloo")
+    os.environ["LOCAL_RANK"] = os.environ["RANK"]
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+
+
+def needs_gpus(count):
+    if DEVICE == "cuda" and torch.cuda.device_count() < count:
+        pytest.skip(f"needs {count} GPUs")
 
 
 class ForkServer:
@@ -56,24 +72,30 @@ class ForkServer:
 
     def launch(self, function, peers=4, *args, **kwargs):
         task = by_value(functools.partial(function, *args, **kwargs))
-        request = os.getcwd(), dict(os.environ), rng.get_state(with_gpu=False), task, peers
+        results = self.call(launcher.launch, _run_peer, peers, task)
+        return [result and pickle.loads(result) for result in results]
+
+    def call(self, function, *args):
+        """Returns ``function(*args)``, computed in a process that may fork others which use CUDA."""
+        task = by_value(functools.partial(function, *args))
+        request = os.getcwd(), dict(os.environ), rng.get_state(with_gpu=False), task
         self._connection.send_bytes(pickle.dumps(request))
-        results, error, output = pickle.loads(self._connection.recv_bytes())
+        result, error, output = pickle.loads(self._connection.recv_bytes())
         sys.stdout.write(output)
         if error:
             raise error
-        return [result and pickle.loads(result) for result in results]
+        return result
 
     def _serve(self, request):
         launcher.die_with_parent()
-        directory, environment, generators, task, peers = pickle.loads(request)
+        directory, environment, generators, task = pickle.loads(request)
         os.chdir(directory)
         os.environ.clear()
         os.environ.update(environment)
         rng.set_state(generators)
         sys.stdout = io.StringIO()
         try:
-            reply = launcher.launch(_run_peer, peers, task), None
+            reply = pickle.loads(task)(), None
         except BaseException as error:
             reply = None, error
         self._server_end.send_bytes(by_value((*reply, sys.stdout.getvalue())))

@@ -11,7 +11,10 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from devices import DEVICE, init_node_world, needs_gpus
+from hosts_test import move_to
 from membership_test import Job, history, read, wait_until
+from membership_test import train_until_done as train_without_a_wrapper
 from node_test import needs_fsdp
 from torch.distributed.fsdp import fully_shard
 from training import adamw, flat, long, loss_of, mlp
@@ -59,10 +62,10 @@ class Witness:
 
 
 def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings):
-    dist.init_process_group("gloo")
+    init_node_world()
     model = mlp(norm=True)
     if sharded:
-        fully_shard(model, mesh=dist.DeviceMesh("cpu", list(range(SIZE))))
+        fully_shard(model, mesh=dist.DeviceMesh(DEVICE, list(range(SIZE))))
     optimizer = adamw(model, foreach=False)
     witness = Witness(optimizer)
     defaults = {
@@ -249,6 +252,30 @@ def test_kill_during_a_recovery(nodes):
     nodes.finish()
 
 
+@pytest.mark.gpu
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("test", "args"),
+    [
+        (test_sharded_node_returns_after_a_kill_in_a_round, ["auto"]),
+        (test_node_returns_during_the_exact_start, [True]),
+        (test_kill_during_a_checkpoint_and_restart_of_the_job, []),
+        (test_kill_during_a_recovery, []),
+    ],
+    ids=["round", "exact-start", "checkpoint", "recovery"],
+)
+def test_kills_on_gpus(fork_server, tmp_path, monkeypatch, test, args):
+    """Unlike Gloo, NCCL does not notice that a process has exited."""
+    needs_gpus(SIZE)
+    monkeypatch.chdir(tmp_path)
+
+    def run():
+        with contextlib.ExitStack() as cleanup:
+            test(Nodes(cleanup), *args)
+
+    fork_server.call(run)
+
+
 def test_bad_update_of_one_shard_replaces_the_state_of_its_node(nodes):
     nodes.launch(2)
     wait_until(lambda: len(history(0)) > 3)
@@ -293,6 +320,34 @@ def test_stop_request_of_one_process_saves_its_node_and_pauses_the_others(nodes)
     nodes.finish()
     assert_never_restarted(nodes, 0)
     assert origins(2)[0][1] <= last + 5
+
+
+@pytest.mark.parametrize("has_world", [True, *long(False)])
+def test_host_of_one_torchrun_job_fails_and_is_replaced(nodes, has_world):
+    """The script does not ask for nodes. The replacement has a torchrun of its own."""
+
+    def train_in_job():
+        del os.environ["GOSSAMER_RANK"], os.environ["GOSSAMER_PEERS"]
+        move_to("aabbcc")
+        if has_world:
+            dist.init_process_group("gloo")
+        train_without_a_wrapper()
+
+    def replace():
+        os.environ.update(TORCHELASTIC_RUN_ID="standalone", LOCAL_WORLD_SIZE="2", GROUP_WORLD_SIZE="1")
+        train_without_a_wrapper()
+
+    nodes.count, nodes.function = 3, train_in_job
+    store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": nodes.free_port(), "WORLD_SIZE": 3 * SIZE}
+    nodes.start(*nodes.ranks(0, 1, 2), peers=3, TORCHELASTIC_RUN_ID="job", GROUP_WORLD_SIZE=3, **store)
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.processes[3].kill()
+    wait_until(lambda: nodes.has_exited(1))
+    nodes.wait_for_nodes(0, 2)
+    nodes.function = replace
+    nodes.restart(1)
+    nodes.finish()
+    assert_never_restarted(nodes, 0)
 
 
 @pytest.mark.long

@@ -1,8 +1,9 @@
-"""The table of docs/large-models.md: kinds of parallelism within two nodes, in both launch layouts."""
+"""The table of docs/large-models.md: kinds of parallelism within nodes, in both launch layouts."""
 
 import contextlib
 import math
 import os
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
+from devices import DEVICE, init_node_world, needs_gpus
 from node_test import needs_fsdp
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
@@ -54,34 +56,38 @@ def working_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def on_nodes(layout, size, function, *args):
+def on_nodes(layout, size, function, *args, nodes=NODES):
     """Calls ``function(*args)`` in all processes, with one world for the "job" or for each "peer"."""
+    needs_gpus(size)
 
     def run(ports):
         if layout == "peer":
             node, local_rank = divmod(rank(), size)
-            os.environ.update(GOSSAMER_RANK=str(node), GOSSAMER_PEERS=str(NODES), MASTER_PORT=ports[node])
+            os.environ.update(GOSSAMER_RANK=str(node), GOSSAMER_PEERS=str(nodes), MASTER_PORT=ports[node])
             os.environ.update(RANK=str(local_rank), WORLD_SIZE=str(size))
-        dist.init_process_group("gloo")
+            init_node_world()
+        else:
+            dist.init_process_group("gloo")
         return function(*args)
 
-    with reserve_port() as first, reserve_port() as second:
-        return gossamer.launch(run, NODES * size, [str(s.getsockname()[1]) for s in (first, second)])
+    with contextlib.ExitStack() as holders:
+        ports = [str(holders.enter_context(reserve_port()).getsockname()[1]) for _ in range(nodes)]
+        return gossamer.launch(run, nodes * size, ports)
 
 
 def node_mesh(**sizes):
     nodes = dist.get_world_size() // math.prod(sizes.values())
-    return init_device_mesh("cpu", (nodes, *sizes.values()), mesh_dim_names=("node", *sizes))
+    return init_device_mesh(DEVICE, (nodes, *sizes.values()), mesh_dim_names=("node", *sizes))
 
 
 def build():
     torch.manual_seed(0)  # 7 rows give FSDP2 shards of different sizes
-    return nn.Sequential(nn.LayerNorm(7), nn.Linear(7, 12), nn.Tanh(), nn.Linear(12, 7))
+    return nn.Sequential(nn.LayerNorm(7), nn.Linear(7, 12), nn.Tanh(), nn.Linear(12, 7)).to(DEVICE)
 
 
 def batch(step):
     """Returns the rows of all processes."""
-    return torch.randn(32, 7, generator=torch.Generator().manual_seed(step))
+    return torch.randn(48, 7, generator=torch.Generator().manual_seed(step)).to(DEVICE)
 
 
 def loss(output, rows):
@@ -100,12 +106,14 @@ class Job:
         plan = {"1": ColwiseParallel(), "3": RowwiseParallel()}
         if kind == "sequence":
             plan |= {"0": SequenceParallel(sequence_dim=0), "1": ColwiseParallel(input_layouts=Shard(0))}
-        if self.tensor > 1:
-            parallelize_module(self.model, mesh["tensor"], plan)
+        if self.tensor > 1:  # the processes have the same weights, and the fake GPUs cannot scatter
+            parallelize_module(self.model, mesh["tensor"], plan, src_data_rank=None)
         if kind == "ddp":
             self.model = DistributedDataParallel(self.model, process_group=self.group)
         elif kind == "offload":
-            fully_shard(self.model, mesh=mesh["shard"], offload_policy=CPUOffloadPolicy(pin_memory=False))
+            fully_shard(
+                self.model, mesh=mesh["shard"], offload_policy=CPUOffloadPolicy(pin_memory=DEVICE == "cuda")
+            )
         elif replicate > 1:
             fully_shard(self.model, mesh=mesh["replicate", "shard"])
         elif kind in ("fsdp", "fsdp+tp"):
@@ -124,9 +132,9 @@ class Job:
         loss(self.model(inputs), rows).backward()
 
 
-def train_one_process(max_norms):
+def train_one_process(max_norms, create_optimizer=sgd):
     model, norms = build(), []
-    optimizer = sgd(model)
+    optimizer = create_optimizer(model)
     for step, max_norm in enumerate(max_norms):
         optimizer.zero_grad()
         loss(model(batch(step)), batch(step)).backward()
@@ -141,10 +149,11 @@ def train_one_process(max_norms):
         ("fixed", "job", 2),
         ("fixed", "peer", 2),
         ("fixed", "job", 4),
-        ("elastic", "peer", 2),
+        pytest.param("elastic", "peer", 2, marks=pytest.mark.any_device),
         pytest.param("elastic", "peer", 4, marks=pytest.mark.long),
         pytest.param("fixed", "peer", 4, marks=pytest.mark.long),
         pytest.param("elastic", "job", 2, marks=pytest.mark.long),
+        pytest.param("elastic", "job", 4, marks=pytest.mark.long),
     ],
 )
 def test_nodes_equal_one_process(mode, layout, size):
@@ -177,6 +186,42 @@ def test_nodes_equal_one_process(mode, layout, size):
         assert_close(flat(saved), weights)
 
 
+@pytest.mark.any_device
+@pytest.mark.parametrize(("nodes", "kind"), [(3, "fsdp"), pytest.param(2, "fsdp+tp", marks=pytest.mark.long)])
+def test_elastic_nodes_start_like_one_process_and_then_gossip(nodes, kind):
+    exact_steps, steps, max_norm, size = 3, 12, 0.1, math.prod(MESHES[kind])
+
+    def create_optimizer(model):
+        return adamw(model, eps=1e-3, foreach=False)  # Adam would otherwise hide the scale of the gradients
+
+    def train():
+        job, models, norms = Job(kind), [], []
+        optimizer = create_optimizer(job.model)
+        with job.join(optimizer, exact_steps=exact_steps, membership={"mode": "elastic"}) as gossip:
+            assert gossip.num_nodes == nodes
+            for step in gossip.steps(steps):
+                job.backward(step)
+                norms.append(gossip.clip_grad_norm_(max_norm).item())
+                optimizer.step()
+                models.append(flat(job.model))
+            assert gossip.stats()["rounds"] > 0
+        return models, norms, flat(job.model)
+
+    def train_alone():
+        return [train_one_process([max_norm] * count, create_optimizer) for count in (exact_steps, steps)]
+
+    models, norms, final_models = zip(*on_nodes("peer", size, train, nodes=nodes), strict=True)
+    (exact_model, exact_norms), (last_model, _) = gossamer.launch(train_alone, 1)[0]
+    assert min(exact_norms) > max_norm
+    for process in range(nodes * size):
+        assert_close(models[process][exact_steps - 1], exact_model)
+        assert norms[process][:exact_steps] == pytest.approx(exact_norms, rel=1e-5)
+        assert_identical(models[process], models[process // size * size])
+    assert not torch.equal(models[0][-1], models[size][-1])
+    assert_identical(final_models, final_models[:1] * nodes * size)
+    assert (final_models[0] - last_model).norm() < 0.5 * (exact_model - last_model).norm()
+
+
 @pytest.mark.parametrize("algorithm", ["auto", *long("choco-sgd", "ad-psgd")])
 @pytest.mark.parametrize(("size", "kinds"), [(2, ["tp", "sequence"]), (4, ["fsdp+tp"])], ids=str)
 def test_copies_of_a_shard_count_once_and_stay_identical(size, kinds, algorithm):
@@ -203,6 +248,23 @@ def test_copies_of_a_shard_count_once_and_stay_identical(size, kinds, algorithm)
     assert not torch.equal(local_models[0][0], local_models[size][0])
     assert_identical(local_models, local_models[:1] * size + local_models[-1:] * size)
     assert_identical(final_models, final_models[:1] * NODES * size)
+
+
+def test_peer_may_span_hosts():
+    def train(mode):
+        host = f"127.0.{os.environ['GOSSAMER_RANK']}.{rank() + 1}"
+        socket.gethostname = lambda: host
+        os.environ.update(LOCAL_RANK="0", GOSSAMER_LOCAL_RANK="0", LOCAL_WORLD_SIZE="1")
+        job = Job("fsdp")
+        optimizer = sgd(job.model, foreach=False)
+        with job.join(optimizer, "d-psgd", "complete", exact_steps=1, membership={"mode": mode}) as gossip:
+            for step in gossip.steps(3):
+                job.backward(step)
+                optimizer.step()
+        return flat(job.model)
+
+    weights, _ = gossamer.launch(train_one_process, 1, [math.inf] * 3)[0]
+    assert_close(on_nodes("peer", 2, lambda: [train("fixed"), train("elastic")]), [[weights] * 2] * 4)
 
 
 def test_tensor_parallel_checkpoint_resumes_in_the_other_layout():
@@ -242,29 +304,43 @@ def test_no_process_of_an_elastic_node_sends_more_than_its_share():
         assert 0 < max(sent) <= 1.2 * sum(sent) / len(sent)
 
 
-def test_distributed_checkpoint_resumes_with_another_number_of_processes():
+@pytest.mark.parametrize(("layout", "mode"), [("peer", "elastic"), ("job", "fixed")])
+def test_distributed_checkpoint_resumes_with_another_number_of_processes(layout, mode):
     def train(size, total):
+        node = gossamer.node_group(size)
         model = fully_shard(build(), mesh=node_mesh(shard=size)["shard"])
-        optimizer, first = sgd(model, momentum=0.9, foreach=False), 0
+        optimizer = sgd(model, momentum=0.9, foreach=False)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        state = {"step": 0}
         if Path("portable").exists():
             weights, moments = get_state_dict(model, optimizer)
-            state = {"model": weights, "optimizer": moments, "step": 0}
-            dcp.load(state, checkpoint_id="portable")
+            state = {"model": weights, "optimizer": moments, "scheduler": scheduler, "step": 0}
+            dcp.load(state, checkpoint_id="portable", process_group=node)
             set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
-            first = state["step"]
-        elastic = {"membership": {"mode": "elastic"}, "node_group": True}
-        with join(model, optimizer, "d-psgd", "complete", **elastic) as gossip:
-            for step in gossip.steps(total - first):
+        # The second job would differ from the reference if it repeated the exact start.
+        settings = {"membership": {"mode": mode}, "node_group": node, "exact_steps": 1, "out": f"of-{size}"}
+        with join(model, optimizer, "d-psgd", "complete", **settings) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            has_started, steps = gossip.start_at(state["step"]), []
+            for step in gossip.steps(total):
                 optimizer.zero_grad()
-                rows = batch(first + step).chunk(gossip.world_size)[gossip.rank]
+                rows = batch(step).chunk(gossip.world_size)[gossip.rank]
                 loss(model(rows), rows).backward()
+                assert gossip.in_exact_start == (step == 0)
                 optimizer.step()
+                scheduler.step()
+                steps.append(step)
             with gossip.averaged_model():
-                if gossip.node_rank == 0 and not first:
+                if gossip.node_rank == 0 and not state["step"]:
                     weights, moments = get_state_dict(model, optimizer)
-                    state = {"model": weights, "optimizer": moments, "step": gossip.step}
-                    dcp.save(state, checkpoint_id="portable")
-        return flat(model)
+                    state = {
+                        "model": weights,
+                        "optimizer": moments,
+                        "scheduler": scheduler,
+                        "step": gossip.step,
+                    }
+                    dcp.save(state, checkpoint_id="portable", process_group=node)
+        return has_started, steps, flat(model)
 
     def train_alone():
         """The momentum after the restart is that of node 0, and each node adds its own gradients to it."""
@@ -273,15 +349,46 @@ def test_distributed_checkpoint_resumes_with_another_number_of_processes():
         for step in range(4):
             if step == 2:
                 momenta[1] = momenta[0]
-            for node, rows in enumerate(batch(step).chunk(NODES)):
+            for node, rows in enumerate(batch(step).chunk(NODES) if step else [batch(step)] * NODES):
                 gradients = torch.autograd.grad(loss(model(rows), rows), list(model.parameters()))
                 momenta[node] = [0.9 * old + new for old, new in zip(momenta[node], gradients, strict=True)]
             for parameter, *terms in zip(model.parameters(), *momenta, strict=True):
-                parameter.data -= 0.1 * sum(terms) / NODES
+                parameter.data -= 0.1 * 0.5**step * sum(terms) / NODES
         return flat(model)
 
-    on_nodes("peer", 2, train, 2, 2)
-    assert_close(on_nodes("peer", 1, train, 1, 4), gossamer.launch(train_alone, 1) * NODES)
+    on_nodes(layout, 2, train, 2, 2)
+    expected = gossamer.launch(train_alone, 1)[0]
+    assert_close(on_nodes(layout, 1, train, 1, 4), [(True, [2, 3], expected)] * NODES)
+    # The requeued job prefers its own checkpoint.
+    assert [result[:2] for result in on_nodes(layout, 1, train, 1, 5)] == [(False, [4])] * NODES
+
+
+def test_start_at_with_each_algorithm_and_its_errors():
+    def run():
+        for algorithm in "auto", "choco-sgd", "ad-psgd":
+            model = build()
+            optimizer = adamw(model)
+            with join(model, optimizer, algorithm, preset="tuned", exact_steps=7) as gossip:
+                assert gossip.start_at(5) and gossip.step == 5
+                with raises("restores no data position"):
+                    gossip.epochs([batch(0)], 1)
+                is_exact = {}
+                for step in gossip.steps(12):
+                    is_exact[step] = gossip.in_exact_start
+                    optimizer.zero_grad()
+                    loss(model(batch(step + rank())), batch(step + rank())).backward()
+                    optimizer.step()
+                assert gossip.step == 12 and min(is_exact) == 5
+                assert [step for step, exact in is_exact.items() if exact] == [5, 6], algorithm
+        with join(model, optimizer) as gossip:
+            loss(model(batch(0)), batch(0)).backward()
+            optimizer.step()
+            gossip.start_at(5)
+
+    with raises("start_at() must be called before the first step"):
+        gossamer.launch(run, 2)
+    with raises("another one at step", "load the same checkpoint"):
+        gossamer.launch(lambda: join(build()).start_at(rank()), 2)
 
 
 @pytest.mark.parametrize("layout", ["job", *long("peer")])

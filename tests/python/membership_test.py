@@ -100,7 +100,7 @@ class Job:
         self.processes = {}
         self._cleanup = cleanup
         self.rendezvous = f"127.0.0.1:{self.free_port()}"
-        adamw(mlp())  # triggers slow imports once instead of in every process
+        adamw(mlp(device="cpu"))  # triggers slow imports once instead of in every process
 
     def free_port(self):
         return self._cleanup.enter_context(reserve_port()).getsockname()[1]
@@ -122,6 +122,7 @@ class Job:
 
     def _run(self, variables):
         os.environ.update({name: str(value) for name, value in variables.items()})
+        torch.set_num_threads(1)  # renews the thread pool, which autograd's threads for GPUs would race to do
         try:
             self.function()
         except gossamer.PeerLostError as error:

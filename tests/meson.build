@@ -75,6 +75,10 @@ if ucx_dep.found() and cuda_found and not sanitized
   pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full',
     'needs': [cuda_test, channel_test, fabric_test, fabric_process, fake_cuda_driver, libcuda, libnvml]}}
 endif
+if ucx_dep.found() and libfabric_dep.found() and not sanitized
+  pytest_suites += {'conda-forge': {'args': ['transports', '-m', 'long'], 'suite': 'long',
+    'needs': [channel_test, fabric_test, fabric_process, fake_cuda_driver]}}
+endif
 under_test = [gossamer_exe]
 if build_binding
   subdir('python')

@@ -299,7 +299,7 @@ SavedPosition read_position(Reader& from) { return {from.get<std::uint64_t>(), f
 
 }  // namespace
 
-// A job that cannot restore the algorithm state reads only the first number.
+// A job whose peers continue at a common step reads only the first number.
 void Checkpointer::write_position(Writer& to) const {
   to.put(peer_.progress.step());
   to.put(peer_.steps);
@@ -425,9 +425,17 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
 
 Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
   Reader algorithm(point.file.algorithm());
-  GOSSAMER_TRY(point.exact ? read_algorithm_state(algorithm)
-                           : peer_.session->reset_algorithm(peer_.model(), peer_.steps));
-  if (!point.exact) GOSSAMER_TRY(peer_.progress.resume());
+  if (point.exact) {
+    GOSSAMER_TRY(read_algorithm_state(algorithm));
+  } else {
+    // Asynchronous peers share the work by the steps that each has really taken.
+    const SavedPosition position =
+        point.own_position ? read_position(algorithm) : SavedPosition{peer_.steps, peer_.steps};
+    peer_.set_step(position.own_step);
+    GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), position.own_step));
+    peer_.progress.set_step(position.job_step);
+    GOSSAMER_TRY(peer_.progress.resume());
+  }
   if (peer_.elastic() && point.manifest.settings == describe_run().settings) {
     read_position(algorithm);  // the members' files may differ in it, and the run has chosen its own
     GOSSAMER_TRY(peer_.session->load(algorithm));

@@ -80,7 +80,8 @@ struct SavedReplica {
   std::optional<StateFile> file;  // if this process has opened it
   std::string error;
   std::uint64_t sequence = 0;
-  std::uint64_t position = step;  // the step count of its peer
+  std::uint64_t position = step;   // the step of the job on its peer
+  std::uint64_t own_steps = step;  // differs from that only if the peers share their steps
 };
 
 // Implements find_resume_point(). All processes make the same collective calls and reach the same decision.
@@ -288,24 +289,31 @@ class ResumeSearch {
     GOSSAMER_TRY_ASSIGN(const bool own_steps,
                         all_agree(has_own && same_config(newest) && !newest.elastic && !run_.elastic &&
                                   first >= session_.schedule().exact_steps));
+    // A peer that lags behind in shared steps has left no work undone. Elastic runs evict such a peer.
+    const bool shared = !newest.elastic && std::ranges::any_of(replicas, [](const SavedReplica& replica) {
+      return replica.own_steps != replica.position;
+    });
     ResumePoint point{.manifest = newest,
                       .same_config = same_config(newest),
                       .newest_sequence = groups[0][0].sequence,
-                      .step = !own_steps              ? first
+                      .step = !own_steps              ? (shared ? last : first)
                               : own != replicas.end() ? own->position
                                                       : 0,
+                      .own_position = own_steps && own != replicas.end(),
                       .uneven = own_steps && first != last};
-    const auto slowest = std::ranges::count(replicas, replicas.front().position, &SavedReplica::position);
-    GOSSAMER_TRY_ASSIGN(point.file,
-                        obtain_file(std::span(replicas).first(own_steps ? replicas.size()
-                                                              : session_.exchanges_gradients() ? 1
-                                                                                               : slowest)));
+    std::span<SavedReplica> sources = replicas;
+    if (!own_steps) {
+      const std::uint64_t position = shared ? last : replicas.front().position;
+      const auto found = std::ranges::equal_range(sources, position, {}, &SavedReplica::position);
+      sources = {found.begin(), session_.exchanges_gradients() ? 1 : found.size()};
+    }
+    GOSSAMER_TRY_ASSIGN(point.file, obtain_file(sources));
     // The manifest has the epoch of the peer that wrote it.
     const auto writer = std::ranges::find(replicas, newest.files.front().peer,
                                           [](const SavedReplica& replica) { return replica.entry.peer; });
     if (writer != replicas.end() && writer->position > 0)
       point.manifest.epoch *= static_cast<double>(point.step) / static_cast<double>(writer->position);
-    if (logs() && first != last) {
+    if (logs() && first != last && (own_steps || !shared)) {
       std::uint64_t repeated = 0;
       for (const SavedReplica& replica : replicas) repeated += replica.position - first;
       log_.warn("the peers last saved at steps {} to {}; {}", first, last,
@@ -364,13 +372,19 @@ class ResumeSearch {
   Result<> read_positions(std::vector<SavedReplica>& replicas) {
     Writer own;
     for (const SavedReplica& replica : replicas)
-      if (replica.reader == session_.group().rank())
-        own.put(Reader(replica.file->algorithm()).get<std::uint64_t>());
+      if (replica.reader == session_.group().rank()) {
+        Reader saved(replica.file->algorithm());
+        own.put(saved.get<std::uint64_t>());
+        own.put(saved.get<std::uint64_t>());
+      }
     GOSSAMER_TRY_ASSIGN(const auto messages, session_.group().all_gather(own.string()));
     for (PeerId peer = 0; peer < messages.size(); ++peer) {
       Reader reader(messages[peer]);
       for (SavedReplica& replica : replicas)
-        if (replica.reader == peer) replica.position = reader.get<std::uint64_t>();
+        if (replica.reader == peer) {
+          replica.position = reader.get<std::uint64_t>();
+          replica.own_steps = reader.get<std::uint64_t>();
+        }
       if (!reader.ok())
         return fail(Errc::not_found, fmt::format("peer {} has failed during the resume", peer));
     }

@@ -3,7 +3,8 @@
 // The run resumes exactly from the newest checkpoint that has the same configuration and whose files are all
 // intact. If there is none, it resumes from the average of the readable models of the newest usable
 // checkpoint. Files need to be readable on only one host. Asynchronous peers then continue at their own steps
-// if they can, and otherwise all at that of the slowest.
+// if they can. Otherwise, all continue at the newest step if they have shared their steps, or else at that of
+// the slowest.
 #pragma once
 
 #include <optional>
@@ -25,6 +26,7 @@ struct ResumePoint {
   std::vector<AlignedBuffer<std::byte>> averaged;
   std::uint64_t newest_sequence = 0;   // unless `exact`: the largest Manifest::sequence on any host
   std::uint64_t step = manifest.step;  // unless `exact`: that of `file`, or 0 if only its model applies
+  bool own_position = false;           // unless `exact`: this peer continues where it had saved `file`
   bool uneven = false;                 // other peers continue at other steps
 };
 

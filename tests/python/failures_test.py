@@ -81,14 +81,14 @@ def saved_alone():
     return {peer: sorted(values) for peer, values in steps.items()}
 
 
-def resumed(peers, algorithm="d-psgd", exact_steps=0):
+def resumed(peers, algorithm="d-psgd", exact_steps=0, counter="step"):
     """Returns the step and the weight from which the leading peer of a new job continues."""
 
     def run():
         model = numpy.zeros(8, "float32")
         with gossamer.Session(model, algorithm, out=None, exact_steps=exact_steps) as session:
             session.resume("checkpoints")
-            state = session.stats()["steps_taken"], float(model[0])
+            state = session.stats()[counter], float(model[0])
             session.finish(model)
         return state
 
@@ -269,7 +269,7 @@ def test_asynchronous_checkpoint_lets_peers_reach_a_collective(event, ahead, lib
 
     settings = {"timeouts": timeouts, "checkpoint": {"every": "3 steps" if event == "interval" else "1 h"}}
     assert run_peers(lambda _: train(10**6, before_step, "ad-psgd", **settings), 3) == [STOPPED] * 3
-    assert not saved_alone() and resumed(3, "ad-psgd")[0] > 10
+    assert not saved_alone() and resumed(3, "ad-psgd", counter="steps_taken")[0] > 10
 
 
 @pytest.mark.parametrize(("library", "exact_steps"), [("gossamer", 0), ("other", 0), ("other", 10**6)])

@@ -351,7 +351,7 @@ class WorkerHandle:
         ):
             logger.warning(  # a simulation hides the runtime's own message
                 "the simulation continues from step %d in %s; to start from step 0, use another directory",
-                self.worker.steps,
+                self.worker.job_step,
                 path,
             )
         return source

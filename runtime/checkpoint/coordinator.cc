@@ -243,11 +243,11 @@ bool CheckpointCoordinator::take_interval() {
   return true;
 }
 
-// The step of an asynchronous job may skip or repeat a multiple of the interval.
+// The step of an asynchronous job may skip a multiple of the interval, and that of any job may repeat it.
 bool CheckpointCoordinator::ends_step_interval(std::uint64_t step) {
   const std::uint64_t every = schedule_.every_steps;
   const std::uint64_t before = std::exchange(highest_step_, std::max(highest_step_, step));
-  return every > 0 && (uses_roll_call() ? step / every > before / every : step % every == 0);
+  return every > 0 && step > before && (uses_roll_call() ? step / every > before / every : step % every == 0);
 }
 
 Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step) {

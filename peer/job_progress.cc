@@ -13,12 +13,25 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kMeetingTopic = "loop-meeting";  // carries the step of a collective call
+constexpr std::string_view kLoopTopic = "loop-range";       // carries a Loop to the next member
+constexpr std::string_view kLoopsDifferTopic = "loops-differ";
 // About the error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
 
 std::uint64_t parse_step(const std::string& text) { return std::strtoull(text.c_str(), nullptr, 10); }
 
+PeerId member_after_self(const Group& group) {
+  PeerId peer = group.rank();
+  do peer = static_cast<PeerId>((peer + 1) % group.size());
+  while (peer != group.rank() && !group.member(peer));
+  return peer;
+}
+
 }  // namespace
+
+bool JobProgress::Loop::conflicts_with(const Loop& other) const {
+  return end != other.end && std::max(begin, other.begin) < std::min(end, other.end);
+}
 
 std::uint64_t JobProgress::step() const { return peer_.steps + static_cast<std::uint64_t>(offset_); }
 
@@ -52,6 +65,43 @@ bool JobProgress::has_own_collectives() const {
 void JobProgress::set_total(std::optional<std::uint64_t> total) {
   if (total >= std::uint64_t{INT64_MAX} || has_own_collectives()) total.reset();
   if (std::exchange(total_, total) != total) has_stepped_ = false;
+  if (total) begin_loop(*total);
+}
+
+// If the program has left the previous loop early, other peers may still be in it.
+void JobProgress::begin_loop(std::uint64_t end) {
+  if (loop_ && end == loop_->end) return;
+  loop_ = Loop{loop_ ? std::max({step(), loop_->begin, loop_->end}) : step(), end};
+  has_new_loop_ = true;
+}
+
+// The built-in trainer derives its total from settings that all peers have in common.
+Result<> JobProgress::compare_loops() {
+  if (!is_shared() || !peer_.config.external_loop || !peer_.options.local_group.is_leader() ||
+      peer_.finished())
+    return {};
+  Group& group = peer_.session->group();
+  const Loop own = loop_.value_or(Loop());
+  if (std::exchange(has_new_loop_, false) && member_after_self(group) != group.rank()) {
+    Writer message;
+    message.put(own.begin);
+    message.put(own.end);
+    GOSSAMER_TRY(group.send(member_after_self(group), kLoopTopic, message.string()));
+  }
+  bool conflicts = neighbours_loop_.conflicts_with(own);
+  for (const auto& [sender, message] : group.receive(kLoopTopic)) {
+    Reader reader(message);
+    neighbours_loop_ = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
+    if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent a malformed loop", sender));
+    conflicts |= neighbours_loop_.conflicts_with(own);
+  }
+  loops_differ_ |= !group.receive(kLoopsDifferTopic).empty();
+  if (conflicts && !std::exchange(loops_differ_, true))
+    GOSSAMER_TRY(group.send(kAllPeers, kLoopsDifferTopic, ""));
+  if (loops_differ_)
+    warn("the peers' loops have different lengths, so each peer counts its own steps",
+         "to let fast peers take over, give all peers the same total and equally many batches per epoch");
+  return {};
 }
 
 void JobProgress::create(std::size_t peers) { counts_.reset(std::vector<std::uint64_t>(peers)); }
@@ -92,6 +142,7 @@ void JobProgress::save(Writer& to) const {
   if (!is_shared()) return;
   to.put(offset_);
   to.put<std::uint64_t>(follows_);
+  to.put<std::uint64_t>(loops_differ_);
   for (const auto& meeting : {own_meeting_, meeting_}) to.put<std::uint64_t>(meeting ? *meeting + 1 : 0);
   counts_.save(to);
 }
@@ -101,6 +152,7 @@ Result<> JobProgress::load(Reader& from) {
   if (!is_shared()) return {};
   offset_ = from.get<std::int64_t>();
   follows_ = from.get<std::uint64_t>() != 0;
+  loops_differ_ = from.get<std::uint64_t>() != 0;
   for (auto* const meeting : {&own_meeting_, &meeting_}) {
     meeting->reset();
     if (const auto saved = from.get<std::uint64_t>(); saved > 0) *meeting = saved - 1;
@@ -136,7 +188,10 @@ Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
   if (!is_shared()) return {};
   Group& group = peer_.session->group();
   if (peer_.steps <= peer_.config.synchronization.exact_steps) {
-    counts_.reset(std::vector<std::uint64_t>(group.size(), peer_.steps));
+    std::vector<std::uint64_t> steps;  // all members have taken this step
+    for (PeerId peer = 0; peer < group.size(); ++peer)
+      steps.push_back(counts_.steps_of(peer) + (group.member(peer) ? 1 : 0));
+    counts_.reset(steps);
     return {};
   }
   has_stepped_ = true;
@@ -169,7 +224,9 @@ Result<> JobProgress::exchange_messages() {
 }
 
 Result<> JobProgress::wait_for_news() {
-  if (!has_stepped_ || !total_ || step() >= *total_ || meeting_ || !communicates()) return {};
+  GOSSAMER_TRY(compare_loops());
+  if (!has_stepped_ || !total_ || step() >= *total_ || meeting_ || loops_differ_ || !communicates())
+    return {};
   GOSSAMER_TRY(exchange_messages());
   return counts_.wait_for_news(peer_.session->group(), *total_);
 }
@@ -191,7 +248,7 @@ Result<> JobProgress::update() {
 
 // step() is one more than the number of the last iteration.
 std::uint64_t JobProgress::step_of_job() {
-  if (step() >= *total_) return step();
+  if (step() >= *total_ || loops_differ_) return step();
   const double mean = counts_.mean(peer_.session->group());
   follows_ |= std::abs(mean - static_cast<double>(step())) > kToleratedLead;
   return follows_ ? std::clamp(static_cast<std::uint64_t>(mean), step() - 1, *total_ - 1) : step();
@@ -207,6 +264,7 @@ std::uint64_t JobProgress::step_in_lockstep() {
 }
 
 Result<> JobProgress::waiting() {
+  GOSSAMER_TRY(compare_loops());
   if (!communicates()) return {};
   check_for_collective();
   return exchange_messages();
@@ -214,6 +272,9 @@ Result<> JobProgress::waiting() {
 
 Result<> JobProgress::finish() {
   iteration_.reset();
+  // This peer takes no part in any later loop of the others.
+  if (loop_) begin_loop(UINT64_MAX);
+  GOSSAMER_TRY(compare_loops());
   return communicates() ? counts_.stop(peer_.session->group(), 0) : Result<>();
 }
 

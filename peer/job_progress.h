@@ -9,6 +9,9 @@
 // A loop that makes a collective call in an iteration needs all peers to see the same step numbers. The first
 // such call therefore calls the others to that iteration, and all count their own steps from there on.
 //
+// Peers whose loops have different totals, as with uneven data, also count their own steps. The mean would
+// reach the larger total only after that peer had taken the steps that all others lack.
+//
 // With membership.make_up_steps, the members of a synchronous run repeat a step number whenever the absent
 // ranks have missed one step per rank. All members see the same numbers.
 //
@@ -53,6 +56,15 @@ class JobProgress {
     std::uint64_t collectives = 0;  // that had begun before it
   };
 
+  // The steps of the job that a loop covers. If all peers run the same loops, any two are equal in their ends
+  // or disjoint, however far apart the peers are.
+  struct Loop {
+    std::uint64_t begin = 0;
+    std::uint64_t end = 0;
+
+    bool conflicts_with(const Loop& other) const;
+  };
+
   // Call once the number of ranks is known, and after every Session::start().
   void create(std::size_t peers);
   void session_started();
@@ -83,6 +95,8 @@ class JobProgress {
   bool communicates() const;
   bool has_own_collectives() const;
   void check_for_collective();
+  void begin_loop(std::uint64_t end);
+  Result<> compare_loops();
   Result<> exchange_messages();
   std::uint64_t step_of_job();
   std::uint64_t step_in_lockstep();
@@ -99,6 +113,10 @@ class JobProgress {
   std::optional<Iteration> iteration_;
   // The iteration of the first collective call: on this peer, and the earliest on any peer.
   std::optional<std::uint64_t> own_meeting_, meeting_;
+  std::optional<Loop> loop_;   // the latest one that had a total
+  Loop neighbours_loop_;       // likewise, of the member before this one
+  bool has_new_loop_ = false;  // since the last compare_loops()
+  bool loops_differ_ = false;  // between any two peers
   bool has_warned_ = false;
 };
 

@@ -1,11 +1,13 @@
 """Asynchronous peers share the steps of a job, and do not wait for a slow or frozen one."""
 
 import itertools
+import json
 import math
 import multiprocessing
 import os
 import random
 import signal
+import subprocess
 import time
 
 import numpy
@@ -295,6 +297,106 @@ def test_loop_that_cannot_follow_the_job_warns_once(loop, capfd):
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
 
 
+@pytest.mark.parametrize(("mode", "exact_steps"), [("fixed", 0), ("fixed", 10), ("elastic", 0)])
+@pytest.mark.parametrize("totals", [(40, 40, 40, 50), (5, 40, 40, 40), (0, 30, 0, 30)], ids=str)
+def test_peers_with_different_totals_take_their_own_steps(totals, mode, exact_steps, capfd):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        numbers = []
+        for step in session.steps(totals[session.rank]):
+            numbers.append(step)
+            session.exchange(model, 0.1)
+        session.finish(model)
+        return numbers
+
+    settings = {**AD_PSGD, "membership": {"mode": mode}, "exact_steps": exact_steps}
+    results = gossamer.simulate(run, 4, network=with_straggler(1), **settings)
+    assert results.values == [list(range(total)) for total in totals]
+    assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
+
+
+def test_peer_whose_loop_was_complete_before_a_resume_leaves_no_steps_to_the_others(tmp_path):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        session.resume(tmp_path)
+        taken = 0
+        for _ in session.steps(totals[session.rank]):
+            session.exchange(model, 0.1)
+            taken += 1
+        session.finish(model)
+        return taken
+
+    for totals, expected in ([10, 10, 10], [10, 10, 10]), ([10, 10, 40], [0, 0, 30]):
+        assert gossamer.simulate(run, 3, **AD_PSGD).values == expected, totals
+
+
+@pytest.mark.parametrize("meets", [False, True])
+def test_epochs_of_different_lengths_use_each_sample_once(meets, capfd):
+    def run():
+        optimizer, used = sgd(model := scalar_model()), []
+        with gossamer.join(model, optimizer) as gossip:
+            data = range(sizes[gossip.rank])
+            for _, batches in gossip.epochs(DataLoader(data, sampler=DistributedSampler(data, 1, 0)), 2):
+                for batch in batches:
+                    used.append(batch.item())
+                    model(torch.rand(1, 1)).sum().backward()
+                    optimizer.step()
+                if meets:
+                    gossip.all_reduce(1)
+        return sorted(used)
+
+    sizes = 8, 8, 20
+    results = gossamer.simulate(run, 3, network=with_straggler(1), **AD_PSGD)
+    assert results.values == [sorted(2 * list(range(size))) for size in sizes]
+    assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_peers_in_different_loops_of_one_script_keep_sharing(mode, capfd):
+    """The frozen peer lags by several loops, and all leave one of them early."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        for end in 10, 20, 30, 60, 100:
+            for step in session.steps(end):
+                session.exchange(model, 0.1)
+                if end == 60 and step >= 40:
+                    break
+        session.finish(model)
+
+    faults = {"pauses": [{"peer": 2, "at": "500 ms", "length": "6 s"}]}
+    settings = {"network": with_straggler(1), "membership": {"mode": mode}, **AD_PSGD}
+    results = gossamer.simulate(run, 4, faults=faults, **settings)
+    assert results.peers.steps.mean() == pytest.approx(100, abs=2)
+    assert SLOWEST_DECIDES not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("peers", "frozen_at"), [(4, "3 s"), (3, "3 s"), (4, "1 s")])
+def test_work_is_counted_across_checkpoints_that_lack_a_frozen_peer(peers, frozen_at, tmp_path):
+    """A peer that freezes after 1 s has never saved."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        session.resume(tmp_path)
+        for step in session.steps(300):
+            session.exchange(model, 0.1)
+            work[session.rank] += not fails
+            if fails and session.rank == 0 and step >= 150:
+                raise LookupError
+        session.finish(model)
+
+    work, fails = [0] * 4, True
+    faults = {"pauses": [{"peer": 2, "at": frozen_at, "length": "100 s"}]}
+    settings = {"network": {"compute": "100 ms"}, "timeouts": {"heartbeat": "5 min"}, **AD_PSGD}
+    settings["exact_steps"] = 3
+    with pytest.raises(gossamer.Error, match="LookupError"):
+        gossamer.simulate(run, 4, faults=faults, checkpoint={"every": "2 s"}, **settings)
+    fails = False
+    saved = max(int(path.name) for path in tmp_path.glob("[0-9]*") if list(path.glob("manifest*")))
+    gossamer.simulate(run, peers, **settings)
+    assert saved > 120 and sum(work) / peers == pytest.approx(300 - saved, abs=4)
+
+
 @pytest.mark.parametrize(
     ("frozen", "settings"),
     [
@@ -438,6 +540,21 @@ def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
                 numpy.testing.assert_allclose(model, mean, atol=1e-7, err_msg=f"seed {seed}")
 
 
+@pytest.mark.parametrize("crash", [{}, {"restart_after": "2 s"}], ids=str)
+def test_steps_that_are_missed_in_the_exact_start_are_made_up(crash):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        for step in session.steps(100):
+            session.exchange(model, 0.1)
+            work.append(step)
+        session.finish(model)
+
+    work, faults = [], {"crashes": [{"peer": 1, "at": "200 ms", **crash}]}
+    settings = {**AD_PSGD, "exact_steps": 50, "membership": {"mode": "elastic"}}
+    gossamer.simulate(run, 4, network={"compute": "100 ms"}, faults=faults, **settings)
+    assert len(work) / 4 == pytest.approx(100, abs=2)
+
+
 MAKE_UP = {"membership": {"mode": "elastic", "make_up_steps": True}, "timeouts": {"heartbeat": "3 s"}}
 
 
@@ -502,6 +619,74 @@ def test_schedulers_follow_the_steps_that_are_made_up():
     assert len(work) == pytest.approx(3 * 80, abs=4) and work.count(20) < 3
     assert results.values == [results.values[0]] * 3
     assert results.curves.step.is_unique and results.curves.step.iloc[-1] == 80
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        MAKE_UP,
+        {"algorithm": "choco-sgd", **MAKE_UP},
+        {"algorithm": "ad-psgd", "membership": {"mode": "elastic"}},
+    ],
+    ids=["default", "choco-sgd", "ad-psgd"],
+)
+def test_built_in_trainer_makes_up_the_steps_of_an_absent_peer(settings, tmp_path):
+    trainer = {
+        "task": "quadratic",
+        "steps": 120,
+        "optimizer": {"learning_rate": 0.1},
+        "schedule": {"kind": "cosine"},
+    }
+    files = {
+        "run": {
+            "topology": {"family": "complete", "peers": 4},
+            "trainer": trainer,
+            "exact_steps": 5,
+            **settings,
+        },
+        "network": {"compute": "100 ms"},
+        "faults": {"crashes": [{"peer": 3, "at": "2 s"}]},
+    }
+    for name, contents in files.items():
+        (tmp_path / f"{name}.yaml").write_text(json.dumps(contents))
+    command = "gossamer simulate run.yaml --network network.yaml --faults faults.yaml --out out"
+    subprocess.run(command.split(), cwd=tmp_path, check=True)
+
+    results = gossamer.results(tmp_path / "out")
+    survivors = results.peers.query("peer < 3")
+    assert (survivors.steps.sum() + 20) / 4 == pytest.approx(120, abs=2)
+    assert results.curves.step.is_unique and results.curves.step.iloc[-1] == 120
+    rows = results.metrics.dropna(subset="learning_rate")
+    schedule = 0.05 * (1 + numpy.cos(numpy.pi * rows.step / 120))
+    assert rows.step.nunique() > 3 and list(rows.learning_rate) == pytest.approx(list(schedule), abs=0.002)
+
+
+def test_step_that_is_made_up_is_saved_once(tmp_path):
+    class Witness:
+        saves = 0
+
+        def state_dict(self):
+            self.saves += 1
+            return {}
+
+        def load_state_dict(self, state):
+            pass
+
+    def run():
+        optimizer, witness = sgd(model := scalar_model()), Witness()
+        with gossamer.join(model, optimizer) as gossip:
+            gossip.register_state(witness=witness)
+            gossip.resume(tmp_path)
+            for step in gossip.steps(30):
+                if step == 0:
+                    witness.saves = 0
+                model(torch.rand(1, 1)).sum().backward()
+                optimizer.step()
+        return witness.saves
+
+    settings = {"network": {"compute": "100 ms"}, "checkpoint": {"every": "5 steps"}, **MAKE_UP}
+    results = gossamer.simulate(run, 3, faults={"crashes": [{"peer": 1, "at": "250 ms"}]}, **settings)
+    assert results.values[0] == 30 // 5
 
 
 def test_epochs_cannot_make_up_steps():

@@ -9,7 +9,7 @@ from statistics import mean
 
 import pytest
 import torch
-from entry_points import launch, rank
+from entry_points import Job, launch, rank, train
 from torch.utils.data import IterableDataset
 from transformers import TrainerCallback, TrainingArguments
 
@@ -153,4 +153,13 @@ def test_every_peer_takes_every_step_of_a_loop_that_cannot_share_them(arguments,
     events, _, batches, _ = run(tmp_path, max_steps=20, **arguments)
     assert events[0] == events[1] and list(map(len, batches)) == [20, 20]
     assert max(Counter(index for own in batches for batch in own for index in batch).values()) == 1
+    assert "".join(capfd.readouterr()).count(SLOWEST_DECIDES) == 1
+
+
+@pytest.mark.parametrize("entry_point", ["lightning", "accelerate"])
+def test_other_frameworks_warn_that_they_do_not_share_steps(entry_point, tmp_path, capfd):
+    first, second = launch(
+        lambda: train(Job(entry_point, tmp_path, {"algorithm": "ad-psgd", "exact_steps": 2}))
+    )
+    assert len(first.losses) == len(second.losses) > 2
     assert "".join(capfd.readouterr()).count(SLOWEST_DECIDES) == 1

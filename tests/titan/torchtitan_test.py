@@ -258,6 +258,13 @@ def test_stopped_job_saves_the_average_and_continues(algorithm):
 
 
 @pytest.mark.long
+def test_asynchronous_nodes_warn_that_they_do_not_share_steps(capfd):
+    runs = on_nodes(lambda: train(recipe("out", algorithm="ad-psgd")), size=1)
+    assert [list(run.weights) for run in runs] == [list(range(1, STEPS + 1))] * NODES
+    assert "".join(capfd.readouterr()).count("the slowest peer will decide") == 1
+
+
+@pytest.mark.long
 def test_node_of_an_elastic_run_fails_and_returns():
     total, killed_at, saved_at = 24, 12, DataPosition.INTERVAL
 

@@ -655,7 +655,8 @@ def test_built_in_trainer_makes_up_the_steps_of_an_absent_peer(settings, tmp_pat
     results = gossamer.results(tmp_path / "out")
     survivors = results.peers.query("peer < 3")
     assert (survivors.steps.sum() + 20) / 4 == pytest.approx(120, abs=2)
-    assert results.curves.step.is_unique and results.curves.step.iloc[-1] == 120
+    steps = results.curves.step
+    assert steps.is_monotonic_increasing and steps.iloc[-2] > 110 and steps.iloc[-1] == 120
     rows = results.metrics.dropna(subset="learning_rate")
     schedule = 0.05 * (1 + numpy.cos(numpy.pi * rows.step / 120))
     assert rows.step.nunique() > 3 and list(rows.learning_rate) == pytest.approx(list(schedule), abs=0.002)

@@ -340,7 +340,9 @@ def curves(results: Results) -> pandas.DataFrame:
         final |= peers[key][list(_LOCAL)].mean().rename(_LOCAL).to_dict()
         final["step"] = peers[key].steps.mean() if is_async else run["steps"]
         if is_async and key in records:  # the job's step, which the peers' own counts only approximate
-            final["step"] = records[key].groupby("peer").step.max().mean()
+            last_steps = records[key].groupby("peer").step.max()
+            stayed = last_steps.index.isin(peers[key].query("finished").peer)
+            final["step"] = (last_steps[stayed] if stayed.any() else last_steps).mean()
         elif run["config"].get("membership.make_up_steps") and key in records:  # the peers have taken more
             final["step"] = records[key].step.max()
         others = peers[key].drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
@@ -406,6 +408,12 @@ def _mean_by_time(metrics: pandas.DataFrame, finished: set[int]) -> pandas.DataF
     latest = metrics.groupby([windows, "peer"]).last()
     rows = _mean_of_peers(latest, finished)
     rows["seconds"] = latest.seconds.groupby("window").max()
-    for counter in "step", "bytes_sent":  # a peer without a record in the window has not advanced
-        rows[counter] = latest[counter].unstack().ffill().fillna(0).mean(axis=1)
+    # A peer without a record in the window has not advanced.
+    rows["bytes_sent"] = latest.bytes_sent.unstack().ffill().fillna(0).mean(axis=1)
+    recorded = latest.step.unstack()
+    steps = recorded.ffill().fillna(0)
+    if finished:  # the job has gone on without the peers that had left
+        for peer in set(recorded.columns) - finished:
+            steps[peer] = steps[peer].where(recorded[peer].bfill().notna())
+    rows["step"] = steps.mean(axis=1)
     return rows.reset_index(drop=True)

@@ -209,6 +209,7 @@ def test_node_returns_during_the_exact_start(nodes, sharded):
     assert_never_restarted(nodes, 0)
 
 
+@pytest.mark.long
 def test_nodes_make_up_the_steps_of_an_absent_one(nodes):
     nodes.launch(3, membership={"mode": "elastic", "make_up_steps": True})
     nodes.kill(*nodes.ranks(2))

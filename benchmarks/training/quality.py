@@ -59,7 +59,7 @@ CASES = {
     "transformer-8": Case("transformer", 8, 800, 0.01),
     "transformer-16": Case("transformer", 16, 800, 0.02),
     "transformer-64": Case("transformer", 64, 500, 0.02),
-    "small-gpt": Case("small_gpt", 4, 288, 0.001),
+    "small-gpt": Case("small_gpt", 4, 720, 0.001),
     "tiny-gpt": Case("tiny_gpt", 8, 400, 0.005),
 }
 

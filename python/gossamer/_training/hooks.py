@@ -22,6 +22,7 @@ from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import count_hooked_steps, is_hooked_wrapper
 from .._runtime.peer import WorkerHandle
+from .patches import observe_compiled_autograd, observe_scalers
 from .step import TrainingStep
 
 _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -163,6 +164,9 @@ class StepHooks:
             for call in self._calls:
                 call.saw_backward = True
         self._step.end_backward(indices)
+
+    def before_scaling(self) -> None:
+        self._step.before_scaling()
 
     @torch.compiler.disable
     def before_unscaling(self) -> None:
@@ -354,9 +358,8 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
     if not _hooks_by_peer:
         _global_hooks.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(_pre_step)))
         _global_hooks.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(_post_step)))
-        _global_hooks.enter_context(_observe_compiled_autograd())
-        _global_hooks.enter_context(_observe_unscaling("unscale_"))
-        _global_hooks.enter_context(_observe_unscaling("step"))  # leaves the unscaling to a fused optimizer
+        _global_hooks.enter_context(observe_compiled_autograd(_after_compiled_pass))
+        _global_hooks.enter_context(observe_scalers(_before_scaling, _before_unscaling))
     _hooks_by_peer[peer] = hooks
     try:
         yield
@@ -366,49 +369,22 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
             _global_hooks.close()
 
 
-@contextlib.contextmanager
-def _observe_compiled_autograd() -> Iterator[None]:
-    """Reports the end of compiled backward passes, which run no final callbacks and have no other hook."""
-    compiler: Any = compiled_autograd.AutogradCompilerInstance
-    original = compiler.end_capture
-
-    def end_capture(*args: Any) -> tuple[Any, Any]:
-        run, graph = original(*args)
-
-        @torch.compiler.disable
-        def run_and_report(*inputs: Any) -> Any:
-            outputs = run(*inputs)
-            hooks = _hooks_by_peer.get(WorkerHandle.current())
-            if hooks:
-                hooks.backward.end_compiled()
-            return outputs
-
-        return run_and_report, graph
-
-    compiler.end_capture = end_capture
-    try:
-        yield
-    finally:
-        compiler.end_capture = original
+def _after_compiled_pass() -> None:
+    hooks = _hooks_by_peer.get(WorkerHandle.current())
+    if hooks:
+        hooks.backward.end_compiled()
 
 
-@contextlib.contextmanager
-def _observe_unscaling(method: str) -> Iterator[None]:
-    """Reports the calls of a method of GradScaler that looks for overflows, for which PyTorch has no hook."""
-    original = getattr(torch.amp.GradScaler, method)
+def _before_scaling() -> None:
+    # Looking up the current peer would break a compiled graph. Simulated peers all check for overflows anyway.
+    for hooks in _hooks_by_peer.values():
+        hooks.before_scaling()
 
-    @functools.wraps(original)
-    def report_and_call(*args: Any, **kwargs: Any) -> Any:
-        hooks = _hooks_by_peer.get(WorkerHandle.current())
-        if hooks:
-            hooks.before_unscaling()
-        return original(*args, **kwargs)
 
-    setattr(torch.amp.GradScaler, method, report_and_call)
-    try:
-        yield
-    finally:
-        setattr(torch.amp.GradScaler, method, original)
+def _before_unscaling() -> None:
+    hooks = _hooks_by_peer.get(WorkerHandle.current())
+    if hooks:
+        hooks.before_unscaling()
 
 
 def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments | None:

@@ -1,9 +1,7 @@
 """Predicts the optimizer steps that GradScaler is going to skip."""
 
-import contextlib
-import functools
-from collections.abc import Callable, Collection, Hashable, Iterator
-from typing import Any, cast
+from collections.abc import Collection, Hashable
+from typing import cast
 
 import torch
 from torch import Tensor
@@ -40,15 +38,18 @@ class OverflowTracker:
         self._unchecked: set[int] = set()
         self._hooks: dict[Hashable, RemovableHandle] = {}
         self._enabled = bool(enabled)
+        self._waits_for_scaler = False
         if comm.algorithm_mode is SyncMode.ALL_REDUCE:  # all peers skip together
             self._enabled = False
         elif enabled is None and (self._flat.device.type == "cpu" or WorkerHandle.simulated):
             self._enabled = True
         elif enabled is None:  # the check waits for the GPU, but so does a GradScaler
-            comm.peer.cleanup.enter_context(_observe_scalers(self._enable))
+            self._waits_for_scaler = True
 
-    def _enable(self) -> None:
-        self._enabled = True
+    def note_scaler(self) -> None:
+        """Call when a GradScaler scales a loss."""
+        if self._waits_for_scaler:
+            self._enabled = True
 
     def after_backward(self, indices: Collection[int], are_final: bool) -> list[Hashable]:
         """Returns the optimizers whose turn a backward pass has just ended.
@@ -114,22 +115,3 @@ class OverflowTracker:
 
         self._state.overflowed.add(optimizer)
         self._hooks[optimizer] = parameter.register_hook(before_accumulation)
-
-
-@contextlib.contextmanager
-def _observe_scalers(on_scale: Callable[[], None]) -> Iterator[None]:
-    """Reports when an enabled GradScaler scales a loss, for which PyTorch has no hook."""
-    kind: Any = torch.amp.GradScaler
-    original = kind.scale
-
-    @functools.wraps(original)
-    def scale(scaler: torch.amp.GradScaler, outputs: Any) -> Any:
-        if scaler.is_enabled():
-            on_scale()
-        return original(scaler, outputs)
-
-    kind.scale = scale
-    try:
-        yield
-    finally:
-        kind.scale = original

@@ -92,6 +92,10 @@ class TrainingStep:
 
     # The backward pass
 
+    def before_scaling(self) -> None:
+        """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
+        self._overflows.note_scaler()
+
     def on_gradient(self, index: int) -> None:
         """Autograd has accumulated the gradient of a parameter."""
         if not self._in_backward:

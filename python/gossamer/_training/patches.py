@@ -1,0 +1,74 @@
+"""Observes the events of a step for which PyTorch has no hooks, by wrapping methods of its classes."""
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch._dynamo import compiled_autograd
+from torch.amp import GradScaler
+
+
+@contextlib.contextmanager
+def observe_scalers(before_scaling: Callable[[], None], before_unscaling: Callable[[], None]) -> Iterator[None]:
+    """Reports the calls of every GradScaler.
+
+    Args:
+        before_scaling: Called before an enabled scaler scales a loss. Dynamo may trace it.
+        before_unscaling: Called before a scaler looks for overflows.
+    """
+
+    def scaling(scaler: GradScaler) -> None:
+        if scaler.is_enabled():
+            before_scaling()
+
+    def unscaling(_: GradScaler) -> None:
+        before_unscaling()
+
+    with (
+        _reporting_calls("scale", scaling),
+        _reporting_calls("unscale_", unscaling),
+        _reporting_calls("step", unscaling),  # which leaves the unscaling to a fused optimizer
+    ):
+        yield
+
+
+def _reporting_calls(name: str, report: Callable[[GradScaler], None]) -> contextlib.AbstractContextManager[None]:
+    original = getattr(GradScaler, name)
+
+    @functools.wraps(original)
+    def report_and_call(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
+        report(scaler)
+        return original(scaler, *args, **kwargs)
+
+    return _replacing(GradScaler, name, report_and_call)
+
+
+def observe_compiled_autograd(after_pass: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
+    """Reports the end of compiled backward passes, which run no final callbacks."""
+    compiler: Any = compiled_autograd.AutogradCompilerInstance
+    original = compiler.end_capture
+
+    def end_capture(*args: Any) -> tuple[Any, Any]:
+        run, graph = original(*args)
+
+        @torch.compiler.disable
+        def run_and_report(*inputs: Any) -> Any:
+            outputs = run(*inputs)
+            after_pass()
+            return outputs
+
+        return run_and_report, graph
+
+    return _replacing(compiler, "end_capture", end_capture)
+
+
+@contextlib.contextmanager
+def _replacing(owner: type, name: str, method: Callable[..., Any]) -> Iterator[None]:
+    original = getattr(owner, name)
+    setattr(owner, name, method)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)

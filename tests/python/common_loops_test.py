@@ -186,6 +186,31 @@ def slow_optimizer_that_accumulates_and_steps_first(job):
             optimizer.zero_grad(set_to_none=False)
 
 
+@loop(sample=[False])
+def slow_optimizer_that_steps_first_in_every_other_step(job):
+    slow, fast = job.attached()
+    for step in job.steps():
+        job.model.zero_grad()
+        job.backward(job.loss(step))
+        if step % 2 == 1:
+            job.clip(job.body)
+            slow.step()
+        job.clip(job.head)
+        fast.step()
+    if job.gossip and not job.explicit:
+        assert job.gossip.stats()["steps_taken"] == STEPS - 1  # the last one still waits for `slow`
+        job.gossip.skip_step()
+
+
+@loop(sample=[False, True])
+def clipping_after_the_step_of_gradients_that_accumulate(job):
+    optimizer = job.optimizer()
+    for step in job.steps():
+        job.backward(job.loss(step))
+        optimizer.step()
+        job.clip()
+
+
 @loop(sample=[False, True])
 def second_optimizer_skips(job):
     first, second = job.attached()

@@ -25,7 +25,7 @@ FEATURES = {
     "entry": ["join", "wrapper"],
     "loop": ["plain", "steps"],
     "accumulation": ["none", "no_sync", "every pass", "argument"],
-    "clipping": ["none", "gossip", "torch"],
+    "clipping": ["none", "gossip", "torch", "after the step", "before and after"],
     "gradients": ["backward", "closure", "assigned"],
     "extra": ["none", "one rank", "all ranks"],
     "skips": [False, True],
@@ -33,6 +33,7 @@ FEATURES = {
     "optimizers": ["one", "two", "container", "parts", "subclass", "hooks"],
     "buffers": ["none", "in forward", "between steps"],
 }
+GOSSIP_CLIPS = ("gossip", "before and after")  # call gossip.clip_grad_norm_() before the update
 Loop = dataclasses.make_dataclass("Loop", FEATURES, frozen=True)
 
 
@@ -130,7 +131,7 @@ class Trainer:
     def __init__(self, loop, settings):
         self.loop, self.module, self.reductions, self.gossip = loop, Model(loop.buffers), 0, None
         self.optimizers, named, innermost = create_optimizers(loop.optimizers, self.module)
-        self.failures, self.errors = [], []
+        self.failures, self.errors, self.late_norms = [], [], []
         if loop.retries != "never":
             innermost.register_step_pre_hook(self.fail)
         if settings is None:
@@ -168,10 +169,15 @@ class Trainer:
             self.assign_gradients(step)
         else:
             self.accumulate(step)
-        if self.loop.clipping == "gossip" and self.gossip:
-            self.gossip.clip_grad_norm_(0.2)
-        elif self.loop.clipping != "none":
+        if self.loop.clipping == "torch":
             nn.utils.clip_grad_norm_(self.module.parameters(), 0.2)
+        elif self.loop.clipping in GOSSIP_CLIPS:
+            self.clip(0.2)
+
+    def clip(self, max_norm):
+        if self.gossip:
+            return self.gossip.clip_grad_norm_(max_norm)
+        return nn.utils.clip_grad_norm_(self.module.parameters(), max_norm)
 
     def accumulate(self, step):
         window = 1 if self.loop.accumulation == "none" else WINDOWS[step]
@@ -224,6 +230,8 @@ class Trainer:
         for optimizer in self.optimizers:
             self.step_with_retry(optimizer, closure)
             closure = None
+        if self.loop.clipping in ("after the step", "before and after"):
+            self.late_norms.append(self.clip(0.1))
 
     def step_with_retry(self, optimizer, closure):
         try:
@@ -248,7 +256,7 @@ class Trainer:
         self.module.centre.data.mul_(0.9)
 
     def train(self, skips_alone=False):
-        """Returns the weights and the number of reductions."""
+        """Returns the weights followed by the norms after the steps, and the number of reductions."""
         is_explicit = self.gossip and self.loop.loop == "steps"
         # An asynchronous run's step number may repeat or jump, so this loop has its own.
         for step, _ in enumerate(self.gossip.steps(1000) if is_explicit else WINDOWS):
@@ -257,7 +265,7 @@ class Trainer:
             if self.loop.skips and step == SKIPPED and (not skips_alone or self.gossip.rank == 1):
                 self.compute_gradients(step)
                 self.module.zero_grad()
-                if skips_alone and not is_explicit and self.loop.clipping != "gossip":
+                if skips_alone and not is_explicit and self.loop.clipping not in GOSSIP_CLIPS:
                     self.gossip.skip_step()
             else:
                 self.update(step)
@@ -265,7 +273,7 @@ class Trainer:
                 self.change_buffers()
             if step == len(WINDOWS) - 1:
                 break
-        return flat(self.module), self.reductions
+        return torch.cat([flat(self.module), torch.tensor(self.late_norms)]), self.reductions
 
 
 def expected_error(loop):

@@ -144,6 +144,67 @@ def test_measuring_the_norm_after_a_step_is_not_a_skip():
     assert gossamer.simulate(run, 2).values == [5, 5]
 
 
+AVERAGING = [{"algorithm": "all-reduce"}, {"exact_steps": 20}]
+
+
+def count_reductions(gossip):
+    """Returns a list that grows with every average of the gradients."""
+    average, calls = gossip._comm.average_gradient, []
+    gossip._comm.average_gradient = lambda segments: calls.append(average(segments))
+    return calls
+
+
+@pytest.mark.parametrize("settings", AVERAGING, ids=str)
+@pytest.mark.parametrize("set_to_none", [False, True])
+def test_clipping_cleared_gradients_is_free_or_an_error(settings, set_to_none):
+    def run(explicit):
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer) as gossip:
+            reductions = count_reductions(gossip)
+            for step in gossip.steps(4) if explicit else range(4):
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                optimizer.zero_grad(set_to_none)
+                assert gossip.clip_grad_norm_(0.1) == 0
+            return len(reductions)
+
+    assert gossamer.simulate(lambda: run(True), 2, **settings).values == [4, 4]
+    with raises("no rank has gradients", "before zero_grad()"):
+        gossamer.simulate(lambda: run(False), 2, **settings)
+
+
+@pytest.mark.parametrize("settings", AVERAGING, ids=str)
+@pytest.mark.parametrize("source", ["graph under no_sync()", "graph", "backward pass on rank 0"])
+def test_clipping_reduces_gradients_that_this_rank_has_not_seen(settings, source):
+    """Like a CUDA graph, a write through ``.data`` runs no hook and leaves the tensor's version alone."""
+
+    def run():
+        model = nn.Linear(2, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        optimizer = sgd(model, lr=1)
+        with gossamer.join(model, optimizer) as gossip:
+            reductions = count_reductions(gossip)
+            model.weight.grad = torch.zeros(1, 2)
+            for _ in range(3):
+                if source.startswith("graph"):
+                    with contextlib.nullcontext() if source == "graph" else gossip.no_sync():
+                        model.weight.grad.data[0] = torch.tensor([[6.0, 0], [0, 8]][gossip.rank])
+                else:
+                    optimizer.zero_grad()
+                    if gossip.rank == 0:
+                        model(torch.tensor([6.0, 8])).backward()
+                gossip.clip_grad_norm_(1)
+                optimizer.step()
+            return len(reductions), model.weight[0].tolist()
+
+    if source == "graph":
+        with raises("CUDA graph", "no_sync()"):
+            gossamer.simulate(run, 2, **settings)
+    else:
+        assert gossamer.simulate(run, 2, **settings).values == [(3, pytest.approx([-1.8, -2.4]))] * 2
+
+
 def test_update_after_a_step_was_counted_as_skipped_is_an_error():
     model = mlp()
     optimizer = sgd(model)
@@ -166,8 +227,7 @@ def test_optimizers_that_step_at_different_rates_add_no_reduction(settings, expl
         model = mlp(device="cpu")
         always, sometimes = sgd(model[0]), sgd(model[2])
         with gossamer.join(model) as gossip:
-            average, calls = gossip._comm.average_gradient, []
-            gossip._comm.average_gradient = lambda segments: calls.append(average(segments))
+            calls = count_reductions(gossip)
             for step in gossip.steps(9) if explicit else range(9):
                 model.zero_grad()
                 loss_of(model, step, gossip.rank).backward()

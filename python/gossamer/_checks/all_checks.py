@@ -10,7 +10,7 @@ from .mixing import DiscardedMixingCheck
 from .observer import StepObserver
 from .rare_rows import DenseTableCheck, PartlySharedRowsCheck, RareParameterCheck, UnevenRowsCheck
 from .rescaling import LocalRescalingCheck
-from .setup import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck
+from .setup import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck, MisplacedClippingCheck
 
 
 class Checks:
@@ -34,6 +34,7 @@ class Checks:
         self._observers: list[StepObserver] = [
             *self.per_gradient,
             ManualUpdateCheck(comm, optimizers),
+            MisplacedClippingCheck(comm),
             self.mixing,
             CommunicatingOptimizerCheck(comm),
             self.local_model,

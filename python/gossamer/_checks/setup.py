@@ -10,6 +10,7 @@ from torch import Tensor
 from .._comm.communicator import Communicator
 from .._comm.node import has_process_group
 from .._comm.tensors import checksum, stored_values
+from .._optim.batch_statistics import Clipping
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .observer import StepObserver
@@ -55,6 +56,49 @@ def _identity(tensor: Tensor | None) -> tuple[int, int]:
     if tensor is None:
         return 0, 0
     return tensor._cdata, tensor._version
+
+
+class MisplacedClippingCheck(StepObserver):
+    """Rejects a loop that clips between ``zero_grad()`` and ``backward()``.
+
+    The call clips nothing. It still costs an all-reduce, because another rank might have had gradients.
+    """
+
+    _STEPS = 2  # in a row; in a single one, all ranks may just have dropped a batch
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._has_backward = False
+        self._has_reduced = False
+        self._norm: Tensor | None = None  # of gradients that were reduced before any backward pass
+        self._is_misplaced = False
+        self._earlier_steps = 0
+
+    def gradients_reduced(self) -> None:
+        self._has_reduced = self._comm.sync_mode.reduces_in_backward
+
+    def gradients_clipped(self, clipping: Clipping) -> None:
+        if self._has_reduced and not self._has_backward:
+            self._norm = clipping.norm
+
+    def backward_ended(self, indices: Collection[int]) -> None:
+        if self._has_backward:
+            return
+        self._has_backward = True
+        self._is_misplaced = self._norm is not None and self._norm.item() == 0
+        if self._is_misplaced and self._earlier_steps + 1 >= self._STEPS:
+            raise ConfigError(
+                "the loop calls clip_grad_norm_() while no rank has gradients, which clips nothing and costs "
+                "an all-reduce; call it after backward() and before zero_grad()"
+            )
+
+    def step_ended(self, gossiped: bool) -> None:
+        if self._is_misplaced:
+            self._earlier_steps += 1
+        else:
+            self._earlier_steps = 0
+        self._has_backward = self._has_reduced = self._is_misplaced = False
+        self._norm = None
 
 
 class ManualUpdateCheck(StepObserver):

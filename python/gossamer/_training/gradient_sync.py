@@ -74,6 +74,9 @@ class GradientHistory:
 class GradientSync:
     """Reduces the gradients within the node, and over the peers if the step's ``SyncMode`` asks for that.
 
+    A gradient is reduced once. It stays so until it is applied, skipped or replaced by a new one, even if a
+    step ends in the meantime: a plain loop reveals that an optimizer has missed a step only in the next one.
+
     Args:
         broadcast_buffers: Whether an exact average carries rank 0's buffers.
 
@@ -117,8 +120,8 @@ class GradientSync:
         self.window_is_open = False
         self._exchanged = False  # the algorithm has had this step's gradients; see SyncMode.exchanges_in_step
         self._reported: set[Optimizer] = set()  # whose current gradients the runtime has compared
-        self._applied: set[int] = set()  # the parameters that have been updated since the last reduction
-        self._has_spare_reduction = False  # the step that has ended had several, and its gradients remain
+        self._unapplied: set[int] = set()  # the parameters whose reduced gradients still await their update
+        self._clipped_leftovers = False  # the script has clipped what the previous step has left behind
 
     @property
     def _reducer(self) -> Reducer:
@@ -127,7 +130,7 @@ class GradientSync:
         return self._algorithm_reducer
 
     @property
-    def _communicates(self) -> bool:
+    def communicates(self) -> bool:
         """Whether a reduction involves other processes."""
         return self._comm.sync_mode.reduces_in_backward or self.node.reduces
 
@@ -139,13 +142,13 @@ class GradientSync:
     @property
     def has_final_values(self) -> bool:
         """Whether an optimizer could get the gradients as they are. Any window may turn out to be short."""
-        return self._state.is_reduced or (self.window_is_open and not self._communicates)
+        return self._state.is_reduced or (self.window_is_open and not self.communicates)
 
     # During a backward pass
 
     def pass_kind(self) -> PassKind:
         """Returns the purpose of the running backward pass."""
-        kind = self.requests.kind(self._communicates)
+        kind = self.requests.kind(self.communicates)
         node = self._comm.node
         if kind is PassKind.SYNCED and node:
             if not all(wrapper.require_backward_grad_sync for wrapper in node.wrappers):
@@ -158,7 +161,7 @@ class GradientSync:
             return
         sends = may_overlap and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
         # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
-        sends = sends and self._communicates and not self._guard.may_block()
+        sends = sends and self.communicates and not self._guard.may_block()
         reducer = self._reducer
         if sends:
             self._ready.add(index)
@@ -173,6 +176,7 @@ class GradientSync:
         """Records the pass, and reduces the gradients if it completes an accumulation window."""
         completes_window = self._state.completes_window
         self._state.end_backward(is_training=kind is not PassKind.OTHER)
+        self._forget_old_gradients()
         self.requests.end_backward()
         if kind is not PassKind.OTHER:
             self.window_is_open = kind is PassKind.SYNCED and not completes_window
@@ -182,25 +186,52 @@ class GradientSync:
             self.history.remember()
         self._reducer.end_backward()
 
+    # Outside of a backward pass
+
+    def assign_gradients(self) -> None:
+        """Records new gradients that no backward pass has produced."""
+        self._state.assign_gradients()
+        self._forget_old_gradients()
+
+    def _forget_old_gradients(self) -> None:
+        self._unapplied.clear()
+        self._clipped_leftovers = False
+
+    def clip_leftovers(self, indices: Collection[int]) -> None:
+        """Call before clipping gradients that the step which has ended has reduced, as to log their norm."""
+        if not self._await_update(indices):
+            self._clipped_leftovers = True
+
+    def _await_update(self, indices: Collection[int]) -> bool:
+        """Returns whether the step that has ended has reduced these gradients, and left them to the next."""
+        if self._state.phase is not Phase.COUNTED or not indices:
+            return False
+        return self._unapplied.issuperset(indices) and not self.history.replaced(indices)
+
     # The reduction
 
-    def ensure_reduced(self) -> None:
+    def ensure_reduced(self, indices: Collection[int] = ()) -> None:
         """Reduces the gradients, unless that has been done and there are no new ones since.
 
         The end of a backward pass, unscaling, clipping and ``optimizer.step()`` all call it.
+
+        Args:
+            indices: The parameters of the optimizer that needs the gradients, if any.
 
         Raises:
             ConfigError: The script has changed gradients that it could expect to be reduced already.
         """
         if self._state.is_reduced:
             return
-        self._reject_changes_in_short_window()
-        self.reduce_again()
+        if not self._await_update(indices):
+            self._reject_changes_in_short_window()
+            self._reject_clipped_leftovers()
+            self.reduce_now()
         self._state.reduce()
 
-    def reduce_again(self) -> None:
-        """Reduces gradients whose age is unknown. This leaves their values alone if they were reduced."""
-        if self._communicates:
+    def reduce_now(self) -> None:
+        """Reduces the gradients without changing the phase, as a late update needs for assigned ones."""
+        if self.communicates:
             self._ready.note_unused()
             self.node.reduce()
             self._reduce_over_peers(is_first=self._state.reductions == 0)
@@ -208,19 +239,24 @@ class GradientSync:
                 check.gradients_reduced()
         self.window_is_open = False
         self._reported.clear()
-        self._applied.clear()
+        self._unapplied = set(range(len(self._comm.flat.parameters)))
         self.history.remember()
 
-    def has_left_over(self, indices: Collection[int]) -> bool:
-        """Returns whether the step that has ended has averaged these gradients without needing them."""
-        if not (self._has_spare_reduction and self._comm.sync_mode.reduces_in_backward):
-            return False
-        return self._applied.isdisjoint(indices) and not self.history.replaced(indices)
+    def _reject_clipped_leftovers(self) -> None:
+        """An optimizer is about to apply them, so they were new after all, and were clipped too early."""
+        if not (self._clipped_leftovers and self.communicates and self._comm.world_size > 1):
+            return
+        if self.history.present() - self.history.cleared():
+            raise ConfigError(
+                "clip_grad_norm_() saw no new gradients since the last step and so did not reduce them, but "
+                "an optimizer now applies them; if a CUDA graph or a write through .data produces the "
+                "gradients, run it under no_sync()"
+            )
 
     def _reject_changes_in_short_window(self) -> None:
         if not (self.window_is_open and self._state.phase is Phase.ACCUMULATING):
             return
-        if self._communicates and self._comm.world_size > 1 and self.history.any_written():
+        if self.communicates and self._comm.world_size > 1 and self.history.any_written():
             raise ConfigError(
                 f"this step has fewer backward passes than gradient_accumulation_steps="
                 f"{self._state.accumulation_steps}, so the script has clipped or scaled gradients that were "
@@ -246,9 +282,16 @@ class GradientSync:
 
     # Around the update
 
+    def mark_applied(self, indices: Collection[int]) -> None:
+        """Call when an optimizer begins to update these parameters. Another step needs new gradients."""
+        self._unapplied.difference_update(indices)
+
+    def mark_skipped(self) -> None:
+        """Call when the script gives up the gradients that no optimizer has applied."""
+        self._unapplied.clear()
+
     def finalize(self, optimizer: Optimizer, indices: Collection[int]) -> None:
         """Shows the runtime the gradients that an optimizer is about to apply. A retry does not repeat it."""
-        self._applied.update(indices)
         if self._comm.sync_mode.exchanges_in_step:
             self._exchange(optimizer)
         worker = self._comm.peer.worker
@@ -286,7 +329,7 @@ class GradientSync:
             self._exchanged = True
 
     def end_step(self) -> None:
-        self._has_spare_reduction = self._state.is_reduced and self._state.reductions > 1
+        self._clipped_leftovers = False
         self.requests.end_step(self._state.has_backward)
         self.window_is_open = False
         self._exchanged = False

@@ -131,6 +131,7 @@ class TrainingStep:
         for optimizer in self._overflows.after_backward(indices, self.sync.has_final_values):
             self._require_trainable()
             self.sync.finalize_skipped()
+            self.sync.mark_skipped()
             self._end_turns([optimizer])
 
     # Statistics of the combined batch
@@ -159,12 +160,15 @@ class TrainingStep:
     def _reduce_for_clipping(self, indices: list[int]) -> None:
         history = self.sync.history
         if not self.state.has_backward and self._discarding_skips():
-            if history.replaced(history.present()) == history.present():  # assigned anew
+            previous = history.present()
+            if previous and history.replaced(previous) == previous:  # assigned anew
                 self._skip()
         self._notice_assigned_gradients(indices)
-        if self.state.phase in (Phase.IDLE, Phase.COUNTED):
-            # The gradients look like those of the last step, but a CUDA graph may have rewritten them.
-            self.sync.reduce_again()
+        if self.state.phase is Phase.COUNTED and self._have_gradients(indices):
+            self.sync.clip_leftovers(indices)
+            return
+        # A process without gradients of its own clips those that it gets from others.
+        if self.state.phase in (Phase.IDLE, Phase.COUNTED) and not self.sync.communicates:
             return
         self.sync.ensure_reduced()
         # The norm is often the reason to skip a step, and under gossip each peer has its own.
@@ -214,12 +218,14 @@ class TrainingStep:
         if self.state.is_counted(optimizer):
             is_late = self.state.phase is Phase.COUNTED and not self.state.overflowed
             if is_late and self.sync.history.replaced(indices):
-                self.sync.reduce_again()
+                self.sync.reduce_now()
             return
         self._notice_assigned_gradients(indices)
         if optimizer in self.state.turns.stepped:
-            self._end_step_without_the_others()
-        self.sync.ensure_reduced()
+            # It steps a second time, so those that have not stepped have missed the previous step.
+            self.state.turns.stop_waiting()
+            self._end_step()
+        self.sync.ensure_reduced(indices)
 
     def before_update(self, optimizer: Optimizer, is_outermost: bool) -> Update | None:
         """The optimizer's own code is about to run, after its hooks and its closure.
@@ -243,6 +249,7 @@ class TrainingStep:
                 if not self.state.has_updated:
                     self._look_ahead()
                 self.state.update()
+            self.sync.mark_applied(indices)
             for check in self._checks:
                 check.optimizer_starts(optimizer)
         if self._optimizers.parts(optimizer):
@@ -360,16 +367,6 @@ class TrainingStep:
 
     # Steps that no optimizer ends
 
-    def _end_step_without_the_others(self) -> None:
-        """An optimizer steps a second time, so those that have not stepped have missed the previous step."""
-        # A worker that averages gradients needs one reduction for each of the two steps.
-        keeps_reduction = self.state.is_reduced and (self._comm.mixes_models or self.state.reductions > 1)
-        self.state.turns.stop_waiting()
-        self._end_step()
-        self.state.assign_gradients()  # the current ones belong to the new step
-        if keeps_reduction:
-            self.state.reduce()
-
     def end_manual_step(self, lr: float) -> None:
         """Implements ``Gossip.end_step()``."""
         if not self._loop.in_iteration:
@@ -396,6 +393,7 @@ class TrainingStep:
             self._comm.check_model()
         else:
             self.state.has_updated = True
+            self.sync.mark_applied(range(len(self._comm.flat.parameters)))
             self._end_step()
 
     def skip(self) -> None:
@@ -426,6 +424,7 @@ class TrainingStep:
                 )
             self._require_trainable()
             self.sync.finalize_skipped()
+        self.sync.mark_skipped()
         self._end_step()
 
     def before_collective(self, name: str) -> None:
@@ -480,11 +479,15 @@ class TrainingStep:
 
         After a backward pass, a change only processes the reduced gradient, as it does under DDP.
         """
-        if not self.state.has_backward and self.sync.history.assigned(indices):
-            self.state.assign_gradients()
-        elif self.state.phase is Phase.COUNTED and self.sync.has_left_over(indices):
-            # An optimizer that had missed the previous step has just ended it, with this step's gradients.
-            self.state.reduce()
+        if self.state.has_backward:
+            return
+        # A CUDA graph leaves no trace in the tensors, so the script announces its gradients with no_sync().
+        is_announced = self.state.phase is Phase.COUNTED and self.sync.requests.was_disabled
+        if is_announced or self.sync.history.assigned(indices):
+            self.sync.assign_gradients()
+
+    def _have_gradients(self, indices: Collection[int]) -> bool:
+        return any(self._comm.flat.parameters[index].grad is not None for index in indices)
 
     def _notice_discarded_gradients(self, accumulated: int | None) -> None:
         """Call before new gradients arrive. See ``GradientHistory.cleared()`` for the argument."""
@@ -515,8 +518,13 @@ class TrainingStep:
         return all(remaining.isdisjoint(self._optimizers.indices(item)) for item in self._optimizers.updaters)
 
     def _belong_to_counted_step(self, indices: list[int]) -> bool:
-        """Returns whether the step that has ended has reduced these gradients, but has not applied them."""
-        if self.state.phase is not Phase.COUNTED or self.sync.history.replaced(indices):
+        """Returns whether these gradients are known to be those of the step that has ended."""
+        if self.state.phase is not Phase.COUNTED:
+            return False
+        replaced = self.sync.history.replaced(indices)
+        if self._loop.has_stepped:  # the next step begins with the next iteration
+            return not self._have_gradients(replaced)
+        if replaced:
             return False
         if self.state.overflowed:  # GradScaler has unscaled them since, but they are not new
             return True

@@ -23,11 +23,13 @@ class SyncRequests:
     Attributes:
         forward_called: Set by the wrapper. It reads nothing, so one compiled graph serves both modes.
         only_marked: Whether passes outside of ``marked()`` are for other purposes. Its first use sets this.
+        was_disabled: Whether the script has entered ``no_sync()`` since the last step ended.
     """
 
     def __init__(self) -> None:
         self.forward_called = False
         self.only_marked = False
+        self.was_disabled = False
         self._enabled = True
         self._is_marked = False
         self._has_wrapper = False  # the wrapper has ever run
@@ -42,6 +44,8 @@ class SyncRequests:
     @enabled.setter
     def enabled(self, value: bool) -> None:
         self._count_forward()
+        if self._enabled and not value:
+            self.was_disabled = True
         self._enabled = value
 
     @contextlib.contextmanager
@@ -76,6 +80,7 @@ class SyncRequests:
 
     def end_step(self, had_backward: bool) -> None:
         self._count_forward()
+        self.was_disabled = False
         if not had_backward:  # its forward passes were for torch.autograd.grad()
             self._requested = False
         if not self._requested:  # otherwise, the next step's forward pass has already run

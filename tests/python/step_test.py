@@ -428,6 +428,95 @@ def test_stopping_alone_is_reported_by_a_peer_that_already_waits(settings):
     gossamer.launch(run, 2)
 
 
+def with_straggler(factor):
+    return {"network": {"stragglers": [{"peer": 1, "factor": factor}]}}
+
+
+ELASTIC = {"exact_steps": 2, "membership": {"mode": "elastic"}}
+ASYNCHRONOUS = {"algorithm": "ad-psgd", "exact_steps": 2, **with_straggler(3)}
+NOT_IN_LOCKSTEP = {
+    "asynchronous": ASYNCHRONOUS,
+    "elastic": ELASTIC,
+    "both": {**ASYNCHRONOUS, **ELASTIC},
+}
+
+
+def descend(gossip, optimizer, total):
+    """Yields after each step."""
+    for step in gossip.steps(total):
+        gossip.model.weight.grad = torch.rand(1, 1)
+        optimizer.step()
+        yield step
+
+
+@pytest.mark.parametrize("kind", NOT_IN_LOCKSTEP)
+@pytest.mark.parametrize("odd_rank", [None, 0, 1])
+def test_peers_that_are_not_in_lockstep_report_different_learning_rates(kind, odd_rank):
+    def run():
+        model = scalar_model(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer) as gossip:
+
+            def factor(step):
+                if step < 24:  # with peaks that the slow peer misses
+                    return (1 + step % 5) / 5
+                return 0.5 if gossip.rank == odd_rank and step >= 40 else 1
+
+            scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+            gossip.register_state(scheduler=scheduler)
+            for _ in descend(gossip, optimizer, 64):
+                scheduler.step()
+
+    found = messages(run, 3, "learning rate at step", **NOT_IN_LOCKSTEP[kind])
+    assert bool(found) == (odd_rank is not None)
+    assert all(f"is 0.05 on rank {odd_rank}, but 0.1 on" in message for message in found)
+
+
+@pytest.mark.parametrize("kind", NOT_IN_LOCKSTEP)
+@pytest.mark.parametrize("rule", ["rank 0", "rank 1", ">=", "all_reduce()", "averaged_model()"])
+def test_peers_that_are_not_in_lockstep_report_stopping_alone(kind, rule):
+    def stops(gossip, step):
+        if rule.startswith("rank"):
+            return step >= 12 and rule == f"rank {gossip.rank}"
+        if rule == ">=" or step % 13 != 12:
+            return rule == ">=" and step >= 12
+        if rule == "all_reduce()":
+            return gossip.all_reduce(gossip.rank) > 0
+        with gossip.averaged_model():
+            return gossip.model.weight.isfinite().item()
+
+    def run():
+        model = scalar_model(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer) as gossip:
+            for step in descend(gossip, optimizer, 30):
+                if stops(gossip, step):
+                    break
+            if not rule.startswith("rank"):  # a second phase
+                list(descend(gossip, optimizer, 30))
+            ends.append(gossip.step)
+
+    ends = []
+    found = messages(run, 3, "left its training loop", **NOT_IN_LOCKSTEP[kind])
+    assert ends.count(30) == 3 - rule.startswith("rank")
+    assert bool(found) == rule.startswith("rank")
+    assert all(message.startswith(rule) and "with >=" in message for message in found)
+
+
+def test_elastic_members_compare_decisions_although_the_first_has_crashed():
+    def run():
+        model = scalar_model(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer) as gossip:
+            for step in descend(gossip, optimizer, 40):
+                if (step, gossip.rank) == (25, 3):
+                    break
+
+    faults = {"crashes": [{"peer": 0, "at": "55 ms"}]}
+    [message] = messages(run, 4, "left its training loop", faults=faults, **ELASTIC)
+    assert message.startswith("rank 3 left its training loop in step 25")
+
+
 def test_all_reduce_carries_at_most_one_reduction_into_the_next_step():
     model = mlp(device="cpu")
     optimizer = sgd(model)

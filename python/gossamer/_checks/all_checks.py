@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from .._comm.communicator import Communicator
 from .._optim.optimizer_set import OptimizerSet
 from .assumptions import CommunicatingOptimizerCheck, LocalModelCheck, PerStepCollectiveCheck
-from .decisions import EarlyStopCheck, LearningRateCheck
+from .decisions import decision_checks
 from .mixing import DiscardedMixingCheck
 from .observer import StepObserver
 from .rare_rows import DenseTableCheck, PartlySharedRowsCheck, RareParameterCheck, UnevenRowsCheck
@@ -40,8 +40,7 @@ class Checks:
             self.local_model,
             PerStepCollectiveCheck(comm, collectives_remedy),
             LocalRescalingCheck(comm),
-            LearningRateCheck(comm),
-            EarlyStopCheck(comm),
+            *decision_checks(comm),
             DenseTableCheck(comm),
             UnevenRowsCheck(comm),
             PartlySharedRowsCheck(comm),

@@ -1,7 +1,10 @@
 """Detects decisions that DDP makes identical on all ranks, but that peers with local models make differently.
 
 Each peer tells only the next rank, and none waits for a message. If any two peers disagree, so do two that
-are adjacent in rank. The peers of asynchronous and elastic runs have no common step, and are not compared.
+are adjacent in rank. In an elastic run, the next rank may be absent, so all compare themselves with the
+metrics aggregator instead.
+
+The peers of asynchronous and elastic runs are not in lockstep. They are compared by the step of the job.
 """
 
 import collections
@@ -15,19 +18,44 @@ from .._comm.communicator import Communicator
 from .observer import StepObserver
 
 
+# By how many steps of the job a common decision may differ between peers that are not in lockstep.
+_SLACK = 8
+
+_COMMON_VALUE = "from gossip.all_reduce() or from evaluating inside averaged_model()"
+
+
+def decision_checks(comm: Communicator) -> list[StepObserver]:
+    """Returns the checks that suit the run."""
+    worker = comm.peer.worker
+    if worker.peers == 1:
+        return []
+    if worker.elastic or worker.asynchronous:
+        return [LearningRateCheck(comm, _SLACK), LooseStopCheck(comm)]
+    return [LearningRateCheck(comm, 0), LockstepStopCheck(comm)]
+
+
 class _DecisionCheck(StepObserver):
-    """Sends messages to the next rank, and warns at most once."""
+    """Sends messages to the peers that compare themselves with this one, and warns at most once."""
 
     def __init__(self, comm: Communicator, topic: str) -> None:
-        worker = comm.peer.worker
         self._comm = comm
         self._topic = topic
-        self._enabled = worker.peers > 1 and not worker.elastic and not worker.asynchronous
         self._has_warned = False
 
     def _send(self, message: Any) -> None:
+        for rank in self._receivers():
+            self._comm.peer.worker.send(rank, self._topic, json.dumps(message))
+
+    def _receivers(self) -> list[int]:
         worker = self._comm.peer.worker
-        worker.send((worker.rank + 1) % worker.peers, self._topic, json.dumps(message))
+        if not worker.elastic:
+            return [(worker.rank + 1) % worker.peers]
+        aggregator = worker.aggregator
+        if aggregator is None:
+            return []
+        if aggregator != worker.rank:
+            return [aggregator]
+        return [rank for rank in range(worker.peers) if rank != worker.rank]
 
     def _receive(self) -> list[Any]:
         return [json.loads(text) for _, text in self._comm.peer.worker.receive(self._topic)]
@@ -51,26 +79,31 @@ class LearningRateCheck(_DecisionCheck):
     """Warns if the peers' learning rates differ, as when a scheduler follows the loss of a local model.
 
     A peer reports its rate whenever that has moved by a tenth, so a smooth schedule causes few messages.
+
+    Args:
+        comm: The peer's communicator.
+        slack: By how many steps the peers may differ in when they change their rate.
     """
 
     _CHANGE = 0.09
     _TOLERANCE = 0.01
-    _HISTORY = 256  # steps; neighbours in rank are never that far apart
+    _HISTORY = 256  # steps; a peer that is further behind is not compared
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, slack: int) -> None:
         super().__init__(comm, "learning-rate")
+        self._slack = slack
         self._reported = math.nan
         self._skipped = 0
         self._history: collections.deque[_Rate] = collections.deque(maxlen=self._HISTORY)
         self._waiting: list[_Rate] = []  # of steps that this peer has not reached
 
     def step_ending(self, lr: float, has_updated: bool) -> None:
-        if not self._enabled or math.isnan(lr):
+        if math.isnan(lr):
             return
         if not has_updated:
             self._skipped += 1
             return
-        step = self._comm.peer.worker.steps
+        step = self._comm.peer.worker.job_step
         own = _Rate(step, step - self._skipped, lr, self._comm.rank)
         self._history.append(own)
         if not math.isclose(lr, self._reported, rel_tol=self._CHANGE):
@@ -84,26 +117,47 @@ class LearningRateCheck(_DecisionCheck):
         self._compare()
 
     def _compare(self) -> None:
-        if not self._enabled:
-            return
         self._waiting += [_Rate(*message) for message in self._receive()]
-        while self._waiting and self._history and self._has_reached(self._waiting[0]):
+        while self._waiting and self._history and self._has_passed(self._waiting[0]):
             theirs = self._waiting.pop(0)
-            # Some loops advance their scheduler in a step that GradScaler skips, and others do not.
-            rates = [
-                own.lr for own in self._history if theirs.step == own.step or theirs.updates == own.updates
-            ]
-            if rates and not any(math.isclose(lr, theirs.lr, rel_tol=self._TOLERANCE) for lr in rates):
+            rates = self._rates_to_compare(theirs)
+            if not rates:
+                continue
+            lowest = min(own.lr for own in rates) * (1 - self._TOLERANCE)
+            highest = max(own.lr for own in rates) * (1 + self._TOLERANCE)
+            if not lowest <= theirs.lr <= highest:
+                nearest = min(rates, key=lambda own: abs(own.step - theirs.step))
                 self._warn(
                     f"the learning rate at step {theirs.step} is {theirs.lr:.3g} on rank {theirs.rank}, but "
-                    f"{rates[0]:.3g} on rank {self._comm.rank}; use the same schedule on all ranks, and give "
-                    "a scheduler such as ReduceLROnPlateau the same metric everywhere, from "
-                    "gossip.all_reduce() or from evaluating inside averaged_model()"
+                    f"{nearest.lr:.3g} on rank {self._comm.rank}; use the same schedule on all ranks, pass "
+                    "the scheduler to register_state(), and give a scheduler such as ReduceLROnPlateau the "
+                    f"same metric everywhere, {_COMMON_VALUE}"
                 )
 
-    def _has_reached(self, theirs: _Rate) -> bool:
-        own = self._history[-1]
-        return own.step >= theirs.step and own.updates >= theirs.updates
+    def _has_passed(self, theirs: _Rate) -> bool:
+        return min(_lead(self._history[-1], theirs)) >= self._slack
+
+    def _rates_to_compare(self, theirs: _Rate) -> list[_Rate]:
+        """Returns this peer's rates around that step, or nothing if they do not show what it had there."""
+        matching = [own for own in self._history if 0 in _lead(own, theirs)]
+        if not self._slack:
+            return matching
+        # A slow peer omits step numbers, so the interval extends to the nearest ones that it has had.
+        history = list(self._history)
+        before = [index for index, own in enumerate(history) if max(_lead(own, theirs)) <= -self._slack]
+        after = [index for index, own in enumerate(history) if min(_lead(own, theirs)) >= self._slack]
+        first = max(before, default=0)
+        last = min(index for index in after if index >= first)
+        around = history[first : last + 1]
+        is_constant = bool(before) and len({own.lr for own in around}) == 1
+        if matching or is_constant:
+            return matching + around
+        return []
+
+
+def _lead(own: _Rate, theirs: _Rate) -> tuple[int, int]:
+    """Some loops advance their scheduler in a step that GradScaler skips, and others do not."""
+    return own.step - theirs.step, own.updates - theirs.updates
 
 
 class _LoopPosition(NamedTuple):
@@ -113,7 +167,7 @@ class _LoopPosition(NamedTuple):
     has_stepped: bool  # whether that iteration has begun its update, or has skipped it
 
 
-class EarlyStopCheck(_DecisionCheck):
+class LockstepStopCheck(_DecisionCheck):
     """Warns if a peer breaks out of its loop while another goes on, as when it stops on a local metric.
 
     The one that goes on may be waiting for the other by the time that the message arrives, and would never
@@ -125,12 +179,10 @@ class EarlyStopCheck(_DecisionCheck):
         self._position = _LoopPosition(-1, False)
         self._own_exits: set[_LoopPosition] = set()
         self._their_exits: list[tuple[_LoopPosition, int]] = []  # each with its rank
-        if self._enabled:
-            comm.peer.worker.set_monitor(self._while_blocked)
+        comm.peer.worker.set_monitor(self._while_blocked)
 
     def iteration_started(self) -> None:
-        if self._enabled:
-            self._position = _LoopPosition(self._comm.peer.worker.steps, False)
+        self._position = _LoopPosition(self._comm.peer.worker.steps, False)
 
     def gradients_final(self, indices: Collection[int]) -> None:
         self._position = _LoopPosition(self._position.iteration, True)
@@ -141,9 +193,8 @@ class EarlyStopCheck(_DecisionCheck):
         self._compare()
 
     def loop_left(self) -> None:
-        if self._enabled:
-            self._own_exits.add(self._position)
-            self._send([self._position, self._comm.rank])
+        self._own_exits.add(self._position)
+        self._send([self._position, self._comm.rank])
 
     def training_ended(self) -> None:
         self._collect()
@@ -155,8 +206,7 @@ class EarlyStopCheck(_DecisionCheck):
         self._collect()
 
     def _collect(self) -> None:
-        if self._enabled:
-            self._their_exits += [(_LoopPosition(*position), rank) for position, rank in self._receive()]
+        self._their_exits += [(_LoopPosition(*position), rank) for position, rank in self._receive()]
 
     def _compare(self) -> None:
         while self._their_exits and self._their_exits[0][0] < self._position:
@@ -166,6 +216,73 @@ class EarlyStopCheck(_DecisionCheck):
                 self._warn(
                     f"rank {rank} left its training loop at step {step}, but rank {self._comm.rank} goes on, "
                     "and has to wait until that rank calls finish(); to stop early, decide from a value that "
-                    "is the same on all ranks, from gossip.all_reduce() or from evaluating inside "
-                    "averaged_model(); if a rank has less data, pass its own total to steps()"
+                    f"is the same on all ranks, {_COMMON_VALUE}; if a rank has less data, pass its own total "
+                    "to steps()"
                 )
+
+
+class _Exit(NamedTuple):
+    """A ``break`` out of ``steps()`` or ``epochs()``."""
+
+    number: int  # among that peer's exits, from 1
+    iteration: int  # by the step of the job
+    rank: int
+
+
+class LooseStopCheck(_DecisionCheck):
+    """Warns if a peer of an asynchronous or elastic run breaks out of its loop while another goes on.
+
+    Nobody waits for such a peer, so the job would silently train on without it. Peers that decide alike
+    leave at slightly different steps, but none completes an iteration well after the one that another left.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        super().__init__(comm, "left-loop")
+        self._iteration: int | None = None  # None after an exit
+        self._completed = -1  # the latest iteration after which the script went on
+        self._own_exits: list[int] = []
+        self._unsent: _Exit | None = None
+        self._their_exits: list[_Exit] = []
+
+    def iteration_started(self) -> None:
+        self._announce()
+        step = self._comm.peer.worker.job_step
+        if self._iteration is not None:
+            self._completed = min(self._iteration, step)  # a collective call can take a peer back
+        self._iteration = step
+        self._compare()
+
+    def collective_starts(self) -> None:
+        self._announce()
+        self._completed = -1  # peers that decide together may meet in iterations with different numbers
+
+    def loop_left(self) -> None:
+        if self._iteration is None:
+            return
+        self._own_exits.append(self._iteration)
+        self._unsent = _Exit(len(self._own_exits), self._iteration, self._comm.rank)
+        self._iteration = None
+        self._completed = -1
+        # An exception also leaves the loop. An elastic run survives it, so wait until the script goes on.
+        if not self._comm.peer.worker.elastic:
+            self._announce()
+
+    def _announce(self) -> None:
+        if self._unsent:
+            self._send(self._unsent)
+            self._unsent = None
+
+    def _compare(self) -> None:
+        exits = self._their_exits + [_Exit(*message) for message in self._receive()]
+        self._their_exits = [theirs for theirs in exits if not self._has_left_too(theirs)]
+        for theirs in self._their_exits:
+            if self._completed >= theirs.iteration + _SLACK:
+                self._warn(
+                    f"rank {theirs.rank} left its training loop in step {theirs.iteration}, but rank "
+                    f"{self._comm.rank} trains on without it; to stop early, decide from a value that is the "
+                    f"same on all ranks, {_COMMON_VALUE}, and compare step numbers with >="
+                )
+
+    def _has_left_too(self, theirs: _Exit) -> bool:
+        """A member that has joined late has left fewer loops than the others."""
+        return theirs.number <= len(self._own_exits) or theirs.iteration in self._own_exits

@@ -62,5 +62,8 @@ class StepObserver:
     def loop_left(self) -> None:
         """The script has left ``steps()`` or ``epochs()`` before their end."""
 
+    def collective_starts(self) -> None:
+        """The script has called one of Gossamer's collectives, such as ``all_reduce()`` or ``finish()``."""
+
     def training_ended(self) -> None:
         """All peers have called ``finish()``."""

@@ -127,6 +127,8 @@ class StepBoundaries:
         """Ends a step that the script has skipped, because the other peers have ended theirs by now."""
         self._hooks.drop_ended_calls()
         self.step.before_collective(name)
+        for check in self._checks:
+            check.collective_starts()
 
     def skip_step(self) -> None:
         """Implements ``Gossip.skip_step()``."""

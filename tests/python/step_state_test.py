@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from gossamer._optim.turns import OptimizerTurns
-from gossamer._training.step_state import Event, Phase, StepState
+from gossamer._training.step_state import StepEvent, Phase, StepState
 
 pytestmark = pytest.mark.quick
 
@@ -50,7 +50,7 @@ def state_after(events, *optimizers, accumulation_steps=1):
 
 
 @pytest.mark.parametrize("phase", Phase)
-@pytest.mark.parametrize("event", Event)
+@pytest.mark.parametrize("event", StepEvent)
 def test_every_transition_is_the_documented_one(phase, event):
     state, expected = state_after(PATHS[phase.name]), documented_transitions()[phase.name, event.name]
     assert state.phase is phase

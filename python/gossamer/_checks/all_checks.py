@@ -7,7 +7,7 @@ from .._optim.optimizer_set import OptimizerSet
 from .assumptions import CommunicatingOptimizerCheck, LocalModelCheck, PerStepCollectiveCheck
 from .decisions import decision_checks
 from .mixing import DiscardedMixingCheck
-from .observer import StepObserver
+from .observer import StepCheck
 from .rare_rows import DenseTableCheck, PartlySharedRowsCheck, RareParameterCheck, UnevenRowsCheck
 from .rescaling import LocalRescalingCheck
 from .setup import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck, MisplacedClippingCheck
@@ -30,8 +30,8 @@ class Checks:
     def __init__(self, comm: Communicator, optimizers: OptimizerSet, collectives_remedy: str) -> None:
         self.local_model = LocalModelCheck(comm)
         self.mixing = DiscardedMixingCheck(comm, optimizers)
-        self.per_gradient: list[StepObserver] = [ForeignReductionCheck(comm), IdenticalBatchCheck(comm)]
-        self._observers: list[StepObserver] = [
+        self.per_gradient: list[StepCheck] = [ForeignReductionCheck(comm), IdenticalBatchCheck(comm)]
+        self._observers: list[StepCheck] = [
             *self.per_gradient,
             ManualUpdateCheck(comm, optimizers),
             MisplacedClippingCheck(comm),
@@ -47,5 +47,5 @@ class Checks:
             RareParameterCheck(comm),
         ]
 
-    def __iter__(self) -> Iterator[StepObserver]:
+    def __iter__(self) -> Iterator[StepCheck]:
         return iter(self._observers)

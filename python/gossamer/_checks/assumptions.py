@@ -14,10 +14,10 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .._state.local_hook import LocalHook
-from .observer import StepObserver
+from .observer import StepCheck
 
 
-class CommunicatingOptimizerCheck(StepObserver):
+class CommunicatingOptimizerCheck(StepCheck):
     """Rejects an optimizer that runs collectives across peers, as one that shards its work does."""
 
     # A single later step proves nothing, because another thread may have communicated during it.
@@ -50,7 +50,7 @@ class CommunicatingOptimizerCheck(StepObserver):
             )
 
 
-class PerStepCollectiveCheck(StepObserver):
+class PerStepCollectiveCheck(StepCheck):
     """Warns once, on rank 0, if the script runs torch.distributed collectives across peers in every step."""
 
     _STEPS = 10
@@ -109,7 +109,7 @@ class PerStepCollectiveCheck(StepObserver):
         work.wait = timed_wait
 
 
-class LocalModelCheck(StepObserver):
+class LocalModelCheck(StepCheck):
     """Warns once, on rank 0, if the script saves or evaluates the local model.
 
     Reading the model in every step is part of training, as with a moving average or a teacher, so only an

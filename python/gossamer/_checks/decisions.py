@@ -15,7 +15,7 @@ from collections.abc import Collection
 from typing import Any, NamedTuple
 
 from .._comm.communicator import Communicator
-from .observer import StepObserver
+from .observer import StepCheck
 
 
 # By how many steps of the job a common decision may differ between peers that are not in lockstep.
@@ -24,7 +24,7 @@ _SLACK = 8
 _COMMON_VALUE = "from gossip.all_reduce() or from evaluating inside averaged_model()"
 
 
-def decision_checks(comm: Communicator) -> list[StepObserver]:
+def decision_checks(comm: Communicator) -> list[StepCheck]:
     """Returns the checks that suit the run."""
     worker = comm.peer.worker
     if worker.peers == 1:
@@ -34,7 +34,7 @@ def decision_checks(comm: Communicator) -> list[StepObserver]:
     return [LearningRateCheck(comm, 0), LockstepStopCheck(comm)]
 
 
-class _DecisionCheck(StepObserver):
+class _DecisionCheck(StepCheck):
     """Sends messages to the peers that compare themselves with this one, and warns at most once."""
 
     def __init__(self, comm: Communicator, topic: str) -> None:

@@ -12,7 +12,7 @@ from .._comm.tensors import flatten, has_strides_of, local
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_built_in, weight_copies_of
 from .._runtime.errors import ConfigError
-from .observer import StepObserver
+from .observer import StepCheck
 
 
 @dataclasses.dataclass
@@ -35,7 +35,7 @@ class _Sample(NamedTuple):
     shift: Tensor | None
 
 
-class DiscardedMixingCheck(StepObserver):
+class DiscardedMixingCheck(StepCheck):
     """Rejects an optimizer that overwrites the weights from a private copy, which undoes the mixing.
 
     It samples the optimizer's largest parameter after the first exchanges. A step that returns to the values

@@ -8,7 +8,7 @@ from .._optim.batch_statistics import Clipping, Mean
 from .._optim.estimator import Update
 
 
-class StepObserver:
+class StepCheck:
     """Watches the events of each step, and may warn or raise ConfigError. All methods do nothing by default.
 
     Training never depends on an observer. The methods appear in the order of the events.

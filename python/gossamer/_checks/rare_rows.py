@@ -11,10 +11,10 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import local
 from .._optim.estimator import ParameterUse, TableUse, Update
 from .._optim.optimizers import parameters_of
-from .observer import StepObserver
+from .observer import StepCheck
 
 
-class UnevenRowsCheck(StepObserver):
+class UnevenRowsCheck(StepCheck):
     """Warns on rank 0 if the peers use different rows of a table. No peer waits for the comparison.
 
     Each peer sends rows that it has used in a second period. With shuffled data, rank 0 has used as many of
@@ -72,7 +72,7 @@ class UnevenRowsCheck(StepObserver):
                 return
 
 
-class PartlySharedRowsCheck(StepObserver):
+class PartlySharedRowsCheck(StepCheck):
     """Warns on rank 0 if one estimate of how the peers share rows may not fit all rows of a table."""
 
     _STEPS = 48  # longer than the estimate takes to follow a change
@@ -102,7 +102,7 @@ class PartlySharedRowsCheck(StepObserver):
             )
 
 
-class RareParameterCheck(StepObserver):
+class RareParameterCheck(StepCheck):
     """Warns on rank 0 if a rarely used dense parameter gets too few updates, or too small a multiplier."""
 
     _TOPIC = "unused-parameters"
@@ -158,7 +158,7 @@ class RareParameterCheck(StepObserver):
                 worker.send(0, self._TOPIC, message)
 
 
-class DenseTableCheck(StepObserver):
+class DenseTableCheck(StepCheck):
     """Warns on rank 0 if the model consists mostly of rarely used rows whose gradients are dense.
 
     An adaptive optimizer then moves all rows in every step, so they cannot be scaled individually.

@@ -11,10 +11,10 @@ from torch import Tensor
 from .._comm.communicator import Communicator
 from .._comm.tensors import local, start_download
 from .._optim.batch_statistics import Clipping, Mean
-from .observer import StepObserver
+from .observer import StepCheck
 
 
-class LocalRescalingCheck(StepObserver):
+class LocalRescalingCheck(StepCheck):
     """Warns once, on rank 0, if the loop rescales most of its local gradients by a factor that varies.
 
     It follows the largest element of each gradient from the backward pass to the optimizer, because any kind

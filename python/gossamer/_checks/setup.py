@@ -13,10 +13,10 @@ from .._comm.tensors import checksum, stored_values
 from .._optim.batch_statistics import Clipping
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
-from .observer import StepObserver
+from .observer import StepCheck
 
 
-class ForeignReductionCheck(StepObserver):
+class ForeignReductionCheck(StepCheck):
     """Rejects a model whose gradients something else, such as DistributedDataParallel, reduces across peers.
 
     It observes the first training step. A backward pass fails the check if it runs a collective that spans
@@ -58,7 +58,7 @@ def _identity(tensor: Tensor | None) -> tuple[int, int]:
     return tensor._cdata, tensor._version
 
 
-class MisplacedClippingCheck(StepObserver):
+class MisplacedClippingCheck(StepCheck):
     """Rejects a loop that clips between ``zero_grad()`` and ``backward()``.
 
     The call clips nothing. It still costs an all-reduce, because another rank might have had gradients.
@@ -101,7 +101,7 @@ class MisplacedClippingCheck(StepObserver):
         self._norm = None
 
 
-class ManualUpdateCheck(StepObserver):
+class ManualUpdateCheck(StepCheck):
     """Rejects a loop that updates the weights without an optimizer, because it would never communicate."""
 
     _MAX_VERSIONS = 4  # methods such as SAM perturb the weights before their first step
@@ -131,7 +131,7 @@ class ManualUpdateCheck(StepObserver):
             )
 
 
-class IdenticalBatchCheck(StepObserver):
+class IdenticalBatchCheck(StepCheck):
     """Warns on rank 0 if all peers compute the same first gradient. No peer waits for the comparison."""
 
     _TOPIC = "first-gradient"

@@ -24,7 +24,7 @@ Array = NDArray[numpy.float32]
 
 
 class Session:
-    """A peer whose model is a NumPy array.
+    """The communication API of one peer, for a program that has its own loop and a NumPy array as its model.
 
     The constructor blocks until all peers have joined, then overwrites ``model`` with rank 0's values::
 

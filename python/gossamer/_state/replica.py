@@ -31,7 +31,7 @@ from .local_hook import LocalHook
 _PEFT_LAYER = "peft.tuners.tuners_utils.BaseTunerLayer"
 
 
-class Replica:
+class ModelReplica:
     """This process's copy of the model.
 
     Attributes:

@@ -32,7 +32,7 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .epochs import Epochs
 from .optimizer_state import OptimizerStates, state_checksums
-from .replica import Replica, assign
+from .replica import ModelReplica, assign
 
 # Tensors of other types are stored as bytes.
 _SAFETENSORS_DTYPES = {
@@ -88,7 +88,7 @@ class TrainingState:
     def __init__(
         self,
         comm: Communicator,
-        replica: Replica,
+        replica: ModelReplica,
         optimizers: OptimizerSet,
         parts: Mapping[str, StatePart],
     ) -> None:

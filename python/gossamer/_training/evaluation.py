@@ -22,7 +22,7 @@ from .._optim.optimizers import parameters_of
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.peer import WorkerHandle
-from .._state.replica import Replica
+from .._state.replica import ModelReplica
 from .buffers import BufferSync
 from .losses import to_float
 from .snapshots import Snapshots
@@ -87,7 +87,7 @@ class Evaluations:
         every: int | None,
         has_output: bool,
         comm: Communicator,
-        replica: Replica,
+        replica: ModelReplica,
         buffers: BufferSync,
         local_model_check: LocalModelCheck,
         averaged_model: Callable[[], contextlib.AbstractContextManager[None]],

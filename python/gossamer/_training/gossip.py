@@ -38,7 +38,7 @@ from .._runtime.topology import Links, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import Batches
 from .._state.loads import WeightLoadTracker
-from .._state.replica import Replica
+from .._state.replica import ModelReplica
 from .._state.state import Stateful, StatePart, TrainingState
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction
@@ -243,7 +243,7 @@ class Gossip:
                 buffers_with_gradients = False  # one member's bad statistics must not reach all members
 
             self._optimizers = OptimizerSet(comm)
-            self._replica = Replica(comm, WeightCopies(self._optimizers))
+            self._replica = ModelReplica(comm, WeightCopies(self._optimizers))
             self._loads = WeightLoadTracker(comm)
             self._estimators = Estimators(comm, self._optimizers)
             self._checks = Checks(comm, self._optimizers, self._collectives_remedy)

@@ -10,7 +10,7 @@ from .._comm.tensors import start_download
 from .._runtime.peer import WorkerHandle
 
 
-class Position(enum.Enum):
+class LogPosition(enum.Enum):
     """Where the script is. Without an explicit loop, only a backward pass shows that a step has begun."""
 
     START = enum.auto()  # before the first backward pass and step
@@ -32,12 +32,12 @@ class LossLog:
         self._downloads: list[Callable[[], float]] = []
         self._scalars: list[tuple[str, Callable[[], float]]] = []
 
-    def add(self, loss: SupportsFloat, position: Position) -> None:
+    def add(self, loss: SupportsFloat, position: LogPosition) -> None:
         value = _start_download(loss) or to_float(loss)
-        self._logs_before_backward |= position == Position.START
-        if position == Position.IN_STEP or (position != Position.AFTER_STEP and self._logs_before_backward):
+        self._logs_before_backward |= position == LogPosition.START
+        if position == LogPosition.IN_STEP or (position != LogPosition.AFTER_STEP and self._logs_before_backward):
             self._current.append(value)
-        elif position == Position.BETWEEN_STEPS and isinstance(loss, Tensor) and loss.grad_fn:
+        elif position == LogPosition.BETWEEN_STEPS and isinstance(loss, Tensor) and loss.grad_fn:
             # It belongs to the last step, unless its own backward pass is still to come.
             read = _reader(value)
             self._downloads.append(read)

@@ -3,7 +3,7 @@
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .._state.loads import WeightLoadTracker
-from .._state.replica import Replica
+from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 
 
@@ -11,7 +11,7 @@ class ModelGuard:
     """Adopts reassigned and loaded weights, and rejects the changes that a run cannot follow."""
 
     def __init__(
-        self, comm: Communicator, replica: Replica, state: TrainingState, loads: WeightLoadTracker
+        self, comm: Communicator, replica: ModelReplica, state: TrainingState, loads: WeightLoadTracker
     ) -> None:
         self._flat = comm.flat
         self._replica = replica

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from .._comm.communicator import Communicator
 from .._optim.copies import Mode
 from .._runtime.peer import SimulatedHost
-from .._state.replica import Replica
+from .._state.replica import ModelReplica
 
 
 class _Mean:
@@ -34,7 +34,7 @@ class _Mean:
         self._sums: dict[str, Tensor] = {}
         self._left_out: dict[str, Tensor] = {}  # for each element, how many values were not finite
 
-    def add(self, replica: Replica, step: int, priority: int, averages: bool) -> None:
+    def add(self, replica: ModelReplica, step: int, priority: int, averages: bool) -> None:
         tensors = {name: tensor.detach() for name, tensor in replica.varying_tensors().items()}
         if not self.steps:
             for name, tensor in tensors.items():
@@ -61,7 +61,7 @@ class _Mean:
         self._sums[name] += tensor.where(finite, 0)
         self._left_out[name] = self._left_out.get(name, 0) + (~finite).int()
 
-    def values_for(self, replica: Replica) -> Iterator[tuple[Tensor, Tensor]]:
+    def values_for(self, replica: ModelReplica) -> Iterator[tuple[Tensor, Tensor]]:
         for name, tensor in replica.varying_tensors().items():
             if name in self._sums and tensor.shape == self._sums[name].shape:
                 yield tensor, torch.empty_like(tensor).copy_(self._value(name, tensor.detach()))
@@ -96,7 +96,7 @@ class Snapshots:
         self,
         host: SimulatedHost,
         comm: Communicator,
-        replica: Replica,
+        replica: ModelReplica,
         every: int,
         registered_modules: Callable[[], list[nn.Module]],
     ) -> None:

@@ -19,11 +19,11 @@ from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import parameters_of
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop
-from .._state.replica import Replica
+from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 from .buffers import BufferSync
 from .gradient_sync import GradientSync
-from .losses import LossLog, Position
+from .losses import LossLog, LogPosition
 from .model_guard import ModelGuard
 from .overflow import OverflowTracker
 from .step_state import Phase, StepState
@@ -54,7 +54,7 @@ class TrainingStep:
         comm: Communicator,
         optimizers: OptimizerSet,
         estimators: Estimators,
-        replica: Replica,
+        replica: ModelReplica,
         saved_state: TrainingState,
         guard: ModelGuard,
         buffers: BufferSync,
@@ -539,15 +539,15 @@ class TrainingStep:
     def log_loss(self, loss: SupportsFloat) -> None:
         """Records a training loss for the step to which it belongs."""
         if self._loop.has_stepped:
-            position = Position.AFTER_STEP
+            position = LogPosition.AFTER_STEP
         elif self._loop.in_iteration:
-            position = Position.IN_STEP
+            position = LogPosition.IN_STEP
         elif self.state.phase is Phase.COUNTED:
-            position = Position.BETWEEN_STEPS
+            position = LogPosition.BETWEEN_STEPS
         elif self.state.phase is Phase.IDLE and not self.taken:
-            position = Position.START
+            position = LogPosition.START
         else:
-            position = Position.IN_STEP
+            position = LogPosition.IN_STEP
         self.losses.add(loss, position)
 
     def script_exchanged(self) -> None:

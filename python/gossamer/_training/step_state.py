@@ -19,7 +19,7 @@ class Phase(enum.Enum):
     COUNTED = enum.auto()  # the step has ended, and the next one has no gradients yet
 
 
-class Event(enum.Enum):
+class StepEvent(enum.Enum):
     """What moves a step from one phase to another."""
 
     GRADIENTS = enum.auto()  # a backward pass has ended, or the script has assigned gradients
@@ -33,34 +33,34 @@ class Event(enum.Enum):
 # twice, and applying gradients that have not been reduced.
 _TRANSITIONS = {
     Phase.IDLE: {
-        Event.GRADIENTS: Phase.ACCUMULATING,
-        Event.REDUCE: Phase.REDUCED,  # other peers may have gradients
-        Event.DISCARD: Phase.IDLE,
-        Event.END: Phase.COUNTED,
+        StepEvent.GRADIENTS: Phase.ACCUMULATING,
+        StepEvent.REDUCE: Phase.REDUCED,  # other peers may have gradients
+        StepEvent.DISCARD: Phase.IDLE,
+        StepEvent.END: Phase.COUNTED,
     },
     Phase.ACCUMULATING: {
-        Event.GRADIENTS: Phase.ACCUMULATING,
-        Event.REDUCE: Phase.REDUCED,
-        Event.DISCARD: Phase.IDLE,
-        Event.END: Phase.COUNTED,
+        StepEvent.GRADIENTS: Phase.ACCUMULATING,
+        StepEvent.REDUCE: Phase.REDUCED,
+        StepEvent.DISCARD: Phase.IDLE,
+        StepEvent.END: Phase.COUNTED,
     },
     Phase.REDUCED: {
-        Event.GRADIENTS: Phase.ACCUMULATING,
-        Event.UPDATE: Phase.UPDATING,
-        Event.DISCARD: Phase.IDLE,
-        Event.END: Phase.COUNTED,
+        StepEvent.GRADIENTS: Phase.ACCUMULATING,
+        StepEvent.UPDATE: Phase.UPDATING,
+        StepEvent.DISCARD: Phase.IDLE,
+        StepEvent.END: Phase.COUNTED,
     },
     Phase.UPDATING: {
-        Event.GRADIENTS: Phase.ACCUMULATING,  # for another optimizer, or in a closure
-        Event.UPDATE: Phase.UPDATING,
-        Event.DISCARD: Phase.IDLE,
-        Event.END: Phase.COUNTED,
+        StepEvent.GRADIENTS: Phase.ACCUMULATING,  # for another optimizer, or in a closure
+        StepEvent.UPDATE: Phase.UPDATING,
+        StepEvent.DISCARD: Phase.IDLE,
+        StepEvent.END: Phase.COUNTED,
     },
     Phase.COUNTED: {
-        Event.GRADIENTS: Phase.ACCUMULATING,
-        Event.REDUCE: Phase.REDUCED,
-        Event.DISCARD: Phase.COUNTED,
-        Event.END: Phase.COUNTED,  # a step without gradients
+        StepEvent.GRADIENTS: Phase.ACCUMULATING,
+        StepEvent.REDUCE: Phase.REDUCED,
+        StepEvent.DISCARD: Phase.COUNTED,
+        StepEvent.END: Phase.COUNTED,  # a step without gradients
     },
 }
 
@@ -111,23 +111,23 @@ class StepState:
 
     def end_backward(self, *, is_training: bool) -> None:
         """Records a backward pass. Only training passes count toward an accumulation window."""
-        self._advance(Event.GRADIENTS)
+        self._advance(StepEvent.GRADIENTS)
         self.has_backward = True
         if is_training:
             self.passes += 1
 
     def assign_gradients(self) -> None:
         """Records gradients that no backward pass has produced."""
-        self._advance(Event.GRADIENTS)
+        self._advance(StepEvent.GRADIENTS)
 
     def reduce(self) -> None:
         """Records a reduction. Raises AssertionError if the gradients were reduced already."""
-        self._advance(Event.REDUCE)
+        self._advance(StepEvent.REDUCE)
         self.reductions += 1
 
     def update(self) -> None:
         """Records that an optimizer begins its update. Raises AssertionError before the reduction."""
-        self._advance(Event.UPDATE)
+        self._advance(StepEvent.UPDATE)
         self.has_updated = True
         self.may_be_skipped = False
         self.passes = 0
@@ -139,14 +139,14 @@ class StepState:
 
     def discard(self) -> None:
         """Records that the script has cleared the gradients, which begins a new accumulation window."""
-        self._advance(Event.DISCARD)
+        self._advance(StepEvent.DISCARD)
         self.has_backward = False
         self.may_be_skipped = False
         self.passes = 0
 
     def end(self) -> None:
         """Ends the step. Overflows outlast it, because the optimizer may still be called."""
-        self._advance(Event.END)
+        self._advance(StepEvent.END)
         self.turns.stepped.clear()
         self.passes = 0
         self.has_backward = False
@@ -154,7 +154,7 @@ class StepState:
         self.has_updated = False
         self.may_be_skipped = False
 
-    def _advance(self, event: Event) -> None:
+    def _advance(self, event: StepEvent) -> None:
         following = _TRANSITIONS[self.phase].get(event)
         if following is None:
             raise AssertionError(f"a training step cannot {event.name} in the phase {self.phase.name}")

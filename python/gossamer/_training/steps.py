@@ -17,7 +17,7 @@ from .._runtime.errors import Error
 from .._runtime.loop import ExplicitLoop
 from .._runtime.peer import WorkerHandle
 from .._state.loads import WeightLoadTracker
-from .._state.replica import Replica
+from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction, Evaluations
@@ -48,7 +48,7 @@ class StepBoundaries:
         comm: Communicator,
         optimizers: OptimizerSet,
         estimators: Estimators,
-        replica: Replica,
+        replica: ModelReplica,
         state: TrainingState,
         loads: WeightLoadTracker,
         buffers: BufferSync,

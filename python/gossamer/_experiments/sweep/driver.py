@@ -27,7 +27,7 @@ from .workloads import (
     STREAMS,
     Budget,
     Function,
-    Options,
+    SweepOptions,
     Processes,
     Shortening,
     SimulatedTrainer,
@@ -130,7 +130,7 @@ class Sweep:
                 raise ConfigError(f"{name} must be a mapping, got {value!r}")
         grid = grid or {}
         numbers, vary = _read_seeds(seeds, can_choose=function is None)
-        options = Options(os.fspath(base), _read_budget(budget or {}), vary, depends)
+        options = SweepOptions(os.fspath(base), _read_budget(budget or {}), vary, depends)
         self.workload = _choose_workload(options, function, command, engine, points, grid)
         keys = Keys(self.workload.parameters, self.workload.built_in)
         fixed = keys.settings(settings, "sweep")
@@ -301,7 +301,7 @@ def _read_budget(budget: Mapping[str, Any]) -> Budget:
 
 
 def _choose_workload(
-    options: Options,
+    options: SweepOptions,
     function: Callable[..., Any] | None,
     command: Sequence[str],
     engine: str,

@@ -67,7 +67,7 @@ class Shortening:
 
 
 @dataclasses.dataclass
-class Options:
+class SweepOptions:
     """What all cells of a sweep share."""
 
     base: str
@@ -83,7 +83,7 @@ class Workload:
     simulated = True
     parameters: Collection[str] = ()
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: SweepOptions) -> None:
         self.options = options
         self.warnings: list[str] = []
         self._runtime = runtime()
@@ -159,7 +159,7 @@ class SimulatedTrainer(Workload):
 
     built_in = True
 
-    def __init__(self, options: Options, points: int) -> None:
+    def __init__(self, options: SweepOptions, points: int) -> None:
         super().__init__(options)
         self._points = points
 
@@ -233,7 +233,7 @@ class Processes(Workload):
     simulated = False
 
     def __init__(
-        self, options: Options, command: Sequence[str], grid: Mapping[str, Any], executable: str
+        self, options: SweepOptions, command: Sequence[str], grid: Mapping[str, Any], executable: str
     ) -> None:
         super().__init__(options)
         self.built_in = not command
@@ -312,7 +312,7 @@ class Processes(Workload):
 class Function(Workload):
     """A Python function in the simulator."""
 
-    def __init__(self, options: Options, function: Callable[..., Any]) -> None:
+    def __init__(self, options: SweepOptions, function: Callable[..., Any]) -> None:
         super().__init__(options)
         self._function, self._signature = function, inspect.signature(function)
         self._defaults = {

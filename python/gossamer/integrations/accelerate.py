@@ -149,8 +149,8 @@ class GossipAccelerator(Accelerator):
         gossip.attach(*self._optimizers)
         # A loader broadcasts its generator whenever it begins an epoch, but asynchronous peers may resume in
         # different epochs. Generators that start equal stay so.
-        for loader in self._dataloaders if gossip.asynchronous else ():
-            if getattr(loader, "rng_types", None) == ["generator"]:
+        for loader in self._dataloaders:
+            if gossip.asynchronous and getattr(loader, "rng_types", None) == ["generator"]:
                 synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
                 loader.rng_types = None
         objects = {f"scheduler_{index}": item for index, item in enumerate(self._schedulers)}

@@ -474,9 +474,10 @@ class GossipStrategy(DDPStrategy):
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if self._job and "optimizer_states" in checkpoint and "://" not in os.fspath(filepath):
             self._record(filepath)
-        for directory in _peer_state_dir(filepath).glob("*") if self.is_global_zero else ():
-            if directory.name != version:
-                shutil.rmtree(directory, ignore_errors=True)
+        if self.is_global_zero:
+            for directory in _peer_state_dir(filepath).glob("*"):
+                if directory.name != version:
+                    shutil.rmtree(directory, ignore_errors=True)
 
     def remove_checkpoint(self, filepath: Any) -> None:
         """Deletes a checkpoint and its per-peer state."""

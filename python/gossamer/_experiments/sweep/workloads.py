@@ -195,8 +195,9 @@ class SimulatedTrainer(Workload):
             return None
         config.make_probe()
         is_random = bool(settings.get("faults")) or read_network(settings).random
-        for stream in ("network", "graph") if is_random else ():
-            config.set_seed(stream, cell.seed if stream in self.options.vary else 1)
+        if is_random:
+            for stream in ("network", "graph"):
+                config.set_seed(stream, cell.seed if stream in self.options.vary else 1)
         varies = is_random or config.local_steps > 1 or config.average_every or config.ratio_warmup
         config.steps = max(_VARIABLE_PROBE_STEPS if varies else 0, 3 * _PROBE_ROUNDS * config.local_steps)
         exact_steps = _exact_steps(config)

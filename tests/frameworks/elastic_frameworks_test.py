@@ -170,6 +170,7 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
     ("train", "options", "warns"),
     [
         (with_trainer, {}, True),
+        (with_trainer, {"train_sampling_strategy": "sequential"}, False),
         (with_lightning, {}, True),
         (with_accelerate, {}, True),
         (with_accelerate, {"shuffle": False}, False),
@@ -346,16 +347,23 @@ def prepare(model, *loaders):
     return accelerator, *map(accelerator.prepare_training_data, loaders)
 
 
-def test_warns_about_absent_members(tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("max_peers", "shuffle", "warns"), [(4, False, True), (2, False, False), (4, True, False)]
+)
+def test_warns_about_absent_members(max_peers, shuffle, warns, tmp_path, monkeypatch):
     def train(model):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            accelerator, _ = prepare(model, DataLoader(range(8)))
-        assert any("started with 2" in str(w.message) for w in caught) == (accelerator.gossip.rank == 0)
+            accelerator, _ = prepare(model, DataLoader(range(8), shuffle=shuffle))
+        assert any("started with 2" in str(w.message) for w in caught) == (
+            warns and accelerator.gossip.rank == 0
+        )
         accelerator.end_training()
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(SETTINGS, "membership", {**SETTINGS["membership"], "max_peers": 4, "last_call": "1s"})
+    monkeypatch.setitem(
+        SETTINGS, "membership", {**SETTINGS["membership"], "max_peers": max_peers, "last_call": "1s"}
+    )
     gossamer.launch(run_member, 2, train, {})
 
 

@@ -1,13 +1,18 @@
 """Follows the advice of the warnings about a training script. Each script warns until it takes a remedy."""
 
+import contextlib
 import copy
 import functools
+import tempfile
 import warnings
+from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
 from torch.nn.utils import prune
+from torch.utils.data import DataLoader, DistributedSampler
+from torchdata.stateful_dataloader import StatefulDataLoader
 from training import adamw, batch, flat, loss_of, mlp, sgd
 
 import gossamer
@@ -49,6 +54,32 @@ def same_seed(remedy, _):
         torch.manual_seed(gossip.rank if remedy else 0)
         for _ in gossip.steps(3):
             model(torch.randn(4, 6)).square().mean().backward()
+            optimizer.step()
+
+
+@warns("identical batches", "DistributedSampler")
+def same_loader(remedy, _):
+    gossip, model, optimizer = start()
+    data = batch(0, 0, device="cpu")[0]
+    sampler = DistributedSampler(data, 2, gossip.rank) if remedy else None
+    with gossip:
+        for inputs in DataLoader(data, 2, sampler=sampler):
+            model(inputs).square().mean().backward()
+            optimizer.step()
+
+
+@warns("rescales most gradients", "gossip.estimate_mean()")
+def local_token_counts(remedy, _):
+    gossip, model, optimizer = start()
+    with gossip:
+        for step in gossip.steps(20):
+            optimizer.zero_grad()
+            loss_of(model, step, gossip.rank).backward()
+            count = 2 + step * (7 + gossip.rank) % 11  # the same in the exact start
+            if remedy:
+                count = gossip.estimate_mean(count)
+            for parameter in model.parameters():
+                parameter.grad /= count
             optimizer.step()
 
 
@@ -161,12 +192,78 @@ class SetsItsRate(torch.optim.AdamW):
 gossamer.register_optimizer(SetsItsRate, adaptive=True, weight_decay="decoupled")
 
 
-@warns("multiplier is disabled", "lr_scale=1")
+@warns("multiplier is disabled", "lr_scale=1", "use a scheduler outside step()")
 def optimizer_with_a_schedule(remedy, _):
-    settings = {"lr_scale": 1} if remedy else {}
-    gossip, _, optimizer = start(lambda model: SetsItsRate(model.parameters()), **settings)
+    settings = {"lr_scale": 1} if remedy == "lr_scale=1" else {}
+    has_scheduler = remedy == "use a scheduler outside step()"
+    kind = torch.optim.AdamW if has_scheduler else SetsItsRate
+    gossip, _, optimizer = start(lambda model: kind(model.parameters()), **settings)
+    scheduler = has_scheduler and torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+    with gossip:
+        for _ in train(gossip, optimizer):
+            if scheduler:
+                scheduler.step()
+
+
+def new_optimizer_class():
+    class Descent(torch.optim.Optimizer):
+        def step(self):
+            for parameter in self.param_groups[0]["params"]:
+                parameter.data -= 0.01 * parameter.grad
+
+    return Descent
+
+
+@warns("is not a known optimizer", "gossamer.register_optimizer()")
+def unknown_optimizer(remedy, _):
+    kind = new_optimizer_class()
+    if remedy:
+        gossamer.register_optimizer(kind, adaptive=False)
+    gossip, _, optimizer = start(lambda model: kind(model.parameters(), {"lr": 0.01}))
     with gossip:
         list(train(gossip, optimizer))
+
+
+@warns("has no explicit learning rate", "set one", "lr_scale=1")
+def optimizer_without_a_rate(remedy, _):
+    kind = new_optimizer_class()
+    gossamer.register_optimizer(kind, adaptive=True, weight_decay="decoupled")
+    defaults = {"lr": 0.01 if remedy == "set one" else None}
+    settings = {"lr_scale": 1} if remedy == "lr_scale=1" else {}
+    gossip, _, optimizer = start(lambda model: kind(model.parameters(), defaults), **settings)
+    with gossip:
+        list(train(gossip, optimizer))
+
+
+@warns("will fail to catch up", "in every iteration", "between the epochs", "LambdaLR")
+def irregular_scheduler(remedy, _):
+    gossip, model, optimizer = start(membership={"mode": "elastic"})
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+    if remedy == "LambdaLR":
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 0.5 ** min(step, 2))
+    with gossip:
+        gossip.register_state(scheduler=scheduler)
+        if remedy != "between the epochs":
+            for step in train(gossip, optimizer, 5):
+                if remedy or step < 2:
+                    scheduler.step()
+            return
+        for _, batches in gossip.epochs(range(3), 2):
+            for number in batches:
+                loss_of(model, number, gossip.rank).backward()
+                optimizer.step()
+            scheduler.step()
+
+
+@warns("the learning rate at step", "register_state()")
+def schedule_by_the_own_steps_of_a_slow_peer(remedy, _):
+    gossip, _, optimizer = start(algorithm="ad-psgd", exact_steps=1)
+    scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 40)
+    with gossip:
+        if remedy:
+            gossip.register_state(scheduler=scheduler)
+        for _ in train(gossip, optimizer, 50):
+            scheduler.step()
 
 
 @warns("the learning rate at step", "gossip.all_reduce()", "averaged_model()")
@@ -204,10 +301,12 @@ def less_data(remedy, _):
                 break
 
 
-@warns("mostly of embedding rows", "sparse=True", "algorithm='all-reduce'")
+@warns("mostly of embedding rows", "sparse=True", "SparseAdam", "algorithm='all-reduce'")
 def dense_table(remedy, _):
-    model = nn.Embedding(256, 2, sparse=remedy == "sparse=True")
-    optimizer = torch.optim.Adagrad(model.parameters())
+    model = nn.Embedding(256, 2, sparse=remedy in ("sparse=True", "SparseAdam"))
+    optimizer = (torch.optim.SparseAdam if remedy == "SparseAdam" else torch.optim.Adagrad)(
+        model.parameters()
+    )
     settings = {"algorithm": "all-reduce"} if remedy == "algorithm='all-reduce'" else {"exact_steps": 1}
     with gossamer.join(model, optimizer, **settings) as gossip:
         for step in gossip.steps(3):
@@ -216,11 +315,91 @@ def dense_table(remedy, _):
             optimizer.step()
 
 
+ALL_REDUCE = "algorithm='all-reduce'"
+
+
+def join_for(remedy, model, optimizers):
+    settings = {"algorithm": "all-reduce"} if remedy == ALL_REDUCE else {"exact_steps": 0}
+    return gossamer.join(model, optimizers, **settings)
+
+
+def train_tables(remedy, count, choose_rows, steps):
+    """``choose_rows`` takes the rank, its own generator and a common one. It returns each table's rows."""
+    model = nn.ModuleList(nn.Embedding(512, 1, sparse=True) for _ in range(count))
+    optimizer = torch.optim.Adagrad(model.parameters())
+    with join_for(remedy, model, optimizer) as gossip:
+        own, common = (torch.Generator().manual_seed(seed) for seed in (1 + gossip.rank, 0))
+        for _ in gossip.steps(steps):
+            optimizer.zero_grad()
+            rows = choose_rows(gossip.rank, own, common)
+            sum(table(used).sum() for table, used in zip(model, rows, strict=True)).backward()
+            optimizer.step()
+
+
+@warns("use different rows", "shuffle the data across the peers", ALL_REDUCE)
+def rows_of_one_peer(remedy, _):
+    def choose_rows(rank, own, _):
+        if remedy == "shuffle the data across the peers":
+            return [torch.randint(512, (16,), generator=own)]
+        return [torch.randint(256, (16,), generator=own) + 256 * rank]
+
+    train_tables(remedy, 1, choose_rows, 52)
+
+
+@warns("share some rows", "draw negatives per peer", "a table for each kind of row", ALL_REDUCE)
+def common_negatives(remedy, _):
+    is_split = remedy == "a table for each kind of row"
+
+    def choose_rows(_, own, common):
+        positives = torch.randint(512, (48,), generator=own)
+        negatives = torch.randint(
+            512, (24,), generator=own if remedy == "draw negatives per peer" else common
+        )
+        return [positives, negatives] if is_split else [torch.cat([positives, negatives])]
+
+    train_tables(remedy, 1 + is_split, choose_rows, 70)
+
+
+@warns("in different steps", "their own parameter group", ALL_REDUCE)
+def head_of_one_peer(remedy, _):
+    is_shuffled = remedy == "their own parameter group"
+    model = nn.ParameterList([torch.zeros(512), torch.zeros(4)])
+    optimizer = torch.optim.Adam([{"params": [p]} for p in model] if is_shuffled else model.parameters())
+    with join_for(remedy, model, optimizer) as gossip:
+        generator = torch.Generator().manual_seed(gossip.rank)
+        for _ in gossip.steps(100):
+            is_used = torch.rand((), generator=generator) < 0.25 if is_shuffled else gossip.rank == 1
+            model[0].grad, model[1].grad = torch.ones(512), torch.ones(4) if is_used else None
+            optimizer.step()
+
+
+@warns("in different steps", "step() in every iteration")
+def optimizer_that_steps_only_with_gradients(remedy, _):
+    model = nn.ParameterList([torch.zeros(64), torch.zeros(64)])
+    trunk, head = (torch.optim.Adam([parameter]) for parameter in model)
+    with join_for(remedy, model, [trunk, head]) as gossip:
+        for step in gossip.steps(132):
+            is_used = step % 4 == gossip.rank
+            model[0].grad, model[1].grad = torch.ones(64), torch.ones(64) if is_used else None
+            if is_used or remedy:
+                head.step()
+            trunk.step()
+
+
+# The scripts that need more than two equal peers.
+SIMULATIONS = {
+    schedule_by_the_own_steps_of_a_slow_peer: {"network": {"stragglers": [{"peer": 1, "factor": 3}]}},
+    common_negatives: {"peers": 4},
+    head_of_one_peer: {"peers": 4},
+    optimizer_that_steps_only_with_gradients: {"peers": 4},
+}
+
+
 def simulate(script, *args):
     """Returns the messages of the warnings."""
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        gossamer.simulate(functools.partial(script, *args), 2)
+        gossamer.simulate(functools.partial(script, *args), **{"peers": 2, **SIMULATIONS.get(script, {})})
     return [str(warning.message) for warning in caught]
 
 
@@ -290,3 +469,112 @@ def test_registering_the_same_objects_restores_all_state(tmp_path):
         return tmp_path / name
 
     check_remedies(script, "has not been restored", ["register_state() calls"], prepare)
+
+
+def test_another_temporary_directory_takes_the_local_model(tmp_path, monkeypatch):
+    def script(remedy, directory):
+        gossip, _, optimizer = start()
+        with gossip:
+            list(train(gossip, optimizer))
+            with gossip.averaged_model():
+                pass
+
+    def prepare(name):
+        """Also clears the directory that the standard library has cached."""
+        (tmp_path / name).mkdir()
+        monkeypatch.setenv("TMPDIR", str(tmp_path / name))
+        monkeypatch.setattr(tempfile, "tempdir", None)
+
+    def create_file(create=tempfile.TemporaryFile):
+        is_full = tempfile.gettempdir().endswith("plain")
+        return Path("/dev/full").open("r+b") if is_full else create()
+
+    monkeypatch.setattr("gossamer._state.backup.MIN_FILE_BYTES", 0)
+    monkeypatch.setattr(tempfile, "TemporaryFile", create_file)
+    check_remedies(script, "a temporary file failed", ["set TMPDIR"], prepare)
+
+
+class Drifting:
+    """A loader whose order depends on a seed that no checkpoint has."""
+
+    def __init__(self, seed):
+        self.seed = seed
+
+    def __iter__(self):
+        return iter(torch.randperm(6, generator=torch.Generator().manual_seed(self.seed)).float()[:, None])
+
+
+class SeededByEpoch(Drifting):
+    def set_epoch(self, epoch):
+        self.seed = epoch
+
+
+def interrupt_and_resume(directory, create_loader, algorithms=("d-psgd", "d-psgd"), **options):
+    """Returns the samples that each of two jobs has used. The first one stops after two steps."""
+
+    def run(job):
+        gossip, model, optimizer = start(algorithm=algorithms[job])
+        with contextlib.suppress(SystemExit), gossip:
+            gossip.resume(directory)
+            for _, batches in gossip.epochs(create_loader(gossip, job), 1, **options):
+                for samples in batches:
+                    loss_of(model, gossip.step, gossip.rank).backward()
+                    optimizer.step()
+                    used[job] += samples.tolist()
+                    if (job, gossip.step) == (0, 2):
+                        gossip.request_stop()
+
+    used = [[], []]
+    for job in range(2):
+        gossamer.simulate(functools.partial(run, job), 2)
+    return used
+
+
+@pytest.mark.parametrize("remedy", [None, "set_epoch()", "StatefulDataLoader", "repeat_epoch=True"])
+def test_remedies_make_a_resumed_epoch_use_every_sample(remedy, tmp_path, caplog):
+    def create_loader(_, job):
+        if remedy == "StatefulDataLoader":
+            generator = torch.Generator().manual_seed(job)
+            return StatefulDataLoader(torch.arange(6.0), shuffle=True, generator=generator)
+        return (SeededByEpoch if remedy == "set_epoch()" else Drifting)(job)
+
+    first, second = interrupt_and_resume(tmp_path, create_loader, repeat_epoch=remedy == "repeat_epoch=True")
+    assert ("other floating-point values" in caplog.text) == (remedy is None)
+    assert (set(first + second) == set(range(6))) == (remedy is not None)
+
+
+@pytest.mark.parametrize("has_sampler", [False, True])
+def test_distributed_sampler_needs_no_saved_data_position(has_sampler, tmp_path, caplog):
+    """Another algorithm resumes from the averaged model, without the state of each rank."""
+
+    def create_loader(gossip, _):
+        sampler = DistributedSampler(range(28), gossip.world_size, gossip.rank) if has_sampler else None
+        return DataLoader(range(28), sampler=sampler)
+
+    first, second = interrupt_and_resume(tmp_path, create_loader, algorithms=("d-psgd", "all-reduce"))
+    assert ("has no data position" in caplog.text) != has_sampler
+    assert set(first + second) == set(range(28))
+
+
+@pytest.mark.parametrize("remedy", [None, "steps(N)", "between loops", "inside the loop"])
+def test_remedies_let_fast_peers_take_over(remedy, capfd):
+    """The runtime writes these warnings. A collective inside the loop is another cause of them."""
+
+    def run():
+        gossip, model, optimizer = start(algorithm="ad-psgd", exact_steps=1)
+        with gossip:
+            if remedy is None:
+                for step in range(30):
+                    loss_of(model, step, gossip.rank).backward()
+                    optimizer.step()
+            for total in {None: [], "between loops": [4, 30]}.get(remedy, [30]):
+                for step in train(gossip, optimizer, total):
+                    if (remedy, step) == ("inside the loop", 3):
+                        gossip.barrier()
+                gossip.barrier()
+            return gossip.stats()["steps_taken"]
+
+    fast, slow = gossamer.simulate(run, 2, network={"stragglers": [{"peer": 1, "factor": 3}]}).values
+    takes_over = remedy in ("steps(N)", "between loops")
+    assert (fast > slow) == takes_over
+    assert ("to let fast peers take over" in capfd.readouterr().err) != takes_over

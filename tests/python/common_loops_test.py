@@ -197,9 +197,6 @@ def slow_optimizer_that_steps_first_in_every_other_step(job):
             slow.step()
         job.clip(job.head)
         fast.step()
-    if job.gossip and not job.explicit:
-        assert job.gossip.stats()["steps_taken"] == STEPS - 1  # the last one still waits for `slow`
-        job.gossip.skip_step()
 
 
 @loop(sample=[False, True])

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from gossamer._optim.turns import OptimizerTurns
-from gossamer._training.step_state import StepEvent, Phase, StepState
+from gossamer._training.step_state import Phase, StepEvent, StepState
 
 pytestmark = pytest.mark.quick
 

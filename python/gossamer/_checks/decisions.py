@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 from .._comm.communicator import Communicator
 from .observer import StepCheck
 
-
 # By how many steps of the job a common decision may differ between peers that are not in lockstep.
 _SLACK = 8
 

@@ -478,7 +478,7 @@ class Gossip:
         """Accumulates gradients locally. The next backward pass outside the block reduces their sum.
 
         Also use it for backward passes that are not for training, as for a saliency map, and then call
-        ``zero_grad()``. Replay a CUDA graph inside it too, because its gradients would otherwise go unnoticed.
+        ``zero_grad()``. Replay a CUDA graph inside it too, or its gradients go unnoticed.
         """
         requests = self._step.sync.requests
         previous = requests.enabled

@@ -376,8 +376,7 @@ def _after_compiled_pass() -> None:
 
 
 def _before_scaling() -> None:
-    # Looking up the current peer would break a compiled graph. Simulated peers all check for overflows anyway.
-    for hooks in _hooks_by_peer.values():
+    for hooks in _hooks_by_peer.values():  # looking up the current peer would break a compiled graph
         hooks.before_scaling()
 
 

@@ -35,7 +35,9 @@ class LossLog:
     def add(self, loss: SupportsFloat, position: LogPosition) -> None:
         value = _start_download(loss) or to_float(loss)
         self._logs_before_backward |= position == LogPosition.START
-        if position == LogPosition.IN_STEP or (position != LogPosition.AFTER_STEP and self._logs_before_backward):
+        if position == LogPosition.IN_STEP or (
+            position != LogPosition.AFTER_STEP and self._logs_before_backward
+        ):
             self._current.append(value)
         elif position == LogPosition.BETWEEN_STEPS and isinstance(loss, Tensor) and loss.grad_fn:
             # It belongs to the last step, unless its own backward pass is still to come.

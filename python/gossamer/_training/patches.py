@@ -11,7 +11,9 @@ from torch.amp import GradScaler
 
 
 @contextlib.contextmanager
-def observe_scalers(before_scaling: Callable[[], None], before_unscaling: Callable[[], None]) -> Iterator[None]:
+def observe_scalers(
+    before_scaling: Callable[[], None], before_unscaling: Callable[[], None]
+) -> Iterator[None]:
     """Reports the calls of every GradScaler.
 
     Args:
@@ -34,7 +36,9 @@ def observe_scalers(before_scaling: Callable[[], None], before_unscaling: Callab
         yield
 
 
-def _reporting_calls(name: str, report: Callable[[GradScaler], None]) -> contextlib.AbstractContextManager[None]:
+def _reporting_calls(
+    name: str, report: Callable[[GradScaler], None]
+) -> contextlib.AbstractContextManager[None]:
     original = getattr(GradScaler, name)
 
     @functools.wraps(original)

@@ -23,7 +23,7 @@ from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 from .buffers import BufferSync
 from .gradient_sync import GradientSync
-from .losses import LossLog, LogPosition
+from .losses import LogPosition, LossLog
 from .model_guard import ModelGuard
 from .overflow import OverflowTracker
 from .step_state import Phase, StepState

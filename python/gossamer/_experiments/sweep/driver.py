@@ -27,10 +27,10 @@ from .workloads import (
     STREAMS,
     Budget,
     Function,
-    SweepOptions,
     Processes,
     Shortening,
     SimulatedTrainer,
+    SweepOptions,
     Workload,
     read_network,
 )

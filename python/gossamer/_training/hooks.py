@@ -184,9 +184,7 @@ class StepHooks:
 
         call = _Call(optimizer, self._role_of(optimizer), _handled_error())
         if call.role is _Role.OUTERMOST:
-            self._step.begin_optimizer(optimizer)
-            if not callable(_closure_of(args, kwargs)):
-                self._step.reduce_for(optimizer)
+            self._step.begin_optimizer(optimizer, has_closure=callable(_closure_of(args, kwargs)))
         elif call.role is _Role.INNER and not self._is_part(optimizer):
             self._step.admit(optimizer)
         self._calls.append(call)

@@ -188,7 +188,7 @@ class TrainingStep:
                 return False
         return True
 
-    def begin_optimizer(self, optimizer: Optimizer) -> None:
+    def begin_optimizer(self, optimizer: Optimizer, has_closure: bool) -> None:
         """The script has called ``step()``, and none of the optimizer's hooks has run yet."""
         if torch._C._current_graph_task_id() != -1 and self.sync.needs_all_gradients:
             raise ConfigError(
@@ -202,10 +202,14 @@ class TrainingStep:
                 "was counted as skipped; make that call before zero_grad() or after optimizer.step(), and "
                 "run backward passes that are not for training under no_sync()"
             )
+        if has_closure and self._discarding_skips() and self._covers_optimizers(self.sync.history.cleared()):
+            self._skip()  # the closure computes the gradients of the next step
         self._require_trainable()
         self.updated_in_iteration = True
         self.state.may_be_skipped = False
         self.admit(optimizer)
+        if not has_closure:
+            self.reduce_for(optimizer)
 
     def admit(self, optimizer: Optimizer) -> None:
         """Makes sure that the step knows an optimizer. Raises ConfigError if that does not suit the run."""

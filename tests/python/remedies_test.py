@@ -18,13 +18,14 @@ from training import adamw, batch, flat, loss_of, mlp, sgd
 import gossamer
 
 CASES = []
+LONG = pytest.mark.long
 
 
-def warns(fragment, *remedies):
+def warns(fragment, *remedies, marks=()):
     """Registers a script. It takes None or a remedy, which is a part of the warning, and a directory."""
 
     def register(script):
-        CASES.append(pytest.param(script, fragment, remedies, id=script.__name__))
+        CASES.append(pytest.param(script, fragment, remedies, id=script.__name__, marks=marks))
         return script
 
     return register
@@ -346,7 +347,7 @@ def rows_of_one_peer(remedy, _):
     train_tables(remedy, 1, choose_rows, 52)
 
 
-@warns("share some rows", "draw negatives per peer", "a table for each kind of row", ALL_REDUCE)
+@warns("share some rows", "draw negatives per peer", "a table for each kind of row", ALL_REDUCE, marks=LONG)
 def common_negatives(remedy, _):
     is_split = remedy == "a table for each kind of row"
 
@@ -360,7 +361,7 @@ def common_negatives(remedy, _):
     train_tables(remedy, 1 + is_split, choose_rows, 70)
 
 
-@warns("in different steps", "their own parameter group", ALL_REDUCE)
+@warns("in different steps", "their own parameter group", ALL_REDUCE, marks=LONG)
 def head_of_one_peer(remedy, _):
     is_shuffled = remedy == "their own parameter group"
     model = nn.ParameterList([torch.zeros(512), torch.zeros(4)])
@@ -373,7 +374,7 @@ def head_of_one_peer(remedy, _):
             optimizer.step()
 
 
-@warns("in different steps", "step() in every iteration")
+@warns("in different steps", "step() in every iteration", marks=LONG)
 def optimizer_that_steps_only_with_gradients(remedy, _):
     model = nn.ParameterList([torch.zeros(64), torch.zeros(64)])
     trunk, head = (torch.optim.Adam([parameter]) for parameter in model)

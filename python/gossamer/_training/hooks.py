@@ -165,6 +165,7 @@ class StepHooks:
                 call.saw_backward = True
         self._step.end_backward(indices)
 
+    @torch.compiler.disable
     def before_scaling(self) -> None:
         self._step.before_scaling()
 
@@ -374,7 +375,8 @@ def _after_compiled_pass() -> None:
 
 
 def _before_scaling() -> None:
-    for hooks in _hooks_by_peer.values():  # looking up the current peer would break a compiled graph
+    hooks = _hooks_by_peer.get(WorkerHandle.current())
+    if hooks:
         hooks.before_scaling()
 
 

@@ -17,7 +17,7 @@ def observe_scalers(
     """Reports the calls of every GradScaler.
 
     Args:
-        before_scaling: Called before an enabled scaler scales a loss. Dynamo may trace it.
+        before_scaling: Called before an enabled scaler scales a loss.
         before_unscaling: Called before a scaler looks for overflows.
     """
 

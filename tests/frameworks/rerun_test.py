@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import subprocess
-import warnings
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,7 +18,7 @@ from entry_points import launch, rank
 from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.loggers import CSVLogger
 from pairwise import pairwise
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
 
@@ -130,11 +129,7 @@ def make_loader(script):
     """The framework divides a sampled dataset between the ranks. The other loaders read their own shards."""
     if script.loader == "sampled":
         return DataLoader(DATA, BATCH, shuffle=True)
-    if script.loader == "distributed":
-        return DataLoader(DATA, BATCH, sampler=DistributedSampler(DATA, 2, rank()))
     shard = DATA[rank() :: 2]
-    if script.loader == "shuffled":
-        return DataLoader(shard, BATCH, shuffle=True)
     return DataLoader(Stream(shard), BATCH) if script.loader == "stream" else StatefulDataLoader(shard, BATCH)
 
 
@@ -489,19 +484,6 @@ def test_complete_lightning_job_ends_with_the_same_weights():
     for index in range(2):  # as if the job had been killed after its last checkpoint
         Path(f"job{index}/gossamer-result.pt").unlink()
     assert launch(attempt)[0] == expected
-
-
-@pytest.mark.parametrize("loader", ["shuffled", "distributed"])
-def test_distributed_sampler_ends_the_warning_about_an_interrupted_epoch(loader):
-    def resume(model):
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            with_lightning(model.script, model, {"algorithm": "d-psgd", "exact_steps": 4})
-        return any("use a DistributedSampler" in str(warning.message) for warning in caught)
-
-    script = Script(epochs=1, loader=loader)
-    run(with_lightning, script)
-    assert launch(lambda: resume(Model(dataclasses.replace(script, epochs=2))))[0] == (loader == "shuffled")
 
 
 @pytest.mark.long

@@ -105,8 +105,13 @@ def next_steps(gossip, count):
 
 def flat(model):
     """Returns a copy of all parameters as one vector on the CPU, gathering FSDP2 shards."""
-    tensors = (p.detach().full_tensor() if hasattr(p, "to_local") else p.detach() for p in model.parameters())
-    return torch.cat([tensor.flatten() for tensor in tensors]).cpu()
+    parts = []
+    for parameter in model.parameters():
+        tensor = parameter.detach()
+        if hasattr(tensor, "to_local"):  # NCCL cannot gather shards that are offloaded to the CPU
+            tensor = tensor.to(tensor.device_mesh.device_type).full_tensor()
+        parts.append(tensor.flatten())
+    return torch.cat(parts).cpu()
 
 
 def assert_close(actual, expected, atol=1e-6):

@@ -35,7 +35,7 @@ def test_conformance(build_dir, tmp_path, package, library, backend, program):
     libraries = install(package)
     loader_log = {"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": str(tmp_path / "loader")}
     environment = {**os.environ, **loader_log, "LD_LIBRARY_PATH": str(libraries)}
-    cases = f"*/{backend}_*-*/FabricLong.*"
+    cases = f"*/{backend}_*-*Long.*"
     # This release's tcp provider may not report a peer that leaves during a write; see docs/transports.md.
     cases += ":*.FailsPendingSendsWhenPeerLeaves/libfabric_tcp*"
     command = [build_dir / "tests/transports" / program, f"--gtest_filter={cases}"]

@@ -128,6 +128,7 @@ class FaultyLink final : public Link {
     return start_notification(notification);
   }
 
+  bool can_reset() const override { return inner_->can_reset(); }
   std::uint32_t id() const override { return inner_->id(); }
 
   // Sends as many queued operations as the inner fabric accepts. Later polls send the rest.

@@ -151,7 +151,7 @@ def main():
     )
     parser.add_argument(
         "--filter",
-        default="*verbs*:*/ucx_rc:*/ucx_rc_staged:*/ucx_ud:*/rc-*/FabricLong.*",
+        default="*verbs*:*/ucx_rc:*/ucx_rc_staged:*/ucx_ud:*/rc-*Long.*",
         help="GoogleTest filter",
     )
     parser.add_argument("--epochs", type=int, default=2, help="training epochs")

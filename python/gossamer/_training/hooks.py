@@ -165,11 +165,12 @@ class StepHooks:
                 call.saw_backward = True
         self._step.end_backward(indices)
 
-    @torch.compiler.disable
+    def end_compiled_pass(self) -> None:
+        self.backward.end_compiled()
+
     def before_scaling(self) -> None:
         self._step.before_scaling()
 
-    @torch.compiler.disable
     def before_unscaling(self) -> None:
         self._step.before_unscaling()
 
@@ -177,6 +178,8 @@ class StepHooks:
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> _Arguments | None:
         """Runs at the start of every optimizer's ``step()``, before the optimizer's own hooks."""
+        if is_hooked_wrapper(optimizer):
+            return None
         self._drop_failed_calls(optimizer)
         if not self._optimizers.indices(optimizer):
             if not self._calls:  # a wrapper may step an optimizer of master weights
@@ -271,10 +274,10 @@ class StepHooks:
             call.is_updating = False
             self._step.after_update(call.optimizer, call.update, call.role is _Role.OUTERMOST)
 
-    def post_step(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> None:
+    def post_step(self, optimizer: Optimizer, _: object, kwargs: dict[str, Any]) -> None:
         """Runs at the end of every ``step()`` that has succeeded, after the optimizer's own hooks."""
         call = self._find(optimizer, kwargs)
-        if call is None:
+        if call is None or is_hooked_wrapper(optimizer):
             return
         self.drop_calls(self._calls.index(call) + 1)  # this call has handled their exceptions
         self._calls.pop()
@@ -355,10 +358,12 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
     PyTorch's list of hooks must not change while a peer is blocked in one of them.
     """
     if not _hooks_by_peer:
-        _global_hooks.enter_context(register_optimizer_step_pre_hook(torch.compiler.disable(_pre_step)))
-        _global_hooks.enter_context(register_optimizer_step_post_hook(torch.compiler.disable(_post_step)))
-        _global_hooks.enter_context(observe_compiled_autograd(_after_compiled_pass))
-        _global_hooks.enter_context(observe_scalers(_before_scaling, _before_unscaling))
+        _global_hooks.enter_context(register_optimizer_step_pre_hook(_for_current_peer(StepHooks.pre_step)))
+        _global_hooks.enter_context(register_optimizer_step_post_hook(_for_current_peer(StepHooks.post_step)))
+        _global_hooks.enter_context(observe_compiled_autograd(_for_current_peer(StepHooks.end_compiled_pass)))
+        before_scaling = _for_current_peer(StepHooks.before_scaling)
+        before_unscaling = _for_current_peer(StepHooks.before_unscaling)
+        _global_hooks.enter_context(observe_scalers(before_scaling, before_unscaling))
     _hooks_by_peer[peer] = hooks
     try:
         yield
@@ -368,32 +373,13 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
             _global_hooks.close()
 
 
-def _after_compiled_pass() -> None:
-    hooks = _hooks_by_peer.get(WorkerHandle.current())
-    if hooks:
-        hooks.backward.end_compiled()
+def _for_current_peer(method: Callable[..., Any]) -> Callable[..., Any]:
+    """Returns a function that calls a method of ``StepHooks`` for the calling peer, if that has joined."""
 
+    def dispatch(*args: Any) -> Any:
+        hooks = _hooks_by_peer.get(WorkerHandle.current())
+        if hooks is None:
+            return None
+        return method(hooks, *args)
 
-def _before_scaling() -> None:
-    hooks = _hooks_by_peer.get(WorkerHandle.current())
-    if hooks:
-        hooks.before_scaling()
-
-
-def _before_unscaling() -> None:
-    hooks = _hooks_by_peer.get(WorkerHandle.current())
-    if hooks:
-        hooks.before_unscaling()
-
-
-def _pre_step(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments | None:
-    hooks = _hooks_by_peer.get(WorkerHandle.current())
-    if hooks and not is_hooked_wrapper(optimizer):
-        return hooks.pre_step(optimizer, args, kwargs)
-    return None
-
-
-def _post_step(optimizer: Optimizer, _: object, kwargs: dict[str, Any]) -> None:
-    hooks = _hooks_by_peer.get(WorkerHandle.current())
-    if hooks and not is_hooked_wrapper(optimizer):
-        hooks.post_step(optimizer, kwargs)
+    return torch.compiler.disable(dispatch)

@@ -9,7 +9,7 @@ from typing import TypeVar
 from .._core import ErrorCode, StateSource, Worker, exit_code
 from .errors import ConfigError, Error, PeerLostError
 from .peer import StrPath, WorkerHandle
-from .signals import StopSignals
+from .signals import StopSignalHandler
 
 _Item = TypeVar("_Item")
 
@@ -53,7 +53,7 @@ class ExplicitLoop:
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
         self._completed = 0  # the largest total that steps() has run to
         self.request_stop = peer.worker.request_stop
-        self._signals = StopSignals(self.request_stop)
+        self._signals = StopSignalHandler(self.request_stop)
         # A launcher answers the failure of one peer with SIGTERM, which must not end the others as they save.
         peer.cleanup.callback(
             lambda: self._signals.close(self._stopped or (self._has_framework_loop and peer.aborting))

@@ -15,7 +15,7 @@ STOP_SIGNALS = {signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
 _PEER_PID = "_GOSSAMER_PEER_PID"
 
 
-class StopSignals:
+class StopSignalHandler:
     """Forwards stop signals to ``request``, and keeps them from killing this process's DataLoader workers.
 
     Schedulers signal every process of a job, but the workers are needed until the checkpoint is saved.
@@ -34,7 +34,7 @@ class StopSignals:
             return
         for number in STOP_SIGNALS:
             handler = signal.getsignal(number)
-            if handler is signal.SIG_DFL or isinstance(handler, StopSignals):
+            if handler is signal.SIG_DFL or isinstance(handler, StopSignalHandler):
                 signal.signal(number, self)
 
     def close(self, stopping: bool) -> None:
@@ -68,7 +68,7 @@ def _protect_worker(_: object) -> None:
         os._exit(0)
 
     for number in STOP_SIGNALS:
-        if isinstance(signal.getsignal(number), StopSignals):
+        if isinstance(signal.getsignal(number), StopSignalHandler):
             signal.signal(number, signal.SIG_DFL)
     filter_signals()
     threading.Thread(target=exit_with_parent, daemon=True).start()

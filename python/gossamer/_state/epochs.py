@@ -25,7 +25,7 @@ _Digest = tuple[int, int]
 _DIGEST_ELEMENTS = 256  # per tensor; hashing whole images would slow down the steps
 
 
-class Batches:
+class EpochBatches:
     """The remaining batches of one epoch."""
 
     def __init__(self, iterate: Callable[[], Iterator[Any]], remaining: int | None) -> None:
@@ -167,7 +167,7 @@ class Epochs:
 
     def run(
         self, loop: ExplicitLoop, loader: Iterable[Any], total: int, group: int | None, repeat: bool
-    ) -> Iterator[tuple[int, Batches]]:
+    ) -> Iterator[tuple[int, EpochBatches]]:
         """Implements ``Gossip.epochs()``."""
         check_total("epochs", total, min(self._completed, self._epoch))
         self._check_owner(loader)
@@ -216,7 +216,7 @@ class Epochs:
         if "global" not in self._random:
             self._random = {}
 
-    def _begin(self, loop: ExplicitLoop, group: int | None, repeat: bool) -> Batches:
+    def _begin(self, loop: ExplicitLoop, group: int | None, repeat: bool) -> EpochBatches:
         loader, epoch = self._loader, self._epoch
         if self._saved_loader and not self._position(loop) and _is_stateful(loader):
             if self._division:  # the epoch had begun, but it was interrupted before its first step
@@ -235,9 +235,9 @@ class Epochs:
         # Only then are the peers' batches equally many, and as good as each other.
         sampler = _distributed_sampler(loader)
         if loop.asynchronous and length and sampler is not None and sampler.shuffle:
-            return Batches(lambda: self._iterate_shared(loop, epoch, length, group), remaining)
+            return EpochBatches(lambda: self._iterate_shared(loop, epoch, length, group), remaining)
         loop.set_total(None)
-        return Batches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
+        return EpochBatches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
 
     def _divide(self, loop: ExplicitLoop, group: int, repeat: bool) -> None:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""

@@ -36,7 +36,7 @@ from .._runtime.loop import check_count
 from .._runtime.peer import Ending, StrPath, make_options
 from .._runtime.topology import Links, measure_links, to_native
 from .._runtime.versions import check_version
-from .._state.epochs import Batches
+from .._state.epochs import EpochBatches
 from .._state.loads import WeightLoadTracker
 from .._state.replica import ModelReplica
 from .._state.state import Stateful, StatePart, TrainingState
@@ -364,7 +364,7 @@ class Gossip:
         *,
         batches_per_step: int | None = None,
         repeat_epoch: bool = False,
-    ) -> Iterator[tuple[int, Batches]]:
+    ) -> Iterator[tuple[int, EpochBatches]]:
         """Like ``steps()``, but iterates over a data loader, starting at the batch where the run left off.
 
         For example::

@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import warnings
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,7 +19,7 @@ from entry_points import launch, rank
 from lightning.pytorch.callbacks import ModelCheckpoint, StochasticWeightAveraging
 from lightning.pytorch.loggers import CSVLogger
 from pairwise import pairwise
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, SubsetRandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 from transformers import GPT2Config, GPT2LMHeadModel, TrainerCallback, TrainingArguments
 
@@ -484,6 +485,85 @@ def test_complete_lightning_job_ends_with_the_same_weights():
     for index in range(2):  # as if the job had been killed after its last checkpoint
         Path(f"job{index}/gossamer-result.pt").unlink()
     assert launch(attempt)[0] == expected
+
+
+@contextlib.contextmanager
+def recorded_warnings():
+    """Yields a list, to which it adds the messages on exit."""
+    messages = []
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        yield messages
+    messages += [str(warning.message) for warning in caught]
+
+
+def test_distributed_sampler_continues_an_interrupted_lightning_epoch():
+    def resume(name, create_loader, **options):
+        """Returns whether resuming in the first epoch warns, and whether it uses the rest of that epoch."""
+        models = Model(Script()), Model(Script())
+        with recorded_warnings() as messages:
+            for model, checkpoint in zip(models, [None, f"{name}-0/epoch=0-step=1.ckpt"]):
+                saver = ModelCheckpoint(f"{name}-{bool(checkpoint):d}", every_n_train_steps=1, save_top_k=-1)
+                trainer = make_trainer(max_epochs=1, callbacks=[saver], **options)
+                trainer.fit(model, create_loader(), ckpt_path=checkpoint)
+        warns = any("use a DistributedSampler" in message for message in messages)
+        return warns, models[1].batches == models[0].batches[1:]
+
+    def run():
+        torch.manual_seed(0)
+        shard, own = DATA[rank() :: 2], {"use_distributed_sampler": False}
+        return [
+            resume("shuffled", lambda: DataLoader(shard, BATCH, shuffle=True), **own),
+            resume("wrapped", lambda: DataLoader(DATA, BATCH, sampler=SubsetRandomSampler(range(len(DATA))))),
+            resume("remedy", lambda: DataLoader(DATA, BATCH, sampler=DistributedSampler(DATA)), **own),
+        ]
+
+    assert launch(run)[0] == [(True, False), (True, False), (False, True)]
+
+
+def test_local_path_saves_the_state_of_lightning_peers():
+    def save(directory):
+        with recorded_warnings() as messages:
+            fit(make_trainer(max_epochs=1, callbacks=[ModelCheckpoint(directory)]))
+        return any("use a local path" in message for message in messages)
+
+    assert launch(lambda: [save("memory://job"), save("job")])[0] == [True, False]
+    assert list(Path("job").glob("*.ckpt.gossamer/*"))
+
+
+def test_remedies_continue_a_lightning_job_with_logger_versions():
+    def attempt(epochs):
+        def with_logger(name, ckpt_path=None, **options):
+            trainer = make_trainer(logger=CSVLogger(name), max_epochs=epochs, **options)
+            steps, _, messages = fit(trainer, ckpt_path=ckpt_path)
+            return steps, "each logger version is a new job" in messages
+
+        earlier = next(Path("chosen").glob("*/version_0/checkpoints/*.ckpt"), None)
+        return [
+            with_logger("plain"),
+            with_logger("chosen", earlier),
+            with_logger("named", callbacks=[ModelCheckpoint("dirpath")]),
+        ]
+
+    assert launch(lambda: attempt(1))[0] == [(EPOCH_STEPS, False)] * 3
+    assert launch(lambda: attempt(2))[0] == [(2 * EPOCH_STEPS, True), *[(EPOCH_STEPS, False)] * 2]
+
+
+def test_each_lightning_loop_continues_in_its_own_directory():
+    def attempt(*directories):
+        results = [fit(make_trainer(default_root_dir=name, max_epochs=1)) for name in directories]
+        return [(steps, "its own trainer and directory" in messages) for steps, _, messages in results]
+
+    expected = [(EPOCH_STEPS, warns) for warns in (False, True, False)]
+    assert launch(lambda: attempt("shared", "shared", "own"))[0] == expected
+    assert launch(lambda: attempt("own"))[0] == [(0, False)]
+
+
+def test_removing_the_checkpoint_of_a_survivor_resumes_from_the_common_one():
+    with pytest.raises(gossamer.Error):
+        run(with_trainer, Script(event=("exception", 5)))
+    shutil.rmtree("job/gossamer-survivors")
+    assert len(run(with_trainer, Script())[0][0]) == 3 * EPOCH_STEPS - SAVE_EVERY
 
 
 @pytest.mark.long

@@ -15,6 +15,7 @@ from typing import Any
 
 import lightning
 import torch.distributed as dist
+from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder, ModelCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
@@ -273,7 +274,7 @@ class GossipStrategy(DDPStrategy):
                 "use the same processes and batch size, or pass a checkpoint of an epoch's end as ckpt_path",
             )
             if not self._has_loader_states:
-                if any(hasattr(s, "generator") for loader in loaders for s in samplers_of(loader)):
+                if any(map(_shuffles_anew, loaders)):
                     self.gossip.warn(
                         "the sampler shuffles the interrupted epoch anew, which repeats some samples and "
                         "misses others; use a DistributedSampler"
@@ -569,6 +570,16 @@ class _RunCallback(Callback):
         # Leaving first releases the neighbours, and keeps an emergency checkpoint from waiting for them.
         if self._strategy.gossip:
             self._strategy.gossip.abort_and_save(exception, lambda: self._strategy._save_alone(trainer))
+
+
+def _shuffles_anew(loader: Any) -> bool:
+    """Returns whether each pass draws its order from a random number generator."""
+    for sampler in samplers_of(loader):
+        if isinstance(sampler, DistributedSamplerWrapper):  # in which Lightning shards the script's sampler
+            sampler = sampler.dataset._sampler  # type: ignore[attr-defined]
+        if hasattr(sampler, "generator"):
+            return True
+    return False
 
 
 def _epochs_done(trainer: Any) -> float:

@@ -1,0 +1,182 @@
+"""Follows the advice of the runtime's warnings. Each run warns until it takes a remedy."""
+
+import contextlib
+import shutil
+import subprocess
+from pathlib import Path
+
+import numpy
+import pytest
+
+import gossamer
+
+CASES = []
+STRAGGLER = {"stragglers": [{"peer": 1, "factor": 3}]}
+
+
+def warns(fragment, *remedies):
+    """Registers a job. It takes None or a remedy, which is a part of the warning."""
+
+    def register(job):
+        CASES.append(pytest.param(job, fragment, remedies, id=job.__name__))
+        return job
+
+    return register
+
+
+@contextlib.contextmanager
+def peer(algorithm="d-psgd", **settings):
+    """Yields a session, and a function that takes one step."""
+    model = numpy.zeros(4, "float32")
+    with gossamer.Session(model, algorithm, **settings) as session:
+        yield session, lambda: session.exchange(model, 0.1)
+        session.finish(model)
+
+
+def train(*totals, network=None, directory=None, **settings):
+    """Simulates one peer for each total."""
+
+    def run():
+        with peer(**settings) as (session, step):
+            if directory:
+                session.resume(directory)
+            for _ in session.steps(totals[session.rank]):
+                step()
+
+    gossamer.simulate(run, len(totals), network=network)
+
+
+@warns("part of the exact start", "train for more than 5 steps", "set exact_steps=0")
+def only_exact_steps(remedy):
+    total = 6 if remedy == "train for more than 5 steps" else 5
+    exact_steps = 0 if remedy == "set exact_steps=0" else 5
+
+    def run():
+        with peer(topology="ring", exact_steps=exact_steps) as (session, step):
+            for _ in session.steps(total):
+                session.gradient(numpy.ones(4, "float32"), 0.1)
+                step()
+
+    gossamer.simulate(run, 2)
+
+
+@warns("before its first round", "train for longer", "lower synchronization.local_steps")
+def only_local_steps(remedy):
+    total = 8 if remedy == "train for longer" else 4
+    local_steps = 2 if remedy == "lower synchronization.local_steps" else 8
+    train(total, total, topology="ring", synchronization={"local_steps": local_steps})
+
+
+@warns("the graph has no edges", "remove it")
+def codec_without_edges(remedy):
+    train(2, 2, topology="empty", compression="auto" if remedy else "fp16")
+
+
+@warns("trains on alone", "give all peers the same number of steps")
+def unequal_steps(remedy):
+    train(12, 12 if remedy else 4)
+
+
+@warns("% of all steps", "use a synchronous algorithm")
+def unequal_shares(remedy):
+    train(30, 30, algorithm="d-psgd" if remedy else "ad-psgd", network=STRAGGLER)
+
+
+@warns("loops have different lengths", "give all peers the same total")
+def unequal_asynchronous_loops(remedy):
+    train(20, 20 if remedy else 30, algorithm="ad-psgd")
+
+
+@warns("has trained nothing", "raise the total")
+def complete_run(remedy):
+    for total in 3, 4 if remedy else 3:
+        train(total, total, directory="checkpoints")
+
+
+@warns("replaces the checkpoints of another one", "resume from the directory before the first step")
+def foreign_directory(remedy):
+    def run():
+        with peer() as (session, step):
+            if remedy:
+                session.resume("checkpoints")
+            step()
+            session.save("checkpoints")
+
+    train(3, 3, directory="checkpoints")
+    gossamer.simulate(run, 2)
+
+
+@warns("each on its own", "remove the directories after step 2")
+def survivor_of_a_failure(remedy):
+    def fail():
+        with pytest.raises((NameError, gossamer.PeerLostError)), peer(out=None) as (session, step):
+            session.resume("checkpoints")
+            for number in session.steps(9):
+                if number == 5 and session.rank == 1:
+                    raise NameError("a bug")
+                step()
+
+    train(2, 2, directory="checkpoints")
+    gossamer.launch(fail, 2)
+    for path in Path("checkpoints").glob("[0-9]*"):
+        if remedy and int(path.name.split("-")[0]) > 2:
+            shutil.rmtree(path)
+    train(9, 9, directory="checkpoints")
+
+
+DIGITS = Path(__file__).resolve().parents[2] / "examples/digits/d-psgd.yaml"
+SMALL_AND_SKEWED = (
+    "topology.peers=4 transport.backend=loopback report.evaluate_every_epochs=0 trainer.steps=80 "
+    "trainer.hidden=[8] trainer.schedule.kind=constant trainer.partition.scheme=by-label"
+)
+RATE = "trainer.optimizer.learning_rate"
+
+
+def trainer_warns(name, fragment, settings, remedies):
+    """Registers a run of the built-in trainer. ``remedies`` has the settings that follow each remedy."""
+
+    def job(remedy):
+        words = f"{SMALL_AND_SKEWED} {settings} {remedies.get(remedy, '')}".split()
+        subprocess.run(["gossamer", "run", DIGITS, *(f"--set={word}" for word in words)], check=True)
+
+    CASES.append(pytest.param(job, fragment, remedies, id=name))
+
+
+trainer_warns(
+    "drift_of_local_steps",
+    "drifting apart",
+    "synchronization.local_steps=20",
+    {"lower synchronization.local_steps": "synchronization.local_steps=2", "learning rate": f"{RATE}=0.002"},
+)
+trainer_warns(
+    "drift_of_a_large_step_size",
+    "drifting apart",
+    f"algorithm=choco-sgd compression=top-k mixing.step_size=1 {RATE}=0.002",
+    {"set mixing.step_size to auto": "mixing.step_size=auto", "compress less": "compression.ratio=0.9"},
+)
+trainer_warns("large_learning_rate", "training diverged", f"{RATE}=20", {RATE: f"{RATE}=0.1"})
+trainer_warns(
+    "large_outer_momentum",
+    "training diverged",
+    f"{RATE}=0.01 outer.lr=3 outer.momentum=0.99",
+    {"outer.momentum": "outer.momentum=0.1"},
+)
+trainer_warns(
+    "collectives_of_an_asynchronous_run",
+    "at fixed steps",
+    "algorithm=ad-psgd synchronization.mode=async synchronization.local_steps=2 trainer.adapt_every=10",
+    {"trainer.adapt_every": "trainer.adapt_every=0"},
+)
+
+
+@pytest.mark.parametrize(("job", "fragment", "remedies"), CASES)
+def test_remedy_ends_the_warning(job, fragment, remedies, tmp_path_factory, monkeypatch, capfd):
+    def messages(remedy):
+        monkeypatch.chdir(tmp_path_factory.mktemp("job"))
+        job(remedy)
+        return [line for line in "".join(capfd.readouterr()).splitlines() if fragment in line]
+
+    [message, *_] = messages(None)
+    for remedy in remedies:
+        assert remedy in message
+        assert not messages(remedy), remedy

@@ -44,6 +44,11 @@ def is_meaningful(loop):
     return loop.clipping != "torch" and loop.accumulation == "none" and loop.extra != "all ranks"
 
 
+def skips_without_reducing(loop):
+    """Assigned gradients are reduced only when they are clipped or applied."""
+    return loop.skips and loop.gradients == "assigned" and loop.clipping not in GOSSIP_CLIPS
+
+
 def pairs_of(loop):
     return set(itertools.combinations(dataclasses.asdict(loop).items(), 2))
 
@@ -190,14 +195,16 @@ class Trainer:
                 self.loss(self.model, 10 * step + index).backward()
 
     def assign_gradients(self, step):
+        """Under DDP, the script communicates by hand. An unreduced step is like a pass under no_sync()."""
         parameters = list(self.module.parameters())
-        if not self.gossip:
+        unreduced = [SKIPPED] if skips_without_reducing(self.loop) else []
+        if not self.gossip and step - 1 not in unreduced:
             for buffer in self.module.buffers():
                 dist.broadcast(buffer, 0)
         loss = self.loss(self.model if self.gossip else self.module, step)
         for parameter, gradient in zip(parameters, torch.autograd.grad(loss, parameters), strict=True):
             parameter.grad = gradient
-        if not self.gossip:
+        if not self.gossip and step not in unreduced:
             self.count()
             for parameter in parameters:
                 dist.all_reduce(parameter.grad.div_(dist.get_world_size()))
@@ -276,10 +283,13 @@ class Trainer:
         return torch.cat([flat(self.module), torch.tensor(self.late_norms)]), self.reductions
 
 
-def expected_error(loop):
-    """PyTorch's clipping cannot wait for the reduction of a window that turns out to be short."""
+def expected_error(loop, settings):
+    # PyTorch's clipping cannot wait for the reduction of a window that turns out to be short.
     if loop.accumulation == "argument" and loop.clipping == "torch":
         return "fewer backward passes than gradient_accumulation_steps"
+    # Each iteration is a step, and a step of all-reduce is its reduction.
+    if loop.loop == "steps" and skips_without_reducing(loop) and settings.get("algorithm") == "all-reduce":
+        return "did not reduce gradients"
     return None
 
 
@@ -302,8 +312,8 @@ def test_weights_and_reductions_are_those_of_ddp(hosts, seed):
                 trainer = Trainer(loop, settings)
                 with trainer.gossip:
                     assert trainer.gossip.num_nodes == 2
-                    if expected_error(loop):
-                        with pytest.raises(gossamer.ConfigError, match=expected_error(loop)):
+                    if error := expected_error(loop, settings):
+                        with pytest.raises(gossamer.ConfigError, match=error):
                             trainer.train()
                         continue
                     weights, reductions = trainer.train()
@@ -342,7 +352,7 @@ def test_gossiping_nodes_count_every_step_although_one_process_skips(seed):
     def run():
         move_to("aabb")
         for loop in loops_of(seed):
-            if loop.skips and not expected_error(loop):
+            if loop.skips and not expected_error(loop, {}):
                 assert count_steps(loop, {"exact_steps": 1}) == len(WINDOWS), loop
 
     launch(run, 4)

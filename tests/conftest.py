@@ -3,7 +3,9 @@
 `BUILD_UNDER_TEST` selects the build. The default is build/release, which `tests/run` creates.
 """
 
+import gc
 import os
+import runpy
 import sys
 from pathlib import Path
 
@@ -13,16 +15,24 @@ ROOT = Path(__file__).resolve().parents[1]
 BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build" / "release")).resolve()
 CLI = BUILD_DIR / "cli" / "gossamer"
 SITE = BUILD_DIR / "tests" / "python" / "site"
+STARTUP = ROOT / "tests" / "startup"
 FAKE_GPUS = [str(ROOT / "tests/cuda/pytorch")] if "fake_gpus" in sys.modules else []
 
+runpy.run_path(str(STARTUP / "sitecustomize.py"))
 sys.path.insert(0, str(SITE))
 os.environ.update(
     BUILD_UNDER_TEST=str(BUILD_DIR),
     COMMAND_UNDER_TEST=str(CLI),
     OMP_WAIT_POLICY="passive",  # spinning threads starve each other when tests run in parallel
-    PYTHONPATH=os.pathsep.join([str(SITE), *FAKE_GPUS]),
+    PYTHONPATH=os.pathsep.join([*FAKE_GPUS, str(SITE), str(STARTUP)]),
     PATH=os.pathsep.join([str(CLI.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
 )
+
+
+def pytest_runtest_setup():
+    """Every simulation ends with a collection, which need not scan the libraries and the earlier tests."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

@@ -5,7 +5,6 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import gc
 import statistics
 import time
 import types
@@ -22,8 +21,6 @@ from training import adamw, assert_close, assert_identical, flat, loss_of, mix, 
 
 import gossamer
 from gossamer import plot
-
-gc.freeze()  # every simulation ends with a collection, which need not scan pandas and Hypothesis
 
 
 def for_all(examples, **strategies):

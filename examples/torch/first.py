@@ -32,12 +32,12 @@ model = Model().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3)
 gossip = gossamer.join(model, optimizer)  # waits for all peers
 torch.manual_seed(gossip.rank)  # each peer samples different batches
-for step in range(201):
+for step in range(101):
     text = torch.stack([manual[start : start + 33] for start in torch.randint(len(manual) - 33, (16,))])
     loss = nn.functional.cross_entropy(model(text[:, :-1]).flatten(0, 1), text[:, 1:].flatten())
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()  # after 25 steps like those of DDP, also mixes with the neighbours
-    if step % 50 == 0 and gossip.rank == 0:
+    if step % 25 == 0 and gossip.rank == 0:
         print(f"step {step}: loss {loss:.2f}")
 gossip.finish()  # replaces the local model with the average over all peers

@@ -26,7 +26,8 @@ TEST_P(Modes, TrainIdenticallyAsProcessesAndThreads) {
   std::string models[2];
   for (const char* kind : {"ucx", "loopback"}) {
     const std::string out = scratch / kind;
-    Args sets = GetParam().sets;
+    Args sets = {"trainer.epochs=25", "report.evaluate_every_epochs=5"};
+    sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());
     sets.push_back("transport.backend=" + std::string(kind));
     const ProcessResult run = gossamer(digits(GetParam().example, out, sets), scratch);
     ASSERT_EQ(run.code, 0) << run.err;

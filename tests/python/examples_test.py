@@ -2,6 +2,7 @@
 
 import gzip
 import os
+import pydoc_data.topics
 import re
 import subprocess
 import sys
@@ -60,8 +61,11 @@ def test_fashion():
     assert "apt install dataset-fashion-mnist" in run("fashion.py", "/nowhere", status=1)
 
 
-def test_gpt():
-    output = run("gpt.py", "--steps", "10", "--every", "10", "--device", DEVICE, peers=2)
+def test_gpt(tmp_path):
+    """Uses the start of the default text, because evaluating all of it takes far longer than training."""
+    text = tmp_path / "text.txt"
+    text.write_text("".join(pydoc_data.topics.topics.values())[:20000])
+    output = run("gpt.py", text, "--steps", "10", "--every", "10", "--device", DEVICE, peers=2)
     first, *_, last = numbers(r"loss ([\d.]+)", output)
     assert last < first - 0.2, (first, last)
 

@@ -24,7 +24,15 @@ constexpr std::string_view kCrashedTopic = "crashed";  // the sender's program f
 constexpr std::string_view kFailedTopic = "failed";    // the sender failed with another local error
 constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped or lost another peer
 
-constexpr std::string_view kContinuing = "; continuing without it";
+// Only once all events of a poll are known is it clear whether this peer continues after a loss.
+std::vector<Event> with_consequences(std::vector<Event> events) {
+  if (std::ranges::count(events, Event::Kind::quorum_lost, &Event::kind) > 0) return events;
+  for (Event& event : events)
+    if (event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
+        event.kind == Event::Kind::aborted)
+      event.text += "; continuing without it";
+  return events;
+}
 
 }  // namespace
 
@@ -221,7 +229,7 @@ Result<> PeerTracker::poll(bool between_steps) {
   messenger_.flush();
   if (status && engine->transfers().has_detached()) status = engine.progress();
   engine.unlock();
-  for (const Event& event : std::exchange(events_, {})) notify(event);
+  for (const Event& event : with_consequences(std::exchange(events_, {}))) notify(event);
   return status;
 }
 
@@ -276,7 +284,7 @@ Result<> PeerTracker::handle_death(Engine& engine, const Death& death) {
     if (is_elastic()) text += "; it had not finished broadcasting the initial model";
     return fail(Errc::peer_gone, std::move(text));
   }
-  events_.push_back({Event::Kind::died, death.rank, text + std::string(kContinuing)});
+  events_.push_back({Event::Kind::died, death.rank, std::move(text)});
   peer.incarnation = death.incarnation;
   remove(engine, death.rank, Presence::failed);
   return {};
@@ -353,8 +361,7 @@ Result<> PeerTracker::handle_aborts(Engine& engine) {
                                   roster_.peers[peer].host, reason));
         }
       }
-      events_.push_back(
-          {Event::Kind::aborted, peer, fmt::format("peer {} aborted: {}{}", peer, reason, kContinuing)});
+      events_.push_back({Event::Kind::aborted, peer, fmt::format("peer {} aborted: {}", peer, reason)});
       remove(engine, peer, Presence::aborted);
     }
   }
@@ -374,7 +381,7 @@ Result<> PeerTracker::handle_departure(Engine& engine, PeerId peer) {
     failure_reported_ = true;
     return fail(Errc::peer_gone, "peer 0 left before all peers had started");
   }
-  events_.push_back({Event::Kind::left, peer, fmt::format("peer {} has left{}", peer, kContinuing)});
+  events_.push_back({Event::Kind::left, peer, fmt::format("peer {} has left", peer)});
   remove(engine, peer, Presence::left);
   return {};
 }
@@ -437,11 +444,8 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
   }
   if (!elastic_->error() || shutting_down_ || missed_run()) return {};
   Error error = *elastic_->error();
-  if (error.code == Errc::evicted && !std::exchange(failure_reported_, true)) {
-    for (Event& event : events_)  // this peer does not continue after all
-      if (event.text.ends_with(kContinuing)) event.text.resize(event.text.size() - kContinuing.size());
+  if (error.code == Errc::evicted && !std::exchange(failure_reported_, true))
     events_.push_back({Event::Kind::quorum_lost, rank(), error.message});
-  }
   if (error.code == Errc::timed_out) error.code = Errc::evicted;
   return Failure(std::move(error));
 }

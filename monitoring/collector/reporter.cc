@@ -423,13 +423,8 @@ void Reporter::record_incident(Incident incident, Duration age) {
 Result<> Reporter::exchange_incidents() {
   if (!session_->group().member(*known_aggregator_)) return {};
   for (const Observed& observed : std::exchange(unsent_incidents_, {})) {
-    const Duration age = clock_.now() - observed.at;
-    if (aggregator_) {
-      record_incident(observed.incident, age);
-      continue;
-    }
     Writer message;
-    message.put(age.count());
+    message.put((clock_.now() - observed.at).count());
     message.text(to_json_line(observed.incident));
     GOSSAMER_TRY(session_->group().send(*known_aggregator_, messages::kIncident, message.string()));
   }
@@ -482,6 +477,8 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
     log_.warn("peer {} is now the metrics aggregator{}", session_->group().rank(),
               setup_.out.empty() ? "" : " and writes to " + setup_.out);
   }
+  for (const Observed& unsent : std::exchange(unsent_incidents_, {}))
+    record_incident(unsent.incident, clock_.now() - unsent.at);
   for (PeerId peer = 0; peer < session_->group().size(); ++peer)
     if (!session_->group().member(peer)) aggregator_->left(peer);
   if (!setup_.out.empty())  // a rejoining peer may have been started without --out

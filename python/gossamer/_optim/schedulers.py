@@ -22,21 +22,27 @@ _REMEDY = (
 
 
 class _Rewind:
-    """Undoes the calls of a scheduler's ``step()`` that follow the creation of this object."""
+    """Undoes the calls of a scheduler's ``step()`` that follow a position, by default the present one."""
 
     _SCHEDULED = ("lr", "momentum", "betas")
 
-    def __init__(self, scheduler: LRScheduler) -> None:
-        self.scheduler, self.last_epoch = scheduler, scheduler.last_epoch
-        self._state = scheduler.state_dict()
-        self._groups = [
-            {key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group}
-            for group in scheduler.optimizer.param_groups
-        ]
+    def __init__(self, scheduler: LRScheduler, position: Mapping[str, Any] | None = None) -> None:
+        self.scheduler = scheduler
+        self.position: Mapping[str, Any] = position or {
+            "last_epoch": scheduler.last_epoch,
+            "state": scheduler.state_dict(),
+            "groups": [
+                {key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group}
+                for group in scheduler.optimizer.param_groups
+            ],
+        }
+        self.last_epoch: int = self.position["last_epoch"]
 
     def apply(self) -> None:
-        self.scheduler.load_state_dict(self._state)
-        for group, values in zip(self.scheduler.optimizer.param_groups, self._groups, strict=False):
+        self.scheduler.load_state_dict(self.position["state"])
+        for group, values in zip(
+            self.scheduler.optimizer.param_groups, self.position["groups"], strict=False
+        ):
             for key, value in values.items():
                 if isinstance(group[key], Tensor):  # a captured graph refers to its memory
                     group[key].copy_(value)
@@ -67,6 +73,7 @@ class SchedulerSync:
         self._unmade: dict[str, int] = {}  # by the job that saved the state
         self._surplus: dict[str, int] = {}  # calls that have yet to be undone
         self._rewinds: dict[str, list[_Rewind]] = {}  # to the last two positions
+        self._saved_positions: dict[str, list[Mapping[str, Any]]] = {}  # of restored schedulers
 
     def unmade_calls(self, objects: Mapping[str, object], ending_epoch: int | None) -> dict[str, int]:
         """Returns the calls that each scheduler still lacks for the step or the epoch that has just ended.
@@ -91,6 +98,10 @@ class SchedulerSync:
             "advances": dict(self._advances),
             "unmade": {**self._unmade, **unmade_calls},
             "surplus": dict(self._surplus),
+            # The boundary that saves this state may repeat the step, which the next job then has to undo.
+            "positions": {
+                name: [each.position for each in rewinds] for name, rewinds in self._rewinds.items()
+            },
         }
 
     def load_state_dict(self, state: Mapping[str, Any], names: Iterable[str]) -> None:
@@ -99,6 +110,7 @@ class SchedulerSync:
         self._missed, self._advances = dict(state["missed"]), dict(state["advances"])
         self._restored, self._unmade = list(names), dict(state["unmade"])
         self._surplus, self._rewinds = dict(state["surplus"]), {}
+        self._saved_positions = dict(state["positions"])
 
     def catch_up(self, objects: Mapping[str, object], step: int) -> None:
         """Brings restored schedulers, or all if steps are shared, to ``step``. Call it between steps."""
@@ -109,6 +121,8 @@ class SchedulerSync:
         self.step, self._began, self._restored = step, step, []
         for name, scheduler in _schedulers_in(objects).items():
             calls = self._unmade.pop(name, 0)
+            if positions := self._saved_positions.pop(name, None):
+                self._rewinds[name] = [_Rewind(scheduler, position) for position in positions]
             if name in self._missed and name in self._advances:
                 missed, advance = self._missed.pop(name), self._advances[name]
                 if advance is None:

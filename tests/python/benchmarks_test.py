@@ -25,6 +25,13 @@ def test_exchange(capsys):
     assert "1.00 x Gossamer" in output and "Gloo all-reduce" in output
 
 
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")  # so short a run may have a rate of zero
+def test_frozen_peer(capsys):
+    run_script("frozen_peer.py", "--peers=3", "--step-time=0.005", "--stop-at=60", "--seconds=0.1")
+    rows = [line.split(" | ") for line in capsys.readouterr().out.splitlines() if line.endswith("% |")]
+    assert [(row[0], len(row)) for row in rows] == [("| 2", 8), ("| 2", 8), ("| 0", 8)]
+
+
 def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
     command = [build_dir / "benchmarks/gossamer-bench", "kernels", "--elements", "10000", "--repeat", "1"]
     output = subprocess.check_output([*command, "--threads", "2", "--json"], text=True)

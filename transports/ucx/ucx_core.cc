@@ -27,6 +27,7 @@ constexpr const char* kQueueElementSize = "1024";
 constexpr int kProgressMax = 256;
 constexpr int kFlushRounds = 200;  // up to 1 ms each; bounds the flush at shutdown
 constexpr int kQuiesceRounds = 20;
+constexpr auto kTestWriteTimeout = std::chrono::seconds(10);
 // Sleep duration while messages are queued; doubles while idle.
 constexpr long kBlockedSleepMinNs = 100'000;
 constexpr long kBlockedSleepMaxNs = 10'000'000, kPollingSleepMaxNs = 1'000'000;
@@ -211,18 +212,104 @@ Result<> Core::probe_device(const std::vector<Lane>& resources) {
     const auto accesses_device = [&](const Lane& resource) {
       return (resource.is_rdma() || resource.transport == "cuda_ipc") && domains.contains(resource.domain);
     };
-    if (std::ranges::any_of(resources, accesses_device)) {
+    if (!mapped) {
+      staging_cause_ = mapped.error().message;
+    } else if (std::ranges::none_of(resources, accesses_device)) {
+      staging_cause_ = "none of the UCX transports '" + tls_ +
+                       "' can access device memory (that needs cuda_ipc, or RDMA with dma-buf or "
+                       "nvidia-peermem)";
+    } else if (const Result<> written = check_device_writes(resources, domains); !written) {
+      staging_cause_ = written.error().message;
+    } else {
       probe_ = std::move(probe);
       device_key_ = key;
       return {};
     }
-    staging_cause_ = mapped ? "none of the UCX transports '" + tls_ +
-                                  "' can access device memory (that needs cuda_ipc, or RDMA with dma-buf or "
-                                  "nvidia-peermem)"
-                            : mapped.error().message;
   }
   if (options_.device.is_direct()) return cannot_be_direct(staging_cause_);
   return {};
+}
+
+// An adapter may register device memory that it cannot reach. UCX would serve a write within this process
+// without the adapter, so the test uses a context that has no other transports.
+Result<> Core::check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) const {
+  std::set<std::string> transports, adapters;
+  for (const Lane& resource : resources) {
+    const bool stands_in = options_.writes_over_tcp && resource.transport == "tcp";
+    if (!stands_in && !(resource.is_rdma() && domains.contains(resource.domain))) continue;
+    transports.insert(resource.transport);
+    adapters.insert(resource.device);
+  }
+  if (adapters.empty()) return {};  // only CUDA IPC is direct, which does not work within one process
+
+  UcxOptions options = options_;
+  options.tls = fmt::format("{},cuda_copy", fmt::join(transports, ","));
+  options.interface = fmt::format("{}", fmt::join(adapters, ","));
+  options.use_shared_memory = false;
+  Core tester(options);
+  const Result<> written = tester.write_test_pattern();
+  if (written) return {};
+  return fail(Errc::unsupported, "a test write to device memory through " + options.interface + " failed (" +
+                                     written.error().message +
+                                     "; check the GPUDirect RDMA drivers, or try UCX_CUDA_COPY_DMABUF=no)");
+}
+
+// Opens this core, copies the first half of some device memory to the second, and compares the two.
+Result<> Core::write_test_pattern() {
+  constexpr std::size_t kSize = 1 << 20;  // large enough for UCX to divide it between adapters
+  GOSSAMER_TRY(open_context());
+  GOSSAMER_TRY(open_worker());
+  GOSSAMER_TRY_ASSIGN(const auto region, new_region(2 * kSize, MemoryKind::cuda));
+  GOSSAMER_TRY(map(*region));
+  DeviceMemory& device = *region->device;
+  std::vector<std::byte> sent(kSize), arrived(kSize);
+  for (std::size_t i = 0; i < kSize; ++i) sent[i] = static_cast<std::byte>(1 + i % 251);
+  GOSSAMER_TRY(device.copy(sent.data(), region->memory.data, kSize));
+  GOSSAMER_TRY(write_to_self(*region, kSize));
+  GOSSAMER_TRY(device.flush_remote_writes());
+  GOSSAMER_TRY(device.copy(region->memory.data + kSize, arrived.data(), kSize));
+  if (arrived != sent) return fail(Errc::io, "the data did not arrive");
+  return {};
+}
+
+// Writes the first `size` bytes of a region behind themselves, and then shuts the worker down.
+Result<> Core::write_to_self(const RegionState& region, std::size_t size) {
+  const auto deadline = std::chrono::steady_clock::now() + kTestWriteTimeout;
+  const auto complete = [&](void* request) {
+    if (!UCS_PTR_IS_PTR(request)) return UCS_PTR_RAW_STATUS(request);
+    ucs_status_t status = UCS_INPROGRESS;
+    const auto is_done = [&] { return (status = api().ucp_request_check_status(request)) != UCS_INPROGRESS; };
+    while (!progress_until(1, is_done) && std::chrono::steady_clock::now() < deadline) {
+    }
+    api().ucp_request_free(request);
+    return status == UCS_INPROGRESS ? UCS_ERR_TIMED_OUT : status;
+  };
+  Endpoint self;
+  self.core = this;
+  const std::string worker = worker_address(), packed = packed_key(region);
+  if (worker.empty() || packed.empty() ||
+      !(create_endpoint(worker, &self, true) || create_endpoint(worker, &self, false)))
+    return fail(Errc::io, "the adapter cannot address itself: " + recent_errors());
+
+  RemoteKey key;
+  ucp_request_param_t put{}, flush{};
+  put.op_attr_mask = UCP_OP_ATTR_FIELD_MEMORY_TYPE | UCP_OP_ATTR_FIELD_MEMH;
+  put.memory_type = UCS_MEMORY_TYPE_CUDA;
+  put.memh = region.handle;
+  const auto target = reinterpret_cast<std::uintptr_t>(region.memory.data + size);
+  ucs_status_t status = api().ucp_ep_rkey_unpack(self.handle, packed.data(), &key.handle);
+  if (status == UCS_OK)
+    status = complete(api().ucp_put_nbx(self.handle, region.memory.data, size, target, key.handle, &put));
+  if (status == UCS_OK) status = complete(api().ucp_ep_flush_nbx(self.handle, &flush));
+  if (key.handle != nullptr) api().ucp_rkey_destroy(std::exchange(key.handle, nullptr));
+  if (status == UCS_OK) {
+    shutdown();
+    return {};
+  }
+  // UCX may abort if it destroys an endpoint in its wire-up, so the worker is leaked as in shutdown().
+  context_->abandoned = true;
+  worker_ = nullptr;
+  return fail(Errc::io, status_text(status));
 }
 
 Result<> Core::open_worker() {
@@ -264,14 +351,22 @@ Result<> Core::open_worker() {
 
 Core::~Core() { shutdown(); }
 
-std::string Core::address(std::string shm_address) const {
+// Returns an empty string on failure.
+std::string Core::worker_address() const {
   ucp_address_t* worker = nullptr;
   std::size_t size = 0;
   if (worker_ == nullptr || api().ucp_worker_get_address(worker_, &worker, &size) != UCS_OK) return {};
-  Writer endpoint;
-  endpoint.text({reinterpret_cast<const char*>(worker), size});
-  endpoint.text(device_key_);
+  std::string bytes(reinterpret_cast<const char*>(worker), size);
   api().ucp_worker_release_address(worker_, worker);
+  return bytes;
+}
+
+std::string Core::address(std::string shm_address) const {
+  const std::string worker = worker_address();
+  if (worker.empty()) return {};
+  Writer endpoint;
+  endpoint.text(worker);
+  endpoint.text(device_key_);
   return pack(Address{.nonce = nonce_,
                       .machine = machine_,
                       .network = loopback_only_ ? wire::this_network() : 0,

@@ -264,7 +264,11 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   Result<> open_context();
   Result<> check_devices(const std::vector<Lane>& resources) const;
   Result<> probe_device(const std::vector<Lane>& resources);
+  Result<> check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) const;
+  Result<> write_test_pattern();
+  Result<> write_to_self(const RegionState& region, std::size_t size);
   Result<> open_worker();
+  std::string worker_address() const;
   Result<> map(RegionState& region);
 
   // ucx_writes.cc

@@ -115,7 +115,7 @@ Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice
     const MemoryView own{buffer.data + message.offset, count, buffer.kind};
     const MemoryView part{slice.data + at, count, slice.kind};
     if (count > 0) copy_between(stream_, to_slice ? own : part, to_slice ? part : own);
-    copied.push_back(own);
+    if (message.release) copied.push_back(own);
     at += count;
     message.offset += count;
     if (message.offset < buffer.size) continue;
@@ -123,7 +123,7 @@ Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice
     message.offset = 0;
   }
   GOSSAMER_TRY(stream_.finish());
-  if (message.release) std::ranges::for_each(copied, std::cref(message.release));
+  for (const MemoryView& range : copied) message.release(range);
   message.done += slice.size;
   if (message.done == message.size) message.status = Errc::ok;
   return {};

@@ -36,8 +36,6 @@ def test_conformance(build_dir, tmp_path, package, library, backend, program):
     loader_log = {"LD_DEBUG": "libs", "LD_DEBUG_OUTPUT": str(tmp_path / "loader")}
     environment = {**os.environ, **loader_log, "LD_LIBRARY_PATH": str(libraries)}
     cases = f"*/{backend}_*-*Long.*"
-    # This release's tcp provider may not report a peer that leaves during a write; see docs/transports.md.
-    cases += ":*.FailsPendingSendsWhenPeerLeaves/libfabric_tcp*"
     command = [build_dir / "tests/transports" / program, f"--gtest_filter={cases}"]
     result = subprocess.run(command, env=environment, text=True, capture_output=True)
     assert result.returncode == 0, result.stdout + result.stderr

@@ -29,7 +29,8 @@ constexpr std::size_t kNameMax = 512;
 // affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
 constexpr std::size_t kRetired = 256;
 constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;  // bound the flush at shutdown
-constexpr long kSleepMinNs = 50'000;                    // initial sleep; doubles while idle
+constexpr int kDrainPollsMax = 1024, kDrainIdlePolls = 32;
+constexpr long kSleepMinNs = 50'000;  // initial sleep; doubles while idle
 constexpr long kSleepMaxNs = 10'000'000;
 constexpr unsigned kEmptyWakesMax = 64, kShortSleepsMax = 256;
 constexpr long kSleepMaxUnwatchedNs = 5'000'000;
@@ -500,6 +501,10 @@ void Core::shutdown() {
     pollfd none{-1, 0, 0};
     (void)::poll(&none, 1, kFlushIntervalMs);
   }
+  // Closing a socket that has unread data resets it, and the peer's provider may then discard the bye. One
+  // poll reads only a part of that data, and need not report it.
+  for (int polls = 0, idle = 0; polls < kDrainPollsMax && idle < kDrainIdlePolls; ++polls)
+    idle = progress() > 0 ? 0 : idle + 1;
   open_ = false;
   const auto deregister = [&] {
     for (const auto& [id, region] : regions_) region->exposed().registered.clear();

@@ -38,19 +38,21 @@ bool started_individually(const LaunchInfo& launch, const Environment& environme
 }
 
 // A survey needs all processes, so it must never be repeated by one that joins a run in progress. Such a
-// process could not enter a torch.distributed world that spans the job either.
+// process could not enter a torch.distributed world that spans the job either, which also has all processes.
 std::string obstacle_to_survey(const MembershipOptions& membership, const LaunchInfo& launch,
                                const Environment& environment, std::size_t world_size) {
-  if (membership.mode != MembershipMode::elastic) return "";
+  if (membership.mode != MembershipMode::elastic || world_size == launch.peers) return "";
   std::string cause;
   if (membership.min_peers > 0 || membership.max_peers > 0)
     cause = "membership.min_peers and max_peers let single processes join";
-  else if (world_size != launch.peers && membership.restarts > 0)
+  else if (membership.restarts > 0)
     cause = "membership.restarts restarts single processes";
-  else if (world_size != launch.peers && started_individually(launch, environment))
+  else if (started_individually(launch, environment))
     cause = "processes that no launcher has started together may join an elastic run at any time";
   if (cause.empty()) return "";
-  return cause + "; start each host as one member, with its own `torchrun --standalone`";
+  return cause +
+         "; start each host as one member, with its own `torchrun --standalone`, or call "
+         "init_process_group() before joining";
 }
 
 std::string obstacle_to_groups(const RunConfig& config) {
@@ -79,7 +81,8 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
   Log log("rank " + std::to_string(launch.rank), level);
   SessionOptions session = session_options_for(launch);
   session.exchange = config;
-  session.exchange.membership = {};  // all processes must take part, even if the run is elastic
+  session.exchange.membership = {};                // all processes must take part, even if the run is elastic
+  session.exchange.topology.peers = launch.peers;  // in place of membership.max_peers
   session.name = config.name;
   session.log = &log;
   session.config_fields = {{"node_group", "None"}};

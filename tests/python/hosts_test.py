@@ -115,7 +115,8 @@ def test_which_runs_are_grouped(tmp_path):
         ({"membership": elastic, "algorithm": "ad-psgd", "preset": "tuned"}, 2, None),
         ({"membership": elastic, "algorithm": "choco-sgd", "preset": "tuned"}, 2, None),
         ({"membership": elastic, "node_group": False}, 4, None),
-        ({"membership": elastic | {"min_peers": 3}}, 4, "min_peers"),
+        ({"membership": elastic | {"min_peers": 2}}, 2, None),
+        ({"membership": elastic | {"max_peers": 3}}, 3, None),  # fewer than there are processes
         ({"algorithm": "ad-psgd", "preset": "tuned"}, 2, None),
     ]
 
@@ -141,6 +142,7 @@ def test_which_runs_are_grouped(tmp_path):
         with mock.patch.dict(os.environ, TORCHELASTIC_RUN_ID="gossamer-1"):  # as under `gossamer run`
             check(mlp(), {"membership": elastic}, 2, None)
             check(mlp(), {"membership": elastic | {"restarts": 1}}, 4, "restarts single processes")
+            check(mlp(), {"membership": elastic | {"min_peers": 3}}, 4, "min_peers")
         for hosts, warning in ("aaab", "1 to 3 processes"), ("abcd", None), ("aaaa", None):
             move_to(hosts)
             check(mlp(), {}, 4, warning)

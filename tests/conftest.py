@@ -35,6 +35,16 @@ def pytest_runtest_setup():
     gc.freeze()
 
 
+def renew_thread_pool() -> None:
+    """PyTorch replaces its pool at the first use after a fork, and aborts if two threads race to do that."""
+    torch = sys.modules.get("torch")
+    if torch and torch.get_num_threads() == 1:  # a larger pool would start threads, which unshare() forbids
+        torch.set_num_threads(1)
+
+
+os.register_at_fork(after_in_child=renew_thread_pool)
+
+
 @pytest.fixture(scope="session")
 def build_dir() -> Path:
     return BUILD_DIR

@@ -122,7 +122,6 @@ class Job:
 
     def _run(self, variables):
         os.environ.update({name: str(value) for name, value in variables.items()})
-        torch.set_num_threads(1)  # renews the thread pool, which autograd's threads for GPUs would race to do
         try:
             self.function()
         except gossamer.PeerLostError as error:

@@ -43,6 +43,8 @@ Settings = dict[str, Any] | None
 CASES: dict[str, Settings] = {
     "pytorch": None,
     "default": {"exact_steps": 1},  # so that a short run covers both phases
+    # It needs neither the default's snapshot nor its references.
+    "8-bit-blocking": {"exact_steps": 1, "overlap": "none", "compression": "dither8"},
     "d-psgd": {"algorithm": "d-psgd"},
     "d-psgd-delayed": {"algorithm": "d-psgd", "overlap": "delayed"},
     "all-reduce": {"algorithm": "all-reduce"},

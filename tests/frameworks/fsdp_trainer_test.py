@@ -155,6 +155,28 @@ def test_trains_like_hsdp_then_gossips_and_resumes(algorithm, has_mesh, state_di
         assert_close({name: entry["exp_avg_sq"] for name, entry in state.items()}, variances, atol=0)
 
 
+@pytest.mark.parametrize(
+    "state_dict_type", ["SHARDED_STATE_DICT", pytest.param("FULL_STATE_DICT", marks=pytest.mark.long)]
+)
+def test_resumes_with_another_number_of_processes_per_node(state_dict_type):
+    checkpoint = f"out/checkpoint-{SAVED_STEP}"
+
+    def run():
+        train(create("out", {"exact_steps": EXACT_STEPS}, False, state_dict_type))
+        reference = train(create("hsdp", None, False, state_dict_type, save_strategy="no"), checkpoint)
+        # One more step is exact. All would be if the exact start were repeated.
+        settings = {"exact_steps": SAVED_STEP + 1, "node_group": gossamer.node_group(1)}
+        trainer = create("again", settings, False, state_dict_type)
+        resumed = train(trainer, checkpoint)
+        assert trainer.gossip.num_nodes == 4
+        assert_close(resumed.weights[SAVED_STEP + 1], reference.weights[SAVED_STEP + 1])
+        return resumed.weights[STEPS]["model.norm.weight"], resumed.final
+
+    local, final = zip(*launch(run, 4), strict=True)
+    assert not torch.equal(local[0], local[1])
+    assert_close(final[0], final[-1], atol=0)
+
+
 @pytest.mark.long
 def test_cpu_offload_starts_like_hsdp(monkeypatch):
     def run():

@@ -1,5 +1,6 @@
 """The example's recipe on two nodes, against unmodified torchtitan with HSDP over the same processes."""
 
+import contextlib
 import dataclasses
 import functools
 import gc
@@ -119,8 +120,9 @@ def on_nodes(function, size=2, nodes=NODES):
         os.environ.update(RANK=str(local_rank), WORLD_SIZE=str(size))
         return function()
 
-    with reserve_port() as first, reserve_port() as second:
-        return gossamer.launch(run, nodes * size, [str(port.getsockname()[1]) for port in (first, second)])
+    with contextlib.ExitStack() as holders:
+        ports = [str(holders.enter_context(reserve_port()).getsockname()[1]) for _ in range(nodes)]
+        return gossamer.launch(run, nodes * size, ports)
 
 
 def assert_close(actual, expected, atol=1e-5):
@@ -175,14 +177,51 @@ def test_trains_like_hsdp_then_gossips_resumes_and_exports():
     assert all(Path("out", f"node-{node}").is_dir() for node in range(NODES))
 
 
+def continued(folder, source, **settings):
+    config = recipe(folder, **settings)
+    config.checkpointer.initial_load_path = os.path.abspath(f"{source}/checkpoint/step-{SAVED_STEP}")
+    config.checkpointer.initial_load_model_only = config.checkpointer.initial_load_in_hf = False
+    return config
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_resumes_with_another_number_of_processes_per_node(mode):
+    def settings(folder):
+        if mode == "fixed":
+            return {}
+        return {"membership": {"mode": mode}, "checkpoint_dir": f"{folder}/elastic"}
+
+    def save():
+        config = recipe("saved", **settings("saved"))
+        config.training.steps = SAVED_STEP
+        config.checkpointer.last_save_model_only = config.checkpointer.last_save_in_hf = False
+        return train(config)
+
+    def resume(folder, excluded=()):
+        # One more step is exact. All would be if the exact start were repeated.
+        config = continued(folder, "saved", exact_steps=SAVED_STEP + 1, **settings(folder))
+        config.checkpointer.interval, config.checkpointer.exclude_from_loading = STEPS, list(excluded)
+        return train(config)
+
+    on_nodes(save)
+    references = gossamer.launch(lambda: train(with_hsdp(continued("hsdp", "saved"))), 4)
+    runs = on_nodes(lambda: resume("out"), size=1, nodes=4)
+    for run, reference in zip(runs, references, strict=True):
+        assert_close(run.batches, reference.batches, atol=0)
+        assert_close(run.weights[SAVED_STEP + 1], reference.weights[SAVED_STEP + 1])
+        assert run.metrics[STEPS]["lr/AdamW"] == reference.metrics[STEPS]["lr/AdamW"]
+        assert_close(run.final, runs[0].final, atol=0)
+    assert not torch.equal(runs[0].weights[STEPS]["norm.weight"], runs[1].weights[STEPS]["norm.weight"])
+
+    with pytest.raises(gossamer.Error, match="add 'dataloader' to checkpointer.exclude_from_loading"):
+        on_nodes(lambda: resume("rejected"), size=1)
+    smaller = on_nodes(lambda: resume("smaller", ["dataloader"]), size=1)
+    assert list(smaller[0].weights) == list(range(SAVED_STEP + 1, STEPS + 1))
+
+
 @pytest.mark.long
 def test_checkpoints_are_interchangeable_with_those_of_hsdp():
-    def continued(folder, source):
-        config = recipe(folder)
-        config.checkpointer.initial_load_path = os.path.abspath(f"{source}/checkpoint/step-{SAVED_STEP}")
-        config.checkpointer.initial_load_model_only = config.checkpointer.initial_load_in_hf = False
-        return config
-
     on_nodes(lambda: train(recipe("gossip")))
     references = gossamer.launch(lambda: train(with_hsdp(continued("hsdp", "gossip"))), 4)
     assert list(references[0].weights) == list(range(SAVED_STEP + 1, STEPS + 1))
@@ -215,10 +254,13 @@ def test_other_meshes_start_like_hsdp(monkeypatch, size, tensor_parallel, replic
     def configured(folder):
         config = recipe(folder, tensor_parallel)
         config.parallelism.data_parallel_replicate_degree = replicate
-        config.training.enable_cpu_offload = offload
+        if offload:
+            config.training.enable_cpu_offload, config.debug.distinct_seed_mesh_axes = True, ["dp_shard"]
         return config
 
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: tensor)  # it needs a GPU
+    initialize = dist.init_process_group  # with offload, torchtitan would name the CPU's backend twice
+    monkeypatch.setattr(dist, "init_process_group", lambda backend, **options: initialize("gloo", **options))
     runs = on_nodes(lambda: train(configured("out")), size)
     references = gossamer.launch(lambda: train(with_hsdp(configured("hsdp"))), NODES * size)
     assert_starts_like_hsdp(runs, references)

@@ -31,6 +31,7 @@ from ._data import Shard, reseed
 
 # Names the per-peer state in a framework's checkpoint.
 PEER_STATE = "gossamer_peer_state"
+_SHARDING = "sharding"  # a file in that directory, if the model is sharded
 
 
 class FrameworkGossip(DdpGossip):
@@ -281,6 +282,32 @@ class FrameworkGossip(DdpGossip):
             self.barrier()
             self.save(directory, keep=1, found=True)
             self.wait_for_checkpoint()
+            if self._sharding() and self.local_rank == 0:
+                directory.mkdir(parents=True, exist_ok=True)
+                (directory / _SHARDING).write_text(self._sharding())
+
+    def _sharding(self) -> str:
+        return self._comm.node.sharding if self._comm.node else ""
+
+    def resume_on_any_mesh(self, directory: Path, step: int) -> None:
+        """Collective: like ``load_peer_state()``, for a framework that can reshard its own checkpoint.
+
+        Args:
+            directory: The per-peer state. If it has other shards, all nodes keep the state that the framework
+                has loaded.
+            step: The number of steps that the framework's checkpoint has completed.
+        """
+        self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
+        path = directory / _SHARDING
+        saved = path.read_text() if path.exists() else ""
+        if self.has_peer_state and any(self.all_gather(directory.exists() and saved != self._sharding())):
+            self.continue_at(step)
+        else:
+            self.load_peer_state(directory)
+
+    def continue_at(self, step: int) -> None:
+        """Collective: like ``start_at()``, but ignores the checkpoints of the output directory."""
+        self._steps.load(lambda worker: StateSource.AVERAGED if worker.start_at(step) else StateSource.NONE)
 
     def load_peer_state(self, directory: Path) -> None:
         """Collective: restores ``save_peer_state()``, after the framework has loaded its own checkpoint."""

@@ -57,13 +57,14 @@ class Checkpoints:
         """Collective: loads the rest of the checkpoint.
 
         Raises:
-            ConfigError: The nodes do not share a directory for the checkpoints.
+            ConfigError: The nodes do not share a directory for the checkpoints, or the data positions are
+                those of another data-parallel degree.
         """
         self._gossip, self._loader = gossip, loader
         manager, step = self._manager, self._engine.num_completed_steps
-        if gossip.elastic:
+        if gossip.elastic and (gossip.step or gossip.rejoined):  # the run's own state is newer
             return
-        if gossip.saves_peer_state and filesystem.is_remote(manager.folder):
+        if not gossip.elastic and gossip.saves_peer_state and filesystem.is_remote(manager.folder):
             raise ConfigError(
                 f"cannot save the per-peer state to {manager.folder}; use a shared file system, or add the "
                 "setting save_peer_state=False"
@@ -80,18 +81,24 @@ class Checkpoints:
         if not manager._is_resumable_checkpoint(directory):
             directory = manager.initial_load_path
         if DATALOADER not in manager.exclude_from_loading:
-            dcp.load({DATALOADER: loader}, checkpoint_id=directory)
-        if not manager.exclude_from_loading or manager.exclude_from_loading == [DATALOADER]:
-            gossip.load_peer_state(Path(directory, PEER_STATE))  # it would restore what the others exclude
+            _load_data_position(loader, directory)
+        if gossip.elastic:
+            gossip.continue_at(step)
+        elif set(manager.exclude_from_loading) <= {DATALOADER}:  # it would restore what the others exclude
+            gossip.resume_on_any_mesh(Path(directory, PEER_STATE), step)
 
     def save_if_due(self, last_step: bool) -> bool:
         """Collective: call after each step. Returns whether it has saved."""
         if not self._manager._should_save(self._engine.num_completed_steps, last_step):
             return False
-        if last_step and self._manager.last_save_model_only:  # finish() exports the final model
+        if last_step and self._saves_after_finishing():
             return False
         self._save(waits=last_step)
         return True
+
+    def _saves_after_finishing(self) -> bool:
+        """Whether the last checkpoint needs no per-peer state. An elastic member may miss the last step."""
+        return bool(self._manager.last_save_model_only or self._gossip.elastic)
 
     def stop_if_requested(self) -> None:
         """Call between the steps of a fixed run. After a stop request, all nodes save and exit."""
@@ -104,12 +111,15 @@ class Checkpoints:
         self._manager.maybe_wait_for_saving()
         self._gossip.barrier()  # a launcher may end node 0 once the others have exited
 
+    def _gather_data_positions(self) -> None:
+        self._manager.states[DATALOADER] = _merge(self._gossip.all_gather(self._loader.state_dict()))
+
     def _save(self, waits: bool) -> None:
         gossip, manager, step = self._gossip, self._manager, self._engine.num_completed_steps
         # torchtitan's metadata marks the checkpoint as complete, so it must come last.
         if not filesystem.is_remote(manager.folder):
             gossip.save_peer_state(Path(manager._create_checkpoint_id(step), PEER_STATE))
-        manager.states[DATALOADER] = _merge(gossip.all_gather(self._loader.state_dict()))
+        self._gather_data_positions()
         interval, manager.interval = manager.interval, 1  # a stop request may come at any step
         try:
             with gossip.averaged_model():
@@ -123,12 +133,16 @@ class Checkpoints:
         self._saved_step = step
 
     def finish(self) -> None:
-        """Collective: finishes the run, and exports its final model if the recipe asks for that."""
+        """Collective: finishes the run, and saves the last checkpoint unless its last step has."""
         gossip, manager, config = self._gossip, self._manager, self._engine.config
-        writer = min(gossip.all_gather(gossip.node_rank)) if gossip.elastic else 0
+        writer = 0
+        if gossip.elastic:
+            writer = min(gossip.all_gather(gossip.node_rank))
+            if not manager.last_save_model_only:
+                self._gather_data_positions()
         gossip.finish()
         step = self._engine.num_completed_steps
-        is_due = manager.last_save_model_only and step == config.training.steps != self._saved_step
+        is_due = self._saves_after_finishing() and step == config.training.steps != self._saved_step
         if not (is_due and gossip.node_rank == writer and manager.save(step, last_step=True)):
             return
         if manager.last_save_in_hf and dist.get_rank() == 0:
@@ -136,6 +150,17 @@ class Checkpoints:
                 source = Path(config.hf_assets_path, name)
                 if source.exists():
                     shutil.copyfile(source, Path(manager._create_checkpoint_id(step), name))
+
+
+def _load_data_position(loader: Any, directory: str) -> None:
+    try:
+        dcp.load({DATALOADER: loader}, checkpoint_id=directory)
+    except (ValueError, dcp.CheckpointException) as error:
+        raise ConfigError(
+            f"{directory} has no data position for this process; keep the number of data-parallel processes "
+            f"of all nodes together, or add '{DATALOADER}' to checkpointer.exclude_from_loading, so that the "
+            "data begins anew"
+        ) from error
 
 
 def _merge(states: list[Any]) -> Any:
@@ -155,20 +180,21 @@ class DataPosition:
     The state that a returning node receives is another node's, so each process keeps its position in a file.
 
     Args:
-        loader: This process's loader. If the run has begun earlier, it is moved to the saved position.
+        loader: This process's loader.
         directory: The dump folder of this node.
         gossip: The handle of a process that has just joined.
+        restores: Whether the run has begun earlier, so that the loader must move to the saved position.
     """
 
     INTERVAL = 10  # steps; a node that is killed repeats the batches of at most so many
 
-    def __init__(self, loader: Any, directory: str, gossip: FrameworkGossip) -> None:
+    def __init__(self, loader: Any, directory: str, gossip: FrameworkGossip, restores: bool) -> None:
         self._loader = loader
         self._path = Path(directory, "data_positions", f"rank-{gossip.rank}")
         self._unsaved_steps = 0
-        if gossip.step and self._path.exists():
+        if restores and self._path.exists():
             loader.load_state_dict(loads(self._path.read_bytes()))
-        elif gossip.step and gossip.local_rank == 0:
+        elif restores and gossip.local_rank == 0:
             logger.warning("gossamer: %s does not exist, so this node's data begins anew", self._path)
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self.save()

@@ -154,10 +154,13 @@ class GossipTrainer(Trainer):
             checkpoints.load_without_data()
         gossip = self._join()
         self._divide_data(gossip)
+        has_begun = gossip.step > 0
         if gossip.elastic:
             self._start_elastic(gossip)
         if checkpoints:
             checkpoints.start(gossip, self.dataloader)
+        if gossip.elastic:
+            self._position = DataPosition(self.dataloader, self.config.dump_folder, gossip, has_begun)
         engine.gossip, engine.checkpoints = gossip, checkpoints
         engine.optim.gradient_clipper = _Clipper(gossip)
         self.metrics_processor.log = _with_gossip_metrics(gossip, self.metrics_processor.log)
@@ -211,14 +214,9 @@ class GossipTrainer(Trainer):
         if saving:
             saves_early = saving.interval < steps or saving.enable_first_step_checkpoint
             gossip.require_for_elastic(
-                {
-                    "an initial checkpoint that has only the model": self.engine.num_completed_steps == 0,
-                    "checkpointer.interval >= training.steps": saving.load_only or not saves_early,
-                    "checkpointer.last_save_model_only": saving.load_only or saving.last_save_model_only,
-                }
+                {"checkpointer.interval >= training.steps": saving.load_only or not saves_early}
             )
         gossip.register_schedulers(list(self.engine.optim.lr_schedulers))
-        self._position = DataPosition(self.dataloader, self.config.dump_folder, gossip)
 
     def should_continue_training(self) -> bool:
         """Runs between the steps, where stop requests and changes of the membership take effect."""

@@ -417,7 +417,7 @@ class _RunCallback(TrainerCallback):
             gossip.register_state(scheduler_0=objects["lr_scheduler"])
             trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
         if self._checkpoint:
-            gossip.load_peer_state(Path(self._checkpoint, PEER_STATE))
+            gossip.resume_on_any_mesh(Path(self._checkpoint, PEER_STATE), state.global_step)
         if shares_steps:
             trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
         if trainer._job and not trainer._job.complete:

@@ -548,6 +548,26 @@ TEST_F(PeerTest, RestartedPeerReceivesTheStateOfAMember) {
   EXPECT_THAT(results, ::testing::Each(results[0]));
 }
 
+TEST_F(PeerTest, AsynchronousPeersTakeOverTheStepsOfASlowOne) {
+  constexpr std::uint64_t kSteps = 500, kSlowSteps = 10;
+  std::array<std::uint64_t, 4> taken{};
+  std::latch others_done(3);
+  run_peers(4, {{"algorithm", "ad-psgd"}, {"topology", "complete"}}, [&](PeerOptions options) {
+    Program program(options);
+    const bool is_slow = program.peer.rank() == 3;
+    program.peer.join(program.model);
+    while (program.peer.next_step(kSteps)) {
+      program.step();
+      if (is_slow && program.counter == kSlowSteps) others_done.wait();
+    }
+    if (!is_slow) others_done.count_down();
+    taken[program.peer.rank()] = program.counter;
+    program.peer.finish();
+  });
+  EXPECT_LT(taken[3], kSteps / 2);
+  EXPECT_NEAR(static_cast<double>(taken[0] + taken[1] + taken[2] + taken[3]), 4 * kSteps, 4 * kSteps / 100);
+}
+
 TEST_F(PeerTest, CollectivesMetricsAndResults) {
   run_peers(2, {{"algorithm", "d-psgd"}, {"mixing.optimizer_state_every", "1"}}, [&](PeerOptions options) {
     options.output_dir = directory_;

@@ -96,6 +96,7 @@ def train_with_gossamer(model, optimizer, scheduler, batches, results):
 
 
 def main(local_rank):
+    torch.set_num_threads(1)  # renews the thread pool of the fork before two threads can race to do so
     rank = HOST * RANKS + local_rank
     variables = {
         "RANK": rank,

@@ -26,6 +26,7 @@ def sent_bytes(gossip):
 
 
 def train(local_rank):
+    torch.set_num_threads(1)  # renews the thread pool of the fork before two threads can race to do so
     rank = HOST * RANKS + local_rank
     variables = {
         "RANK": rank,

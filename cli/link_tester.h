@@ -1,5 +1,5 @@
-// Times and verifies transfers between two ranks, on the channel that training uses. Unlike a Session, it
-// survives the failure of a link.
+// Times and verifies transfers between two ranks, on the channel that training uses. Unlike an
+// ExchangeSession, it survives the failure of a link.
 #pragma once
 
 #include <functional>

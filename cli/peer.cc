@@ -134,7 +134,7 @@ Result<> train(const PeerProcess& process, Log& log) {
   if (!loaded) {
     options.exchange = run;
     options.log = &log;
-    Session::decline(options, loaded.error(), setup.interrupted);
+    ExchangeSession::decline(options, loaded.error(), setup.interrupted);
     return loaded;
   }
   const auto& straggler = run.trainer.straggler;

@@ -332,7 +332,7 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
   options.exchange = process.run;
   options.rank = static_cast<PeerId>(info.rank / per_node);
   options.exchange.topology.peers = std::max(info.peers / per_node, process.run.membership.max_peers);
-  Session::decline(options, error);
+  ExchangeSession::decline(options, error);
 }
 
 }  // namespace

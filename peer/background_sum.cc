@@ -12,14 +12,14 @@ constexpr std::size_t kReductionsPerStage = 4 * kStepsPerStage;
 
 }  // namespace
 
-std::vector<PeerId> sampling_members(const Session& session) {
+std::vector<PeerId> sampling_members(const ExchangeSession& session) {
   std::vector<PeerId> members;
   for (PeerId peer = 0; peer < session.group().size(); ++peer)
     if (peer == session.group().rank() || session.group().member(peer)) members.push_back(peer);
   return members;
 }
 
-bool samples_are_aligned(const Session& session) {
+bool samples_are_aligned(const ExchangeSession& session) {
   return session.schedule().mode == Synchronization::sync && session.schedule().backup_workers == 0;
 }
 

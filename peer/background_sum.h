@@ -31,9 +31,9 @@
 namespace gossamer {
 
 // The current members and this peer, by rank.
-std::vector<PeerId> sampling_members(const Session& session);
+std::vector<PeerId> sampling_members(const ExchangeSession& session);
 // Whether peers compare values of the same step, and wait for them if necessary.
-bool samples_are_aligned(const Session& session);
+bool samples_are_aligned(const ExchangeSession& session);
 
 class BackgroundSum {
  public:
@@ -41,7 +41,7 @@ class BackgroundSum {
   static constexpr std::uint8_t kTag = 2;
 
   // `session` must outlive this object. `poll` must pass new messages to receive(), and then call advance().
-  BackgroundSum(Session& session, bool elastic, std::function<Result<>()> poll)
+  BackgroundSum(ExchangeSession& session, bool elastic, std::function<Result<>()> poll)
       : session_(session), elastic_(elastic), poll_(std::move(poll)) {}
 
   // Sends the new values. Call it before the exchange of the model that ends `step`.
@@ -90,7 +90,7 @@ class BackgroundSum {
   Result<> send(PeerId to, const Key& key, std::size_t stage, const Part* part);
   const Part* result(std::uint64_t step) const;
 
-  Session& session_;
+  ExchangeSession& session_;
   const bool elastic_;
   const std::function<Result<>()> poll_;
   std::optional<std::uint32_t> epoch_;  // changes with the view, and when the run goes back to a checkpoint

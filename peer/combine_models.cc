@@ -10,7 +10,7 @@ namespace gossamer {
 namespace {
 
 // Group::broadcast() takes host memory.
-Result<> broadcast_floats(Session& session, Stream& stream, std::span<const float> own,
+Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<const float> own,
                           std::span<float> result, PeerId source) {
   const OnHost<float> on_host(&stream, own);
   std::vector<float> values(on_host.span().begin(), on_host.span().end());
@@ -21,7 +21,7 @@ Result<> broadcast_floats(Session& session, Stream& stream, std::span<const floa
 
 }  // namespace
 
-Result<double> combine_models(Session& session, Stream* device, Vector model, Vector result,
+Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
                               std::optional<PeerId> source) {
   constexpr std::size_t kMinChunk = 1 << 18, kMaxChunk = 1 << 22;  // elements
   Stream host;

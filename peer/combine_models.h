@@ -11,7 +11,7 @@ namespace gossamer {
 // Collective. Writes the mean of the members' models to `result`, or the model of `source` if that is set.
 // `result` may be `model`. `device` is required for vectors in device memory, and null otherwise.
 // Returns the squared 2-norm of `model` minus the result.
-Result<double> combine_models(Session& session, Stream* device, Vector model, Vector result,
+Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
                               std::optional<PeerId> source);
 
 }  // namespace gossamer

@@ -83,7 +83,7 @@ class PeerContext {
   std::atomic<Duration> hang_extension{};  // read by the session's watchdog thread
   std::unique_ptr<Reporter> reporter;
   std::optional<NodeMembership> node_membership;  // if this process belongs to a node of an elastic run
-  std::unique_ptr<Session> session;               // null while the peer is rejoining
+  std::unique_ptr<ExchangeSession> session;       // null while the peer is rejoining
   std::unique_ptr<SampleExchange> samples;
   TrainingState* state = nullptr;
 

@@ -49,7 +49,7 @@ Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Ev
 
 Result<> Finalizer::last_rounds(const FinishOptions& options) {
   GOSSAMER_TRY(recovery_.load_received_state());
-  // Session::finish() checks the weights, whose fault would be the cause of one in the state.
+  // ExchangeSession::finish() checks the weights, whose fault would be the cause of one in the state.
   if (const Result<> healthy = peer_.check_state(); !healthy) return peer_.check_weights_and_state();
   if (peer_.node_membership) GOSSAMER_TRY(peer_.node_membership->poll());
   GOSSAMER_TRY(peer_.progress.finish());
@@ -208,7 +208,7 @@ Result<> Finalizer::leave_finished() {
 }
 
 Result<> Finalizer::leave_stopped() {
-  Session& session = *peer_.session;
+  ExchangeSession& session = *peer_.session;
   const bool stopping = checkpoints_.stopping();
   const bool logs = stopping && checkpoints_.enabled() && peer_.options.local_group.is_leader() &&
                     session.group().aggregator() == session.group().rank();

@@ -65,7 +65,7 @@ class JobProgress {
     bool conflicts_with(const Loop& other) const;
   };
 
-  // Call once the number of ranks is known, and after every Session::start().
+  // Call once the number of ranks is known, and after every ExchangeSession::start().
   void create(std::size_t peers);
   void session_started();
   // Sets step() after a checkpoint has restored this peer's own count.

@@ -221,7 +221,7 @@ Result<ViewStart> NodeMembership::agree_on_start(std::uint64_t state_step) {
 
 Result<> NodeMembership::started() {
   const LocalGroup& group = peer_.options.local_group;
-  const Session& session = *peer_.session;
+  const ExchangeSession& session = *peer_.session;
   if (session.joining()) {
     const std::string own = pack_start(session.admission());
     if (group.is_leader()) GOSSAMER_TRY(group.all_gather(own));
@@ -265,7 +265,7 @@ bool NodeMembership::awaits_quorum() {
 }
 
 Result<NodeMembership::Report> NodeMembership::make_report() {
-  Session& session = *peer_.session;
+  ExchangeSession& session = *peer_.session;
   const Group& group = session.group();
   const auto turn = group.exclude_background();  // no view may arrive between the following questions
   GOSSAMER_TRY(session.poll());

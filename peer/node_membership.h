@@ -38,10 +38,11 @@ class NodeMembership {
   // Sets the context's session. `join` creates it from this process's version of `options`. After an error,
   // only some processes may have a session.
   Result<> connect(SessionOptions options, const std::function<Result<>(SessionOptions)>& join);
-  // Call after Session::start() has succeeded. Errors: evicted if the node must try again.
+  // Call after ExchangeSession::start() has succeeded. Errors: evicted if the node must try again.
   Result<> started();
-  // Takes the place of Session::poll() between steps. Also sends the state to joining nodes, and agrees on
-  // stop requests. A node that has formed the run again waits here for a quorum of the former members.
+  // Takes the place of ExchangeSession::poll() between steps. Also sends the state to joining nodes, and
+  // agrees on stop requests. A node that has formed the run again waits here for a quorum of the former
+  // members.
   Result<> poll();
   // Isolates all processes if a collective has found one of them evicted. The others would go on to calls
   // that differ from those of the members, whose results cover other nodes.

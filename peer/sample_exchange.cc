@@ -21,7 +21,7 @@ struct SamplePartners {
 };
 
 // A peer that is alone is its own partner.
-SamplePartners sample_partners(const Session& session, std::uint64_t number) {
+SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t number) {
   const std::vector<PeerId> members = sampling_members(session);
   const auto self =
       static_cast<std::size_t>(std::ranges::find(members, session.group().rank()) - members.begin());
@@ -32,7 +32,7 @@ SamplePartners sample_partners(const Session& session, std::uint64_t number) {
 
 }  // namespace
 
-SampleExchange::SampleExchange(Session& session, const LocalGroup& group, bool elastic)
+SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic)
     : session_(session), group_(group), sums_(session, elastic, [this] { return poll(); }) {
   if (waits())
     session.group().serve_in_background(

@@ -29,7 +29,7 @@ class SampleExchange {
  public:
   // `group` must outlive this object. `session` must not have started, and must be destroyed first, because
   // its background thread calls poll().
-  SampleExchange(Session& session, const LocalGroup& group, bool elastic);
+  SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic);
 
   // The messages of the batch statistics have the same topic, so poll() also serves those.
   BackgroundSum& sums() { return sums_; }
@@ -52,7 +52,7 @@ class SampleExchange {
   Result<> send_pending(const LrScaleEstimator& estimator, std::uint64_t through);
   Result<std::string> take(std::uint64_t number, PeerId from);
 
-  Session& session_;
+  ExchangeSession& session_;
   const LocalGroup& group_;
   BackgroundSum sums_;
   Result<> background_status_;                // returned by the next poll()

@@ -28,13 +28,13 @@ class ScriptHost {
   // Called before the worker is destroyed.
   virtual void disconnect() = 0;
 
-  // Call these before Session::gradient(), Worker::begin_update() and Worker::step(). They block for the time
-  // that the computation takes on this host.
-  virtual void before_gradient(const Session& session, std::optional<std::size_t> bucket) = 0;
+  // Call these before ExchangeSession::gradient(), Worker::begin_update() and Worker::step(). They block for
+  // the time that the computation takes on this host.
+  virtual void before_gradient(const ExchangeSession& session, std::optional<std::size_t> bucket) = 0;
   virtual void before_update() = 0;
   virtual void before_step() = 0;
-  // The same for Session::begin_gradient() and add_gradient(). `missing` is the share of the gradient that
-  // does not exist yet.
+  // The same for ExchangeSession::begin_gradient() and add_gradient(). `missing` is the share of the gradient
+  // that does not exist yet.
   virtual void before_part(double missing) = 0;
 };
 

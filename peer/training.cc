@@ -318,13 +318,13 @@ bool TrainingPeer::is_lagging() {
 }
 
 Result<> TrainingPeer::reduce_gradient(double lr) {
-  Session& session = worker_->session();
+  ExchangeSession& session = worker_->session();
   const Vector gradient = vector(trainer_->gradient());
   return setup_.node ? setup_.node->gradient(session, gradient, lr) : session.gradient(gradient, lr);
 }
 
 Result<> TrainingPeer::average(std::span<float> values) {
-  Session& session = worker_->session();
+  ExchangeSession& session = worker_->session();
   return setup_.node ? setup_.node->average(session, vector(values))
                      : session.average(vector(values), vector(values));
 }
@@ -432,13 +432,13 @@ void TrainingPeer::sample_gradient() {
 
 // An algorithm that keeps state about gradients must see the clipped ones.
 bool TrainingPeer::clips_before_reduction() const {
-  const Session& session = worker_->session();
+  const ExchangeSession& session = worker_->session();
   return session.needs_gradients() && !session.in_exact_start() && !averages_gradients(run_);
 }
 
 // Takes the squared norm of this peer's gradient, and returns that of the mean over all peers.
 double TrainingPeer::combined_squared_norm(double own) {
-  const Session& session = worker_->session();
+  const ExchangeSession& session = worker_->session();
   if (averages_gradients(run_)) return own;
   // The rule of Deep Gradient Compression (Lin et al., ICLR 2018).
   if (session.exchanges_gradients()) return own * static_cast<double>(session.group().size());

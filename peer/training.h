@@ -80,7 +80,9 @@ class TrainingPeer final : private TrainingState {
   std::uint64_t steps() const { return trainer_->steps(); }
   // This peer's totals up to its last step.
   PeerSummary summary() const { return worker_->reporter().summary(); }
-  const Session* session() const { return worker_ && worker_->joined() ? &worker_->session() : nullptr; }
+  const ExchangeSession* session() const {
+    return worker_ && worker_->joined() ? &worker_->session() : nullptr;
+  }
   double last_loss() const { return last_loss_; }
   const Task& task() const { return *setup_.task; }
 

@@ -22,7 +22,7 @@ enum class StateSource : std::uint8_t {
   weights,   // the average of another run's saved models, and nothing else
 };
 
-// Implemented by the training loop. Called on the thread that is inside a Worker or Session call.
+// Implemented by the training loop. Called on the thread that is inside a Worker or ExchangeSession call.
 class TrainingState {
  public:
   virtual ~TrainingState() = default;

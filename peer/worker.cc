@@ -133,7 +133,7 @@ Result<> Worker::open_session(SessionOptions options) {
   const Error finished{Errc::finished, "the run has finished without this peer"};
   if (peer.reporter->run_finished()) return Failure(finished);
   auto joined = peer.options.join ? peer.options.join(std::move(options), peer.options.layout)
-                                  : Session::join(std::move(options), peer.options.layout);
+                                  : ExchangeSession::join(std::move(options), peer.options.layout);
   if (!joined) return Failure(peer.reporter->run_finished() ? finished : joined.error());
   peer.session = std::move(*joined);
   began_update_ = {};
@@ -169,7 +169,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (!resume_from.empty() && session().joining())
     GOSSAMER_TRY(checkpoints_->check_joiner_directory(resume_from));
   if (point) {
-    // Session::start() has replaced this peer's model with that of rank 0.
+    // ExchangeSession::start() has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
     GOSSAMER_TRY(checkpoints_->restore_algorithm(*point));
     if (!continues_metrics && !output_dir().empty())
@@ -183,7 +183,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
 
 bool Worker::joined() const { return peer_->session != nullptr; }
 
-Session& Worker::session() const { return *peer_->session; }
+ExchangeSession& Worker::session() const { return *peer_->session; }
 
 JobProgress& Worker::progress() const { return peer_->progress; }
 

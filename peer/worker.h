@@ -45,11 +45,11 @@ class PeerContext;
 class Recovery;
 
 struct WorkerOptions {
-  using Join = std::function<Result<std::unique_ptr<Session>>(SessionOptions, Layout)>;
+  using Join = std::function<Result<std::unique_ptr<ExchangeSession>>(SessionOptions, Layout)>;
 
   SessionOptions session;  // the worker fills in `exchange`, `observer` and `log`
   Layout layout;           // tensor names and shapes of TrainingState::model()
-  Join join = {};          // default: Session::join()
+  Join join = {};          // default: ExchangeSession::join()
   LocalGroup local_group = {};
   // If model() is this process's slice of the peer's vector: the size of the full vector. Otherwise 0.
   std::size_t full_size = 0;
@@ -123,7 +123,7 @@ class Worker {
 
   bool joined() const;
   // For gradients and collectives. Do not keep the reference: rejoining replaces the session.
-  Session& session() const;
+  ExchangeSession& session() const;
   Checkpointer& checkpoints() const { return *checkpoints_; }
   Evaluator& evaluator() const { return *evaluator_; }
   JobProgress& progress() const;
@@ -150,7 +150,7 @@ class Worker {
   // The setting or request that only between_steps() can fulfil, or an empty string if the call is optional.
   std::string_view loop_requirement() const;
 
-  // Optional, just before the optimizer runs; see Session::begin_update(). The ranges refer to
+  // Optional, just before the optimizer runs; see ExchangeSession::begin_update(). The ranges refer to
   // TrainingState::model(). It changes only this process's slice, which step() gathers, so the processes of a
   // node may call it independently. If the run fails meanwhile, step() returns the error or recovers from it.
   Result<> begin_update(std::span<const MomentumRange> momentum);
@@ -171,11 +171,12 @@ class Worker {
   // ignored.
   void log(std::string_view name, double value);
 
-  // Like Session::check_model() and Session::accept_model(), but these also cover TrainingState::measure().
-  // In an elastic run, a rejected model is replaced with a neighbour's, as in step().
+  // Like ExchangeSession::check_model() and ExchangeSession::accept_model(), but these also cover
+  // TrainingState::measure(). In an elastic run, a rejected model is replaced with a neighbour's, as in
+  // step().
   Result<> check_model();
   Result<> accept_model();
-  // Collective. See Session::flush() and Session::reset_algorithm().
+  // Collective. See ExchangeSession::flush() and ExchangeSession::reset_algorithm().
   Result<> flush(double lr);
   Result<> reset_algorithm();
   // Collective, during training. Overwrites model() with the average, or with the parameter server's model.

@@ -290,7 +290,7 @@ class PythonWorker {
     if (!script().worker->joined()) raise_error({Errc::internal, "this peer has left the run"});
     return *script_->worker;
   }
-  Session& session() const { return worker().session(); }
+  ExchangeSession& session() const { return worker().session(); }
   const RunConfig& config() const { return script().config; }
   const Algorithm& algorithm() const { return *find_algorithm(config().algorithm); }
   // Signal handlers call this while another call is in progress.

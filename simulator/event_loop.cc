@@ -254,7 +254,7 @@ bool Simulation::made_progress() {
   std::uint64_t work = script_calls_;
   bool busy = restarts_ > 0 || network_->in_flight() > 0;
   for (const auto& peer : peers_) {
-    if (const Session* session = peer->training ? peer->training->session() : nullptr)
+    if (const ExchangeSession* session = peer->training ? peer->training->session() : nullptr)
       work += peer->training->steps() + session->stats().rounds + session->group().view();
     busy |= peer->state == Peer::State::computes || peer->frozen_until > queue_.now();
   }

@@ -87,7 +87,7 @@ class Simulation {
   void build_host(Peer& peer);
   // Creates the peer's coroutine and schedules it.
   virtual Result<> begin(Peer& peer);
-  Result<std::unique_ptr<Session>> join(Peer& peer, SessionOptions options, Layout layout);
+  Result<std::unique_ptr<ExchangeSession>> join(Peer& peer, SessionOptions options, Layout layout);
   Result<> enlarge(const Layout& layout);
   Duration progress_bound() const;
   RunSummary summarize(const SimulationOutcome& outcome, std::span<const float> model) const;

@@ -264,7 +264,7 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
   // The forward pass takes a third of the step. The backward pass reaches the first parameter last.
   void before_part(double missing) override { compute(1 - 2. / 3 * missing); }
 
-  void before_gradient(const Session& session, std::optional<std::size_t> bucket) override {
+  void before_gradient(const ExchangeSession& session, std::optional<std::size_t> bucket) override {
     if (session.exchanges_gradients() && !bucket) compute_and_wait_for_rounds();
     const std::span<const Bucket> buckets = session.layerwise().buckets();
     if (!bucket || *bucket >= buckets.size()) return compute(1);
@@ -326,7 +326,7 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
   ThreadCoroutine& thread_;
   std::size_t index_;
   bool connected_ = false;
-  const Session* session_ = nullptr;
+  const ExchangeSession* session_ = nullptr;
   Time rounds_until_ = EventQueue::kStart;
   Duration step_time_{};
   double computed_ = 0;  // share of the current step

@@ -242,7 +242,7 @@ Result<> Simulation::begin(Peer& peer) {
   return {};
 }
 
-Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
+Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
   // The fault plan decides whether a paused peer comes back.
   if (peer.outcome.evicted) return fail(Errc::timed_out, "the peer was evicted");
   SessionWorld world{.clock = peer.clock,
@@ -287,7 +287,7 @@ Result<std::unique_ptr<Session>> Simulation::join(Peer& peer, SessionOptions opt
     if (peer.incarnation > 1 && !std::exchange(peer.trains, true)) observer_.model_replaced(peer);
   };
   const bool rejoins = options.former_run.has_value();
-  auto session = Session::join(std::move(options), std::move(layout), std::move(world));
+  auto session = ExchangeSession::join(std::move(options), std::move(layout), std::move(world));
   if (!session) {
     peer.fabric = nullptr;  // destroyed with the session
     return session;
@@ -444,7 +444,7 @@ Result<SimulationOutcome> Simulation::collect_results() {
   for (auto& peer : peers_) {
     PeerOutcome& one = peer->outcome;
     one.control_connections = bus_->connections(peer->id);
-    if (const Session* session = peer->training->session()) {
+    if (const ExchangeSession* session = peer->training->session()) {
       if (whole && !one.crashed && !one.error) observer_.at_rest(*peer);
       const PeerSummary words = peer->training->summary();
       one.steps = words.steps;

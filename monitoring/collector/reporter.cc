@@ -57,7 +57,8 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
     interval_ = std::max<std::uint64_t>(1, setup_.length.steps / kIntervalsPerRun);
 }
 
-Result<> Reporter::share_directory(Session& session, const std::function<Result<std::string>()>& choose) {
+Result<> Reporter::share_directory(ExchangeSession& session,
+                                   const std::function<Result<std::string>()>& choose) {
   if (session.group().rank() == 0 && !session.joining()) {
     GOSSAMER_TRY_ASSIGN(const std::string directory, choose());
     setup_.out = std::filesystem::absolute(directory).string();
@@ -80,7 +81,7 @@ Result<> Reporter::share_directory(Session& session, const std::function<Result<
   return make_output_directory(setup_.out);  // the file system may not be shared
 }
 
-Result<> Reporter::begin(Session& session, std::optional<std::uint64_t> resumed) {
+Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> resumed) {
   session_ = &session;
   rank_ = session.group().rank();
   if (!old_summary_) old_summary_ = summary_time(setup_.out);

@@ -1,7 +1,7 @@
 // Collects the metrics of one peer and sends them to the metrics aggregator.
 //
-// Each peer has a Reporter, which observes its Session. On the aggregator peer it also writes the results. No
-// training step waits for it. Not thread-safe.
+// Each peer has a Reporter, which observes its ExchangeSession. On the aggregator peer it also writes the
+// results. No training step waits for it. Not thread-safe.
 #pragma once
 
 #include <deque>
@@ -72,16 +72,16 @@ class Reporter final : public SessionObserver {
 
   // Calls `choose` on rank 0 to create the output directory, and sends its path to the other peers. Call it
   // before begin(), on all initial peers or on none. A rejoining peer can always call it.
-  Result<> share_directory(Session& session, const std::function<Result<std::string>()>& choose);
+  Result<> share_directory(ExchangeSession& session, const std::function<Result<std::string>()>& choose);
   const std::string& directory() const { return setup_.out; }
 
-  // Call between Session::join() and Session::start(). `resumed` is the step of the loaded checkpoint, up to
-  // which existing records are kept.
-  Result<> begin(Session& session, std::optional<std::uint64_t> resumed = {});
+  // Call between ExchangeSession::join() and ExchangeSession::start(). `resumed` is the step of the loaded
+  // checkpoint, up to which existing records are kept.
+  Result<> begin(ExchangeSession& session, std::optional<std::uint64_t> resumed = {});
   // Releases the session and the role of the aggregator. Call begin() to continue with a new session.
   void detach();
   // Starts the clock at the given step of the job, of which this peer has `taken` some or more. Call after
-  // Session::start().
+  // ExchangeSession::start().
   void started(std::uint64_t step, std::uint64_t taken);
   // Training time in seconds, including the time before a checkpoint, but not that of evaluations.
   double elapsed() const {
@@ -122,7 +122,8 @@ class Reporter final : public SessionObserver {
   // Handles pending messages. Call it between steps; the session calls it while blocked.
   Result<> waiting() override;
 
-  // Call these before and after Session::finish(). They fix the times and the counters of the summary.
+  // Call these before and after ExchangeSession::finish(). They fix the times and the counters of the
+  // summary.
   void stop_clock();
   void stop_counters() { final_stats_ = stats(); }
 
@@ -183,7 +184,7 @@ class Reporter final : public SessionObserver {
   ReporterSetup setup_;
   const Clock& clock_;
   Log& log_;
-  Session* session_ = nullptr;
+  ExchangeSession* session_ = nullptr;
   PeerId rank_ = 0;
 
   // Totals restored from a checkpoint.

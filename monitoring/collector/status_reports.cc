@@ -12,7 +12,7 @@ Duration status_report_interval(std::size_t peers) {
   return std::max<Duration>(std::chrono::seconds(1), std::chrono::milliseconds(10) * peers);
 }
 
-StatusReports::StatusReports(Session& session, const Clock& clock, Duration stall)
+StatusReports::StatusReports(ExchangeSession& session, const Clock& clock, Duration stall)
     : session_(session),
       clock_(clock),
       every_(status_report_interval(session.group().size())),

@@ -24,7 +24,7 @@ Duration status_report_interval(std::size_t peers);
 class StatusReports {
  public:
   // The references must outlive this object. A peer that has waited for `stall` is stalled.
-  StatusReports(Session& session, const Clock& clock, Duration stall);
+  StatusReports(ExchangeSession& session, const Clock& clock, Duration stall);
 
   // Adds the loss of a step. NaN is ignored.
   void count_step(double loss);
@@ -48,7 +48,7 @@ class StatusReports {
   StatusReport take(std::uint64_t step, double since_start);
   std::optional<PeerId> backup_of(PeerId aggregator) const;
 
-  Session& session_;
+  ExchangeSession& session_;
   const Clock& clock_;
   Duration every_;
   Time next_;

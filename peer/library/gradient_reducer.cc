@@ -20,7 +20,7 @@ bool GradientReducer::has_any() const {
 }
 
 // All peers send the buckets in the same order, whatever the order of their backward passes.
-Result<> GradientReducer::add(Session& session, std::size_t index, void* gradient, double lr) {
+Result<> GradientReducer::add(ExchangeSession& session, std::size_t index, void* gradient, double lr) {
   gradients_.set_data(index, gradient);
   if (!has_any() && session.overlaps_gradient(gradients_.size()))
     GOSSAMER_TRY(session.begin_gradient(VectorView(gradients_.segments())));
@@ -39,7 +39,7 @@ Result<> GradientReducer::add(Session& session, std::size_t index, void* gradien
   return {};
 }
 
-Result<> GradientReducer::add_parts(Session& session) {
+Result<> GradientReducer::add_parts(ExchangeSession& session) {
   while (complete_tensors_ < added_.size() && added_.rbegin()[complete_tensors_]) {
     VectorSegment tensor = gradients_[added_.size() - ++complete_tensors_];
     tensor.offset = 0;
@@ -56,7 +56,8 @@ void GradientReducer::reset() {
   complete_tensors_ = sent_buckets_ = 0;
 }
 
-Result<> GradientReducer::reduce(Session& session, Node* node, std::span<void* const> gradients, double lr) {
+Result<> GradientReducer::reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients,
+                                 double lr) {
   for (std::size_t i = 0; i < gradients.size(); ++i) gradients_.set_data(i, gradients[i]);
   if (!session.layerwise().active()) reset();
   if (!node && !session.needs_gradients() && !session.in_exact_start()) return {};

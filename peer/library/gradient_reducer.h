@@ -1,4 +1,4 @@
-// Passes the gradients of a step to the Session, after the backward pass or in buckets during it.
+// Passes the gradients of a step to the ExchangeSession, after the backward pass or in buckets during it.
 #pragma once
 
 #include "peer/library/tensor_list.h"
@@ -18,16 +18,16 @@ class GradientReducer {
   bool has_any() const;
 
   // Takes a gradient, and sends what the session can use before the others exist.
-  Result<> add(Session& session, std::size_t index, void* gradient, double lr);
+  Result<> add(ExchangeSession& session, std::size_t index, void* gradient, double lr);
   // Overwrites the gradients with the result of the algorithm, if it uses them. `node` may be null.
-  Result<> reduce(Session& session, Node* node, std::span<void* const> gradients, double lr);
+  Result<> reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients, double lr);
   // Forgets the calls of add().
   void reset();
   // Returns the sample for LrScaleEstimator of the gradients of the last reduce().
   Result<std::vector<float>> sample();
 
  private:
-  Result<> add_parts(Session& session);
+  Result<> add_parts(ExchangeSession& session);
 
   const TensorMemory& memory_;
   TensorList gradients_;

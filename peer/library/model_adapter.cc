@@ -52,7 +52,8 @@ Result<bool> is_copied(const TensorMemory& memory, const TensorView& buffer) {
 }
 
 // Collective: overwrites `bytes` with those of peer `root` or, if it is absent, of the next member.
-Result<> broadcast_from_member(Session& session, Node* node, std::vector<std::byte>& bytes, PeerId root) {
+Result<> broadcast_from_member(ExchangeSession& session, Node* node, std::vector<std::byte>& bytes,
+                               PeerId root) {
   Result<> status;
   for (std::size_t i = 0; i < session.group().size(); ++i) {
     std::vector<std::byte> received = bytes;  // a failed broadcast may have overwritten a part
@@ -251,7 +252,7 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   return call_program([&] { model_.load_state(bytes, source == StateSource::exact); });
 }
 
-Result<> ModelAdapter::average(Session& session, Node* node, std::span<const TensorView> tensors) {
+Result<> ModelAdapter::average(ExchangeSession& session, Node* node, std::span<const TensorView> tensors) {
   TensorList list(memory_, tensors);
   if (list.size() == 0) return {};
   if (node) {
@@ -264,14 +265,15 @@ Result<> ModelAdapter::average(Session& session, Node* node, std::span<const Ten
   return {};
 }
 
-Result<> ModelAdapter::broadcast(Session& session, Node* node, const TensorView& tensor, PeerId root) {
+Result<> ModelAdapter::broadcast(ExchangeSession& session, Node* node, const TensorView& tensor,
+                                 PeerId root) {
   std::vector<std::byte> bytes(bytes_of(tensor).size());
   GOSSAMER_TRY(memory_.download(bytes_of(tensor), bytes.data()));
   GOSSAMER_TRY(broadcast_from_member(session, node, bytes, root));
   return memory_.upload(bytes.data(), bytes_of(tensor));
 }
 
-Result<> ModelAdapter::combine_buffers(Session& session, Node* node, std::optional<PeerId> source) {
+Result<> ModelAdapter::combine_buffers(ExchangeSession& session, Node* node, std::optional<PeerId> source) {
   const std::vector<TensorView>& buffers = model_.buffers;
   if (buffers.empty()) return {};
   std::vector<std::byte> copied(buffers.size(), std::byte{1});
@@ -293,7 +295,7 @@ Result<> ModelAdapter::combine_buffers(Session& session, Node* node, std::option
   return average(session, node, averaged);
 }
 
-Result<> ModelAdapter::average_moments(Session& session, Node* node) {
+Result<> ModelAdapter::average_moments(ExchangeSession& session, Node* node) {
   return average(session, node, model_.moments);
 }
 

@@ -40,8 +40,8 @@ class ModelAdapter final : public TrainingState {
 
   // Collectives. With `source`, all buffers are copied from that peer or, if it is absent, the next member.
   // Without, floating-point buffers other than masks are averaged. `node` may be null.
-  Result<> combine_buffers(Session& session, Node* node, std::optional<PeerId> source);
-  Result<> average_moments(Session& session, Node* node);
+  Result<> combine_buffers(ExchangeSession& session, Node* node, std::optional<PeerId> source);
+  Result<> average_moments(ExchangeSession& session, Node* node);
 
   // The parameters and buffers, for a model file.
   TensorSource tensors() const;
@@ -49,8 +49,8 @@ class ModelAdapter final : public TrainingState {
  private:
   // Returns the tensors of a checkpoint, each with whether it belongs to the model.
   std::vector<std::pair<const TensorView*, bool>> saved_tensors(bool with_parameters) const;
-  Result<> average(Session& session, Node* node, std::span<const TensorView> tensors);
-  Result<> broadcast(Session& session, Node* node, const TensorView& tensor, PeerId root);
+  Result<> average(ExchangeSession& session, Node* node, std::span<const TensorView> tensors);
+  Result<> broadcast(ExchangeSession& session, Node* node, const TensorView& tensor, PeerId root);
 
   const Model model_;
   const TensorMemory memory_;

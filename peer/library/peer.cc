@@ -132,7 +132,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   }
 
   // A peer whose evaluation throws would skip the call, and the others could no longer save the final model.
-  Session& collective(std::string_view name) {
+  ExchangeSession& collective(std::string_view name) {
     require(stage != Stage::evaluating,
             "{}() cannot be called from `evaluate`; test each model on its own, or call it before finish()",
             name);
@@ -256,7 +256,7 @@ bool Peer::next_step(std::uint64_t total_steps) {
 }
 
 void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
-  Session& session = impl_->worker().session();
+  ExchangeSession& session = impl_->worker().session();
   const std::vector<TensorView>& parameters = impl_->model->description().parameters;
   require(impl_->stage == Impl::Stage::in_step,
           "call reduce_gradients() once between next_step() and end_step()");
@@ -273,7 +273,7 @@ void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
 }
 
 void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
-  Session& session = impl_->worker().session();
+  ExchangeSession& session = impl_->worker().session();
   const std::vector<TensorView>& parameters = impl_->model->description().parameters;
   require(impl_->stage == Impl::Stage::in_step,
           "call gradient_ready() between next_step() and reduce_gradients()");
@@ -374,7 +374,7 @@ void Peer::save_checkpoint(const std::string& directory) {
 }
 
 void Peer::average(float* values, std::size_t count) {
-  Session& session = impl_->collective("average");
+  ExchangeSession& session = impl_->collective("average");
   if (count == 0) return;
   const TensorMemory& memory = impl_->model->memory();
   const auto average = [&](Vector vector) {
@@ -390,7 +390,7 @@ void Peer::average(float* values, std::size_t count) {
 }
 
 void Peer::broadcast(void* data, std::size_t size, std::size_t root) {
-  Session& session = impl_->collective("broadcast");
+  ExchangeSession& session = impl_->collective("broadcast");
   require(root < world_size(), "root {} is out of range for {} peers", root, world_size());
   Result<> status;
   impl_->call([&] {
@@ -403,7 +403,7 @@ void Peer::broadcast(void* data, std::size_t size, std::size_t root) {
 }
 
 void Peer::barrier() {
-  Session& session = impl_->collective("barrier");
+  ExchangeSession& session = impl_->collective("barrier");
   impl_->call([&] { return impl_->node() ? impl_->node()->barrier(session) : session.group().barrier(); });
 }
 

@@ -1,4 +1,4 @@
-// Presents a program's separate tensors as the single vector that a Session exchanges.
+// Presents a program's separate tensors as the single vector that an ExchangeSession exchanges.
 #pragma once
 
 #include <gossamer/model.h>

@@ -27,7 +27,7 @@ std::uint64_t oldest_similar_step(std::uint64_t step) {
 
 }  // namespace
 
-CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, Session& session,
+CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSession& session,
                                              const LocalGroup& group, const Clock& clock, Log& log)
     : session_(session),
       group_(group),

@@ -31,7 +31,7 @@ class CheckpointCoordinator {
   using WriteState = std::function<Result<>(StateFileWriter&)>;
 
   // The references must outlive this object.
-  CheckpointCoordinator(const RunConfig& config, Session& session, const LocalGroup& group,
+  CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, const LocalGroup& group,
                         const Clock& clock, Log& log);
 
   // Call when training starts or resumes at `step`.
@@ -110,7 +110,7 @@ class CheckpointCoordinator {
   Result<CheckpointStatus> wait_within_node();
   void write_members();
 
-  Session& session_;
+  ExchangeSession& session_;
   const LocalGroup& group_;
   const Clock& clock_;
   Log& log_;

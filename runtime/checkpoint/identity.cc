@@ -65,7 +65,7 @@ void place_manifest(const std::string& root, Manifest& manifest) {
     if (run != manifest.run) manifest.replaces.insert(run);
 }
 
-Result<std::string> identify_run(Session& session, const std::string& root, bool continues) {
+Result<std::string> identify_run(ExchangeSession& session, const std::string& root, bool continues) {
   const RunRecords local = read_run_records(root, list_checkpoints(root).manifests, continues);
   Writer message;  // runs with their records, which are empty for replaced runs
   for (const auto& [run, record] : local.runs) message.text(run), message.text(record);

@@ -26,7 +26,7 @@ void place_manifest(const std::string& root, Manifest& manifest);
 // Collective. Returns the run that `root` belongs to on all hosts, or an empty string if there is none.
 // Unless the job `continues` that run, only runs with checkpoints count. Errors: invalid_argument if there
 // are several.
-Result<std::string> identify_run(Session& session, const std::string& root, bool continues);
+Result<std::string> identify_run(ExchangeSession& session, const std::string& root, bool continues);
 
 // For a peer that joins `run` in progress. Errors: invalid_argument if `root` has checkpoints of another run.
 Result<> check_run_id(const std::string& root, const std::string& run);

@@ -81,7 +81,7 @@ void remove_member_lists(const std::string& root) {
 }
 
 // The time orders this attempt after those that only the disks of missing hosts know about.
-Result<std::uint64_t> agree_on_attempt(Session& session, const Clock& clock) {
+Result<std::uint64_t> agree_on_attempt(ExchangeSession& session, const Clock& clock) {
   const Duration now(clock.calendar().ns);
   GOSSAMER_TRY_ASSIGN(const auto times,
                       session.group().all_gather(std::to_string(now / std::chrono::milliseconds(1))));
@@ -91,7 +91,7 @@ Result<std::uint64_t> agree_on_attempt(Session& session, const Clock& clock) {
   return latest;
 }
 
-Result<Restart> find_former_members(Session& session, const std::set<PeerId>& started,
+Result<Restart> find_former_members(ExchangeSession& session, const std::set<PeerId>& started,
                                     const std::string& root, const Clock& clock, Log& log) {
   Restart restart;
   GOSSAMER_TRY_ASSIGN(restart.attempt, agree_on_attempt(session, clock));

@@ -24,7 +24,7 @@ Result<> write_member_list(const std::string& root, PeerId writer, const MemberL
 void remove_member_lists(const std::string& root);
 
 // Collective. Returns the Manifest::attempt of a run that does not continue an earlier one.
-Result<std::uint64_t> agree_on_attempt(Session& session, const Clock& clock);
+Result<std::uint64_t> agree_on_attempt(ExchangeSession& session, const Clock& clock);
 
 struct Restart {
   std::uint64_t attempt = 0;    // the Manifest::attempt of the new run
@@ -33,7 +33,7 @@ struct Restart {
 
 // Collective. Reads the lists of all hosts, and returns the same result on all peers. `started` has the ranks
 // at the rendezvous, which are not missing even if they have failed since.
-Result<Restart> find_former_members(Session& session, const std::set<PeerId>& started,
+Result<Restart> find_former_members(ExchangeSession& session, const std::set<PeerId>& started,
                                     const std::string& root, const Clock& clock, Log& log);
 
 }  // namespace gossamer

@@ -27,7 +27,7 @@ namespace gossamer {
 class PauseCoordinator {
  public:
   // The session must outlive this object. `stall` is how long peer 0 waits before it postpones a pause.
-  PauseCoordinator(Session& session, Duration stall) : stall_(stall), session_(session) {}
+  PauseCoordinator(ExchangeSession& session, Duration stall) : stall_(stall), session_(session) {}
 
   // Requests a pause. All peers receive the union of the caller-defined `reasons` bits.
   void request(std::uint8_t reasons) { requested_ |= reasons; }
@@ -60,7 +60,7 @@ class PauseCoordinator {
   Result<> poll_meeting();
 
   const Duration stall_;
-  Session& session_;
+  ExchangeSession& session_;
   std::uint64_t step_ = 0;
   bool ended_ = false;
   bool at_boundary_ = false;                   // inside reached()

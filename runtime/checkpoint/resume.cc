@@ -88,8 +88,8 @@ struct SavedReplica {
 // Implements find_resume_point(). All processes make the same collective calls and reach the same decision.
 class ResumeSearch {
  public:
-  ResumeSearch(Session& session, const LocalGroup& group, const std::string& root, const Manifest& run,
-               Log& log)
+  ResumeSearch(ExchangeSession& session, const LocalGroup& group, const std::string& root,
+               const Manifest& run, Log& log)
       : session_(session), group_(group), root_(root), run_(run), log_(log) {}
 
   Result<std::optional<ResumePoint>> find() {
@@ -597,7 +597,7 @@ class ResumeSearch {
     return {};
   }
 
-  Session& session_;
+  ExchangeSession& session_;
   const LocalGroup& group_;
   const std::string& root_;
   const Manifest& run_;
@@ -607,7 +607,7 @@ class ResumeSearch {
 
 }  // namespace
 
-Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
+Result<std::optional<ResumePoint>> find_resume_point(ExchangeSession& session, const LocalGroup& group,
                                                      const std::string& root, const Manifest& run, Log& log) {
   for (;;) {
     auto point = group.agree(ResumeSearch(session, group, root, run, log).find());

@@ -34,7 +34,7 @@ struct ResumePoint {
 // if no host has a checkpoint under `root`.
 // Empty `settings` ask only for the averaged model, whatever data it was trained on.
 // Errors: corrupt if no checkpoint is usable; invalid_argument if the data or the sharding differs.
-Result<std::optional<ResumePoint>> find_resume_point(Session& session, const LocalGroup& group,
+Result<std::optional<ResumePoint>> find_resume_point(ExchangeSession& session, const LocalGroup& group,
                                                      const std::string& root, const Manifest& run, Log& log);
 
 }  // namespace gossamer

@@ -26,7 +26,7 @@ namespace gossamer {
 class RollCall {
  public:
   // The references must outlive this object. The first timeout is `stall` plus the time of a step.
-  RollCall(Session& session, const Clock& clock, Duration stall)
+  RollCall(ExchangeSession& session, const Clock& clock, Duration stall)
       : session_(session), clock_(clock), stall_(stall) {}
 
   // All peers receive the union of the caller-defined `reasons` bits.
@@ -74,7 +74,7 @@ class RollCall {
   Result<> wait_at_boundary();
   Duration timeout() const;
 
-  Session& session_;
+  ExchangeSession& session_;
   const Clock& clock_;
   const Duration stall_;
   bool ended_ = false, at_boundary_ = false, postponed_ = false;

@@ -11,7 +11,7 @@ namespace gossamer {
 Result<> check_run(const RunConfig& run);
 // Like check_run(), but without the prefix.
 Result<> check_compatibility(const RunConfig& run);
-// The subset of the checks that applies to a Session.
+// The subset of the checks that applies to an ExchangeSession.
 Result<> check_exchange(const ExchangeOptions& options);
 
 // Checks that each process of a node group can exchange its slice of the model independently.

@@ -62,14 +62,15 @@ double max_lr_scale(const ExchangeOptions& options, std::size_t peers);
 double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,
                       std::size_t peers);
 
-// Whether Session::gradient() returns the mean of the current gradients, keeps no state and tolerates
+// Whether ExchangeSession::gradient() returns the mean of the current gradients, keeps no state and tolerates
 // overflow.
 bool averages_gradients(const ExchangeOptions& options);
 
 // Whether the run is an uncompressed, synchronous `all-reduce` with fixed membership.
 bool supports_backward_overlap(const ExchangeOptions& options);
 
-// Whether a Session accepts Vector::segments. Most algorithms with state about earlier vectors do not.
+// Whether an ExchangeSession accepts Vector::segments. Most algorithms with state about earlier vectors do
+// not.
 bool supports_segments(const ExchangeOptions& options);
 
 }  // namespace gossamer

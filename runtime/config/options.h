@@ -1,4 +1,4 @@
-// The communication options of a Session, as plain structs.
+// The communication options of an ExchangeSession, as plain structs.
 //
 // Set them directly or load them from a config file (run_config.h). docs/configuration.md lists valid ranges.
 #pragma once
@@ -125,7 +125,7 @@ struct Seeds {
   std::uint64_t network = 1;    // the simulator's delays and faults
 };
 
-// These are not settings. Session derives them from the roster, so they are equal on all peers.
+// These are not settings. ExchangeSession derives them from the roster, so they are equal on all peers.
 struct NetworkFacts {
   bool shares_hosts = false;       // see Roster
   std::uint32_t window_scale = 1;  // see window_scale() in buffer_plan.h

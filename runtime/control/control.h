@@ -1,8 +1,8 @@
 // The control plane: rendezvous, point-to-point messages and failure detection for the peers of a run.
 //
-// Each peer has one Control, owned by its Session. The Control listens on a TCP port, joins the run through
-// the address of any other peer, and exchanges transport addresses. Heartbeats, membership changes and
-// broadcasts then use an overlay with O(log N) connections per peer. See docs/control-plane.md.
+// Each peer has one Control, owned by its ExchangeSession. The Control listens on a TCP port, joins the run
+// through the address of any other peer, and exchanges transport addresses. Heartbeats, membership changes
+// and broadcasts then use an overlay with O(log N) connections per peer. See docs/control-plane.md.
 //
 // Incarnations: every rank starts as incarnation 1. In an elastic run, a rank that died or left can be
 // restarted, and rejoins as the next incarnation.
@@ -171,8 +171,8 @@ struct Death {
 
 std::string_view name(Death::Cause cause);
 
-// The interface that a Session uses. Control implements it over TCP, and the simulator in virtual time. See
-// Control for the semantics of each method.
+// The interface that an ExchangeSession uses. Control implements it over TCP, and the simulator in virtual
+// time. See Control for the semantics of each method.
 class ControlPlane {
  public:
   virtual ~ControlPlane() = default;

@@ -1,6 +1,6 @@
 // Checks that run before training. Each returns a human-readable problem description, or an empty result.
 //
-// Session::join() runs all of them.
+// ExchangeSession::join() runs all of them.
 #pragma once
 
 #include <chrono>

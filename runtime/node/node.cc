@@ -79,7 +79,7 @@ Vector Node::slice(Vector whole) const {
 }
 
 // Local rank 0 uses the run's rendezvous, and distributes the ports of the other local ranks.
-Result<std::unique_ptr<Session>> Node::connect(SessionOptions options, Layout slice) {
+Result<std::unique_ptr<ExchangeSession>> Node::connect(SessionOptions options, Layout slice) {
   if (SessionObserver* const observer = options.observer)
     members_->interrupted_by([observer] { return observer->interrupted(); });
   options.config_fields.push_back({"local rank", fmt::format("{} of {}", rank(), size())});
@@ -89,7 +89,7 @@ Result<std::unique_ptr<Session>> Node::connect(SessionOptions options, Layout sl
   }
   GOSSAMER_TRY_ASSIGN(const auto own_ports, members_->all_gather(std::to_string(port.number)));
   if (rank() == 0) {
-    GOSSAMER_TRY_ASSIGN(auto session, Session::join(std::move(options), std::move(slice)));
+    GOSSAMER_TRY_ASSIGN(auto session, ExchangeSession::join(std::move(options), std::move(slice)));
     GOSSAMER_TRY_ASSIGN(const std::string ports, share_slice_ports(session->group(), own_ports));
     GOSSAMER_TRY(members_->all_gather(ports));
     return session;
@@ -99,7 +99,7 @@ Result<std::unique_ptr<Session>> Node::connect(SessionOptions options, Layout sl
   std::string number;
   for (std::size_t i = 0; i <= rank(); ++i) ports >> number;
   options.rendezvous = options.rendezvous.substr(0, options.rendezvous.rfind(':') + 1) + number;
-  return Session::join(std::move(options), std::move(slice));
+  return ExchangeSession::join(std::move(options), std::move(slice));
 }
 
 Result<> Node::share(Vector whole) { return collectives_->share(whole.span(), whole.stream); }
@@ -109,21 +109,21 @@ Result<> Node::gather(Vector whole) {
   return collectives_->check();
 }
 
-Result<> Node::gradient(Session& session, Vector whole, double lr) {
+Result<> Node::gradient(ExchangeSession& session, Vector whole, double lr) {
   GOSSAMER_TRY(collectives_->average(whole.span(), whole.stream));
   if (!session.needs_gradients() && !session.in_exact_start()) return {};
   GOSSAMER_TRY(session.gradient(slice(whole), lr));
   return gather(whole);
 }
 
-Result<> Node::average(Session& session, Vector whole) {
+Result<> Node::average(ExchangeSession& session, Vector whole) {
   GOSSAMER_TRY(collectives_->average(whole.span(), whole.stream));
   // A short vector leaves the same local ranks of all nodes without a slice.
   if (const Vector part = slice(whole); part.size > 0) GOSSAMER_TRY(session.average(part, part));
   return gather(whole);
 }
 
-Result<> Node::broadcast(Session& session, std::span<std::byte> bytes, std::size_t root) {
+Result<> Node::broadcast(ExchangeSession& session, std::span<std::byte> bytes, std::size_t root) {
   const bool is_source = rank() == root % size();
   if (is_source) GOSSAMER_TRY(session.group().broadcast(bytes, static_cast<PeerId>(root / size())));
   GOSSAMER_TRY_ASSIGN(const auto gathered, members_->all_gather(is_source ? string_of(bytes) : ""));
@@ -135,7 +135,7 @@ Result<> Node::broadcast(Session& session, std::span<std::byte> bytes, std::size
   return {};
 }
 
-Result<> Node::barrier(Session& session) {
+Result<> Node::barrier(ExchangeSession& session) {
   GOSSAMER_TRY(session.group().barrier());
   GOSSAMER_TRY(members_->all_gather(""));
   return {};

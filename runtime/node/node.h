@@ -1,8 +1,8 @@
 // The processes of one node, which act as one peer. C++ front ends use this class where PyTorch scripts use
 // a process group; see docs/gpu.md.
 //
-// Every process holds the whole model and exchanges one slice of it, in a Session with the processes that
-// have the same local rank on the other nodes. The node averages its gradients before the optimizer, and
+// Every process holds the whole model and exchanges one slice of it, in an ExchangeSession with the processes
+// that have the same local rank on the other nodes. The node averages its gradients before the optimizer, and
 // gathers the slices after they have changed.
 //
 // All processes must make the same calls, and vectors must not have segments. Not thread-safe.
@@ -40,19 +40,19 @@ class Node {
   Vector slice(Vector whole) const;
 
   // Joins the session of this process's slice. The rank in `options` is that of the node.
-  Result<std::unique_ptr<Session>> connect(SessionOptions options, Layout slice);
+  Result<std::unique_ptr<ExchangeSession>> connect(SessionOptions options, Layout slice);
 
   // Copies the vector of local rank 0 to the other processes.
   Result<> share(Vector whole);
   // Fills in the slices of the other processes.
   Result<> gather(Vector whole);
 
-  // Like the methods of Session and Group, but over all processes of all nodes. They work in place, and
-  // `root` counts processes.
-  Result<> gradient(Session& session, Vector whole, double lr);
-  Result<> average(Session& session, Vector whole);
-  Result<> broadcast(Session& session, std::span<std::byte> bytes, std::size_t root);
-  Result<> barrier(Session& session);
+  // Like the methods of ExchangeSession and Group, but over all processes of all nodes. They work in place,
+  // and `root` counts processes.
+  Result<> gradient(ExchangeSession& session, Vector whole, double lr);
+  Result<> average(ExchangeSession& session, Vector whole);
+  Result<> broadcast(ExchangeSession& session, std::span<std::byte> bytes, std::size_t root);
+  Result<> barrier(ExchangeSession& session);
 
  private:
   Node() = default;

@@ -27,14 +27,14 @@ class AlgorithmState {
                  VectorExchange& exchange, Collectives& collectives)
       : options_(options), layout_(layout), data_(data), exchange_(exchange), collectives_(collectives) {}
 
-  // Whether the mixers are still as Session::start() left them.
+  // Whether the mixers are still as ExchangeSession::start() left them.
   bool is_initial() const { return initial_; }
   void mark_modified() { initial_ = false; }
 
   // Copies rank 0's model to all peers and initializes the mixers with it.
   Result<> broadcast_initial_model(PeerId root);
 
-  // See the Session methods of the same names.
+  // See the ExchangeSession methods of the same names.
   Result<> flush(double lr);
   Result<> save(PeerId rank, const Schedule& schedule, Writer& to);
   Result<Schedule> load(PeerId rank, Reader& from, const RestoreGraph& restore_graph);

@@ -1,10 +1,10 @@
 // Exchanges buckets while the backward pass is still running (overlap: layerwise).
 //
 // In a step in which active() is true, call gradient() as soon as each bucket's gradient is ready. If
-// Session::exchanges_gradients(), end the step with Session::gradient(). Otherwise update each bucket,
-// publish() it, and end the step with Session::exchange().
+// ExchangeSession::exchanges_gradients(), end the step with ExchangeSession::gradient(). Otherwise update
+// each bucket, publish() it, and end the step with ExchangeSession::exchange().
 //
-// A Session owns this object, and the rules of session.h for errors and threads apply here too.
+// An ExchangeSession owns this object, and the rules of session.h for errors and threads apply here too.
 #pragma once
 
 #include <map>
@@ -48,7 +48,7 @@ class BucketExchange {
   Result<> wait_bucket(std::size_t bucket, Vector range);
 
  private:
-  friend class Session;
+  friend class ExchangeSession;
 
   struct PartialGroup {
     float* begin = nullptr;  // start of the group in the caller's vector

@@ -22,7 +22,7 @@ class Collectives {
               const CallChecker& calls)
       : position_(position), data_(data), peers_(peers), wait_(wait), calls_(calls) {}
 
-  // See the Group and Session methods of the same names.
+  // See the Group and ExchangeSession methods of the same names.
   Result<> barrier();
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
   Result<std::vector<std::string>> all_gather(std::string_view bytes);

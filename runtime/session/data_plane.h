@@ -77,7 +77,7 @@ class DataPlane {
   Result<> check_memory_kind(Vector vector) const;
   Result<> check_vector(Vector vector, std::size_t size) const;
 
-  // The caller's model vector, as passed to the most recent Session call.
+  // The caller's model vector, as passed to the most recent ExchangeSession call.
   VectorView model() const { return model_; }
   void set_model(VectorView model) { model_ = model; }
 

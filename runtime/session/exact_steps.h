@@ -71,7 +71,7 @@ class ExactSteps {
   bool optimizers_agree() const { return common_steps_ == position_.step; }
   void set_optimizers_agree() { common_steps_ = position_.step; }
 
-  // See the Session methods of the same names.
+  // See the ExchangeSession methods of the same names.
   bool overlaps_gradient(std::size_t size) const;
   Result<> begin_gradient(VectorView layout);
   Result<> add_gradient(const Vector& part);

@@ -1,6 +1,6 @@
 // The peers of a run: their ranks, and messages and collectives on bytes between them.
 //
-// A Session owns its group, and the rules of session.h for errors and threads apply here too.
+// An ExchangeSession owns its group, and the rules of session.h for errors and threads apply here too.
 #pragma once
 
 #include <cstdint>
@@ -47,12 +47,12 @@ class Group {
   // The sequence number of the latest view. It increases whenever the membership changes.
   std::uint32_t view() const;
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
-  // before Session::start().
+  // before ExchangeSession::start().
   std::optional<PeerId> aggregator() const;
-  FormerRun former_run() const;  // call it before Session::abort()
+  FormerRun former_run() const;  // call it before ExchangeSession::abort()
 
-  // Collectives on host memory of any size, available until Session::leave(). All peers must make the same
-  // calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.
+  // Collectives on host memory of any size, available until ExchangeSession::leave(). All peers must make the
+  // same calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.
   //
   // In an elastic run, members must make each collective call after the same number of steps. It covers the
   // members that survive it. Until a joining peer has completed a step, its calls cover only itself. So do
@@ -101,13 +101,13 @@ class Group {
   // Makes another thread call `handler` about every 50 ms during training, so that this peer can answer
   // messages while its program computes or is blocked elsewhere. Simulations have no such thread. The handler
   // may call receive(), send() and the accessors of this class, and must stay valid as long as the session.
-  // Call it before Session::start().
+  // Call it before ExchangeSession::start().
   void serve_in_background(std::function<void()> handler);
   // Keeps the handler from running. The lock is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
 
  private:
-  friend class Session;
+  friend class ExchangeSession;
 
   // The slash separates application topics from the session's own.
   static std::string application_topic(std::string_view topic) { return "/" + std::string(topic); }

@@ -1,4 +1,4 @@
-// Measures the links of the data plane; see Session::measure_links().
+// Measures the links of the data plane; see ExchangeSession::measure_links().
 #pragma once
 
 #include <vector>

@@ -1,4 +1,4 @@
-# The Session API, through which a training loop communicates with other peers.
+# The ExchangeSession API, through which a training loop communicates with other peers.
 session_lib = static_library('gossamer_session',
   'agreement.cc', 'spill_buffer.cc', 'state_transfer.cc',
   'algorithm_state.cc', 'barrier.cc', 'bucket_exchange.cc', 'bucket_mixers.cc', 'bucket_tuner.cc',

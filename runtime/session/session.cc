@@ -56,7 +56,7 @@ Result<> check_momentum(std::span<const MomentumRange> ranges, std::size_t size)
 
 }  // namespace
 
-Session::Session(SessionOptions options, Layout layout, SessionWorld world)
+ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionWorld world)
     : options_(std::move(options)),
       layout_(std::move(layout)),
       world_(std::make_unique<SessionWorld>(std::move(world))),
@@ -78,16 +78,18 @@ Session::Session(SessionOptions options, Layout layout, SessionWorld world)
       group_(std::make_unique<Group>(*world_, position_, *messenger_, *peers_, *calls_, *wait_, *collectives_,
                                      *state_)) {}
 
-Session::~Session() { peers_->stop_background(); }
+ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
 
-Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout, SessionWorld world) {
+Result<std::unique_ptr<ExchangeSession>> ExchangeSession::join(SessionOptions options, Layout layout,
+                                                               SessionWorld world) {
   if (!world.stream) world.stream = std::make_unique<Stream>();
-  std::unique_ptr<Session> session(new Session(std::move(options), std::move(layout), std::move(world)));
+  std::unique_ptr<ExchangeSession> session(
+      new ExchangeSession(std::move(options), std::move(layout), std::move(world)));
   GOSSAMER_TRY(session->connect());
   return session;
 }
 
-Result<> Session::connect() {
+Result<> ExchangeSession::connect() {
   GOSSAMER_TRY(data_->configure());
   GOSSAMER_TRY(topology_->check_function());
   GOSSAMER_TRY(peers_->rendezvous());
@@ -108,35 +110,37 @@ Result<> Session::connect() {
   return {};
 }
 
-std::optional<PeerId> Session::server() const { return data_->traits().server; }
+std::optional<PeerId> ExchangeSession::server() const { return data_->traits().server; }
 
-bool Session::joining() const { return peers_->roster().started; }
+bool ExchangeSession::joining() const { return peers_->roster().started; }
 
-bool Session::exchanged() const { return exchanged_; }
+bool ExchangeSession::exchanged() const { return exchanged_; }
 
-const SynchronizationOptions& Session::schedule() const { return schedule_; }
+const SynchronizationOptions& ExchangeSession::schedule() const { return schedule_; }
 
-bool Session::in_exact_start() const { return exact_->active(); }
+bool ExchangeSession::in_exact_start() const { return exact_->active(); }
 
-bool Session::averages_exactly() const { return exact_->averages(); }
+bool ExchangeSession::averages_exactly() const { return exact_->averages(); }
 
-bool Session::compares_gradients() const { return exact_->active() && !exact_->optimizers_agree(); }
+bool ExchangeSession::compares_gradients() const { return exact_->active() && !exact_->optimizers_agree(); }
 
-void Session::applied_gradient(std::span<const float> magnitudes) {
+void ExchangeSession::applied_gradient(std::span<const float> magnitudes) {
   if (compares_gradients()) exact_->applied_gradient(magnitudes);
 }
 
-bool Session::next_step_exchanges() const {
+bool ExchangeSession::next_step_exchanges() const {
   return exact_->active() || (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
 }
 
-bool Session::exchanges_gradients() const { return data_->exchanges_gradients(); }
+bool ExchangeSession::exchanges_gradients() const { return data_->exchanges_gradients(); }
 
-bool Session::needs_gradients() const { return exchanges_gradients() || data_->traits().corrects_gradient; }
+bool ExchangeSession::needs_gradients() const {
+  return exchanges_gradients() || data_->traits().corrects_gradient;
+}
 
-Result<> Session::start(ModelState& state) { return start(state.model(), &state); }
+Result<> ExchangeSession::start(ModelState& state) { return start(state.model(), &state); }
 
-Result<> Session::start(std::span<float> model) {
+Result<> ExchangeSession::start(std::span<float> model) {
   if (peers_->is_elastic())
     return fail(Errc::invalid_argument,
                 "an elastic run transfers state to joining peers; pass a ModelState to start(), or use "
@@ -144,26 +148,26 @@ Result<> Session::start(std::span<float> model) {
   return start(model, nullptr);
 }
 
-bool Session::overlaps_gradient(std::size_t size) const {
+bool ExchangeSession::overlaps_gradient(std::size_t size) const {
   return position_.stage == SessionStage::training && exact_->averages() && exact_->overlaps_gradient(size);
 }
 
-Result<> Session::begin_gradient(VectorView layout) {
+Result<> ExchangeSession::begin_gradient(VectorView layout) {
   if (!overlaps_gradient(layout.size()))
     return fail(Errc::invalid_argument,
                 "begin_gradient() is not valid in this step; check overlaps_gradient()");
   return exact_->begin_gradient(layout);
 }
 
-Result<> Session::add_gradient(Vector part) {
+Result<> ExchangeSession::add_gradient(Vector part) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "add_gradient()"));
   GOSSAMER_TRY(data_->check_memory_kind(part));
   return exact_->add_gradient(part);
 }
 
-void Session::discard_gradient() { wait_->abort_incomplete_average(); }
+void ExchangeSession::discard_gradient() { wait_->abort_incomplete_average(); }
 
-Result<> Session::gradient(Vector gradient, double lr) {
+Result<> ExchangeSession::gradient(Vector gradient, double lr) {
   const auto turn = peers_->exclude_background();
   if (exchanges_gradients()) exchange_->count_reduction();
   if (exact_->averages()) return average_exact_gradient(gradient);
@@ -181,11 +185,11 @@ Result<> Session::gradient(Vector gradient, double lr) {
   return exchanges_gradients() ? exchange_->reduce_gradient(gradient.view(), lr) : Result<>();
 }
 
-bool Session::looks_ahead() const {
+bool ExchangeSession::looks_ahead() const {
   return options_.exchange.mixing.lookahead && schedule_.local_steps == 1 && !exact_->active();
 }
 
-Result<> Session::begin_update(Vector model, std::span<const MomentumRange> momentum) {
+Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRange> momentum) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("begin_update()", model));
   GOSSAMER_TRY(check_momentum(momentum, layout_.size()));
@@ -198,7 +202,7 @@ Result<> Session::begin_update(Vector model, std::span<const MomentumRange> mome
   return {};
 }
 
-Result<> Session::exchange(Vector model, double lr) {
+Result<> ExchangeSession::exchange(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "exchange()"));
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
@@ -238,20 +242,20 @@ Result<> Session::exchange(Vector model, double lr) {
   return offers ? exchange_->offer_model() : Result<>();
 }
 
-Result<> Session::check_model(Vector model) {
+Result<> ExchangeSession::check_model(Vector model) {
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
   return data_->check_update(model.view(), 0, true);
 }
 
-Result<> Session::accept_model(Vector model) {
+Result<> ExchangeSession::accept_model(Vector model) {
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
   return data_->accept_model(model.view(), position_.step > 0);
 }
 
-Result<> Session::set_local_steps(std::uint32_t steps) {
+Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "set_local_steps()"));
   if (steps == 0) return fail(Errc::invalid_argument, "the number of local steps must be at least 1");
   if (peers_->is_elastic())
@@ -268,7 +272,7 @@ Result<> Session::set_local_steps(std::uint32_t steps) {
   return {};
 }
 
-Result<> Session::set_topology(const TopologySpec& topology) {
+Result<> ExchangeSession::set_topology(const TopologySpec& topology) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "set_topology()"));
   if (layerwise_->in_step())
@@ -279,7 +283,7 @@ Result<> Session::set_topology(const TopologySpec& topology) {
   return topology_->restarts_mixers() ? state_->restart_on_new_graph() : Result<>();
 }
 
-Result<std::vector<LinkEstimate>> Session::measure_links() {
+Result<std::vector<LinkEstimate>> ExchangeSession::measure_links() {
   GOSSAMER_TRY(position_.require(SessionStage::training, "links()"));
   GOSSAMER_TRY(group_->require_fixed("measuring the links", Errc::invalid_argument));
   const CallChecker::Scope call(*calls_, "links()");
@@ -288,20 +292,20 @@ Result<std::vector<LinkEstimate>> Session::measure_links() {
   return probe_links(*world_, *data_, *peers_, *collectives_);
 }
 
-Result<> Session::poll() {
+Result<> ExchangeSession::poll() {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "poll()"));
   GOSSAMER_TRY(admit_former_members());
   return peers_->poll(true);
 }
 
-std::vector<PeerId> Session::state_requests() const {
+std::vector<PeerId> ExchangeSession::state_requests() const {
   const auto turn = peers_->exclude_background();
   const auto guard = data_->lock();
   return peers_->elastic()->state_requests();
 }
 
-Result<> Session::send_state(std::span<const PeerId> peers) {
+Result<> ExchangeSession::send_state(std::span<const PeerId> peers) {
   const auto turn = peers_->exclude_background();
   {
     const auto guard = data_->lock();
@@ -310,17 +314,17 @@ Result<> Session::send_state(std::span<const PeerId> peers) {
   return peers_->poll();
 }
 
-bool Session::view_is_changing() const {
+bool ExchangeSession::view_is_changing() const {
   const auto turn = peers_->exclude_background();
   return peers_->elastic()->changing();
 }
 
-ViewStart Session::admission() const {
+ViewStart ExchangeSession::admission() const {
   const auto turn = peers_->exclude_background();
   return peers_->elastic()->admission();
 }
 
-Result<> Session::finish(Vector model, double lr, bool* stopped) {
+Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("finish()", model));
   const StreamGuard stream(*data_, model);
@@ -349,7 +353,7 @@ Result<> Session::finish(Vector model, double lr, bool* stopped) {
   return {};
 }
 
-Result<> Session::average(Vector own, Vector mean) {
+Result<> ExchangeSession::average(Vector own, Vector mean) {
   const auto turn = peers_->exclude_background();
   if (position_.stage != SessionStage::finished)
     GOSSAMER_TRY(position_.require(SessionStage::training, "average()"));
@@ -368,7 +372,7 @@ Result<> Session::average(Vector own, Vector mean) {
   return {};
 }
 
-Result<> Session::average_statistic(Vector own, Vector mean) {
+Result<> ExchangeSession::average_statistic(Vector own, Vector mean) {
   const auto turn = peers_->exclude_background();
   if (position_.stage != SessionStage::training || !exact_->averages() || peers_->is_elastic())
     return average(own, mean);
@@ -380,7 +384,7 @@ Result<> Session::average_statistic(Vector own, Vector mean) {
   return exact_->average_statistic(own.span(), mean.span());
 }
 
-Result<> Session::flush(Vector model, double lr) {
+Result<> ExchangeSession::flush(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("flush()", model));
   const StreamGuard stream(*data_, model);
@@ -391,7 +395,7 @@ Result<> Session::flush(Vector model, double lr) {
   return group_->is_isolated(status) ? Result<>() : status;
 }
 
-Result<> Session::offer(Vector model) {
+Result<> ExchangeSession::offer(Vector model) {
   const auto turn = peers_->exclude_background();
   if (exact_->active() || !needs_snapshot()) return {};
   GOSSAMER_TRY(check_step_call("offer()", model));
@@ -401,7 +405,7 @@ Result<> Session::offer(Vector model) {
   return exchange_->offer_model();
 }
 
-Result<> Session::save(Vector model, double lr, Writer& to) {
+Result<> ExchangeSession::save(Vector model, double lr, Writer& to) {
   const auto turn = peers_->exclude_background();
   if (peers_->is_elastic()) return save_momentum(options_.exchange, layout_, *data_, to);
   GOSSAMER_TRY(check_step_call("save()", model));
@@ -418,7 +422,7 @@ Result<> Session::save(Vector model, double lr, Writer& to) {
   return {};
 }
 
-Result<> Session::load(Reader& from) {
+Result<> ExchangeSession::load(Reader& from) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "load()"));
   if (!state_->is_initial() || joining())
@@ -437,7 +441,7 @@ Result<> Session::load(Reader& from) {
   return {};
 }
 
-Result<> Session::reset_algorithm(Vector model, std::optional<std::uint64_t> step) {
+Result<> ExchangeSession::reset_algorithm(Vector model, std::optional<std::uint64_t> step) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("reset_algorithm()", model));
   if (!state_->is_initial() || joining())
@@ -457,7 +461,7 @@ Result<> Session::reset_algorithm(Vector model, std::optional<std::uint64_t> ste
   return {};
 }
 
-SessionStats Session::stats() const {
+SessionStats ExchangeSession::stats() const {
   SessionStats stats = data_->stats();
   const Messenger::Bytes samples = messenger_->bytes(Group::application_topic(kTrainingTopic));
   stats.bytes_sent += samples.sent;
@@ -472,7 +476,7 @@ SessionStats Session::stats() const {
   return stats;
 }
 
-Result<> Session::leave() {
+Result<> ExchangeSession::leave() {
   const auto turn = peers_->exclude_background();
   if (position_.stage != SessionStage::training || saved_step_ != position_.step)
     GOSSAMER_TRY(position_.require(SessionStage::finished, "leave()"));
@@ -489,12 +493,12 @@ Result<> Session::leave() {
   return left || left.error().code == Errc::timed_out ? Result<>() : left;
 }
 
-void Session::abort(const Error& error) {
+void ExchangeSession::abort(const Error& error) {
   const auto turn = peers_->exclude_background();
   if (std::exchange(position_.stage, SessionStage::left) != SessionStage::left) peers_->abort(error);
 }
 
-Result<> Session::allocate() {
+Result<> ExchangeSession::allocate() {
   const MemoryCheck memory(options_, *world_, data_->topology(), layout_, peers_->roster());
   return memory.allocate([this]() -> Result<> {
     GOSSAMER_TRY(data_->open(layout_, peers_->roster()));
@@ -505,29 +509,29 @@ Result<> Session::allocate() {
 
 // Whether rounds run on the GPU during later steps. A StreamGuard would queue the rest of such a round
 // behind the caller's kernels, so a step creates one only when it is ready to start the next round.
-bool Session::overlaps_on_device() const {
+bool ExchangeSession::overlaps_on_device() const {
   return data_->stream().kind() != MemoryKind::host &&
          (options_.exchange.overlap == Overlap::delayed || is_free_running(options_.exchange));
 }
 
-bool Session::needs_snapshot() const {
+bool ExchangeSession::needs_snapshot() const {
   return data_->traits().asynchronous && data_->lock()->needs_snapshot();
 }
 
 // Waits until the other peers have confirmed this peer's choices, and fails if they made other ones.
-Result<> Session::confirm(ChoiceChecker& choices) {
+Result<> ExchangeSession::confirm(ChoiceChecker& choices) {
   choices.flush();
   GOSSAMER_TRY(calls_->check());
   return wait_->for_control([&] { return choices.confirmed(); });
 }
 
-Result<> Session::check_step_call(std::string_view call, Vector vector) const {
+Result<> ExchangeSession::check_step_call(std::string_view call, Vector vector) const {
   GOSSAMER_TRY(position_.require(SessionStage::training, call));
   GOSSAMER_TRY(layerwise_->require_none_pending());
   return data_->check_vector(vector, layout_.size());
 }
 
-Result<> Session::start(Vector model, ModelState* state) {
+Result<> ExchangeSession::start(Vector model, ModelState* state) {
   GOSSAMER_TRY(position_.require(SessionStage::joined, "start()"));
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
@@ -546,7 +550,7 @@ Result<> Session::start(Vector model, ModelState* state) {
 }
 
 // The state is not sent before there is a quorum, so that the others can still form the run if this fails.
-Result<> Session::wait_for_former_members() {
+Result<> ExchangeSession::wait_for_former_members() {
   const std::vector<PeerId>& members = options_.former_run->members;
   const auto is_back = [this](PeerId peer) { return group_->alive(peer); };
   const TimeoutOptions& timeouts = options_.exchange.timeouts;
@@ -562,7 +566,7 @@ Result<> Session::wait_for_former_members() {
 
 // Keeps the peer that has formed the run again from training or finishing alone. It stops waiting once it
 // sends nothing, because a late peer may have asked a member that is blocked by this one.
-Result<> Session::admit_former_members() {
+Result<> ExchangeSession::admit_former_members() {
   if (!std::exchange(awaits_former_members_, false) || options_.slice) return {};  // a node waits as a whole
   ProgressTimeout timeout(*world_->clock, options_.exchange.timeouts.stall);
   Result<> status;
@@ -575,7 +579,7 @@ Result<> Session::admit_former_members() {
   return status;
 }
 
-Result<> Session::wait_for_admission() {
+Result<> ExchangeSession::wait_for_admission() {
   Elastic& elastic = *peers_->elastic();
   const TimeoutOptions& timeouts = options_.exchange.timeouts;
   const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
@@ -605,7 +609,7 @@ Result<> Session::wait_for_admission() {
 
 // The members wait for a node whose leader they have admitted. If this session cannot admit it too, as after
 // its last step, it must leave soon. A view takes at most as long as the eviction of a silent member.
-Result<> Session::apply_with_node() {
+Result<> ExchangeSession::apply_with_node() {
   Elastic& elastic = *peers_->elastic();
   GOSSAMER_TRY_ASSIGN(const ViewStart earliest, options_.slice->agree_on_start(elastic.state_step()));
   {
@@ -622,7 +626,7 @@ Result<> Session::apply_with_node() {
   return fail(Errc::evicted, "the running nodes did not admit all processes of this node");
 }
 
-Result<> Session::average_exact_gradient(Vector gradient) {
+Result<> ExchangeSession::average_exact_gradient(Vector gradient) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "gradient()"));
   GOSSAMER_TRY(data_->check_memory_kind(gradient));
   const StreamGuard stream(*data_, gradient);
@@ -632,7 +636,7 @@ Result<> Session::average_exact_gradient(Vector gradient) {
   return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
 }
 
-Result<> Session::end_exact_step(Vector model) {
+Result<> ExchangeSession::end_exact_step(Vector model) {
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
   exchanged_ = false;
@@ -646,7 +650,7 @@ Result<> Session::end_exact_step(Vector model) {
 // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The
 // barrier yields the last round of any peer, so the result does not depend on timing. An asynchronous
 // peer only replies, because its neighbours may stop doing so once the barrier is released.
-Result<> Session::serve_remaining_rounds(double lr) {
+Result<> ExchangeSession::serve_remaining_rounds(double lr) {
   const bool asynchronous = data_->traits().asynchronous;
   Barrier& barrier = peers_->barrier();
   barrier.reach(asynchronous ? 0 : data_->stats().next_round);
@@ -675,7 +679,7 @@ Result<> Session::serve_remaining_rounds(double lr) {
 }
 
 // The fabric knows which transports it uses only after the first round.
-void Session::log_transport() {
+void ExchangeSession::log_transport() {
   const LockedEngine engine = data_->lock();
   if (engine->rounds_closed() + exact_->all_reduce_rounds() == 0) return;
   logs_transport_ = false;

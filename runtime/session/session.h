@@ -1,6 +1,7 @@
 // The communication API of one peer, for programs that have their own training loop.
 //
-//   auto session = Session::join({.exchange = exchange, .rank = 2, .rendezvous = "host:port"}, layout);
+//   auto session = ExchangeSession::join({.exchange = exchange, .rank = 2, .rendezvous = "host:port"},
+//   layout);
 //   (*session)->start(state);              // broadcasts rank 0's model
 //   for (...) {
 //     ...                                  // compute the local gradient
@@ -60,20 +61,21 @@ class ExactSteps;
 class VectorExchange;
 struct SessionWorld;  // runtime/session/world.h
 
-class Session {
+class ExchangeSession {
  public:
   // Blocks until all peers have joined, or until a running elastic job accepts this peer.
-  static Result<std::unique_ptr<Session>> join(SessionOptions options, Layout layout);
+  static Result<std::unique_ptr<ExchangeSession>> join(SessionOptions options, Layout layout);
   // Call instead of join() after a start-up failure, so that the other peers fail immediately with the
   // reason. Blocks for a few seconds at most. join() reports its own errors in the same way.
   static void decline(const SessionOptions& options, const Error& error,
                       const std::function<bool()>& interrupted = {});
   // Joins with injected dependencies, for the simulator and tests.
-  static Result<std::unique_ptr<Session>> join(SessionOptions options, Layout layout, SessionWorld world);
+  static Result<std::unique_ptr<ExchangeSession>> join(SessionOptions options, Layout layout,
+                                                       SessionWorld world);
   // Without a prior leave(), the other peers treat this as a failure.
-  ~Session();
-  Session(const Session&) = delete;
-  Session& operator=(const Session&) = delete;
+  ~ExchangeSession();
+  ExchangeSession(const ExchangeSession&) = delete;
+  ExchangeSession& operator=(const ExchangeSession&) = delete;
 
   // The ranks, messages and byte collectives of the run. It lives as long as the session.
   Group& group() const { return *group_; }
@@ -216,7 +218,7 @@ class Session {
   void abort(const Error& error);
 
  private:
-  Session(SessionOptions options, Layout layout, SessionWorld world);
+  ExchangeSession(SessionOptions options, Layout layout, SessionWorld world);
 
   Result<> connect();
   Result<> allocate();

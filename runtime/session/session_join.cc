@@ -425,20 +425,20 @@ Result<SessionWorld> open_world(const SessionOptions& options, const Layout& lay
   auto world = make_world(options, layout, std::move(key));
   if (!world) {
     const auto interrupted = [&] { return options.observer && options.observer->interrupted(); };
-    Session::decline(options, world.error(), interrupted);
+    ExchangeSession::decline(options, world.error(), interrupted);
     return Failure(world.error());
   }
   if (options.exchange.check_memory) world->memory_limits = host_memory_limits();
   return world;
 }
 
-Result<std::unique_ptr<Session>> Session::join(SessionOptions options, Layout layout) {
+Result<std::unique_ptr<ExchangeSession>> ExchangeSession::join(SessionOptions options, Layout layout) {
   GOSSAMER_TRY_ASSIGN(SessionWorld world, open_world(options, layout));
   return join(std::move(options), std::move(layout), std::move(world));
 }
 
-void Session::decline(const SessionOptions& options, const Error& error,
-                      const std::function<bool()>& interrupted) {
+void ExchangeSession::decline(const SessionOptions& options, const Error& error,
+                              const std::function<bool()>& interrupted) {
   if (options.exchange.topology.peers < 2 || options.rendezvous.empty() || options.hub) return;
   Log& log = log_of(options);
   auto key = key_for(options);

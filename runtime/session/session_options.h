@@ -1,4 +1,5 @@
-// What a Session (session.h) takes from its caller and reports to it: options, callbacks and statistics.
+// What an ExchangeSession (session.h) takes from its caller and reports to it: options, callbacks and
+// statistics.
 #pragma once
 
 #include <cstdint>
@@ -63,7 +64,7 @@ struct Event {
   std::string host = {};  // for `returned`: the peer's host, which may have changed
 };
 
-// Callbacks run on the thread that is inside a Session call.
+// Callbacks run on the thread that is inside an ExchangeSession call.
 class SessionObserver {
  public:
   virtual ~SessionObserver() = default;
@@ -91,7 +92,7 @@ struct ViewStart {
 };
 
 // For a session that exchanges one slice of a node in an elastic run; see peer/node_membership.h. It sends
-// its state only in Session::send_state().
+// its state only in ExchangeSession::send_state().
 struct SliceOptions {
   // Whether the views of this session decide when nodes enter. They then leave the other sessions one step.
   bool leads = false;
@@ -120,7 +121,8 @@ struct SessionOptions {
   std::optional<FormerRun> former_run;
   WatchdogOptions watchdog;
   // Used if exchange.topology has the family "function". Called once per round and hop, in order, from inside
-  // a Session call. If the peers' results differ, a later call fails, at the latest save() or finish().
+  // an ExchangeSession call. If the peers' results differ, a later call fails, at the latest save() or
+  // finish().
   TopologyFunction topology_function;
   // The CUDA device that holds all vectors. Default: host memory.
   std::optional<int> device;

@@ -1,5 +1,5 @@
 // Changes a session's graph during a run: for every round (SessionOptions::topology_function), or on request
-// (Session::set_topology()).
+// (ExchangeSession::set_topology()).
 #pragma once
 
 #include <memory>
@@ -23,7 +23,7 @@ class TopologyUpdater {
 
   // Whether the mixers keep state for the edges of one graph, and so must start again on another.
   bool restarts_mixers() const;
-  // Collective. See Session::set_topology(). The caller restarts the mixers.
+  // Collective. See ExchangeSession::set_topology(). The caller restarts the mixers.
   Result<> set(const TopologySpec& spec);
   // For checkpoints: the last argument of set() as a topology file, or an empty string.
   const std::string& saved() const { return saved_; }

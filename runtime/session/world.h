@@ -1,5 +1,5 @@
-// Injectable dependencies of a Session: clock, fabric and control plane. Session::join() creates the real
-// ones; the simulator and tests supply their own.
+// Injectable dependencies of an ExchangeSession: clock, fabric and control plane. ExchangeSession::join()
+// creates the real ones; the simulator and tests supply their own.
 #pragma once
 
 #include <functional>
@@ -47,8 +47,8 @@ struct SessionWorld {
 
 struct SessionOptions;
 
-// Creates the real dependencies for Session::join(), without waiting for other peers. Reports a failure to
-// them with Session::decline().
+// Creates the real dependencies for ExchangeSession::join(), without waiting for other peers. Reports a
+// failure to them with ExchangeSession::decline().
 Result<SessionWorld> open_world(const SessionOptions& options, const Layout& layout);
 
 }  // namespace gossamer

@@ -25,7 +25,7 @@ int inject(NvtxGetExportTableFunc_t export_table) {
 }
 
 TEST(CudaProfiler, SeesSessionCalls) {
-  must_run(exchange_of("d-psgd", "complete", 2), 8, [](Session& session) -> Result<> {
+  must_run(exchange_of("d-psgd", "complete", 2), 8, [](ExchangeSession& session) -> Result<> {
     std::vector<float> model(8);
     ModelAt state{std::span(model)};
     GOSSAMER_TRY(session.start(state));

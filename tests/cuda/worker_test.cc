@@ -279,7 +279,7 @@ INSTANTIATE_TEST_SUITE_P(
 // The engine thread waits for the GPU. If it held the session's lock meanwhile, this test would time out.
 TEST(OverlappedStep, ReturnsWhileGpuIsBusy) {
   run_job({.settings = {{"overlap", "delayed"}}}, "staged", [](Trainer& trainer) -> Result<> {
-    Session& session = trainer.worker.session();
+    ExchangeSession& session = trainer.worker.session();
     GOSSAMER_TRY(session.group().wait([&] { return session.stats().rounds == kWarmupSteps; }));
     fake_cuda::set_stalled(trainer.handle);
     GOSSAMER_TRY(trainer.train(1));
@@ -307,7 +307,7 @@ TEST(OverlappedStep, RoundDoesNotWaitForNextStep) {
 TEST(OverlappedStep, RoundDoesNotWaitForLocalSteps) {
   const Job job{.settings = {{"overlap", "delayed"}, {"synchronization.local_steps", "4"}}};
   run_job(job, "staged", [](Trainer& trainer) -> Result<> {
-    Session& session = trainer.worker.session();
+    ExchangeSession& session = trainer.worker.session();
     const Vector model = trainer.model();
     fake_cuda::set_stalled(trainer.handle);
     for (int step = 0; step < 3; ++step) GOSSAMER_TRY(session.exchange(model, 0.1));

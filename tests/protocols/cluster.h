@@ -74,7 +74,7 @@ class Cluster final : private sim::Simulation {
     Process(Cluster& cluster, sim::Peer& peer) : cluster_(cluster), peer_(peer) {}
 
     PeerId rank() const { return peer_.id; }
-    Session& session() const { return *session_; }
+    ExchangeSession& session() const { return *session_; }
     const Clock& clock() const { return *peer_.clock; }
     Time now() const { return cluster_.queue_.now(); }  // common to all peers
 
@@ -99,7 +99,7 @@ class Cluster final : private sim::Simulation {
       return session_->poll();
     }
 
-    // Keeps calling `poll` until all peers have left their loops, as Session::finish() would.
+    // Keeps calling `poll` until all peers have left their loops, as ExchangeSession::finish() would.
     Result<> finish() {
       finished_ = true;
       return session_->group().wait([this] {
@@ -125,7 +125,7 @@ class Cluster final : private sim::Simulation {
     Cluster& cluster_;
     sim::Peer& peer_;
     std::vector<float> model_ = std::vector<float>(4);
-    std::unique_ptr<Session> session_;
+    std::unique_ptr<ExchangeSession> session_;
     std::uint64_t barriers_ = 0;
     bool finished_ = false;
   };

@@ -72,7 +72,7 @@ inline std::vector<std::vector<float>> train_over_loopback(RunConfig run) {
       const auto done =
           peer.run({.rank = id, .rendezvous = "127.0.0.1:" + std::to_string(port->number), .hub = hub},
                    [](SessionOptions options, Layout layout) {
-                     return Session::join(std::move(options), std::move(layout));
+                     return ExchangeSession::join(std::move(options), std::move(layout));
                    });
       EXPECT_TRUE(done) << done.error().message;
       models[id].assign(peer.local_model().begin(), peer.local_model().end());

@@ -263,7 +263,7 @@ TEST(Node, MatchesKroneckerMixing) {
     options.rank = static_cast<PeerId>(node);
     options.rendezvous = "127.0.0.1:" + std::to_string(ports[rank]->number);
     options.device = 0;
-    GOSSAMER_TRY_ASSIGN(const auto session, Session::join(options, Layout::flat(kSlice)));
+    GOSSAMER_TRY_ASSIGN(const auto session, ExchangeSession::join(options, Layout::flat(kSlice)));
     DeviceStream& stream = member->stream;
     Buffer<float> model(&stream, kFloats), gradient(&stream, kFloats), target(&stream, kFloats);
     std::vector<float> values(kFloats);

@@ -20,7 +20,7 @@ std::string pattern(std::size_t size, std::size_t seed) {
 
 // Runs `body` before start(), between steps and after finish().
 void run_in_every_stage(const testing_support::Body& body) {
-  must_run(exchange_of("d-psgd", "ring", 4), 2, [&](Session& session) -> Result<> {
+  must_run(exchange_of("d-psgd", "ring", 4), 2, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(2);
     GOSSAMER_TRY(body(session));
     GOSSAMER_TRY(session.start(model));
@@ -35,7 +35,7 @@ void run_in_every_stage(const testing_support::Body& body) {
 TEST(Collectives, BarrierWaitsForAllPeers) {
   std::atomic<int> arrived = 0;
   std::vector<int> passed(4);
-  run_in_every_stage([&](Session& session) -> Result<> {
+  run_in_every_stage([&](ExchangeSession& session) -> Result<> {
     for (int i = 0; i < 10; ++i) {
       ++arrived;
       GOSSAMER_TRY(session.group().barrier());
@@ -48,7 +48,7 @@ TEST(Collectives, BarrierWaitsForAllPeers) {
 TEST(Collectives, BroadcastsAnySize) {
   for (const std::size_t size : {0, 1, 1 << 20, (9 << 20) + 3}) {
     const std::string expected = pattern(size, 1);
-    run_in_every_stage([&](Session& session) -> Result<> {
+    run_in_every_stage([&](ExchangeSession& session) -> Result<> {
       // Peer 1 already has the data, so the chain skips it.
       std::string bytes =
           session.group().rank() == 1 || session.group().rank() == 2 ? expected : std::string(size, '\0');
@@ -61,7 +61,7 @@ TEST(Collectives, BroadcastsAnySize) {
 
 TEST(Collectives, GathersDifferentSizes) {
   const std::vector<std::string> inputs = {pattern(5, 0), pattern(1'500'000, 1), "", pattern(20'000, 3)};
-  run_in_every_stage([&](Session& session) -> Result<> {
+  run_in_every_stage([&](ExchangeSession& session) -> Result<> {
     GOSSAMER_TRY_ASSIGN(const auto gathered, session.group().all_gather(inputs[session.group().rank()]));
     EXPECT_TRUE(gathered == inputs);
     return {};
@@ -83,7 +83,7 @@ TEST(Collectives, BroadcastsWhileRoundsAreOpen) {
     }
     const auto train = [&](bool broadcasts) {
       std::vector<std::vector<float>> models(5, std::vector<float>(kFloats));
-      must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+      must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
         std::vector<float>& model = models[session.group().rank()];
         GOSSAMER_TRY(session.start(model));
         for (PeerId step = 0; step < 7; ++step) {
@@ -121,7 +121,7 @@ TEST(Collectives, ElasticBroadcastReportsFailureOfRoot) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.membership.mode = MembershipMode::elastic;
   exchange.buffer_mib = 1. / 128;  // thousands of slices
-  const auto body = [&](Session& session) -> Result<> {
+  const auto body = [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(2);
     testing_support::ModelAt state{std::span(model)};
     GOSSAMER_TRY(session.start(state));
@@ -145,7 +145,7 @@ TEST(Collectives, MismatchedCallsFailOnAllPeers) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.timeouts.stall = std::chrono::milliseconds(20);
   for (const std::string mismatch : {"size", "root", "barrier", "average", "step", "finish", "leave"}) {
-    const auto results = run_peers(exchange, 2, [&](Session& session) -> Result<> {
+    const auto results = run_peers(exchange, 2, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(2);
       const std::string action = session.group().rank() == 1 ? mismatch : "";
       std::vector<std::byte> bytes(action == "size" ? 9 : 8);
@@ -175,7 +175,7 @@ TEST(Collectives, ElasticBroadcastSurvivesRelayFailure) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.membership.mode = MembershipMode::elastic;
   const auto results = run_peers(exchange, kFloats,
-                                 [&](Session& session) -> Result<> {
+                                 [&](ExchangeSession& session) -> Result<> {
                                    std::vector<float> model(kFloats, session.group().rank() == 0 ? 7 : 0);
                                    if (session.group().rank() == 1) watched = model.data();
                                    testing_support::ModelAt state{std::span(model)};
@@ -195,7 +195,7 @@ TEST(Collectives, LargeRunsUseTrees) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 34);
   exchange.timeouts.heartbeat = exchange.timeouts.stall =
       std::chrono::minutes(5);  // the peers share few cores
-  must_run(exchange, 1000, [](Session& session) -> Result<> {
+  must_run(exchange, 1000, [](ExchangeSession& session) -> Result<> {
     std::vector<float> model(1000, static_cast<float>(session.group().rank() + 1));
     testing_support::ModelAt state{std::span(model)};
     GOSSAMER_TRY(session.start(state));  // broadcasts rank 0's model

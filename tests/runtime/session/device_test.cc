@@ -37,7 +37,7 @@ Models train(const Run& run, bool on_device) {
   Models models(4);
   must_run(
       exchange, kFloats,
-      [&](Session& session) -> Result<> {
+      [&](ExchangeSession& session) -> Result<> {
         // The training loop has its own stream, as in PyTorch.
         std::unique_ptr<Stream> stream = std::make_unique<Stream>();
         void* handle = nullptr;
@@ -114,7 +114,7 @@ TEST(SessionOnADevice, ReportsOutOfMemory) {
   SessionOptions options;
   options.device = 0;
   const auto results = run_peers(
-      exchange_of("choco-sgd", "ring", 2), 100'000'000, [](Session&) { return Result<>(); }, options);
+      exchange_of("choco-sgd", "ring", 2), 100'000'000, [](ExchangeSession&) { return Result<>(); }, options);
   for (const auto& result : results) {
     ASSERT_FALSE(result);
     EXPECT_NE(result.error().message.find("out of memory"), std::string::npos) << result.error().message;
@@ -126,7 +126,7 @@ TEST(SessionOnADevice, RejectsVectorsInHostMemory) {
   options.device = 0;
   must_run(
       exchange_of("d-psgd", "ring", 2), 8,
-      [](Session& session) -> Result<> {
+      [](ExchangeSession& session) -> Result<> {
         std::vector<float> model(8);
         const auto started = session.start(model);
         EXPECT_FALSE(started);

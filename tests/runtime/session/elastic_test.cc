@@ -34,7 +34,7 @@ struct ElasticPeer final : ModelState, SessionObserver {
   std::string extra;
   std::uint64_t steps = 0;
   std::optional<int> polls_left;
-  std::unique_ptr<Session> session;
+  std::unique_ptr<ExchangeSession> session;
 };
 
 class ElasticSession : public ::testing::Test {
@@ -67,7 +67,7 @@ class ElasticSession : public ::testing::Test {
     ElasticPeer peer;
     peer.weights.resize(size_);
     options.observer = &peer;
-    GOSSAMER_TRY_ASSIGN(peer.session, Session::join(options, Layout::flat(size_)));
+    GOSSAMER_TRY_ASSIGN(peer.session, ExchangeSession::join(options, Layout::flat(size_)));
     GOSSAMER_TRY(peer.session->start(peer));
     options.former_run = peer.session->group().former_run();
     options.former_run->progress = 0;  // the state is lost
@@ -90,7 +90,7 @@ TEST_F(ElasticSession, CollectivesSurviveFailuresAndJoins) {
     int failures = 0;
     std::vector<std::pair<float, std::string>> results[kPeers];
     run([&](ElasticPeer& peer) -> Result<> {
-      Session& session = *peer.session;
+      ExchangeSession& session = *peer.session;
       const PeerId rank = session.group().rank();
       for (;;) {
         GOSSAMER_TRY(peer.train());
@@ -127,7 +127,7 @@ TEST_F(ElasticSession, JoinerContinuesLocalStepsWithFullState) {
   std::atomic<int> trained = 0;
   std::atomic<bool> joined = false;
   run([&](ElasticPeer& peer) -> Result<> {
-    Session& session = *peer.session;
+    ExchangeSession& session = *peer.session;
     if (session.joining()) {
       EXPECT_EQ(peer.steps, 3u);
       EXPECT_TRUE(peer.weights == weights && peer.extra == extra);
@@ -154,7 +154,7 @@ TEST_F(ElasticSession, StateIsSentWhileMembersCompute) {
   exchange_.buffer_mib = 1. / 16;  // the state fills the window many times
   std::atomic<bool> joined = false;
   run([&](ElasticPeer& peer) -> Result<> {
-    Session& session = *peer.session;
+    ExchangeSession& session = *peer.session;
     if (session.joining()) {
       EXPECT_TRUE(peer.weights == std::vector<float>(size_, 3));
       EXPECT_LT(session.stats().bytes_received, size_) << "the state is not training traffic";
@@ -179,7 +179,7 @@ TEST_F(ElasticSession, ViewsChangeWhileAMemberIsInAStep) {
       exchange_.overlap = overlap;
       std::atomic<bool> in_step = false, removed = false, joined = false;
       run([&](ElasticPeer& peer) -> Result<> {
-        Session& session = *peer.session;
+        ExchangeSession& session = *peer.session;
         Group& group = session.group();
         if (session.joining()) {
           joined = true;
@@ -212,7 +212,7 @@ TEST(ElasticCollectives, RejectCallsAtDifferentSteps) {
   exchange.membership.mode = MembershipMode::elastic;
   exchange.synchronization.local_steps = 10;
   exchange.timeouts.stall = std::chrono::milliseconds(20);
-  const auto results = testing_support::run_peers(exchange, 2, [](Session& session) -> Result<> {
+  const auto results = testing_support::run_peers(exchange, 2, [](ExchangeSession& session) -> Result<> {
     std::vector<float> model(2);
     testing_support::ModelAt state{std::span(model)};
     GOSSAMER_TRY(session.start(state));

@@ -39,7 +39,7 @@ TEST(OnAGpu, TimesOneGibExchange) {
     ExchangeOptions exchange = exchange_of("d-psgd", "ring", 2);
     exchange.overlap = overlap;
     must_run(exchange, kFloats,
-             [&](Session& session) -> Result<> {
+             [&](ExchangeSession& session) -> Result<> {
                const SteadyClock clock;
                GOSSAMER_TRY_ASSIGN(const auto stream, make_cuda_stream(0));
                void* const handle = handle_of(*stream);

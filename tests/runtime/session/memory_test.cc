@@ -47,7 +47,7 @@ TEST(SessionMemory, BroadcastsInitialModelInSlices) {
   for (const Overlap overlap : {Overlap::none, Overlap::delayed}) {
     ExchangeOptions exchange = chunked("d-psgd", "star");  // the chain is not part of this graph
     exchange.overlap = overlap;
-    must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+    must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model = session.group().rank() == 0 ? expected : std::vector<float>(kFloats);
       GOSSAMER_TRY(session.start(model));
       EXPECT_TRUE(model == expected);
@@ -69,7 +69,7 @@ TEST(SessionMemory, TrainingAllocatesNoVectors) {
   cases.back().mixing.options["hops"] = 2.0;
   cases.emplace_back(chunked("choco-sgd")).compression = {.codec = CodecId::top_k, .ratio = 0.1};
   for (const ExchangeOptions& exchange : cases)
-    must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+    must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(kFloats), gradient(kFloats);
       EXPECT_GT(std::exchange(vector_allocations, 0), 0u);
       GOSSAMER_TRY(session.start(model));
@@ -87,7 +87,7 @@ TEST(SessionMemory, ResetsAlgorithmWithoutCopyingModel) {
   ExchangeOptions exchange = chunked("d-psgd", "complete");
   exchange.outer.lr = 0.5;
   exchange.synchronization.average_every = 1;
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(kFloats);
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(session.exchange(std::span(model), 0));
@@ -111,7 +111,8 @@ TEST(SessionMemory, RejectsConfigThatCannotFit) {
   // top-k is not chunked, so without the check the first allocation fails instead of filling the host.
   ExchangeOptions exchange = testing_support::exchange_of("choco-sgd", "one-peer-exponential", 4);
   exchange.compression = {.codec = CodecId::top_k, .ratio = 0.01};
-  for (const auto& result : run_peers(exchange, std::size_t{1} << 40, [](Session&) { return Result<>(); })) {
+  for (const auto& result :
+       run_peers(exchange, std::size_t{1} << 40, [](ExchangeSession&) { return Result<>(); })) {
     ASSERT_FALSE(result);
     EXPECT_THAT(result.error().message,
                 testing::AllOf(HasSubstr("out of memory: this host has"), HasSubstr("for 4 processes"),
@@ -119,7 +120,8 @@ TEST(SessionMemory, RejectsConfigThatCannotFit) {
   }
 
   exchange.check_memory = false;
-  for (const auto& result : run_peers(exchange, std::size_t{1} << 40, [](Session&) { return Result<>(); })) {
+  for (const auto& result :
+       run_peers(exchange, std::size_t{1} << 40, [](ExchangeSession&) { return Result<>(); })) {
     ASSERT_FALSE(result);
     EXPECT_THAT(result.error().message, HasSubstr("out of memory: an allocation failed"));
   }

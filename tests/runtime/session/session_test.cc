@@ -35,7 +35,7 @@ struct Loop {
 std::vector<std::vector<float>> train(const ExchangeOptions& exchange, std::size_t dimension,
                                       const Loop& loop) {
   std::vector<std::vector<float>> models(exchange.topology.peers);
-  const auto body = [&](Session& session) -> Result<> {
+  const auto body = [&](ExchangeSession& session) -> Result<> {
     std::vector<float> memory(dimension), gradient(dimension);
     std::span<float> model = memory;
     GOSSAMER_TRY(session.start(model));
@@ -130,7 +130,7 @@ TEST(Session, LocalStepsExchangeEveryHSteps) {
 TEST(Session, LocalStepsMayChange) {
   ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
   exchange.synchronization.local_steps = 3;
-  must_run(exchange, 2, [](Session& session) -> Result<> {
+  must_run(exchange, 2, [](ExchangeSession& session) -> Result<> {
     std::vector<float> model(2);
     EXPECT_EQ(session.set_local_steps(2).error().code, Errc::invalid_argument) << "before start()";
     GOSSAMER_TRY(session.start(model));
@@ -146,7 +146,7 @@ TEST(Session, LocalStepsMayChange) {
     GOSSAMER_TRY(session.finish(std::span(model), kLr));
     return session.leave();
   });
-  must_run(exchange_of("all-reduce", "ring", 2), 2, [](Session& session) -> Result<> {
+  must_run(exchange_of("all-reduce", "ring", 2), 2, [](ExchangeSession& session) -> Result<> {
     std::vector<float> model(2);
     GOSSAMER_TRY(session.start(model));
     EXPECT_FALSE(session.set_local_steps(2)) << "gradients are exchanged in every step";
@@ -237,7 +237,7 @@ TEST(Session, SupportsUnevenStepCounts) {
     ExchangeOptions exchange = exchange_of(algorithm, "ring", 4);
     if (std::string(algorithm) == "ad-psgd") exchange.synchronization.mode = Synchronization::async;
     std::vector<Round> rounds(4);
-    must_run(exchange, d, [&](Session& session) -> Result<> {
+    must_run(exchange, d, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(d), gradient(d);
       GOSSAMER_TRY(session.start(model));
       for (PeerId step = 0; step < 3 + 4 * session.group().rank(); ++step) {
@@ -258,7 +258,7 @@ TEST(Session, SupportsUnevenStepCounts) {
 
 TEST(Session, StartBroadcastsModel) {
   constexpr std::size_t kFloats = 3'000'000;  // several chunks
-  must_run(exchange_of("d-psgd", "ring", 3), kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange_of("d-psgd", "ring", 3), kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(kFloats);
     for (std::size_t i = 0; i < kFloats; ++i)
       model[i] = static_cast<float>(session.group().rank() + i % 1000);
@@ -273,7 +273,7 @@ TEST(Session, StartBroadcastsModel) {
 
 TEST(Session, AveragesBetweenSteps) {
   for (const char* algorithm : {"d-psgd", "choco-sgd", "all-reduce"})
-    must_run(exchange_of(algorithm, "ring", 5), 7, [&](Session& session) -> Result<> {
+    must_run(exchange_of(algorithm, "ring", 5), 7, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(7), mean(7), wanted(7);
       GOSSAMER_TRY(session.start(model));
       for (int step = 0; step < 3; ++step) {
@@ -295,7 +295,7 @@ TEST(Session, AveragesBeforeFirstAsyncExchange) {
   for (const char* algorithm : {"ad-psgd", "parameter-server-async"}) {
     ExchangeOptions exchange = exchange_of(algorithm, "star", 3);
     exchange.synchronization.mode = Synchronization::async;
-    must_run(exchange, 2, [&](Session& session) -> Result<> {
+    must_run(exchange, 2, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(2, 1), mean(2);
       GOSSAMER_TRY(session.start(model));
       GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
@@ -336,7 +336,7 @@ TEST(Session, LongPauseIsReportedAsStall) {
     });
   };
   must_run(exchange, 2,
-           [&](Session& session) -> Result<> {
+           [&](ExchangeSession& session) -> Result<> {
              std::vector<float> model(2);
              GOSSAMER_TRY(session.start(model));
              if (session.group().rank() == 1) GOSSAMER_TRY(session.group().wait(reported));
@@ -353,7 +353,7 @@ TEST(Session, UnmatchedAverageFails) {
   for (const int unmatched_step : {2, kSteps}) {  // the others are still training, or have finished
     ExchangeOptions exchange = exchange_of("d-psgd", "ring", 3);
     exchange.timeouts.stall = std::chrono::milliseconds(100);
-    const auto results = run_peers(exchange, 2, [&](Session& session) -> Result<> {
+    const auto results = run_peers(exchange, 2, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(2), mean(2);
       GOSSAMER_TRY(session.start(model));
       GOSSAMER_TRY(session.average(std::span(model), std::span(mean)));
@@ -375,14 +375,15 @@ TEST(Session, UnmatchedAverageFails) {
 }
 
 TEST(Session, AbortPropagatesReason) {
-  const auto results = run_peers(exchange_of("d-psgd", "ring", 3), 2, [&](Session& session) -> Result<> {
-    std::vector<float> model(2);
-    GOSSAMER_TRY(session.start(model));
-    for (int step = 0;; ++step) {
-      if (step == 5 && session.group().rank() == 2) return fail(Errc::diverged, "injected failure");
-      GOSSAMER_TRY(session.exchange(std::span(model), kLr));
-    }
-  });
+  const auto results =
+      run_peers(exchange_of("d-psgd", "ring", 3), 2, [&](ExchangeSession& session) -> Result<> {
+        std::vector<float> model(2);
+        GOSSAMER_TRY(session.start(model));
+        for (int step = 0;; ++step) {
+          if (step == 5 && session.group().rank() == 2) return fail(Errc::diverged, "injected failure");
+          GOSSAMER_TRY(session.exchange(std::span(model), kLr));
+        }
+      });
   for (PeerId rank : {0, 1}) {
     ASSERT_FALSE(results[rank]);
     EXPECT_EQ(results[rank].error().code, Errc::aborted);
@@ -398,7 +399,7 @@ TEST(Session, LocalLinkFailureStopsAllPeers) {
     const Time end_ = SteadyClock().now() + std::chrono::seconds(20);
   } timeout;
   const auto results = run_peers(exchange_of("d-psgd", "ring", 3), 2,
-                                 [&](Session& session) -> Result<> {
+                                 [&](ExchangeSession& session) -> Result<> {
                                    std::vector<float> model(2);
                                    GOSSAMER_TRY(session.start(model));
                                    for (int step = 0;; ++step) {
@@ -414,7 +415,7 @@ TEST(Session, LocalLinkFailureStopsAllPeers) {
 }
 
 TEST(Session, InvalidCallsHaveNoEffect) {
-  must_run(exchange_of("d-psgd", "ring", 2), 4, [&](Session& session) -> Result<> {
+  must_run(exchange_of("d-psgd", "ring", 2), 4, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(4), other(5);
     const auto rejected = [](const auto& result) {
       return !result && result.error().code == Errc::invalid_argument;
@@ -443,7 +444,7 @@ TEST(Session, PendingBucketsCompleteInOrder) {
   exchange.bucket_mib = 1e-6;
   Layout layout;
   for (const char* tensor : {"a", "b"}) layout.add(tensor, {3});
-  must_run(exchange, layout, [](Session& session) -> Result<> {
+  must_run(exchange, layout, [](ExchangeSession& session) -> Result<> {
     std::vector<float> model(6, static_cast<float>(session.group().rank()));
     const auto part = [&](std::size_t i) { return std::span(model).subspan(3 * i, 3); };
     const auto rejected = [](const auto& result) {
@@ -482,7 +483,7 @@ TEST(Session, RejectsMismatchedOptions) {
       options.exchange.timeouts.join = std::chrono::seconds(3);
       options.exchange.synchronization.local_steps = rank + 1;
       options.hub = std::make_shared<LoopbackHub>();
-      const auto session = Session::join(options, Layout::flat(4));
+      const auto session = ExchangeSession::join(options, Layout::flat(4));
       if (!session) results[rank] = Failure(session.error());
     });
   for (std::thread& thread : threads) thread.join();
@@ -501,13 +502,13 @@ class JoiningPeer : public ::testing::Test {
   };
 
   // The other peers run `work` after start().
-  void begin(std::size_t peers, const std::function<Result<>(Session&, State&)>& work) {
+  void begin(std::size_t peers, const std::function<Result<>(ExchangeSession&, State&)>& work) {
     const auto join = [=, this](PeerId rank) {
       SessionOptions options{.rank = rank, .rendezvous = "127.0.0.1:" + std::to_string(port_->number)};
       options.exchange = exchange_of("d-psgd", "ring", peers);
       options.exchange.membership.mode = MembershipMode::elastic;
       options.hub = hub_;
-      return Session::join(options, Layout::flat(4));
+      return ExchangeSession::join(options, Layout::flat(4));
     };
     const auto stay = [=](PeerId rank) -> Result<> {
       State state;
@@ -537,7 +538,7 @@ class JoiningPeer : public ::testing::Test {
 
   const Result<ReservedPort> port_ = reserve_port();
   const std::shared_ptr<LoopbackHub> hub_ = std::make_shared<LoopbackHub>();
-  std::unique_ptr<Session> joining_;
+  std::unique_ptr<ExchangeSession> joining_;
   std::vector<std::thread> others_;
   // The threads outlive the test body, so their flags cannot be local to it.
   std::atomic<bool> restarted_ = false, aborted_ = false, done_ = false;
@@ -545,7 +546,7 @@ class JoiningPeer : public ::testing::Test {
 
 // The members finish before they can admit the peer.
 TEST_F(JoiningPeer, StopsWhenRunFinishes) {
-  begin(3, [&](Session& session, State& state) -> Result<> {
+  begin(3, [&](ExchangeSession& session, State& state) -> Result<> {
     GOSSAMER_TRY(session.group().wait([&] { return restarted_.load(); }));
     GOSSAMER_TRY(session.finish(state.model(), kLr));
     return session.leave();
@@ -560,7 +561,7 @@ TEST_F(JoiningPeer, StopsWhenRunFinishes) {
 
 // The aborting peer does not know of the joining peer yet, so it does not notify it.
 TEST_F(JoiningPeer, SurvivesAbortOfMember) {
-  begin(4, [&](Session& session, State& state) -> Result<> {
+  begin(4, [&](ExchangeSession& session, State& state) -> Result<> {
     if (session.group().rank() == 1) {
       while (!restarted_) std::this_thread::sleep_for(std::chrono::milliseconds(1));
       session.abort({Errc::interrupted, "asked to stop"});

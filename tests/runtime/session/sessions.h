@@ -1,4 +1,4 @@
-// Runs one Session per thread over the loopback transport.
+// Runs one ExchangeSession per thread over the loopback transport.
 #pragma once
 
 #include <gtest/gtest.h>
@@ -24,7 +24,7 @@ struct ModelAt final : ModelState {
   Vector where;
 };
 
-using Body = std::function<Result<>(Session&)>;
+using Body = std::function<Result<>(ExchangeSession&)>;
 
 inline ExchangeOptions exchange_of(const std::string& algorithm, const std::string& family,
                                    std::size_t peers) {
@@ -49,7 +49,7 @@ inline std::vector<Result<>> run_peers(const ExchangeOptions& exchange, const La
   for (PeerId rank = 0; rank < peers; ++rank)
     threads.emplace_back([&, rank, mine = options]() mutable {
       mine.rank = rank;
-      auto session = Session::join(std::move(mine), layout);
+      auto session = ExchangeSession::join(std::move(mine), layout);
       if (session) {
         results[rank] = body(**session);
         if (!results[rank]) (*session)->abort(results[rank].error());

@@ -29,7 +29,7 @@ struct Saved {
 };
 
 // Runs SGD steps [first, last) towards a target that changes with every step.
-Result<> train(Session& session, std::vector<float>& model, std::uint64_t first, std::uint64_t last) {
+Result<> train(ExchangeSession& session, std::vector<float>& model, std::uint64_t first, std::uint64_t last) {
   std::vector<float> gradient(kFloats);
   for (std::uint64_t step = first; step < last; ++step) {
     for (std::size_t i = 0; i < kFloats; ++i)
@@ -41,7 +41,7 @@ Result<> train(Session& session, std::vector<float>& model, std::uint64_t first,
   return {};
 }
 
-Result<> end(Session& session, std::vector<float>& model) {
+Result<> end(ExchangeSession& session, std::vector<float>& model) {
   GOSSAMER_TRY(session.finish(std::span(model), kStateLr));
   return session.leave();
 }
@@ -49,7 +49,7 @@ Result<> end(Session& session, std::vector<float>& model) {
 void expect_bitwise_resume(const ExchangeOptions& exchange) {
   const std::size_t peers = exchange.topology.peers;
   std::vector<Saved> saved(peers), straight(peers), resumed(peers), never_saved(peers);
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float>& model = straight[session.group().rank()].model;
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 7));
@@ -59,7 +59,7 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
   });
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float>& model = resumed[session.group().rank()].model;
     GOSSAMER_TRY(session.start(model));
     model = saved[session.group().rank()].model;
@@ -69,7 +69,7 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
   });
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float>& model = never_saved[session.group().rank()].model;
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 16));
@@ -134,22 +134,22 @@ std::string test_name(const ::testing::TestParamInfo<std::string>& info) {
 
 TEST(Containment, BadWeightReachesNoOtherPeer) {
   for (const Algorithm& algorithm : algorithms()) {
-    const auto results =
-        run_peers(exchange_for(std::string(algorithm.name)), kFloats, [&](Session& session) -> Result<> {
-          std::vector<float> model(kFloats);
-          GOSSAMER_TRY(session.start(model));
-          Result<> status = train(session, model, 0, 5);
-          if (session.group().rank() == 2) {
-            std::vector<float> gradient(kFloats);
-            if (status) status = session.gradient(std::span(gradient), kStateLr);
-            model[7] = 1e6f;
-            return status ? session.exchange(std::span(model), kStateLr) : status;
-          }
-          if (status) status = train(session, model, 5, 10);
-          if (status) status = end(session, model);
-          EXPECT_LT(std::abs(model[7]), 2) << algorithm.name;
-          return status;
-        });
+    const auto results = run_peers(exchange_for(std::string(algorithm.name)), kFloats,
+                                   [&](ExchangeSession& session) -> Result<> {
+                                     std::vector<float> model(kFloats);
+                                     GOSSAMER_TRY(session.start(model));
+                                     Result<> status = train(session, model, 0, 5);
+                                     if (session.group().rank() == 2) {
+                                       std::vector<float> gradient(kFloats);
+                                       if (status) status = session.gradient(std::span(gradient), kStateLr);
+                                       model[7] = 1e6f;
+                                       return status ? session.exchange(std::span(model), kStateLr) : status;
+                                     }
+                                     if (status) status = train(session, model, 5, 10);
+                                     if (status) status = end(session, model);
+                                     EXPECT_LT(std::abs(model[7]), 2) << algorithm.name;
+                                     return status;
+                                   });
     for (const Result<>& result : results) {
       ASSERT_FALSE(result) << algorithm.name;
       EXPECT_NE(result.error().message.find("to 1e+06"), std::string::npos)
@@ -162,7 +162,7 @@ TEST(Containment, BadWeightReachesNoOtherPeer) {
 // chunks.
 std::vector<std::vector<float>> train_in_segments(const ExchangeOptions& exchange, bool segmented) {
   std::vector<std::vector<float>> models(exchange.topology.peers);
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float>& values = models[session.group().rank()];
     values.assign(kFloats, static_cast<float>(session.group().rank()));
     const VectorSegment segments[] = {{&values[0], 0, 5}, {&values[5], 5, 0}, {&values[5], 5, kFloats - 5}};
@@ -211,7 +211,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
   const ExchangeOptions exchange = exchange_for("ad-psgd");
   std::vector<Saved> saved(4);
   std::vector<float> mean(kFloats);
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(kFloats), now(kFloats);
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 50));
@@ -222,7 +222,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     if (session.group().rank() == 0) mean = now;
     return end(session, model);
   });
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(kFloats), now(kFloats);
     GOSSAMER_TRY(session.start(model));
     model = saved[session.group().rank()].model;
@@ -242,7 +242,7 @@ class ResetAlgorithm : public ::testing::TestWithParam<std::string> {};
 void expect_fresh_start(const ExchangeOptions& exchange, float spread) {
   std::vector<Saved> results[2] = {std::vector<Saved>(4), std::vector<Saved>(4)};
   for (const int history : {0, 1}) {
-    must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+    must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
       std::vector<float>& model = results[history][session.group().rank()].model;
       std::ranges::fill(model, history == 0 ? 3.f : -2.f);
       GOSSAMER_TRY(session.start(model));
@@ -270,7 +270,7 @@ TEST(ResetPending, ForgetsDelayedResultsAndOuterState) {
 
 TEST(ResetPending, DifferentModelsConvergeToTheirMean) {
   for (const char* algorithm : {"choco-sgd", "ad-psgd"}) {
-    must_run(exchange_for(algorithm), kFloats, [&](Session& session) -> Result<> {
+    must_run(exchange_for(algorithm), kFloats, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(kFloats);
       GOSSAMER_TRY(session.start(model));
       GOSSAMER_TRY(train(session, model, 0, 6));
@@ -289,7 +289,7 @@ TEST(ResetPending, DifferentModelsConvergeToTheirMean) {
 TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
   std::vector<Writer> states(4);
   for (const std::string family : {"ring", "path"}) {
-    must_run(exchange_of("choco-sgd", family, 4), kFloats, [&](Session& session) -> Result<> {
+    must_run(exchange_of("choco-sgd", family, 4), kFloats, [&](ExchangeSession& session) -> Result<> {
       std::vector<float> model(kFloats);
       GOSSAMER_TRY(session.start(model));
       if (family == "path") {
@@ -307,7 +307,7 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
 TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
   const ExchangeOptions exchange = exchange_of("choco-sgd", "ring", 3);
   std::vector<std::string> early(3), late(3);
-  must_run(exchange, kFloats, [&](Session& session) -> Result<> {
+  must_run(exchange, kFloats, [&](ExchangeSession& session) -> Result<> {
     std::vector<float> model(kFloats);
     GOSSAMER_TRY(session.start(model));
     for (auto* states : {&early, &late}) {
@@ -322,7 +322,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
   });
   const auto load = [&](std::size_t floats, const std::function<std::string(PeerId)>& state) {
     std::string errors;
-    for (const auto& result : run_peers(exchange, floats, [&](Session& session) -> Result<> {
+    for (const auto& result : run_peers(exchange, floats, [&](ExchangeSession& session) -> Result<> {
            std::vector<float> model(floats);
            GOSSAMER_TRY(session.start(model));
            const std::string bytes = state(session.group().rank());

@@ -1,7 +1,7 @@
 // The communication API of one peer, for programs that have their own training loop.
 //
-//   auto session = ExchangeSession::join({.exchange = exchange, .rank = 2, .rendezvous = "host:port"},
-//   layout);
+//   SessionOptions options{.exchange = exchange, .rank = 2, .rendezvous = "host:port"};
+//   auto session = ExchangeSession::join(options, layout);
 //   (*session)->start(state);              // broadcasts rank 0's model
 //   for (...) {
 //     ...                                  // compute the local gradient

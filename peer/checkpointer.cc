@@ -410,12 +410,6 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
     sequence_ = resumed_sequence(point->manifest, point->newest_sequence, step);
   if (!peer_.elastic() && continues)
     remove_member_lists(directory);  // this run replaces an earlier elastic one
-  if (!peer_.elastic() && continues && find_algorithm(peer_.config.algorithm)->asynchronous) {
-    // The peers will save alone, possibly at lower steps than the earlier job or on new disks.
-    sequence_ = std::max(point->newest_sequence, point->manifest.sequence) + 1;
-    if (step > 0 && point->manifest.peers == run.peers && !point->manifest.elastic)
-      GOSSAMER_TRY(coordinator_->announce_saved());
-  }
   point->file.release_pages();
   if (continues && peer_.config.external_loop) GOSSAMER_TRY(load_early_end(directory, point->manifest.step));
   // Peers that have saved alone may have loops of different lengths, so only those at this step can tell.
@@ -630,11 +624,10 @@ Result<> Checkpointer::write_state(StateFileWriter& file, bool with_algorithm) {
 
 Result<> Checkpointer::write_checkpoint(const std::string& directory, std::uint32_t keep) {
   GOSSAMER_TRY(peer_.report_sketches(true));
-  const bool is_periodic = coordinator_->saves_periodically();
   GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), [this](StateFileWriter& file) {
     return write_state(file, !coordinator_->saves_alone());
   }));
-  if (directory == directory_ && !is_periodic) saved_step_ = peer_.steps;
+  if (directory == directory_) saved_step_ = peer_.steps;
   peer_.step_started = peer_.clock.now();
   return {};
 }

@@ -156,7 +156,6 @@ class Checkpointer {
   // Of the program's last save in `directory_`, whose files automatic checkpoints must not remove.
   std::optional<std::uint32_t> keep_;
   // Elastic: the Manifest::sequence of all peers, whose disks may have different histories. 0 if unknown.
-  // With fixed membership, it is a lower bound.
   std::uint64_t sequence_ = 0;
   std::uint64_t attempt_ = 0;         // see Manifest::attempt
   std::string run_;                   // see Manifest::run
@@ -173,8 +172,8 @@ class Checkpointer {
   bool checks_total_ = false;              // false if the resumed step may be that of a peer with more data
   std::string excess_;                     // the error if no loop has reached the resumed step
   std::optional<std::uint64_t> loop_end_;  // the step at which the last loop ended
-  std::uint64_t saved_step_ = 0;  // of the start, or the last checkpoint in `directory_` that is not periodic
-  std::uint64_t decided_step_ = 0;  // the last step that needs no further checkpoint decision
+  std::uint64_t saved_step_ = 0;           // of the last checkpoint in `directory_`, or of the start
+  std::uint64_t decided_step_ = 0;         // the last step that needs no further checkpoint decision
 };
 
 }  // namespace gossamer

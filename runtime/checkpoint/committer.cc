@@ -81,8 +81,7 @@ std::optional<CheckpointFile> CheckpointCommitter::flushed_file(const std::strin
                                                                 std::uint64_t step) const {
   if (root != last_root_ || step != status_.step || !status_.error.empty()) return std::nullopt;
   const Report& report = last_flush_.get();
-  if (!report.error.empty() || report.manifest.periodic) return std::nullopt;
-  return report.manifest.files.front();
+  return report.error.empty() ? std::optional(report.manifest.files.front()) : std::nullopt;
 }
 
 // Sends the files of all local processes to the leader, once all are flushed.

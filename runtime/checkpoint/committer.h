@@ -54,8 +54,7 @@ class CheckpointCommitter {
   Result<CheckpointStatus> wait(const std::function<bool()>& expired = {});
   // Waits for local disk activity only.
   void join_threads();
-  // Returns this process's file of the latest checkpoint, if that is the given one, has not failed and
-  // is not Manifest::periodic.
+  // Returns this process's file of the latest checkpoint, if that is the given one and has not failed.
   // REQUIRES: join_threads() has returned.
   std::optional<CheckpointFile> flushed_file(const std::string& root, std::uint64_t step) const;
 

@@ -14,10 +14,9 @@ constexpr std::string_view kRequestTopic = "checkpoint-request";  // carries the
 constexpr std::string_view kStoppingSuffix = " stopping";         // follows the step if the sender will exit
 constexpr std::string_view kReleaseTopic = "checkpoint-release";  // the sender has completed that step
 constexpr std::string_view kFinishedTopic = "checkpoint-finished";  // the sender will not save again
-constexpr std::string_view kSavedTopic = "checkpoint-saved";        // the sender has a checkpoint
 
 constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
-constexpr std::uint8_t kAlone = 4;            // the other peers do not take part
+constexpr std::uint8_t kAlone = 4;            // a peer has finished before it
 
 // Peers that save because of the same event may be a few steps apart. Their models can still be averaged.
 std::uint64_t oldest_similar_step(std::uint64_t step) {
@@ -42,11 +41,11 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       stop_timeout_(config.timeouts.stop),
       committer_(session.group(), group, log),
       pauses_(session, stall_),
-      roll_call_(session, clock, stall_) {}
+      roll_call_(session, clock, stall_, kStop) {}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = highest_step_ = saved_step_ = step;
-  interval_start_ = clock_.now();
+  interval_start_ = saved_at_ = clock_.now();
   return {};
 }
 
@@ -55,7 +54,7 @@ Result<> CheckpointCoordinator::finish() {
   roll_call_.end();
   finished_ = true;
   if (elastic_ && asynchronous_ && !simulated_) return session_.group().send(kAllPeers, kFinishedTopic, "");
-  const bool expected = common_interval_ > 0 && group_.is_leader();
+  const bool expected = !elastic_ && schedule_.every_steps > 0 && group_.is_leader();
   return expected ? pauses_.arrive(PauseCoordinator::kNever) : Result<>();
 }
 
@@ -100,7 +99,7 @@ Result<> CheckpointCoordinator::poll() {
     receive_requests();
     return release_stopping_peers();
   }
-  // The aggregator keeps the time for the synchronous peers that are still training.
+  // The aggregator keeps the time for the peers that are still training.
   if (finished_ && decisions_ > 0 && group_.is_leader() && take_interval()) request(kSave);
   if (uses_roll_call()) GOSSAMER_TRY(roll_call_.poll());
   return pauses_.poll();
@@ -223,18 +222,8 @@ std::vector<PeerId> CheckpointCoordinator::members() const {
   return members;
 }
 
-Result<> CheckpointCoordinator::announce_saved() {
-  if (!saved_peers_.insert(session_.group().rank()).second) return {};
-  return session_.group().send(kAllPeers, kSavedTopic, "");
-}
-
-void CheckpointCoordinator::describe_other_peers(Manifest& manifest) {
-  if (!asynchronous_) return;
-  if (!elastic_) {
-    for (const auto& [peer, text] : session_.group().receive(kSavedTopic)) saved_peers_.insert(peer);
-    manifest.all_saved = saved_peers_.size() == session_.group().size();
-    return;
-  }
+void CheckpointCoordinator::list_training_members(Manifest& manifest) {
+  if (!elastic_ || !asynchronous_) return;
   for (const auto& [peer, text] : session_.group().receive(kFinishedTopic)) finished_peers_.insert(peer);
   std::erase_if(finished_peers_, [this](PeerId peer) { return !session_.group().member(peer); });
   for (const PeerId peer : members())
@@ -276,35 +265,47 @@ Result<bool> CheckpointCoordinator::agree_to_stop(bool requested) {
   return due;
 }
 
-// These two return the reasons for a checkpoint at this boundary, if any.
-Result<std::uint8_t> CheckpointCoordinator::decide_together(std::uint64_t step) {
-  if (take_interval()) request(kSave);
-  GOSSAMER_TRY_ASSIGN(const auto pause, pauses_.reached(++decisions_));
-  const std::uint8_t reasons = (pause ? pause->reasons : 0) | (ends_step_interval(step) ? kSave : 0);
+// These return the reasons for a checkpoint at this boundary, if any. `due` is one that needs no request.
+Result<std::uint8_t> CheckpointCoordinator::gather_at_step(bool due) {
+  GOSSAMER_TRY_ASSIGN(const auto pause, pauses_.reached(decisions_));
+  const std::uint8_t reasons = (pause ? pause->reasons : 0) | (due ? kSave : 0);
   if (reasons == 0) return reasons;
   GOSSAMER_TRY_ASSIGN(const bool complete, pauses_.meet(++meetings_));
   return static_cast<std::uint8_t>(reasons | (complete ? 0 : kAlone));
 }
 
-Result<std::uint8_t> CheckpointCoordinator::decide_alone(std::uint64_t step) {
-  GOSSAMER_TRY_ASSIGN(const RollCall::Outcome stop, roll_call_.reached());
-  if (stop.reasons != 0) return static_cast<std::uint8_t>(stop.reasons | (stop.complete ? 0 : kAlone));
-  // Nothing blocks this peer while the others are in a collective that it will not reach in time.
-  if (is_stop_overdue()) GOSSAMER_TRY(stop_alone());
-  return static_cast<std::uint8_t>(is_own_save_due(step) ? kSave | kAlone : 0);
+// A peer that waits in a collective of the script, as after its loop, can put off a common checkpoint for
+// hours.
+bool CheckpointCoordinator::is_save_overdue(std::uint64_t step) const {
+  if (committer_.busy()) return false;  // saving would wait for that peer to confirm the last checkpoint
+  const Duration elapsed = clock_.now() - saved_at_;
+  if (schedule_.every_steps > 0)
+    return step >= saved_step_ + schedule_.every_steps &&
+           (saved_alone_ || elapsed >= CheckpointOptions().every);
+  return schedule_.every > Duration::zero() &&
+         elapsed >= schedule_.every + (saved_alone_ ? Duration() : std::max(schedule_.every, stall_));
 }
 
-bool CheckpointCoordinator::is_own_save_due(std::uint64_t step) const {
-  if (committer_.busy()) return false;  // saving would wait for the disk, or for another peer's confirmation
-  if (const std::uint64_t every = schedule_.every_steps; every > 0) return step / every > saved_step_ / every;
-  return schedule_.every > Duration::zero() && clock_.now() - interval_start_ >= schedule_.every;
+Result<std::uint8_t> CheckpointCoordinator::gather_by_roll_call(std::uint64_t step, bool due) {
+  GOSSAMER_TRY_ASSIGN(const RollCall::Outcome outcome, roll_call_.reached());
+  // Nothing blocks this peer while the others are in a collective that it will not reach in time.
+  if (outcome.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
+  due |= !pauses_.has_absentee() && is_save_overdue(step);
+  const std::uint8_t reasons = outcome.reasons | (due ? kSave : 0);
+  return static_cast<std::uint8_t>(reasons | (reasons == 0 || outcome.complete ? 0 : kAlone));
 }
 
 Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
   // Local rank 0 contributes the decision, and the other processes their stop requests.
   std::uint8_t flags = stop_requested_ ? kStop : 0;
   if (group_.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(flags, uses_roll_call() ? decide_alone(step) : decide_together(step));
+    // Asynchronous peers reach a step at different times, so the aggregator's count applies while it can.
+    const bool by_step = ends_step_interval(step);
+    const bool own_steps = !asynchronous_ || pauses_.has_absentee();
+    if (take_interval() || (by_step && !own_steps && is_idle_aggregator())) request(kSave);
+    ++decisions_;
+    const bool due = by_step && own_steps;
+    GOSSAMER_TRY_ASSIGN(flags, uses_roll_call() ? gather_by_roll_call(step, due) : gather_at_step(due));
   }
   GOSSAMER_TRY_ASSIGN(const auto all, group_.all_gather(std::string(1, static_cast<char>(flags))));
   for (std::size_t rank = 1; rank < all.size(); ++rank)
@@ -350,10 +351,9 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
 Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
                                      const WriteState& write) {
   GOSSAMER_TRY(wait());
-  const bool periodic = manifest.periodic = saves_periodically();
-  if (periodic) GOSSAMER_TRY(announce_saved());
-  describe_other_peers(manifest);
+  list_training_members(manifest);
   saved_step_ = manifest.step;
+  saved_alone_ = alone_;
   CheckpointCommitter::Job job{.root = root, .keep = std::max(keep, 1u), .manifest = std::move(manifest)};
   std::uint64_t& step = job.manifest.step;
   if (alone_) {
@@ -375,10 +375,7 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   GOSSAMER_TRY(write(*file));
   writing_ = false;
   committer_.submit(std::move(job), std::move(file));
-  // Peers that keep their own time must not drift apart by the time that each takes to save.
-  const bool keeps_phase = periodic && schedule_.every > Duration::zero();
-  const Duration elapsed = clock_.now() - interval_start_;
-  interval_start_ = interval_start_ + (keeps_phase ? elapsed - elapsed % schedule_.every : elapsed);
+  interval_start_ = saved_at_ = clock_.now();
   stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
   alone_ = alone_ && stopping_;
   if (stopping_ && elastic_) return wait_for_release();
@@ -391,12 +388,12 @@ void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   committer_.join_threads();
   if (manifest.step <= first_step_) return;
   manifest.independent_since = oldest_similar_step(manifest.step);
-  describe_other_peers(manifest);
+  list_training_members(manifest);
   place_manifest(root, manifest);
   const auto is_committed = [&] {
     return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
       return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
-             saved.attempt == manifest.attempt && saved.step == manifest.step && !saved.periodic &&
+             saved.attempt == manifest.attempt && saved.step == manifest.step &&
              saved.find(session_.group().rank(), 0);
     });
   };

@@ -1,11 +1,8 @@
 // Decides with the other peers when to save a checkpoint and when to stop.
 //
-// With fixed membership, all peers save after the same step. Once a peer has finished or failed, the others
-// save on their own, without the algorithm state.
-//
-// Asynchronous peers gather only to stop or when the program saves, and then save at their own steps while no
-// exchange is in flight. Each one decides on its periodic checkpoints and commits them by itself, because any
-// wait for another peer, however short, would last for as long as that peer may freeze in it.
+// With fixed membership, all peers save after the same step; asynchronous peers save at their own steps,
+// while no exchange is in flight. Once a peer has finished or failed, the others save on their own, without
+// the algorithm state.
 //
 // In an elastic run, each peer commits its own file, so that no failure can
 // block or invalidate a checkpoint. The metrics aggregator and stopping peers ask all members to save after
@@ -58,10 +55,6 @@ class CheckpointCoordinator {
   bool stopping() const { return stopping_; }
   // Whether the checkpoint that should_checkpoint() has asked for, or the final one, lacks a fixed member.
   bool saves_alone() const { return alone_; }
-  // Whether that checkpoint is Manifest::periodic.
-  bool saves_periodically() const { return alone_ && asynchronous_ && !stop_agreed_; }
-  // Tells the other asynchronous peers, once, that this one has a checkpoint; see Manifest::all_saved.
-  Result<> announce_saved();
   // Call while the session waits during training. Fails with Errc::interrupted if other fixed members keep a
   // stop request from being served in time. save_emergency() must then be used.
   Result<> check_stop_deadline() const;
@@ -95,10 +88,10 @@ class CheckpointCoordinator {
   void request(std::uint8_t reasons);
   bool is_stop_overdue() const;
   Result<> stop_alone() const;
-  bool is_own_save_due(std::uint64_t step) const;
-  void describe_other_peers(Manifest& manifest);
-  Result<std::uint8_t> decide_together(std::uint64_t step);
-  Result<std::uint8_t> decide_alone(std::uint64_t step);
+  bool is_save_overdue(std::uint64_t step) const;
+  void list_training_members(Manifest& manifest);
+  Result<std::uint8_t> gather_at_step(bool due);
+  Result<std::uint8_t> gather_by_roll_call(std::uint64_t step, bool due);
   Result<bool> decide_fixed(std::uint64_t step);
   Result<bool> decide_elastic(std::uint64_t step);
   Result<std::uint64_t> agree_on_step(std::uint64_t step);
@@ -126,8 +119,9 @@ class CheckpointCoordinator {
   std::uint64_t first_step_ = 0;
   std::uint64_t highest_step_ = 0;  // that a decision has seen
   Time interval_start_;
-  std::uint64_t saved_step_ = 0;     // of this peer's last checkpoint, or of the start
-  std::set<PeerId> saved_peers_;     // those that have called announce_saved()
+  Time saved_at_;  // the time and this peer's step of the last checkpoint, or of the start
+  std::uint64_t saved_step_ = 0;
+  bool saved_alone_ = false;
   std::set<PeerId> finished_peers_;  // elastic and asynchronous
   Time stop_requested_at_;
   bool stop_requested_ = false;

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-#include <algorithm>
 #include <filesystem>
 #include <map>
 
@@ -59,8 +58,7 @@ void remove_run_id(const std::string& root) {
 
 void place_manifest(const std::string& root, Manifest& manifest) {
   const std::vector<Manifest> existing = list_checkpoints(root).manifests;
-  if (manifest.sequence == 0 || !manifest.elastic)
-    manifest.sequence = std::max(manifest.sequence, next_sequence(existing, manifest));
+  if (manifest.sequence == 0) manifest.sequence = next_sequence(existing, manifest);
   for (const auto& [run, record] : read_run_records(root, existing, true).runs)
     if (run != manifest.run) manifest.replaces.insert(run);
 }

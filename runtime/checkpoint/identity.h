@@ -19,8 +19,8 @@ void remove_run_id(const std::string& root);
 // Whether a run has saved to `root`, or has begun to, and has not finished.
 bool has_run_id(const std::string& root);
 
-// Sets the fields of a new manifest that depend on the contents of `root`: `replaces`, and `sequence`. That
-// only increases, and an elastic run keeps its own unless it is 0.
+// Sets the fields of a new manifest that depend on the contents of `root`: `replaces`, and `sequence` if it
+// is 0.
 void place_manifest(const std::string& root, Manifest& manifest);
 
 // Collective. Returns the run that `root` belongs to on all hosts, or an empty string if there is none.

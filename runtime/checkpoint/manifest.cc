@@ -51,11 +51,11 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
       std::ranges::none_of(names, is_marker))
     listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
   // The processes of a peer that saves independently each commit their own file. All of them are needed.
-  std::map<std::tuple<std::string, std::uint64_t, bool, PeerId>, std::vector<CheckpointFile>> parts;
+  std::map<std::tuple<std::string, std::uint64_t, PeerId>, std::vector<CheckpointFile>> parts;
   const auto add = [&](Manifest manifest) {
     if (manifest.independent_since && manifest.files.size() < manifest.local_world_size) {
       std::vector<CheckpointFile>& files =
-          parts[{manifest.run, manifest.attempt, manifest.periodic, manifest.files.front().peer}];
+          parts[{manifest.run, manifest.attempt, manifest.files.front().peer}];
       files.push_back(manifest.files.front());
       if (files.size() < manifest.local_world_size) return;
       manifest.files = files;
@@ -122,8 +122,6 @@ std::string to_json(const Manifest& manifest) {
   if (!manifest.training.empty()) object["training"] = manifest.training;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
-  if (manifest.periodic) object["periodic"] = true;
-  if (manifest.all_saved) object["all_saved"] = true;
   return object.dump(1) + "\n";
 }
 
@@ -149,8 +147,6 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("elastic", manifest.elastic);
   reader("settings", manifest.settings);
   reader("data", manifest.data);
-  reader("periodic", manifest.periodic);
-  reader("all_saved", manifest.all_saved);
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
   const auto* const files = reader.array("files");
   GOSSAMER_TRY(reader.done());
@@ -196,9 +192,8 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
   std::string name = kManifestName;
   if (manifest.independent_since) {
     const CheckpointFile& file = manifest.files.front();
-    name = fmt::format("manifest-{}{}{}.json", file.peer,
-                       file.local_rank > 0 ? fmt::format(".local-{}", file.local_rank) : "",
-                       manifest.periodic ? ".periodic" : "");
+    name = file.local_rank == 0 ? fmt::format("manifest-{}.json", file.peer)
+                                : fmt::format("manifest-{}.local-{}.json", file.peer, file.local_rank);
   }
   const std::string path = checkpoint_path(root, manifest.step, name), text = to_json(manifest);
   // On a shared file system another peer has usually written it already.
@@ -212,11 +207,6 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
 
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer) {
-  // A slower peer may commit an older step meanwhile, so only manifests that precede the listing may be
-  // removed.
-  std::map<std::uint64_t, std::set<std::string>> existing;
-  for (const std::string& directory : list_names(root))
-    if (const auto old = parse_step(directory)) existing[*old] = list_names(checkpoint_path(root, *old));
   const CheckpointListing listing = list_checkpoints(root);
   // An elastic run may have restarted without this host, or from before a damaged checkpoint.
   const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
@@ -227,7 +217,7 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
   const auto own = std::ranges::find_if(listing.manifests, [&](const Manifest& manifest) {
     return independent_peer && manifest.step == step && manifest.find(*independent_peer, 0);
   });
-  if (own != listing.manifests.end() && !own->periodic)
+  if (own != listing.manifests.end())
     std::erase_if(candidates, [&](const Manifest& other) { return is_newer_with_fewer_steps(other, *own); });
   const std::vector<CheckpointGroup> groups = order_checkpoints(std::move(candidates));
   if (keep > 0)
@@ -238,17 +228,17 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
     if (!is_ahead(group.back().step)) --keep;
   }
   const std::string own_prefix = independent_peer ? fmt::format("peer-{}.", *independent_peer) : "";
-  for (const auto& entry : existing) {
-    const std::uint64_t old = entry.first;
-    if (old == step || kept.contains(old) || is_ahead(old) || (old > step && !committed.contains(old)))
+  for (const std::string& directory : list_names(root)) {
+    const auto old = parse_step(directory);
+    if (!old || *old == step || kept.contains(*old) || is_ahead(*old) ||
+        (*old > step && !committed.contains(*old)))
       continue;
     // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
-    remove_files_if(root, old, [&](const std::string& name) {
-      return (is_manifest(name) && entry.second.contains(name)) || name == "early-end";
-    });
-    remove_files_if(root, old, [&](const std::string& name) {
+    remove_files_if(root, *old,
+                    [](const std::string& name) { return is_manifest(name) || name == "early-end"; });
+    remove_files_if(root, *old, [&](const std::string& name) {
       return (is_state_file(name) || is_marker(name)) &&
-             ((old < step && name.starts_with(own_prefix)) || is_listed(listing, old, name));
+             ((*old < step && name.starts_with(own_prefix)) || is_listed(listing, *old, name));
     });
   }
 }

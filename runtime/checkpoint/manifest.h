@@ -5,7 +5,6 @@
 //   ROOT/500/manifest.json               lists all files with checksums; writing it commits the checkpoint
 //   ROOT/500/peer-3.incomplete           exists until then, which tells a crash from a lost manifest
 //   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved alone
-//   ROOT/507/manifest-3.periodic.json    the same for a periodic checkpoint of an asynchronous peer
 //   ROOT/members/3.json                  the members of an elastic run, as peer 3 last saw them
 //   ROOT/run-id                          the unfinished run that saves here (identity.h)
 //
@@ -54,11 +53,6 @@ struct Manifest {
   std::optional<std::uint64_t> independent_since;
   // In an elastic run of an asynchronous algorithm: the members that were still training.
   std::set<PeerId> training = {};
-  // An asynchronous peer with fixed membership has saved it alone and trained on, so the model lacks the
-  // exchanges that were in flight. Any other checkpoint of the same step supersedes it.
-  bool periodic = false;
-  // Of such peers: all were known to have a checkpoint, so if one is missing, it was lost with its disk.
-  bool all_saved = false;
 
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
   friend bool operator==(const Manifest&, const Manifest&) = default;

@@ -54,9 +54,8 @@ std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next) {
   if (existing.empty()) return 1;
   const Manifest newest = order_checkpoints(std::move(existing)).front().front();
-  const bool same_series = next.independent_since && newest.independent_since && next.run == newest.run &&
-                           next.attempt == newest.attempt && next.periodic == newest.periodic;
-  return newest.sequence + (same_series ? 0 : 1);
+  const bool same_run = next.independent_since && newest.independent_since && next.attempt == newest.attempt;
+  return newest.sequence + (same_run ? 0 : 1);
 }
 
 // If the steps continue those of the previous attempt, they order the checkpoints of both.

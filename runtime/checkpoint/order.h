@@ -22,7 +22,7 @@ std::vector<CheckpointGroup> order_checkpoints(std::vector<Manifest> manifests);
 std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups);
 
 // The sequence number that makes `next` the newest checkpoint. The independent checkpoints of one attempt
-// share a number, except that Manifest::periodic ones have their own.
+// share a number.
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next);
 
 // The sequence number of an elastic run that resumes from `resumed` and continues at `step`.

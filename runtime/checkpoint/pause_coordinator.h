@@ -46,6 +46,8 @@ class PauseCoordinator {
   // Announces the arrival without blocking.
   Result<> arrive(std::uint64_t meeting);
   static constexpr std::uint64_t kNever = UINT64_MAX;
+  // Whether a peer is known to have arrived at kNever.
+  bool has_absentee() const { return met_ == kNever; }
 
   // Handles pending messages. Call it from SessionObserver::waiting().
   Result<> poll();

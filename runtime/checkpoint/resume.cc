@@ -80,9 +80,8 @@ struct SavedReplica {
   std::optional<StateFile> file;  // if this process has opened it
   std::string error;
   std::uint64_t sequence = 0;
-  std::uint64_t similar_since = 0;  // if this model is the newest, those of earlier steps are outdated
-  std::uint64_t position = step;    // the step of the job on its peer
-  std::uint64_t own_steps = step;   // differs from that only if the peers share their steps
+  std::uint64_t position = step;   // the step of the job on its peer
+  std::uint64_t own_steps = step;  // differs from that only if the peers share their steps
 };
 
 // Implements find_resume_point(). All processes make the same collective calls and reach the same decision.
@@ -272,8 +271,7 @@ class ResumeSearch {
     for (const Manifest& manifest : manifests)
       for (const CheckpointFile& file : manifest.files) listed.insert(file.peer);
     // A peer that has not saved is where the job began: at step 0, or at a checkpoint of other peers.
-    const bool complete = newest.elastic || listed.size() == newest.peers ||
-                          std::ranges::any_of(manifests, &Manifest::all_saved);
+    const bool complete = newest.elastic || listed.size() == newest.peers;
     const auto origin = std::ranges::find_if(groups, [&](const CheckpointGroup& group) {
       return group.front().peers != newest.peers || group.front().elastic;
     });
@@ -286,8 +284,7 @@ class ResumeSearch {
     const std::uint64_t first = complete ? replicas.front().position : 0, last = replicas.back().position;
     const auto own = std::ranges::find(replicas, session_.group().rank(),
                                        [](const SavedReplica& replica) { return replica.entry.peer; });
-    const bool has_own =
-        own != replicas.end() ? try_open(*own) : !complete && !listed.contains(session_.group().rank());
+    const bool has_own = own != replicas.end() ? try_open(*own) : !listed.contains(session_.group().rank());
     // The exact start and the collectives of an elastic run need a common step.
     GOSSAMER_TRY_ASSIGN(const bool own_steps,
                         all_agree(has_own && same_config(newest) && !newest.elastic && !run_.elastic &&
@@ -328,11 +325,8 @@ class ResumeSearch {
     }
     warn_about_former_members(groups, listed, point.step);
     // An earlier checkpoint only provides the position of a peer that could not save again.
-    const SavedReplica latest = std::ranges::max(
-        replicas, {}, [](const SavedReplica& replica) { return std::pair(replica.sequence, replica.step); });
-    std::erase_if(replicas, [&](const SavedReplica& replica) {
-      return replica.sequence != latest.sequence || replica.step < latest.similar_since;
-    });
+    const std::uint64_t sequence = std::ranges::max(replicas, {}, &SavedReplica::sequence).sequence;
+    std::erase_if(replicas, [&](const SavedReplica& replica) { return replica.sequence != sequence; });
     return with_average(std::move(point), std::move(replicas), false);
   }
 
@@ -486,11 +480,7 @@ class ResumeSearch {
     for (const Manifest& manifest : manifests)
       for (const CheckpointFile& entry : manifest.files)
         if (entry.local_rank == group_.rank % manifest.local_world_size)
-          replicas.push_back(
-              {.step = manifest.step,
-               .entry = entry,
-               .sequence = manifest.sequence,
-               .similar_since = manifest.periodic ? manifest.independent_since.value_or(0) : 0});
+          replicas.push_back({.step = manifest.step, .entry = entry, .sequence = manifest.sequence});
     const auto is_set = [](const std::string& flags, std::size_t i) {
       return i < flags.size() && flags[i] == '1';
     };

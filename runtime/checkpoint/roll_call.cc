@@ -35,8 +35,9 @@ Result<> RollCall::announce(Type type, std::uint64_t collectives, std::uint8_t f
 void RollCall::handle(PeerId from, const Message& message) {
   switch (message.type) {
     case Type::request: requested_ |= message.flags; break;
+    case Type::probe:
     case Type::call:
-      open_ = true;
+      open_ = message.type == Type::call;
       number_ = message.number;
       unanswered_ = message;
       retry_after_.reset();
@@ -52,6 +53,7 @@ void RollCall::handle(PeerId from, const Message& message) {
     case Type::incomplete:
       open_ = postponed_ = timed_out_ = suspended_ = false;
       doublings_ = 0;
+      asked_.reset();
       retry_after_.reset();
       outcome_.reasons |= message.flags;
       outcome_.complete = message.type == Type::complete;
@@ -112,17 +114,23 @@ Duration RollCall::timeout() const {
   return (stall_ + shortest_step_.value_or(Duration())) * (1 << doublings_);
 }
 
-// Runs on peer 0, at a boundary.
-Result<> RollCall::call_if_ready() {
-  const Group& group = session_.group();
-  if (requested_ == 0 || group.collectives_begun() < needed_) return {};
-  if (suspended_ && answered_.size() < group.size()) return {};
+Result<> RollCall::ask(Type type) {
   ++number_;
+  asked_ = type;
   answered_.clear();
   suspended_ = false;
   deadline_ = clock_.now() + timeout();
-  GOSSAMER_TRY(announce(Type::call, group.collectives_begun(), 0));
+  GOSSAMER_TRY(announce(type, session_.group().collectives_begun(), 0));
   return poll();
+}
+
+// Runs on peer 0, at a boundary.
+Result<> RollCall::call_if_ready() {
+  const Group& group = session_.group();
+  if (requested_ != 0 && !asked_ && (requested_ & urgent_) == 0) GOSSAMER_TRY(ask(Type::probe));
+  if (requested_ == 0 || group.collectives_begun() < needed_) return {};
+  const bool needs_answers = asked_ == Type::probe ? (requested_ & urgent_) == 0 : suspended_;
+  return needs_answers && answered_.size() < group.size() ? Result<>() : ask(Type::call);
 }
 
 Result<> RollCall::wait_at_boundary() {

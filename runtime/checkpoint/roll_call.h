@@ -1,9 +1,10 @@
 // Gathers the peers of an asynchronous algorithm between two steps, each at its own step count.
 //
-// Any peer can make a request. Peer 0 then calls the others from a step boundary, and waits there. They
-// answer from their next boundary, and wait for its decision. All wait for the slowest, so this is only for
-// stopping. Peer 0 always decides in bounded time, because a peer that waits at a boundary may be the one
-// that a collective of the script is waiting for:
+// Any peer can make a request. Unless it is urgent, peer 0 first probes the others, and all keep training
+// until each has answered, so that nobody waits for a frozen peer. Peer 0 then calls the others from a step
+// boundary, and waits there. They answer from their next boundary, and wait for its decision. Peer 0 always
+// decides in bounded time, because a peer that waits at a boundary may be the one that a collective of the
+// script is waiting for:
 //
 // - A peer that is in a collective which peer 0 has yet to begin says so. All peers then continue, and try
 //   again at their first boundary after that collective.
@@ -25,9 +26,10 @@ namespace gossamer {
 
 class RollCall {
  public:
-  // The references must outlive this object. The first timeout is `stall` plus the time of a step.
-  RollCall(ExchangeSession& session, const Clock& clock, Duration stall)
-      : session_(session), clock_(clock), stall_(stall) {}
+  // The references must outlive this object. The first timeout is `stall` plus the time of a step. `urgent`
+  // has the bits of the reasons that do not wait for a probe.
+  RollCall(ExchangeSession& session, const Clock& clock, Duration stall, std::uint8_t urgent)
+      : session_(session), clock_(clock), stall_(stall), urgent_(urgent) {}
 
   // All peers receive the union of the caller-defined `reasons` bits.
   void request(std::uint8_t reasons) { requested_ |= reasons; }
@@ -57,6 +59,7 @@ class RollCall {
     incomplete,  // likewise
     retry,       // from peer 0, with the count after which it calls again; `flags` is doublings_
     suspend,     // from peer 0, which calls again once all peers have answered
+    probe,       // like `call`, but the peers do not wait for a decision
   };
   struct Message {
     Type type = Type::request;
@@ -70,6 +73,7 @@ class RollCall {
   void handle(PeerId from, const Message& message);
   Result<> answer();
   Result<> decide();
+  Result<> ask(Type type);
   Result<> call_if_ready();
   Result<> wait_at_boundary();
   Duration timeout() const;
@@ -77,6 +81,7 @@ class RollCall {
   ExchangeSession& session_;
   const Clock& clock_;
   const Duration stall_;
+  const std::uint8_t urgent_;
   bool ended_ = false, at_boundary_ = false, postponed_ = false;
   bool open_ = false;           // a call awaits its decision
   std::uint8_t requested_ = 0;  // the reasons that have not been sent or, on peer 0, announced
@@ -92,6 +97,7 @@ class RollCall {
   std::set<PeerId> answered_;  // the last call
   std::uint64_t needed_ = 0;   // the largest count of a blocked peer
   Time deadline_;
+  std::optional<Type> asked_;  // the last probe or call since the last outcome
   bool has_absentee_ = false, timed_out_ = false, suspended_ = false;
 };
 

@@ -15,13 +15,16 @@ struct Gathering {
 
 struct Case {
   explicit Case(Choices& choose)
-      : peers(choose.between(1, 6)), setup(disturbed_setup(peers, choose)), requests(peers, choose) {}
+      : peers(choose.between(1, 6)),
+        setup(disturbed_setup(peers, choose)),
+        requests(peers, choose),
+        urgent(static_cast<std::uint8_t>(choose.between(0, requests.all()))) {}
 
   // Each peer trains until it has seen all reasons, or has taken its last step.
   void run() {
     Cluster::run(setup, [this](Cluster::Process& self) -> Result<> {
       Group& group = self.session().group();
-      RollCall roll_call(self.session(), self.clock(), setup.run.timeouts.stall);
+      RollCall roll_call(self.session(), self.clock(), setup.run.timeouts.stall, urgent);
       self.poll = [&] { return roll_call.poll(); };
       std::uint8_t& reasons = seen[self.rank()];
       for (std::uint64_t step = 1; step <= last_steps[self.rank()] && reasons != requests.all(); ++step) {
@@ -62,6 +65,7 @@ struct Case {
   const std::size_t peers;
   sim::SimulationSetup setup;
   const Requests requests;
+  const std::uint8_t urgent;
   std::uint64_t barrier_interval = 0;  // in steps; 0 for none
   bool barriers_are_foreign = false;
   std::vector<std::uint64_t> last_steps = std::vector<std::uint64_t>(peers, kEndless);

@@ -1,16 +1,13 @@
 """Asynchronous peers share the steps of a job, and do not wait for a slow or frozen one."""
 
-import contextlib
 import itertools
 import json
 import math
 import multiprocessing
 import os
 import random
-import shutil
 import signal
 import subprocess
-import sys
 import time
 
 import numpy
@@ -195,11 +192,8 @@ def test_schedulers_checkpoints_and_evaluations_follow_the_job(name, tmp_path, c
     stops = True
     with pytest.raises((gossamer.Error, SystemExit)):
         gossamer.simulate(run, 3, **settings)
-    for peer in range(3):
-        first, second = sorted(int(path.parent.name) for path in tmp_path.glob(f"*/manifest-{peer}.*"))[:2]
-        assert 15 <= first < 20 and 30 <= second < 35
-    (last,) = (int(path.parent.name) for path in tmp_path.glob("*/manifest.json"))
-    assert 40 < last < 50
+    first, second, last = sorted(int(path.name) for path in tmp_path.glob("[0-9]*"))
+    assert 15 <= first < 25 and 30 <= second < 40 < last < 50
     stops = False
     results = gossamer.simulate(run, 3, **settings)
     assert results.peers.steps.mean() == pytest.approx(60, abs=2)
@@ -432,113 +426,6 @@ def test_others_keep_their_pace_while_a_peer_is_frozen(frozen, settings):
     assert results.peers.steps.mean() == pytest.approx(200, rel=0.01)
 
 
-# A step takes 100 ms and a message 10 ms. A checkpoint is due after 0.8 s, and the loop ends after 1.6 s.
-MOMENTS_MS = [*range(800, 1300, 90), 1550, 1750]
-
-
-@pytest.mark.parametrize("moments", [MOMENTS_MS, *long(range(300, 2000, 7))], ids=len)
-@pytest.mark.parametrize("frozen", [0, 2])
-@pytest.mark.parametrize(
-    ("mode", "every"),
-    [("fixed", "8 steps"), ("fixed", "800 ms"), pytest.param("elastic", "8 steps", marks=pytest.mark.long)],
-)
-def test_no_moment_of_a_freeze_stalls_the_others(mode, every, frozen, moments, tmp_path):
-    def run():
-        session = gossamer.Session(model := numpy.zeros(4, numpy.float32))
-        session.resume(directory)
-        model[session.rank] = 0.004
-        for _ in session.steps(16):
-            session.exchange(model, 0.1)
-        stats = session.stats()
-        has_saved = bool(list(directory.glob(f"*/manifest-{session.rank}.*")))
-        session.finish(model)
-        return stats["waited_s"], has_saved, model
-
-    settings = {**AD_PSGD, "membership": {"mode": mode}, "checkpoint": {"every": every}}
-    settings["network"] = {"compute": "100 ms", "latency": "10 ms"}
-    for moment in moments:
-        directory = tmp_path / str(moment)
-        faults = {"pauses": [{"peer": frozen, "at": f"{moment} ms", "length": "5 s"}]}
-        for peer, (waited, has_saved, model) in enumerate(
-            gossamer.simulate(run, 4, faults=faults, **settings).values
-        ):
-            assert peer == frozen or waited < 0.5, (moment, peer)
-            assert peer == frozen or has_saved, (moment, peer)
-            numpy.testing.assert_allclose(model, 0.001, rtol=1e-4)
-
-
-@pytest.mark.parametrize("moments", [[1010, 1140], *long(range(800, 3000, 37))], ids=len)
-@pytest.mark.parametrize("frozen", [0, 2])
-def test_statistics_and_evaluations_do_not_wait_for_a_frozen_peer(frozen, moments, tmp_path):
-    def run():
-        optimizer = torch.optim.AdamW((model := scalar_model()).parameters())
-        with gossamer.join(model, optimizer, evaluate=lambda: gossip.step, evaluate_every=8) as gossip:
-            gossip.resume(tmp_path / str(moment))
-            for _ in gossip.steps(24):
-                optimizer.zero_grad()
-                (loss := model(torch.rand(1, 1)).square().sum()).backward()
-                gossip.clip_grad_norm_(1)
-                mean = gossip.estimate_mean(loss.detach())
-                optimizer.step()
-                gossip.log(loss, mean=mean)
-            return gossip.stats()["waited_s"], gossip.stats()["steps_taken"]
-
-    settings = {**AD_PSGD, "exact_steps": 2, "checkpoint": {"every": "8 steps"}}
-    settings["network"] = {"compute": "100 ms", "latency": "10 ms"}
-    for moment in moments:
-        faults = {"pauses": [{"peer": frozen, "at": f"{moment} ms", "length": "20 s"}]}
-        values = gossamer.simulate(run, 4, faults=faults, **settings).values
-        assert all(waited < 1 for peer, (waited, _) in enumerate(values) if peer != frozen), (moment, values)
-
-
-def crash_job(peers, total, directory_of, crash_at, faults=(), **settings):
-    """Each step adds 1 to the model, until all peers crash. Returns each one's first step and weight."""
-
-    def run():
-        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
-        session.resume(directory_of(session.rank))
-        starts[session.rank] = session.stats()["step"], model.item()
-        for _ in session.steps(total):
-            model += 1
-            session.exchange(model, 0.1)
-        session.finish(model)
-
-    starts, crashes = {}, [{"peer": peer, "at": crash_at} for peer in range(peers)]
-    settings = {**AD_PSGD, "network": {"compute": "100 ms"}, "checkpoint": {"every": "20 steps"}, **settings}
-    with contextlib.suppress(gossamer.Error):
-        gossamer.simulate(run, peers, faults={"crashes": crashes, **dict(faults)}, **settings)
-    return [starts[peer] for peer in range(peers)]
-
-
-@pytest.mark.parametrize("every", ["20 steps", "2 s"])
-@pytest.mark.parametrize("disks", ["shared", "local", "one is lost"])
-def test_job_resumes_from_periodic_checkpoints(disks, every, tmp_path):
-    def directory_of(rank):
-        return tmp_path / str(0 if disks == "shared" else rank)
-
-    settings = {"exact_steps": 2, "checkpoint": {"every": every}}
-    for saved in 0, 60, 120:  # each job saves three times
-        starts = crash_job(4, 1000, directory_of, "7 s", **settings)
-        assert starts == [(pytest.approx(saved, abs=2), pytest.approx(saved, abs=2))] * 4
-        if disks == "one is lost":
-            shutil.rmtree(directory_of(saved // 60))
-        assert len(list(directory_of(3 * (disks != "shared")).glob("*/peer-3.safetensors"))) == 2
-
-
-def test_old_model_of_a_frozen_peer_is_not_averaged(tmp_path):
-    faults = {"pauses": [{"peer": 1, "at": "3 s", "length": "1 min"}]}
-    crash_job(4, 1000, lambda _: tmp_path, "11 s", faults)
-    steps, weights = zip(*crash_job(4, 1000, lambda _: tmp_path, "1 s"), strict=True)
-    assert steps == (80, 20, 80, 80)
-    assert weights == pytest.approx([(4 * 80 - 30) / 3] * 4, abs=4)  # the others have taken over its steps
-
-
-def test_periodic_checkpoints_supersede_those_of_a_job_that_was_further(tmp_path):
-    crash_job(2, sys.maxsize, lambda _: tmp_path, "21 s", network=with_straggler(1, 4))
-    assert [step for step, _ in crash_job(3, sys.maxsize, lambda _: tmp_path, "5 s")] == [40] * 3
-    assert [step for step, _ in crash_job(3, sys.maxsize, lambda _: tmp_path, "1 s")] == [80] * 3
-
-
 @pytest.mark.parametrize("frozen", [[1, 2, 4], list(range(1, 11))], ids=len)
 def test_requests_that_are_set_aside_are_limited(frozen):
     faults = {"pauses": [{"peer": peer, "at": "1 s", "length": "60 s"} for peer in frozen]}
@@ -598,25 +485,6 @@ def test_processes_of_a_node_follow_the_job_together(mode):
     assert len(set(fast)) < len(fast) and len(fast) + len(slow) >= 2 * (40 - 2)
 
 
-def test_nodes_resume_from_periodic_checkpoints(tmp_path):
-    def run():
-        optimizer = sgd(model := torch.nn.Linear(1, 1))
-        settings = {"node_group": gossamer.node_group(2), "checkpoint": {"every": "5 steps", "keep": 9}}
-        with gossamer.join(model, optimizer, **AD_PSGD, **settings, out=None) as gossip:
-            gossip.resume(tmp_path)
-            start = gossip.step, model.weight.item()
-            for _ in gossip.steps(10):
-                optimizer.zero_grad()
-                model(torch.rand(1, 1)).sum().backward()
-                optimizer.step()
-        return start, model.weight.item()
-
-    _, weight = gossamer.launch(run, 4)[0]
-    assert [start for start, _ in gossamer.launch(run, 4)] == [(10, pytest.approx(weight))] * 4
-    shutil.rmtree(tmp_path / "10")
-    assert all(5 <= step < 10 for (step, _), _ in gossamer.launch(run, 4))
-
-
 def draw_job(seed):
     """Returns the number of peers, the settings, and whether a peer dies."""
     generator = random.Random(seed)
@@ -630,7 +498,7 @@ def draw_job(seed):
         "synchronization": {"local_steps": draw([1, 1, 3])},
         "exact_steps": draw([0, 0, 4]),
         "membership": {"mode": draw(["fixed", "elastic"])},
-        "checkpoint": {"every": draw(["10 steps", "2 s", "1 h"])},
+        "checkpoint": {"every": draw(["7 steps", "2 s", "1 h"])},
         "network": {
             "compute": {"lognormal": "100 ms", "sigma": draw([0.01, 0.3])},
             "stragglers": [{"peer": peer, "factor": draw([1.2, 2, 7])} for peer in slow],

@@ -246,9 +246,9 @@ def script_collective(library, peers):
 
 
 @pytest.mark.parametrize("library", ["gossamer", "other"])
-@pytest.mark.parametrize("ahead", [0, 2])
-def test_asynchronous_stop_lets_peers_reach_a_collective(ahead, library):
-    """One peer already waits in the collective of step 10 when the others are asked to stop at step 3."""
+@pytest.mark.parametrize(("event", "ahead"), [("stop", 0), ("stop", 2), ("interval", 2)])
+def test_asynchronous_checkpoint_lets_peers_reach_a_collective(event, ahead, library):
+    """One peer already waits in the collective of step 10 when the others are asked to save at step 3."""
     collective, timeouts = script_collective(library, 3)
     entered, started = FORK.Event(), FORK.Barrier(3)
 
@@ -258,13 +258,17 @@ def test_asynchronous_stop_lets_peers_reach_a_collective(ahead, library):
             started.wait(TIMEOUT_S)
         if step == 2 and session.rank != ahead:
             assert entered.wait(TIMEOUT_S)
-            session.request_stop()
+            if event == "stop":
+                session.request_stop()
         if step == 10:
             entered.set()
             collective(session)
+        if step > 10 and event == "interval" and glob.glob("checkpoints/*/manifest.json"):
+            session.request_stop()
         time.sleep(0.002)
 
-    assert run_peers(lambda _: train(10**6, before_step, "ad-psgd", timeouts=timeouts), 3) == [STOPPED] * 3
+    settings = {"timeouts": timeouts, "checkpoint": {"every": "3 steps" if event == "interval" else "1 h"}}
+    assert run_peers(lambda _: train(10**6, before_step, "ad-psgd", **settings), 3) == [STOPPED] * 3
     assert not saved_alone() and resumed(3, "ad-psgd", counter="steps_taken")[0] > 10
 
 

@@ -11,6 +11,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 import warnings
 from pathlib import Path
 
@@ -344,6 +345,52 @@ def test_node_of_an_elastic_run_fails_and_returns():
         assert_close(returned.final, survivor.final, atol=0)
     exported = transformers.AutoModelForCausalLM.from_pretrained(f"out/checkpoint/step-{total}")
     assert_close(exported(TOKENS[None]).logits[0], survivor.logits, atol=1e-4)
+
+
+@pytest.mark.long
+def test_restarted_elastic_job_reads_the_data_from_the_step_of_its_checkpoint():
+    saved_at, killed_at, processes = 7, DataPosition.INTERVAL + 2, 2 * NODES
+
+    def configured():
+        settings = {"membership": {"mode": "elastic"}, "checkpoint": {"every": f"{saved_at} steps"}}
+        config = recipe("out", checkpoint_dir="elastic", **settings)
+        config.training.steps = config.checkpointer.interval = killed_at + 1
+        return config
+
+    def count(pattern):
+        return len(list(Path().glob(pattern)))
+
+    def die_together(run, step):
+        if step == killed_at:
+            torch.save(run.batches, f"batches-{os.environ['GOSSAMER_RANK']}-{os.environ['RANK']}")
+            Path(f"ready-{os.getpid()}").touch()
+            while min(count("ready-*"), count(f"elastic/{saved_at}/manifest-*.json")) < processes:
+                time.sleep(0.02)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    with pytest.raises(gossamer.Error):
+        on_nodes(lambda: train(configured(), die_together))
+    for process, run in enumerate(on_nodes(lambda: train(configured()))):
+        earlier = torch.load("batches-{}-{}".format(*divmod(process, 2)))
+        assert min(run.batches) == saved_at + 1
+        for step in range(saved_at + 1, killed_at + 1):
+            assert_close(run.batches[step], earlier[step], atol=0)
+
+
+@pytest.mark.long
+def test_elastic_job_does_not_fall_behind_the_checkpoint_that_it_has_loaded():
+    elastic = {"membership": {"mode": "elastic"}, "checkpoint_dir": "elastic"}
+
+    def train_until(config, steps):
+        config.training.steps = config.checkpointer.interval = steps
+        config.checkpointer.last_save_model_only = config.checkpointer.last_save_in_hf = False
+        return list(train(config).weights)
+
+    on_nodes(lambda: train_until(recipe("out", **elastic), 2), size=1)
+    fixed = on_nodes(lambda: train_until(recipe("out", save_peer_state=False), 4), size=1)
+    assert fixed == [[3, 4]] * NODES
+    with pytest.raises(gossamer.Error, match="loaded step 4, but checkpoint_dir is at step 2"):
+        on_nodes(lambda: train_until(recipe("out", **elastic), 5), size=1)
 
 
 def test_unsupported_recipes_are_errors():

@@ -57,11 +57,16 @@ class Checkpoints:
         """Collective: loads the rest of the checkpoint.
 
         Raises:
-            ConfigError: The nodes do not share a directory for the checkpoints, or the data positions are
-                those of another data-parallel degree.
+            ConfigError: The nodes do not share a directory for the checkpoints, the data positions are
+                those of another data-parallel degree, or an elastic run has resumed from an earlier step.
         """
         self._gossip, self._loader = gossip, loader
         manager, step = self._manager, self._engine.num_completed_steps
+        if gossip.elastic and 0 < gossip.step < step:
+            raise ConfigError(
+                f"torchtitan has loaded step {step}, but checkpoint_dir is at step {gossip.step}, so the job "
+                f"would lose the steps between them; to continue from step {step}, use another checkpoint_dir"
+            )
         if gossip.elastic and (gossip.step or gossip.rejoined):  # the run's own state is newer
             return
         if not gossip.elastic and gossip.saves_peer_state and filesystem.is_remote(manager.folder):
@@ -177,7 +182,8 @@ def _merge(states: list[Any]) -> Any:
 class DataPosition:
     """Lets a process of an elastic run continue with its own part of the data.
 
-    The state that a returning node receives is another node's, so each process keeps its position in a file.
+    The position is part of Gossamer's checkpoints, so a job that restarts goes back to the data of that step.
+    The state that a returning node receives is another node's, so each process also keeps a file.
 
     Args:
         loader: This process's loader.
@@ -192,12 +198,25 @@ class DataPosition:
         self._loader = loader
         self._path = Path(directory, "data_positions", f"rank-{gossip.rank}")
         self._unsaved_steps = 0
-        if restores and self._path.exists():
+        self._rank = gossip.rank
+        self._loaded: dict[int, Any] = {}
+        gossip.register_state(data_position=self)
+        if self._rank in self._loaded:
+            loader.load_state_dict(self._loaded[self._rank])
+        elif restores and self._path.exists():
             loader.load_state_dict(loads(self._path.read_bytes()))
         elif restores and gossip.local_rank == 0:
             logger.warning("gossamer: %s does not exist, so this node's data begins anew", self._path)
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self.save()
+
+    def state_dict(self) -> dict[int, Any]:
+        """Returns the loader's state under the rank of this process, which alone may continue from it."""
+        return {self._rank: self._loader.state_dict()}
+
+    def load_state_dict(self, state: dict[int, Any]) -> None:
+        """Only the constructor moves the loader, because a process that keeps running keeps its position."""
+        self._loaded = state
 
     def save_if_due(self) -> None:
         """Call between the steps."""

@@ -180,7 +180,27 @@ Result<> Checkpointer::save_if_due() {
 Result<> Checkpointer::save_automatic() {
   GOSSAMER_TRY(peer_.state->update_model());
   GOSSAMER_TRY(peer_.check_weights_and_state());
-  return write_checkpoint(directory_, keep_.value_or(peer_.config.checkpoint.keep));
+  const std::uint32_t keep = keep_.value_or(peer_.config.checkpoint.keep);
+  return coordinator_->needs_cut() ? try_to_save_cut(keep) : write_checkpoint(directory_, keep);
+}
+
+// The other peers do not wait for this one to write its file, so the algorithm state is copied to memory.
+// Only this thread changes the rest of the state.
+Result<> Checkpointer::try_to_save_cut(std::uint32_t keep) {
+  ExchangeSession& session = *peer_.session;
+  Writer algorithm;
+  const CheckpointCoordinator::Cut cut{
+      .settle =
+          [&](Time deadline) { return session.settle(peer_.model(), peer_.last_lr.value_or(0), deadline); },
+      .capture = [&] { return session.save_settled(peer_.model(), algorithm); }};
+  GOSSAMER_TRY_ASSIGN(const bool complete, coordinator_->try_cut(peer_.progress.step(), cut));
+  GOSSAMER_TRY(peer_.gather_model());
+  if (!complete) return peer_.state->model_changed();
+  return write_checkpoint(directory_, keep, [&](StateFileWriter& file) -> Result<> {
+    GOSSAMER_TRY(write_training_state(file));
+    file.append(algorithm.view());
+    return {};
+  });
 }
 
 bool Checkpointer::continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit) {
@@ -610,23 +630,35 @@ Result<> Checkpointer::claim(const std::string& directory) {
 
 Result<> Checkpointer::write_state(StateFileWriter& file, bool with_algorithm) {
   if (!peer_.elastic() && with_algorithm) GOSSAMER_TRY(peer_.flush(peer_.last_lr.value_or(0)));
+  GOSSAMER_TRY(write_training_state(file));
+  if (!with_algorithm) return {};
+  Writer algorithm(file);
+  return peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), algorithm);
+}
+
+// Writes everything that precedes the session's part.
+Result<> Checkpointer::write_training_state(StateFileWriter& file) {
   Writer counters;
   peer_.reporter->save(counters);
   GOSSAMER_TRY_ASSIGN(const StateDict state, peer_.state->save(true));
   const Result<> status = file.write(state, counters.view(), peer_.device_stream());
   peer_.state->release();
   GOSSAMER_TRY(status);
-  Writer algorithm(file);
-  write_position(algorithm);
-  return with_algorithm ? peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), algorithm)
-                        : Result<>();
+  Writer position(file);
+  write_position(position);
+  return {};
 }
 
 Result<> Checkpointer::write_checkpoint(const std::string& directory, std::uint32_t keep) {
-  GOSSAMER_TRY(peer_.report_sketches(true));
-  GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), [this](StateFileWriter& file) {
+  return write_checkpoint(directory, keep, [this](StateFileWriter& file) {
     return write_state(file, !coordinator_->saves_alone());
-  }));
+  });
+}
+
+Result<> Checkpointer::write_checkpoint(const std::string& directory, std::uint32_t keep,
+                                        const CheckpointCoordinator::WriteState& write) {
+  GOSSAMER_TRY(peer_.report_sketches(true));
+  GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), write));
   if (directory == directory_) saved_step_ = peer_.steps;
   peer_.step_started = peer_.clock.now();
   return {};

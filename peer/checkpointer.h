@@ -138,12 +138,16 @@ class Checkpointer {
   Result<> load_early_end(const std::string& directory, std::uint64_t step);
   Result<> save_loop_end();
   Result<> save_automatic();
+  Result<> try_to_save_cut(std::uint32_t keep);
   Manifest describe_run() const;
   void record_run_id();
   Result<> check_former_members(const std::string& directory);
   void write_position(Writer& to) const;
   Result<> read_algorithm_state(Reader& from);
   Result<> write_state(StateFileWriter& file, bool with_algorithm);
+  Result<> write_training_state(StateFileWriter& file);
+  Result<> write_checkpoint(const std::string& directory, std::uint32_t keep,
+                            const CheckpointCoordinator::WriteState& write);
   Result<std::optional<DirectoryLock>> lock_directory(const std::string& directory) const;
 
   PeerContext& peer_;

@@ -33,6 +33,8 @@ class TrainingState {
   virtual void step_restored(std::uint64_t) {}
   // Called before an automatic checkpoint, for loops in which model() can lag behind the last step.
   virtual Result<> update_model() { return {}; }
+  // Called in place of save() if that checkpoint is given up, for loops that must copy model() back.
+  virtual Result<> model_changed() { return {}; }
   // Measures the buffers and the optimizer's state, for the StateGuard.
   virtual Result<std::vector<StateMagnitude>> measure() { return std::vector<StateMagnitude>(); }
   // The same for the check in every StateGuard::kInterval-th step. So as not to wait for a GPU, it may

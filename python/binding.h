@@ -168,6 +168,10 @@ class PythonState final : public TrainingState {
     return call_python([&] { provider_.attr("update_model")(); });
   }
 
+  Result<> model_changed() override {
+    return call_python([&] { provider_.attr("model_changed")(); });
+  }
+
   Result<std::vector<StateMagnitude>> measure() override { return measure_state(false); }
   Result<std::vector<StateMagnitude>> measure_recent() override { return measure_state(true); }
 

@@ -47,6 +47,8 @@ class StateSource(enum.Enum):
 class _StateProvider(Protocol):
     def update_model(self) -> None:
         """Brings the arrays of Worker.set_model() up to date for an automatic checkpoint."""
+    def model_changed(self) -> None:
+        """Copies the flat model back, after a checkpoint has changed it and was then given up."""
     def measure_state(self, recent: bool) -> list[tuple[str, float, bool]]:
         """Returns (name, largest magnitude, is_buffer) for the buffers and the optimizers' state.
 

@@ -57,6 +57,8 @@ Result<CheckpointCommitter::Report> CheckpointCommitter::Report::unpack(std::str
 }
 
 void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file) {
+  // The outcome of a declined checkpoint could have the same step.
+  (void)peers_.receive(kOutcomeTopic);
   status_ = {.step = job.manifest.step};
   flushing_ = in_background(synchronous_, [file = std::move(file), root = job.root, manifest = job.manifest,
                                            rank = peers_.rank()]() mutable {
@@ -75,6 +77,12 @@ void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file)
   last_flush_ = flushing_;
   last_root_ = job.root;
   job_ = std::move(job);
+}
+
+Result<> CheckpointCommitter::decline(PeerId leader, std::uint64_t step, const std::string& reason) {
+  Report report{.error = fmt::format("peer {}: {}", peers_.rank(), reason)};
+  report.manifest.step = step;
+  return peers_.send(leader, kFilesTopic, report.pack());
 }
 
 std::optional<CheckpointFile> CheckpointCommitter::flushed_file(const std::string& root,

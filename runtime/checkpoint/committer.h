@@ -45,6 +45,9 @@ class CheckpointCommitter {
   // Starts flushing and committing `file` in the background. REQUIRES: !busy().
   void submit(Job job, std::unique_ptr<StateFileWriter> file);
 
+  // Makes the checkpoint of `step` fail with `reason`, because this peer will not submit its file.
+  Result<> decline(PeerId leader, std::uint64_t step, const std::string& reason);
+
   // Makes progress without blocking. Safe to call while the session waits.
   Result<> poll();
   // Like poll(), but also gathers the local group's results. Collective within the local group.

@@ -17,6 +17,7 @@ constexpr std::string_view kFinishedTopic = "checkpoint-finished";  // the sende
 
 constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
 constexpr std::uint8_t kAlone = 4;            // a peer has finished before it
+constexpr std::uint8_t kTentative = 8;        // see RollCall
 
 // Peers that save because of the same event may be a few steps apart. Their models can still be averaged.
 std::uint64_t oldest_similar_step(std::uint64_t step) {
@@ -102,6 +103,8 @@ Result<> CheckpointCoordinator::poll() {
   // The aggregator keeps the time for the peers that are still training.
   if (finished_ && decisions_ > 0 && group_.is_leader() && take_interval()) request(kSave);
   if (uses_roll_call()) GOSSAMER_TRY(roll_call_.poll());
+  if (const auto step = roll_call_.take_missed())
+    GOSSAMER_TRY(committer_.decline(0, *step, "it went on training because peer 0 did not respond"));
   return pauses_.poll();
 }
 
@@ -292,6 +295,7 @@ Result<std::uint8_t> CheckpointCoordinator::gather_by_roll_call(std::uint64_t st
   if (outcome.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
   due |= !pauses_.has_absentee() && is_save_overdue(step);
   const std::uint8_t reasons = outcome.reasons | (due ? kSave : 0);
+  if (outcome.tentative) return static_cast<std::uint8_t>(reasons | kTentative);
   return static_cast<std::uint8_t>(reasons | (reasons == 0 || outcome.complete ? 0 : kAlone));
 }
 
@@ -312,6 +316,7 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
     if (all[rank][0] & kStop) request_stop();
   stop_agreed_ |= (all[0][0] & kStop) != 0;
   alone_ = (all[0][0] & kAlone) != 0;
+  needs_cut_ = (all[0][0] & kTentative) != 0;
   return stop_agreed_ || (all[0][0] & kSave) != 0;
 }
 
@@ -348,8 +353,36 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
   return largest;
 }
 
+// RollCall::meet() for all processes of this peer.
+Result<std::optional<std::uint64_t>> CheckpointCoordinator::meet(bool ready, std::uint64_t step) {
+  GOSSAMER_TRY_ASSIGN(const auto votes, group_.all_gather(ready ? "" : "late"));
+  std::optional<std::uint64_t> largest;
+  if (group_.is_leader()) {
+    GOSSAMER_TRY_ASSIGN(largest, roll_call_.meet(std::ranges::all_of(votes, &std::string::empty), step));
+  }
+  GOSSAMER_TRY_ASSIGN(const std::string text, group_.from_leader(largest ? std::to_string(*largest) : ""));
+  if (text.empty()) return std::nullopt;
+  return std::optional<std::uint64_t>(std::stoull(text));
+}
+
+// After the first barrier, no exchange is in flight. The second keeps a peer from starting one before the
+// others have captured their state.
+Result<bool> CheckpointCoordinator::try_cut(std::uint64_t step, const Cut& cut) {
+  static_assert(RollCall::kMeetings == 2);
+  needs_cut_ = false;
+  GOSSAMER_TRY_ASSIGN(const std::string timeout,
+                      group_.from_leader(std::to_string(roll_call_.timeout().count())));
+  GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(clock_.now() + Duration(std::stoll(timeout))));
+  GOSSAMER_TRY_ASSIGN(const auto largest, meet(settled, step));
+  if (!largest) return false;
+  GOSSAMER_TRY(cut.capture());
+  GOSSAMER_TRY_ASSIGN(cut_step_, meet(true, *largest));
+  return cut_step_.has_value();
+}
+
 Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
                                      const WriteState& write) {
+  const std::optional<std::uint64_t> cut_step = std::exchange(cut_step_, std::nullopt);
   GOSSAMER_TRY(wait());
   list_training_members(manifest);
   saved_step_ = manifest.step;
@@ -360,6 +393,9 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
     job.leader = session_.group().rank();
     job.writers = {job.leader};
     job.manifest.independent_since = asynchronous_ ? oldest_similar_step(step) : step - 1;
+  } else if (cut_step) {
+    step = *cut_step;
+    job.writers = members();
   } else if (!elastic_) {
     GOSSAMER_TRY_ASSIGN(step, agree_on_step(step));
     job.writers = members();

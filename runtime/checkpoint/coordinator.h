@@ -1,8 +1,8 @@
 // Decides with the other peers when to save a checkpoint and when to stop.
 //
 // With fixed membership, all peers save after the same step; asynchronous peers save at their own steps,
-// while no exchange is in flight. Once a peer has finished or failed, the others save on their own, without
-// the algorithm state.
+// while no exchange is in flight, and try again later if one of them does not respond. Once a peer has
+// finished or failed, the others save on their own, without the algorithm state.
 //
 // In an elastic run, each peer commits its own file, so that no failure can
 // block or invalidate a checkpoint. The metrics aggregator and stopping peers ask all members to save after
@@ -55,6 +55,16 @@ class CheckpointCoordinator {
   bool stopping() const { return stopping_; }
   // Whether the checkpoint that should_checkpoint() has asked for, or the final one, lacks a fixed member.
   bool saves_alone() const { return alone_; }
+  // Whether that checkpoint must be prepared with try_cut(). save() then waits for no other peer.
+  bool needs_cut() const { return needs_cut_; }
+  // The parts of try_cut() that use the session. Neither is collective.
+  struct Cut {
+    std::function<Result<bool>(Time deadline)> settle;  // see ExchangeSession::settle()
+    std::function<Result<>()> capture;                  // called while no peer has an exchange in flight
+  };
+  // Collective within the local group. Returns false if a peer has not responded in time, in which case
+  // should_checkpoint() will ask again. `step` is this peer's.
+  Result<bool> try_cut(std::uint64_t step, const Cut& cut);
   // Call while the session waits during training. Fails with Errc::interrupted if other fixed members keep a
   // stop request from being served in time. save_emergency() must then be used.
   Result<> check_stop_deadline() const;
@@ -95,6 +105,7 @@ class CheckpointCoordinator {
   Result<bool> decide_fixed(std::uint64_t step);
   Result<bool> decide_elastic(std::uint64_t step);
   Result<std::uint64_t> agree_on_step(std::uint64_t step);
+  Result<std::optional<std::uint64_t>> meet(bool ready, std::uint64_t step);
   std::vector<PeerId> members() const;
   void receive_requests();
   Result<> release_stopping_peers();
@@ -128,6 +139,8 @@ class CheckpointCoordinator {
   bool stops_only_ = false;  // agree_to_stop() is in use
   bool finished_ = false;
   bool alone_ = false;
+  bool needs_cut_ = false;
+  std::optional<std::uint64_t> cut_step_;       // names the checkpoint that try_cut() has prepared
   bool writing_ = false;                        // all peers have arrived at the current checkpoint
   bool stop_agreed_ = false;                    // the next checkpoint is the final one
   bool stopping_ = false;                       // the final checkpoint has been started

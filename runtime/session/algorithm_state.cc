@@ -77,9 +77,7 @@ Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
   return {};
 }
 
-Result<> AlgorithmState::save(PeerId rank, const Schedule& schedule, Writer& to) {
-  GOSSAMER_TRY(exchange_.prepare_save());
-  GOSSAMER_TRY(collectives_.barrier());
+Result<> AlgorithmState::write(PeerId rank, const Schedule& schedule, Writer& to) {
   const std::vector<ConfigField> fields = fingerprint(rank);
   to.text(kStateFormat);
   to.put<std::uint64_t>(fields.size());
@@ -87,19 +85,16 @@ Result<> AlgorithmState::save(PeerId rank, const Schedule& schedule, Writer& to)
     to.text(field.name);
     to.text(field.value);
   }
-  {
-    const LockedEngine engine = data_.lock();
-    to.put<std::uint64_t>(engine->next_round());
-    to.put(schedule.step);
-    to.put(schedule.local_steps);
-    to.put(schedule.local_sgd_start_step);
-    to.text(schedule.topology);
-    to.put<std::uint8_t>(schedule.optimizers_agree);
-    for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
-    exchange_.save(*engine, to);
-    GOSSAMER_TRY(data_.stream().finish());
-  }
-  return collectives_.barrier();  // no peer may start a round while another is still saving
+  const LockedEngine engine = data_.lock();
+  to.put<std::uint64_t>(engine->next_round());
+  to.put(schedule.step);
+  to.put(schedule.local_steps);
+  to.put(schedule.local_sgd_start_step);
+  to.text(schedule.topology);
+  to.put<std::uint8_t>(schedule.optimizers_agree);
+  for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
+  exchange_.save(*engine, to);
+  return data_.stream().finish();
 }
 
 Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from,

@@ -1,4 +1,4 @@
-// Saves and loads the algorithm state, and resets it when the weights are replaced. All calls are collective.
+// Saves and loads the algorithm state, and resets it when the weights are replaced.
 #pragma once
 
 #include <functional>
@@ -31,12 +31,16 @@ class AlgorithmState {
   bool is_initial() const { return initial_; }
   void mark_modified() { initial_ = false; }
 
+  // Serializes the state. REQUIRES: no round is open on any peer.
+  Result<> write(PeerId rank, const Schedule& schedule, Writer& to);
+
+  // The remaining calls are collective.
+
   // Copies rank 0's model to all peers and initializes the mixers with it.
   Result<> broadcast_initial_model(PeerId root);
 
   // See the ExchangeSession methods of the same names.
   Result<> flush(double lr);
-  Result<> save(PeerId rank, const Schedule& schedule, Writer& to);
   Result<Schedule> load(PeerId rank, Reader& from, const RestoreGraph& restore_graph);
   Result<> reset_algorithm();
 

@@ -413,13 +413,37 @@ Result<> ExchangeSession::save(Vector model, double lr, Writer& to) {
   const CallChecker::Scope call(*calls_, "save()");
   data_->set_model(model.view());
   GOSSAMER_TRY(state_->flush(lr));
-  GOSSAMER_TRY(state_->save(group_->rank(),
-                            {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step,
-                             topology_->saved(), exact_->optimizers_agree()},
-                            to));
+  GOSSAMER_TRY(exchange_->prepare_save());
+  GOSSAMER_TRY(collectives_->barrier());
+  GOSSAMER_TRY(write_algorithm_state(to));
+  GOSSAMER_TRY(collectives_->barrier());  // no peer may start a round while another is still saving
   GOSSAMER_TRY(confirm(calls_->graphs()));
   saved_step_ = position_.step;
   return {};
+}
+
+Result<bool> ExchangeSession::settle(Vector model, double lr, Time deadline) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(check_step_call("settle()", model));
+  const StreamGuard stream(*data_, model);
+  data_->set_model(model.view());
+  return exchange_->settle(lr, deadline);
+}
+
+Result<> ExchangeSession::save_settled(Vector model, Writer& to) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(check_step_call("save_settled()", model));
+  const StreamGuard stream(*data_, model);
+  data_->set_model(model.view());
+  exchange_->apply(data_->model());
+  return write_algorithm_state(to);
+}
+
+Result<> ExchangeSession::write_algorithm_state(Writer& to) {
+  return state_->write(group_->rank(),
+                       {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step,
+                        topology_->saved(), exact_->optimizers_agree()},
+                       to);
 }
 
 Result<> ExchangeSession::load(Reader& from) {

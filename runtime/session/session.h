@@ -205,6 +205,12 @@ class ExchangeSession {
   // a configuration fingerprint. The caller saves the model and the optimizer. In sync mode, a resumed run is
   // bitwise identical to an uninterrupted one. An elastic peer saves only its outer momentum, on its own.
   Result<> save(Vector model, double lr, Writer& to);
+  // The two halves of save() for an asynchronous algorithm with fixed membership. Neither is collective, so
+  // the caller can give up on a peer. settle() completes this peer's exchanges, and returns false if they
+  // last beyond `deadline`. Both may change the model.
+  Result<bool> settle(Vector model, double lr, Time deadline);
+  // REQUIRES: all peers have settled. The result is consistent only if none takes a step until all return.
+  Result<> save_settled(Vector model, Writer& to);
   // Collective, between start() and the first step. Restores save()'s output, or rejects that of another rank
   // or configuration with invalid_argument. Elastic runs call it after reset_algorithm(), and average the
   // momenta.
@@ -229,6 +235,7 @@ class ExchangeSession {
   Result<> apply_with_node();
   bool overlaps_on_device() const;
   bool needs_snapshot() const;
+  Result<> write_algorithm_state(Writer& to);
   Result<> check_step_call(std::string_view call, Vector vector) const;
   Result<> average_exact_gradient(Vector gradient);
   Result<> end_exact_step(Vector model);

@@ -122,6 +122,14 @@ Result<> VectorExchange::drain(double lr) {
   return {};
 }
 
+Result<bool> VectorExchange::settle(double lr, Time deadline) {
+  for (;;) {
+    GOSSAMER_TRY_ASSIGN(const bool quiet, wait_.for_quiet(deadline));
+    if (!quiet || !data_.lock()->needs_exchange()) return quiet;
+    GOSSAMER_TRY(publish(data_.model(), lr));
+  }
+}
+
 Result<> VectorExchange::prepare_save() {
   GOSSAMER_TRY(wait_.for_rounds());
   if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) apply(delayed_gradient_.span());

@@ -54,6 +54,8 @@ class VectorExchange {
   Result<> blocking_round(VectorView vector, double lr);
   // Completes the rounds in flight and applies them to the model. A delayed gradient is dropped.
   Result<> drain(double lr);
+  // Like drain() and prepare_save() together, for an asynchronous algorithm. Returns false at `deadline`.
+  Result<bool> settle(double lr, Time deadline);
   // Applies the corrections that are ready.
   void apply(VectorView vector);
 

@@ -14,6 +14,13 @@ Result<> WaitLoop::progress(LockedEngine engine) {
   return {};
 }
 
+Result<bool> WaitLoop::for_quiet(Time deadline) {
+  bool quiet = false;
+  const auto is_quiet = [&](Engine& engine) { return quiet = engine.open_rounds() == 0 && engine.drained(); };
+  GOSSAMER_TRY(wait(Source::control, is_quiet, {}, deadline));
+  return quiet;
+}
+
 void WaitLoop::abort_incomplete_average() {
   const LockedEngine engine = data_.lock();
   if (engine->current_average().incomplete()) engine->current_average().abort();

@@ -47,6 +47,9 @@ class WaitLoop {
     return for_control([](Engine& engine) { return engine.drained(); });
   }
 
+  // Waits until no round is open and all payloads are acknowledged. Returns false if `deadline` comes first.
+  Result<bool> for_quiet(Time deadline);
+
   // Drives the engine without blocking so that queued payloads are sent. Releases the lock.
   Result<> progress(LockedEngine engine);
   // Aborts a speculative average whose vector is incomplete. Every wait begins with this.

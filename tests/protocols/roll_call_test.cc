@@ -11,6 +11,8 @@ struct Gathering {
   std::uint8_t reasons = 0;
   std::uint64_t collectives = 0;
   Time arrived, left;
+  std::uint64_t step = 0;  // on which a tentative one has agreed
+  bool missed = false;     // this peer had given up, and learned the outcome later
 };
 
 struct Case {
@@ -25,8 +27,15 @@ struct Case {
     Cluster::run(setup, [this](Cluster::Process& self) -> Result<> {
       Group& group = self.session().group();
       RollCall roll_call(self.session(), self.clock(), setup.run.timeouts.stall, urgent);
-      self.poll = [&] { return roll_call.poll(); };
       std::uint8_t& reasons = seen[self.rank()];
+      std::uint8_t attempted = 0;  // the reasons of the last tentative gathering
+      const auto record_missed = [&] {
+        const auto step = roll_call.take_missed();
+        if (!step) return;
+        reasons |= attempted;
+        gatherings[self.rank()].push_back({.reasons = attempted, .step = *step, .missed = true});
+      };
+      self.poll = [&] { return roll_call.poll().map(record_missed); };
       for (std::uint64_t step = 1; step <= last_steps[self.rank()] && reasons != requests.all(); ++step) {
         GOSSAMER_TRY(self.compute());
         if (barrier_interval > 0 && step % barrier_interval == 0)
@@ -34,19 +43,43 @@ struct Case {
         roll_call.request(requests.made_by(self.rank(), step));
         const Time arrived = self.now();
         GOSSAMER_TRY_ASSIGN(const RollCall::Outcome outcome, roll_call.reached());
+        record_missed();
         EXPECT_EQ(outcome.reasons & reasons, 0) << "a request was served twice";
-        reasons |= outcome.reasons;
-        if (outcome.reasons == 0) continue;
-        if (!outcome.complete) {
-          ++incomplete;
-          continue;
+        Gathering gathering{outcome.reasons, group.collectives_begun(), arrived, self.now()};
+        if (outcome.tentative) {
+          attempted = outcome.reasons;
+          GOSSAMER_TRY_ASSIGN(const bool passed, meet(self, roll_call, step, gathering));
+          if (!passed) gathering.reasons = 0;
+        } else if (outcome.complete) {
+          GOSSAMER_TRY(group.barrier());  // as a final checkpoint does
         }
-        gatherings[self.rank()].push_back({outcome.reasons, group.collectives_begun(), arrived, self.now()});
-        GOSSAMER_TRY(group.barrier());  // as a checkpoint does
+        longest_wait[self.rank()] = std::max(longest_wait[self.rank()], self.now() - arrived);
+        reasons |= gathering.reasons;
+        if (gathering.reasons == 0) continue;
+        if (outcome.complete)
+          gatherings[self.rank()].push_back(gathering);
+        else
+          ++incomplete;
       }
       roll_call.end();
-      return self.finish();
+      return self.finish().map(record_missed);
     });
+  }
+
+  // Passes the barriers of a tentative gathering, each after the time of a step.
+  Result<bool> meet(Cluster::Process& self, RollCall& roll_call, std::uint64_t step, Gathering& gathering) {
+    gathering.step = step;
+    for (int meeting = 0; meeting < RollCall::kMeetings; ++meeting) {
+      GOSSAMER_TRY(self.compute());
+      gathering.arrived = self.now();
+      const bool ready = self.rank() != peers - 1 || refusals-- <= 0;
+      GOSSAMER_TRY_ASSIGN(const auto largest, roll_call.meet(ready, gathering.step));
+      if (!largest) return false;
+      EXPECT_TRUE(ready && *largest >= gathering.step);
+      gathering.step = *largest;
+    }
+    gathering.left = self.now();
+    return true;
   }
 
   // At a complete call, all peers are at a boundary at the same time, and between the same two collectives.
@@ -56,6 +89,8 @@ struct Case {
         EXPECT_TRUE(!setup.faults.crashes.empty() || first.size() == second.size());
         for (std::size_t i = 0; i < std::min(first.size(), second.size()); ++i) {
           EXPECT_EQ(first[i].reasons, second[i].reasons);
+          EXPECT_EQ(first[i].step, second[i].step);
+          if (first[i].missed || second[i].missed) continue;
           EXPECT_EQ(first[i].collectives, second[i].collectives);
           EXPECT_TRUE(first[i].left >= second[i].arrived);
         }
@@ -65,12 +100,14 @@ struct Case {
   const std::size_t peers;
   sim::SimulationSetup setup;
   const Requests requests;
-  const std::uint8_t urgent;
+  std::uint8_t urgent;
+  int refusals = 0;                    // how often the last peer is not ready
   std::uint64_t barrier_interval = 0;  // in steps; 0 for none
   bool barriers_are_foreign = false;
   std::vector<std::uint64_t> last_steps = std::vector<std::uint64_t>(peers, kEndless);
   std::vector<std::vector<Gathering>> gatherings = std::vector<std::vector<Gathering>>(peers);
   std::vector<std::uint8_t> seen = std::vector<std::uint8_t>(peers);
+  std::vector<Duration> longest_wait = std::vector<Duration>(peers);  // at one boundary
   int incomplete = 0;
 };
 
@@ -83,6 +120,42 @@ TEST(RollCall, GathersAllPeersBetweenTheCollectivesOfTheScript) {
     EXPECT_EQ(test.incomplete, 0);
     for (const std::uint8_t reasons : test.seen) EXPECT_EQ(reasons, test.requests.all());
   });
+}
+
+TEST(RollCall, TriesAgainIfAPeerIsNotReady) {
+  for_each_case([](Choices& choose) {
+    Case test(choose);
+    test.urgent = 0;
+    test.refusals = static_cast<int>(choose.between(1, 3));
+    test.run();
+    test.check_agreement();
+    EXPECT_LT(test.refusals, 0);
+    for (const std::uint8_t reasons : test.seen) EXPECT_EQ(reasons, test.requests.all());
+  });
+}
+
+TEST(RollCall, NobodyWaitsLongForAPeerThatFreezesAtAnyMoment) {
+  int waits = 0;
+  for_each_case([&](Choices& choose) {
+    Case test(choose);
+    test.urgent = 0;
+    test.setup = calm_setup(test.peers);
+    test.setup.network.compute = {
+        .kind = sim::Delay::Kind::uniform, .base = milliseconds(10), .spread = milliseconds(20)};
+    test.setup.network.control = sim::Delay{.kind = sim::Delay::Kind::uniform, .spread = milliseconds(30)};
+    const auto frozen = static_cast<PeerId>(choose.one_of<std::uint64_t>({0, test.peers - 1}));
+    test.setup.faults.pauses = {
+        {.peer = frozen, .at = milliseconds(choose.between(0, 600)), .length = std::chrono::seconds(8)}};
+    test.run();
+    test.check_agreement();
+    for (PeerId peer = 0; peer < test.peers; ++peer) {
+      EXPECT_EQ(test.seen[peer], test.requests.all());
+      if (peer == frozen) continue;
+      EXPECT_LT(seconds(test.longest_wait[peer]), 2);
+      waits += test.longest_wait[peer] > milliseconds(500);
+    }
+  });
+  EXPECT_GT(waits, 0);
 }
 
 // The peers may never gather, because the collective can begin before the call arrives.

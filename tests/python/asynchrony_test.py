@@ -13,11 +13,13 @@ import time
 import numpy
 import pytest
 import torch
+from safetensors.numpy import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler
 from training import long, scalar_model, sgd
 
 import gossamer
+from gossamer._state.state import TrainingState
 
 AD_PSGD = {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 0}
 SLOWEST_DECIDES = "the slowest peer will decide"
@@ -426,6 +428,41 @@ def test_others_keep_their_pace_while_a_peer_is_frozen(frozen, settings):
     assert results.peers.steps.mean() == pytest.approx(200, rel=0.01)
 
 
+@pytest.mark.parametrize("frozen", [0, 2])
+@pytest.mark.parametrize("moments", [range(0, 600, 60), *long(range(5, 600, 7))], ids=str)
+def test_peer_that_freezes_during_a_checkpoint_stalls_nobody(frozen, moments, tmp_path):
+    """Checkpoints follow each other without a break, so the moments fall into all of their phases."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(4, numpy.float32))
+        session.resume(directory)
+        waits = [0.0]
+        for _ in session.steps(60):
+            model[session.rank] += 1
+            session.exchange(model, 0.1)
+            waits.append(session.stats()["waited_s"])
+        session.finish(model)
+        return numpy.diff(waits).max()
+
+    settings = {**AD_PSGD, "compression": "none", "topology": "complete"}
+    settings["network"] = {"compute": "100 ms", "control": "20 ms"}
+    settings["checkpoint"] = {"every": "1 steps", "keep": 1000}
+    longest = []
+    for moment in moments:
+        directory = tmp_path / str(moment)
+        faults = {"pauses": [{"peer": frozen, "at": f"{1000 + moment} ms", "length": "5 s"}]}
+        waits = gossamer.simulate(run, 4, faults=faults, **settings).values
+        longest += waits[:frozen] + waits[frozen + 1 :]
+        manifests = list(directory.glob("*/manifest.json"))
+        assert len(manifests) > 2, moment
+        for manifest in manifests:
+            files = [manifest.parent / file["name"] for file in json.loads(manifest.read_text())["files"]]
+            # The models add up to the peers' step counts, unless only one side of an exchange is saved.
+            total = sum(load_file(path)["model"] for path in files)
+            assert total == pytest.approx(total.round(), abs=0.001), manifest
+    assert 0.5 < max(longest) < 2
+
+
 @pytest.mark.parametrize("frozen", [[1, 2, 4], list(range(1, 11))], ids=len)
 def test_requests_that_are_set_aside_are_limited(frozen):
     faults = {"pauses": [{"peer": peer, "at": "1 s", "length": "60 s"} for peer in frozen]}
@@ -483,6 +520,67 @@ def test_processes_of_a_node_follow_the_job_together(mode):
     fast, fast_twin, slow, slow_twin = gossamer.launch(run, 4)
     assert (fast, slow) == (fast_twin, slow_twin) and fast[-1] == slow[-1] == 39
     assert len(set(fast)) < len(fast) and len(fast) + len(slow) >= 2 * (40 - 2)
+
+
+def zero_weights():
+    model = torch.nn.Linear(4, 1, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    return model
+
+
+def test_checkpoint_that_is_given_up_loses_no_update(tmp_path):
+    def run():
+        optimizer = torch.optim.SGD((model := zero_weights()).parameters(), lr=1)
+        with gossamer.join(model, optimizer) as gossip:
+            model.share_memory()  # the worker now exchanges a copy, whose changes must be copied back
+            gossip.resume(tmp_path / str(moment))
+            for _ in gossip.steps(24):
+                optimizer.zero_grad()
+                model.weight.sum().mul(-gossip.rank).backward()
+                optimizer.step()
+        return model.weight.detach().numpy()
+
+    settings = {**AD_PSGD, "compression": "none", "checkpoint": {"every": "1 steps"}}
+    settings["network"] = {"compute": "100 ms", "control": "100 ms"}
+    for moment in range(1500, 2700, 150):
+        faults = {"pauses": [{"peer": 1, "at": f"{moment} ms", "length": "1500 ms"}]}
+        results = gossamer.simulate(run, 2, faults=faults, **settings)
+        numpy.testing.assert_allclose(results.values, results.peers.steps[1] / 2, atol=1e-4)
+
+
+def test_nodes_give_up_a_checkpoint_if_one_process_blocks(tmp_path, monkeypatch):
+    """One process stops responding inside a checkpoint, until the other node has taken ten steps."""
+    update_model = TrainingState.update_model
+    blocked, released = multiprocessing.Event(), multiprocessing.Event()
+
+    def block_once(state):
+        if os.environ["RANK"] == "3" and not blocked.is_set():
+            blocked.set()
+            assert released.wait(120)
+        update_model(state)
+
+    def run():
+        model = zero_weights()
+        optimizer, since_blocked = torch.optim.SGD(model.parameters(), lr=1), 0
+        settings = {"node_group": gossamer.node_group(2), "compression": "none", "out": None}
+        settings["checkpoint"] = {"every": "10 steps"}
+        with gossamer.join(model, optimizer, **AD_PSGD, **settings) as gossip:
+            gossip.resume(tmp_path)
+            for _ in gossip.steps(60):
+                optimizer.zero_grad()
+                model.weight.sum().mul(-1 - gossip.rank // 2).backward()
+                optimizer.step()
+                since_blocked += blocked.is_set()
+                if gossip.rank == 0 and since_blocked >= 10:
+                    released.set()
+                time.sleep(0.02)
+            released.set()
+        return gossip.stats()["steps_taken"], model.weight.detach().numpy()
+
+    monkeypatch.setattr(TrainingState, "update_model", block_once)
+    steps, weights = zip(*gossamer.launch(run, 4), strict=True)
+    assert blocked.is_set()
+    numpy.testing.assert_allclose(weights, (steps[0] + 2 * steps[2]) / 2, atol=1e-3)
 
 
 def draw_job(seed):

@@ -299,6 +299,9 @@ class _State:
     def update_model(self) -> None:
         """Does nothing, because the worker reads the array itself."""
 
+    def model_changed(self) -> None:
+        """Does nothing, because the worker writes the array itself."""
+
     def measure_state(self, recent: bool) -> list[tuple[str, float, bool]]:
         """Returns the largest magnitude in each checked array, which counts as optimizer state."""
         return [(name, _magnitude(array), False) for name, array in self._checked.items()]

@@ -287,6 +287,10 @@ class TrainingState:
         """Called by the worker before an automatic checkpoint."""
         self._comm.push_model()
 
+    def model_changed(self) -> None:
+        """Called by the worker if it gives up a checkpoint after it has changed the model."""
+        self._comm.pull_model()
+
     def measure_state(self, recent: bool) -> list[tuple[str, float, bool]]:
         """Called by the worker to check the buffers and the optimizers' state."""
         earlier, self._measurement = self._measurement, None

@@ -125,6 +125,13 @@ class Communicator:
             return SyncMode.EXACT_START
         return self.algorithm_mode
 
+    @property
+    def sharding(self) -> str:
+        """A fingerprint of which process holds which shard. Empty if the model is not sharded."""
+        if self.node is None:
+            return ""
+        return self.node.sharding
+
     def _bind_model(self) -> None:
         """Tells the worker where this process's slice of the model is."""
         self._segments = self.flat.segments

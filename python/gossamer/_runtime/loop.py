@@ -112,6 +112,10 @@ class ExplicitLoop:
     def start_at(self, step: int) -> bool:
         """Implements ``start_at()``."""
         self._continue_run()
+        return self.continue_at(step)
+
+    def continue_at(self, step: int) -> bool:
+        """Like ``start_at()``, but ignores the checkpoints of the output directory."""
         source = self._load(
             lambda worker: StateSource.AVERAGED if worker.start_at(step) else StateSource.NONE
         )

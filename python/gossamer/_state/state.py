@@ -181,7 +181,7 @@ class TrainingState:
         return {
             "model": model,
             "shapes": {name: list(local(value).shape) for name, value in self._parameters().items()},
-            "sharding": self._sharding(),
+            "sharding": self._comm.sharding,
             "omitted": {name: self._replica.frozen_checksums.get(name) for name in sorted(omitted)},
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
             "optimizers": self._optimizer_states.collect(),
@@ -219,7 +219,7 @@ class TrainingState:
                     f"the checkpoint is for a different model: '{name}' is {saved} in the checkpoint and "
                     f"{current} in the model; use the same model or another directory"
                 )
-        if state["sharding"] and self._sharding() not in ("", state["sharding"]):
+        if state["sharding"] and self._comm.sharding not in ("", state["sharding"]):
             raise ConfigError(
                 "the checkpoint's shards belong to another device mesh or other placements; shard the model "
                 "as the run that saved it did, or load its model.safetensors and use another directory"
@@ -491,9 +491,6 @@ class TrainingState:
                 f"the script holds an iterator of '{name}' from before its position was restored, which "
                 "would repeat samples; call resume() before iter(), or iterate with epochs()"
             )
-
-    def _sharding(self) -> str:
-        return self._comm.node.sharding if self._comm.node else ""
 
     def _parameters(self) -> dict[str, Tensor]:
         return {**dict(zip(self._flat.names, self._flat.parameters, strict=True)), **self._flat.frozen}

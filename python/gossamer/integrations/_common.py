@@ -282,12 +282,9 @@ class FrameworkGossip(DdpGossip):
             self.barrier()
             self.save(directory, keep=1, found=True)
             self.wait_for_checkpoint()
-            if self._sharding() and self.local_rank == 0:
+            if self._comm.sharding and self.local_rank == 0:
                 directory.mkdir(parents=True, exist_ok=True)
-                (directory / _SHARDING).write_text(self._sharding())
-
-    def _sharding(self) -> str:
-        return self._comm.node.sharding if self._comm.node else ""
+                (directory / _SHARDING).write_text(self._comm.sharding)
 
     def resume_on_any_mesh(self, directory: Path, step: int) -> None:
         """Collective: like ``load_peer_state()``, for a framework that can reshard its own checkpoint.
@@ -300,14 +297,14 @@ class FrameworkGossip(DdpGossip):
         self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
         path = directory / _SHARDING
         saved = path.read_text() if path.exists() else ""
-        if self.has_peer_state and any(self.all_gather(directory.exists() and saved != self._sharding())):
+        if self.has_peer_state and any(self.all_gather(directory.exists() and saved != self._comm.sharding)):
             self.continue_at(step)
         else:
             self.load_peer_state(directory)
 
     def continue_at(self, step: int) -> None:
         """Collective: like ``start_at()``, but ignores the checkpoints of the output directory."""
-        self._steps.load(lambda worker: StateSource.AVERAGED if worker.start_at(step) else StateSource.NONE)
+        self._loop.continue_at(step)
 
     def load_peer_state(self, directory: Path) -> None:
         """Collective: restores ``save_peer_state()``, after the framework has loaded its own checkpoint."""

@@ -148,6 +148,9 @@ def check_training(network: Network, gossamer: str, backend: str, directory: Pat
 
         assert [len(rdma_warnings(rank)) for rank in range(4)] == [1, 0, 0, 1], "one warning per RDMA host"
         assert backend.replace("auto", "ucx") in rdma_warnings(0)[0].lower()
+        output = logs[0].read_text()
+        may_abort = backend == "ucx" and "UCX 1.13." in output
+        assert ("set transport.backend to tcp" in output) == may_abort, output
         print(f"{backend}: {rdma_warnings(0)[0]}", flush=True)
     finally:
         for peer in peers:

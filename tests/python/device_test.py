@@ -1,10 +1,12 @@
 """Training on GPUs, compared with training on the CPU. See devices.py for how to run these tests."""
 
 import contextlib
+import ctypes
 import json
 import math
 import os
 import runpy
+import shutil
 import signal
 import sys
 from pathlib import Path
@@ -38,7 +40,13 @@ import gossamer
 from gossamer import launch
 from gossamer._runtime import launch as launcher
 
+sys.path.append(str(Path(__file__).parents[1] / "network"))
+import namespaces
+
 pytestmark = pytest.mark.gpu
+
+CLONE_NEWNS, CLONE_NEWIPC = 0x00020000, 0x08000000
+MS_BIND, MS_REC, MS_PRIVATE = 0x1000, 0x4000, 0x40000
 
 # The fake GPUs compute PyTorch's operators on the CPU. Real ones round differently.
 TOLERANCE = 0 if FAKE_GPUS else 0.05
@@ -615,3 +623,38 @@ def test_dead_process_of_nccl_node_is_reported(tmp_path):
     with raises("exited without a result"):
         launch(run, 2)
     assert "rank 1 (pid" in (tmp_path / "error").read_text()
+
+
+def pretend_to_have_rdma(classes):
+    """Gives this process the directory ``classes`` as /sys/class, and no memory in common with others."""
+    libc = ctypes.CDLL(None)
+    assert libc.unshare(CLONE_NEWNS | CLONE_NEWIPC) == 0
+    assert libc.mount(None, b"/", None, MS_REC | MS_PRIVATE, None) == 0
+    assert libc.mount(bytes(classes), b"/sys/class", None, MS_BIND, None) == 0
+
+
+@needs_fake_gpus
+def test_remedies_end_the_warnings_about_rdma(tmp_path):
+    """libfabric's tcp provider stands in for adapters that write to host memory, but not to a GPU's."""
+    if reason := namespaces.missing():
+        pytest.skip(reason)
+    (tmp_path / "class/infiniband/fake0").mkdir(parents=True)
+    shutil.copytree("/sys/class/net", tmp_path / "class/net", symlinks=True)
+
+    def run(environment, settings):
+        pretend_to_have_rdma(tmp_path / "class")
+        os.environ.update(environment)
+        log = tmp_path / f"{rank()}.log"
+        with log.open("w") as file:
+            os.dup2(file.fileno(), 2)
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, "d-psgd", transport={"provider": "tcp", **settings}):
+            train(model, optimizer, 3)
+        return log.read_text()
+
+    advice = "set transport.gpu_memory to staged", "unset it, and list the adapters in transport.interface"
+    for log in launch(run, 2, {"FI_VERBS_IFACE": "lo"}, {}):
+        assert all(text in log for text in advice), log
+    for log in launch(run, 2, {}, {"gpu_memory": "staged", "interface": "lo"}):
+        assert not any(text in log for text in advice), log

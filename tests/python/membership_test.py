@@ -317,6 +317,7 @@ def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
     assert job.exit_codes() == [0, 0]
     assert "has a checkpoint at step 200" in capfd.readouterr().err
     assert gossamer.launch(run, 2, lambda gossip, _: gossip.step) == [200, 200]
+    assert "has a checkpoint at step" not in capfd.readouterr().err
 
 
 def test_restart_does_not_need_members_that_stopped_together():

@@ -1,6 +1,7 @@
 """Follows the advice of the runtime's warnings. Each run warns until it takes a remedy."""
 
 import contextlib
+import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -122,6 +123,64 @@ def survivor_of_a_failure(remedy):
         if remedy and int(path.name.split("-")[0]) > 2:
             shutil.rmtree(path)
     train(9, 9, directory="checkpoints")
+
+
+ELASTIC = {"membership": {"mode": "elastic"}}
+
+
+@warns("if they belong to different jobs", "its own name", "output directory")
+def members_of_two_jobs(remedy):
+    """Each job has started one peer at the same address. With a remedy, they do not train together."""
+
+    def run():
+        job = f"job-{os.environ['RANK']}"
+        name = job if remedy == "its own name" else "job"
+        out = job if remedy == "output directory" else None
+        with peer(name=name, out=out, **ELASTIC) as (session, _):
+            session.resume(f"{job}-checkpoints")
+
+    with pytest.raises(gossamer.Error, match="the job's") if remedy else contextlib.nullcontext():
+        gossamer.launch(run, 2)
+
+
+@warns("from an earlier run", "remove the other checkpoints")
+def longer_earlier_run(remedy):
+    """A job continues from step 2 while the disk with an elastic job's step 6 is missing."""
+
+    def run(total, settings):
+        with peer(out=None, checkpoint={"keep": 9}, **settings) as (session, step):
+            session.resume("checkpoints")
+            numbers = []
+            for number in session.steps(total):
+                numbers.append(number)
+                step()
+            return numbers[0]
+
+    for total in 2, 6:
+        gossamer.launch(run, 2, total, ELASTIC)
+    os.rename("checkpoints/6", "missing")
+    gossamer.launch(run, 2, 3, {})
+    os.rename("missing", "checkpoints/6")
+    for name in ("2", "3") if remedy else ():
+        shutil.rmtree(f"checkpoints/{name}")
+    assert gossamer.launch(run, 2, 7, ELASTIC) == [6 if remedy else 3] * 2
+
+
+@warns("to use each sample exactly once", "use fixed membership")
+def member_that_left(remedy):
+    """Peer 1 is asked to stop long before peer 0, and the job is then restarted."""
+    settings = {"algorithm": "ad-psgd", **({} if remedy else ELASTIC)}
+
+    def run():
+        with contextlib.suppress(SystemExit), peer(**settings) as (session, step):
+            session.resume("checkpoints")
+            for number in session.steps(60):
+                if number >= (30, 3)[session.rank]:
+                    session.request_stop()
+                step()
+
+    gossamer.simulate(run, 2)
+    train(60, 60, directory="checkpoints", **settings)
 
 
 DIGITS = Path(__file__).resolve().parents[2] / "examples/digits/d-psgd.yaml"

@@ -49,6 +49,14 @@ def skips_without_reducing(loop):
     return loop.skips and loop.gradients == "assigned" and loop.clipping not in GOSSIP_CLIPS
 
 
+def must_announce_skip(loop):
+    """Returns whether nothing but skip_step() reveals a skipped step before the other peers need to know."""
+    if loop.clipping in GOSSIP_CLIPS:
+        return False
+    # Without a backward pass, a collective after the skip looks like one that precedes the step.
+    return loop.loop == "plain" or (loop.gradients == "assigned" and loop.buffers == "between steps")
+
+
 def pairs_of(loop):
     return set(itertools.combinations(dataclasses.asdict(loop).items(), 2))
 
@@ -272,7 +280,7 @@ class Trainer:
             if self.loop.skips and step == SKIPPED and (not skips_alone or self.gossip.rank == 1):
                 self.compute_gradients(step)
                 self.module.zero_grad()
-                if skips_alone and not is_explicit and self.loop.clipping not in GOSSIP_CLIPS:
+                if skips_alone and must_announce_skip(self.loop):
                     self.gossip.skip_step()
             else:
                 self.update(step)

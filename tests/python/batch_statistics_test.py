@@ -26,6 +26,11 @@ SETTINGS = {
 }
 
 
+# The norm of a Gaussian vector with d elements has a relative variance of 1 / 2d. So does a norm that is
+# measured by a sketch with d elements, and BatchStatistics has 512.
+SKETCH_VARIANCE = 1 / (2 * 512)
+
+
 def gradients_of(step, peers, signal, skew=0.0):
     """Returns one gradient per peer. Their common part changes in every step."""
     generator = numpy.random.default_rng(step)
@@ -89,10 +94,12 @@ def test_norm_follows_the_mean_gradient_across_the_switch(peers, signal, skew):
     norms, clipped = simulate_clipping(gradient_of, 32, peers, exact_steps=5)
     expected = numpy.array([numpy.linalg.norm(gradient_of(step).mean(0)) for step in range(32)])
     assert norms[:, :5] / expected[:5] == pytest.approx(1, rel=1e-5)
-    # The true norm varies by about 5 % between steps, and so does the estimate.
-    assert norms[:, 5:] / expected[5:] == pytest.approx(1, rel=0.15)
+    # An estimate comes from the sketches of an earlier step, so it has their error and differs by the
+    # variation of both steps' norms. That is 4.4 % in all, and the limit is three times as much.
+    limit = 3 * math.sqrt(SKETCH_VARIANCE + 2 / (2 * 1024))
+    assert norms[:, 5:] / expected[5:] == pytest.approx(1, rel=limit)
     assert (norms[:, 5:] / expected[5:]).mean() == pytest.approx(1, rel=0.04)
-    assert numpy.linalg.norm(clipped.mean(0), axis=1) == pytest.approx(1, rel=0.15)
+    assert numpy.linalg.norm(clipped.mean(0), axis=1) == pytest.approx(1, rel=limit)
     assert norms[:, -1] / norms[0, -1] == pytest.approx(1, rel=0.05)  # no peer's data counts less
 
 
@@ -720,7 +727,10 @@ def test_built_in_trainer_clips_the_combined_gradient(tmp_path):
         return torch.cat([tensor.flatten() for tensor in load_file(out / "model.safetensors").values()])
 
     expected, actual = weights(algorithm="all-reduce"), weights(algorithm="d-psgd", exact_steps=5)
-    assert (actual - expected).norm() < 0.03 * expected.norm()
+    # Every step is clipped, so the 35 after the exact start have the relative error of the estimated norm.
+    # The gradients hardly change, so that of their sketches does not average out. This allows one standard
+    # deviation, 2.7 %.
+    assert (actual - expected).norm() < 35 / 40 * math.sqrt(SKETCH_VARIANCE) * expected.norm()
 
 
 def test_rejects_bad_arguments():

@@ -34,20 +34,21 @@ def test_gradients_travel_in_their_own_dtype(settings):
 
     def run():
         model = nn.ParameterList(torch.zeros(size, dtype=dtype) for size, dtype in SHAPES)
-        optimizer, means = torch.optim.SGD(model.parameters(), 0), []
+        optimizer, means, totals = torch.optim.SGD(model.parameters(), 0), [], [0]
         with join(model, optimizer, **settings) as gossip:
             for _ in gossip.steps(1 if rank() == 3 else 2):
                 optimizer.zero_grad()
                 torch.autograd.backward(list(model), gradients_of(rank()))
                 means.append([parameter.grad.clone() for parameter in model])
                 optimizer.step()
-            return means, gossip.stats()["bytes_sent"] / len(means)
+                totals.append(gossip.stats()["bytes_sent"])
+        return means, numpy.diff(totals) / sum(size for size, _ in SHAPES)
 
     results = gossamer.simulate(run, 4).values
-    # DDP sends 3 bytes, or 6 in fp32. An overlapped ring may send 3 hops of 0.5 bytes in the second step,
-    # before it misses the last peer.
-    for means, sent in results:
-        assert 2.5 < sent / sum(size for size, _ in SHAPES) <= 3.3 + (len(means) - 1) * 0.75
+    # DDP sends 3 bytes, or 6 in fp32. In the second step, a ring that overlaps with the backward pass stops
+    # at the finished peer and is discarded. By then, peer k has sent at most k + 1 hops of 0.5 bytes.
+    for peer, (means, sent) in enumerate(results):
+        assert 2.5 < sent.min() and sent[0] <= 3.3 and sent[-1] <= 3.3 + 0.5 * (peer + 1)
         assert_identical(means, results[0][0][: len(means)])
     for mean, peers in zip(results[0][0], (4, 3), strict=True):
         for actual, *terms in zip(mean, *map(gradients_of, range(peers)), strict=True):

@@ -271,16 +271,17 @@ SimulationSetup two_return_at_the_end(const char* algorithm, int control_ms, int
 // the other waited forever for its reply.
 TEST(ElasticSimulation, LateJoinerRepliesToLaterJoiner) {
   for (const char* algorithm : {"ad-psgd", "gosgd"}) {
-    int both_admitted = 0;  // with later crashes, the run may end first
     for (int crash_ms = 5; crash_ms <= 15; ++crash_ms) {
+      SCOPED_TRACE(testing::Message() << algorithm << ", crashes at " << crash_ms << " ms");
       const auto outcome = must_simulate(two_return_at_the_end(algorithm, 5, crash_ms, crash_ms));
-      EXPECT_TRUE(outcome.good()) << algorithm << ", " << crash_ms << ": " << describe(outcome);
-      const auto has_returned = [&](PeerId peer) {
-        return outcome.peers[peer].incarnations == 2 && outcome.peers[peer].steps == 8;
-      };
-      both_admitted += has_returned(2) && has_returned(3);
+      EXPECT_TRUE(outcome.good()) << describe(outcome);
+      // After a later crash, the others finish before they admit anyone. The range covers that boundary.
+      const bool are_admitted = crash_ms <= 10;
+      for (const PeerId peer : {2u, 3u}) {
+        EXPECT_EQ(outcome.peers[peer].incarnations, 2u);
+        EXPECT_EQ(outcome.peers[peer].steps, are_admitted ? 8u : 0u);
+      }
     }
-    EXPECT_GT(both_admitted, 0) << algorithm;
   }
 }
 

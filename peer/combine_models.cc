@@ -12,6 +12,10 @@ namespace {
 // Group::broadcast() takes host memory.
 Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<const float> own,
                           std::span<float> result, PeerId source) {
+  if (stream.kind() == MemoryKind::host) {
+    copy(own, result);
+    return session.group().broadcast(std::as_writable_bytes(result), source);
+  }
   const OnHost<float> on_host(&stream, own);
   std::vector<float> values(on_host.span().begin(), on_host.span().end());
   GOSSAMER_TRY(session.group().broadcast(std::as_writable_bytes(std::span(values)), source));
@@ -30,13 +34,17 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
     if (device) static_cast<DeviceStream&>(*device).wait_for_stream(model.stream);
   };
   const std::size_t chunk = std::min(model.size, std::clamp(model.size / 32, kMinChunk, kMaxChunk));
-  Buffer<float> own_buffer(device, chunk), common_buffer(device, chunk);
+  // These buffers add to the peak of the whole run, so an fp32 array on the host is read where it is.
+  const bool copies = device != nullptr || !model.view().is_flat();
+  Buffer<float> own_buffer(device, copies ? chunk : 0), common_buffer(device, chunk);
   double squared = 0;
   wait_for_caller();
   for (std::size_t offset = 0; offset < model.size; offset += chunk) {
     const std::size_t count = std::min(chunk, model.size - offset);
-    const std::span<float> own = own_buffer.span().first(count), common = common_buffer.span().first(count);
-    read_view(stream, model.view().subspan(offset, count), own);
+    const VectorView part = model.view().subspan(offset, count);
+    const std::span<float> own = copies ? own_buffer.span().first(count) : part.flat();
+    const std::span<float> common = common_buffer.span().first(count);
+    if (copies) read_view(stream, part, own);
     GOSSAMER_TRY(stream.finish());
     if (source) {
       GOSSAMER_TRY(broadcast_floats(session, stream, own, common, *source));

@@ -32,6 +32,13 @@ def test_frozen_peer(capsys):
     assert [(row[0], len(row)) for row in rows] == [("| 2", 8), ("| 2", 8), ("| 0", 8)]
 
 
+def test_memory_of_all_reduce_stays_within_its_limit(capsys):
+    """It comes closest to its limit, which holds from the default size of the model on."""
+    with pytest.raises(SystemExit) as status:
+        run_script("memory.py", "--cases=all-reduce", "--peers=4", "--steps=2")
+    assert status.value.code == 0, capsys.readouterr().out
+
+
 def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
     command = [build_dir / "benchmarks/gossamer-bench", "kernels", "--elements", "10000", "--repeat", "1"]
     output = subprocess.check_output([*command, "--threads", "2", "--json"], text=True)

@@ -8,7 +8,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kRollCallTopic = "roll-call";
-constexpr int kMaxDoublings = 6;
+constexpr int kMaxGrowth = 64;  // of the timeout, relative to that of an urgent call
 // Longer than the delays of a busy host, and short compared with the interval between checkpoints.
 constexpr Duration kLeastPatience = std::chrono::milliseconds(500);
 
@@ -137,7 +137,12 @@ void RollCall::begin_wait() {
 
 Duration RollCall::next_timeout() const {
   const Duration base = is_urgent(requested_) ? stall_ : patience_;
-  return (base + shortest_step_.value_or(Duration())) * (1 << doublings_);
+  return std::min((base + shortest_step_.value_or(Duration())) * (std::int64_t{1} << doublings_),
+                  longest_timeout());
+}
+
+Duration RollCall::longest_timeout() const {
+  return (std::max(stall_, kLeastPatience) + shortest_step_.value_or(Duration())) * kMaxGrowth;
 }
 
 Result<> RollCall::decide_call() {
@@ -162,13 +167,13 @@ Result<> RollCall::decide_call() {
   timed_out_ = !timed_out_;
   suspended_ = !timed_out_;
   if (!suspended_) return announce(Type::retry, collectives, 0);
-  if (doublings_ < kMaxDoublings) ++doublings_;
+  if (timeout_ < longest_timeout()) ++doublings_;
   return announce(Type::suspend, 0, 0);
 }
 
 Result<> RollCall::decide_meeting() {
   if (withdrawn_ || clock_.now() >= deadline_) {
-    patience_ = std::min(2 * timeout_, std::max(stall_, kLeastPatience) * (1 << kMaxDoublings));
+    patience_ = std::min(2 * timeout_, longest_timeout());
     requested_ |= called_for_;
     return announce(Type::cancel, 0, 0);
   }
@@ -219,7 +224,8 @@ Result<> RollCall::call_if_ready() {
 Result<> RollCall::wait_until(const std::function<bool()>& done, Time leave_at) {
   const auto end_of_wait = [&]() -> std::optional<Time> {
     const Time end = awaited_ == Awaited::nothing ? leave_at : deadline_;
-    if (is_urgent(called_for_) || clock_.now() >= end) return std::nullopt;
+    const bool is_unbounded = is_urgent(called_for_) && session_.group().rank() != 0;
+    if (is_unbounded || clock_.now() >= end) return std::nullopt;
     return end;
   };
   Result<> status;

@@ -110,6 +110,7 @@ class RollCall {
   void begin_wait();
   Duration waited() const { return timeout_ - (deadline_ - clock_.now()); }
   Duration next_timeout() const;
+  Duration longest_timeout() const;
 
   ExchangeSession& session_;
   const Clock& clock_;

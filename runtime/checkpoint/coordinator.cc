@@ -372,8 +372,11 @@ Result<bool> CheckpointCoordinator::try_cut(std::uint64_t step, const Cut& cut) 
   needs_cut_ = false;
   GOSSAMER_TRY_ASSIGN(const std::string timeout,
                       group_.from_leader(std::to_string(roll_call_.timeout().count())));
-  GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(clock_.now() + Duration(std::stoll(timeout))));
-  GOSSAMER_TRY_ASSIGN(const auto largest, meet(settled, step));
+  const Time deadline = clock_.now() + Duration(std::stoll(timeout));
+  // The previous checkpoint must be over on all peers before any of them reports a file of this one.
+  GOSSAMER_TRY(committer_.wait([&] { return clock_.now() >= deadline; }));
+  GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(deadline));
+  GOSSAMER_TRY_ASSIGN(const auto largest, meet(settled && !committer_.busy(), step));
   if (!largest) return false;
   GOSSAMER_TRY(cut.capture());
   GOSSAMER_TRY_ASSIGN(cut_step_, meet(true, *largest));

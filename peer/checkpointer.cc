@@ -43,6 +43,7 @@ void Checkpointer::attach() {
 }
 
 void Checkpointer::detach() {
+  counted_until_.reset();
   end_vote_.reset();
   coordinator_.reset();
 }
@@ -156,6 +157,7 @@ Result<> Checkpointer::prepare_save(const std::string& directory, std::uint32_t 
 Result<> Checkpointer::start_clocks() {
   peer_.reporter->started(peer_.progress.step(), peer_.progress.steps_taken());
   decided_step_ = saved_step_ = peer_.steps;
+  counted_until_.reset();
   peer_.step_started = peer_.clock.now();
   return coordinator_->start(peer_.progress.step());
 }
@@ -171,6 +173,7 @@ Result<> Checkpointer::save_if_due() {
     return stops ? fail(Errc::interrupted, "asked to stop") : Result<>();
   }
   saves_between_steps_ = true;
+  count_collectives();
   if (std::exchange(decided_step_, peer_.steps) == peer_.steps) return {};
   forward_stop_request();
   GOSSAMER_TRY_ASSIGN(const bool due, coordinator_->should_checkpoint(peer_.progress.step()));
@@ -313,9 +316,12 @@ namespace {
 struct SavedPosition {
   std::uint64_t job_step = 0;
   std::uint64_t own_step = 0;
+  std::uint64_t collectives = 0;
 };
 
-SavedPosition read_position(Reader& from) { return {from.get<std::uint64_t>(), from.get<std::uint64_t>()}; }
+SavedPosition read_position(Reader& from) {
+  return {from.get<std::uint64_t>(), from.get<std::uint64_t>(), from.get<std::uint64_t>()};
+}
 
 }  // namespace
 
@@ -323,6 +329,14 @@ SavedPosition read_position(Reader& from) { return {from.get<std::uint64_t>(), f
 void Checkpointer::write_position(Writer& to) const {
   to.put(peer_.progress.step());
   to.put(peer_.steps);
+  to.put(collectives_);
+}
+
+// The calls before the first boundary do not count, because every job repeats them.
+void Checkpointer::count_collectives() {
+  const std::uint64_t begun = peer_.session->group().collectives_begun();
+  collectives_ += begun - counted_until_.value_or(begun);
+  counted_until_ = begun;
 }
 
 Result<> Checkpointer::save_algorithm_state(Writer& to) {
@@ -349,6 +363,7 @@ Result<> Checkpointer::read_algorithm_state(Reader& from) {
   if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), saved.own_step));
   GOSSAMER_TRY(peer_.session->load(from));
   peer_.set_step(saved.own_step);
+  collectives_ = saved.collectives;
   peer_.progress.set_step(saved.job_step);
   GOSSAMER_TRY(peer_.progress.resume());
   return start_clocks();
@@ -448,18 +463,17 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
   if (point.exact) {
     GOSSAMER_TRY(read_algorithm_state(algorithm));
   } else {
+    const SavedPosition saved = read_position(algorithm);
+    collectives_ = peer_.steps > 0 ? saved.collectives : 0;
     // Asynchronous peers share the work by the steps that each has really taken.
-    const SavedPosition position =
-        point.own_position ? read_position(algorithm) : SavedPosition{peer_.steps, peer_.steps};
+    const SavedPosition position = point.own_position ? saved : SavedPosition{peer_.steps, peer_.steps};
     peer_.set_step(position.own_step);
     GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), position.own_step));
     peer_.progress.set_step(position.job_step);
     GOSSAMER_TRY(peer_.progress.resume());
   }
-  if (peer_.elastic() && point.manifest.settings == describe_run().settings) {
-    read_position(algorithm);  // the members' files may differ in it, and the run has chosen its own
+  if (peer_.elastic() && point.manifest.settings == describe_run().settings)
     GOSSAMER_TRY(peer_.session->load(algorithm));
-  }
   GOSSAMER_TRY(peer_.accept_model());
   const std::uint64_t total = peer_.options.reporter.length.steps;
   if (peer_.is_root())
@@ -650,6 +664,7 @@ Result<> Checkpointer::write_training_state(StateFileWriter& file) {
 }
 
 Result<> Checkpointer::write_checkpoint(const std::string& directory, std::uint32_t keep) {
+  if (!coordinator_->saves_alone()) ++collectives_;
   return write_checkpoint(directory, keep, [this](StateFileWriter& file) {
     return write_state(file, !coordinator_->saves_alone());
   });
@@ -658,7 +673,9 @@ Result<> Checkpointer::write_checkpoint(const std::string& directory, std::uint3
 Result<> Checkpointer::write_checkpoint(const std::string& directory, std::uint32_t keep,
                                         const CheckpointCoordinator::WriteState& write) {
   GOSSAMER_TRY(peer_.report_sketches(true));
+  count_collectives();
   GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), write));
+  counted_until_ = peer_.session->group().collectives_begun();  // a resumed job continues after these
   if (directory == directory_) saved_step_ = peer_.steps;
   peer_.step_started = peer_.clock.now();
   return {};

@@ -143,6 +143,7 @@ class Checkpointer {
   void record_run_id();
   Result<> check_former_members(const std::string& directory);
   void write_position(Writer& to) const;
+  void count_collectives();
   Result<> read_algorithm_state(Reader& from);
   Result<> write_state(StateFileWriter& file, bool with_algorithm);
   Result<> write_training_state(StateFileWriter& file);
@@ -170,9 +171,12 @@ class Checkpointer {
   // By unit, the largest total that a loop has not reached: in this job, and in the finished job that it
   // resumes.
   std::map<std::string, std::uint64_t> open_totals_, ended_totals_;
-  bool in_loop_ = false;                       // the last loop has not called end_loop()
-  std::optional<std::uint64_t> resumed_step_;  // set if this job has loaded a checkpoint
-  bool resumed_unevenly_ = false;              // other peers have resumed at other steps
+  // The collectives of the run up to the last step boundary, of which a common checkpoint counts as one.
+  std::uint64_t collectives_ = 0;
+  std::optional<std::uint64_t> counted_until_;  // a value of Group::collectives_begun()
+  bool in_loop_ = false;                        // the last loop has not called end_loop()
+  std::optional<std::uint64_t> resumed_step_;   // set if this job has loaded a checkpoint
+  bool resumed_unevenly_ = false;               // other peers have resumed at other steps
   bool checks_total_ = false;              // false if the resumed step may be that of a peer with more data
   std::string excess_;                     // the error if no loop has reached the resumed step
   std::optional<std::uint64_t> loop_end_;  // the step at which the last loop ended

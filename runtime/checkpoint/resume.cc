@@ -82,6 +82,7 @@ struct SavedReplica {
   std::uint64_t sequence = 0;
   std::uint64_t position = step;   // the step of the job on its peer
   std::uint64_t own_steps = step;  // differs from that only if the peers share their steps
+  std::uint64_t collectives = 0;   // that the program had completed
 };
 
 // Implements find_resume_point(). All processes make the same collective calls and reach the same decision.
@@ -285,10 +286,14 @@ class ResumeSearch {
     const auto own = std::ranges::find(replicas, session_.group().rank(),
                                        [](const SavedReplica& replica) { return replica.entry.peer; });
     const bool has_own = own != replicas.end() ? try_open(*own) : !listed.contains(session_.group().rank());
+    // A peer that continued before a collective which the others have passed would call it alone.
+    const bool splits_collective = std::ranges::any_of(replicas, [&](const SavedReplica& replica) {
+      return replica.collectives != (complete ? replicas.front().collectives : 0);
+    });
     // The exact start and the collectives of an elastic run need a common step.
     GOSSAMER_TRY_ASSIGN(const bool own_steps,
                         all_agree(has_own && same_config(newest) && !newest.elastic && !run_.elastic &&
-                                  first >= session_.schedule().exact_steps));
+                                  !splits_collective && first >= session_.schedule().exact_steps));
     // A peer that lags behind in shared steps has left no work undone. Elastic runs evict such a peer.
     const bool shared = !newest.elastic && std::ranges::any_of(replicas, [](const SavedReplica& replica) {
       return replica.own_steps != replica.position;
@@ -376,6 +381,7 @@ class ResumeSearch {
         Reader saved(replica.file->algorithm());
         own.put(saved.get<std::uint64_t>());
         own.put(saved.get<std::uint64_t>());
+        own.put(saved.get<std::uint64_t>());
       }
     GOSSAMER_TRY_ASSIGN(const auto messages, session_.group().all_gather(own.string()));
     for (PeerId peer = 0; peer < messages.size(); ++peer) {
@@ -384,6 +390,7 @@ class ResumeSearch {
         if (replica.reader == peer) {
           replica.position = reader.get<std::uint64_t>();
           replica.own_steps = reader.get<std::uint64_t>();
+          replica.collectives = reader.get<std::uint64_t>();
         }
       if (!reader.ok())
         return fail(Errc::not_found, fmt::format("peer {} has failed during the resume", peer));

@@ -8,6 +8,7 @@ import os
 import random
 import signal
 import subprocess
+import sys
 import time
 
 import numpy
@@ -423,6 +424,29 @@ def test_work_is_counted_across_checkpoints_that_lack_a_frozen_peer(peers, froze
     assert saved > 120 and sum(work) / peers == pytest.approx(300 - saved, abs=4)
 
 
+@pytest.mark.parametrize("total", [100, sys.maxsize])
+@pytest.mark.parametrize("frozen_at", ["3900 ms", "5 s"])
+def test_resume_does_not_split_a_collective(total, frozen_at, tmp_path):
+    """The others save alone, possibly after a collective that the frozen peer's last checkpoint precedes."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        session.resume(tmp_path)
+        for step in itertools.takewhile(lambda step: step < 100, session.steps(total)):
+            session.exchange(model, 0.1)
+            if step % 35 == 34:
+                assert session.average(numpy.float32([step])) == pytest.approx(step)
+        session.finish(model)
+
+    settings = {**AD_PSGD, "network": {"compute": "100 ms"}, "timeouts": {"stall": "2 s"}}
+    settings["checkpoint"] = {"every": "2 s"}
+    faults = {"pauses": [{"peer": 2, "at": frozen_at, "length": "60 s"}]}
+    faults["crashes"] = [{"peer": peer, "at": "9 s"} for peer in range(3)]
+    gossamer.simulate(run, 3, faults=faults, **settings)
+    assert list(tmp_path.glob("*/manifest*"))
+    gossamer.simulate(run, 3, **settings)
+
+
 @pytest.mark.parametrize(
     ("frozen", "settings"),
     [
@@ -605,6 +629,34 @@ def test_nodes_give_up_a_checkpoint_if_one_process_blocks(tmp_path, monkeypatch)
     steps, weights = zip(*gossamer.launch(run, 4), strict=True)
     assert blocked.is_set()
     numpy.testing.assert_allclose(weights, (steps[0] + 2 * steps[2]) / 2, atol=1e-3)
+
+
+SLOW_DISK = """
+#include <unistd.h>
+int fsync(int file) { return usleep(500000); }
+int fdatasync(int file) { return fsync(file); }
+"""
+
+SAVES_ALONE_AND_THEN_TOGETHER = """
+import time, numpy, gossamer
+settings = {"checkpoint": {"every": "1 s"}, "timeouts": {"stall": "1 s"}, "exact_steps": 0, "out": None}
+with gossamer.Session(model := numpy.zeros(4, numpy.float32), "ad-psgd", **settings) as session:
+    session.resume("checkpoints")
+    for taken, _ in enumerate(session.steps(600)):
+        session.exchange(model, 0.1)
+        time.sleep(2.1 if (session.rank, taken) == (2, 5) else 0.02)
+    session.finish(model)
+"""
+
+
+@pytest.mark.long
+def test_common_checkpoint_may_follow_one_that_a_slow_disk_is_still_writing(tmp_path):
+    (tmp_path / "disk.c").write_text(SLOW_DISK)
+    (tmp_path / "train.py").write_text(SAVES_ALONE_AND_THEN_TOGETHER)
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", "disk.so", "disk.c"], cwd=tmp_path, check=True)
+    script = f'[ "$GOSSAMER_RANK" = 0 ] && export LD_PRELOAD=./disk.so; exec {sys.executable} train.py'
+    command = [sys.executable, "-m", "gossamer", "run", "--peers", "3", "--", "sh", "-c", script]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=300)
 
 
 def draw_job(seed):

@@ -206,13 +206,14 @@ def test_schedulers_checkpoints_and_evaluations_follow_the_job(name, tmp_path, c
     assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
-def test_scheduler_resumes_from_a_checkpoint_whose_step_is_repeated(tmp_path):
+@pytest.mark.parametrize("stop", [16, 20, 24])
+def test_scheduler_resumes_from_a_checkpoint_whose_step_is_repeated(stop, tmp_path):
     def run():
         optimizer = sgd(model := scalar_model())
         scheduler = lr_scheduler.ExponentialLR(optimizer, 0.9)
         with gossamer.join(model, optimizer) as gossip:
             gossip.register_state(scheduler=scheduler)
-            gossip.resume(tmp_path / str(stop))
+            gossip.resume(tmp_path)
             for taken, step in enumerate(gossip.steps(24)):
                 assert scheduler.get_last_lr() == pytest.approx([scheduler.base_lrs[0] * 0.9**step]), step
                 optimizer.zero_grad()
@@ -222,12 +223,11 @@ def test_scheduler_resumes_from_a_checkpoint_whose_step_is_repeated(tmp_path):
                 if stops and gossip.rank == 0 and taken == stop:
                     gossip.request_stop()
 
-    for stop in range(16, 28, 4):
-        stops = True
-        with pytest.raises((gossamer.Error, SystemExit)):
-            gossamer.simulate(run, 2, network=with_straggler(1, 4), **AD_PSGD)
-        stops = False
+    stops = True
+    with pytest.raises((gossamer.Error, SystemExit)):
         gossamer.simulate(run, 2, network=with_straggler(1, 4), **AD_PSGD)
+    stops = False
+    gossamer.simulate(run, 2, network=with_straggler(1, 4), **AD_PSGD)
 
 
 def test_unregistered_scheduler_is_reported():

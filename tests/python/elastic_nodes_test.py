@@ -337,20 +337,27 @@ def test_stop_request_of_one_process_saves_its_node_and_pauses_the_others(nodes)
     assert origins(2)[0][1] <= last + 5
 
 
-@pytest.mark.parametrize("has_world", [True, *long(False)])
-def test_host_of_one_torchrun_job_fails_and_is_replaced(nodes, has_world):
-    """The script does not ask for nodes. The replacement has a torchrun of its own."""
+@pytest.mark.parametrize(
+    ("has_world", "node_group"),
+    [
+        (True, None),
+        pytest.param(False, None, marks=pytest.mark.long),
+        pytest.param(True, True, marks=pytest.mark.long),
+    ],
+)
+def test_host_of_one_torchrun_job_fails_and_is_replaced(nodes, has_world, node_group):
+    """The script need not ask for nodes. The replacement has a torchrun of its own."""
 
     def train_in_job():
         del os.environ["GOSSAMER_RANK"], os.environ["GOSSAMER_PEERS"]
         move_to("aabbcc")
         if has_world:
             dist.init_process_group("gloo")
-        train_without_a_wrapper()
+        train_without_a_wrapper(node_group)
 
     def replace():
         os.environ.update(TORCHELASTIC_RUN_ID="standalone", LOCAL_WORLD_SIZE="2", GROUP_WORLD_SIZE="1")
-        train_without_a_wrapper()
+        train_without_a_wrapper(node_group)
 
     nodes.count, nodes.function = 3, train_in_job
     store = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": nodes.free_port(), "WORLD_SIZE": 3 * SIZE}

@@ -423,6 +423,8 @@ class Node:
             return  # the environment places the node in the run, even if the run starts with only this node
         if self._rendezvous:  # the hosts have been grouped, and a replacement finds them at the job's address
             rendezvous = os.environ.get("GOSSAMER_RENDEZVOUS") or self._rendezvous
+        elif os.environ.get("GOSSAMER_RENDEZVOUS") and not _master_host:  # otherwise, the store listens there
+            rendezvous = os.environ["GOSSAMER_RENDEZVOUS"]
         else:
             rendezvous = share_address(port, 0)
         options.set_launch(self.node_rank, len(self.ranks_by_node), rendezvous)

@@ -287,9 +287,10 @@ Result<> Core::write_to_self(const RegionState& region, std::size_t size) {
   Endpoint self;
   self.core = this;
   const std::string worker = worker_address(), packed = packed_key(region);
-  if (worker.empty() || packed.empty() ||
-      !(create_endpoint(worker, &self, true) || create_endpoint(worker, &self, false)))
-    return fail(Errc::io, "the adapter cannot address itself: " + recent_errors());
+  // cuda_copy reaches its own worker, and would serve the write without the adapter. It cannot detect
+  // failures, so requiring that keeps it out of the endpoint's lanes.
+  if (worker.empty() || packed.empty() || !create_endpoint(worker, &self, /*detects_failures=*/true))
+    return fail(Errc::io, "the adapter cannot address itself with failure detection: " + recent_errors());
 
   RemoteKey key;
   ucp_request_param_t put{}, flush{};

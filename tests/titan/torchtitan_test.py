@@ -21,6 +21,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 import transformers
+from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.components.optim import EMA
 from torchtitan.components.optim.optim import GradientClipper
 from torchtitan.components.validator import Validator
@@ -178,9 +179,9 @@ def test_trains_like_hsdp_then_gossips_resumes_and_exports():
     assert all(Path("out", f"node-{node}").is_dir() for node in range(NODES))
 
 
-def continued(folder, source, **settings):
+def continued(folder, source, step=SAVED_STEP, **settings):
     config = recipe(folder, **settings)
-    config.checkpointer.initial_load_path = os.path.abspath(f"{source}/checkpoint/step-{SAVED_STEP}")
+    config.checkpointer.initial_load_path = os.path.abspath(f"{source}/checkpoint/step-{step}")
     config.checkpointer.initial_load_model_only = config.checkpointer.initial_load_in_hf = False
     return config
 
@@ -345,6 +346,90 @@ def test_node_of_an_elastic_run_fails_and_returns():
         assert_close(returned.final, survivor.final, atol=0)
     exported = transformers.AutoModelForCausalLM.from_pretrained(f"out/checkpoint/step-{total}")
     assert_close(exported(TOKENS[None]).logits[0], survivor.logits, atol=1e-4)
+
+
+def train_and_lose_the_writer(config):
+    """Kills one process of node 0 in the final checkpoint. Returns the run or the error of other nodes."""
+
+    def die_while_saving():
+        if os.environ["RANK"] == "0":
+            CheckpointManager.dcp_save = lambda *args, **kwargs: os.kill(os.getpid(), signal.SIGKILL)
+        with contextlib.suppress(BaseException):
+            train(config)
+
+    if os.environ["GOSSAMER_RANK"] == "0":
+        attempt = multiprocessing.get_context("fork").Process(target=die_while_saving)
+        attempt.start()
+        attempt.join()
+        assert os.environ["RANK"] != "0" or attempt.exitcode == -signal.SIGKILL
+        return None
+    try:
+        return train(config)
+    except gossamer.PeerLostError as error:
+        return str(error)
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_another_node_exports_if_the_writer_fails(size):
+    def configured():
+        config = recipe("out", membership={"mode": "elastic"}, checkpoint_dir="elastic", exact_steps=1)
+        config.training.num_tokens_per_train_step = -1
+        config.training.steps = config.checkpointer.interval = 2
+        return config
+
+    survivors = on_nodes(lambda: train_and_lose_the_writer(configured()), size, nodes=3)[size:]
+    assert_close(survivors[0].final, survivors[-1].final, atol=0)
+    exported = transformers.AutoModelForCausalLM.from_pretrained("out/checkpoint/step-2")
+    assert_close(exported(TOKENS[None]).logits[0], survivors[0].logits, atol=1e-4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_job_that_cannot_replace_the_writer_fails_and_exports_when_restarted(mode):
+    def configured():
+        config = recipe("out")
+        if mode == "elastic":  # node 1 alone has no quorum
+            config.gossip.update(membership={"mode": mode}, checkpoint_dir="elastic")
+        config.training.steps = config.checkpointer.interval = EXACT_STEPS + 1
+        return config
+
+    _, error = on_nodes(lambda: train_and_lose_the_writer(configured()), size=1)
+    assert "the final checkpoint may be incomplete" in error
+    runs = on_nodes(lambda: train(configured()), size=1)
+    assert bool(runs[0].weights) == (mode == "fixed")  # an elastic run has saved its last step
+    exported = transformers.AutoModelForCausalLM.from_pretrained(f"out/checkpoint/step-{EXACT_STEPS + 1}")
+    assert_close(exported(TOKENS[None]).logits[0], runs[0].logits, atol=1e-4)
+
+
+@pytest.mark.long
+def test_final_checkpoint_has_the_data_position_of_an_absent_node():
+    saved_at = DataPosition.INTERVAL
+    killed_at, total = saved_at + 1, saved_at + 3
+
+    def die(run, step):
+        if step == killed_at:
+            torch.save(run.batches, "batches")
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    def train_and_lose_node_1():
+        config = recipe("out", membership={"mode": "elastic"}, checkpoint_dir="elastic")
+        config.training.steps = config.checkpointer.interval = total
+        config.checkpointer.last_save_model_only = config.checkpointer.last_save_in_hf = False
+        if os.environ["GOSSAMER_RANK"] == "0":
+            train(config)
+            return
+        attempt = multiprocessing.get_context("fork").Process(target=train, args=(config, die))
+        attempt.start()
+        attempt.join()
+
+    def resume():
+        config = continued("again", "out", total)
+        config.training.steps = total + 1
+        return config
+
+    on_nodes(train_and_lose_node_1, size=1)
+    _, returned = gossamer.launch(lambda: train(with_hsdp(resume())), NODES)
+    assert_close(returned.batches[total + 1], torch.load("batches")[saved_at + 1], atol=0)
 
 
 @pytest.mark.long

@@ -96,6 +96,7 @@ class Ending:
 
     Attributes:
         test: The script's evaluation.
+        export: Runs once the final model is in place, while collectives are still possible.
         failure: The exception of ``test``, which waits until the final model is saved.
     """
 
@@ -103,6 +104,7 @@ class Ending:
     after_rounds: Callable[[], None] = lambda: None
     combine_buffers: Callable[[int | None], None] = lambda source: None
     test: Callable[[], tuple[float, float]] = lambda: (math.nan, math.nan)
+    export: Callable[[], None] = lambda: None
     failure: Exception | None = None
 
     def evaluate(self) -> tuple[float, float] | None:
@@ -373,6 +375,7 @@ class WorkerHandle:
             self._finishing = False
         if failure := ending.failure or self._deferred_abort:
             raise failure
+        ending.export()
         self.leave()
 
     def leave(self, message: str | None = None) -> None:

@@ -1025,6 +1025,7 @@ class Gossip:
                 lambda: self._after_rounds(restore),
                 self._combine_buffers,
                 lambda: self._run_evaluation(modes),
+                self._export,
             )
             self._peer.finish(self._optimizers.lr(), ending)
         self._finished = True
@@ -1044,6 +1045,9 @@ class Gossip:
     def _combine_buffers(self, source: int | None) -> None:
         self._replica.finalize(source)
         self._steps.evaluations.is_final = True
+
+    def _export(self) -> None:
+        """Lets a subclass save the final model in another format before this peer leaves the run."""
 
     def _run_evaluation(self, modes: contextlib.ExitStack) -> tuple[float, float]:
         """``modes`` holds ``in_training_mode()``, which the script must not notice."""

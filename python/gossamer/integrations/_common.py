@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import math
 import os
 import shutil
 import sys
@@ -22,7 +23,7 @@ from .._core import StateSource
 from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng
 from .._runtime.classes import is_instance
-from .._runtime.errors import ConfigError
+from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
 from .._state.epochs import samplers_of
 from .._training.ddp import DdpGossip
@@ -78,6 +79,8 @@ class FrameworkGossip(DdpGossip):
         self._omits_peer_state = not arguments.pop("save_peer_state", True)
         self._framework_loop: Iterator[int] | None = None
         self._total = 0
+        self._exports = False
+        self._write_export: Callable[[], None] | None = None
         self._shared_step: Iterator[None] = iter(())
         self.checkpoint_dir = checkpoint_dir
         self.on_loop: Callable[[], None] = lambda: None
@@ -194,6 +197,42 @@ class FrameworkGossip(DdpGossip):
         if self.active and self._framework_loop is not None and self.step >= self._total:
             self._loop.end(self.step, self._total, "steps")
         super().finish()
+
+    def finish_and_export(self, write: Callable[[], None] | None) -> None:
+        """Collective: like ``finish()``, but succeeds only once a node has saved the final model.
+
+        The lowest node writes. If an elastic run loses it meanwhile, the next one starts over.
+
+        Args:
+            write: Saves the model, in all processes of one node. None if this node cannot.
+
+        Raises:
+            PeerLostError: This node has lost the run before it could learn that the model is saved.
+        """
+        self._exports, self._write_export = True, write
+        self.finish()
+
+    def _export(self) -> None:
+        if not self._exports:
+            return
+        write, writer, has_written = self._write_export, None, False
+        while True:
+            try:
+                reports = self._comm.all_gather((self.node_rank, write is not None, has_written)).values()
+            except PeerLostError as error:
+                if not has_written:
+                    error.args = (f"{error}; the final checkpoint may be incomplete, so start the job again",)
+                raise
+            candidates = [node for node, can_write, _ in reports if can_write]
+            if any(is_saved for _, _, is_saved in reports) or (writer is None and not candidates):
+                return
+            if not candidates:
+                raise PeerLostError(f"node {writer} failed during the final checkpoint; start the job again")
+            writer = candidates[0]
+            if write and self.node_rank == writer:
+                with self.extend_timeout(math.inf):  # exporting a large model can look like a hang
+                    write()
+                has_written = True
 
     def epochs(self, *args: Any, **kwargs: Any) -> Any:
         """Like ``Gossip.epochs()``, but only with fixed membership."""

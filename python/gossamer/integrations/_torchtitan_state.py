@@ -1,5 +1,6 @@
 """Saves and restores a torchtitan job whose nodes are separate torch.distributed worlds."""
 
+import functools
 import os
 import shutil
 from collections.abc import Mapping
@@ -139,17 +140,40 @@ class Checkpoints:
 
     def finish(self) -> None:
         """Collective: finishes the run, and saves the last checkpoint unless its last step has."""
-        gossip, manager, config = self._gossip, self._manager, self._engine.config
-        writer = 0
-        if gossip.elastic:
-            writer = min(gossip.all_gather(gossip.node_rank))
-            if not manager.last_save_model_only:
-                self._gather_data_positions()
-        gossip.finish()
-        step = self._engine.num_completed_steps
-        is_due = self._saves_after_finishing() and step == config.training.steps != self._saved_step
-        if not (is_due and gossip.node_rank == writer and manager.save(step, last_step=True)):
+        gossip, manager = self._gossip, self._manager
+        if manager.load_only or not self._saves_after_finishing():
+            gossip.finish()
             return
+        positions = {}
+        if not manager.last_save_model_only:
+            positions = dict(gossip.all_gather((gossip.rank, self._loader.state_dict())))
+        is_due = self._engine.num_completed_steps == self._engine.config.training.steps != self._saved_step
+        gossip.finish_and_export(functools.partial(self._save_last, positions) if is_due else None)
+
+    def _with_absent_nodes(self, positions: dict[int, Any]) -> list[Any]:
+        """Takes the members' data positions by rank, and adds those from which the others would continue."""
+        states, missing = list(positions.values()), []
+        dump_folder = Path(self._engine.config.dump_folder).parent  # it has a folder for each node
+        for rank in sorted(set(range(self._gossip.world_size)) - positions.keys()):
+            if path := next(dump_folder.glob(f"node-*/{DataPosition.file_name(rank)}"), None):
+                states.append(loads(path.read_bytes()))
+            else:
+                missing.append(rank)
+        if missing and self._gossip.local_rank == 0:
+            logger.warning(
+                "gossamer: the absent ranks %s have left no data position in %s; to continue from the final "
+                "checkpoint, add '%s' to checkpointer.exclude_from_loading",
+                missing,
+                dump_folder,
+                DATALOADER,
+            )
+        return states
+
+    def _save_last(self, positions: dict[int, Any]) -> None:
+        manager, config, step = self._manager, self._engine.config, self._engine.num_completed_steps
+        if positions:
+            manager.states[DATALOADER] = _merge(self._with_absent_nodes(positions))
+        manager.save(step, last_step=True)
         if manager.last_save_in_hf and dist.get_rank() == 0:
             for name in _HUGGING_FACE_FILES:
                 source = Path(config.hf_assets_path, name)
@@ -196,7 +220,7 @@ class DataPosition:
 
     def __init__(self, loader: Any, directory: str, gossip: FrameworkGossip, restores: bool) -> None:
         self._loader = loader
-        self._path = Path(directory, "data_positions", f"rank-{gossip.rank}")
+        self._path = Path(directory, self.file_name(gossip.rank))
         self._unsaved_steps = 0
         self._rank = gossip.rank
         self._loaded: dict[int, Any] = {}
@@ -209,6 +233,11 @@ class DataPosition:
             logger.warning("gossamer: %s does not exist, so this node's data begins anew", self._path)
         self._path.parent.mkdir(parents=True, exist_ok=True)
         self.save()
+
+    @staticmethod
+    def file_name(rank: int) -> str:
+        """Returns where a process saves its position, relative to the dump folder of its node."""
+        return f"data_positions/rank-{rank}"
 
     def state_dict(self) -> dict[int, Any]:
         """Returns the loader's state under the rank of this process, which alone may continue from it."""

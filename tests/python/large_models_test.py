@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -468,6 +469,19 @@ def test_each_torchrun_of_an_elastic_run_is_a_node_by_default():
             return gossip.rank, gossip.node_rank, gossip.num_nodes
 
     assert on_nodes("peer", 2, run) == [(0, 0, 2), (1, 0, 2), (2, 1, 2), (3, 1, 2)]
+
+
+@pytest.mark.parametrize("has_own_address", [False, True])
+def test_elastic_run_warns_if_torch_distributed_takes_its_address(has_own_address):
+    def run():
+        if not has_own_address:  # as under srun
+            del os.environ["MASTER_ADDR"]
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            join(build(), node_group=gossamer.node_group(1), membership={"mode": "elastic"}).finish()
+        return sum("cannot find this run" in str(warning.message) for warning in caught)
+
+    assert gossamer.launch(run, 2) == [int(not has_own_address), 0]
 
 
 SCRIPT = """

@@ -15,6 +15,7 @@ import os
 import resource
 import socket
 import time
+import warnings
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -421,12 +422,17 @@ class Node:
         has_one_rank = len(ranks) == 1 and None not in ranks
         if has_one_rank and len(self.ranks_by_node) == 1:
             return  # the environment places the node in the run, even if the run starts with only this node
-        if self._rendezvous:  # the hosts have been grouped, and a replacement finds them at the job's address
-            rendezvous = os.environ.get("GOSSAMER_RENDEZVOUS") or self._rendezvous
-        elif os.environ.get("GOSSAMER_RENDEZVOUS") and not _master_host:  # otherwise, the store listens there
-            rendezvous = os.environ["GOSSAMER_RENDEZVOUS"]
-        else:
-            rendezvous = share_address(port, 0)
+        job_address = os.environ.get("GOSSAMER_RENDEZVOUS")  # where a replacement looks for the run
+        if job_address and _master_host:
+            job_address = None
+            if dist.get_rank() == 0:
+                warnings.warn(
+                    "torch.distributed uses GOSSAMER_RENDEZVOUS, so a node that replaces a failed one cannot "
+                    "find this run; start the job with torchrun, or set MASTER_ADDR, MASTER_PORT, RANK and "
+                    "WORLD_SIZE",
+                    stacklevel=1,
+                )
+        rendezvous = job_address or self._rendezvous or share_address(port, 0)
         options.set_launch(self.node_rank, len(self.ranks_by_node), rendezvous)
 
     def _find_other_nodes(self, options: Options, port: int) -> str:

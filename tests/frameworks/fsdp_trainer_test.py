@@ -123,11 +123,13 @@ def test_trains_like_hsdp_then_gossips_and_resumes(algorithm, has_mesh, state_di
 
     references, runs, resumed = zip(*launch(run, 4), strict=True)
     first, last = runs[0], runs[-1]
+    # Asynchronous peers share their steps, and log the mean over those instead of over all labels.
+    keys = ["grad_norm"] if algorithm == "ad-psgd" else ["loss", "grad_norm"]
     for step in range(1, EXACT_STEPS + 1):
         assert references[0].logs[step]["grad_norm"] > 1  # it is clipped
         for run in runs:
             assert_close(run.weights[step], references[0].weights[step])
-            for key in "loss", "grad_norm":
+            for key in keys:
                 assert run.logs[step][key] == pytest.approx(references[0].logs[step][key], rel=1e-4)
     assert first.logs[STEPS]["gossip/rounds"] > 0
     assert_close(first.final, last.final, atol=0)

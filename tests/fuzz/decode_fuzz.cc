@@ -79,13 +79,18 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   const auto codec = make_compressor(options);
   if (!codec) std::abort();
 
+  // Only mutated payloads have several tiles per tensor, because random bytes rarely pass that many checks.
+  const bool mutates = (data[0] & 0x80) != 0;
+  const std::size_t count_limit = mutates ? 700 : 200;
   Layout layout;
   for (int t = 0; t <= (data[1] >> 1) % 4; ++t) {
-    const std::size_t count = (data[1] * std::size_t{37} + 61u * static_cast<unsigned>(t)) % 200;
+    const std::size_t count = (data[1] * std::size_t{37} + 61u * static_cast<unsigned>(t)) % count_limit;
+    const bool bf16 = t % 2 == 1;  // mix_signs() treats the scales of such tensors differently
+
     if (count % 6 == 0)  // a matrix, for low-rank
-      layout.add("", {6, count / 6});
+      layout.add("", {6, count / 6}, bf16);
     else
-      layout.add("", {count});
+      layout.add("", {count}, bf16);
   }
 
   // A separate copy, so that AddressSanitizer detects a read past its end.
@@ -97,7 +102,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   Stream stream;
   // Random bytes rarely pass the header check, so half of the inputs mutate a valid payload. Each mutation is
   // a two-byte offset and a one-byte value.
-  if ((data[0] & 0x80) != 0) {
+  if (mutates) {
     std::vector<float> x(layout.size());
     for (std::size_t i = 0; i < x.size(); ++i)
       x[i] = static_cast<float>(static_cast<int>(i * 37 % 101) - 50) / 64;

@@ -61,6 +61,7 @@ void WaitLoop::report_stall(Source source, Duration waited) {
   LockedEngine engine = data_.lock();
   const std::vector<PeerId> missing = engine->waiting_for();
   const Round round = engine->rounds_closed();
+  const bool awaits_models = engine->open_rounds() > 0;  // and not their parts of an average
   engine.unlock();
   if (missing.empty())
     peers_.notify({Event::Kind::stalled, peers_.rank(),
@@ -69,7 +70,8 @@ void WaitLoop::report_stall(Source source, Duration waited) {
     peers_.notify({Event::Kind::stalled, missing.front(),
                    fmt::format("round {} has waited for peer{} {} for {:.0f} s", round,
                                missing.size() > 1 ? "s" : "", fmt::join(missing, ", "), seconds(waited))});
-  for (const PeerId peer : missing) calls_.announce_blocked(peer, source == Source::earlier_rounds);
+  if (awaits_models)
+    for (const PeerId peer : missing) calls_.announce_blocked(peer, source == Source::earlier_rounds);
   // Only the coordinator of collectives has a connection to every participant.
   const View participants = peers_.participants();
   PeerId coordinator = 0;

@@ -476,6 +476,23 @@ def test_others_keep_their_pace_while_a_peer_is_frozen(frozen, settings):
     assert results.peers.steps.mean() == pytest.approx(200, rel=0.01)
 
 
+@pytest.mark.parametrize("frozen", range(4))
+def test_exact_start_outlasts_a_frozen_peer(frozen):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(16, numpy.float32))
+        for _ in session.steps(10):
+            model += session.rank
+            session.exchange(model, 0.1)
+        session.finish(model)
+        return model
+
+    settings = {**AD_PSGD, "exact_steps": 4, "compression": "none", "timeouts": {"stall": "1 s"}}
+    for moment in range(100, 2200, 400):
+        faults = {"pauses": [{"peer": frozen, "at": f"{moment} ms", "length": "3 s"}]}
+        results = gossamer.simulate(run, 4, network=with_straggler(1, 7), faults=faults, **settings)
+        assert results.values[0] == pytest.approx((results.peers.steps * numpy.arange(4)).mean(), rel=1e-4)
+
+
 @pytest.mark.parametrize("frozen", [0, 2])
 @pytest.mark.parametrize("moments", [range(0, 600, 60), *long(range(5, 600, 7))], ids=str)
 def test_peer_that_freezes_during_a_checkpoint_stalls_nobody(frozen, moments, tmp_path):

@@ -342,6 +342,7 @@ void Checkpointer::count_collectives() {
 Result<> Checkpointer::save_algorithm_state(Writer& to) {
   to.text(run_);
   write_position(to);
+  peer_.session->save_weight_scales(to);
   return peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), to);
 }
 
@@ -360,6 +361,7 @@ Result<> Checkpointer::load_algorithm_state(Reader& from) {
 
 Result<> Checkpointer::read_algorithm_state(Reader& from) {
   const SavedPosition saved = read_position(from);
+  peer_.session->load_weight_scales(from);
   if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), saved.own_step));
   GOSSAMER_TRY(peer_.session->load(from));
   peer_.set_step(saved.own_step);
@@ -464,6 +466,7 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
     GOSSAMER_TRY(read_algorithm_state(algorithm));
   } else {
     const SavedPosition saved = read_position(algorithm);
+    peer_.session->load_weight_scales(algorithm);
     collectives_ = peer_.steps > 0 ? saved.collectives : 0;
     // Asynchronous peers share the work by the steps that each has really taken.
     const SavedPosition position = point.own_position ? saved : SavedPosition{peer_.steps, peer_.steps};
@@ -660,6 +663,7 @@ Result<> Checkpointer::write_training_state(StateFileWriter& file) {
   GOSSAMER_TRY(status);
   Writer position(file);
   write_position(position);
+  peer_.session->save_weight_scales(position);
   return {};
 }
 

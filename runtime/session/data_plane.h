@@ -92,6 +92,8 @@ class DataPlane {
   // For a step that sends nothing. Enqueues the check of a device model on the caller's stream.
   Result<> check_local_step(const Vector& model);
   Result<> accept_model(VectorView model, bool trained);
+  // Requires the lock.
+  UpdateGuard& update_guard() { return *update_guard_; }
   // Checks model() and waits for the result. Requires the lock.
   Result<> check_model();
   // Tells the checks that other peers have moved the model by `norm` outside of a round. Requires the lock.

@@ -130,6 +130,7 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   }
   source_->step = reader.get<std::uint64_t>();
   source_->base_step = reader.get<std::uint64_t>();
+  data_.update_guard().load(reader);
   if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
@@ -192,6 +193,7 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
     Writer offer;
     offer.put(state_.step());
     offer.put(base_step_);
+    data_.update_guard().save(offer);
     messages_.push_back({rank, kStateOffer, offer.string()});
   }
   return {};

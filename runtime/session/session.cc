@@ -255,6 +255,16 @@ Result<> ExchangeSession::accept_model(Vector model) {
   return data_->accept_model(model.view(), position_.step > 0);
 }
 
+void ExchangeSession::save_weight_scales(Writer& to) {
+  const auto guard = data_->lock();
+  data_->update_guard().save(to);
+}
+
+void ExchangeSession::load_weight_scales(Reader& from) {
+  const auto guard = data_->lock();
+  data_->update_guard().load(from);
+}
+
 Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "set_local_steps()"));
   if (steps == 0) return fail(Errc::invalid_argument, "the number of local steps must be at least 1");

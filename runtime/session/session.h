@@ -139,6 +139,9 @@ class ExchangeSession {
   // Declares that the weights were loaded, so that their size is not mistaken for a bad update. start() and
   // reset_algorithm() imply it.
   Result<> accept_model(Vector model);
+  // Save and restore the scales that check_model() compares the weights with. Not collective.
+  void save_weight_scales(Writer& to);
+  void load_weight_scales(Reader& from);
 
   // Whether the last exchange() communicated, as opposed to ending a local step.
   bool exchanged() const;

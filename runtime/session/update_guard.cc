@@ -119,6 +119,19 @@ Result<> UpdateGuard::accept(VectorView model, bool trained) {
   return {};
 }
 
+void UpdateGuard::save(Writer& to) const {
+  to.put<std::uint64_t>(history_.size());
+  for (const History& history : history_) to.put(history.scale);
+}
+
+void UpdateGuard::load(Reader& from) {
+  const auto count = from.get<std::uint64_t>();
+  for (std::uint64_t i = 0; i < count && from.ok(); ++i) {
+    const auto scale = from.get<double>();
+    if (count == history_.size()) history_[i].scale = std::fmax(history_[i].scale, scale);
+  }
+}
+
 Result<> UpdateGuard::check(double mixed) {
   if (checked_ == ready_) return status_;
   if (status_) status_ = download();

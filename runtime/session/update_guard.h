@@ -17,6 +17,7 @@
 
 #include "base/layout.h"
 #include "base/result.h"
+#include "base/serial.h"
 #include "base/vector_view.h"
 #include "kernels/buffer.h"
 
@@ -40,6 +41,11 @@ class UpdateGuard {
   // scales, because the initialization says little about the size of the solution.
   // REQUIRES: no measurement is queued.
   Result<> accept(VectorView model, bool trained);
+  // Carry the scales over to a run that resumes, or to a peer that joins. The current weights cannot replace
+  // them, because a small tensor may happen to be near zero. load() only raises scales, and skips those of a
+  // model with another number of tensors.
+  void save(Writer& to) const;
+  void load(Reader& from);
 
   // Whether check() must make room before the next measurement.
   bool full() const { return measured_ - checked_ == capacity_; }

@@ -5,6 +5,7 @@ import math
 import multiprocessing
 import sys
 
+import numpy
 import pytest
 import safetensors.torch
 import torch
@@ -26,7 +27,7 @@ from training import (
     train_in_loop,
 )
 
-from gossamer import launch
+from gossamer import Session, launch, simulate
 
 ELASTIC = {"mode": "elastic"}
 both_kinds = pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
@@ -239,6 +240,34 @@ def test_accepts_loaded_weights(tmp_path, algorithm):
         return gossip.step
 
     assert launch(run, 2) == [11, 11]
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "d-psgd", "ad-psgd", "choco-sgd"])
+@pytest.mark.parametrize("event", ["resume", "resume elastic", "resume with fewer peers", "rejoin"])
+def test_scales_outlast_a_restart(tmp_path, algorithm, event):
+    """The weight is near zero at the restart, and then returns to its former size."""
+
+    def run():
+        with Session(model := numpy.full(1, 0.01, numpy.float32)) as session:
+            session.resume(tmp_path / "checkpoints")
+            for step in session.steps(total):
+                model[0] = 1e-4 if 5 <= step < 90 else 5
+                session.exchange(model, 0.1)
+            session.finish(model)
+        return model[0]
+
+    settings = {"algorithm": algorithm, "exact_steps": 2, "network": {"compute": "100 ms"}}
+    if event in ("resume elastic", "rejoin"):
+        settings["membership"] = ELASTIC
+    if event == "rejoin":
+        settings["faults"] = {"crashes": [{"peer": 1, "at": "5 s", "restart_after": "1 s"}]}
+    else:
+        total = 80
+        simulate(run, 4, checkpoint={"every": "40 steps"}, **settings)
+    total, peers = 120, 3 if event == "resume with fewer peers" else 4
+    results = simulate(run, peers, out=tmp_path / "out", **settings)
+    assert results.values == pytest.approx([5] * peers, rel=0.5)
+    assert all("bad_update" not in path.read_text() for path in tmp_path.rglob("incidents.jsonl"))
 
 
 def test_accepts_large_solution_with_warmup():

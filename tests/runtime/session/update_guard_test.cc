@@ -96,6 +96,23 @@ TEST_F(UpdateGuardTest, AcceptsLoadedAndMixedWeights) {
   EXPECT_TRUE(step({1e6f, 1e6f}));
 }
 
+TEST_F(UpdateGuardTest, LoadsOnlyScalesOfSameTensors) {
+  load({1, 1});
+  Writer saved;
+  guard_.save(saved);
+  for (const Layout& layout : {layout_, Layout::flat(2)}) {
+    UpdateGuard resumed(layout, stream_, 100);
+    std::vector<float> model{1e-4f, 1e-4f};
+    ASSERT_TRUE(resumed.accept(model, true));
+    Reader reader(saved.view());
+    resumed.load(reader);
+    EXPECT_TRUE(reader.ok() && reader.left() == 0);
+    model = {1, 1};
+    resumed.measure(model);
+    EXPECT_EQ(resumed.check(0).has_value(), layout.tensors().size() == 2);
+  }
+}
+
 TEST_F(UpdateGuardTest, ChecksBucketsSeparately) {
   load({1, 1e6f});
   std::vector<float> bucket{1e6f};

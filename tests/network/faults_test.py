@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from sites import LISTEN_PORT, Sites, missing, run
+from sites import CONNECTION, LISTEN_PORT, Sites, missing, run
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(300)]
 
@@ -163,10 +163,10 @@ def test_connection_resets(expected, tmp_path, capfd, backend, membership):
     settings = {"transport": {"backend": backend}, "membership": {"mode": membership}}
     with Sites(PEERS, nat=backend == "auto") as sites, start_job(sites, tmp_path, **settings) as job:
         # Only the sender sees this reset. TCP ignores one that crosses incoming data, so the rule stays in
-        # force for that connection.
+        # force for that connection. A conntrack mark would not do, because conntrack believes the reset.
         sites.filter(
-            f"iifname lan {ONE_DATA_PACKET} ct mark set 1",
-            "iifname lan ct mark 1 tcp flags & rst == 0 reject with tcp reset",
+            f"iifname lan {ONE_DATA_PACKET} add @marked {{ {CONNECTION} }}",
+            f"iifname lan {CONNECTION} @marked tcp flags & rst == 0 reject with tcp reset",
         )
         job.train()
         assert sites.reset(1) > 0

@@ -17,6 +17,7 @@ import namespaces
 
 LISTEN_PORT = 7000
 FIRST_PUBLIC_PORT = 17000
+CONNECTION = "ip saddr . tcp sport . ip daddr . tcp dport"  # an nftables expression
 
 
 def missing() -> str | None:
@@ -142,10 +143,16 @@ ip saddr {subnet}.0/24 snat to {public}; }}
         } | ({"GOSSAMER_CONTROL_ADVERTISE": self.address(rank)} if self.nat else {})
 
     def filter(self, *rules: str) -> None:
-        """Replaces the nftables rules for packets between the sites."""
-        table = f"""table ip faults; delete table ip faults; table ip faults {{ chain forward {{
-            type filter hook forward priority 0; iifname lan oifname lan accept; {"; ".join(rules)}
-        }}; }}"""
+        """Replaces the nftables rules for packets between the sites.
+
+        The rules can add a packet's CONNECTION to the set `marked`.
+        """
+        table = f"""table ip faults; delete table ip faults; table ip faults {{
+            set marked {{ typeof {CONNECTION}; flags dynamic; }};
+            chain forward {{
+                type filter hook forward priority 0; iifname lan oifname lan accept; {"; ".join(rules)}
+            }};
+        }}"""
         run(self.gateways[0], "nft", table)
 
     def partition(self) -> None:

@@ -781,8 +781,11 @@ def test_synchronous_members_make_up_the_steps_of_absent_ones(seeds, tmp_path):
         for done, total in (0, 120), (120, 200):  # the second job resumes and extends the first
             numbers = []
             results = gossamer.simulate(run, peers, faults={"crashes": crashes}, **settings)
-            assert sum(map(len, numbers)) / peers == pytest.approx(total - done, abs=3), (seed, settings)
             finished = [own for own in results.values if own]
+            # Absences count local_steps + 1 steps late, so the job ends before it has made up the last ones.
+            delay = 4 if method is local_steps else 2
+            expected = total - done - delay * (peers - len(finished)) / peers
+            assert sum(map(len, numbers)) / peers == pytest.approx(expected, abs=2), (seed, settings)
             longest = max(finished, key=len)
             assert sorted(set(longest)) == list(range(done, total)) and len(longest) > total - done
             assert all(own == longest[-len(own) :] for own in finished), (seed, settings)

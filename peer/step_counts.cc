@@ -14,6 +14,7 @@ namespace {
 constexpr std::string_view kStepCountsTopic = "step-counts";
 // Bounds the messages that queue up for a frozen partner.
 constexpr std::uint32_t kMaxBacklog = 64;
+constexpr float kMaxStepTime = 1e6;  // seconds; keeps multiples of it within a Duration
 constexpr float kStoppedStepTime = std::numeric_limits<float>::infinity();
 
 // The members n/2, n/4, ..., 1 ranks ahead, and then those as far behind. The next member stands in for an
@@ -148,8 +149,9 @@ Result<> StepCounts::receive(Group& group) {
     if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent malformed step counts", sender));
     has_news |= merge(other, stopped);
     const float step_time = other.entries_[sender].step_time;
-    window_.receive(sender, other.steps_of(group.rank()),
-                    from_seconds(std::isfinite(step_time) ? step_time : 0), clock_.now());
+    const bool is_duration = step_time >= 0 && step_time <= kMaxStepTime;
+    window_.receive(sender, other.steps_of(group.rank()), from_seconds(is_duration ? step_time : 0),
+                    clock_.now());
   }
   for (const PeerId asker : askers) GOSSAMER_TRY(send_to(group, asker));
   if (stopped && reached_ > reached) return send_to_all_partners(group);

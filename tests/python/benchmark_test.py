@@ -4,6 +4,7 @@ import dataclasses
 import importlib.util
 import math
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -267,3 +268,14 @@ def test_network_cost_of_hosts_with_several_ranks():
     sent = {line.split("|")[1].strip(): float(line.split("|")[2]) for line in rows}
     assert sent["Default"] <= 0.65 * sent["DDP, bf16 hook"]
     assert sent["Exact start"] <= 1.5 * sent["DDP"]
+
+
+@pytest.mark.full
+def test_link_utilization():
+    if reason := missing():
+        pytest.skip(reason)
+    arguments = "--megabytes 2 --megabits 100 --rounds 3".split()
+    command = [sys.executable, ROOT / "benchmarks/link_utilization.py", *arguments]
+    result = subprocess.run(command, capture_output=True, text=True)  # a busy machine misses its target
+    share = re.search(r"exchange: .* s, ([\d.]+)% of the link", result.stdout)
+    assert share and float(share[1]) > 0, result.stdout + result.stderr

@@ -32,6 +32,11 @@ def test_frozen_peer(capsys):
     assert [(row[0], len(row)) for row in rows] == [("| 2", 8), ("| 2", 8), ("| 0", 8)]
 
 
+def test_projections_measure_the_host(capsys):
+    run_script("projections.py", "--measure-host")
+    assert float(capsys.readouterr().out.removesuffix(" us per chunk and hop\n").split()[-1]) > 0
+
+
 def test_memory_of_all_reduce_stays_within_its_limit(capsys):
     """It comes closest to its limit, which holds from the default size of the model on."""
     with pytest.raises(SystemExit) as status:

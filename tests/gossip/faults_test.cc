@@ -420,6 +420,16 @@ constexpr Scenario kCloseModels{"close models", 2e-5, run_all_faults};
 constexpr Scenario kTravelledModels{"close models far from the initial one", 2e-5,
                                     run_all_faults_after_travel};
 
+// Push-sum with overlapping rounds cannot restore its weight w after a lost edge, and dividing by w moves the
+// model by (1 - w) / w times the codec's rounding error (sgp.cc). A peer keeps a w of at least 1 / peers.
+double push_sum_error(const Case& of) {
+  const CodecId codec = of.variant.preset.compression.codec;
+  if (of.algorithm->weights != Weights::columns || of.mode.open_rounds == 1 || codec == CodecId::none)
+    return 0;
+  const double rounding_error = codec == CodecId::bf16 ? 0x1p-9 : 0x1p-12;  // see random_weights()
+  return static_cast<double>(of.peers() - 1) * rounding_error;
+}
+
 // Expects that faults do not move the models much further than the algorithm does by itself. Returns whether
 // a fault hit an open round.
 bool check(const Case& of, const Scenario& scenario, std::size_t turns) {
@@ -427,15 +437,19 @@ bool check(const Case& of, const Scenario& scenario, std::size_t turns) {
   constexpr double kFactor = 4;            // peers mix more slowly during a fault
   // A new edge may start from models in 16-bit fixed point. They round alike only if they are exactly equal.
   constexpr double kFixedPointError = 0x1p-15;
+  // With stochastic rounding, the deviation of runs without faults varies fourfold between seeds.
+  constexpr std::uint64_t kReferenceRuns = 2;
   SCOPED_TRACE(fmt::format("{}: {}, {} turns between events", of.name(), scenario.name, turns));
   Cluster disturbed(of, scenario.noise, turns);
   scenario.run(disturbed, {.turns = turns});
-  if (disturbed.deviation() > kRoundingError) {
-    Cluster undisturbed(of, scenario.noise, turns);
+  double limit = kRoundingError;
+  for (std::uint64_t i = 0; i < kReferenceRuns && disturbed.deviation() > limit; ++i) {
+    Cluster undisturbed(of, scenario.noise, turns + i);
     scenario.run(undisturbed, {.turns = turns, .has_faults = false});
     const double floor = undisturbed.deviation() > kRoundingError ? kFixedPointError : kRoundingError;
-    EXPECT_LE(disturbed.deviation(), kFactor * undisturbed.deviation() + floor);
+    limit = std::max(limit, kFactor * undisturbed.deviation() + floor + push_sum_error(of));
   }
+  EXPECT_LE(disturbed.deviation(), limit);
   return disturbed.has_cut_a_round();
 }
 

@@ -18,7 +18,7 @@ gtests += {'program': simulator_test, 'common': simulator_options, 'tests': {
 }}
 gtests += {'program': simulator_test, 'tests': {
   'all-combinations': ['Combinations.*',
-    {'suite': 'long', 'timeout': 900, 'env': {'GOSSAMER_COMBINATIONS': 'all'}}],
+    {'suite': 'long', 'timeout': 900, 'env': simulator_options['env'] + {'GOSSAMER_COMBINATIONS': 'all'}}],
 }}
 
 # Config keys. A separate program, because it registers an algorithm.

@@ -394,9 +394,9 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   spec.seed = map.count("seed", 1);
   read_requests(map, 0, &spec);
   const int forms = map.has("graph") + map.has("schedule") + (map.has("family") || map.has("edges"));
-  if (forms != 1) {
-    map.fail(forms == 0 ? "no graph is specified; add graph: {family: ring}, edges or a schedule"
-                        : "graph, schedule and a top-level family or edges are mutually exclusive; keep one");
+  if (forms == 0) map.require("graph", "add graph: {family: ring}, edges or a schedule");
+  if (forms > 1) {
+    map.fail("graph, schedule and a top-level family or edges are mutually exclusive; keep one");
     return spec;
   }
   if (map.has("schedule")) {

@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from importlib import resources
+from pathlib import Path
 
 from ._core import ErrorCode, exit_code
 from ._experiments.results import require_pandas
@@ -18,11 +19,21 @@ def main() -> None:
     """Runs the command in ``sys.argv``."""
     if sys.argv[1:2] == ["sweep"]:
         return _sweep(sys.argv[2:])
+    if sys.argv[1:2] == ["doctor"]:
+        _expose_nccl()
     # Python ignores these signals, and ignored signals are inherited across exec.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
     executable = resources.files("gossamer") / "bin" / "gossamer"
     os.execv(str(executable), ["gossamer", *sys.argv[1:]])
+
+
+def _expose_nccl() -> None:
+    """Lets the native executable load the NCCL that pip has installed for PyTorch, which training uses."""
+    installed = [str(path) for entry in sys.path if (path := Path(entry, "nvidia/nccl/lib")).is_dir()]
+    if installed:
+        directories = [os.environ.get("LD_LIBRARY_PATH"), installed[0]]
+        os.environ["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, directories))
 
 
 def _sweep(arguments: list[str]) -> None:

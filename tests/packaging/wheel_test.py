@@ -6,6 +6,7 @@ and that of its environment are the same as under `tests/run`, so ccache supplie
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -136,6 +137,17 @@ def test_commands(installed, tmp_path):
     script = "import gossamer; print('version', gossamer.__version__)"
     output = run(cli, "run", "--peers", "2", "--", installed / "python", "-c", script, cwd=tmp_path)
     assert output == f"version {version}\n"  # only rank 0 writes to stdout
+
+
+def test_doctor_finds_the_nccl_that_pip_has_installed(installed, tmp_path):
+    (packages,) = installed.parent.glob("lib/*/site-packages")
+    library = packages / "nvidia/nccl/lib/libnccl.so.2"
+    library.parent.mkdir(parents=True)
+    (tmp_path / "nccl.c").write_text("int ncclGetVersion(int* version) { *version = 29901; return 0; }")
+    run("cc", "-shared", "-fPIC", "-o", library, "nccl.c", cwd=tmp_path)
+    output = run("env", "-u", "LD_LIBRARY_PATH", installed / "gossamer", "doctor", cwd=tmp_path)
+    shutil.rmtree(packages / "nvidia")
+    assert re.search(r"^NCCL +found +2\.99\.1$", output, re.M), output
 
 
 def test_trains_torch_model(installed, tmp_path):

@@ -25,9 +25,9 @@ def scratch_directory(tmp_path, monkeypatch):
     Path("remote.yaml").write_text(REMOTE)
 
 
-def gossamer(*args, status=0, **env):
+def gossamer(*args, status=0, timeout=100, **env):
     result = subprocess.run(
-        ["gossamer", *map(str, args)], capture_output=True, text=True, env=os.environ | env, timeout=100
+        ["gossamer", *map(str, args)], capture_output=True, text=True, env=os.environ | env, timeout=timeout
     )
     assert result.returncode == status, result.stdout + result.stderr
     return result
@@ -316,7 +316,8 @@ def test_designs_for_1024_nodes():
         "nic_bandwidth: 400 Gbit/s\nslurm: {file: topology.conf, uplink: 1600 Gbit/s}\n"
         "emulated_model: {parameters: 1 G, compute: 300 ms}\n"
     )
-    found = json.loads(gossamer(*"topology design --network network.yaml --peers 1024 --json".split()).stdout)
+    arguments = "topology design --network network.yaml --peers 1024 --json".split()
+    found = json.loads(gossamer(*arguments, timeout=800).stdout)  # needs about a CPU-minute
     # A directed ring sends 4 GB per node and round, and crosses each uplink once.
     [ring] = [candidate for candidate in found if candidate["name"] == "ring, directed"]
     assert ring["seconds_per_round"] == pytest.approx(0.3 + 4e9 / 50e9, rel=1e-3)

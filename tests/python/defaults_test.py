@@ -26,7 +26,7 @@ from training import (
 import gossamer
 from gossamer import launch, register_optimizer
 from gossamer._optim.lr_scale import _choose_sample, _take
-from gossamer._optim.optimizers import _BUILT_IN, traits_of
+from gossamer._optim.optimizers import _BUILT_IN, has_no_known_correction, traits_of
 
 
 class Lion(torch.optim.Optimizer):
@@ -339,6 +339,19 @@ def test_table_names_existing_classes():
         kind = getattr(pytest.importorskip(module), name)
         lr = None if "transformers" in path else 0.1
         assert traits_of(kind([nn.Parameter(torch.ones(2, 2))], lr=lr)) is _BUILT_IN[path]
+
+
+@pytest.mark.parametrize("library", ["torch.optim", pytest.param("timm.optim", marks=pytest.mark.full)])
+def test_only_documented_optimizers_have_no_correction(library):
+    classes = [kind for kind in vars(pytest.importorskip(library)).values() if isinstance(kind, type)]
+    optimizers = [
+        object.__new__(kind)
+        for kind in classes
+        if issubclass(kind, torch.optim.Optimizer) and kind.__module__.startswith(library)
+    ]
+    excepted = {type(each).__name__ for each in optimizers if has_no_known_correction(each)}
+    assert excepted == {"torch.optim": {"Adadelta", "Rprop"}, "timm.optim": {"MADGRAD"}}[library]
+    assert not {f"{library}.{name}" for name in excepted} & _BUILT_IN.keys()
 
 
 def weight_after_step(kind, gradient, weight_decay=0.1, **settings):

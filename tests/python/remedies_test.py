@@ -225,6 +225,15 @@ def unknown_optimizer(remedy, _):
         list(train(gossip, optimizer))
 
 
+@warns("the way Adadelta sizes its steps", "lr_scale=1", "AdamW", "algorithm='all-reduce'")
+def optimizer_without_a_correction(remedy, _):
+    kind = torch.optim.AdamW if remedy == "AdamW" else torch.optim.Adadelta
+    settings = {"lr_scale=1": {"lr_scale": 1}, "algorithm='all-reduce'": {"algorithm": "all-reduce"}}
+    gossip, _, optimizer = start(lambda model: kind(model.parameters()), **settings.get(remedy, {}))
+    with gossip:
+        list(train(gossip, optimizer))
+
+
 @warns("has no explicit learning rate", "set one", "lr_scale=1")
 def optimizer_without_a_rate(remedy, _):
     kind = new_optimizer_class()

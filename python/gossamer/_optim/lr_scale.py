@@ -27,7 +27,7 @@ from .._core import Worker, gradient_sample_size
 from .._runtime.errors import ConfigError
 from .estimator import DelayedValues, Estimator, Update
 from .optimizer_set import OptimizerSet
-from .optimizers import LR_POWERS, Traits, traits_of
+from .optimizers import LR_POWERS, Traits, has_no_known_correction, traits_of
 
 # Each sampled tensor costs a kernel launch per step.
 _MAX_TENSORS = 16  # per parameter group
@@ -358,6 +358,11 @@ def _scaling_units(optimizer: Optimizer, traits: Traits | None) -> list[list[int
 def _why_not_scalable(optimizer: Optimizer, traits: Traits | None) -> tuple[str, str] | None:
     """Returns a cause and a remedy if the optimizer may need a multiplier, but cannot be given one."""
     name = type(optimizer).__name__
+    if traits is None and has_no_known_correction(optimizer):
+        return (
+            f"no correction is known for the way {name} sizes its steps",
+            "tune it for gossip and pass lr_scale=1, or use AdamW or algorithm='all-reduce'",
+        )
     if traits is None:
         return f"{name} is not a known optimizer", "describe it with gossamer.register_optimizer()"
     if traits.adaptive and any(group.get("lr") is None for group in optimizer.param_groups):

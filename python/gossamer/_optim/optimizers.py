@@ -30,6 +30,9 @@ LR_POWERS: dict[WeightDecay, int] = {
 # PyTorch adds hooks to their step() in the first zero_grad().
 _HOOKED_WRAPPERS = {"timm.optim.Lookahead": "_base_optimizer"}
 
+# Their steps are neither proportional to the gradients nor of a fixed size, so no entry can describe them.
+_WITHOUT_CORRECTION = ("torch.optim.Adadelta", "torch.optim.Rprop", "timm.optim.MADGRAD")
+
 
 @dataclasses.dataclass(frozen=True)
 class Traits:
@@ -174,6 +177,11 @@ def is_built_in(optimizer: Optimizer) -> bool:
     """Returns whether the optimizer's entry comes with Gossamer, and is neither absent nor the script's."""
     traits = traits_of(optimizer)
     return traits is not None and not any(traits is entry for entry in _registered.values())
+
+
+def has_no_known_correction(optimizer: Optimizer) -> bool:
+    """Returns whether the optimizer is left out of the table because the multiplier does not fit it."""
+    return any(is_instance(optimizer, path) for path in _WITHOUT_CORRECTION)
 
 
 def weight_copies_of(optimizer: Optimizer) -> dict[Tensor, Tensor]:

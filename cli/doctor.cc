@@ -18,8 +18,12 @@
 #include "base/interfaces.h"
 #include "base/version.h"
 #include "cli/run_command.h"
+#include "kernels/cuda/cuda.h"
 #include "kernels/implementations.h"
 #include "runtime/config/launch_info.h"
+#include "runtime/config/run_config.h"
+#include "runtime/session/session_options.h"
+#include "runtime/session/world.h"
 #include "transports/factory/transports.h"
 
 namespace gossamer {
@@ -154,7 +158,46 @@ void check_rdma_libraries(Finding& rdma) {
   rdma.remedy = fmt::format("no library can use them: {}", fmt::join(causes, "; "));
 }
 
+// Returns a description of the transport that the peers of this host would use.
+Result<std::string> open_transport(const ExchangeOptions& exchange, const Environment& environment) {
+  SessionOptions options = session_options_for(LaunchInfo());
+  options.exchange = exchange;
+  // Under a launcher, the processes of a host take the GPUs and the ports that their peers would.
+  const std::size_t position = local_rank(environment).value_or(0);
+  options.device = gpu_of(position);
+  if (std::uint16_t& port = options.exchange.control_port; port != 0)
+    port = static_cast<std::uint16_t>(std::min<std::size_t>(port + position, 65535));
+  GOSSAMER_TRY_ASSIGN(const SessionWorld world, open_world(options, Layout::flat(1024)));
+  const std::string description =
+      (world.preferred_fabric ? world.preferred_fabric : world.fabric)->description();
+  return description.substr(0, description.find("; "));
+}
+
 }  // namespace
+
+bool Diagnosis::ready() const { return std::ranges::count(findings, State::problem, &Finding::state) == 0; }
+
+std::optional<int> gpu_of(std::size_t local_rank) {
+  const auto gpus = cuda_devices();
+  return gpus ? std::optional(static_cast<int>(local_rank % gpus->size())) : std::nullopt;
+}
+
+Finding find_settings(const Result<ExchangeOptions>& exchange, const Environment& environment) {
+  Finding finding{.name = "settings"};
+  for (const auto& [name, value] : config_variables(environment)) finding.items.push_back(name + "=" + value);
+  std::vector<std::string> remedies = misspelled_variables(environment);
+  const Result<std::string> transport =
+      exchange ? open_transport(*exchange, environment) : Result<std::string>(Failure(exchange.error()));
+  if (transport) {
+    finding.detail = "a run on this host would use " + *transport;
+  } else {
+    finding.state = State::problem;
+    finding.detail = "a run would fail to start";
+    remedies.insert(remedies.begin(), transport.error().message);
+  }
+  finding.remedy = fmt::format("{}", fmt::join(remedies, "; "));
+  return finding;
+}
 
 Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, const std::string& devices) {
   namespace fs = std::filesystem;
@@ -227,12 +270,19 @@ Diagnosis diagnose() {
   if (const auto hidden = environment.find("CUDA_VISIBLE_DEVICES");
       hidden != environment.end() && hidden->second.empty())
     gpus.state = State::missing;  // on purpose
-  Diagnosis diagnosis{{find_build(), find_kernel(), find_cores(), find_cpu_kernels(),
-                       find_locked_memory(!rdma.items.empty()), find_open_files(), find_shared_memory(),
-                       find_interfaces(), rdma, find_tcp(), find_ucx(), find_libfabric(), driver, gpus,
-                       find_cuda_toolkit(), find_nccl()}};
-  diagnosis.ready = std::ranges::count(diagnosis.findings, State::problem, &Finding::state) == 0;
-  return diagnosis;
+  return {{find_build(), find_kernel(), find_cores(), find_cpu_kernels(),
+           find_locked_memory(!rdma.items.empty()), find_open_files(), find_shared_memory(),
+           find_interfaces(), rdma, find_tcp(), find_ucx(), find_libfabric(), driver, gpus,
+           find_cuda_toolkit(), find_nccl()}};
+}
+
+Environment config_variables(const Environment& environment) {
+  std::vector<std::string> names = {"GOSSAMER_RUN"};
+  for (const std::string& key : environment_keys()) names.push_back(env_var_name(key));
+  Environment selected;
+  for (const std::string& name : names)
+    if (const auto found = environment.find(name); found != environment.end()) selected.insert(*found);
+  return selected;
 }
 
 Environment network_variables(const Environment& environment) {
@@ -272,7 +322,7 @@ std::string to_text(const Diagnosis& diagnosis) {
     text += '\n';
     if (!finding.remedy.empty()) text += fmt::format("{}-> {}\n", indent, finding.remedy);
   }
-  text += diagnosis.ready
+  text += diagnosis.ready()
               ? "\nReady: peers on this machine can reach each other.\n"
               : "\nNot ready: training would fail or be slow; see the entries marked `problem`.\n";
   return text;
@@ -288,7 +338,7 @@ std::string to_json(const Diagnosis& diagnosis) {
                         {"remedy", finding.remedy}});
   }
   const nlohmann::ordered_json all = {
-      {"version", gossamer_version()}, {"ready", diagnosis.ready}, {"findings", std::move(findings)}};
+      {"version", gossamer_version()}, {"ready", diagnosis.ready()}, {"findings", std::move(findings)}};
   // Device names may be invalid UTF-8, which must not throw.
   return all.dump(2, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
 }

@@ -10,6 +10,7 @@
 
 #include "base/environment.h"
 #include "base/result.h"
+#include "runtime/config/options.h"
 #include "transports/gpu_affinity.h"
 
 namespace gossamer {
@@ -29,11 +30,20 @@ struct Finding {
 
 struct Diagnosis {
   std::vector<Finding> findings;
-  bool ready = false;  // no finding is a problem
+
+  // Whether no finding is a problem.
+  bool ready() const;
 };
 
-// Runs all checks. Loads the examined libraries into this process, but starts no subprocess.
+// Checks the build and the machine. Loads the examined libraries into this process, but starts no subprocess.
 Diagnosis diagnose();
+
+// Opens the control plane and the transport of a single peer with `exchange`, as a run does. It is a problem
+// if that fails, or if `exchange` is an error. Lists the config_variables().
+Finding find_settings(const Result<ExchangeOptions>& exchange, const Environment& environment);
+
+// Returns the GPU of the process with this local rank, if CUDA is usable.
+std::optional<int> gpu_of(std::size_t local_rank);
 
 // Lists the state and rate of each port. It is a problem if there are ports but none works, or if all NICs
 // that are closest to one of `gpus` are down. The paths are those of Linux, except in tests.
@@ -51,6 +61,9 @@ Finding find_nccl();
 // `visible` lists the GPUs that CUDA reports to this process, in CUDA's order.
 Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<Gpu>>& on_bus,
                       std::size_t local_rank);
+
+// Returns the variables that name a config file or set a config key.
+Environment config_variables(const Environment& environment);
 
 // Returns the variables that configure the network, the GPUs or the launcher, without any that may be secret.
 Environment network_variables(const Environment& environment);

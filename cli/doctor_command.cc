@@ -15,7 +15,11 @@
 #include "cli/run_command.h"
 #include "monitoring/collector/output_dir.h"
 #include "monitoring/metrics/incidents.h"
+#include "runtime/config/check_run.h"
+#include "runtime/config/option_list.h"
 #include "runtime/config/placement.h"
+#include "runtime/config/presets.h"
+#include "runtime/config/shorthands.h"
 #include "runtime/launcher/exit_code.h"
 
 namespace gossamer {
@@ -43,21 +47,54 @@ Environment fabric_variables(const Environment& environment) {
   return selected;
 }
 
-Result<RunConfig> load_fabric_config(DoctorFlags flags, const Environment& environment) {
+// Checks each variable that does not affect the network by itself. Whether it fits the other settings depends
+// on the script's arguments and on the number of peers.
+Result<> check_other_variables(const Environment& environment) {
+  GOSSAMER_TRY(log_level(environment));
+  for (const std::string& key : environment_keys()) {
+    const auto found = environment.find(env_var_name(key));
+    if (found == environment.end() || affects_fabric(key)) continue;
+    GOSSAMER_TRY(check_values({fmt::format("environment variable {}={}", found->first, found->second),
+                               {{expand_shorthand(key, found->second), found->second}}}));
+  }
+  return {};
+}
+
+// Loads the config that a job would get in `environment`, as far as it is known without the job's script.
+Result<RunConfig> load_job_config(DoctorFlags flags, const Environment& environment) {
   for (const auto& [key, value] : flags.overrides.sets)
     if (!affects_fabric(key))
       return fail(Errc::invalid_argument, fmt::format("--set {} has no effect on the check; remove it", key));
+  GOSSAMER_TRY(check_other_variables(environment));
   GOSSAMER_TRY(recognize_topology_file(&flags.file, &flags.overrides));
-  flags.overrides.environment = fabric_variables(environment);
+  if (flags.file.empty()) flags.file = value_of(environment, "GOSSAMER_RUN");
+  const bool has_file = !flags.file.empty();  // which replaces the script's arguments
+  flags.overrides.environment = has_file ? environment : fabric_variables(environment);
   // Without a peer count, only the run can resolve its graph, so the check covers the links of any graph.
+  // A file without a graph stays as it is, because describing one would select another algorithm.
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(flags.file, flags.overrides));
-  if (settings.topology.peers == 0) flags.overrides.sets.emplace_back("topology", "{family: complete}");
-  auto run = flags.file.empty() ? parse_run_config("", "", flags.overrides)
-                                : load_run_config(flags.file, flags.overrides);
+  GOSSAMER_TRY_ASSIGN(const bool has_no_graph, leaves_graph_to_preset(flags.file, flags.overrides));
+  if (settings.topology.peers == 0 && !(has_file && has_no_graph))
+    flags.overrides.sets.emplace_back("topology", "{family: complete}");
+  auto run =
+      has_file ? load_run_config(flags.file, flags.overrides) : parse_run_config("", "", flags.overrides);
+  if (run && has_file && settings.topology.peers > 0) GOSSAMER_TRY(check_run(*run));
   if (run && run->transport.backend == "loopback")
     return fail(Errc::invalid_argument,
                 "the loopback transport uses no network; set transport.backend to auto");
   return run;
+}
+
+// Returns the network settings of `run`, for a ring of `peers` peers.
+ExchangeOptions network_options(const RunConfig& run, std::size_t peers) {
+  ExchangeOptions exchange;
+  exchange.topology = family_spec("ring", peers);
+  exchange.transport = run.transport;
+  exchange.control_interface = run.control_interface;
+  exchange.control_port = run.control_port;
+  exchange.control_advertise = run.control_advertise;
+  exchange.timeouts = run.timeouts;
+  return exchange;
 }
 
 // Returns bytes per second, or 0 if `text` is empty.
@@ -146,7 +183,7 @@ Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const En
   GOSSAMER_TRY_ASSIGN(options.own_variables, variables_of_processes(run.topology, each, ranks, hosts));
   options.environment = {fmt::format("GOSSAMER_PEERS={}", ranks),
                          "GOSSAMER_RENDEZVOUS=" + rendezvous.address()};
-  for (const auto& [name, value] : fabric_variables(environment))
+  for (const auto& [name, value] : config_variables(environment))
     options.environment.push_back(name + "=" + value);
   GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on(hosts, options, environment));
   if (!report.message.empty() && report.exit_code != exit_code(Errc::unsupported))
@@ -166,35 +203,8 @@ Result<> write_collected(const DoctorFlags& flags, const std::string& details) {
   return write_file_atomically(flags.collect, text);
 }
 
-Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t each, double min_bandwidth,
-                     const Environment& environment) {
-  LaunchDefaults defaults = launch_defaults(run);
-  defaults.processes_per_peer = each;
-  defaults.may_grow = false;
-  GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info({}, environment, defaults));
-  if (is_explicit(run.topology) && launch.peers != each * run.topology.peers)
-    return wrong_peer_count(run.topology.peers, launch.peers, launch.source);
-  GOSSAMER_TRY(find_rendezvous(launch, environment, run.control_interface, run.timeouts.join, {}));
-
-  ExchangeOptions exchange;
-  exchange.topology = family_spec("ring", launch.peers);
-  exchange.transport = run.transport;
-  exchange.control_interface = run.control_interface;
-  exchange.control_port = run.control_port;
-  exchange.control_advertise = run.control_advertise;
-  exchange.timeouts = run.timeouts;
-  if (each == 1) exchange.topology.members = run.topology.members;
-  std::vector<std::pair<PeerId, PeerId>> edges;
-  for (const GraphSpec& graph : run.topology.schedule)
-    for (const EdgeSpec& edge : graph.edges)
-      for (std::size_t rail = 0; rail < each; ++rail) {
-        const auto from = static_cast<PeerId>(edge.from * each + rail),
-                   to = static_cast<PeerId>(edge.to * each + rail);
-        edges.emplace_back(from, to);
-        if (!graph.directed) edges.emplace_back(to, from);
-      }
-  GOSSAMER_TRY_ASSIGN(FabricResult result, check_fabric(launch, exchange, edges, min_bandwidth));
-  if (launch.rank != 0) return 0;
+// Prints the report, writes the requested files and returns the exit code.
+Result<int> publish_result(const DoctorFlags& flags, const RunConfig& run, FabricResult result) {
   const Result<std::string> network = to_network_file(
       result.report, places_peers(run.topology) ? run.topology.members : std::vector<PeerSpec>(),
       flags.destinations);
@@ -206,9 +216,46 @@ Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t
   return result.report.problems.empty() ? 0 : exit_code(Errc::unsupported);
 }
 
+Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t each, double min_bandwidth,
+                     const Environment& environment) {
+  LaunchDefaults defaults = launch_defaults(run);
+  defaults.processes_per_peer = each;
+  defaults.may_grow = false;
+  GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info({}, environment, defaults));
+  if (is_explicit(run.topology) && launch.peers != each * run.topology.peers)
+    return wrong_peer_count(run.topology.peers, launch.peers, launch.source);
+  GOSSAMER_TRY(find_rendezvous(launch, environment, run.control_interface, run.timeouts.join, {}));
+
+  ExchangeOptions exchange = network_options(run, launch.peers);
+  if (each == 1) exchange.topology.members = run.topology.members;
+  std::vector<std::pair<PeerId, PeerId>> edges;
+  for (const GraphSpec& graph : run.topology.schedule)
+    for (const EdgeSpec& edge : graph.edges)
+      for (std::size_t rail = 0; rail < each; ++rail) {
+        const auto from = static_cast<PeerId>(edge.from * each + rail),
+                   to = static_cast<PeerId>(edge.to * each + rail);
+        edges.emplace_back(from, to);
+        if (!graph.directed) edges.emplace_back(to, from);
+      }
+  return check_fabric(launch, exchange, edges, min_bandwidth, [&](FabricResult result) {
+    const Result<int> code = publish_result(flags, run, std::move(result));
+    return code ? *code : reject("gossamer doctor", code.error());
+  });
+}
+
+int examine_host(const DoctorFlags& flags) {
+  const Environment environment = process_environment();
+  const Result<RunConfig> run = load_job_config(flags, environment);
+  Diagnosis diagnosis = diagnose();
+  diagnosis.findings.push_back(find_settings(
+      run ? Result<ExchangeOptions>(network_options(*run, 1)) : Failure(run.error()), environment));
+  fmt::print("{}", flags.json ? to_json(diagnosis) : to_text(diagnosis));
+  return diagnosis.ready() ? 0 : exit_code(Errc::unsupported);
+}
+
 Result<int> examine_fabric(const DoctorFlags& flags) {
   const Environment environment = process_environment();
-  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_fabric_config(flags, environment));
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_job_config(flags, environment));
   GOSSAMER_TRY_ASSIGN(const double min_bandwidth, parse_min_bandwidth(flags.min_bandwidth));
   const auto launch = detect_launch_info({}, environment, {.alone = true});
   if (launch && (launch->source == "alone" || (launch->peers == 1 && !flags.hosts.empty())))
@@ -231,7 +278,7 @@ Command doctor_command() {
   const auto flags = std::make_shared<DoctorFlags>();
   std::vector<Argument> arguments = {
       {"--fabric", &flags->fabric, "Measure the network with one rank per GPU, e.g. under srun"},
-      {"FILE", &flags->file, "Config file or topology file to check with"},
+      {"FILE", &flags->file, "Config file or topology file to check with; default: GOSSAMER_RUN"},
       {"--hosts", &flags->hosts, "Start the ranks over ssh; default: one per GPU of each host",
        "N1,N2:4|FILE"},
       {"--topology", &flags->overrides.topology, "Topology file whose hosts and edges to check", "FILE"},
@@ -254,13 +301,9 @@ Command doctor_command() {
           .help = "Check this machine, or the network of a cluster",
           .arguments = std::move(arguments),
           .run = [flags] {
-            if (flags->fabric) {
-              const auto code = examine_fabric(*flags);
-              return code ? *code : reject("gossamer doctor", code.error());
-            }
-            const Diagnosis diagnosis = diagnose();
-            fmt::print("{}", flags->json ? to_json(diagnosis) : to_text(diagnosis));
-            return diagnosis.ready ? 0 : exit_code(Errc::unsupported);
+            if (!flags->fabric) return examine_host(*flags);
+            const auto code = examine_fabric(*flags);
+            return code ? *code : reject("gossamer doctor", code.error());
           }};
 }
 

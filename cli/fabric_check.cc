@@ -134,8 +134,8 @@ class FabricAgent {
   const Roster& roster() const { return roster_; }
   bool stopped() const { return stop_; }
 
-  // On ranks other than 0. Returns when rank 0 has finished.
-  Result<> follow() {
+  // On ranks other than 0. Returns the exit code of rank 0, once that has finished.
+  Result<int> follow() {
     for (;;) {
       std::vector<Message> commands;
       bool lost = false;
@@ -146,14 +146,14 @@ class FabricAgent {
         return lost || !commands.empty() || !world_.control->membership_status();
       };
       wait(has_command, 2 * step_timeout());
+      // The launcher may be stopping this rank because another one has already exited with the verdict.
+      for (const Message& message : commands)
+        if (const Json command = Json::parse(message.bytes); command["do"] == "leave")
+          return leave_with(command["code"].get<int>());
       if (stop_) return fail(Errc::interrupted, "asked to stop");
       if (commands.empty())
         return fail(Errc::peer_gone, fmt::format("lost contact with rank 0 on {}", roster_.peers[0].host));
-      for (const Message& message : commands) {
-        const Json command = Json::parse(message.bytes);
-        if (command["do"] == "leave") return {};
-        send(0, execute(command));
-      }
+      for (const Message& message : commands) send(0, execute(Json::parse(message.bytes)));
     }
   }
 
@@ -185,14 +185,28 @@ class FabricAgent {
   // The ranks that stopped replying, and how.
   const std::map<PeerId, std::string>& lost() const { return lost_; }
 
-  void leave() {
-    for (PeerId rank = 1; roster_.self == 0 && rank < roster_.peers.size(); ++rank)
-      send(rank, {{"do", "leave"}});
-    // Times out if a link is broken, which has been reported.
-    (void)world_.control->leave(std::chrono::seconds(3)).has_value();
+  // On rank 0. Makes all ranks exit with `code`, and returns it.
+  int finish(int code) {
+    for (PeerId rank = 1; rank < roster_.peers.size(); ++rank) send(rank, {{"do", "leave"}, {"code", code}});
+    return leave_with(code);
   }
 
  private:
+  int leave_with(int code) {
+    // One line for each host that does not show the report.
+    if (code != 0 && roster_.self != 0 && is_first_on_host())
+      fmt::print(stderr, "gossamer: the check has failed; see the report of rank 0 on {}\n",
+                 roster_.peers[0].host);
+    // Times out if a link is broken, which has been reported.
+    (void)world_.control->leave(std::chrono::seconds(3)).has_value();
+    return code;
+  }
+
+  bool is_first_on_host() const {
+    const std::string& host = roster_.peers[roster_.self].host;
+    return std::ranges::find(roster_.peers, host, &Roster::Entry::host)->rank == roster_.self;
+  }
+
   Duration step_timeout() const {
     return options_.exchange.timeouts.join + options_.exchange.timeouts.heartbeat;
   }
@@ -227,9 +241,7 @@ class FabricAgent {
   }
 
   Json describe_rank() {
-    const std::string& host = roster_.peers[roster_.self].host;
-    const bool first = std::ranges::find(roster_.peers, host, &Roster::Entry::host)->rank == roster_.self;
-    Json reply = first ? describe_host() : Json::object();
+    Json reply = is_first_on_host() ? describe_host() : Json::object();
     if (const auto reached = check_connectivity(world_, roster_, options_.log); !reached)
       reply["problems"].push_back(reached.error().message);
     if (!options_.device) return reply;
@@ -321,7 +333,9 @@ class FabricSurvey {
                               report_.ranks[rank].host, how));
     if (agent_.stopped()) add_problem("the check was stopped by a signal before it had finished");
     if (report_.ranks.size() == 1)
-      report_.notes.push_back("no link was tested; start several ranks with srun, mpirun or --hosts");
+      add_problem(
+          "no link was tested, because there is only one rank; start several with srun, mpirun or --hosts, "
+          "or omit --fabric to check only this host");
     std::set<std::string> busy;
     for (PeerId i = 0; i < report_.ranks.size(); ++i)
       if (details_[i].value("short_of_cpu", false)) busy.insert(report_.ranks[i].host);
@@ -494,9 +508,9 @@ class FabricSurvey {
 
 }  // namespace
 
-Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchange,
-                                  const std::vector<std::pair<PeerId, PeerId>>& required,
-                                  double min_bandwidth) {
+Result<int> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchange,
+                         const std::vector<std::pair<PeerId, PeerId>>& required, double min_bandwidth,
+                         const std::function<int(FabricResult)>& publish) {
   const StopSignals signals;  // a launcher stops all ranks if one fails, but rank 0 must still report it
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(process_environment()));
   GOSSAMER_TRY_ASSIGN(const FileInMemory log_file, FileInMemory::make(""));
@@ -505,9 +519,7 @@ Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOption
   SessionOptions options = session_options_for(launch);
   options.exchange = exchange;
   options.log = &log;
-  if (const auto gpus = cuda_devices())
-    options.device =
-        static_cast<int>((launch.local_rank_known ? launch.local_rank : launch.rank) % gpus->size());
+  options.device = gpu_of(launch.local_rank_known ? launch.local_rank : launch.rank);
   // With heartbeats, both ends of a broken link would declare each other dead. Rank 0 has its own deadlines.
   SessionOptions patient = options;
   patient.exchange.timeouts.heartbeat = std::chrono::hours(24);
@@ -529,15 +541,10 @@ Result<FabricResult> check_fabric(const LaunchInfo& launch, const ExchangeOption
     FabricReport report{.problems = {"the ranks cannot join: " + agent.error().message}};
     for (const std::string problem : host["problems"])
       report.problems.push_back(control::machine_name() + ": " + problem);
-    return FabricSurvey::to_result(report, {host});
+    return publish(FabricSurvey::to_result(report, {host}));
   }
-  FabricResult result;
-  if (launch.rank == 0)
-    result = FabricSurvey(**agent, min_bandwidth).run(required);
-  else
-    GOSSAMER_TRY((*agent)->follow());
-  (*agent)->leave();
-  return result;
+  if (launch.rank != 0) return (*agent)->follow();
+  return (*agent)->finish(publish(FabricSurvey(**agent, min_bandwidth).run(required)));
 }
 
 }  // namespace gossamer

@@ -53,6 +53,18 @@ def test_finds_throttled_host_and_broken_link():
     assert "edges" in designed and not re.search(r"\[(2, 5|5, 2)\b", designed), designed
 
 
+def test_every_rank_fails_if_a_link_is_broken():
+    command = GOSSAMER, "doctor", "--fabric", ANY_SPEED
+    with cluster().throttled(40), route_lost(1, "10.80.0.3"):
+        ranks = [
+            start(*command, host=rank, GOSSAMER_RANK=rank, GOSSAMER_PEERS=3, GOSSAMER_RENDEZVOUS="n1:7100")
+            for rank in range(3)
+        ]
+        report, *others = [wait_for(rank, 7, seconds=300) for rank in ranks]
+    assert "broken link: between n2 (rank 1, rail 0) and n3 (rank 2, rail 0)" in report, report
+    assert all("see the report of rank 0 on n1" in output for output in others), others
+
+
 def test_healthy_rails_under_srun():
     directory = cluster().directory
     wait_for(start(GOSSAMER, "run", "run.yaml", "--quiet", "--out", "first"))

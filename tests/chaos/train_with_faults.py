@@ -1,11 +1,13 @@
-"""Trains a transformer at two NATed sites while injecting faults, and compares it with an undisturbed run.
+"""Trains a transformer at two sites while injecting faults, and compares it with an undisturbed run.
 
-The job starts with 4 peers and grows to 8. Requires root; exits with code 77 if namespaces are unavailable.
+The job starts with 4 peers and grows to 8. They are single processes behind NAT, or nodes that shard the
+model with FSDP2. Requires root; exits with code 77 if namespaces are unavailable.
 """
 
 import argparse
 import collections
 import contextlib
+import functools
 import gc
 import itertools
 import math
@@ -28,7 +30,7 @@ import safetensors.torch  # noqa: E402
 import sites  # noqa: E402
 import torch  # noqa: E402
 import workloads  # noqa: E402
-from cluster import Cluster  # noqa: E402
+from cluster import PROCESS_FAULTS, Cluster  # noqa: E402
 
 import gossamer  # noqa: E402
 
@@ -52,6 +54,7 @@ FAULT_WEIGHTS = {
     "lose-disk": 2,
     "kill-majority": 1,
 }
+ONE_PROCESS = "-one"  # the suffix of a fault that spares the other processes of its node
 PROGRESS_TIMEOUT_S = 150
 KILL_WINDOW_STEPS = 20  # covers the failure, the restart and the rejoin
 LOSS_TOLERANCE = 0.03
@@ -62,9 +65,13 @@ EXPECTED_EXIT_CODES = {0, 2, 5, 6, 130, -signal.SIGKILL, -signal.SIGTERM}
 Fault = collections.namedtuple("Fault", "kind rank step")
 
 
-def plan_faults(count: int, steps: int, rng: random.Random) -> list[tuple[int, str]]:
+def plan_faults(count: int, steps: int, node_size: int, rng: random.Random) -> list[tuple[int, str]]:
     """Returns the step and kind of each fault. Every kind occurs once before any is repeated."""
-    kinds = [*FAULT_WEIGHTS, *rng.choices(list(FAULT_WEIGHTS), FAULT_WEIGHTS.values(), k=count)][:count]
+    weights = dict(FAULT_WEIGHTS)
+    if node_size > 1:
+        for kind in PROCESS_FAULTS:
+            weights[kind] = weights[kind + ONE_PROCESS] = FAULT_WEIGHTS[kind] / 2
+    kinds = [*weights, *rng.choices(list(weights), weights.values(), k=count)][:count]
     rng.shuffle(kinds)
     return [
         (int((index + 1 + rng.random() / 2) * steps / (count + 2)), kind) for index, kind in enumerate(kinds)
@@ -75,7 +82,7 @@ def supervise(cluster: Cluster, plan: list[tuple[int, str]], rng: random.Random)
     """Runs the job to its end and returns the injected faults."""
     waiting, faults = list(range(MAX_PEERS)), []
     step, progressed = 0, time.monotonic()
-    while cluster.processes or not cluster.finished:
+    while cluster.nodes or not cluster.finished:
         while waiting and (waiting[0] < MIN_PEERS or cluster.step > waiting[0]):
             cluster.start(waiting.pop(0))
         time.sleep(0.1)
@@ -86,12 +93,15 @@ def supervise(cluster: Cluster, plan: list[tuple[int, str]], rng: random.Random)
             sys.exit(f"FAIL the job is stuck at step {step}")
         if len(faults) < len(plan) and step >= plan[len(faults)][0] and (ranks := cluster.training()):
             faults.append(fault := Fault(plan[len(faults)][1], rng.choice(ranks), step))
-            print(
-                f"{time.strftime('%X')} step {step}, {len(ranks)} peers: {fault.kind} {fault.rank}",
-                flush=True,
-            )
-            cluster.inject(fault.kind, fault.rank)
+            local_rank = rng.randrange(cluster.node_size) if fault.kind.endswith(ONE_PROCESS) else None
+            target = fault.rank if local_rank is None else f"{fault.rank}.{local_rank}"
+            print(f"{time.strftime('%X')} step {step}, {len(ranks)} peers: {fault.kind} {target}", flush=True)
+            cluster.inject(fault.kind.removesuffix(ONE_PROCESS), fault.rank, local_rank)
     return faults
+
+
+def position(record: dict) -> tuple[int, int, int]:
+    return record["rank"], record["local_rank"], record["step"]
 
 
 def throughput_after_kills(steps: list[dict], faults: list[Fault]) -> list[float]:
@@ -100,13 +110,13 @@ def throughput_after_kills(steps: list[dict], faults: list[Fault]) -> list[float
     for _, records in itertools.groupby(sorted(steps, key=lambda r: r["pid"]), lambda r: r["pid"]):
         for first, second in itertools.pairwise(records):
             if second["step"] == first["step"] + 1:
-                durations[first["rank"], first["step"]] = second["time"] - first["time"]
+                durations[position(first)] = second["time"] - first["time"]
     usual = statistics.median(durations.values())
     ratios = []
     for fault, following in itertools.pairwise([*faults, Fault("", 0, math.inf)]):
-        if fault.kind == "kill":
+        if fault.kind.removesuffix(ONE_PROCESS) == "kill":
             window = range(fault.step - 1, min(fault.step + KILL_WINDOW_STEPS, following.step - 2))
-            times = [t for (rank, step), t in durations.items() if rank != fault.rank and step in window]
+            times = [t for (rank, _, step), t in durations.items() if rank != fault.rank and step in window]
             ratios.append(usual / statistics.mean(times))
     return ratios
 
@@ -119,23 +129,24 @@ def check_run(cluster: Cluster, faults: list[Fault], total_steps: int, saved_mod
     optimizer = workloads.make_optimizer(torch.nn.Linear(1, 1), peer.LEARNING_RATE)
     schedule = workloads.make_scheduler(optimizer, total_steps).lr_lambdas[0]
     wrong_lrs = sum(r["lr"] != peer.LEARNING_RATE * schedule(r["step"]) for r in steps)
-    replayed = len({(r["batch"], r["rank"], r["step"]) for r in steps}) - len({r["batch"] for r in steps})
-    repeated = len(steps) - len({(r["rank"], r["step"]) for r in steps})
+    replayed = len({(r["batch"], position(r)) for r in steps}) - len({r["batch"] for r in steps})
+    repeated = len(steps) - len(set(map(position, steps)))
     unequal = sum(len(set(r["averages"])) > 1 for r in averages)
     models = {r["model"] for r in results}
     codes = collections.Counter(code for _, code in cluster.exits)
     ratios = throughput_after_kills(steps, faults) or [1.0]
     throughput = statistics.mean(ratios)
+    processes = MAX_PEERS * cluster.node_size
     return {
-        f"{len(results)} peers ended with {len(models)} model(s)": (len(results), len(models))
-        == (MAX_PEERS - 1, 1),
+        f"{len(results)} processes ended with {len(models)} model(s)": (len(results), len(models))
+        == (processes - cluster.node_size, 1),
         "that model was saved although its writer was killed": models == {saved_model}
         and any("failed_export" in r for r in cluster.records),
         f"{len(cluster.foreign)} foreign disks were accepted": not cluster.foreign,
         f"exit codes: {dict(codes)}": codes.keys() <= EXPECTED_EXIT_CODES,
         f"{wrong_lrs} of {len(steps)} learning rates are off the schedule": wrong_lrs == 0,
         f"{replayed} batches were replayed": replayed == 0,
-        f"{repeated} local steps were lost and repeated": repeated <= MAX_PEERS * len(faults),
+        f"{repeated} local steps were lost and repeated": repeated <= processes * len(faults),
         f"{unequal} of {len(averages)} averaged models differ between members": unequal == 0,
         f"survivors of kills kept {throughput:.1%} of their throughput (worst {min(ratios):.1%})": throughput
         >= THROUGHPUT_MIN,
@@ -147,6 +158,7 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=30, help="training time, excluding outages")
     parser.add_argument("--faults", type=int, default=100)
     parser.add_argument("--step-time", type=float, default=0.5, help="seconds per step")
+    parser.add_argument("--node-size", type=int, default=1, help="processes that shard each peer's model")
     parser.add_argument("--algorithm", help="default: that of gossamer.join()")
     parser.add_argument("--seed", type=int, default=0, help="selects the faults")
     args = parser.parse_args()
@@ -162,25 +174,31 @@ def main() -> int:
     os.environ["GOSSAMER_KEY_FILE"] = str(key)
     torch.set_num_threads(1)
     corpus, rng = workloads.Corpus(), random.Random(args.seed)
-    peer.save_foreign_run(corpus, directory / "foreign")
+    peer.save_foreign_run(corpus, directory / "warm-up")  # triggers slow imports, so that forks need not
+    gossamer.launch(peer.save_foreign_run, args.node_size, corpus, directory / "foreign", args.node_size)
     gc.freeze()
 
     steps, settings = round(60 * args.minutes / args.step_time), {"algorithm": args.algorithm}
-    recipe = peer.Recipe(steps, args.step_time, directory, settings | ELASTIC, fail_export=True)
+    recipe = peer.Recipe(
+        steps, args.step_time, directory, settings | ELASTIC, args.node_size, fail_export=True
+    )
+    script = functools.partial(peer.train, recipe, corpus)
     started = time.monotonic()
     with (
-        sites.Sites(MAX_PEERS) as network,
-        contextlib.closing(Cluster(network, directory, lambda: peer.train(recipe, corpus))) as cluster,
+        sites.Sites(MAX_PEERS, nat=args.node_size == 1) as network,  # elastic nodes cannot be behind NAT
+        contextlib.closing(Cluster(network, directory, script, args.node_size)) as cluster,
     ):
-        faults = supervise(cluster, plan_faults(args.faults, steps, rng), rng)
+        faults = supervise(cluster, plan_faults(args.faults, steps, args.node_size, rng), rng)
     minutes, kinds = (time.monotonic() - started) / 60, dict(collections.Counter(f.kind for f in faults))
     checks = {f"{len(faults)} faults in {minutes:.1f} min: {kinds}": len(faults) == args.faults}
     model = workloads.SmallTransformer(corpus.vocab_size)
     safetensors.torch.load_model(model, directory / "out/model.safetensors")
     checks |= check_run(cluster, faults, steps, peer.digest(*model.parameters()))
 
-    batches = sum("step" in record for record in cluster.records)
+    # The undisturbed peers are single processes with the batch of a node, so sharding must not matter either.
+    batches = sum("step" in record for record in cluster.records) / args.node_size
     reference = peer.Recipe(round(batches / MAX_PEERS), 0, directory / "undisturbed", settings)
+    reference.batch_size *= args.node_size
     expected = gossamer.launch(peer.train, MAX_PEERS, reference, corpus)[0]
     loss = next(record["loss"] for record in cluster.records if "loss" in record)
     checks[f"validation loss {loss:.4f}, undisturbed {expected:.4f}"] = abs(loss - expected) <= LOSS_TOLERANCE

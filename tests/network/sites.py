@@ -169,7 +169,8 @@ ip saddr {subnet}.0/24 snat to {public}; }}
         """Blocks the connections between two peers until heal() is called."""
         for rank, other in (first, second), (second, first):
             host, port = self.address(other).split(":")
-            self._filter_host(rank, f"ip daddr {host} tcp dport {port} drop;")
+            ports = f"tcp dport {port}" if self.nat else ""  # behind NAT, only the port identifies a host
+            self._filter_host(rank, f"ip daddr {host} {ports} drop;")
 
     def isolate_all(self) -> None:
         """Drops all packets between the hosts until heal() is called."""
@@ -182,5 +183,6 @@ ip saddr {subnet}.0/24 snat to {public}; }}
             self._filter_host(rank, "")
 
     def reset(self, rank: int) -> int:
-        """Resets all established connections of a peer, and returns their number."""
-        return len(run(self.hosts[rank], "ss", "-HKnt", "state", "established").splitlines())
+        """Resets a peer's established connections, except those over loopback, and returns their number."""
+        closed = run(self.hosts[rank], "ss", "-HKnt", "state", "established", "not", "dst", "127.0.0.0/8")
+        return len(closed.splitlines())

@@ -49,6 +49,10 @@ test('python-oldest', test_python, suite: 'long', timeout: 900, workdir: meson.c
   env: {'BUILD_UNDER_TEST': meson.project_build_root()})
 
 # Requires root, for network namespaces.
-test('chaos-pytorch', test_python, args: files('../chaos/train_with_faults.py'), suite: 'chaos',
-  depends: python_site, timeout: 3600, is_parallel: false,
-  env: {'BUILD_UNDER_TEST': meson.project_build_root()})
+# The 16 processes of the sharded job need longer steps, or they would saturate two cores.
+chaos_runs = {'chaos-pytorch': [], 'chaos-pytorch-nodes': ['--node-size=2', '--step-time=1.5']}
+foreach name, options : chaos_runs
+  test(name, test_python, args: [files('../chaos/train_with_faults.py'), options], suite: 'chaos',
+    depends: python_site, timeout: 3600, is_parallel: false,
+    env: {'BUILD_UNDER_TEST': meson.project_build_root()})
+endforeach

@@ -239,7 +239,7 @@ Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool betwee
   if (has_events) {
     const std::vector<Death> deaths = world_.control->deaths();
     // Once a peer has left after the final barrier, a death that is reported with it does not matter.
-    if (position_.stage == SessionStage::leaving)
+    if (position_.stage == SessionStage::leaving && world_.control->run_ended())
       for (const PeerId peer : world_.control->departed()) shutting_down_ |= is_alive(peer);
     for (const Death& death : deaths) GOSSAMER_TRY(handle_death(engine, death));
     for (const Roster::Entry& peer : world_.control->rejoined()) handle_restart(engine, peer);
@@ -370,8 +370,9 @@ Result<> PeerTracker::handle_aborts(Engine& engine) {
 
 Result<> PeerTracker::handle_departure(Engine& engine, PeerId peer) {
   if (!is_alive(peer)) return {};
-  // The other peer may have been released from the final barrier before this one.
-  shutting_down_ |= position_.stage == SessionStage::leaving;
+  // The other peer may have been released from the final barrier before this one. If it has aborted instead,
+  // the barrier must stop waiting for it.
+  shutting_down_ |= position_.stage == SessionStage::leaving && world_.control->run_ended();
   if (shutting_down_ || !is_elastic()) {
     presence_[peer] = Presence::left;
     data_.transport().stop_reconnecting(peer, roster_.peers[peer].incarnation);

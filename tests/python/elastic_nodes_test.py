@@ -1,6 +1,7 @@
 """Nodes of two processes that fail and return while the others train."""
 
 import contextlib
+import itertools
 import json
 import os
 import signal
@@ -289,6 +290,34 @@ def test_kills_on_gpus(fork_server, tmp_path, monkeypatch, test, args):
             test(Nodes(cleanup), *args)
 
     fork_server.call(run)
+
+
+def test_node_fails_while_the_others_leave(nodes):
+    """Its second process aborts, which must not pass for a release from the final barrier."""
+
+    def run():
+        init_node_world()
+        model = mlp()
+        gossip = gossamer.join(model, node_group=True, out="out", membership={"mode": "elastic"})
+        exports = itertools.count()
+
+        def fail_in_final_export(*_):
+            if next(exports) == 0:  # the local model
+                return
+            if gossip.local_rank == 0:
+                os.kill(os.getpid(), signal.SIGKILL)
+            wait_until(lambda: all(Path(f"leaving-{process}").exists() for process in nodes.ranks(0, 1)))
+
+        if gossip.node_rank == 2:
+            model.register_state_dict_pre_hook(fail_in_final_export)
+        gossip._export = Path(f"leaving-{gossip.rank}").touch  # the last call before the barrier
+        gossip.finish()
+
+    nodes.count, nodes.function = 3, run
+    for node in range(3):
+        nodes.start_node(node)
+    assert nodes.exit_codes() == [0, 0, 0, 0, -signal.SIGKILL, 5]
+    assert Path("out/model.safetensors").exists()
 
 
 def test_bad_update_of_one_shard_replaces_the_state_of_its_node(nodes):

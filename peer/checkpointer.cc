@@ -196,7 +196,7 @@ Result<> Checkpointer::try_to_save_cut(std::uint32_t keep) {
       .settle =
           [&](Time deadline) { return session.settle(peer_.model(), peer_.last_lr.value_or(0), deadline); },
       .capture = [&] { return session.save_settled(peer_.model(), algorithm); }};
-  GOSSAMER_TRY_ASSIGN(const bool complete, coordinator_->try_cut(peer_.progress.step(), cut));
+  GOSSAMER_TRY_ASSIGN(const bool complete, coordinator_->try_cut(directory_, peer_.progress.step(), cut));
   GOSSAMER_TRY(peer_.gather_model());
   if (!complete) return peer_.state->model_changed();
   return write_checkpoint(directory_, keep, [&](StateFileWriter& file) -> Result<> {

@@ -1,6 +1,7 @@
 #include "runtime/checkpoint/committer.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <sys/resource.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -36,7 +37,6 @@ bool is_ready(const Future& future, Duration timeout = {}) {
 
 void CheckpointCommitter::Report::merge(const Report& other) {
   manifest.files.insert(manifest.files.end(), other.manifest.files.begin(), other.manifest.files.end());
-  manifest.sequence = std::max(manifest.sequence, other.manifest.sequence);
   manifest.replaces.insert(other.manifest.replaces.begin(), other.manifest.replaces.end());
   if (error.empty()) error = other.error;
 }
@@ -57,13 +57,11 @@ Result<CheckpointCommitter::Report> CheckpointCommitter::Report::unpack(std::str
 }
 
 void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file) {
-  // The outcome of a declined checkpoint could have the same step.
-  (void)peers_.receive(kOutcomeTopic);
   status_ = {.step = job.manifest.step};
   flushing_ = in_background(synchronous_, [file = std::move(file), root = job.root, manifest = job.manifest,
-                                           rank = peers_.rank()]() mutable {
+                                           least = job.least_sequence, rank = peers_.rank()]() mutable {
     Report report{.manifest = manifest};
-    place_manifest(root, report.manifest);
+    place_manifest(root, report.manifest, least);
     const auto entry = file->finish();
     // The future keeps this function alive, and a removed file occupies its space until it is closed.
     file.reset();
@@ -79,10 +77,28 @@ void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file)
   job_ = std::move(job);
 }
 
-Result<> CheckpointCommitter::decline(PeerId leader, std::uint64_t step, const std::string& reason) {
+Result<> CheckpointCommitter::decline(PeerId leader, std::uint64_t sequence, const std::string& reason) {
   Report report{.error = fmt::format("peer {}: {}", peers_.rank(), reason)};
-  report.manifest.step = step;
+  report.manifest.sequence = sequence;
   return peers_.send(leader, kFilesTopic, report.pack());
+}
+
+void CheckpointCommitter::give_up() {
+  const bool leads = job_->leader == peers_.rank();
+  const std::vector<PeerId> missing = leads ? missing_writers() : std::vector{job_->leader};
+  if (committing_.valid() || missing.empty()) return;
+  const bool several = missing.size() > 1;
+  const std::string error = fmt::format("peer{} {} {} not confirmed it in time", several ? "s" : "",
+                                        fmt::join(missing, ", "), several ? "have" : "has");
+  if (leads) return commit({job_->manifest, error});
+  warn_of_failure(error);
+  job_.reset();
+  status_.error = error;
+  if (on_complete_) on_complete_(status_);
+}
+
+void CheckpointCommitter::warn_of_failure(const std::string& error) const {
+  log_.warn("the checkpoint at step {} failed, and earlier checkpoints are kept: {}", status_.step, error);
 }
 
 std::optional<CheckpointFile> CheckpointCommitter::flushed_file(const std::string& root,
@@ -99,6 +115,7 @@ Result<> CheckpointCommitter::report_files() {
                       group_.all_gather(is_ready(flushing_) ? flushing_.get().pack() : ""));
   if (std::ranges::any_of(reports, &std::string::empty)) return {};
   flushing_ = {};
+  if (job_->leader != peers_.rank()) undecided_ = job_;
   if (!group_.is_leader()) {
     job_.reset();
     return {};
@@ -117,20 +134,44 @@ Result<> CheckpointCommitter::handle_messages() {
   for (const auto& [peer, bytes] : peers_.receive(kFilesTopic)) {
     GOSSAMER_TRY_ASSIGN(reports_[peer], Report::unpack(bytes));
   }
+  apply_outcome();
   for (const auto& [peer, bytes] : peers_.receive(kOutcomeTopic)) {
-    GOSSAMER_TRY_ASSIGN(Report outcome, Report::unpack(bytes));
-    if (job_ && peer == job_->leader && outcome.manifest.step == status_.step) complete(std::move(outcome));
+    GOSSAMER_TRY_ASSIGN(outcome_, Report::unpack(bytes));
+    apply_outcome();
   }
   return {};
 }
 
-void CheckpointCommitter::commit_if_complete() {
-  Report outcome{.manifest = job_->manifest};
+void CheckpointCommitter::apply_outcome() {
+  if (!outcome_ || !undecided_ || outcome_->manifest.sequence != undecided_->manifest.sequence) return;
+  Report outcome = *std::exchange(outcome_, {});
+  if (unconfirmed() && job_->manifest.sequence == outcome.manifest.sequence) {
+    undecided_.reset();
+    complete(std::move(outcome));
+  } else if (!outcome.error.empty() || write_manifest(undecided_->root, outcome.manifest)) {
+    undecided_.reset();  // this peer had given up, and leaves the files to the retention policy
+  }
+}
+
+std::vector<PeerId> CheckpointCommitter::missing_writers() const {
+  std::vector<PeerId> missing;
   for (const PeerId peer : job_->writers) {
     const auto report = reports_.find(peer);
-    if (report == reports_.end() || report->second.manifest.step != status_.step) return;
-    outcome.merge(report->second);
+    if (report == reports_.end() || report->second.manifest.sequence != job_->manifest.sequence)
+      missing.push_back(peer);
   }
+  return missing;
+}
+
+void CheckpointCommitter::commit_if_complete() {
+  if (!missing_writers().empty()) return;
+  Report outcome{.manifest = job_->manifest};
+  for (const PeerId peer : job_->writers) outcome.merge(reports_.at(peer));
+  commit(std::move(outcome));
+}
+
+// Writes the manifest unless `outcome` has an error. poll() then announces the result.
+void CheckpointCommitter::commit(Report outcome) {
   reports_.clear();
   committing_ = in_background(synchronous_, [root = job_->root, outcome]() mutable {
     if (!outcome.error.empty() || outcome.manifest.independent_since) return outcome;
@@ -143,16 +184,18 @@ void CheckpointCommitter::commit_if_complete() {
 void CheckpointCommitter::complete(Report outcome) {
   status_.error = outcome.error;
   if (on_complete_) on_complete_(status_);
-  cleaning_ = in_background(
-      synchronous_, [job = *std::exchange(job_, {}), outcome = std::move(outcome), rank = peers_.rank()] {
-        if (outcome.error.empty()) {
-          // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
-          if (!job.manifest.independent_since && !write_manifest(job.root, outcome.manifest)) return;
-          prune_checkpoints(job.root, job.keep, job.manifest.step,
-                            job.manifest.independent_since ? std::optional(rank) : std::nullopt);
-        }
-        remove_uncommitted_files(job.root, job.manifest.step, rank);
-      });
+  cleaning_ = in_background(synchronous_, [job = *std::exchange(job_, {}), outcome = std::move(outcome),
+                                           rank = peers_.rank(), undecided = undecided_step()] {
+    if (outcome.error.empty()) {
+      // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
+      if (!job.manifest.independent_since && !write_manifest(job.root, outcome.manifest)) return;
+      prune_checkpoints(
+          job.root, job.keep, job.manifest.step,
+          job.manifest.independent_since ? std::optional(rank) : std::nullopt,
+          {.step = undecided, .unless_of = job.asynchronous ? std::optional(rank) : std::nullopt});
+    }
+    if (job.manifest.step != undecided) remove_uncommitted_files(job.root, job.manifest.step, rank);
+  });
 }
 
 Result<> CheckpointCommitter::poll() {
@@ -161,9 +204,7 @@ Result<> CheckpointCommitter::poll() {
   if (job_ && job_->leader == peers_.rank() && !committing_.valid()) commit_if_complete();
   if (is_ready(committing_)) {
     Report outcome = committing_.get();
-    if (!outcome.error.empty())
-      log_.warn("the checkpoint at step {} failed, and earlier checkpoints are kept: {}", status_.step,
-                outcome.error);
+    if (!outcome.error.empty()) warn_of_failure(outcome.error);
     const std::string message = outcome.pack();
     for (const PeerId peer : job_->writers)
       if (peer != peers_.rank()) GOSSAMER_TRY(peers_.send(peer, kOutcomeTopic, message));

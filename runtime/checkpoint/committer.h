@@ -4,6 +4,10 @@
 // then writes the manifest and sends it to all peers, which store a copy and apply the retention policy to
 // their disks. A peer that saves independently, as in an elastic run, is its own leader and only writer.
 //
+// Only the leader decides whether a common checkpoint is committed. Another peer can stop waiting for that
+// decision, but must keep the files that it has reported until it learns the outcome. Messages may thus be
+// late, and are matched by Manifest::sequence, which is unique among the common checkpoints of a session.
+//
 // Not thread-safe.
 #pragma once
 
@@ -29,7 +33,9 @@ class CheckpointCommitter {
   struct Job {
     std::string root;
     std::uint32_t keep = 1;
-    Manifest manifest;  // the file list is filled in at commit time
+    Manifest manifest;                 // the file list is filled in at commit time
+    std::uint64_t least_sequence = 0;  // applies if the manifest leaves its sequence to place_manifest()
+    bool asynchronous = false;         // other peers may later save at earlier steps
     PeerId leader = 0;
     std::vector<PeerId> writers;  // peers that must report a file; used by the leader only
   };
@@ -45,8 +51,11 @@ class CheckpointCommitter {
   // Starts flushing and committing `file` in the background. REQUIRES: !busy().
   void submit(Job job, std::unique_ptr<StateFileWriter> file);
 
-  // Makes the checkpoint of `step` fail with `reason`, because this peer will not submit its file.
-  Result<> decline(PeerId leader, std::uint64_t step, const std::string& reason);
+  // Makes the common checkpoint `sequence` fail with `reason`, because this peer will not submit its file.
+  Result<> decline(PeerId leader, std::uint64_t sequence, const std::string& reason);
+  // Stops waiting for the peers that have not confirmed the checkpoint, and makes it fail with their names.
+  // REQUIRES: unconfirmed() && !flushing().
+  void give_up();
 
   // Makes progress without blocking. Safe to call while the session waits.
   Result<> poll();
@@ -67,6 +76,14 @@ class CheckpointCommitter {
   }
 
   bool busy() const { return job_.has_value() || cleaning_.valid(); }
+  // Whether a common checkpoint is in progress.
+  bool unconfirmed() const { return job_ && !job_->manifest.independent_since; }
+  // Whether the files of this peer are still on their way to its disk.
+  bool flushing() const { return flushing_.valid(); }
+  // The step of a checkpoint that the leader may commit without this process knowing. Its files must stay.
+  std::optional<std::uint64_t> undecided_step() const {
+    return undecided_ ? std::optional(undecided_->manifest.step) : std::nullopt;
+  }
   const CheckpointStatus& status() const { return status_; }
 
  private:
@@ -82,7 +99,11 @@ class CheckpointCommitter {
 
   Result<> report_files();
   Result<> handle_messages();
+  void apply_outcome();
+  std::vector<PeerId> missing_writers() const;
+  void commit(Report outcome);
   void commit_if_complete();
+  void warn_of_failure(const std::string& error) const;
   void complete(Report outcome);
 
   Group& peers_;
@@ -90,6 +111,8 @@ class CheckpointCommitter {
   Log& log_;
   bool synchronous_ = false;
   std::optional<Job> job_;
+  std::optional<Job> undecided_;   // from the report to another leader until its outcome is known
+  std::optional<Report> outcome_;  // the leader's latest, which may precede this peer's report
   std::shared_future<Report> flushing_;
   std::shared_future<Report> last_flush_;  // the same, but kept after it has been reported
   std::string last_root_;

@@ -6,6 +6,7 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/checkpoint/identity.h"
+#include "runtime/checkpoint/order.h"
 
 namespace gossamer {
 namespace {
@@ -81,15 +82,19 @@ bool CheckpointCoordinator::is_stop_overdue() const {
 }
 
 Result<> CheckpointCoordinator::check_stop_deadline() const {
-  const bool blocked =
-      is_stop_overdue() && (roll_call_.postponed() || session_.stats().waiting >= stop_timeout_ / 2);
+  if (elastic_ || !stop_requested_) return {};
+  // An asynchronous peer does not rely on the others even after they have arrived at the checkpoint.
+  const bool saves_together =
+      asynchronous_ && (writing_ || (stopping_ && committer_.unconfirmed() && !committer_.flushing()));
+  const bool waited = session_.stats().waiting >= stop_timeout_ / 2;
+  const bool blocked = saves_together ? waited : is_stop_overdue() && (waited || roll_call_.postponed());
   return blocked ? stop_alone() : Result<>();
 }
 
 Result<> CheckpointCoordinator::stop_alone() const {
   log_.warn(
-      "saving alone, because other peers have not reached the final checkpoint within {:g} s, which is half "
-      "of timeouts.stop",
+      "saving alone, because other peers have not completed the final checkpoint within {:g} s, which is "
+      "half of timeouts.stop",
       seconds(stop_timeout_ / 2));
   return fail(Errc::interrupted, "asked to stop");
 }
@@ -103,8 +108,8 @@ Result<> CheckpointCoordinator::poll() {
   // The aggregator keeps the time for the peers that are still training.
   if (finished_ && decisions_ > 0 && group_.is_leader() && take_interval()) request(kSave);
   if (uses_roll_call()) GOSSAMER_TRY(roll_call_.poll());
-  if (const auto step = roll_call_.take_missed())
-    GOSSAMER_TRY(committer_.decline(0, *step, "it went on training because peer 0 did not respond"));
+  if (const auto sequence = roll_call_.take_missed())
+    GOSSAMER_TRY(committer_.decline(0, *sequence, "it went on training because peer 0 did not respond"));
   return pauses_.poll();
 }
 
@@ -280,7 +285,6 @@ Result<std::uint8_t> CheckpointCoordinator::gather_at_step(bool due) {
 // A peer that waits in a collective of the script, as after its loop, can put off a common checkpoint for
 // hours.
 bool CheckpointCoordinator::is_save_overdue(std::uint64_t step) const {
-  if (committer_.busy()) return false;  // saving would wait for that peer to confirm the last checkpoint
   const Duration elapsed = clock_.now() - saved_at_;
   if (schedule_.every_steps > 0)
     return step >= saved_step_ + schedule_.every_steps &&
@@ -289,12 +293,27 @@ bool CheckpointCoordinator::is_save_overdue(std::uint64_t step) const {
          elapsed >= schedule_.every + (saved_alone_ ? Duration() : std::max(schedule_.every, stall_));
 }
 
+// A peer can also freeze after the gathering, and before it has confirmed the checkpoint.
+void CheckpointCoordinator::give_up_if_unconfirmed(std::uint64_t step) {
+  if (!committer_.unconfirmed()) return;
+  // The disks of the others may be as slow as this one, so their time counts from the end of its flush.
+  if (committer_.flushing()) saved_at_ = clock_.now();
+  if (committer_.flushing() || !is_save_overdue(step)) return;
+  // A peer that was frozen itself needs time to read its messages. Peer 0 goes first, because only it knows
+  // who is missing.
+  if (!give_up_at_) give_up_at_ = clock_.now() + (session_.group().rank() == 0 ? stall_ : 2 * stall_);
+  if (clock_.now() >= *give_up_at_) committer_.give_up();
+}
+
 Result<std::uint8_t> CheckpointCoordinator::gather_by_roll_call(std::uint64_t step, bool due) {
+  give_up_if_unconfirmed(step);
   GOSSAMER_TRY_ASSIGN(const RollCall::Outcome outcome, roll_call_.reached());
   // Nothing blocks this peer while the others are in a collective that it will not reach in time.
   if (outcome.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
-  due |= !pauses_.has_absentee() && is_save_overdue(step);
+  due |= !pauses_.has_absentee() && !committer_.busy() && is_save_overdue(step);
   const std::uint8_t reasons = outcome.reasons | (due ? kSave : 0);
+  // Saving alone would first wait for the peers that have yet to confirm the last checkpoint.
+  if (reasons == kSave && !outcome.complete && committer_.unconfirmed()) return std::uint8_t{0};
   if (outcome.tentative) return static_cast<std::uint8_t>(reasons | kTentative);
   return static_cast<std::uint8_t>(reasons | (reasons == 0 || outcome.complete ? 0 : kAlone));
 }
@@ -336,14 +355,24 @@ Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
   return ends_step_interval(step) || requested_at_;
 }
 
-Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
-  const auto steps = session_.group().all_gather(std::to_string(step));
+// The peers take the largest proposal before any of them continues. A peer that looked at the disk later,
+// after a freeze, would rank the checkpoint above those that the others have saved in the meantime.
+std::uint64_t CheckpointCoordinator::propose_sequence(const std::string& root) const {
+  return std::max(next_sequence(list_checkpoints(root).manifests, {}), sequence_ + 1);
+}
+
+// Returns the step of a common checkpoint, and sets its sequence.
+Result<std::uint64_t> CheckpointCoordinator::agree_on_checkpoint(const std::string& root,
+                                                                 std::uint64_t step) {
+  const auto steps = session_.group().all_gather(fmt::format("{} {}", step, propose_sequence(root)));
   if (!steps && steps.error().code == Errc::invalid_argument)
     return fail("cannot save a checkpoint", steps.error());
   GOSSAMER_TRY(steps);
   std::uint64_t largest = step;
   for (PeerId peer = 0; peer < steps->size(); ++peer) {
-    const std::uint64_t other = std::strtoull((*steps)[peer].c_str(), nullptr, 10);
+    char* rest = nullptr;
+    const std::uint64_t other = std::strtoull((*steps)[peer].c_str(), &rest, 10);
+    sequence_ = std::max<std::uint64_t>(sequence_, std::strtoull(rest, nullptr, 10));
     if (other != step && !asynchronous_)
       return fail(Errc::invalid_argument, fmt::format("peer {} is saving a checkpoint at step {}, but this "
                                                       "peer at step {}; all peers must save at the same step",
@@ -354,11 +383,11 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_step(std::uint64_t step) {
 }
 
 // RollCall::meet() for all processes of this peer.
-Result<std::optional<std::uint64_t>> CheckpointCoordinator::meet(bool ready, std::uint64_t step) {
+Result<std::optional<std::uint64_t>> CheckpointCoordinator::meet(bool ready, std::uint64_t value) {
   GOSSAMER_TRY_ASSIGN(const auto votes, group_.all_gather(ready ? "" : "late"));
   std::optional<std::uint64_t> largest;
   if (group_.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(largest, roll_call_.meet(std::ranges::all_of(votes, &std::string::empty), step));
+    GOSSAMER_TRY_ASSIGN(largest, roll_call_.meet(std::ranges::all_of(votes, &std::string::empty), value));
   }
   GOSSAMER_TRY_ASSIGN(const std::string text, group_.from_leader(largest ? std::to_string(*largest) : ""));
   if (text.empty()) return std::nullopt;
@@ -367,7 +396,7 @@ Result<std::optional<std::uint64_t>> CheckpointCoordinator::meet(bool ready, std
 
 // After the first barrier, no exchange is in flight. The second keeps a peer from starting one before the
 // others have captured their state.
-Result<bool> CheckpointCoordinator::try_cut(std::uint64_t step, const Cut& cut) {
+Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64_t step, const Cut& cut) {
   static_assert(RollCall::kMeetings == 2);
   needs_cut_ = false;
   GOSSAMER_TRY_ASSIGN(const std::string timeout,
@@ -379,8 +408,11 @@ Result<bool> CheckpointCoordinator::try_cut(std::uint64_t step, const Cut& cut) 
   GOSSAMER_TRY_ASSIGN(const auto largest, meet(settled && !committer_.busy(), step));
   if (!largest) return false;
   GOSSAMER_TRY(cut.capture());
-  GOSSAMER_TRY_ASSIGN(cut_step_, meet(true, *largest));
-  return cut_step_.has_value();
+  GOSSAMER_TRY_ASSIGN(const auto sequence, meet(true, propose_sequence(root)));
+  if (!sequence) return false;
+  cut_step_ = largest;
+  sequence_ = *sequence;
+  return true;
 }
 
 Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
@@ -390,17 +422,22 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   list_training_members(manifest);
   saved_step_ = manifest.step;
   saved_alone_ = alone_;
+  give_up_at_.reset();
   CheckpointCommitter::Job job{.root = root, .keep = std::max(keep, 1u), .manifest = std::move(manifest)};
+  job.asynchronous = asynchronous_;
   std::uint64_t& step = job.manifest.step;
   if (alone_) {
+    job.least_sequence = sequence_ + 1;
     job.leader = session_.group().rank();
     job.writers = {job.leader};
     job.manifest.independent_since = asynchronous_ ? oldest_similar_step(step) : step - 1;
   } else if (cut_step) {
     step = *cut_step;
+    job.manifest.sequence = sequence_;
     job.writers = members();
   } else if (!elastic_) {
-    GOSSAMER_TRY_ASSIGN(step, agree_on_step(step));
+    GOSSAMER_TRY_ASSIGN(step, agree_on_checkpoint(root, step));
+    job.manifest.sequence = sequence_;
     job.writers = members();
   } else {
     job.leader = session_.group().rank();
@@ -428,7 +465,8 @@ void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   if (manifest.step <= first_step_) return;
   manifest.independent_since = oldest_similar_step(manifest.step);
   list_training_members(manifest);
-  place_manifest(root, manifest);
+  // A common checkpoint of the same step takes precedence, because it has the algorithm state.
+  place_manifest(root, manifest, sequence_);
   const auto is_committed = [&] {
     return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
       return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
@@ -448,14 +486,15 @@ void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
     GOSSAMER_TRY_ASSIGN(manifest.files.emplace_back(), file.finish());
     return write_manifest(root, manifest);
   };
+  const std::optional<std::uint64_t> undecided = committer_.undecided_step();
   if (const auto saved = save()) {
     if (!is_committed()) return;  // the last process of this peer completes the checkpoint
     log_.info("saved {} checkpoint at step {} in {}", kind, manifest.step, root);
-    prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank());
+    prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank(), {.step = undecided});
   } else {
     log_.warn("cannot save {} checkpoint: {}", kind, saved.error().message);
   }
-  remove_uncommitted_files(root, manifest.step, session_.group().rank());
+  if (manifest.step != undecided) remove_uncommitted_files(root, manifest.step, session_.group().rank());
 }
 
 }  // namespace gossamer

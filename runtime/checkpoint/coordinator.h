@@ -2,7 +2,8 @@
 //
 // With fixed membership, all peers save after the same step; asynchronous peers save at their own steps,
 // while no exchange is in flight, and try again later if one of them does not respond. Once a peer has
-// finished or failed, the others save on their own, without the algorithm state.
+// finished or failed, the others save on their own, without the algorithm state. So do asynchronous peers
+// whose common checkpoint is overdue, whether they have failed to gather or to commit it.
 //
 // In an elastic run, each peer commits its own file, so that no failure can
 // block or invalidate a checkpoint. The metrics aggregator and stopping peers ask all members to save after
@@ -63,8 +64,8 @@ class CheckpointCoordinator {
     std::function<Result<>()> capture;                  // called while no peer has an exchange in flight
   };
   // Collective within the local group. Returns false if a peer has not responded in time, in which case
-  // should_checkpoint() will ask again. `step` is this peer's.
-  Result<bool> try_cut(std::uint64_t step, const Cut& cut);
+  // should_checkpoint() will ask again. `step` is this peer's, and `root` must then be passed to save().
+  Result<bool> try_cut(const std::string& root, std::uint64_t step, const Cut& cut);
   // Call while the session waits during training. Fails with Errc::interrupted if other fixed members keep a
   // stop request from being served in time. save_emergency() must then be used.
   Result<> check_stop_deadline() const;
@@ -99,13 +100,15 @@ class CheckpointCoordinator {
   bool is_stop_overdue() const;
   Result<> stop_alone() const;
   bool is_save_overdue(std::uint64_t step) const;
+  void give_up_if_unconfirmed(std::uint64_t step);
   void list_training_members(Manifest& manifest);
   Result<std::uint8_t> gather_at_step(bool due);
   Result<std::uint8_t> gather_by_roll_call(std::uint64_t step, bool due);
   Result<bool> decide_fixed(std::uint64_t step);
   Result<bool> decide_elastic(std::uint64_t step);
-  Result<std::uint64_t> agree_on_step(std::uint64_t step);
-  Result<std::optional<std::uint64_t>> meet(bool ready, std::uint64_t step);
+  std::uint64_t propose_sequence(const std::string& root) const;
+  Result<std::uint64_t> agree_on_checkpoint(const std::string& root, std::uint64_t step);
+  Result<std::optional<std::uint64_t>> meet(bool ready, std::uint64_t value);
   std::vector<PeerId> members() const;
   void receive_requests();
   Result<> release_stopping_peers();
@@ -133,6 +136,9 @@ class CheckpointCoordinator {
   Time saved_at_;  // the time and this peer's step of the last checkpoint, or of the start
   std::uint64_t saved_step_ = 0;
   bool saved_alone_ = false;
+  std::optional<Time> give_up_at_;  // set once the last checkpoint is overdue and unconfirmed
+  // The Manifest::sequence of the last common checkpoint. It may be committed where this peer cannot see it.
+  std::uint64_t sequence_ = 0;
   std::set<PeerId> finished_peers_;  // elastic and asynchronous
   Time stop_requested_at_;
   bool stop_requested_ = false;

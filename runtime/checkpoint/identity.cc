@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <filesystem>
 #include <map>
 
@@ -56,9 +57,9 @@ void remove_run_id(const std::string& root) {
   std::filesystem::remove(run_id_path(root), ignored);
 }
 
-void place_manifest(const std::string& root, Manifest& manifest) {
+void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence) {
   const std::vector<Manifest> existing = list_checkpoints(root).manifests;
-  if (manifest.sequence == 0) manifest.sequence = next_sequence(existing, manifest);
+  if (manifest.sequence == 0) manifest.sequence = std::max(next_sequence(existing, manifest), least_sequence);
   for (const auto& [run, record] : read_run_records(root, existing, true).runs)
     if (run != manifest.run) manifest.replaces.insert(run);
 }

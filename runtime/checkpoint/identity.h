@@ -20,8 +20,8 @@ void remove_run_id(const std::string& root);
 bool has_run_id(const std::string& root);
 
 // Sets the fields of a new manifest that depend on the contents of `root`: `replaces`, and `sequence` if it
-// is 0.
-void place_manifest(const std::string& root, Manifest& manifest);
+// is 0. That becomes at least `least_sequence`.
+void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence);
 
 // Collective. Returns the run that `root` belongs to on all hosts, or an empty string if there is none.
 // Unless the job `continues` that run, only runs with checkpoints count. Errors: invalid_argument if there

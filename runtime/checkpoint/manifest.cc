@@ -206,7 +206,7 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
 }
 
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
-                       std::optional<PeerId> independent_peer) {
+                       std::optional<PeerId> independent_peer, const PendingFiles& pending) {
   const CheckpointListing listing = list_checkpoints(root);
   // An elastic run may have restarted without this host, or from before a damaged checkpoint.
   const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
@@ -227,7 +227,12 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
     for (const Manifest& manifest : group) kept.insert(manifest.step);
     if (!is_ahead(group.back().step)) --keep;
   }
-  const std::string own_prefix = independent_peer ? fmt::format("peer-{}.", *independent_peer) : "";
+  const auto is_decision = [&](const Manifest& each) {
+    return each.step == pending.step && !each.independent_since;
+  };
+  if (pending.step && std::ranges::none_of(listing.manifests, is_decision)) kept.insert(*pending.step);
+  const std::optional<PeerId> owner = independent_peer ? independent_peer : pending.unless_of;
+  const std::string own_prefix = owner ? fmt::format("peer-{}.", *owner) : "";
   for (const std::string& directory : list_names(root)) {
     const auto old = parse_step(directory);
     if (!old || *old == step || kept.contains(*old) || is_ahead(*old) ||

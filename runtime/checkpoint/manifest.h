@@ -76,12 +76,19 @@ CheckpointListing list_checkpoints(const std::string& root);
 // Commits a checkpoint whose files are on disk.
 Result<> write_manifest(const std::string& root, const Manifest& manifest);
 
+// Describes uncommitted files that another peer may still commit.
+struct PendingFiles {
+  std::optional<std::uint64_t> step = {};  // all files of this step, unless it has a common checkpoint
+  std::optional<PeerId> unless_of = {};    // the files of all peers but this one
+};
+
 // Removes all but the newest `keep` checkpoints and those of last_positions(). Uncommitted ones from `step`
 // on are kept, because they may still be in progress. This function and the next never remove unrelated
 // files, and they ignore errors because leftover files are harmless. With `independent_peer`, all uncommitted
 // files of other peers are kept, and so are all checkpoints after `step`, which do not count towards `keep`.
+// The `pending` files are kept too.
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
-                       std::optional<PeerId> independent_peer = {});
+                       std::optional<PeerId> independent_peer = {}, const PendingFiles& pending = {});
 // Removes the files of `peer` at `step` that no manifest lists.
 void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer);
 

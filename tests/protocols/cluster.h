@@ -84,6 +84,9 @@ class Cluster final : private sim::Simulation {
       return session_->poll();
     }
 
+    // Stops this peer at the point of the call.
+    void freeze(Duration length) { cluster_.compute(peer_, now() + length); }
+
     // A collective of another library, in which the peer handles no messages either. It ignores the peers
     // that have left their loops, and fails like that library if the others never come.
     Result<> foreign_barrier() {

@@ -1,8 +1,11 @@
 # The control protocols on their own, with generated delays and failures.
 protocols_test = executable('protocols_test',
-  'background_sum_test.cc', 'end_vote_test.cc', 'pause_coordinator_test.cc', 'roll_call_test.cc',
+  'background_sum_test.cc', 'checkpoint_commit_test.cc', 'end_vote_test.cc', 'pause_coordinator_test.cc',
+  'roll_call_test.cc',
   override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
-gtests += {'program': protocols_test, 'tests': {'protocols': ['*']}}
+in_memory = {'TMPDIR': '/dev/shm'}  # the tests flush thousands of checkpoint files
+gtests += {'program': protocols_test, 'tests': {'protocols': ['*', {'timeout': 600, 'env': in_memory}]}}
 gtests += {'program': protocols_test, 'tests': {
-  'all-protocols': ['*', {'suite': 'long', 'timeout': 900, 'env': {'GOSSAMER_PROTOCOL_CASES': '500'}}],
+  'all-protocols': ['*', {'suite': 'long', 'timeout': 1800,
+    'env': in_memory + {'GOSSAMER_PROTOCOL_CASES': '500'}}],
 }}

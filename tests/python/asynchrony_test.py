@@ -528,6 +528,35 @@ def test_peer_that_freezes_during_a_checkpoint_stalls_nobody(frozen, moments, tm
     assert 0.5 < max(longest) < 2
 
 
+@pytest.mark.parametrize("frozen", [0, 2])
+@pytest.mark.parametrize("stops", [False, True])
+def test_others_save_if_a_peer_freezes_before_the_commit(frozen, stops, tmp_path, capfd):
+    """The moments cover the first checkpoint, which is periodic or follows a stop request."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        session.resume(directory)
+        for taken, _ in enumerate(session.steps(1000)):
+            session.exchange(model, 0.1)
+            if stops and taken == 9:
+                session.request_stop()
+
+    settings = {**AD_PSGD, "network": {"compute": "100 ms", "control": "30 ms"}}
+    settings["checkpoint"] = {"every": "1 min" if stops else "1 s"}
+    settings["timeouts"] = {"stall": "500 ms", "stop": "2 s"}
+    crashes = [{"peer": peer, "at": "30 s" if stops else "6 s"} for peer in range(3)]
+    for moment in range(1400, 2000, 50):
+        directory = tmp_path / str(moment)
+        faults = {"pauses": [{"peer": frozen, "at": f"{moment} ms", "length": "60 s"}], "crashes": crashes}
+        try:
+            gossamer.simulate(run, 3, faults=faults, **settings)
+        except gossamer.Error as error:
+            assert stops and "SystemExit: 130" in str(error)
+        saved = max((int(path.parent.name) for path in directory.glob("*/manifest*.json")), default=0)
+        assert saved >= (9 if stops else 30), moment
+    assert stops or f"peer {frozen} has not confirmed it in time" in capfd.readouterr().err
+
+
 @pytest.mark.parametrize("frozen", [[1, 2, 4], list(range(1, 11))], ids=len)
 def test_requests_that_are_set_aside_are_limited(frozen):
     faults = {"pauses": [{"peer": peer, "at": "1 s", "length": "60 s"} for peer in frozen]}

@@ -531,6 +531,9 @@ void Core::poll(FabricEvents* events) {
 bool Core::arm() {
   if (worker_ == nullptr || !pending_.empty()) return false;
   if (api().ucp_worker_arm(worker_) != UCS_OK) return false;
+  // Verbs only promise an event for completions that arrive after their queue is armed, and UCX does not look
+  // for those that have arrived since the last poll.
+  if (api().ucp_worker_progress(worker_) != 0 || !pending_.empty()) return false;
   // Over shared memory, UCX's descriptor does not report that a full queue has room again, because the
   // receiver does not know that the sender sleeps. While messages wait, sleeps are therefore short.
   // Not every transport reports the completion of a write either.

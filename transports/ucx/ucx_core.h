@@ -3,8 +3,8 @@
 // See core_fabric.h for the lifetime of a Core. A region stays mapped until neither its Region nor an
 // in-flight message refers to it.
 //
-// UCX runs callbacks only from ucp_worker_progress(), that is, in poll() and shutdown() on the fabric's
-// thread.
+// UCX runs callbacks only from ucp_worker_progress(), that is, in poll(), arm() and shutdown() on the
+// fabric's thread.
 #pragma once
 
 #include <array>

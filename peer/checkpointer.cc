@@ -311,25 +311,17 @@ void Checkpointer::save_uneven_end() {
     peer_.log.warn("a restart would continue the loop that the script has left: {}", written.error().message);
 }
 
-namespace {
-
-struct SavedPosition {
-  std::uint64_t job_step = 0;
-  std::uint64_t own_step = 0;
-  std::uint64_t collectives = 0;
-};
-
-SavedPosition read_position(Reader& from) {
-  return {from.get<std::uint64_t>(), from.get<std::uint64_t>(), from.get<std::uint64_t>()};
+// Writes what a peer needs even if it cannot use the rest of the algorithm state.
+void Checkpointer::write_history(Writer& to) const {
+  SavedPosition{peer_.progress.step(), peer_.steps, collectives_}.save(to);
+  peer_.session->save_weight_scales(to);
 }
 
-}  // namespace
-
-// A job whose peers continue at a common step reads only the first number.
-void Checkpointer::write_position(Writer& to) const {
-  to.put(peer_.progress.step());
-  to.put(peer_.steps);
-  to.put(collectives_);
+// Restores the scales of the weights. The caller decides whether the position applies.
+SavedPosition Checkpointer::read_history(Reader& from) {
+  const SavedPosition position = SavedPosition::load(from);
+  peer_.session->load_weight_scales(from);
+  return position;
 }
 
 // The calls before the first boundary do not count, because every job repeats them.
@@ -341,8 +333,7 @@ void Checkpointer::count_collectives() {
 
 Result<> Checkpointer::save_algorithm_state(Writer& to) {
   to.text(run_);
-  write_position(to);
-  peer_.session->save_weight_scales(to);
+  write_history(to);
   return peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), to);
 }
 
@@ -360,8 +351,7 @@ Result<> Checkpointer::load_algorithm_state(Reader& from) {
 }
 
 Result<> Checkpointer::read_algorithm_state(Reader& from) {
-  const SavedPosition saved = read_position(from);
-  peer_.session->load_weight_scales(from);
+  const SavedPosition saved = read_history(from);
   if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), saved.own_step));
   GOSSAMER_TRY(peer_.session->load(from));
   peer_.set_step(saved.own_step);
@@ -465,8 +455,7 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
   if (point.exact) {
     GOSSAMER_TRY(read_algorithm_state(algorithm));
   } else {
-    const SavedPosition saved = read_position(algorithm);
-    peer_.session->load_weight_scales(algorithm);
+    const SavedPosition saved = read_history(algorithm);
     collectives_ = peer_.steps > 0 ? saved.collectives : 0;
     // Asynchronous peers share the work by the steps that each has really taken.
     const SavedPosition position = point.own_position ? saved : SavedPosition{peer_.steps, peer_.steps};
@@ -661,9 +650,8 @@ Result<> Checkpointer::write_training_state(StateFileWriter& file) {
   const Result<> status = file.write(state, counters.view(), peer_.device_stream());
   peer_.state->release();
   GOSSAMER_TRY(status);
-  Writer position(file);
-  write_position(position);
-  peer_.session->save_weight_scales(position);
+  Writer algorithm(file);
+  write_history(algorithm);
   return {};
 }
 

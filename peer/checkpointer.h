@@ -142,7 +142,8 @@ class Checkpointer {
   Manifest describe_run() const;
   void record_run_id();
   Result<> check_former_members(const std::string& directory);
-  void write_position(Writer& to) const;
+  void write_history(Writer& to) const;
+  SavedPosition read_history(Reader& from);
   void count_collectives();
   Result<> read_algorithm_state(Reader& from);
   Result<> write_state(StateFileWriter& file, bool with_algorithm);

@@ -80,9 +80,9 @@ struct SavedReplica {
   std::optional<StateFile> file;  // if this process has opened it
   std::string error;
   std::uint64_t sequence = 0;
-  std::uint64_t position = step;   // the step of the job on its peer
-  std::uint64_t own_steps = step;  // differs from that only if the peers share their steps
-  std::uint64_t collectives = 0;   // that the program had completed
+  SavedPosition position = {step, step};
+
+  std::uint64_t job_step() const { return position.job_step; }
 };
 
 // Implements find_resume_point(). All processes make the same collective calls and reach the same decision.
@@ -280,15 +280,15 @@ class ResumeSearch {
     GOSSAMER_TRY_ASSIGN(std::vector<SavedReplica> replicas, locate_replicas(manifests));
     if (replicas.empty()) return std::nullopt;
     GOSSAMER_TRY(read_positions(replicas));
-    std::ranges::stable_sort(replicas, {}, &SavedReplica::position);
+    std::ranges::stable_sort(replicas, {}, &SavedReplica::job_step);
 
-    const std::uint64_t first = complete ? replicas.front().position : 0, last = replicas.back().position;
+    const std::uint64_t first = complete ? replicas.front().job_step() : 0, last = replicas.back().job_step();
     const auto own = std::ranges::find(replicas, session_.group().rank(),
                                        [](const SavedReplica& replica) { return replica.entry.peer; });
     const bool has_own = own != replicas.end() ? try_open(*own) : !listed.contains(session_.group().rank());
     // A peer that continued before a collective which the others have passed would call it alone.
     const bool splits_collective = std::ranges::any_of(replicas, [&](const SavedReplica& replica) {
-      return replica.collectives != (complete ? replicas.front().collectives : 0);
+      return replica.position.collectives != (complete ? replicas.front().position.collectives : 0);
     });
     // The exact start and the collectives of an elastic run need a common step.
     GOSSAMER_TRY_ASSIGN(const bool own_steps,
@@ -296,31 +296,31 @@ class ResumeSearch {
                                   !splits_collective && first >= session_.schedule().exact_steps));
     // A peer that lags behind in shared steps has left no work undone. Elastic runs evict such a peer.
     const bool shared = !newest.elastic && std::ranges::any_of(replicas, [](const SavedReplica& replica) {
-      return replica.own_steps != replica.position;
+      return replica.position.own_step != replica.job_step();
     });
     ResumePoint point{.manifest = newest,
                       .same_config = same_config(newest),
                       .newest_sequence = groups[0][0].sequence,
                       .step = !own_steps              ? (shared ? last : first)
-                              : own != replicas.end() ? own->position
+                              : own != replicas.end() ? own->job_step()
                                                       : 0,
                       .own_position = own_steps && own != replicas.end(),
                       .uneven = own_steps && first != last};
     std::span<SavedReplica> sources = replicas;
     if (!own_steps) {
-      const std::uint64_t position = shared ? last : replicas.front().position;
-      const auto found = std::ranges::equal_range(sources, position, {}, &SavedReplica::position);
+      const std::uint64_t position = shared ? last : replicas.front().job_step();
+      const auto found = std::ranges::equal_range(sources, position, {}, &SavedReplica::job_step);
       sources = {found.begin(), session_.exchanges_gradients() ? 1 : found.size()};
     }
     GOSSAMER_TRY_ASSIGN(point.file, obtain_file(sources));
     // The manifest has the epoch of the peer that wrote it.
     const auto writer = std::ranges::find(replicas, newest.files.front().peer,
                                           [](const SavedReplica& replica) { return replica.entry.peer; });
-    if (writer != replicas.end() && writer->position > 0)
-      point.manifest.epoch *= static_cast<double>(point.step) / static_cast<double>(writer->position);
+    if (writer != replicas.end() && writer->job_step() > 0)
+      point.manifest.epoch *= static_cast<double>(point.step) / static_cast<double>(writer->job_step());
     if (logs() && first != last && (own_steps || !shared)) {
       std::uint64_t repeated = 0;
-      for (const SavedReplica& replica : replicas) repeated += replica.position - first;
+      for (const SavedReplica& replica : replicas) repeated += replica.job_step() - first;
       log_.warn("the peers last saved at steps {} to {}; {}", first, last,
                 own_steps
                     ? "each continues from its own step, and repeats those that it had taken since"
@@ -379,19 +379,13 @@ class ResumeSearch {
     for (const SavedReplica& replica : replicas)
       if (replica.reader == session_.group().rank()) {
         Reader saved(replica.file->algorithm());
-        own.put(saved.get<std::uint64_t>());
-        own.put(saved.get<std::uint64_t>());
-        own.put(saved.get<std::uint64_t>());
+        SavedPosition::load(saved).save(own);
       }
     GOSSAMER_TRY_ASSIGN(const auto messages, session_.group().all_gather(own.string()));
     for (PeerId peer = 0; peer < messages.size(); ++peer) {
       Reader reader(messages[peer]);
       for (SavedReplica& replica : replicas)
-        if (replica.reader == peer) {
-          replica.position = reader.get<std::uint64_t>();
-          replica.own_steps = reader.get<std::uint64_t>();
-          replica.collectives = reader.get<std::uint64_t>();
-        }
+        if (replica.reader == peer) replica.position = SavedPosition::load(reader);
       if (!reader.ok())
         return fail(Errc::not_found, fmt::format("peer {} has failed during the resume", peer));
     }
@@ -603,6 +597,16 @@ class ResumeSearch {
 };
 
 }  // namespace
+
+void SavedPosition::save(Writer& to) const {
+  to.put(job_step);
+  to.put(own_step);
+  to.put(collectives);
+}
+
+SavedPosition SavedPosition::load(Reader& from) {
+  return {from.get<std::uint64_t>(), from.get<std::uint64_t>(), from.get<std::uint64_t>()};
+}
 
 Result<std::optional<ResumePoint>> find_resume_point(ExchangeSession& session, const LocalGroup& group,
                                                      const std::string& root, const Manifest& run, Log& log) {

@@ -17,6 +17,16 @@
 
 namespace gossamer {
 
+// Where a peer was when it saved. Begins the algorithm state of its file.
+struct SavedPosition {
+  std::uint64_t job_step = 0;     // the step of the job on that peer
+  std::uint64_t own_step = 0;     // differs from that only if the peers share their steps
+  std::uint64_t collectives = 0;  // that the program had completed
+
+  void save(Writer& to) const;
+  static SavedPosition load(Reader& from);
+};
+
 struct ResumePoint {
   Manifest manifest;
   bool same_config = false;  // same peers, processes and settings

@@ -66,7 +66,7 @@ double StepCounts::mean(const Group& group) const {
 
 void StepCounts::count_step(const Group& group, Duration compute_time) {
   // The other peers may have spent a long step in the same way, as in a collective of another library.
-  const auto measured = static_cast<float>(seconds(compute_time));
+  const float measured = std::clamp(static_cast<float>(seconds(compute_time)), 0.0f, kMaxStepTime);
   step_time_ = step_time_ > 0 ? std::min(measured, 2 * step_time_) : measured;
   for (Entry& entry : entries_) entry.age += step_time_;
   Entry& own = entries_.at(group.rank());
@@ -149,9 +149,8 @@ Result<> StepCounts::receive(Group& group) {
     if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent malformed step counts", sender));
     has_news |= merge(other, stopped);
     const float step_time = other.entries_[sender].step_time;
-    const bool is_duration = step_time >= 0 && step_time <= kMaxStepTime;
-    window_.receive(sender, other.steps_of(group.rank()), from_seconds(is_duration ? step_time : 0),
-                    clock_.now());
+    window_.receive(sender, other.steps_of(group.rank()),
+                    from_seconds(step_time == kStoppedStepTime ? 0 : step_time), clock_.now());
   }
   for (const PeerId asker : askers) GOSSAMER_TRY(send_to(group, asker));
   if (stopped && reached_ > reached) return send_to_all_partners(group);
@@ -166,6 +165,10 @@ void StepCounts::save(Writer& to) const {
 void StepCounts::load(Reader& from) {
   reached_ = from.get<std::uint64_t>();
   from.array(std::span(entries_));
+  for (const Entry& entry : entries_) {
+    const bool is_duration = entry.step_time >= 0 && entry.step_time <= kMaxStepTime;
+    if (!(entry.age >= 0) || !(is_duration || entry.step_time == kStoppedStepTime)) from.fail();
+  }
   window_ = {};
 }
 

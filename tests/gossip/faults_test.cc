@@ -421,7 +421,7 @@ constexpr Scenario kTravelledModels{"close models far from the initial one", 2e-
                                     run_all_faults_after_travel};
 
 // Push-sum with overlapping rounds cannot restore its weight w after a lost edge, and dividing by w moves the
-// model by (1 - w) / w times the codec's rounding error (sgp.cc). A peer keeps a w of at least 1 / peers.
+// model by (1 - w) / w times the codec's rounding error (sgp.cc). This allows for a w of 1 / peers.
 double push_sum_error(const Case& of) {
   const CodecId codec = of.variant.preset.compression.codec;
   if (of.algorithm->weights != Weights::columns || of.mode.open_rounds == 1 || codec == CodecId::none)
@@ -437,13 +437,14 @@ bool check(const Case& of, const Scenario& scenario, std::size_t turns) {
   constexpr double kFactor = 4;            // peers mix more slowly during a fault
   // A new edge may start from models in 16-bit fixed point. They round alike only if they are exactly equal.
   constexpr double kFixedPointError = 0x1p-15;
-  // With stochastic rounding, the deviation of runs without faults varies fourfold between seeds.
-  constexpr std::uint64_t kReferenceRuns = 2;
+  // Moniqua's deviation comes from the few weights that two peers round differently, so it varies fourfold
+  // between seeds, with or without faults.
+  const std::uint64_t reference_runs = of.algorithm->name == "moniqua" ? 2 : 1;
   SCOPED_TRACE(fmt::format("{}: {}, {} turns between events", of.name(), scenario.name, turns));
   Cluster disturbed(of, scenario.noise, turns);
   scenario.run(disturbed, {.turns = turns});
   double limit = kRoundingError;
-  for (std::uint64_t i = 0; i < kReferenceRuns && disturbed.deviation() > limit; ++i) {
+  for (std::uint64_t i = 0; i < reference_runs && disturbed.deviation() > limit; ++i) {
     Cluster undisturbed(of, scenario.noise, turns + i);
     scenario.run(undisturbed, {.turns = turns, .has_faults = false});
     const double floor = undisturbed.deviation() > kRoundingError ? kFixedPointError : kRoundingError;

@@ -25,6 +25,8 @@ from xml.etree import ElementTree
 EXCERPT_LINES = 40
 SLOWEST_SUITES = 8
 EXPECTED_SKIPS = Path(__file__).resolve().parents[1] / "tests/expected_skips.txt"
+# AddressSanitizer prints this for the simulator's fibers, although they announce each switch to it.
+FIBER_NOTICE = "WARNING: ASan doesn't fully support makecontext/swapcontext"
 
 
 class Totals:
@@ -150,7 +152,8 @@ def count_build(totals: Totals, options: argparse.Namespace) -> None:
         totals.fail("meson test", f"exit status {options.status} after {totals.passed} test cases")
     # A test that kills its child processes would not notice their sanitizer reports.
     for report in sorted(options.reports.glob("*")) if options.reports else []:
-        if lines := report.read_text(errors="replace").splitlines():
+        text = report.read_text(errors="replace")
+        if lines := [line for line in text.splitlines() if FIBER_NOTICE not in line]:
             totals.fail(f"sanitizer: {report}", "\n".join(lines[:EXCERPT_LINES]))
 
 

@@ -161,6 +161,18 @@ def test_sanitizer_report_fails(build):
     assert "data race" in output
 
 
+@pytest.mark.parametrize(("rest", "failed"), [("", 0), ("==7==ERROR: AddressSanitizer: SEGV\n", 1)])
+def test_notice_about_fibers_is_not_a_finding(build, rest, failed):
+    build.add_result("sum", xml=FINISHED % "")
+    reports = build.path / "reports"
+    reports.mkdir()
+    (reports / "report.7").write_text(
+        "==7==WARNING: ASan doesn't fully support makecontext/swapcontext functions and may produce false "
+        f"positives in some cases!\n{rest}"
+    )
+    assert build.count("--reports", reports)[0] == f"1 passed, {failed} failed, 1 skipped"
+
+
 def test_script_can_skip_or_fail(build):
     build.add_result("skips", protocol="exitcode", result="SKIP", returncode=77, stdout="no root here\n")
     build.add_result("fails", protocol="exitcode", result="FAIL", returncode=3, stdout="why\n")

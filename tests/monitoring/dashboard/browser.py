@@ -1,8 +1,8 @@
 """Drives headless Chromium through the DevTools protocol over a pipe.
 
-    browser.py URL FILE.png [--size 1400x1000] [--dark] [--wait SECONDS] [--full]
+    browser.py URL FILE [--size 1400x1000] [--dark] [--wait SECONDS] [--full]
 
-saves a screenshot of a page.
+saves a screenshot of a page. FILE ends in .png or .webp.
 """
 
 import argparse
@@ -129,7 +129,8 @@ class Browser:
         return True
 
     def screenshot(self, path, full=False):
-        data = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=full)["data"]
+        extension = os.path.splitext(path)[1].removeprefix(".")
+        data = self.call("Page.captureScreenshot", format=extension, captureBeyondViewport=full)["data"]
         with open(path, "wb") as file:
             file.write(base64.b64decode(data))
 

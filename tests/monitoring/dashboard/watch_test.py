@@ -9,6 +9,7 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.error
@@ -124,6 +125,18 @@ def expect_page(tab, expression, description):
 
 STATE = "document.getElementById('state').textContent"
 BANNER = "document.getElementById('banner').textContent"
+
+
+@pytest.mark.full
+def test_screenshot_for_documentation(tmp_path):
+    if not browser.find():
+        pytest.skip("chromium-headless-shell is not installed")
+    picture = tmp_path / "dashboard.webp"
+    with Run("trainer.min_step_time=300ms") as run:
+        command = [sys.executable, browser.__file__, f"http://{run.address()}/", picture, "--size=1200x774"]
+        assert not subprocess.check_output(command), "the page raised an exception"
+    assert picture.read_bytes()[8:12] == b"WEBP"
+    assert picture.stat().st_size > 5000, "the page is blank"
 
 
 @pytest.mark.full

@@ -203,6 +203,21 @@ def test_survey_accepts_all_cells(name, monkeypatch):
     )
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("name", "columns"), [("all", 2), ("skewed", 3)])
+def test_survey_writes_its_tables(name, columns, tmp_path, monkeypatch):
+    """Shortens the sweep, and keeps three methods. tests/simulator/survey_test.cc trains all of them."""
+    file = str(ROOT / f"examples/survey/{name}.yaml")
+    keys = command._read_file(file) | {"budget": {"steps": 20}, "seeds": 1, "points": 1, "figures": []}
+    keys["grid"] |= {"peers": [4], "method": dict(list(keys["grid"]["method"].items())[:3])}
+    keys["tune"] = {"learning_rate": [0.001, 0.3]}
+    monkeypatch.setattr(command, "_read_file", lambda _: keys)
+    command.run_file(file, out="out", jobs=1)
+    [table] = tmp_path.glob("out/tables/*local*.csv")
+    accuracy = pandas.read_csv(table, index_col="method").filter(regex="(?<! interval)$")
+    assert accuracy.shape == (3, columns) and (accuracy > 0.2).all(axis=None), accuracy
+
+
 # The built-in trainer
 
 

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,8 @@ from page_runner import run_page, skip_reasons
 
 ROOT = Path(__file__).resolve().parents[2]
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "out", "*_test.*", "*.cc", "*.h")
+# The files that a page's commands write, and their copies in docs/pictures.
+PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
 
 
 def pages():
@@ -30,6 +33,14 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
     monkeypatch.setenv("GOSSAMER", str(gossamer_cli))  # keeps examples/quickstart from building
     monkeypatch.setenv("PATH", str(console_script.parent), prepend=os.pathsep)
     run_page(page.read_text(), checkout)
+    for drawn, stored in PICTURES.get(page.stem, {}).items():
+        assert (checkout / drawn).read_text() == (ROOT / "docs/pictures" / stored).read_text(), stored
+
+
+def test_projections_are_current():
+    command = [sys.executable, ROOT / "benchmarks/projections.py", "--nodes", "8"]
+    table = subprocess.check_output(command, text=True)
+    assert table and table in (ROOT / "docs/when-to-use.md").read_text()
 
 
 def test_site_builds_without_warnings(tmp_path):

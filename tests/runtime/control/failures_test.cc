@@ -68,6 +68,9 @@ TEST_F(Failures, ElasticRunWaitsForReplacement) {
 // One rank has different settings, which must fail the whole job. A mismatched process from another job is
 // rejected without affecting this one.
 TEST(ConfigMismatch, WithinOneJobFailsAllPeers) {
+  // Compiling a pattern fills a cache of libstdc++ without a lock, so the threads must not do it.
+  const std::regex expected(
+      "^rank [12] \\(host .*\\) is incompatible with the run: steps is 2[01] on the joining");
   for (const PeerId different : {2, 0}) {
     TestLog log;
     std::vector<std::unique_ptr<Control>> controls;
@@ -91,10 +94,7 @@ TEST(ConfigMismatch, WithinOneJobFailsAllPeers) {
       controls[i].reset();
       ASSERT_FALSE(roster);
       EXPECT_EQ(roster.error().code, Errc::version) << roster.error().message;
-      EXPECT_TRUE(std::regex_search(
-          roster.error().message,
-          std::regex("^rank [12] \\(host .*\\) is incompatible with the run: steps is 2[01] on the joining")))
-          << roster.error().message;
+      EXPECT_TRUE(std::regex_search(roster.error().message, expected)) << roster.error().message;
     });
   }
 }

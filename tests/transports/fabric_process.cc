@@ -162,8 +162,8 @@ std::string stress(Fabric& fabric) {
   return wrong.empty() ? "ok " + std::to_string(number) + " " + std::to_string(bytes) : wrong;
 }
 
-// Sends its address and its region's key. Then it reads the number of other peers, and the address and region
-// of each. It connects to all of them and puts into each region immediately.
+// Sends its address and its region's key. Then it reads its rank, the number of other peers, and the address
+// and region of each. It connects to all of them, and immediately puts into its own part of each region.
 //
 // Each further message is "NUMBER PEERS", where PEERS has a 0 or a 1 for each peer, in their order. The
 // process then sends NUMBER to the peers with a 1, and answers "ok" as soon as it has received NUMBER from
@@ -179,6 +179,8 @@ class Mesh {
     send_address_and_region(*fabric_, **region);
     std::string text;
     if (!read_message(STDIN_FILENO, &text)) return 0;
+    const std::size_t rank = std::stoul(text);
+    if (!read_message(STDIN_FILENO, &text)) return 0;
     std::vector<Peer> peers(std::stoul(text));
     const std::uint64_t hello = 0;
     for (Peer& peer : peers) {
@@ -193,6 +195,7 @@ class Mesh {
       (void)peer.link->put({.source = source->get(),
                             .size = kPutSize,
                             .target = peer.target.get(),
+                            .target_offset = rank * kPutSize,
                             .notification = as_notification(hello)});
     }
     for (;;) {

@@ -81,7 +81,7 @@ class FabricWireUp : public ::testing::TestWithParam<TransportCase> {
  private:
   static void introduce(std::vector<Peer>& peers, std::size_t to) {
     Child& child = *peers[to].child;
-    bool delivered = child.send(std::to_string(kPeers - 1));
+    bool delivered = child.send(std::to_string(to)) && child.send(std::to_string(kPeers - 1));
     for (std::size_t i = 0; i < kPeers; ++i) {
       if (i == to) continue;
       const RemoteRegion& region = peers[i].region;

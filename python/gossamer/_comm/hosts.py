@@ -137,7 +137,12 @@ def _open_store(listener: socket.socket, port: int, local_rank: int) -> dist.Sto
     if local_rank > 0:
         return dist.TCPStore("127.0.0.1", port, timeout=_CONNECT_TIMEOUT)
     return dist.TCPStore(
-        "127.0.0.1", port, is_master=True, timeout=_CONNECT_TIMEOUT, master_listen_fd=listener.detach()
+        "127.0.0.1",
+        port,
+        is_master=True,
+        timeout=_CONNECT_TIMEOUT,
+        master_listen_fd=listener.detach(),
+        use_libuv=torch.__version__ >= "2.8",  # before that, the libuv server cannot take over a socket
     )
 
 

@@ -15,18 +15,15 @@
 
 #include "base/clock.h"
 #include "base/reserved_port.h"
+#include "tests/base/timeout_scale.h"
 
 namespace gossamer::e2e {
 
 using Args = std::vector<std::string>;
 using Json = nlohmann::json;
 
-// A wait that exceeds this is treated as a hang, even on a loaded machine. $TEST_TIMEOUT_SCALE multiplies it
-// for slow builds such as sanitizers.
-inline const Duration kTimeout = std::chrono::seconds(60) * [] {
-  const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
-  return factor ? std::max(1, std::atoi(factor)) : 1;
-}();
+// A wait that exceeds this is treated as a hang, even on a loaded machine.
+inline const Duration kTimeout = std::chrono::seconds(60) * kTimeoutScale;
 
 // A temporary directory that is removed on destruction.
 class Scratch {

@@ -14,6 +14,7 @@
 #include <string>
 #include <vector>
 
+#include "tests/base/timeout_scale.h"
 #include "transports/device_memory.h"
 #include "transports/fabric.h"
 
@@ -43,11 +44,6 @@ std::vector<Backend> all_backends();
 // GPU.
 std::vector<Backend> device_backends();
 
-// Multiplier for all timeouts, for sanitizers and emulated machines.
-inline const int kTimeoutScale = [] {
-  const char* factor = std::getenv("TEST_TIMEOUT_SCALE");
-  return factor ? std::max(1, std::atoi(factor)) : 1;
-}();
 inline const std::chrono::seconds kTimeout = std::chrono::seconds(10) * kTimeoutScale;
 
 // A fabric with all events that it has returned.

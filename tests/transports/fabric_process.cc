@@ -256,7 +256,7 @@ class Mesh {
 int main(int argc, char** argv) {
   if (argc != 6) return 64;
   // Exit even if the test was killed.
-  ::alarm(static_cast<unsigned>(60 * gossamer::testing::kTimeoutScale));
+  ::alarm(static_cast<unsigned>(60 * gossamer::kTimeoutScale));
   auto fabric = gossamer::testing::make_fabric(
       {.name = "", .kind = argv[1], .transport = argv[2], .network = argv[3], .maps = *argv[4] != '\0'});
   if (!fabric) {

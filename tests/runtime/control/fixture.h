@@ -19,13 +19,14 @@
 
 #include "base/file.h"
 #include "runtime/control/control.h"
+#include "tests/base/timeout_scale.h"
 
 namespace gossamer {
 
 using namespace std::chrono_literals;
 
 // The timeout for events that must happen. It is long enough for a loaded machine.
-inline constexpr Duration kTestTimeout = 20s;
+inline const Duration kTestTimeout = 20s * kTimeoutScale;
 // The timeout for calls that must return for another reason. If they do not, the test itself times out.
 inline constexpr Duration kNever = 1h;
 

@@ -126,7 +126,7 @@ Result<> PeerContext::record(double lr) {
   }
   GOSSAMER_TRY_ASSIGN(auto slice, sketches->take(true));
   GOSSAMER_TRY_ASSIGN(const NodeCounts others,
-                      combine_slices(options.local_group, reporter->training_stats(), slice.front()));
+                      combine_slices(options.local_group, reporter->stats(), slice.front()));
   reporter->set_node_counts(others);
   reporter->record(progress.step(), lr);
   reporter->add_sketch(std::move(slice.front()));
@@ -137,7 +137,7 @@ Result<> PeerContext::count_node_traffic() {
   if (options.full_size == 0) return {};
   std::vector<double> no_sketch;
   GOSSAMER_TRY_ASSIGN(const NodeCounts others,
-                      combine_slices(options.local_group, reporter->training_stats(), no_sketch));
+                      combine_slices(options.local_group, reporter->stats(), no_sketch));
   reporter->set_node_counts(others);
   return {};
 }

@@ -190,27 +190,63 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
   return write_file_atomically(out_ + "/topology.svg", topology_svg_);
 }
 
+Result<> MetricsAggregator::add_clock_reading(PeerId from, std::string_view bytes, double at) {
+  using Origin = messages::ClockReading::Origin;
+  GOSSAMER_TRY_ASSIGN(const auto reading, messages::unpack_clock_reading(bytes));
+  if (reading.origin == Origin::this_join) {
+    before_.erase(from);
+    std::erase_if(existing_totals_, [from](const auto& entry) { return entry.first.first == from; });
+  }
+  // The last row is that of the process's predecessor, unless learn_offsets() finds otherwise.
+  if (reading.origin != Origin::run) before_.try_emplace(from, latest_totals_[from]);
+  before_[from].seconds = std::max(0.0, at - reading.now);  // no process has trained for longer than the run
+  joined_at_[from] = reading.joined_at;
+  return {};
+}
+
+// Peers resend their recent records to a new aggregator. One that is on disk shows what its predecessor
+// added.
+void MetricsAggregator::learn_offsets(const IntervalRecord& row) {
+  const auto found = existing_totals_.find({row.peer, row.step});
+  if (found == existing_totals_.end()) return;
+  Counts& before = before_[row.peer];
+  before.bytes_sent = found->second.bytes_sent - row.bytes_sent;
+  before.bytes_received = found->second.bytes_received - row.bytes_received;
+  const auto joined = joined_at_.find(row.peer);
+  if (joined == joined_at_.end() || row.seconds > joined->second)
+    before.seconds = found->second.seconds - row.seconds;
+}
+
+// Offsets can be too small: a new aggregator may know the time only from the last record, and a checkpoint
+// has only the counters of the process that saved it. They then grow, so that no total decreases.
+void MetricsAggregator::convert_to_totals(IntervalRecord& row) {
+  const auto convert = []<class T>(T& value, T& offset, T& latest) {
+    if (value + offset < latest) offset = latest - value;
+    value = latest = std::max(latest, value + offset);
+  };
+  Counts& before = before_[row.peer];
+  Counts& latest = latest_totals_[row.peer];
+  convert(row.seconds, before.seconds, latest.seconds);
+  convert(row.bytes_sent, before.bytes_sent, latest.bytes_sent);
+  convert(row.bytes_received, before.bytes_received, latest.bytes_received);
+}
+
 Result<> MetricsAggregator::add_record(PeerId from, std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(auto record, messages::unpack_record(bytes));
-  if (absent_.contains(from)) return {};  // sent by a previous incarnation
   IntervalRecord& row = record.record;
   row.peer = from;
-  if (const auto found = existing_totals_.find({from, row.step}); found != existing_totals_.end())
-    before_[from] = {found->second.seconds - row.seconds, found->second.bytes_sent - row.bytes_sent,
-                     found->second.bytes_received - row.bytes_received};
-  const Counts& before = before_[from];
-  row.seconds += before.seconds;
-  row.bytes_sent += before.bytes_sent;
-  row.bytes_received += before.bytes_received;
-  latest_totals_[from] = {row.seconds, row.bytes_sent, row.bytes_received};
+  learn_offsets(row);
+  if (absent_.contains(from)) return {};  // sent by a previous incarnation
   const std::uint64_t step = row.step;
   if (run_.synchronization.mode == Synchronization::async) {
     if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
     reported_[from] = step;
+    convert_to_totals(row);
     row.logged_only ? write(row) : add_async_record(from, std::move(record));
     return {};
   }
   if (completed_until_ && step <= *completed_until_) return {};  // the step is already written
+  convert_to_totals(row);
   steps_[step].insert_or_assign(from, std::move(record));
   reported_[from] = step;
   complete_ready_steps();
@@ -253,11 +289,7 @@ void MetricsAggregator::complete_ready_steps() {
     if (const std::uint64_t step = (at++)->first; all_reported(step)) complete_step(step);
 }
 
-void MetricsAggregator::rejoined(PeerId peer, double at) {
-  absent_.erase(peer);
-  before_[peer] = latest_totals_[peer];
-  before_[peer].seconds = at;
-}
+void MetricsAggregator::rejoined(PeerId peer) { absent_.erase(peer); }
 
 // Peers report steps in order, so a rejoined peer that has reported a later step has skipped this one. A
 // summary follows the last record of its peer, which may have taken fewer steps than the others.

@@ -41,20 +41,21 @@ class MetricsAggregator {
   // Adds a message from a peer. Errors: corrupt, or diverged if replicas that must be identical differ.
   Result<> add_record(PeerId from, std::string_view bytes);
   Result<> add_summary(PeerId from, std::string_view bytes);
+  // `at` is the current time in seconds since the start of the run.
+  Result<> add_clock_reading(PeerId from, std::string_view bytes, double at);
 
   // Appends to the incident log. incidents() includes the entries that open() found on disk.
   void add_incident(const Incident& incident);
   const std::vector<Incident>& incidents() const { return incidents_; }
-  // Converts a peer's training time, which restarts when it rejoins, to the time since the start of the run.
+  // Converts a peer's training time, which lacks its absences, to the time since the start of the run.
   double run_seconds(PeerId peer, double peer_seconds) const;
 
   // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();
 
-  // Tracks membership. A peer rejoins `at` seconds into the run; its counters then continue from those of its
-  // previous incarnation.
+  // Track the membership.
   void left(PeerId peer);
-  void rejoined(PeerId peer, double at);
+  void rejoined(PeerId peer);
   // Whether all current members have sent their summaries.
   bool complete() const;
 
@@ -65,6 +66,8 @@ class MetricsAggregator {
                             std::size_t batch_size, std::uint64_t from);
 
  private:
+  void learn_offsets(const IntervalRecord& row);
+  void convert_to_totals(IntervalRecord& row);
   bool all_reported(std::uint64_t step) const;
   void complete_step(std::uint64_t step);
   void complete_ready_steps();
@@ -84,7 +87,8 @@ class MetricsAggregator {
     double seconds = 0;
     std::uint64_t bytes_sent = 0, bytes_received = 0;
   };
-  std::map<PeerId, Counts> before_;  // totals of previous incarnations
+  std::map<PeerId, Counts> before_;     // what each peer's own counters lack
+  std::map<PeerId, double> joined_at_;  // see ClockReading
   // Cumulative counters. latest_totals_ holds those of each peer's most recent row. existing_totals_ holds
   // those of the rows that open() found on disk, by peer and step.
   std::map<PeerId, Counts> latest_totals_;

@@ -87,16 +87,14 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   if (!old_summary_) old_summary_ = summary_time(setup_.out);
   status_reports_.emplace(session, clock_, run_.timeouts.stall);
   started_ = clock_.now();
+  if (detached_at_) before_ = *detached_at_;
   if (session.joining()) {
     known_aggregator_.reset();
     log_.info("the run is in progress; requesting the model from a neighbour");
     return {};
   }
   // This peer has formed the run again, and takes over as the aggregator in waiting().
-  if (detached_at_) {
-    before_ = *detached_at_;
-    return {};
-  }
+  if (detached_at_) return {};
   return session.group().rank() == 0 ? become_aggregator(false, resumed) : Result<>();
 }
 
@@ -121,6 +119,23 @@ void Reporter::started(std::uint64_t step, std::uint64_t taken) {
   steps_ = interval_step_ = sent_step_ = step;
   taken_ = interval_taken_ = taken;
   counted_from_ = session_->joining() || detached_at_ ? 0 : step;
+  detached_at_.reset();
+  const bool is_new_process = !std::exchange(has_started_, true);
+  if (!session_->joining()) return;
+  using Origin = messages::ClockReading::Origin;
+  if (!clock_reading_) clock_reading_ = {.origin = is_new_process ? Origin::this_join : Origin::run};
+  clock_reading_->joined_at = interval_seconds_ = before_.seconds;
+  send_clock_reading();
+}
+
+void Reporter::send_clock_reading() {
+  if (!clock_reading_ || !known_aggregator_) return;
+  clock_reading_->now = elapsed();
+  Writer message;
+  message.text(messages::pack(*clock_reading_));
+  (void)session_->group().send(*known_aggregator_, messages::kRecord, message.string()).has_value();
+  using Origin = messages::ClockReading::Origin;
+  if (clock_reading_->origin == Origin::this_join) clock_reading_->origin = Origin::earlier_join;
 }
 
 Result<> Reporter::untimed(const std::function<Result<>()>& work) {
@@ -288,6 +303,7 @@ void Reporter::send_ready() {
   });
   if (ready == queued_.begin()) return;
   Writer message;
+  message.text("");  // no clock reading
   for (auto at = queued_.begin(); at != ready; ++at) message.text(messages::pack(*at));
   queued_.erase(queued_.begin(), ready);
   if (run_.membership.mode == MembershipMode::elastic) {
@@ -388,7 +404,7 @@ void Reporter::event(const Event& event) {
     aggregator_->left(event.peer);
     status_reports_->gone(event.peer);
   }
-  if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer, run_seconds());
+  if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer);
   if (event.kind == Event::Kind::stalled) return;
   for (const auto& observer : observers_) observer->event(event);
 }
@@ -534,7 +550,7 @@ void Reporter::show_progress() {
   Status now = shown_;
   now.step = std::max(now.step, steps_);
   now.epoch = epoch(now.step);
-  now.elapsed_s = elapsed();
+  now.elapsed_s = run_seconds();
   status_->update(now, clock_.now());
 }
 
@@ -553,6 +569,7 @@ Result<> Reporter::waiting() {
       GOSSAMER_TRY(become_aggregator(true));
     }
     unrecorded_changes_.clear();
+    send_clock_reading();
     for (const std::string& row : rows_)
       GOSSAMER_TRY(session_->group().send(*aggregator, messages::kRecord, row));
     if (!packed_summary_.empty())
@@ -566,12 +583,20 @@ Result<> Reporter::waiting() {
     next_lock_attempt_ = clock_.now() + std::chrono::seconds(1);
     if (auto lock = DirectoryLock::take(setup_.out, {})) directory_lock_.emplace(std::move(*lock));
   }
-  for (const auto& [peer, bytes] : session_->group().receive(messages::kRecord))
-    for (Reader records(bytes); records.left() > 0;)
-      GOSSAMER_TRY(aggregator_->add_record(peer, records.text()));
+  GOSSAMER_TRY(receive_records());
   for (const auto& [peer, bytes] : session_->group().receive(messages::kSummary))
     GOSSAMER_TRY(aggregator_->add_summary(peer, bytes));
   show();
+  return {};
+}
+
+Result<> Reporter::receive_records() {
+  for (const auto& [peer, bytes] : session_->group().receive(messages::kRecord)) {
+    Reader message(bytes);
+    if (const std::string reading = message.text(); !reading.empty())
+      GOSSAMER_TRY(aggregator_->add_clock_reading(peer, reading, run_seconds()));
+    while (message.left() > 0) GOSSAMER_TRY(aggregator_->add_record(peer, message.text()));
+  }
   return {};
 }
 

@@ -89,6 +89,8 @@ class Reporter final : public SessionObserver {
   }
   // The session's counters without those of evaluations.
   SessionStats training_stats() const;
+  // The same, plus those of this process's earlier sessions and of the run before a checkpoint.
+  SessionStats stats() const;
 
   // The stages of an evaluation (peer/evaluator.h). Its traffic begins later than its time.
   void begin_evaluation();
@@ -154,7 +156,6 @@ class Reporter final : public SessionObserver {
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
 
   Result<> become_aggregator(bool takes_over, std::optional<std::uint64_t> resumed = {});
-  SessionStats stats() const;  // includes the totals before a checkpoint
   Result<> exchange_status_reports();
   double run_seconds() const;
   // An incident whose `seconds` are those of the peer that has observed it.
@@ -174,6 +175,8 @@ class Reporter final : public SessionObserver {
   void distribute_logged(IntervalRecord& row);
   void send_row();
   void send_ready();
+  void send_clock_reading();
+  Result<> receive_records();
   void show();
   Result<> write_run_results(const FinalResults& results);
   Result<> announce_written();
@@ -187,7 +190,7 @@ class Reporter final : public SessionObserver {
   ExchangeSession* session_ = nullptr;
   PeerId rank_ = 0;
 
-  // Totals restored from a checkpoint.
+  // Totals of earlier sessions, or restored from a checkpoint.
   struct Before {
     double seconds = 0;
     std::uint64_t rounds = 0, bytes_sent = 0, bytes_received = 0;
@@ -196,7 +199,9 @@ class Reporter final : public SessionObserver {
   std::uint64_t counted_from_ = 0;  // bytes are counted since this step
   Before totals() const;
   Before before_;
-  std::optional<Before> detached_at_;
+  std::optional<Before> detached_at_;  // until the next session has started
+  bool has_started_ = false;
+  std::optional<messages::ClockReading> clock_reading_;  // if this process has joined a run in progress
   Time started_;
   std::uint64_t steps_ = 0;                       // of the job
   std::uint64_t taken_ = 0, interval_taken_ = 0;  // by this peer: so far, and up to the last record

@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <cmath>
 #include <type_traits>
 
 #include "base/serial.h"
@@ -75,6 +76,23 @@ void get_scalars(Reader& reader, Scalars& scalars) {
 }
 
 }  // namespace
+
+std::string pack(const ClockReading& from) {
+  Writer writer;
+  writer.put(from.origin);
+  writer.put(from.joined_at);
+  writer.put(from.now);
+  return writer.string();
+}
+
+Result<ClockReading> unpack_clock_reading(std::string_view bytes) {
+  Reader reader(bytes);
+  const ClockReading to{reader.get<ClockReading::Origin>(), reader.get<double>(), reader.get<double>()};
+  if (!reader.ok() || reader.left() != 0 || to.origin > ClockReading::Origin::this_join ||
+      !std::isfinite(to.joined_at) || !std::isfinite(to.now))
+    return fail(Errc::corrupt, fmt::format("received a malformed clock reading ({} bytes)", bytes.size()));
+  return to;
+}
 
 std::string pack(const Record& from) {
   Writer writer;

@@ -11,6 +11,7 @@
 #include <map>
 #include <memory>
 #include <random>
+#include <sstream>
 #include <thread>
 
 #include "tests/e2e/command.h"
@@ -53,12 +54,23 @@ struct Progress {
   double relative_throughput() const { return steps * kStepTime / seconds; }
 };
 
-Progress progress_of(const std::vector<Json>& rows) {
+std::vector<double> join_times(const std::string& out, std::size_t peer) {
+  std::vector<double> times;
+  std::istringstream lines(contents(out + "/incidents.jsonl"));
+  for (std::string line; std::getline(lines, line);)
+    if (const Json incident = Json::parse(line); incident["kind"] == "join" && incident["peer"] == peer)
+      times.push_back(incident["seconds"]);
+  return times;
+}
+
+Progress progress_of(const std::vector<Json>& rows, const std::vector<double>& joins) {
   Progress all;
   for (std::size_t i = 1; i < rows.size(); ++i) {
-    // The round counter restarts with each incarnation. Skip the downtime between incarnations.
+    const double begin = rows[i - 1]["seconds"], end = rows[i]["seconds"], seconds = end - begin;
+    EXPECT_GE(end, begin) << rows[i];
+    // Skip the downtime. A new process counts its rounds from zero, and an evicted one joins again.
     if (rows[i]["round"].get<double>() < rows[i - 1]["round"].get<double>()) continue;
-    const double seconds = rows[i]["seconds"].get<double>() - rows[i - 1]["seconds"].get<double>();
+    if (std::ranges::any_of(joins, [&](double at) { return begin < at && at <= end; })) continue;
     // The step of an asynchronous job also depends on the absent peers.
     const Json& throughput = rows[i]["samples_per_s"];
     const double steps = throughput.is_number() ? throughput.get<double>() * seconds / kBatchSize : 0;
@@ -163,7 +175,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   Progress sum;
   double slowest = 1e9;
   for (std::size_t peer = 0; peer < kPeers; ++peer) {
-    const Progress one = progress_of(rows(out, peer));
+    const Progress one = progress_of(rows(out, peer), join_times(out, peer));
     sum.steps += one.steps;
     sum.seconds += one.seconds;
     sum.longest = std::max(sum.longest, one.longest);

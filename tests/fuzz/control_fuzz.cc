@@ -1,7 +1,7 @@
 // Fuzzes control-plane framing and the metrics messages.
 //
-// Input: one byte that selects frames, a record, a status report or a summary, followed by the data. Accepted
-// messages must survive a round trip.
+// Input: one byte that selects frames, a record, a clock reading, a status report or a summary, followed by
+// the data. Accepted messages must survive a round trip.
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -70,6 +70,11 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     const auto status_report = messages::unpack_status_report(bytes);
     if (!status_report) require(!status_report.error().message.empty());
     if (status_report) require(messages::unpack_status_report(messages::pack(*status_report)).has_value());
+    return 0;
+  }
+  if (data[0] == 5) {
+    const auto reading = messages::unpack_clock_reading(bytes);
+    require(reading ? messages::pack(*reading) == bytes : !reading.error().message.empty());
     return 0;
   }
   switch (data[0] & 3) {

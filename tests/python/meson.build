@@ -7,7 +7,7 @@ python_site = custom_target('site', input: [core_module, gossamer_exe], output: 
 quick_part = {'suite': ['python', 'quick']}
 python_parts = {
   'python-scripts': {'files': ['benchmark', 'examples', 'launchers', 'memory', 'scale']},
-  'python-membership': {'files': ['containment', 'elastic', 'membership']},
+  'python-membership': {'files': ['containment', 'elastic', 'elastic_metrics', 'membership']},
   'python-nodes': {'files': ['elastic_nodes', 'large_models']},
   'python-restarts': quick_part + {'files': ['checkpoint', 'data_position', 'failures', 'loop', 'restart']},
   'python-ddp': quick_part + {

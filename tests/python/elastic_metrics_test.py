@@ -1,0 +1,81 @@
+"""The time and traffic in the records of an elastic run, while peers and the aggregator fail and return."""
+
+import json
+import math
+import random
+
+import numpy
+import pytest
+from training import long
+
+import gossamer
+
+PEERS, STEPS, STEP_SECONDS, INTERVAL = 5, 160, 0.25, 4
+
+
+def draw_faults(seed):
+    """Hits a peer every few seconds, and mostly those that become the aggregator."""
+    generator, at, peer = random.Random(seed), 6.0, None
+    faults = {"crashes": [], "pauses": [], "partitions": []}
+    while at < 0.8 * STEPS * STEP_SECONDS:
+        peer = generator.choice([other for other in (0, 0, 1, 1, 2, 4) if other != peer])
+        begin, end = f"{at:.3f} s", f"{at + 2:.3f} s"
+        choices = {  # only the last one returns as the same process
+            "crashes": {"peer": peer, "at": begin, "restart_after": "2 s"},
+            "pauses": {"peer": peer, "at": begin, "length": "2 s", "restart_after": "100 ms"},
+            "partitions": {"peers": [peer], "from": begin, "until": end, "control": True},
+        }
+        kind = generator.choice(list(choices))
+        faults[kind].append(choices[kind])
+        at += generator.uniform(2.5, 4)
+    return faults
+
+
+@pytest.mark.parametrize("seed", [*range(3), *long(*range(3, 20))])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(64, numpy.float32))
+        last = {"rounds": math.inf}
+        for _ in session.steps(STEPS):
+            model += 0.01
+            session.exchange(model, 0.1)
+            stats = session.stats()  # since the last join
+            if stats["rounds"] < last["rounds"] or stats["bytes_sent"] < last["bytes_sent"]:
+                sent[session.rank].append([])
+            sent[session.rank][-1].append(stats["bytes_sent"])
+            last = stats
+        session.finish(model)
+
+    sent = [[] for _ in range(PEERS)]  # by peer, join and step
+    gossamer.simulate(
+        run,
+        PEERS,
+        algorithm=algorithm,
+        exact_steps=2,
+        membership={"mode": "elastic"},
+        timeouts={"heartbeat_interval": "300 ms", "heartbeat": "1 s"},
+        report={"interval_steps": INTERVAL},
+        network={"compute": f"{STEP_SECONDS} s"},
+        faults=draw_faults(seed),
+        out=tmp_path,
+    )
+
+    def column(peer, key):
+        lines = (tmp_path / f"peer-{peer}.jsonl").read_text().splitlines()
+        return numpy.array([json.loads(line)[key] for line in lines])
+
+    # Peer 3 never fails, so it has the run's clock.
+    for peer in range(PEERS):
+        seconds = column(peer, "seconds")
+        expected = numpy.interp(column(peer, "step"), column(3, "step"), column(3, "seconds"))
+        assert (numpy.diff(seconds) >= 0).all(), peer
+        # A peer may complete a step only after a pause of 2 s, and a new aggregator may know the time only
+        # from the last record.
+        numpy.testing.assert_allclose(seconds, expected, atol=2 + 2 * INTERVAL * STEP_SECONDS)
+        for key in "bytes_sent", "bytes_received":
+            assert (numpy.diff(column(peer, key)) >= 0).all(), (peer, key)
+        # A failure loses the traffic since the last record. The script misses that of the step that fails.
+        least = sum(counts[-3 * INTERVAL] for counts in sent[peer] if len(counts) >= 3 * INTERVAL)
+        most = sum(counts[-1] + numpy.diff([0, *counts]).max() for counts in sent[peer])
+        assert least <= column(peer, "bytes_sent")[-1] <= most, peer

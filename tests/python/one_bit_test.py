@@ -127,6 +127,15 @@ def test_set_topology_on_nodes_loses_no_correction():
     assert_close(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
 
 
+def can_clip_sparse_gradients():
+    """Older releases of PyTorch cannot, with DDP either."""
+    try:
+        nn.utils.get_total_norm([torch.ones(1).to_sparse()])
+    except NotImplementedError:
+        return False
+    return True
+
+
 @pytest.mark.parametrize("peers, limit", [(4, 0.32), (8, 0.48), (12, 0.64)])
 def test_traffic_is_bounded_despite_sparse_gradients_and_spikes(peers, limit):
     size, steps = 2**20, 6
@@ -140,7 +149,8 @@ def test_traffic_is_bounded_despite_sparse_gradients_and_spikes(peers, limit):
                     start = gossip.stats()["bytes_sent"]
                 optimizer.zero_grad()
                 model(torch.randint(size // 64, (32,))).square().sum().backward()
-                gossip.clip_grad_norm_(1.0)
+                if can_clip_sparse_gradients():
+                    gossip.clip_grad_norm_(1.0)
                 optimizer.step()
                 if step == 5 and gossip.rank == 1:
                     model.weight.data[::7] *= 3

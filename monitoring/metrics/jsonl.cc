@@ -2,6 +2,7 @@
 
 #include <fcntl.h>
 #include <fmt/format.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -117,10 +118,18 @@ Result<RecordWriter> RecordWriter::open(const std::string& path, Start start, st
   FileDescriptor file(::open(path.c_str(), mode, 0666));
   if (!file) return system_failure("cannot write", path, errno);
   if (start == Start::resume) GOSSAMER_TRY(truncate_after(path, last));
+  ::lseek(file.number(), 0, SEEK_END);
   return RecordWriter(path, std::move(file));
 }
 
 Result<> RecordWriter::append(const IntervalRecord& record) {
+  // An aggregator that was frozen still has records when it wakes up, which its successor has written since.
+  // The offset is where this writer's last row ends.
+  struct stat status {};
+  if (::fstat(file_.number(), &status) == 0 && status.st_size > ::lseek(file_.number(), 0, SEEK_CUR)) {
+    const auto rows = read_records(path_);
+    if (rows && !rows->empty() && rows->back().step >= record.step) return {};
+  }
   const std::string row = to_json_line(record) + "\n";
   const off_t before = ::lseek(file_.number(), 0, SEEK_END);
   ssize_t wrote = 0;

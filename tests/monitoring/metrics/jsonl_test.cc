@@ -141,6 +141,25 @@ TEST(RecordFile, ResumeDropsTruncatedRow) {
   EXPECT_EQ(contents(path), "");
 }
 
+// Each bit of `turns` selects the writer that goes next. Both have the same records.
+TEST(RecordFile, TwoWritersKeepEachStepOnceAndInOrder) {
+  constexpr int kTurns = 6;
+  const TempDir dir;
+  for (unsigned turns = 0; turns < 1u << kTurns; ++turns) {
+    const std::string path = dir / std::to_string(turns);
+    RecordWriter writers[] = {RecordWriter::open(path).value(),
+                              RecordWriter::open(path, RecordWriter::Start::resume).value()};
+    std::uint64_t steps[] = {0, 0};
+    for (int turn = 0; turn < kTurns; ++turn) {
+      const unsigned writer = (turns >> turn) & 1;
+      ASSERT_TRUE(writers[writer].append({.step = ++steps[writer]}));
+    }
+    const auto rows = read_records(path).value();
+    ASSERT_EQ(rows.size(), std::max(steps[0], steps[1])) << turns;
+    for (std::size_t i = 0; i < rows.size(); ++i) EXPECT_EQ(rows[i].step, i + 1) << turns;
+  }
+}
+
 TEST(RecordFile, ReportsMalformedLine) {
   const TempDir dir;
   put(dir / "r", to_json_line(full_record()) + "\n{\"step\":true}\n");

@@ -307,12 +307,19 @@ bool BucketEngine::can_set_aside() const {
          !edges_to_idle_neighbours().out.empty();
 }
 
-// The edges of the next round, without the peers that open rounds are waiting for. If that leaves none, as on
+// The edges of the next round, without the partners of the open rounds. If that leaves none, as on
 // a graph with one neighbour per round, a later graph of the schedule takes its place.
 Neighbourhood BucketEngine::edges_to_idle_neighbours() const {
-  const std::vector<PeerId> busy = waiting_for();
+  // Unlike waiting_for(), this includes the exchanges that advance() has yet to start or to complete.
+  std::set<PeerId> busy;
+  for (const auto& [number, round] : open_)
+    for (const Exchange& exchange : round.exchanges) {
+      for (const Await& await : exchange.awaits) busy.insert(await.from);
+      for (const Pending& pending : exchange.sends)
+        busy.insert(pending.what.to.begin(), pending.what.to.end());
+    }
   const auto is_unavailable = [&](const Edge& edge) {
-    return std::ranges::count(busy, edge.peer) > 0 || !view().reaches(setup_.self, edge.peer);
+    return busy.contains(edge.peer) || !view().reaches(setup_.self, edge.peer);
   };
   Neighbourhood edges;
   const auto graphs = static_cast<std::uint32_t>(2 * std::bit_width(setup_.peers));

@@ -1,9 +1,10 @@
-// D-PSGD and CHOCO-SGD over the real engine and transport.
+// D-PSGD, AD-PSGD and CHOCO-SGD over the real engine and transport.
 #include <gtest/gtest.h>
 
 #include <cmath>
 #include <cstring>
 #include <numeric>
+#include <thread>
 
 #include "tests/gossip/network.h"
 #include "topologies/analysis/check.h"
@@ -292,6 +293,28 @@ TEST(Choco, InitializesReplicasFromCommonModel) {
     network.model(2)[7] += 1;
     ASSERT_TRUE(network.round());
     EXPECT_NE(network.model(1)[7], start[7]) << "a local step must reach the neighbours in one round";
+  }
+}
+
+// On a busy host, the trainer can set a round aside before the engine's thread has sent its request.
+TEST(AdPsgd, KeepsTheMeanIfTheEngineDoesNotRun) {
+  for (const char* family : {"ring", "complete", "one-peer-exponential"}) {
+    const auto topology = graph(family, 8);
+    Network network(*topology, {.algorithm = "ad-psgd", .dimension = 16});
+    network.randomise(1);
+    const std::vector<double> mean = network.mean();
+    for (int round = 0; round < 10; ++round) ASSERT_TRUE(network.round());  // shortens the patience
+    for (PeerId id = 0; id < network.size(); ++id) {
+      Engine& engine = network.engine(id);
+      while (engine.open_rounds() < 2) {
+        while (!engine.can_publish()) std::this_thread::sleep_for(std::chrono::milliseconds(1));
+        engine.publish(network.model(id), 0);
+        engine.apply(network.model(id));
+      }
+    }
+    const Result<> finished = network.finish();
+    ASSERT_TRUE(finished) << family << ": " << finished.error().message;
+    for (std::size_t i = 0; i < mean.size(); ++i) EXPECT_NEAR(network.mean()[i], mean[i], 1e-6) << family;
   }
 }
 

@@ -6,10 +6,10 @@
 #include <unistd.h>
 
 #include <algorithm>
-#include <atomic>
 #include <cerrno>
 #include <cstdio>
 #include <limits>
+#include <random>
 #include <system_error>
 
 #include "base/file_descriptor.h"
@@ -41,14 +41,13 @@ std::string directory_of(const std::string& path) {
   return slash == 0 ? "/" : path.substr(0, slash);
 }
 
-// Returns a name that is unique across all running threads and processes on this host.
+// Returns a name that no other writer uses. Processes on other hosts or in containers may have the same PID.
 std::string temporary_name(const std::string& path) {
-  static std::atomic<unsigned> next{0};
+  std::random_device random;
   const std::size_t slash = path.rfind('/');
   const std::string directory = slash == std::string::npos ? "" : path.substr(0, slash + 1);
   const std::string name = slash == std::string::npos ? path : path.substr(slash + 1);
-  return fmt::format("{}.{}.{}.{}.tmp", directory, name, ::getpid(),
-                     next.fetch_add(1, std::memory_order_relaxed));
+  return fmt::format("{}.{}.{:08x}{:08x}.tmp", directory, name, random(), random());
 }
 
 Result<> write_and_flush(const std::string& temporary, const std::function<Result<>(int)>& write,

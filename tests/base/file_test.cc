@@ -2,8 +2,10 @@
 
 #include <fcntl.h>
 #include <gtest/gtest.h>
+#include <sched.h>
 #include <sys/mount.h>
 #include <sys/stat.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include <cstdlib>
@@ -96,6 +98,30 @@ TEST_F(File, ReaderNeverSeesPartialWrite) {
     ASSERT_TRUE(seen);
     ASSERT_TRUE(*seen == a || *seen == b) << seen->size();
   }
+}
+
+// Returns the exit code of `main`, which runs with PID 1 as in a container.
+constexpr int kNoNamespace = 77;
+int run_in_pid_namespace(const std::function<int()>& main) {
+  const auto in_child = [](const std::function<int()>& function) {
+    const pid_t child = ::fork();
+    if (child == 0) ::_exit(function());
+    int status = 0;
+    return ::waitpid(child, &status, 0) == child && WIFEXITED(status) ? WEXITSTATUS(status) : 1;
+  };
+  return in_child([&] { return ::unshare(CLONE_NEWPID) == 0 ? in_child(main) : kNoNamespace; });
+}
+
+TEST_F(File, WritersMayHaveTheSamePid) {
+  const auto exit_while_writing = [](int) -> Result<> { ::_exit(0); };
+  const int first =
+      run_in_pid_namespace([&] { return write_file_atomically(path("a"), exit_while_writing) ? 1 : 2; });
+  if (first == kNoNamespace) GTEST_SKIP() << "requires root to create a PID namespace";
+  ASSERT_EQ(first, 0);
+  EXPECT_EQ(
+      run_in_pid_namespace([&] { return write_file_atomically(path("a"), std::string_view("new")) ? 0 : 1; }),
+      0);
+  EXPECT_EQ(read_file(path("a")).value_or(""), "new");
 }
 
 TEST_F(File, ErrorsIncludePathCauseAndRemedy) {

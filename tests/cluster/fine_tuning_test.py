@@ -1,6 +1,7 @@
 """A fine-tuning job with several ranks per host: one host is destroyed, and the job is started again."""
 
 import collections
+import math
 import os
 import pydoc_data.topics
 import sys
@@ -15,6 +16,10 @@ SCRIPT = Path(__file__).with_name("fine_tuning_script.py")
 RANKS, ACCUMULATION, MASK = 2, 2, 0
 NO_DROPOUT = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
 EXIT_PEER_LOST = 5
+# Bytes per parameter and step: over half of the algorithm's payloads, and at most a fifth more than those for
+# scales, headers and control messages. AD-PSGD sends a request and a reply of 8 bits, and CHOCO-SGD 4 bits.
+# The default sends one bit in each of two hops, for which 0.32 bytes are promised.
+TRAFFIC = {"auto": (1 / 8, 0.32), "ad-psgd": (1, 1.2 * 2), "choco-sgd": (1 / 4, 1.2 / 2)}
 
 
 @pytest.fixture
@@ -25,6 +30,13 @@ def torch(tmp_path, monkeypatch):
     module = pytest.importorskip("torch")
     module.manual_seed(0)
     return module
+
+
+def settings_of(algorithm, checkpoint_step):
+    settings = {} if algorithm == "auto" else {"algorithm": algorithm, "preset": "tuned"}
+    if algorithm == "ad-psgd":  # the destroyed host can only continue where it has saved
+        settings["checkpoint"] = {"every": f"{checkpoint_step} steps"}
+    return settings
 
 
 def write_task(torch, tokens, hosts, task):
@@ -74,13 +86,23 @@ def run_jobs(torch, hosts):
     return results("ddp"), first, results("gossamer")
 
 
+def resolution_of_8_bits(weights):
+    """Such models may stay half a level from their mean. A level is about 1/100 of a tile's maximum."""
+    return math.hypot(*(tile.abs().max().item() / 200 * len(tile) ** 0.5 for tile in weights.split(256)))
+
+
 def check_training(torch, task, ddp, first, second):
     """Checks what holds for any model."""
-    # The survivors have saved where they stood. Delayed gossip lets hosts be up to two steps apart.
-    (resumed,) = {rank["steps"][0] for rank in second}
-    assert abs(resumed - task["fatal step"]) <= 2
+    resumed = [rank["steps"][0] for rank in second]
+    is_ad_psgd = task["settings"].get("algorithm") == "ad-psgd"
+    if is_ad_psgd:
+        # No host repeats the exact start, and the destroyed one skips no batch.
+        assert min(resumed) > task["exact steps"] and resumed[-1] <= task["fatal step"]
+    else:
+        # The survivors have saved where they stood. Delayed gossip lets hosts be up to two steps apart.
+        assert len(set(resumed)) == 1 and abs(resumed[0] - task["fatal step"]) <= 2
     for rank, result in enumerate(second):
-        assert result["steps"] == list(range(resumed, task["steps"] - 3 * rank // ACCUMULATION))
+        assert result["steps"] == list(range(resumed[rank], task["steps"] - 3 * rank // ACCUMULATION))
         assert torch.equal(result["final"], second[0]["final"])
     assert second[0]["lr"] == pytest.approx(ddp[0]["lr"])
 
@@ -91,14 +113,15 @@ def check_training(torch, task, ddp, first, second):
         mean = weights.mean((0, 1))
         spread, way = (weights[:, 0] - mean).norm(dim=1).max(), (mean - first[0]["start"]).norm()
         print(f"step {step}: the hosts are {spread:.3f} from their mean, which has moved by {way:.3f}")
-        assert 0 < spread < way / 3
+        assert 0 < spread < way / 3 + (resolution_of_8_bits(mean) if is_ad_psgd else 0)
 
     start_loss, target, loss = ddp[0]["start loss"], ddp[0]["final loss"], second[0]["final loss"]
     print(f"loss after the exact start {start_loss:.3f}, with DDP {target:.3f}, with Gossamer {loss:.3f}")
     assert start_loss - loss > 0.8 * (start_loss - target) > 0
 
 
-def test_pretrained_model(torch):
+@pytest.mark.parametrize("algorithm", TRAFFIC)
+def test_pretrained_model(torch, algorithm):
     """MiniLM's first layer, narrowed, and the most common tokens' embeddings, which the output shares."""
     transformers = pytest.importorskip("transformers")
     name, hosts = "sentence-transformers/all-MiniLM-L6-v2", 3
@@ -119,7 +142,7 @@ def test_pretrained_model(torch):
     model.config.intermediate_size = width
     model.save_pretrained("model")
     task = {
-        "settings": {},
+        "settings": settings_of(algorithm, checkpoint_step=29),
         "lr": 3e-4,
         "held out": 256,
         "exact steps": 25,
@@ -135,17 +158,19 @@ def test_pretrained_model(torch):
         sent = max(rank[end]["sent"] - rank[begin]["sent"] for rank in attempt)
         traffic = sent / (end - begin + 1) / model.num_parameters()  # a round was in flight at `begin`
         print(f"steps {begin} to {end}: {traffic:.3f} bytes per parameter and step")
-        assert 1 / 8 < traffic <= 0.32
+        least, most = TRAFFIC[algorithm]
+        assert least < traffic <= most
 
 
 @pytest.mark.skipif(os.environ.get("TEST_DEVICE") != "cuda", reason="needs the fake GPUs")
-def test_bf16_model_on_gpus(torch):
+@pytest.mark.parametrize("algorithm", TRAFFIC)
+def test_bf16_model_on_gpus(torch, algorithm):
     transformers = pytest.importorskip("transformers")
     sizes = {"vocab_size": 32, "hidden_size": 16, "intermediate_size": 32, "max_position_embeddings": 16}
     config = transformers.BertConfig(num_hidden_layers=1, num_attention_heads=2, **sizes, **NO_DROPOUT)
     transformers.BertForMaskedLM(config).bfloat16().save_pretrained("model")
     task = {
-        "settings": {"exact_steps": 3},
+        "settings": settings_of(algorithm, checkpoint_step=5) | {"exact_steps": 3},
         "lr": 1e-2,
         "held out": 64,
         "exact steps": 3,

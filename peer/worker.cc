@@ -274,6 +274,10 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     status = peer.options.local_group.agree(session().poll());
   if (status) status = exchange(lr);
   status = peer.options.local_group.agree(std::move(status));
+  // The files that a node saves after a failure form a checkpoint only if they have the same step, so a
+  // process must not count one whose exchange has failed in another. An elastic node has just agreed on that.
+  if (status && !peer.elastic() && checkpoints_->saves_between_steps_)
+    status = peer.options.local_group.all_gather("").map([](const auto&) {});
   recovery_->exchanged(status);
   if (status) {
     ++peer.steps;

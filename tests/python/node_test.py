@@ -7,6 +7,7 @@ import math
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 from unittest import mock
 
@@ -38,6 +39,7 @@ from training import (
 
 import gossamer
 from gossamer import launch
+from gossamer._comm.communicator import Communicator
 from gossamer._comm.node import Node, share_address
 from gossamer._comm.tensors import local
 from gossamer._runtime.launch import reserve_port
@@ -530,3 +532,40 @@ def test_rejects_partial_process_group():
             join(mlp(), node_group=dist.group.WORLD)
 
     launch(run, 2)
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "failing_rank", "sharded"),
+    [("auto", 2, False), ("choco-sgd", 3, False), pytest.param("auto", 3, True, marks=needs_fsdp)],
+)
+def test_node_saves_if_only_some_of_its_exchanges_fail(algorithm, failing_rank, sharded, tmp_path):
+    """A process fails before its exchange, once the other half of the model has been exchanged."""
+    fatal_step, take_step = 6, Communicator.step
+
+    def fail_before_exchange(comm, lr, loss):
+        if rank() == failing_rank and comm.peer.worker.steps == fatal_step:
+            time.sleep(2)
+            raise InterruptedError
+        take_step(comm, lr, loss)
+
+    def run(node, fails):
+        model, steps = shard(mlp(), node) if sharded else mlp(), []
+        optimizer = adamw(model)
+        with contextlib.ExitStack() as stack:
+            if fails:
+                stack.enter_context(pytest.raises((InterruptedError, gossamer.Error)))
+                stack.enter_context(mock.patch.object(Communicator, "step", fail_before_exchange))
+            with gossamer.join(
+                model, optimizer, algorithm, node_group=node, exact_steps=2, out=None
+            ) as gossip:
+                gossip.resume(tmp_path)
+                for step in gossip.steps(STEPS):
+                    steps.append(step)
+                    optimizer.zero_grad()
+                    loss_of(model, step).backward()
+                    optimizer.step()
+        return steps
+
+    on_nodes(run, True)
+    (resumed,) = {steps[0] for steps in on_nodes(run, False)}
+    assert abs(resumed - fatal_step) <= 2  # delayed gossip lets the nodes be that far apart

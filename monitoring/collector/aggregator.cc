@@ -401,7 +401,9 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   summary.mean_model_loss = take_mean(summary.peers, "averaged_test_loss").value_or(summary.mean_model_loss);
   summary.mean_model_accuracy =
       take_mean(summary.peers, "averaged_accuracy").value_or(summary.mean_model_accuracy);
-  compute_totals(summary, batch_size, from);
+  double duration = 0;
+  for (const auto& [peer, one] : summaries_) duration = std::max(duration, run_seconds(peer, one.wall_s));
+  compute_totals(summary, batch_size, from, duration);
   if (!summary.peers.empty())
     if (const auto warning = unused_gossip_warning(
             run_, std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps,

@@ -53,11 +53,13 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
 
 }  // namespace
 
-void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step) {
+void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step,
+                    double run_seconds) {
   const double n = static_cast<double>(summary.peers.size());
   double spread = 0;
   std::uint64_t all_steps = 0;
-  summary.bytes_sent_per_peer = summary.wall_s = 0;
+  summary.bytes_sent_per_peer = 0;
+  summary.wall_s = run_seconds;
   for (const PeerSummary& peer : summary.peers) {
     const std::uint64_t steps = peer.steps - std::min(first_step, peer.steps);
     summary.bytes_sent_per_peer += static_cast<double>(peer.bytes_sent) / n;

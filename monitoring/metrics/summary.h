@@ -13,8 +13,9 @@ namespace gossamer {
 
 // Derives the traffic, time, throughput and consensus distance of `summary` from its `peers` and
 // `parameters`. `batch_size` is per peer, or 0 if unknown. `first_step` is the step at which the run started
-// or resumed.
-void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step);
+// or resumed. `run_seconds` is the duration of a run that may be older than all of its peers.
+void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step,
+                    double run_seconds = 0);
 
 // Returns indented, newline-terminated JSON with a fixed key order. Non-finite numbers become null.
 std::string to_json(const RunSummary& summary);

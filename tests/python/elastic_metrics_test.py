@@ -79,3 +79,29 @@ def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
         least = sum(counts[-3 * INTERVAL] for counts in sent[peer] if len(counts) >= 3 * INTERVAL)
         most = sum(counts[-1] + numpy.diff([0, *counts]).max() for counts in sent[peer])
         assert least <= column(peer, "bytes_sent")[-1] <= most, peer
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_summary_covers_a_run_that_outlives_all_processes(algorithm, tmp_path):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(64, numpy.float32))
+        for _ in session.steps(STEPS):
+            session.exchange(model, 0.1)
+        session.finish(model)
+
+    crashes = [{"peer": peer, "at": f"{10 + 5 * peer} s", "restart_after": "2 s"} for peer in range(PEERS)]
+    gossamer.simulate(
+        run,
+        PEERS,
+        algorithm=algorithm,
+        exact_steps=2,
+        membership={"mode": "elastic"},
+        timeouts={"heartbeat_interval": "300 ms", "heartbeat": "1 s"},
+        report={"interval_steps": INTERVAL},
+        network={"compute": f"{STEP_SECONDS} s"},
+        faults={"crashes": crashes},
+        out=tmp_path,
+    )
+    last_record = json.loads((tmp_path / "peer-0.jsonl").read_text().splitlines()[-1])
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert summary["wall_s"] == pytest.approx(last_record["seconds"], abs=2 * INTERVAL * STEP_SECONDS)

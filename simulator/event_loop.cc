@@ -234,7 +234,9 @@ void Simulation::run_watchdog() {
   observer_.watchdog_ran();
   const Time now = queue_.now();
   if (made_progress()) moved_ = now;
-  if (now - moved_ > progress_bound()) {
+  // Peers without a quorum wait for that long, and then report the cause themselves.
+  const Duration rejoin = run_.membership.mode == MembershipMode::fixed ? Duration() : run_.timeouts.rejoin;
+  if (now - moved_ - progress_bound() > rejoin) {
     if (!error_)
       error_ = Error{
           Errc::timed_out,

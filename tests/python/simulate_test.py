@@ -275,6 +275,26 @@ def test_keyboard_interrupt(spins, capsys):
     assert not spins or f"peer 1 was at {__file__}" in str(caught.value.__cause__)
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_lost_quorum_is_not_a_deadlock(algorithm):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
+        for _ in session.steps(1000):
+            session.exchange(model, 0.1)
+        session.finish(model)
+
+    with pytest.raises(gossamer.Error, match="cannot rejoin") as caught:
+        gossamer.simulate(
+            run,
+            algorithm=algorithm,
+            exact_steps=2,
+            membership={"mode": "elastic"},
+            network={"compute": "1 s"},
+            faults={"crashes": [{"peer": peer, "at": "10 s"} for peer in (0, 1, 2)]},
+        )
+    assert "deadlock" not in str(caught.value)
+
+
 def test_deadlock_is_an_error():
     with raises("deadlock", "peers 0, 1, 2, 3 at", "session"):
         gossamer.simulate(average, faults={"loss": 0.5, "repair": False})

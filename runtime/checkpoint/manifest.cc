@@ -51,14 +51,13 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
       std::ranges::none_of(names, is_marker))
     listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
   // The processes of a peer that saves independently each commit their own file. All of them are needed.
-  std::map<std::tuple<std::string, std::uint64_t, PeerId>, std::vector<CheckpointFile>> parts;
+  std::map<std::tuple<std::string, std::uint64_t, PeerId>, Manifest> parts;
   const auto add = [&](Manifest manifest) {
     if (manifest.independent_since && manifest.files.size() < manifest.local_world_size) {
-      std::vector<CheckpointFile>& files =
-          parts[{manifest.run, manifest.attempt, manifest.files.front().peer}];
-      files.push_back(manifest.files.front());
-      if (files.size() < manifest.local_world_size) return;
-      manifest.files = files;
+      Manifest& part = parts[{manifest.run, manifest.attempt, manifest.files.front().peer}];
+      manifest.files.insert(manifest.files.begin(), part.files.begin(), part.files.end());
+      part = manifest;
+      if (manifest.files.size() < manifest.local_world_size) return;
     }
     listing.manifests.push_back(std::move(manifest));
   };
@@ -72,11 +71,25 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
     else
       listing.errors.push_back(text ? fmt::format("{} is damaged", path) : text.error().message);
   }
+  for (auto& [key, part] : parts)
+    if (part.files.size() < part.local_world_size) listing.partial.push_back(std::move(part));
 }
 
 bool is_listed(const CheckpointListing& listing, std::uint64_t step, const std::string& name) {
   return std::ranges::any_of(listing.manifests, [&](const Manifest& manifest) {
     return manifest.step == step && std::ranges::count(manifest.files, name, &CheckpointFile::name) > 0;
+  });
+}
+
+bool is_manifest_of(PeerId peer, const std::string& name) {
+  return name.starts_with(fmt::format("manifest-{}.", peer));
+}
+
+// Whether `name` is a manifest of a peer that has a complete checkpoint at `step`.
+bool has_committed(const CheckpointListing& listing, std::uint64_t step, const std::string& name) {
+  const auto matches = [&](const CheckpointFile& file) { return is_manifest_of(file.peer, name); };
+  return std::ranges::any_of(listing.manifests, [&](const Manifest& manifest) {
+    return manifest.step == step && std::ranges::any_of(manifest.files, matches);
   });
 }
 
@@ -239,8 +252,12 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
         (*old > step && !committed.contains(*old)))
       continue;
     // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
-    remove_files_if(root, *old,
-                    [](const std::string& name) { return is_manifest(name) || name == "early-end"; });
+    // Files that stay keep their manifests: the other processes of their peer may be about to commit.
+    remove_files_if(root, *old, [&](const std::string& name) {
+      if (name == kManifestName || name == "early-end") return true;
+      const bool is_own = !owner || is_manifest_of(*owner, name);
+      return is_manifest(name) && ((*old < step && is_own) || has_committed(listing, *old, name));
+    });
     remove_files_if(root, *old, [&](const std::string& name) {
       return (is_state_file(name) || is_marker(name)) &&
              ((*old < step && name.starts_with(own_prefix)) || is_listed(listing, *old, name));

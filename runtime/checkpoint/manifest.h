@@ -68,6 +68,7 @@ std::string incomplete_marker(PeerId peer);
 
 struct CheckpointListing {
   std::vector<Manifest> manifests;  // newest first; see order.h
+  std::vector<Manifest> partial;    // independent checkpoints that lack the file of some local rank
   std::vector<std::string> errors;  // describes the checkpoints that cannot be read
   bool empty() const { return manifests.empty() && errors.empty(); }
 };

@@ -154,6 +154,36 @@ TEST_F(CheckpointFiles, GroupIndependentCheckpointsByIncident) {
   EXPECT_THAT(steps(), ElementsAre(30));
 }
 
+TEST_F(CheckpointFiles, PruningLetsAnotherNodeCompleteItsCheckpoint) {
+  constexpr std::uint32_t kProcesses = 3;
+  for (const PeerId slow : {0, 1, 10})
+    for (std::uint32_t early = 1; early < kProcesses; ++early) {
+      const std::string root = dir_ / (std::to_string(slow) + "-" + std::to_string(early));
+      const auto save = [&](std::uint64_t step, PeerId peer, std::uint32_t begin, std::uint32_t end) {
+        for (std::uint32_t local_rank = begin; local_rank < end; ++local_rank) {
+          StateFileWriter file(root, step, peer, local_rank);
+          EXPECT_TRUE(file.write(state_, {}, nullptr));
+          EXPECT_TRUE(write_manifest(root, {.step = step,
+                                            .local_world_size = kProcesses,
+                                            .files = {file.finish().value()},
+                                            .independent_since = 3}));
+        }
+      };
+      save(5, slow, 0, early);
+      save(6, 1, 0, kProcesses);
+      prune_checkpoints(root, 1, 6, 1);
+      EXPECT_THAT(list_checkpoints(root).errors, testing::IsEmpty()) << root;
+      if (slow == 1) {  // its own leftovers
+        EXPECT_FALSE(std::filesystem::exists(checkpoint_path(root, 5)));
+        continue;
+      }
+      EXPECT_THAT(list_checkpoints(root).partial, testing::SizeIs(1)) << root;
+      save(5, slow, early, kProcesses);
+      EXPECT_THAT(list_checkpoints(root).manifests, testing::SizeIs(2)) << root;
+      EXPECT_THAT(list_checkpoints(root).partial, testing::IsEmpty()) << root;
+    }
+}
+
 TEST_F(CheckpointFiles, KeepCheckpointsThatAreAheadOfElasticRun) {
   for (const std::uint64_t step : {100, 200, 11, 12, 13}) write(step, 0, step - 1);
   prune_checkpoints(root_, 2, 13, 0);

@@ -93,7 +93,13 @@ class ResumeSearch {
       : session_(session), group_(group), root_(root), run_(run), log_(log) {}
 
   Result<std::optional<ResumePoint>> find() {
-    GOSSAMER_TRY_ASSIGN(const std::vector<Manifest> manifests, gather_manifests());
+    const CheckpointListing local = list_checkpoints(root_);
+    GOSSAMER_TRY_ASSIGN(const std::uint64_t partial_step, gather_partial_step(local));
+    GOSSAMER_TRY_ASSIGN(const std::vector<Manifest> manifests, gather_manifests(local));
+    const auto is_older = [&](const Manifest& manifest) { return manifest.step < partial_step; };
+    if (partial_step > 0 && std::ranges::all_of(manifests, is_older) && logs())
+      log_.warn("ignoring the checkpoint at step {} in {}: only some processes of a node have saved it",
+                partial_step, root_);
     if (manifests.empty() && errors_.empty()) return std::nullopt;
     const std::vector<CheckpointGroup> groups = order_checkpoints(manifests);
     if (!groups.empty()) GOSSAMER_TRY(check_compatible(groups.front().front()));
@@ -207,9 +213,21 @@ class ResumeSearch {
     return {};
   }
 
+  // Returns the last step of which some host has a partial checkpoint, or 0.
+  Result<std::uint64_t> gather_partial_step(const CheckpointListing& local) {
+    std::uint64_t step = 0;
+    for (const Manifest& manifest : local.partial)
+      if (manifest.run == run_.run) step = std::max(step, manifest.step);
+    Writer message;
+    message.put(step);
+    GOSSAMER_TRY_ASSIGN(const auto all, session_.group().all_gather(message.string()));
+    for (const std::string& each : all)
+      if (!each.empty()) step = std::max(step, Reader(each).get<std::uint64_t>());
+    return step;
+  }
+
   // Merges the manifests of all hosts. Rank 0 sends first, and the others send only those that it lacks.
-  Result<std::vector<Manifest>> gather_manifests() {
-    const CheckpointListing local = list_checkpoints(root_);
+  Result<std::vector<Manifest>> gather_manifests(const CheckpointListing& local) {
     GOSSAMER_TRY(all_succeeded(local.errors.empty() ? "" : local.errors.front()));
     std::vector<Manifest> known;
     for (const bool my_turn : {session_.group().rank() == 0, session_.group().rank() != 0}) {

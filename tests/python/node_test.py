@@ -569,3 +569,30 @@ def test_node_saves_if_only_some_of_its_exchanges_fail(algorithm, failing_rank, 
     on_nodes(run, True)
     (resumed,) = {steps[0] for steps in on_nodes(run, False)}
     assert abs(resumed - fatal_step) <= 2  # delayed gossip lets the nodes be that far apart
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_resume_warns_about_a_partial_checkpoint(algorithm, tmp_path, capfd):
+    def run(node):
+        optimizer, steps = adamw(model := mlp()), []
+        with (
+            pytest.raises((InterruptedError, gossamer.Error)),
+            gossamer.join(model, optimizer, algorithm, node_group=node, exact_steps=2, out=None) as gossip,
+        ):
+            gossip.resume(tmp_path)
+            for step in gossip.steps(1000):
+                steps.append(step)
+                if step >= 6 and rank() >= 2:
+                    raise InterruptedError
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+        return steps[0]
+
+    on_nodes(run)
+    lost = list(tmp_path.glob("*/manifest-*.local-1.json"))
+    for manifest in lost:
+        manifest.unlink()
+    assert set(on_nodes(run)) == {0}
+    last = max(int(manifest.parent.name) for manifest in lost)
+    assert capfd.readouterr().out.count(f"ignoring the checkpoint at step {last} ") == 1

@@ -377,6 +377,33 @@ def test_standard_ways_to_save_a_joined_model(tmp_path):
         assert_identical(torch.load(tmp_path / "state"), model.state_dict())
 
 
+def double_input(module, args):
+    return 2 * args[0]
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd", "all-reduce"])
+def test_pickled_model_has_only_the_hooks_of_the_script(algorithm, tmp_path):
+    def run():
+        model, path = mlp(norm=True), tmp_path / f"{rank()}.pt"
+        handle, optimizer = model.register_forward_pre_hook(double_input), sgd(model)
+
+        def saved_hooks(module):
+            torch.save(module, path)
+            with torch.serialization.safe_globals([double_input, *map(type, model.modules())]):
+                return list(torch.load(path, weights_only=True)._forward_pre_hooks.values())
+
+        with join(model, optimizer, algorithm) as gossip:
+            train(model, optimizer, 30)
+            assert saved_hooks(model) == [double_input]
+            with gossip.averaged_model():
+                assert saved_hooks(model) == saved_hooks(copy.deepcopy(model)) == [double_input]
+            handle.remove()
+            assert saved_hooks(model) == []
+        assert saved_hooks(model) == []
+
+    launch(run, 2)
+
+
 @pytest.mark.long
 def test_state_above_4_gib(tmp_path):
     """CHOCO-SGD's state exceeds 2 GiB, and the file exceeds 4 GiB."""

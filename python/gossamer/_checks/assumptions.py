@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
-from .._state.local_hook import LocalHook
+from .._state.local_hook import add_local_hook
 from .observer import StepCheck
 
 
@@ -169,14 +169,18 @@ class LocalModelCheck(StepCheck):
         for module in self._model.modules():
             trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
             if trainable and not isinstance(module, torch.jit.ScriptModule):
-                self._hooks.enter_context(module.register_state_dict_pre_hook(LocalHook(self._saving)))
+                self._hooks.enter_context(add_local_hook(module.register_state_dict_pre_hook, self._saving))
         roots = [self._model]
         if isinstance(self._model, nn.ModuleList):
             roots = list(self._model)
         for module in roots:
             if not isinstance(module, torch.jit.ScriptModule):
-                hook = LocalHook(self._forward, on_copy=lambda: self._read("the script is saving or copying"))
-                self._hooks.enter_context(module.register_forward_pre_hook(hook))
+                hook = add_local_hook(
+                    module.register_forward_pre_hook,
+                    self._forward,
+                    on_copy=lambda: self._read("the script is saving or copying"),
+                )
+                self._hooks.enter_context(hook)
 
     def _saving(self, *_: object) -> None:
         self._copies_every_step |= self._last_reads.get("state_dict() returns") == self._steps - 1

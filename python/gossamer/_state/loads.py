@@ -11,7 +11,7 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import checksum
 from .._runtime.errors import ConfigError
 from .backup import Backup
-from .local_hook import LocalHook
+from .local_hook import add_local_hook
 
 
 class WeightLoadTracker:
@@ -46,8 +46,8 @@ class WeightLoadTracker:
         if not trainable or isinstance(module, torch.jit.ScriptModule):  # TorchScript has no such hooks
             return
         cleanup = self._comm.peer.cleanup
-        cleanup.enter_context(module.register_load_state_dict_post_hook(LocalHook(self._after_load)))
-        cleanup.enter_context(module.register_load_state_dict_pre_hook(LocalHook(self._before_load)))
+        cleanup.enter_context(add_local_hook(module.register_load_state_dict_post_hook, self._after_load))
+        cleanup.enter_context(add_local_hook(module.register_load_state_dict_pre_hook, self._before_load))
 
     def _before_load(self, *_: object) -> None:
         if self._comm.mixes_models and not self._loads and self._before_loads is None:

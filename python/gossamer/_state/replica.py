@@ -26,7 +26,7 @@ from .._optim.copies import Mode, WeightCopies, swap_modes
 from .._runtime.classes import is_instance
 from .averaging import TensorCombiner, is_copied, is_mask, singular_vectors
 from .backup import Backup
-from .local_hook import LocalHook
+from .local_hook import add_local_hook
 
 _PEFT_LAYER = "peft.tuners.tuners_utils.BaseTunerLayer"
 
@@ -417,7 +417,7 @@ class _StateDictViews:
         self._views: list[weakref.ref[Tensor]] = []
         # TorchScript modules do not support the public form of this hook.
         self._hooks = [
-            module._register_state_dict_hook(LocalHook(self._record)) for module in model.modules()
+            add_local_hook(module._register_state_dict_hook, self._record) for module in model.modules()
         ]
 
     def _record(self, module: nn.Module, state: dict[str, Any], prefix: str, _: object) -> None:

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from .._comm.communicator import Communicator
 from .._comm.header import BufferPacking
 from .._runtime.errors import Error
-from .._state.local_hook import LocalHook
+from .._state.local_hook import add_local_hook
 
 
 def broadcast_buffers(comm: Communicator, packing: BufferPacking, remedy: str) -> None:
@@ -173,10 +173,10 @@ class BufferSync:
         if self._pauses or not (self._needs_hooks and self._comm.peer.active):
             return
         for module in _entry_points(self._model):
-            self._hooks.enter_context(module.register_forward_pre_hook(LocalHook(self._forward_hook)))
+            self._hooks.enter_context(add_local_hook(module.register_forward_pre_hook, self._forward_hook))
             # Loaded values need no broadcast, and a single rank may load others to evaluate them.
-            hook = LocalHook(lambda *_: self.apply_received())
-            self._hooks.enter_context(module.register_load_state_dict_pre_hook(hook))
+            hook = add_local_hook(module.register_load_state_dict_pre_hook, lambda *_: self.apply_received())
+            self._hooks.enter_context(hook)
 
     def _forward_hook(self, module: nn.Module, _: object) -> None:
         if torch.compiler.is_compiling():

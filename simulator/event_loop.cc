@@ -234,9 +234,12 @@ void Simulation::run_watchdog() {
   observer_.watchdog_ran();
   const Time now = queue_.now();
   if (made_progress()) moved_ = now;
-  // Peers without a quorum wait for that long, and then report the cause themselves.
-  const Duration rejoin = run_.membership.mode == MembershipMode::fixed ? Duration() : run_.timeouts.rejoin;
-  if (now - moved_ - progress_bound() > rejoin) {
+  // After a failure, peers may wait for these timeouts, and then report the cause themselves.
+  const bool lacks_peer = std::ranges::any_of(peers_, [this](const auto& peer) {
+    return peer->outcome.crashed || (!peer->finished && bus_->begun() && !bus_->alive(peer->id));
+  });
+  const Duration timeouts = lacks_peer ? run_.timeouts.heartbeat + run_.timeouts.rejoin : Duration();
+  if (now - moved_ - progress_bound() > timeouts) {
     if (!error_)
       error_ = Error{
           Errc::timed_out,

@@ -39,8 +39,8 @@ struct SimulationSetup {
   std::uint64_t seed = 1;  // for the network and faults; training uses run.seeds
   std::string out;         // output directory, as for `gossamer run`; empty for none
   bool verify_replicas = false;
-  // Time without progress after which the run counts as deadlocked; 0 means two minutes. An elastic run
-  // adds `timeouts.rejoin`.
+  // Time without progress after which the run counts as deadlocked; 0 means two minutes. While a peer is
+  // missing, the heartbeat and rejoin timeouts are added.
   Duration progress_bound{};
   std::size_t curve_points = 20;  // number of samples of the training curve
   bool evaluate_curve = true;     // if false, the curve has only times and bytes

@@ -275,22 +275,27 @@ def test_keyboard_interrupt(spins, capsys):
     assert not spins or f"peer 1 was at {__file__}" in str(caught.value.__cause__)
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
-def test_lost_quorum_is_not_a_deadlock(algorithm):
-    def run():
-        session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
-        for _ in session.steps(1000):
-            session.exchange(model, 0.1)
-        session.finish(model)
+def long_loop():
+    session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
+    for _ in session.steps(1000):
+        session.exchange(model, 0.1)
+    session.finish(model)
 
-    with pytest.raises(gossamer.Error, match="cannot rejoin") as caught:
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+@pytest.mark.parametrize(("mode", "cause"), [("elastic", "cannot rejoin"), ("fixed", "peer 0")])
+def test_waiting_for_failed_peers_is_not_a_deadlock(algorithm, mode, cause):
+    with pytest.raises(gossamer.Error, match=cause) as caught:
         gossamer.simulate(
-            run,
+            long_loop,
             algorithm=algorithm,
             exact_steps=2,
-            membership={"mode": "elastic"},
+            membership={"mode": mode},
+            timeouts={"heartbeat": "200 s"},
             network={"compute": "1 s"},
-            faults={"crashes": [{"peer": peer, "at": "10 s"} for peer in (0, 1, 2)]},
+            faults={
+                "crashes": [{"peer": peer, "at": "10 s", "noticed_after": "200 s"} for peer in (0, 1, 2)]
+            },
         )
     assert "deadlock" not in str(caught.value)
 
@@ -298,6 +303,8 @@ def test_lost_quorum_is_not_a_deadlock(algorithm):
 def test_deadlock_is_an_error():
     with raises("deadlock", "peers 0, 1, 2, 3 at", "session"):
         gossamer.simulate(average, faults={"loss": 0.5, "repair": False})
+    with raises("deadlock", "repair: true"):
+        gossamer.simulate(long_loop, membership={"mode": "elastic"}, faults={"loss": 0.5, "repair": False})
 
     def run():
         model = numpy.zeros(3, numpy.float32)

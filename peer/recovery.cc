@@ -207,6 +207,7 @@ void Recovery::set_step(std::uint64_t step) { peer_.set_step(step); }
 Result<> Recovery::save(Writer& to) {
   GOSSAMER_TRY(peer_.check_state());
   checkpoints_.save_identity(to);
+  to.put(peer_.reporter->counted_from());
   peer_.progress.save(to);
   GOSSAMER_TRY_ASSIGN(const StateDict state, peer_.state->save(false));
   const Result<> status = serialize_state(state, peer_.device_stream(), to);
@@ -216,6 +217,7 @@ Result<> Recovery::save(Writer& to) {
 
 Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   GOSSAMER_TRY(checkpoints_.load_identity(from));
+  peer_.reporter->set_counted_from(from.get<std::uint64_t>());
   GOSSAMER_TRY(peer_.progress.load(from));
   peer_.received_state = ReceivedState{from.bytes(from.left()), buffer};
   return defers_state_ ? Result<>() : load_received_state();

@@ -118,7 +118,7 @@ void Reporter::started(std::uint64_t step, std::uint64_t taken) {
   started_ = clock_.now();
   steps_ = interval_step_ = sent_step_ = step;
   taken_ = interval_taken_ = taken;
-  counted_from_ = session_->joining() || detached_at_ ? 0 : step;
+  if (!session_->joining() && !detached_at_) counted_from_ = step;
   detached_at_.reset();
   const bool is_new_process = !std::exchange(has_started_, true);
   if (!session_->joining()) return;

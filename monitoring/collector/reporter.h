@@ -83,6 +83,9 @@ class Reporter final : public SessionObserver {
   // Starts the clock at the given step of the job, of which this peer has `taken` some or more. Call after
   // ExchangeSession::start().
   void started(std::uint64_t step, std::uint64_t taken);
+  // The step from which the run's time and traffic count. A joining peer learns it from a member.
+  std::uint64_t counted_from() const { return counted_from_; }
+  void set_counted_from(std::uint64_t step) { counted_from_ = step; }
   // Training time in seconds, including the time before a checkpoint, but not that of evaluations.
   double elapsed() const {
     return before_.seconds + seconds((evaluation_ ? evaluation_->since : clock_.now()) - started_);

@@ -1,12 +1,13 @@
 """The time and traffic in the records of an elastic run, while peers and the aggregator fail and return."""
 
+import functools
 import json
 import math
 import random
 
 import numpy
 import pytest
-from training import long
+from training import long, loss_of, mlp, sgd
 
 import gossamer
 
@@ -105,3 +106,31 @@ def test_summary_covers_a_run_that_outlives_all_processes(algorithm, tmp_path):
     last_record = json.loads((tmp_path / "peer-0.jsonl").read_text().splitlines()[-1])
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["wall_s"] == pytest.approx(last_record["seconds"], abs=2 * INTERVAL * STEP_SECONDS)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_replaced_peers_count_from_the_resumed_step(algorithm, tmp_path):
+    def run(total):
+        optimizer = sgd(model := mlp())
+        with gossamer.join(model, optimizer) as gossip:
+            gossip.resume(tmp_path / "checkpoints")
+            for step in gossip.steps(total):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+
+    crashes = [{"peer": peer, "at": f"{5 + 12 * peer} s", "restart_after": "2 s"} for peer in range(4)]
+    for total, faults in (30, {}), (90, {"crashes": crashes}):
+        gossamer.simulate(
+            functools.partial(run, total),
+            4,
+            algorithm=algorithm,
+            exact_steps=2,
+            membership={"mode": "elastic"},
+            network={"compute": "1 s"},
+            faults=faults,
+            out=tmp_path / str(total),
+        )
+    summary = json.loads((tmp_path / "90" / "summary.json").read_text())
+    steps = numpy.mean([peer["steps"] for peer in summary["peers"]]) - 30
+    assert summary["all_reduce_bytes_per_peer"] == pytest.approx(1.5 * 4 * summary["parameters"] * steps)

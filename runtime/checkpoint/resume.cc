@@ -517,9 +517,14 @@ class ResumeSearch {
         for (std::size_t i = 0; i < replicas.size(); ++i)
           if (!replicas[i].reader && is_set(by_peer[peer], i)) replicas[i].reader = peer;
     }
-    for (const SavedReplica& replica : replicas)
-      if (!replica.reader) add_error(replica.error);
-    std::set<PeerId> seen;  // a peer may have saved twice in quick succession
+    std::string first_error;
+    for (const SavedReplica& replica : replicas) {
+      if (replica.reader) continue;
+      add_error(replica.error);
+      if (first_error.empty()) first_error = replica.error;
+    }
+    GOSSAMER_TRY(all_succeeded(first_error));  // the process that logs does not open the others' files
+    std::set<PeerId> seen;                     // a peer may have saved twice in quick succession
     std::erase_if(replicas, [&](const SavedReplica& replica) {
       return !replica.reader || !seen.insert(replica.entry.peer).second;
     });

@@ -52,7 +52,7 @@ void Checkpointer::detach() {
 Result<> Checkpointer::create_run_id() {
   GOSSAMER_TRY_ASSIGN(const std::string id, peer_.options.local_group.from_leader(fmt::format(
                                                 "{:016x}", peer_.session->group().rendezvous_id())));
-  run_ = id;
+  run_ = job_ = id;
   return {};
 }
 
@@ -376,7 +376,8 @@ Manifest Checkpointer::describe_run() const {
           .sharded = peer_.options.local_group.sharded,
           .elastic = peer_.elastic(),
           .settings = fmt::format("{:x}", hash_of(settings)),
-          .data = peer_.options.data_fingerprint};
+          .data = peer_.options.data_fingerprint,
+          .job = job_};
 }
 
 // A majority of the former members would not be enough: a run can shrink to any size, one member at a time,

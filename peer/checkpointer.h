@@ -165,6 +165,7 @@ class Checkpointer {
   std::uint64_t sequence_ = 0;
   std::uint64_t attempt_ = 0;         // see Manifest::attempt
   std::string run_;                   // see Manifest::run
+  std::string job_;                   // see Manifest::job
   std::string recorded_dir_;          // where record_run_id() has written it
   std::set<PeerId> started_with_;     // the ranks at the rendezvous
   bool saves_between_steps_ = false;  // the loop uses automatic checkpoints

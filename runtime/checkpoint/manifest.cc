@@ -51,10 +51,10 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
       std::ranges::none_of(names, is_marker))
     listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
   // The processes of a peer that saves independently each commit their own file. All of them are needed.
-  std::map<std::tuple<std::string, std::uint64_t, PeerId>, Manifest> parts;
+  std::map<std::tuple<std::string, std::string, std::uint64_t, PeerId>, Manifest> parts;
   const auto add = [&](Manifest manifest) {
     if (manifest.independent_since && manifest.files.size() < manifest.local_world_size) {
-      Manifest& part = parts[{manifest.run, manifest.attempt, manifest.files.front().peer}];
+      Manifest& part = parts[{manifest.run, manifest.job, manifest.attempt, manifest.files.front().peer}];
       manifest.files.insert(manifest.files.begin(), part.files.begin(), part.files.end());
       part = manifest;
       if (manifest.files.size() < manifest.local_world_size) return;
@@ -120,6 +120,7 @@ std::string to_json(const Manifest& manifest) {
                      {"bytes", file.size},
                      {"xxh3", fmt::format("{:016x}", file.hash)}});
   nlohmann::json object = {{"run", manifest.run},
+                           {"job", manifest.job},
                            {"step", manifest.step},
                            {"sequence", manifest.sequence},
                            {"epoch", manifest.epoch},
@@ -143,6 +144,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   Manifest manifest;
   ObjectReader reader(object);
   reader("run", manifest.run);
+  reader("job", manifest.job);
   if (const auto* const replaced = reader.array("replaces"))
     for (const nlohmann::json& run : *replaced)
       if (run.is_string()) manifest.replaces.insert(run.get<std::string>());

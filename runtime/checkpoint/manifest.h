@@ -53,6 +53,8 @@ struct Manifest {
   std::optional<std::uint64_t> independent_since;
   // In an elastic run of an asynchronous algorithm: the members that were still training.
   std::set<PeerId> training = {};
+  // Differs between the jobs of a run. The files of a node form a checkpoint only if one job has saved them.
+  std::string job = {};
 
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
   friend bool operator==(const Manifest&, const Manifest&) = default;

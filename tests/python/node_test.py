@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import itertools
+import json
 import math
 import os
 import subprocess
@@ -571,28 +572,57 @@ def test_node_saves_if_only_some_of_its_exchanges_fail(algorithm, failing_rank, 
     assert abs(resumed - fatal_step) <= 2  # delayed gossip lets the nodes be that far apart
 
 
+def fail_at_step_6(node, algorithm, directory):
+    """Leaves an emergency checkpoint of each node, and returns the step at which the job began."""
+    optimizer, steps = adamw(model := mlp()), []
+    with (
+        pytest.raises((InterruptedError, gossamer.Error)),
+        gossamer.join(model, optimizer, algorithm, node_group=node, exact_steps=2, out=None) as gossip,
+    ):
+        gossip.resume(directory)
+        for step in gossip.steps(1000):
+            steps.append(step)
+            if step >= 6 and rank() >= 2:
+                raise InterruptedError
+            optimizer.zero_grad()
+            loss_of(model, step).backward()
+            optimizer.step()
+    return steps[0]
+
+
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
-def test_resume_warns_about_a_partial_checkpoint(algorithm, tmp_path, capfd):
-    def run(node):
-        optimizer, steps = adamw(model := mlp()), []
+def test_partial_checkpoints_are_reported_and_never_combined(algorithm, tmp_path, capfd):
+    on_nodes(fail_at_step_6, algorithm, tmp_path)
+    lost = {path: path.read_bytes() for path in tmp_path.glob("*/manifest-*.local-1.json")}
+    for path in lost:
+        path.unlink()
+    assert set(on_nodes(fail_at_step_6, algorithm, tmp_path)) == {0}
+    last = max(int(path.parent.name) for path in lost)
+    assert capfd.readouterr().out.count(f"ignoring the checkpoint at step {last} ") == 1
+
+    # Local rank 1 has now saved only in the first job, and local rank 0 only in the second.
+    for path in tmp_path.glob("*/manifest-*.local-1.json"):
+        path.unlink()
+    for path in tmp_path.glob("*/manifest-?.json"):
+        sibling = path.with_suffix(".local-1.json")
+        if sibling in lost and json.loads(path.read_text())["files"][0]["name"].endswith(".v2.safetensors"):
+            sibling.write_bytes(lost[sibling])
+    assert set(on_nodes(fail_at_step_6, algorithm, tmp_path)) == {0}
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_resume_names_the_damaged_file_of_any_process(algorithm, tmp_path, capfd):
+    on_nodes(fail_at_step_6, algorithm, tmp_path)
+    damaged = max(tmp_path.glob("*/peer-*.local-1.safetensors"), key=lambda path: int(path.parent.name))
+    damaged.write_bytes(damaged.read_bytes()[:100])
+
+    def resume(node):
+        optimizer = adamw(model := mlp())
         with (
-            pytest.raises((InterruptedError, gossamer.Error)),
+            contextlib.suppress(gossamer.Error),  # it may have been the only checkpoint
             gossamer.join(model, optimizer, algorithm, node_group=node, exact_steps=2, out=None) as gossip,
         ):
             gossip.resume(tmp_path)
-            for step in gossip.steps(1000):
-                steps.append(step)
-                if step >= 6 and rank() >= 2:
-                    raise InterruptedError
-                optimizer.zero_grad()
-                loss_of(model, step).backward()
-                optimizer.step()
-        return steps[0]
 
-    on_nodes(run)
-    lost = list(tmp_path.glob("*/manifest-*.local-1.json"))
-    for manifest in lost:
-        manifest.unlink()
-    assert set(on_nodes(run)) == {0}
-    last = max(int(manifest.parent.name) for manifest in lost)
-    assert capfd.readouterr().out.count(f"ignoring the checkpoint at step {last} ") == 1
+    on_nodes(resume)
+    assert damaged.name in capfd.readouterr().out

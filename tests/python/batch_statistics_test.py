@@ -12,7 +12,7 @@ import torch
 from node_test import needs_fsdp, on_nodes, replicate, shard, unwrapped
 from safetensors.torch import load_file
 from torch import nn
-from training import assert_close, flat, join, loss_of, mlp, raises, rank, sgd
+from training import assert_close, can_clip_sparse_gradients, flat, join, loss_of, mlp, raises, rank, sgd
 
 import gossamer
 
@@ -260,6 +260,12 @@ def test_process_that_follows_its_node_does_not_count(follower):
     assert norms == pytest.approx(nn.utils.clip_grad_norm_(reference.parameters(), 1).item(), rel=0.02)
 
 
+needs_sparse_norm = pytest.mark.skipif(
+    not can_clip_sparse_gradients(), reason="this PyTorch version has no norm of sparse tensors"
+)
+
+
+@needs_sparse_norm
 @pytest.mark.parametrize("rows", [4, 200])
 def test_sparse_gradients_equal_dense_ones(rows):
     def run(sparse):
@@ -657,6 +663,7 @@ def test_warns_once_about_local_rescaling(rescale, count, settings):
 
 
 @pytest.mark.parametrize("clipping", ["local", "gossip"])
+@needs_sparse_norm
 def test_rescaling_check_covers_sparse_gradients(clipping):
     def run():
         model = nn.Embedding(10, 4, sparse=True)

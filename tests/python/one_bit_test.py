@@ -8,7 +8,19 @@ import torch
 from devices import DEVICE
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
-from training import adamw, assert_close, assert_identical, flat, loss_of, mlp, raises, rank, sgd, train
+from training import (
+    adamw,
+    assert_close,
+    assert_identical,
+    can_clip_sparse_gradients,
+    flat,
+    loss_of,
+    mlp,
+    raises,
+    rank,
+    sgd,
+    train,
+)
 
 import gossamer
 
@@ -125,15 +137,6 @@ def test_set_topology_on_nodes_loses_no_correction():
 
     # The gradients do not depend on the weights, so every run that preserves the mean has the same result.
     assert_close(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
-
-
-def can_clip_sparse_gradients():
-    """Older releases of PyTorch cannot, with DDP either."""
-    try:
-        nn.utils.get_total_norm([torch.ones(1).to_sparse()])
-    except NotImplementedError:
-        return False
-    return True
 
 
 @pytest.mark.parametrize("peers, limit", [(4, 0.32), (8, 0.48), (12, 0.64)])

@@ -46,6 +46,15 @@ def join(*args, **kwargs):
     return gossamer.join(*args, **{"out": None, **defaults, **kwargs})
 
 
+def can_clip_sparse_gradients():
+    """Older releases of PyTorch cannot, with DDP either."""
+    try:
+        nn.utils.get_total_norm([torch.ones(1).to_sparse()])
+    except NotImplementedError:
+        return False
+    return True
+
+
 def mlp(seed=1, norm=False, device=DEVICE):
     torch.manual_seed(seed)
     layers = nn.Linear(6, 8), *([nn.BatchNorm1d(8)] if norm else []), nn.ReLU(), nn.Linear(8, 3)

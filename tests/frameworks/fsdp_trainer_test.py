@@ -239,5 +239,6 @@ def test_contradicting_groups_are_errors():
             create("out", {"node_group": False})
         with pytest.raises(gossamer.ConfigError, match="each 2 consecutive ranks"):
             create("out", {"node_group": gossamer.node_group(4)}, has_mesh=True)
+        torch.distributed.barrier()  # the others may still need rank 0's store to create their groups
 
     launch(run, 4)

@@ -14,6 +14,21 @@ import gossamer
 PEERS, STEPS, STEP_SECONDS, INTERVAL = 5, 160, 0.25, 4
 
 
+def simulate(run, algorithm, faults, out):
+    gossamer.simulate(
+        run,
+        PEERS,
+        algorithm=algorithm,
+        exact_steps=2,
+        membership={"mode": "elastic"},
+        timeouts={"heartbeat_interval": "300 ms", "heartbeat": "1 s"},
+        report={"interval_steps": INTERVAL},
+        network={"compute": f"{STEP_SECONDS} s"},
+        faults=faults,
+        out=out,
+    )
+
+
 def draw_faults(seed):
     """Hits a peer every few seconds, and mostly those that become the aggregator."""
     generator, at, peer = random.Random(seed), 6.0, None
@@ -49,18 +64,7 @@ def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
         session.finish(model)
 
     sent = [[] for _ in range(PEERS)]  # by peer, join and step
-    gossamer.simulate(
-        run,
-        PEERS,
-        algorithm=algorithm,
-        exact_steps=2,
-        membership={"mode": "elastic"},
-        timeouts={"heartbeat_interval": "300 ms", "heartbeat": "1 s"},
-        report={"interval_steps": INTERVAL},
-        network={"compute": f"{STEP_SECONDS} s"},
-        faults=draw_faults(seed),
-        out=tmp_path,
-    )
+    simulate(run, algorithm, draw_faults(seed), tmp_path)
 
     def column(peer, key):
         lines = (tmp_path / f"peer-{peer}.jsonl").read_text().splitlines()
@@ -91,18 +95,7 @@ def test_summary_covers_a_run_that_outlives_all_processes(algorithm, tmp_path):
         session.finish(model)
 
     crashes = [{"peer": peer, "at": f"{10 + 5 * peer} s", "restart_after": "2 s"} for peer in range(PEERS)]
-    gossamer.simulate(
-        run,
-        PEERS,
-        algorithm=algorithm,
-        exact_steps=2,
-        membership={"mode": "elastic"},
-        timeouts={"heartbeat_interval": "300 ms", "heartbeat": "1 s"},
-        report={"interval_steps": INTERVAL},
-        network={"compute": f"{STEP_SECONDS} s"},
-        faults={"crashes": crashes},
-        out=tmp_path,
-    )
+    simulate(run, algorithm, {"crashes": crashes}, tmp_path)
     last_record = json.loads((tmp_path / "peer-0.jsonl").read_text().splitlines()[-1])
     summary = json.loads((tmp_path / "summary.json").read_text())
     assert summary["wall_s"] == pytest.approx(last_record["seconds"], abs=2 * INTERVAL * STEP_SECONDS)

@@ -13,6 +13,7 @@
 #include "kernels/cuda/cuda.h"
 #include "kernels/vector.h"
 #include "peer/script.h"
+#include "tests/base/timeout_scale.h"
 #include "tests/cuda/fake_cuda.h"
 #include "transports/factory/transports.h"
 
@@ -151,7 +152,7 @@ std::vector<Outcome> run_job(Job job, const std::string& gpu_memory, const Body&
       static_cast<Outcome*>(::mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0));
   for (std::size_t rank = 0; rank < job.peers; ++rank) {
     if (::fork() != 0) continue;
-    ::alarm(job.floats > kFloats ? 900 : 120);
+    ::alarm(static_cast<unsigned>((job.floats > kFloats ? 900 : 120) * kTimeoutScale));
     ::setenv("GOSSAMER_LOG", "warn", 0);
     ScriptOptions options{
         .arguments = job.settings,

@@ -20,6 +20,7 @@
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
+#include "tests/base/timeout_scale.h"
 
 namespace gossamer {
 namespace {
@@ -184,7 +185,7 @@ class PeerInANode : public PeerTest, public ::testing::WithParamInterface<Storag
     std::array<pid_t, 4> processes;
     for (std::size_t rank = 0; rank < processes.size(); ++rank) {
       if ((processes[rank] = ::fork()) != 0) continue;
-      ::alarm(120);
+      ::alarm(static_cast<unsigned>(120 * kTimeoutScale));
       try {
         Program program({.settings = settings,
                          .output_dir = std::nullopt,

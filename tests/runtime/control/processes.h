@@ -10,6 +10,7 @@
 #include <cstdio>
 #include <sstream>
 
+#include "tests/base/timeout_scale.h"
 #include "tests/runtime/control/fixture.h"
 
 namespace gossamer {
@@ -146,7 +147,7 @@ class Processes {
     ::signal(SIGTERM, [](int) { end = 1; });
     ::signal(SIGUSR1, [](int) { state_requested = 1; });
     ::signal(SIGPIPE, SIG_IGN);
-    ::alarm(60);  // terminates the process if it is orphaned
+    ::alarm(static_cast<unsigned>(60 * kTimeoutScale));  // terminates the process if it is orphaned
     const auto emit = [&](const std::string& text) {
       const std::string whole = text + "\n";
       return ::write(report, whole.data(), whole.size()) == static_cast<ssize_t>(whole.size());

@@ -21,6 +21,7 @@
 #include "runtime/node/nccl.h"
 #include "runtime/node/node_group.h"
 #include "runtime/session/session.h"
+#include "tests/base/timeout_scale.h"
 #include "tests/cuda/fake_cuda.h"
 #include "tests/runtime/session/sessions.h"
 
@@ -44,7 +45,7 @@ std::vector<ProcessOutput> run_processes(std::size_t count, const Body& body, un
     processes.push_back(::fork());
     if (processes.back() == 0) {
       ::prctl(PR_SET_PDEATHSIG, SIGKILL);
-      ::alarm(seconds_max);
+      ::alarm(static_cast<unsigned>(seconds_max * kTimeoutScale));
       const std::string text = body(process);
       ::_exit(::write(ends[1], text.data(), text.size()) == static_cast<ssize_t>(text.size()) ? 0 : 1);
     }

@@ -13,6 +13,7 @@
 #include "kernels/cuda/cuda.h"
 #include "kernels/vector.h"
 #include "runtime/node/node_group.h"
+#include "tests/base/timeout_scale.h"
 #include "tests/runtime/session/sessions.h"
 
 namespace gossamer::gpu_test {
@@ -72,7 +73,7 @@ TEST(OnAGpu, TimesOneGibExchange) {
 
 // One process of a node that has a single GPU. Returns an exit code.
 int average_over_nccl(const std::string& name, std::size_t rank, std::size_t size) {
-  ::alarm(60);
+  ::alarm(static_cast<unsigned>(60 * kTimeoutScale));
   // NCCL rejects two ranks on one GPU, so each rank pretends to be on a different host.
   ::setenv("NCCL_HOSTID", std::to_string(rank).c_str(), 1);
   const auto run = [&]() -> Result<int> {

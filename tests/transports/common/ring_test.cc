@@ -12,6 +12,7 @@
 #include <thread>
 #include <vector>
 
+#include "tests/base/timeout_scale.h"
 #include "tests/transports/fabric_harness.h"
 
 namespace gossamer::testing::ring_test {
@@ -241,7 +242,7 @@ TEST_F(Ring, KilledWriterLeavesCompleteMessages) {
     ASSERT_TRUE(memory);
     const pid_t child = ::fork();
     if (child == 0) {
-      ::alarm(60);
+      ::alarm(static_cast<unsigned>(60 * kTimeoutScale));
       ring::Writer writer(memory->bytes(), {});
       for (std::uint64_t number = 0;;)
         if (write(writer, number) == Errc::ok) ++number;
@@ -271,7 +272,7 @@ TEST_F(Ring, KilledWriterLeavesCompleteMessages) {
 TEST_F(Ring, FillsUpAfterReaderIsKilled) {
   const pid_t child = ::fork();
   if (child == 0) {
-    ::alarm(60);
+    ::alarm(static_cast<unsigned>(60 * kTimeoutScale));
     for (std::uint64_t number = 0;;) {
       if (read(*reader_, number) == Errc::ok) ++number;
       (void)reader_->publish_read_count(false);

@@ -15,6 +15,7 @@
 #include <optional>
 #include <thread>
 
+#include "tests/base/timeout_scale.h"
 #include "tests/transports/pipe_messages.h"
 
 namespace gossamer::testing::shared_memory_test {
@@ -57,7 +58,7 @@ class Owner {
     EXPECT_EQ(::pipe2(ends, O_CLOEXEC), 0);
     pid_ = ::fork();
     if (pid_ == 0) {
-      ::alarm(60);
+      ::alarm(static_cast<unsigned>(60 * kTimeoutScale));
       auto memory = SharedMemory::create(kSize);
       if (!memory) ::_exit(1);
       memory->bytes()[kSize - 1] = std::byte{42};

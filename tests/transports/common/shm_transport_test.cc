@@ -11,6 +11,7 @@
 #include <vector>
 
 #include "base/serial.h"
+#include "tests/base/timeout_scale.h"
 #include "tests/transports/fabric_harness.h"
 #include "tests/transports/pipe_messages.h"
 #include "transports/common/shm_registry.h"
@@ -153,7 +154,7 @@ TEST(ShmTransport, DrainsRingOfDeadPeer) {
     const std::string parent_address = wire::pack(me.address());
     const pid_t child = ::fork();
     if (child == 0) {
-      ::alarm(60);
+      ::alarm(static_cast<unsigned>(60 * kTimeoutScale));
       Peer other(2);
       const auto link = other.transport->connect(*wire::unpack(parent_address));
       if (!link) ::_exit(1);

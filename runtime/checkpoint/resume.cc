@@ -102,22 +102,19 @@ class ResumeSearch {
                 partial_step, root_);
     if (manifests.empty() && errors_.empty()) return std::nullopt;
     const std::vector<CheckpointGroup> groups = order_checkpoints(manifests);
-    if (!groups.empty()) GOSSAMER_TRY(check_compatible(groups.front().front()));
-    for (const CheckpointGroup& group : groups) {
-      const Manifest& manifest = group.front();  // only independent checkpoints form groups of several
-      if (run_.elastic || manifest.independent_since || !same_config(manifest)) break;
-      GOSSAMER_TRY_ASSIGN(auto point, read_exact(manifest));
+    // If nothing of the newest checkpoint is readable, the search continues as if it did not exist.
+    for (std::span rest(groups); !rest.empty(); rest = rest.subspan(1)) {
+      GOSSAMER_TRY(check_compatible(rest.front().front()));
+      GOSSAMER_TRY_ASSIGN(auto point, read_first_exact(rest));
       if (point) return point;
-    }
-    GOSSAMER_TRY_ASSIGN(auto latest, read_asynchronous(groups));
-    if (latest) return latest;
-    for (const CheckpointGroup& group : groups) {
-      GOSSAMER_TRY(check_compatible(group.front()));
-      GOSSAMER_TRY_ASSIGN(auto point, read_averaged(group));
-      if (!point) continue;
+      GOSSAMER_TRY_ASSIGN(point, read_asynchronous(rest));
+      if (!point) {
+        GOSSAMER_TRY_ASSIGN(point, read_averaged(rest.front()));
+        if (!point) continue;
+        warn_if_ahead(groups, point->manifest);
+        warn_about_samples(groups, rest.front(), point->manifest);
+      }
       point->newest_sequence = groups.front().front().sequence;
-      warn_if_ahead(groups, point->manifest);
-      warn_about_samples(groups, group, point->manifest);
       return point;
     }
     return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
@@ -249,6 +246,17 @@ class ResumeSearch {
     return known;
   }
 
+  // Returns the first intact one of `groups`, unless one that can only be averaged precedes it.
+  Result<std::optional<ResumePoint>> read_first_exact(std::span<const CheckpointGroup> groups) {
+    for (const CheckpointGroup& group : groups) {
+      const Manifest& manifest = group.front();  // only independent checkpoints form groups of several
+      if (run_.elastic || manifest.independent_since || !same_config(manifest)) break;
+      GOSSAMER_TRY_ASSIGN(auto point, read_exact(manifest));
+      if (point) return point;
+    }
+    return std::nullopt;
+  }
+
   Result<std::optional<ResumePoint>> read_exact(const Manifest& manifest) {
     const CheckpointFile* const entry = manifest.find(session_.group().rank(), group_.rank);
     const auto file =
@@ -278,7 +286,7 @@ class ResumeSearch {
     return with_average(std::move(point), std::move(replicas), single_file);
   }
 
-  // Returns no value if the peers have a common step, or if the run has finished.
+  // Returns no value if the peers have a common step, the run has finished, or the first group is unreadable.
   Result<std::optional<ResumePoint>> read_asynchronous(std::span<const CheckpointGroup> groups) {
     const std::vector<Manifest> manifests = last_positions(groups);
     if (manifests.empty() || only_model()) return std::nullopt;
@@ -296,7 +304,12 @@ class ResumeSearch {
     });
     if (!complete && origin != groups.end()) return read_origin({origin, groups.end()}, groups[0][0]);
     GOSSAMER_TRY_ASSIGN(std::vector<SavedReplica> replicas, locate_replicas(manifests));
-    if (replicas.empty()) return std::nullopt;
+    const auto is_newest = [&](const SavedReplica& replica) {
+      return std::ranges::any_of(groups.front(), [&](const Manifest& manifest) {
+        return manifest.sequence == replica.sequence && manifest.step == replica.step;
+      });
+    };
+    if (std::ranges::none_of(replicas, is_newest)) return std::nullopt;
     GOSSAMER_TRY(read_positions(replicas));
     std::ranges::stable_sort(replicas, {}, &SavedReplica::job_step);
 
@@ -318,7 +331,6 @@ class ResumeSearch {
     });
     ResumePoint point{.manifest = newest,
                       .same_config = same_config(newest),
-                      .newest_sequence = groups[0][0].sequence,
                       .step = !own_steps              ? (shared ? last : first)
                               : own != replicas.end() ? own->job_step()
                                                       : 0,
@@ -379,7 +391,6 @@ class ResumeSearch {
     if (!point) {
       GOSSAMER_TRY_ASSIGN(point, read_averaged(groups.front()));
     }
-    if (point) point->newest_sequence = skipped.sequence;
     return point;
   }
 

@@ -1,6 +1,7 @@
 """Saving, resuming, loading weights and rejoining."""
 
 import collections
+import contextlib
 import copy
 import json
 import math
@@ -36,7 +37,7 @@ from training import (
     train,
 )
 
-from gossamer import GossipDataParallel, launch
+from gossamer import Error, GossipDataParallel, launch
 
 
 def resume_and_train(directory, until, dtype=torch.float32, **settings):
@@ -128,6 +129,35 @@ def test_corrupt_checkpoint_and_different_run(tmp_path, capsys):
     assert [step for step, *_ in launch(resume_and_train, 3, tmp_path, 0, algorithm="d-psgd")] == [4] * 3
     with raises("different model", "'0.weight' is [8, 6] in the checkpoint and [9, 6] in the model"):
         join(nn.Sequential(nn.Linear(6, 9))).resume(tmp_path)
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, tmp_path):
+    def run(fails):
+        optimizer = adamw(model := mlp())
+        with (
+            contextlib.suppress(InterruptedError, Error),
+            join(model, optimizer, algorithm, exact_steps=2) as gossip,
+        ):
+            gossip.resume(tmp_path)
+            first = gossip.step, model[0].weight.detach().clone()
+            if fails:
+                train(model, optimizer, 6)
+                gossip.save(tmp_path)
+                for step in gossip.steps(1000):
+                    if step >= 12 and rank() == 1:
+                        raise InterruptedError
+                    train(model, optimizer, 1, step)
+        return first
+
+    launch(run, 3, True)
+    emergency = [path for path in tmp_path.glob("*/peer-*.safetensors") if path.parent.name != "6"]
+    assert emergency
+    for path in emergency:
+        path.write_bytes(path.read_bytes()[:100])
+    saved = [safetensors.torch.load_file(tmp_path / f"6/peer-{i}.safetensors")["0.weight"] for i in range(3)]
+    assert not all(torch.equal(weight, saved[0]) for weight in saved)
+    assert_identical(launch(run, 3, False), [(6, weight) for weight in saved])
 
 
 def test_resume_with_another_topology_reaches_consensus(tmp_path):

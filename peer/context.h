@@ -27,7 +27,8 @@ enum class PeerStage : std::uint8_t {
 // A member's serialized TrainingState.
 struct ReceivedState {
   std::span<const std::byte> bytes;
-  SpillBuffer buffer;  // contains `bytes`
+  SpillBuffer buffer;               // contains `bytes`
+  bool has_local_momentum = false;  // at the step where the sender saved it
 };
 
 class PeerContext {

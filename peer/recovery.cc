@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "peer/context.h"
+#include "runtime/checkpoint/resume.h"
 
 namespace gossamer {
 namespace {
@@ -168,6 +169,7 @@ Result<> Recovery::load_received_state() {
   GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(received->bytes));
   StateDict state = file.state();
   state.release = [&](std::span<const std::byte> range) { received->buffer.release(range); };
+  state.reset_momentum = received->has_local_momentum;
   return peer_.state->load(state, StateSource::peer);
 }
 
@@ -209,6 +211,7 @@ Result<> Recovery::save(Writer& to) {
   checkpoints_.save_identity(to);
   to.put(peer_.reporter->counted_from());
   peer_.progress.save(to);
+  to.put<std::uint64_t>(has_local_momentum(*peer_.session, peer_.steps));
   GOSSAMER_TRY_ASSIGN(const StateDict state, peer_.state->save(false));
   const Result<> status = serialize_state(state, peer_.device_stream(), to);
   peer_.state->release();
@@ -219,7 +222,8 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   GOSSAMER_TRY(checkpoints_.load_identity(from));
   peer_.reporter->set_counted_from(from.get<std::uint64_t>());
   GOSSAMER_TRY(peer_.progress.load(from));
-  peer_.received_state = ReceivedState{from.bytes(from.left()), buffer};
+  const bool is_local = from.get<std::uint64_t>() != 0;
+  peer_.received_state = ReceivedState{from.bytes(from.left()), buffer, is_local};
   return defers_state_ ? Result<>() : load_received_state();
 }
 

@@ -237,6 +237,8 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   if (source == StateSource::weights) return {};
   Reader reader(state.metadata);
   GOSSAMER_TRY(trainer_->load(reader));
+  if (const auto moments = optimizer_->moments(); state.reset_momentum && !moments.empty())
+    clear(stream_, moments.front());  // the second moment only scales the updates
   LrScaleEstimator estimator = LrScaleEstimator::load(reader, source == StateSource::exact);
   if (!reader.ok())
     return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");

@@ -213,7 +213,8 @@ class PythonState final : public TrainingState {
     for (const StateTensor& tensor : state.tensors) loading_[tensor.name] = tensor.bytes;
     release_loaded_ = state.release;
     auto result = call_python([&] {
-      provider_.attr("import_state")(nb::bytes(state.metadata.data(), state.metadata.size()), source);
+      provider_.attr("import_state")(nb::bytes(state.metadata.data(), state.metadata.size()), source,
+                                     state.reset_momentum);
     });
     loading_.clear();
     release_loaded_ = {};

@@ -58,8 +58,11 @@ class _StateProvider(Protocol):
         self, with_parameters: bool
     ) -> tuple[bytes, list[tuple[str, str, list[int], _Bytes, bool]]]:
         """Returns metadata and, for each tensor, (name, safetensors dtype, shape, bytes, is_model)."""
-    def import_state(self, metadata: bytes, source: StateSource) -> None:
-        """Loads saved state. May call Worker.read_tensor(), but no other method of the worker."""
+    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
+        """Loads saved state. May call Worker.read_tensor(), but no other method of the worker.
+
+        ``reset_momentum`` says that the optimizers' momentum is another peer's, and should start from zero.
+        """
 
 class _Ending(Protocol):
     """The callbacks of FinishOptions. They may call the worker, but must not close it."""

@@ -72,6 +72,11 @@ std::map<std::string, std::span<const std::byte>> copied_tensors(const StateDict
   return copied;
 }
 
+bool exchanged_gradients(const Manifest& saved) {
+  const Algorithm* const algorithm = find_algorithm(saved.algorithm);
+  return algorithm && algorithm->exchanges == Exchanges::gradient;
+}
+
 // A saved model that takes part in the average.
 struct SavedReplica {
   std::uint64_t step = 0;
@@ -275,13 +280,12 @@ class ResumeSearch {
     const Manifest& newest = *std::ranges::find(manifests, replicas.front().step, &Manifest::step);
     ResumePoint point{.manifest = newest, .same_config = same_config(newest)};
     // Peers that average gradients stay identical only if they start with the same optimizer state.
-    const Algorithm* const saved = find_algorithm(newest.algorithm);
-    const bool states_agree = saved && saved->exchanges == Exchanges::gradient && !newest.elastic;
+    const bool states_agree = exchanged_gradients(newest) && !newest.elastic;
     // Schedulers and counters must match the step that the run resumes from.
     const auto current =
         static_cast<std::size_t>(std::ranges::count(replicas, newest.step, &SavedReplica::step));
     const std::size_t candidates = session_.exchanges_gradients() && !states_agree ? 1 : current;
-    GOSSAMER_TRY_ASSIGN(point.file, obtain_file(std::span(replicas).first(candidates)));
+    GOSSAMER_TRY(obtain_state(std::span(replicas).first(candidates), &point));
     const bool single_file = replicas.size() == 1;
     return with_average(std::move(point), std::move(replicas), single_file);
   }
@@ -342,7 +346,7 @@ class ResumeSearch {
       const auto found = std::ranges::equal_range(sources, position, {}, &SavedReplica::job_step);
       sources = {found.begin(), session_.exchanges_gradients() ? 1 : found.size()};
     }
-    GOSSAMER_TRY_ASSIGN(point.file, obtain_file(sources));
+    GOSSAMER_TRY(obtain_state(sources, &point));
     // The manifest has the epoch of the peer that wrote it.
     const auto writer = std::ranges::find(replicas, newest.files.front().peer,
                                           [](const SavedReplica& replica) { return replica.entry.peer; });
@@ -425,7 +429,6 @@ class ResumeSearch {
   Result<std::optional<ResumePoint>> with_average(ResumePoint point, std::vector<SavedReplica> replicas,
                                                   bool single_file) {
     const Manifest newest = point.manifest;
-    point.state = point.file.state();
     // Every reader sends a model to all peers. Elastic runs restart often and over slow links, so they use
     // one.
     if (const auto reader = replicas.front().reader; run_.elastic && newest.elastic)
@@ -546,6 +549,18 @@ class ResumeSearch {
     return replicas;
   }
 
+  // Sets the file and the state of a point that has its step, from one of `sources`.
+  Result<> obtain_state(std::span<SavedReplica> sources, ResumePoint* point) {
+    GOSSAMER_TRY_ASSIGN(point->file, obtain_file(sources));
+    point->state = point->file.state();
+    const bool is_own = std::ranges::any_of(sources, [&](const SavedReplica& source) {
+      return source.entry.peer == session_.group().rank() && source.file;
+    });
+    point->state.reset_momentum =
+        !is_own && !exchanged_gradients(point->manifest) && has_local_momentum(session_, point->step);
+    return {};
+  }
+
   // Returns the file that provides the state that is not averaged: preferably this rank's own, then any
   // readable one, and otherwise one that another peer sends.
   Result<StateFile> obtain_file(std::span<SavedReplica> replicas) {
@@ -640,6 +655,10 @@ void SavedPosition::save(Writer& to) const {
 
 SavedPosition SavedPosition::load(Reader& from) {
   return {from.get<std::uint64_t>(), from.get<std::uint64_t>(), from.get<std::uint64_t>()};
+}
+
+bool has_local_momentum(const ExchangeSession& session, std::uint64_t step) {
+  return !session.exchanges_gradients() && step > session.schedule().exact_steps;
 }
 
 Result<std::optional<ResumePoint>> find_resume_point(ExchangeSession& session, const LocalGroup& group,

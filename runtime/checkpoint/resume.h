@@ -40,6 +40,9 @@ struct ResumePoint {
   bool uneven = false;                 // other peers continue at other steps
 };
 
+// Whether the peers' optimizers have seen different gradients after `step` steps of the session's algorithm.
+bool has_local_momentum(const ExchangeSession& session, std::uint64_t step);
+
 // Collective. `run` describes the current run, with the identity of the run to resume from. Returns no value
 // if no host has a checkpoint under `root`.
 // Empty `settings` ask only for the averaged model, whatever data it was trained on.

@@ -29,6 +29,9 @@ struct StateDict {
   std::span<const std::byte> metadata;  // opaque to the runtime
   // If set, a reader may call it with the bytes of a tensor that it has copied, to lower its peak memory.
   std::function<void(std::span<const std::byte>)> release = {};
+  // Whether the loader should set the optimizer's momentum to zero, because it holds the gradients of another
+  // peer's batches. Each copy would apply those again, so their noise would not average out over the peers.
+  bool reset_momentum = false;
 };
 
 }  // namespace gossamer

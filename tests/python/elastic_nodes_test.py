@@ -50,7 +50,8 @@ class Witness:
         self.optimizer, self.step, self.received = optimizer, 0, None
 
     def moments(self):
-        return [checksum(state["exp_avg"]) for state in self.optimizer.state.values()]
+        """The second ones, because a receiver resets the first (see momentum_test.py)."""
+        return [checksum(state["exp_avg_sq"]) for state in self.optimizer.state.values()]
 
     def state_dict(self):
         if self.step:

@@ -1,13 +1,14 @@
-"""Averages optimizer state across peers, for ``mixing.optimizer_state_every``."""
+"""Averages or resets the moving averages in an optimizer's state."""
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import is_dense, is_opaque, local
 from .._runtime.errors import ConfigError
 from .optimizer_set import OptimizerSet
-from .optimizers import parameters_of
+from .optimizers import parameters_of, parts_of
 
 # Moving averages of the gradient or its square. Counters and quantized state must not be averaged.
 _MOMENTS = (
@@ -20,11 +21,25 @@ _MOMENTS = (
     "col_var",
     "variance",
 )
+# Those that the next updates add to the weights. The others only scale an update.
+_MOMENTUM = ("exp_avg", "momentum_buffer")
+
+
+@torch.no_grad()
+def reset_momentum(optimizer: Optimizer) -> None:
+    """Sets the momentum to zero, as before the first step, unless it is quantized."""
+    for part in parts_of(optimizer):
+        reset_momentum(part)
+    for parameter in parameters_of(optimizer):
+        for key in _MOMENTUM:
+            value = optimizer.state.get(parameter, {}).get(key)
+            if isinstance(value, Tensor) and value.is_floating_point() and not is_opaque(value):
+                local(value).zero_()
 
 
 @torch.no_grad()
 def average_moments(comm: Communicator, optimizers: OptimizerSet) -> None:
-    """Collective: replaces each moment with its mean over all peers.
+    """Collective: replaces each moment with its mean over all peers, for ``mixing.optimizer_state_every``.
 
     Raises:
         ConfigError: An optimizer has state, but none that is known to be a moment.

@@ -318,7 +318,8 @@ class _State:
         generators = random.getstate(), (kind, numpy.asarray(keys).tolist(), *rest)
         return json.dumps({"arrays": self._describe(), "generators": generators}).encode(), entries
 
-    def import_state(self, metadata: bytes, source: StateSource) -> None:
+    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
+        """Restores all arrays, because only the program knows which of them is a momentum."""
         saved = json.loads(metadata) if metadata.startswith(b"{") else {}
         targets = (
             {"model": self.model} if source == StateSource.WEIGHTS else {"model": self.model, **self._arrays}

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 from .._comm.serialization import encode
 from .._comm.tensors import checksum, is_sharded, shard_like
 from .._optim.hyperparameters import warn_about_replaced
+from .._optim.moments import reset_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import parameters_of
 from .._runtime.errors import ConfigError
@@ -43,6 +44,7 @@ class OptimizerStates:
                 "settings": self._optimizers.settings[optimizer],
                 "idle": optimizer in self._optimizers.idle,
                 "stepped": optimizer in self._optimizers.stepped,
+                "reset_momentum": False,  # set by a peer that loads the entry of another
             }
         # A checkpoint that is written before an optimizer exists must not lose that optimizer's state.
         return {**entries, **self.pending}
@@ -85,6 +87,8 @@ class OptimizerStates:
         if entry["stepped"]:
             self._optimizers.stepped.add(optimizer)
         optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
+        if entry["reset_momentum"]:
+            reset_momentum(optimizer)
         self._loaded_groups[optimizer] = [_copy_values(group) for group in optimizer.param_groups]
 
     def restore_groups(self, optimizer: Optimizer) -> None:

@@ -367,7 +367,7 @@ class TrainingState:
             return name, "U8", list(data.shape), data, in_model
         return name, _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape), data, in_model
 
-    def import_state(self, metadata: bytes, source: StateSource) -> None:
+    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
         """Called by the worker with the result of ``export_state()``."""
 
         def read_bytes(name: str) -> Tensor:
@@ -384,6 +384,8 @@ class TrainingState:
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
         self.validate(state)
+        for entry in state["optimizers"].values():
+            entry["reset_momentum"] |= reset_momentum
         # Model tensors are read one at a time, so there is never a second copy of the model.
         self.restore(state, source, lambda entry: decode(entry, read_bytes, {}))
 

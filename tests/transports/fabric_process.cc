@@ -89,6 +89,7 @@ bool read_address_and_region(std::string* address, RemoteRegion* remote) {
 }
 
 std::string stress(Fabric& fabric) {
+  constexpr std::uint64_t kMinBytes = 20'000'000;  // a slow machine takes longer instead of testing less
   constexpr std::size_t kSlots = 8, kSlot = kRegionSize / kSlots;
   auto region = fabric.allocate(kRegionSize);
   if (!region) return region.error().message;
@@ -118,7 +119,7 @@ std::string stress(Fabric& fabric) {
   while (wrong.empty()) {
     const auto elapsed = std::chrono::steady_clock::now() - start;
     if (elapsed > 2 * kTimeout) return std::to_string(in_flight.size()) + " puts timed out";
-    const bool over = elapsed > std::chrono::seconds(2);
+    const bool over = elapsed > std::chrono::seconds(2) && bytes >= kMinBytes;
     if (over && in_flight.empty()) break;
     while (!over && !free_slots.empty()) {
       const std::size_t slot = free_slots.back();

@@ -119,3 +119,47 @@ def test_built_in_trainer(tmp_path):
     missing = weights("same", 2, 11) - weights("more", 4, 11)
     assert last_step.norm() > 1e-2
     torch.testing.assert_close(missing, 0.9 * last_step / 2)
+
+
+class Container(torch.optim.Optimizer):
+    """Has an AdamW inside, and state of its own that is not a dict."""
+
+    def __init__(self, parameters):
+        self.inner = torch.optim.AdamW(parameters)
+        super().__init__(self.inner.param_groups, {})
+        self.state[self.param_groups[0]["params"][0]] = ["anything"]
+
+    def step(self):
+        self.inner.step()
+
+    def state_dict(self):
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state):
+        self.inner.load_state_dict(state)
+        self.param_groups = self.inner.param_groups
+
+
+class RegisteredContainer(Container):
+    pass
+
+
+gossamer.register_optimizer(RegisteredContainer, adaptive=True, weight_decay="decoupled")
+
+
+@pytest.mark.parametrize("kind", [Container, RegisteredContainer])
+def test_optimizers_inside_another(kind, tmp_path):
+    def run(steps):
+        model = nn.Linear(2, 2, bias=False)
+        optimizer = kind(model.parameters())
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            gossip.resume(tmp_path)
+            has_momentum = any(state["exp_avg"].any() for state in optimizer.inner.state.values())
+            for _ in gossip.steps(steps):
+                optimizer.zero_grad()
+                model(torch.rand(2) + gossip.rank).sum().backward()
+                optimizer.step()
+        return has_momentum
+
+    gossamer.simulate(lambda: run(6), 2)
+    assert gossamer.simulate(lambda: run(9), 3).values == [True, True, False]

@@ -8,7 +8,7 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import is_dense, is_opaque, local
 from .._runtime.errors import ConfigError
 from .optimizer_set import OptimizerSet
-from .optimizers import parameters_of, parts_of
+from .optimizers import nested_optimizers, parameters_of
 
 # Moving averages of the gradient or its square. Counters and quantized state must not be averaged.
 _MOMENTS = (
@@ -22,19 +22,22 @@ _MOMENTS = (
     "variance",
 )
 # Those that the next updates add to the weights. The others only scale an update.
-_MOMENTUM = ("exp_avg", "momentum_buffer")
+_MOMENTUM = ("exp_avg", "exp_avg_diff", "momentum", "momentum_buffer")
 
 
 @torch.no_grad()
 def reset_momentum(optimizer: Optimizer) -> None:
     """Sets the momentum to zero, as before the first step, unless it is quantized."""
-    for part in parts_of(optimizer):
-        reset_momentum(part)
-    for parameter in parameters_of(optimizer):
-        for key in _MOMENTUM:
-            value = optimizer.state.get(parameter, {}).get(key)
-            if isinstance(value, Tensor) and value.is_floating_point() and not is_opaque(value):
-                local(value).zero_()
+    for part in nested_optimizers(optimizer):
+        for parameter in parameters_of(part):
+            state = getattr(part, "state", {}).get(parameter)
+            if not isinstance(state, dict):  # an optimizer's state may have any form
+                continue
+            for key in state.keys() & _MOMENTUM:
+                value = state[key]
+                is_plain = isinstance(value, Tensor) and value.is_floating_point() and not is_opaque(value)
+                if is_plain and value.shape == parameter.shape:
+                    local(value).zero_()
 
 
 @torch.no_grad()

@@ -247,6 +247,14 @@ def parts_of(optimizer: Optimizer) -> list[Optimizer]:
     return parts
 
 
+def nested_optimizers(optimizer: Optimizer) -> list[Optimizer]:
+    """Returns the optimizer and all those inside it, at any depth."""
+    found = [optimizer]
+    for owner in found:
+        found += [held for held in _held_optimizers(owner) if held not in found]
+    return found
+
+
 def _held_optimizers(owner: object) -> list[Optimizer]:
     """Returns the optimizers that are attributes of an object, or in lists, tuples or dicts that are."""
     found: list[Optimizer] = []

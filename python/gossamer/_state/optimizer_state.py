@@ -44,7 +44,6 @@ class OptimizerStates:
                 "settings": self._optimizers.settings[optimizer],
                 "idle": optimizer in self._optimizers.idle,
                 "stepped": optimizer in self._optimizers.stepped,
-                "reset_momentum": False,  # set by a peer that loads the entry of another
             }
         # A checkpoint that is written before an optimizer exists must not lose that optimizer's state.
         return {**entries, **self.pending}
@@ -87,7 +86,7 @@ class OptimizerStates:
         if entry["stepped"]:
             self._optimizers.stepped.add(optimizer)
         optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
-        if entry["reset_momentum"]:
+        if entry.get("reset_momentum"):
             reset_momentum(optimizer)
         self._loaded_groups[optimizer] = [_copy_values(group) for group in optimizer.param_groups]
 

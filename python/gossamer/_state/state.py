@@ -384,8 +384,9 @@ class TrainingState:
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
         self.validate(state)
-        for entry in state["optimizers"].values():
-            entry["reset_momentum"] |= reset_momentum
+        if reset_momentum:  # the mark stays with an entry that has to wait for its optimizer
+            for entry in state["optimizers"].values():
+                entry["reset_momentum"] = True
         # Model tensors are read one at a time, so there is never a second copy of the model.
         self.restore(state, source, lambda entry: decode(entry, read_bytes, {}))
 

@@ -28,6 +28,18 @@ std::vector<CheckpointGroup> order_checkpoints(std::vector<Manifest> manifests) 
   return groups;
 }
 
+std::vector<Manifest> comparable_checkpoints(std::span<const CheckpointGroup> groups) {
+  std::vector<Manifest> manifests;
+  for (const CheckpointGroup& group : groups)
+    for (const Manifest& manifest : group) {
+      const Manifest& newest = groups[0][0];
+      if (manifest.peers == newest.peers && manifest.elastic == newest.elastic &&
+          manifest.attempt == newest.attempt)
+        manifests.push_back(manifest);
+    }
+  return manifests;
+}
+
 std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
   std::vector<Manifest> manifests;
   const Algorithm* const algorithm = groups.empty() ? nullptr : find_algorithm(groups[0][0].algorithm);
@@ -38,16 +50,12 @@ std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
     members.insert(manifest.training.begin(), manifest.training.end());
     for (const CheckpointFile& file : manifest.files) members.insert(file.peer);
   }
-  for (const CheckpointGroup& group : groups)
-    for (const Manifest& manifest : group) {
-      if (manifest.peers != newest.peers || manifest.elastic != newest.elastic ||
-          manifest.attempt != newest.attempt)
-        continue;
-      bool needed = false;
-      for (const CheckpointFile& file : manifest.files)
-        needed |= (!newest.elastic || members.contains(file.peer)) && seen.insert(file.peer).second;
-      if (needed) manifests.push_back(manifest);
-    }
+  for (const Manifest& manifest : comparable_checkpoints(groups)) {
+    bool needed = false;
+    for (const CheckpointFile& file : manifest.files)
+      needed |= (!newest.elastic || members.contains(file.peer)) && seen.insert(file.peer).second;
+    if (needed) manifests.push_back(manifest);
+  }
   return manifests;
 }
 

@@ -21,6 +21,9 @@ std::vector<CheckpointGroup> order_checkpoints(std::vector<Manifest> manifests);
 // Peers that had left an elastic run do not count.
 std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups);
 
+// Returns the manifests that have the same peers and attempt as the newest one, in the order of `groups`.
+std::vector<Manifest> comparable_checkpoints(std::span<const CheckpointGroup> groups);
+
 // The sequence number that makes `next` the newest checkpoint. The independent checkpoints of one attempt
 // share a number.
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next);

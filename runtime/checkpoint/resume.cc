@@ -107,21 +107,8 @@ class ResumeSearch {
                 partial_step, root_);
     if (manifests.empty() && errors_.empty()) return std::nullopt;
     const std::vector<CheckpointGroup> groups = order_checkpoints(manifests);
-    // If nothing of the newest checkpoint is readable, the search continues as if it did not exist.
-    for (std::span rest(groups); !rest.empty(); rest = rest.subspan(1)) {
-      GOSSAMER_TRY(check_compatible(rest.front().front()));
-      GOSSAMER_TRY_ASSIGN(auto point, read_first_exact(rest));
-      if (point) return point;
-      GOSSAMER_TRY_ASSIGN(point, read_asynchronous(rest));
-      if (!point) {
-        GOSSAMER_TRY_ASSIGN(point, read_averaged(rest.front()));
-        if (!point) continue;
-        warn_if_ahead(groups, point->manifest);
-        warn_about_samples(groups, rest.front(), point->manifest);
-      }
-      point->newest_sequence = groups.front().front().sequence;
-      return point;
-    }
+    GOSSAMER_TRY_ASSIGN(auto point, read_newest(groups));
+    if (point) return point;
     return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
                                            "files, or remove the directory to start from step 0",
                                            root_, errors_.empty() ? "files are missing" : errors_.front()));
@@ -144,7 +131,7 @@ class ResumeSearch {
   }
 
   // Step counts of different sequences may not be comparable, so only the user can tell which is better.
-  void warn_if_ahead(const std::vector<CheckpointGroup>& groups, const Manifest& chosen) const {
+  void warn_if_ahead(std::span<const CheckpointGroup> groups, const Manifest& chosen) const {
     const auto ahead = std::ranges::find_if(groups, [&](const CheckpointGroup& other) {
       return other.front().elastic && is_newer_with_fewer_steps(chosen, other.front());
     });
@@ -156,7 +143,7 @@ class ResumeSearch {
   }
 
   // Peers that save on their own have no common data position, and may be in the middle of a step.
-  void warn_about_samples(const std::vector<CheckpointGroup>& groups, const CheckpointGroup& chosen,
+  void warn_about_samples(std::span<const CheckpointGroup> groups, const CheckpointGroup& chosen,
                           const Manifest& newest) const {
     if (!logs() || only_model() || !newest.independent_since) return;
     if (!has_run_id(root_) && !list_checkpoints(root_).manifests.empty()) return;  // the run has finished
@@ -251,6 +238,25 @@ class ResumeSearch {
     return known;
   }
 
+  Result<std::optional<ResumePoint>> read_newest(std::span<const CheckpointGroup> groups) {
+    // If nothing of the newest checkpoint is readable, the search continues as if it did not exist.
+    for (std::span rest(groups); !rest.empty(); rest = rest.subspan(1)) {
+      GOSSAMER_TRY(check_compatible(rest.front().front()));
+      GOSSAMER_TRY_ASSIGN(auto point, read_first_exact(rest));
+      if (point) return point;
+      GOSSAMER_TRY_ASSIGN(point, read_asynchronous(rest));
+      if (!point) {
+        GOSSAMER_TRY_ASSIGN(point, read_averaged(rest.front()));
+        if (!point) continue;
+        warn_if_ahead(groups, point->manifest);
+        warn_about_samples(groups, rest.front(), point->manifest);
+      }
+      point->newest_sequence = groups.front().front().sequence;
+      return point;
+    }
+    return std::nullopt;
+  }
+
   // Returns the first intact one of `groups`, unless one that can only be averaged precedes it.
   Result<std::optional<ResumePoint>> read_first_exact(std::span<const CheckpointGroup> groups) {
     for (const CheckpointGroup& group : groups) {
@@ -313,6 +319,10 @@ class ResumeSearch {
         return manifest.sequence == replica.sequence && manifest.step == replica.step;
       });
     };
+    if (replicas.size() < listed.size()) {  // a peer whose last file is unreadable may have an earlier one
+      GOSSAMER_TRY_ASSIGN(replicas, locate_replicas(comparable_checkpoints(groups)));
+      std::erase_if(replicas, [&](const SavedReplica& each) { return !listed.contains(each.entry.peer); });
+    }
     if (std::ranges::none_of(replicas, is_newest)) return std::nullopt;
     GOSSAMER_TRY(read_positions(replicas));
     std::ranges::stable_sort(replicas, {}, &SavedReplica::job_step);
@@ -391,11 +401,7 @@ class ResumeSearch {
     if (logs())
       log_.warn("ignoring the checkpoint at step {}, because other peers of that job have not saved",
                 skipped.step);
-    GOSSAMER_TRY_ASSIGN(auto point, read_asynchronous(groups));
-    if (!point) {
-      GOSSAMER_TRY_ASSIGN(point, read_averaged(groups.front()));
-    }
-    return point;
+    return read_newest(groups);
   }
 
   Result<bool> all_agree(bool own) {
@@ -506,6 +512,13 @@ class ResumeSearch {
     return file.has_value();
   }
 
+  // Leaves the file open in all processes of this peer or in none, so that they continue the same optimizer.
+  Result<> open_in_node(SavedReplica& replica) const {
+    GOSSAMER_TRY_ASSIGN(const auto failures, group_.all_gather(try_open(replica) ? "" : "failed"));
+    if (!std::ranges::all_of(failures, &std::string::empty)) replica.file.reset();
+    return {};
+  }
+
   // Returns the replicas that some peer can read. Rank 0 tries first, so that shared files are read only
   // once.
   Result<std::vector<SavedReplica>> locate_replicas(std::span<const Manifest> manifests) {
@@ -568,9 +581,11 @@ class ResumeSearch {
     for (std::size_t i = 0; i < replicas.size(); ++i)
       if (replicas[i].entry.peer == session_.group().rank()) preferred = i;
     std::optional<StateFile> file;
-    for (std::size_t i = 0; i < replicas.size() && !file; ++i)
-      if (SavedReplica& replica = replicas[(preferred + i) % replicas.size()]; try_open(replica))
-        file = replica.file;
+    for (std::size_t i = 0; i < replicas.size() && !file; ++i) {
+      SavedReplica& replica = replicas[(preferred + i) % replicas.size()];
+      GOSSAMER_TRY(open_in_node(replica));
+      file = replica.file;
+    }
     GOSSAMER_TRY_ASSIGN(const auto missing, session_.group().all_gather(file ? "" : "missing"));
     if (std::ranges::all_of(missing, &std::string::empty)) return *file;
 

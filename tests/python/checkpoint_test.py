@@ -37,7 +37,7 @@ from training import (
     train,
 )
 
-from gossamer import Error, GossipDataParallel, launch
+from gossamer import Error, GossipDataParallel, launch, simulate
 
 
 def resume_and_train(directory, until, dtype=torch.float32, **settings):
@@ -131,33 +131,60 @@ def test_corrupt_checkpoint_and_different_run(tmp_path, capsys):
         join(nn.Sequential(nn.Linear(6, 9))).resume(tmp_path)
 
 
-@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
-def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, tmp_path):
-    def run(fails):
-        optimizer = adamw(model := mlp())
-        with (
-            contextlib.suppress(InterruptedError, Error),
-            join(model, optimizer, algorithm, exact_steps=2) as gossip,
-        ):
-            gossip.resume(tmp_path)
-            first = gossip.step, model[0].weight.detach().clone()
-            if fails:
-                train(model, optimizer, 6)
-                gossip.save(tmp_path)
-                for step in gossip.steps(1000):
-                    if step >= 12 and rank() == 1:
-                        raise InterruptedError
-                    train(model, optimizer, 1, step)
-        return first
+def save_and_fail(directory, algorithm, saves_at=None, fails_at=None):
+    """Rank 1 fails, and the others save on their own. Returns the step and the weights at the start."""
+    optimizer = adamw(model := mlp())
+    with (
+        contextlib.suppress(InterruptedError, Error),
+        join(model, optimizer, algorithm, exact_steps=2) as gossip,
+    ):
+        gossip.resume(directory)
+        first = gossip.step, model[0].weight.detach().clone()
+        if saves_at:
+            train(model, optimizer, saves_at)
+            gossip.save(directory)
+        if fails_at:
+            for step in gossip.steps(1000):
+                if step >= fails_at and gossip.rank == 1:
+                    raise InterruptedError
+                train(model, optimizer, 1, step)
+    return first
 
-    launch(run, 3, True)
-    emergency = [path for path in tmp_path.glob("*/peer-*.safetensors") if path.parent.name != "6"]
+
+@pytest.mark.parametrize("failing_peers", [3, 4])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, failing_peers, tmp_path):
+    launch(save_and_fail, 3, tmp_path, algorithm, saves_at=6)
+    common = sorted(tmp_path.glob("6/peer-*.safetensors"))
+    launch(save_and_fail, failing_peers, tmp_path, algorithm, fails_at=12)
+    emergency = set(tmp_path.glob("*/peer-*.safetensors")) - set(common)
     assert emergency
     for path in emergency:
-        path.write_bytes(path.read_bytes()[:100])
-    saved = [safetensors.torch.load_file(tmp_path / f"6/peer-{i}.safetensors")["0.weight"] for i in range(3)]
+        os.truncate(path, 100)
+    saved = [safetensors.torch.load_file(path)["0.weight"] for path in common]
     assert not all(torch.equal(weight, saved[0]) for weight in saved)
-    assert_identical(launch(run, 3, False), [(6, weight) for weight in saved])
+    assert_identical(launch(save_and_fail, 3, tmp_path, algorithm), [(6, weight) for weight in saved])
+
+
+def test_asynchronous_peer_falls_back_to_its_earlier_file(tmp_path):
+    def first_steps(directory, fails_at=None):
+        results = simulate(
+            lambda: save_and_fail(directory, "ad-psgd", fails_at=fails_at),
+            3,
+            checkpoint={"every": "10 steps", "keep": 3},
+            network={"compute": "1 s"},
+        )
+        return [step for step, _ in results.values]
+
+    damaged, absent = tmp_path / "damaged", tmp_path / "absent"
+    first_steps(damaged, fails_at=38)
+    *_, earlier, last = sorted(int(path.parent.name) for path in damaged.glob("*/peer-1.*"))
+    shutil.copytree(damaged, absent)
+    shutil.rmtree(absent / str(last))
+    os.truncate(damaged / f"{last}/peer-1.safetensors", 100)
+    steps = first_steps(damaged)
+    assert steps[1] == first_steps(absent)[1]
+    assert 0 < steps[1] <= earlier < min(steps[0], steps[2])
 
 
 def test_resume_with_another_topology_reaches_consensus(tmp_path):

@@ -6,6 +6,7 @@ import itertools
 import json
 import math
 import os
+import shutil
 import subprocess
 import sys
 import time
@@ -608,6 +609,27 @@ def test_partial_checkpoints_are_reported_and_never_combined(algorithm, tmp_path
         if sibling in lost and json.loads(path.read_text())["files"][0]["name"].endswith(".v2.safetensors"):
             sibling.write_bytes(lost[sibling])
     assert set(on_nodes(fail_at_step_6, algorithm, tmp_path)) == {0}
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_processes_of_a_node_resume_the_optimizer_of_one_peer(algorithm, tmp_path):
+    def run(node, disks):
+        optimizer = adamw(model := mlp())
+        disk = tmp_path / disks[rank() // 2]
+        with gossamer.join(model, optimizer, algorithm, node_group=node, exact_steps=2, out=None) as gossip:
+            gossip.resume(disk)
+            if gossip.step == 0:
+                for step in range(6):
+                    optimizer.zero_grad()
+                    loss_of(model, step).backward()
+                    optimizer.step()
+                gossip.save(disk)
+            return bool(optimizer.state[model[0].weight]["exp_avg"].any())
+
+    on_nodes(run, "aa")
+    shutil.copytree(tmp_path / "a", tmp_path / "b")
+    (tmp_path / "b/6/peer-1.local-1.safetensors").unlink()
+    assert on_nodes(run, "ab") == [True, True, False, False]
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])

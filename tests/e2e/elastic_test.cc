@@ -9,6 +9,7 @@
 #include <memory>
 #include <regex>
 
+#include "tests/base/timeout_scale.h"
 #include "tests/e2e/command.h"
 #include "tests/e2e/synthetic.h"
 
@@ -59,7 +60,8 @@ class Elastic : public testing::Test {
             std::to_string(kSteps) +
             "\n"
             "report: {interval_steps: 5, evaluate_every_epochs: 0}\n"
-            "timeouts: {heartbeat_interval: 300 ms, heartbeat: 3 s, join: 60 min, stop: 60 min}\n");
+            "timeouts: {heartbeat_interval: 300 ms, join: 60 min, stop: 60 min, heartbeat: " +
+            std::to_string(3 * kTimeoutScale) + " s}\n");
   }
 
   // Launches an elastic run in the background.
@@ -108,7 +110,8 @@ class Elastic : public testing::Test {
     double& loss = known[sets];
     const std::string baseline = scratch_ / "baseline";
     // Without the run's pace, asynchronous peers would take turns on the cores, and end at another loss.
-    if (std::ranges::count(sets, "algorithm=ad-psgd") > 0) sets.push_back("trainer.min_step_time=20 ms");
+    if (std::ranges::count(sets, "algorithm=ad-psgd") > 0)
+      sets.push_back("trainer.min_step_time=" + std::to_string(20 * kTimeoutScale) + " ms");
     sets.push_back("transport={backend: loopback}");
     const ProcessResult result =
         gossamer(with({"run", file(), "--quiet", "--out", baseline}, sets), scratch_);

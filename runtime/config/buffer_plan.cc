@@ -186,9 +186,10 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
         std::clamp<std::size_t>(slots / (3 * senders_), 2, std::min({2 * window, fp32_slots, kMaxWindow}));
     limits.active_chunks = window / 2;
   } else if (streams_) {
-    // One sender gets at most a quarter of the budget, because its send buffers mirror the window.
-    window =
-        std::clamp<std::size_t>(slots / std::max<std::size_t>(mailboxes_needed() + partners_, 4), 2, window);
+    // One sender gets at most a quarter of the budget, because its send buffers mirror the window. So do
+    // the fp32 copies of bf16 chunks, except on a ring, where fewer chunks are active.
+    const std::size_t shares = has_bf16(chunks_) && !uses_ring_ ? 5 : 4;
+    window = std::clamp<std::size_t>(slots / std::max(mailboxes_needed() + partners_, shares), 2, window);
     if (window < 2 * per_round) limits.active_chunks = window;
     // Each active chunk circles the ring twice, and all of them can pile up at one slow peer.
     if (uses_ring_)

@@ -154,16 +154,22 @@ def save_and_fail(directory, algorithm, saves_at=None, fails_at=None):
 @pytest.mark.parametrize("failing_peers", [3, 4])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, failing_peers, tmp_path):
-    launch(save_and_fail, 3, tmp_path, algorithm, saves_at=6)
+    def run(peers, **events):
+        """In real time, an asynchronous peer could fail before the others have anything to save."""
+        return simulate(
+            lambda: save_and_fail(tmp_path, algorithm, **events), peers, network={"compute": "1 s"}
+        ).values
+
+    run(3, saves_at=6)
     common = sorted(tmp_path.glob("6/peer-*.safetensors"))
-    launch(save_and_fail, failing_peers, tmp_path, algorithm, fails_at=12)
+    run(failing_peers, fails_at=12)
     emergency = set(tmp_path.glob("*/peer-*.safetensors")) - set(common)
     assert emergency
     for path in emergency:
         os.truncate(path, 100)
     saved = [safetensors.torch.load_file(path)["0.weight"] for path in common]
     assert not all(torch.equal(weight, saved[0]) for weight in saved)
-    assert_identical(launch(save_and_fail, 3, tmp_path, algorithm), [(6, weight) for weight in saved])
+    assert_identical(run(3), [(6, weight) for weight in saved])
 
 
 def test_asynchronous_peer_falls_back_to_its_earlier_file(tmp_path):

@@ -206,9 +206,11 @@ bool Rendezvous::handle(ControlLink& link, const wire::Frame& frame) {
   if (frame.has_roster_request()) {
     if (state_ == State::client) {
       listener_.defer(link, frame);
-    } else {
-      if (roster_ && frame.roster_request().run() == run_) link.send(roster_);
+    } else if (roster_ && frame.roster_request().run() == run_) {
+      link.send(roster_);
       link.finish(options_.join_timeout);
+    } else {
+      send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of that run");
     }
     return true;
   }

@@ -217,11 +217,22 @@ bool RendezvousClient::run_is_gone() const {
   return confirmed_.size() == former_.size() && steady_now() - changed_at_ >= options_.heartbeat_timeout;
 }
 
+// Returns false if this peer should give up its place in the roster and join again. Only an elastic run would
+// admit it then, so others keep asking for as long as the coordinator may have the roster.
+bool RendezvousClient::retry_roster(const std::string& reason, Presence presence) {
+  const bool repeats = contacted_ == format_host_port(coordinator_.host, coordinator_.port);
+  if (repeats && (options_.elastic || presence != Presence::silent)) return false;
+  log_.debug("control: {}; requesting the roster from the coordinator", reason);
+  disconnect(link_);
+  timer_.expires_after(repeats ? Duration(kMaxBackoff) : Duration::zero());
+  timer_.async_wait([this, generation = generation_](error_code error) {
+    if (!error && generation == generation_) contact(coordinator_, true);
+  });
+  return true;
+}
+
 void RendezvousClient::retry(const std::string& reason, Presence presence) {
-  if (coordinator_link_ && coordinator_) {
-    log_.debug("control: {}; requesting the roster from the coordinator", reason);
-    return contact(*std::exchange(coordinator_, std::nullopt), true);
-  }
+  if (coordinator_link_ && retry_roster(reason, presence)) return;
   stop();
   record(presence);
   if (run_is_gone()) {

@@ -73,6 +73,7 @@ class RendezvousClient final : private ControlLink::Handler {
   void connect(const std::vector<Tcp::endpoint>& endpoints);
   void expect_reply(Duration timeout);
   void begin_attempt_after(Duration delay);
+  bool retry_roster(const std::string& reason, Presence presence);
   void retry(const std::string& reason, Presence presence = Presence::silent);
   void record(Presence presence);
   std::size_t count(Presence presence) const;
@@ -110,8 +111,8 @@ class RendezvousClient final : private ControlLink::Handler {
   bool request_sent_ = false;
 
   // Set while the roster is requested from another member.
-  LinkPtr coordinator_link_;             // paused
-  std::optional<HostPort> coordinator_;  // unless it has been asked for the roster too
+  LinkPtr coordinator_link_;  // paused
+  HostPort coordinator_;
   std::uint64_t run_ = 0;
 
   std::set<std::uint64_t> redirected_by_;  // instance IDs seen in this attempt

@@ -1,5 +1,6 @@
 // Tests with hand-crafted frames: duplicate incarnations, and reordered or invalid membership changes.
 #include <boost/asio/io_context.hpp>
+#include <future>
 
 #include "runtime/control/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
@@ -99,6 +100,79 @@ TEST(RosterTree, FallsBackToCoordinator) {
   EXPECT_EQ(log.count("requesting the roster from the coordinator"), 2u);
   ASSERT_TRUE(controls[18]->send(0, "note", ""));
   EXPECT_EQ(controls[0]->receive("note", kTestTimeout).size(), 1u);
+}
+
+// Plays the coordinator for rank 1, and a parent in the tree that closes the connection.
+class LostRoster : public testing::Test {
+ protected:
+  using Acceptor = boost::asio::ip::tcp::acceptor;
+  static constexpr std::uint64_t kRun = 5;
+
+  static std::string address_of(const Acceptor& acceptor) {
+    return "127.0.0.1:" + std::to_string(acceptor.local_endpoint().port());
+  }
+
+  void start(bool elastic) {
+    ControlOptions options = test_options(2, 1, address_of(coordinator));
+    options.elastic = elastic;
+    peer = Control::start(options, log).value();
+    joined = std::async(std::launch::async, [this] { return peer->join("").has_value(); });
+    request = first_link.emplace(coordinator.native_handle()).read_frame().join();
+    wire::Frame frame;
+    frame.mutable_roster_source()->set_run(kRun);
+    frame.mutable_roster_source()->set_address(address_of(parent));
+    first_link->send(frame);
+    drop_request(parent);
+  }
+
+  static void drop_request(Acceptor& acceptor) {
+    EXPECT_EQ(RawClient(acceptor.native_handle()).read_frame().roster_request().run(), kRun);
+  }
+
+  void expect_roster_after(wire::Frame::MessageCase expected) {
+    RawClient link(coordinator.native_handle());
+    EXPECT_EQ(link.read_frame().message_case(), expected);
+    wire::Join own = request;
+    own.set_instance(request.instance() + 1);
+    own.set_control_port(coordinator.local_endpoint().port());
+    wire::Frame frame;
+    frame.mutable_roster()->set_run(kRun);
+    *frame.mutable_roster()->add_members() = make_member(own, 0, 1, "127.0.0.1");
+    *frame.mutable_roster()->add_members() = make_member(request, 1, 1, "127.0.0.1");
+    link.send(frame);
+    EXPECT_TRUE(joined.get());
+  }
+
+  Log log = Log::silent();
+  std::unique_ptr<Control> peer;
+  std::future<bool> joined;
+  boost::asio::io_context io;
+  Acceptor coordinator{io, {boost::asio::ip::address_v4::loopback(), 0}};
+  Acceptor parent{io, {boost::asio::ip::address_v4::loopback(), 0}};
+  std::optional<RawClient> first_link;
+  wire::Join request;
+};
+
+// A coordinator closes the connections of clients that are too slow to send their request.
+TEST_F(LostRoster, IsRequestedUntilItArrives) {
+  start(false);
+  for (int i = 0; i < 3; ++i) drop_request(coordinator);
+  expect_roster_after(wire::Frame::kRosterRequest);
+}
+
+TEST_F(LostRoster, MakesElasticPeerJoinAgain) {
+  start(true);
+  drop_request(coordinator);
+  expect_roster_after(wire::Frame::kJoin);
+}
+
+TEST_F(LostRoster, IsGivenUpIfCoordinatorHasAnotherRun) {
+  start(false);
+  Peers other(1);
+  RawClient from_peer(coordinator.native_handle()), to_other(other[0].address());
+  to_other.send(from_peer.read_frame());
+  from_peer.send(to_other.read_frame());
+  expect_roster_after(wire::Frame::kJoin);
 }
 
 // Reconnecting would only lengthen the queue of an overloaded coordinator.

@@ -7,7 +7,7 @@ control_test = executable('control_test',
 gtests += {'program': control_test, 'tests': {
   'control-admission': ['Admission.*:SharedAddress.*'],
   'control-failures': ['ConfigMismatch.*:Failures.*:StrayFailure.*'],
-  'control-forged-frames': ['ForgedFrames.*:RosterTree.*:SlowCoordinator.*'],
+  'control-forged-frames': ['ForgedFrames.*:LostRoster.*:RosterTree.*:SlowCoordinator.*'],
   'control-incarnations': ['Churn.*:*RestartAfter*.*'],
   'control-key': ['*/DifferentKeys.*:*/Idle.*:Key*:Printable.*:RateLimitedWarnings.*'],
   'control-network': ['ControlNetwork.*'],

@@ -26,6 +26,13 @@ class RawClient {
     if (::connect(fd_, reinterpret_cast<const sockaddr*>(&to), sizeof to) != 0)
       ADD_FAILURE() << "cannot connect";
   }
+  // Takes the next connection of a listening socket instead.
+  explicit RawClient(int listener) {
+    const timeval timeout{20, 0};  // the connection inherits it
+    ::setsockopt(listener, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof timeout);
+    fd_ = ::accept(listener, nullptr, nullptr);
+    if (fd_ < 0) ADD_FAILURE() << "nobody has connected";
+  }
   ~RawClient() { ::close(fd_); }
   void send(const std::string& bytes) {
     EXPECT_EQ(::send(fd_, bytes.data(), bytes.size(), MSG_NOSIGNAL), static_cast<ssize_t>(bytes.size()));

@@ -1,12 +1,15 @@
 #include "simulator/script.h"
 
 #include <fmt/format.h>
+#include <pthread.h>
+#include <sched.h>
 #include <semaphore.h>
 
 #include <algorithm>
 #include <atomic>
 #include <deque>
 #include <exception>
+#include <optional>
 #include <random>
 #include <utility>
 
@@ -17,21 +20,43 @@
 namespace gossamer::sim {
 namespace {
 
-// Unlike std::binary_semaphore, it does not spin, which would only take time from the running peer.
-class Semaphore {
+// The turn of one of several threads that never run at the same time. Unlike std::binary_semaphore, it does
+// not spin, which would only take time from the running peer.
+class Turn {
  public:
-  Semaphore() { ::sem_init(&semaphore_, 0, 0); }
-  ~Semaphore() { ::sem_destroy(&semaphore_); }
-  Semaphore(const Semaphore&) = delete;
-  Semaphore& operator=(const Semaphore&) = delete;
+  Turn() { ::sem_init(&semaphore_, 0, 0); }
+  ~Turn() { ::sem_destroy(&semaphore_); }
+  Turn(const Turn&) = delete;
+  Turn& operator=(const Turn&) = delete;
 
-  void post() { ::sem_post(&semaphore_); }
+  // Wakes the thread on the caller's core. The kernel would choose an idle core, whose caches are cold.
+  void give() {
+    if (const int core = ::sched_getcpu(); sleeper_ && core >= 0 && CPU_ISSET(core, &affinity_)) {
+      cpu_set_t here;
+      CPU_ZERO(&here);
+      CPU_SET(core, &here);
+      ::pthread_setaffinity_np(*sleeper_, sizeof here, &here);
+    }
+    ::sem_post(&semaphore_);
+  }
+
   void wait() {
     while (::sem_wait(&semaphore_) != 0) continue;  // interrupted by a signal
   }
 
+  // Lets the thread of `next` run, and returns when this turn is given again.
+  void pass_to(Turn& next) {
+    if (::sched_getaffinity(0, sizeof affinity_, &affinity_) == 0) sleeper_ = ::pthread_self();
+    next.give();
+    wait();
+    // The threads and processes that a script starts inherit its affinity.
+    if (std::exchange(sleeper_, std::nullopt)) ::sched_setaffinity(0, sizeof affinity_, &affinity_);
+  }
+
  private:
   sem_t semaphore_;
+  std::optional<pthread_t> sleeper_;  // the thread that is in pass_to()
+  cpu_set_t affinity_{};              // the cores that it may use
 };
 
 // A coroutine on a thread of its own.
@@ -47,7 +72,7 @@ class ThreadCoroutine final : public Coroutine {
     inside_.wait();
     function();
     ended_ = true;
-    outside_.post();
+    outside_.give();
   }
 
   void unwind() {
@@ -59,16 +84,12 @@ class ThreadCoroutine final : public Coroutine {
     if (!started_) start_thread_(*this);
     started_ = true;
     running_ = static_cast<std::int64_t>(index_);
-    inside_.post();
-    outside_.wait();
+    outside_.pass_to(inside_);
     running_ = -1;
   }
 
   void pause() override {
-    if (!unwinding_) {
-      outside_.post();
-      inside_.wait();
-    }
+    if (!unwinding_) inside_.pass_to(outside_);
     if (unwinding_) throw Unwind{};
   }
 
@@ -78,7 +99,7 @@ class ThreadCoroutine final : public Coroutine {
   std::function<void(ThreadCoroutine&)> start_thread_;
   std::size_t index_;
   std::atomic<std::int64_t>& running_;
-  Semaphore inside_, outside_;
+  Turn inside_, outside_;
   bool started_ = false, ended_ = false, unwinding_ = false;
 };
 

@@ -5,9 +5,11 @@ import os
 import pickle
 import random
 import re
+import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 
 import numpy
@@ -273,6 +275,40 @@ def test_keyboard_interrupt(spins, capsys):
     with pytest.raises(KeyboardInterrupt) as caught:
         gossamer.simulate(run, progress=True)
     assert not spins or f"peer 1 was at {__file__}" in str(caught.value.__cause__)
+
+
+@pytest.mark.parametrize("spins", [False, True])
+def test_repeated_keyboard_interrupt(spins):
+    """The fixture checks that no peer outlives the call. One would abort the process when that exits."""
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
+        session.exchange(model, 0.1)
+        for _ in range(2 if session.rank == 1 else 0):
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            time.sleep(0.05)
+        while spins and session.rank == 1:
+            pass
+        while True:
+            session.exchange(model, 0.1)
+
+    with pytest.raises(KeyboardInterrupt):
+        gossamer.simulate(run)
+
+
+def test_peers_keep_their_cpu_affinity():
+    cores = sorted(os.sched_getaffinity(0))
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
+        assert os.sched_getaffinity(0) == set(cores)
+        for allowed in set(cores), {cores[session.rank % len(cores)]}, set(cores):
+            os.sched_setaffinity(0, allowed)
+            session.exchange(model, 0.1)
+            assert os.sched_getaffinity(0) == allowed
+        session.finish(model)
+
+    gossamer.simulate(run)
 
 
 def long_loop():

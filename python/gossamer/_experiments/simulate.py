@@ -34,6 +34,7 @@ from .results import LABELS_FILE, Results, read_run, require_pandas
 _DEFAULT_SEED = 1  # that of the config key `seed`
 _DEFAULT_PEERS = 4
 _POLL_INTERVAL_S = 0.2
+_SHUTDOWN_GRACE_S = 5
 _MAX_LABEL_LENGTH = 80
 
 _one_simulation = threading.Lock()
@@ -329,14 +330,26 @@ class _Simulation:
         """Ends the simulation. Returns where the running peer was, if it had to be interrupted."""
         running = self.core.running
         self.core.cancel()
-        if self._done.wait(_POLL_INTERVAL_S) or running is None or self.core.running != running:
-            self._done.wait()
+        deadline = time.monotonic() + _SHUTDOWN_GRACE_S
+
+        def wait(timeout: float | None = None) -> bool:
+            # Peers that outlive the call change the caller's global state, and abort the process at its exit.
+            # A later Ctrl-C is still the way out if one is stuck in native code.
+            while True:
+                try:
+                    return self._done.wait(timeout)
+                except KeyboardInterrupt:
+                    if time.monotonic() > deadline:
+                        raise
+
+        if wait(_POLL_INTERVAL_S) or running is None or self.core.running != running:
+            wait()
             return None
         process = self._processes[running]  # it computes, and may not call the runtime for a long time
         ctypes.pythonapi.PyThreadState_SetAsyncExc(
             ctypes.c_ulong(process.thread.ident or 0), ctypes.py_object(Terminated)
         )
-        self._done.wait()
+        wait()
         return process.location and f"peer {process.core.rank} was at {process.location}"
 
     def _raise_failure(self) -> None:

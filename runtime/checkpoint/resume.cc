@@ -562,34 +562,33 @@ class ResumeSearch {
     return replicas;
   }
 
-  // Sets the file and the state of a point that has its step, from one of `sources`.
+  // Sets the file of a point that has its step, and the state that is not averaged. The file is one of
+  // `sources`: preferably this rank's own, then any readable one, and otherwise one that another peer sends.
   Result<> obtain_state(std::span<SavedReplica> sources, ResumePoint* point) {
-    GOSSAMER_TRY_ASSIGN(point->file, obtain_file(sources));
+    const PeerId rank = session_.group().rank();
+    std::size_t preferred = rank;
+    for (std::size_t i = 0; i < sources.size(); ++i)
+      if (sources[i].entry.peer == rank) preferred = i;
+    const SavedReplica* chosen = &sources.front();
+    for (std::size_t i = 0; i < sources.size(); ++i) {
+      SavedReplica& source = sources[(preferred + i) % sources.size()];
+      GOSSAMER_TRY(open_in_node(source));
+      if (!source.file) continue;
+      chosen = &source;
+      break;
+    }
+    GOSSAMER_TRY_ASSIGN(point->file, receive_if_missing(chosen->file, sources.front()));
     point->state = point->file.state();
-    const bool is_own = std::ranges::any_of(sources, [&](const SavedReplica& source) {
-      return source.entry.peer == session_.group().rank() && source.file;
-    });
-    point->state.reset_momentum =
-        !is_own && !exchanged_gradients(point->manifest) && has_local_momentum(session_, point->step);
+    point->state.reset_momentum = chosen->entry.peer != rank && !exchanged_gradients(point->manifest) &&
+                                  has_local_momentum(session_, point->step);
     return {};
   }
 
-  // Returns the file that provides the state that is not averaged: preferably this rank's own, then any
-  // readable one, and otherwise one that another peer sends.
-  Result<StateFile> obtain_file(std::span<SavedReplica> replicas) {
-    std::size_t preferred = session_.group().rank();
-    for (std::size_t i = 0; i < replicas.size(); ++i)
-      if (replicas[i].entry.peer == session_.group().rank()) preferred = i;
-    std::optional<StateFile> file;
-    for (std::size_t i = 0; i < replicas.size() && !file; ++i) {
-      SavedReplica& replica = replicas[(preferred + i) % replicas.size()];
-      GOSSAMER_TRY(open_in_node(replica));
-      file = replica.file;
-    }
+  // Returns `file`, or that of `donor` to the peers that have none.
+  Result<StateFile> receive_if_missing(const std::optional<StateFile>& file, const SavedReplica& donor) {
     GOSSAMER_TRY_ASSIGN(const auto missing, session_.group().all_gather(file ? "" : "missing"));
     if (std::ranges::all_of(missing, &std::string::empty)) return *file;
 
-    const SavedReplica& donor = replicas.front();
     const auto copy = std::make_shared<AlignedBuffer<std::byte>>(file ? 0 : donor.entry.size);
     std::vector<std::byte> chunk;
     for (std::size_t offset = 0; offset < donor.entry.size; offset += chunk.size()) {

@@ -470,6 +470,26 @@ def test_loop_may_skip_step_without_scaler(check_overflow):
     assert launch(run, 2) == [4, 4 if check_overflow else 3]
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_added_peer_starts_without_momentum(algorithm, tmp_path):
+    def run(steps):
+        model = mlp(device="cuda")
+        optimizer = adamw(model)
+        with gossamer.join(model, optimizer, algorithm=algorithm, exact_steps=2, out=None) as gossip:
+            gossip.resume(tmp_path)
+            state = optimizer.state.get(model[0].weight, {})
+            nonzero = {key for key, value in state.items() if value.any()}
+            for step in gossip.steps(steps):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+        return nonzero
+
+    launch(lambda: run(5), 2)
+    *former, added = launch(lambda: run(7), 3)
+    assert {"step", "exp_avg", "exp_avg_sq"} in former and added == {"step", "exp_avg_sq"}
+
+
 def test_bad_optimizer_state_is_found():
     def run():
         model = mlp()

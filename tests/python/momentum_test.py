@@ -3,6 +3,7 @@
 import json
 import shutil
 import subprocess
+from functools import partial
 
 import pytest
 import torch
@@ -147,14 +148,16 @@ class RegisteredContainer(Container):
 gossamer.register_optimizer(RegisteredContainer, adaptive=True, weight_decay="decoupled")
 
 
-@pytest.mark.parametrize("kind", [Container, RegisteredContainer])
-def test_optimizers_inside_another(kind, tmp_path):
+def have_momentum_after_growth(make_optimizer, key, directory):
+    """Resumes two peers as three, and returns whether each begins with a nonzero state under ``key``."""
+
     def run(steps):
         model = nn.Linear(2, 2, bias=False)
-        optimizer = kind(model.parameters())
+        optimizer = make_optimizer(model.parameters())
         with gossamer.join(model, optimizer, exact_steps=2) as gossip:
-            gossip.resume(tmp_path)
-            has_momentum = any(state["exp_avg"].any() for state in optimizer.inner.state.values())
+            gossip.resume(directory)
+            states = getattr(optimizer, "inner", optimizer).state.values()
+            has_momentum = any(state[key].any() for state in states)
             for _ in gossip.steps(steps):
                 optimizer.zero_grad()
                 model(torch.rand(2) + gossip.rank).sum().backward()
@@ -162,4 +165,15 @@ def test_optimizers_inside_another(kind, tmp_path):
         return has_momentum
 
     gossamer.simulate(lambda: run(6), 2)
-    assert gossamer.simulate(lambda: run(9), 3).values == [True, True, False]
+    return gossamer.simulate(lambda: run(9), 3).values
+
+
+@pytest.mark.parametrize("kind", [Container, RegisteredContainer])
+def test_optimizers_inside_another(kind, tmp_path):
+    assert have_momentum_after_growth(kind, "exp_avg", tmp_path) == [True, True, False]
+
+
+@pytest.mark.parametrize("name, key", [("SGDP", "momentum"), ("Adan", "exp_avg_diff"), ("Lion", "exp_avg")])
+def test_optimizers_of_timm(name, key, tmp_path):
+    kind = getattr(pytest.importorskip("timm.optim"), name)
+    assert have_momentum_after_growth(partial(kind, lr=1e-3), key, tmp_path) == [True, True, False]

@@ -91,11 +91,11 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   if (session.joining()) {
     known_aggregator_.reset();
     log_.info("the run is in progress; requesting the model from a neighbour");
-    return {};
+  } else if (rank_ == 0 && !detached_at_) {  // a peer that has formed the run again takes over in waiting()
+    GOSSAMER_TRY(become_aggregator(false, resumed));
   }
-  // This peer has formed the run again, and takes over as the aggregator in waiting().
-  if (detached_at_) return {};
-  return session.group().rank() == 0 ? become_aggregator(false, resumed) : Result<>();
+  for (const Event& early : std::exchange(early_changes_, {})) event(early);
+  return {};
 }
 
 void Reporter::detach() {
@@ -386,6 +386,7 @@ void Reporter::event(const Event& event) {
     if (kind) add_incident({*kind, event.peer, event.text, steps_});
     return;
   }
+  if (kind && !session_ && !detached_at_) return early_changes_.push_back(event);
   if (event.kind == Event::Kind::stalled || (!aggregator_ && event.kind != Event::Kind::joined)) {
     log_.debug("{}", event.text);
   } else if (event.kind == Event::Kind::returned || event.kind == Event::Kind::entered ||

@@ -255,6 +255,7 @@ class Reporter final : public SessionObserver {
   std::vector<Observed> unsent_incidents_;  // held until an aggregator is reachable
   // Membership changes since the aggregator failed. All peers see them, and its successor records them.
   std::vector<Observed> unrecorded_changes_;
+  std::vector<Event> early_changes_;  // membership changes before begin(), when there is no aggregator yet
 };
 
 }  // namespace gossamer

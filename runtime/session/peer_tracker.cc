@@ -67,11 +67,13 @@ void PeerTracker::start_elastic(ModelState& state) {
     if (initial_[peer] == 0) setup.absent.push_back(peer);
   elastic_ = std::make_unique<Elastic>(std::move(setup), options_.exchange.synchronization, position_,
                                        roster_, data_, *engine, state, options_.slice);
-  // Replay the absences, and the failures since the rendezvous.
-  for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
-    if (initial_[peer] == 0) elastic_->died(peer, roster_.peers[peer].incarnation);
-  for (const Roster::Entry& peer : roster_.peers)
-    if (peer.alive && !is_alive(peer.rank)) elastic_->died(peer.rank, peer.incarnation);
+  // Replay the absences, and the failures since the rendezvous. Such a rank may be back already.
+  for (const Roster::Entry& peer : roster_.peers) {
+    if (!is_alive(peer.rank))
+      elastic_->died(peer.rank, peer.incarnation);
+    else if (!roster_.started && peer.incarnation != initial_[peer.rank])
+      elastic_->died(peer.rank, peer.incarnation - 1);
+  }
   update_known();
 }
 

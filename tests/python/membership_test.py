@@ -763,3 +763,53 @@ def test_startup_failure_of_node_process_is_reported(job):
     job.function = run
     job.start(0, 1, 3, peers=4)
     assert job.exit_codes()[0] == 11
+
+
+@pytest.mark.parametrize("fate", ["fails", "restarts", "is late"])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_membership_changes_between_rendezvous_and_training(algorithm, fate, tmp_path):
+    """Rank 1 is frozen in the rendezvous, which holds the others in the first collective. Rank 3 changes."""
+    config = {
+        "topology": {"family": "ring"},
+        "algorithm": algorithm,
+        "exact_steps": 2,
+        "membership": {"mode": "elastic", "max_peers": 4},
+        "timeouts": {"heartbeat": f"{TIMEOUT_S} s"},
+        "trainer": {"task": "quadratic", "dimension": 16, "steps": 10**9},
+        "report": {"interval_steps": 20},
+    }
+    (tmp_path / "run.yaml").write_text(json.dumps(config))
+
+    def start(rank):
+        peers = 3 if fate == "is late" and rank < 3 else 4
+        launch = {"RANK": rank, "PEERS": peers, "RENDEZVOUS": f"127.0.0.1:{port}", "LOG": "debug"}
+        env = os.environ | {f"GOSSAMER_{name}": str(value) for name, value in launch.items()}
+        log = stack.enter_context((tmp_path / f"{rank}.log").open("w"))
+        command = ["gossamer", "peer", "run.yaml", "--out", "out"]
+        peer = stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=env, stdout=log, stderr=log))
+        stack.callback(peer.kill)
+        return peer
+
+    def wait_for(text, name):
+        wait_until(lambda: (tmp_path / name).exists() and text in (tmp_path / name).read_text())
+
+    with contextlib.ExitStack() as stack:
+        port = stack.enter_context(reserve_port()).getsockname()[1]
+        start(0)
+        frozen = start(1)
+        wait_for("joined at", "1.log")
+        frozen.send_signal(signal.SIGSTOP)
+        start(2)
+        victim = None if fate == "is late" else start(3)
+        wait_for("rank 0 of 4 peers", "0.log")
+        if victim:
+            victim.kill()
+            wait_for("is dead", "0.log")
+        if fate != "fails":
+            start(3)
+            wait_for("requesting the model", "3.log")
+        frozen.send_signal(signal.SIGCONT)
+
+        for rank in range(3 if fate == "fails" else 4):
+            wait_for('"step"', f"out/peer-{rank}.jsonl")
+        assert ('"failure"' in (tmp_path / "out/incidents.jsonl").read_text()) == bool(victim)

@@ -92,10 +92,15 @@ bool RejoinService::try_admit(const Request& request) {
     if (!members_.alive(rank)) {
       if (!join.has_rank() || join.rank() == rank) vacant = rank;
     } else if (members_[rank].instance() == join.instance() && rank != members_.self()) {
-      // A previous leader admitted this process but failed to deliver the roster.
+      // This process is a member, but its roster was not delivered.
       if (connections_.inbound(rank)) return false;
-      send_roster(rank, request.link);
-      return true;
+      if (members_[rank].incarnation() > 1) {
+        send_roster(rank, request.link);
+        return true;
+      }
+      // The others await a first incarnation in the collectives of the start, which a joining peer skips.
+      members_.declare_dead(rank, wire::Departure::RESET);
+      vacant = rank;
     }
   }
   if (!vacant) return false;

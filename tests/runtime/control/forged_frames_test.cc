@@ -102,6 +102,25 @@ TEST(RosterTree, FallsBackToCoordinator) {
   EXPECT_EQ(controls[0]->receive("note", kTestTimeout).size(), 1u);
 }
 
+TEST(RosterTree, PeerThatMissedTheStartJoinsAsNextIncarnation) {
+  ControlOptions options = test_options(2, 0);
+  options.elastic = true;
+  options.heartbeat_timeout = kNever;
+  Log log = Log::silent();
+  const auto coordinator = Control::start(options, log).value();
+  std::optional<FakePeer> first;
+  in_parallel(2, [&](std::size_t rank) {
+    if (rank == 1) return static_cast<void>(first.emplace(coordinator->address(), 1, 2));
+    EXPECT_TRUE(coordinator->join(""));
+  });
+  EventHistory history(*coordinator);
+  first->link.shut_down();  // its port stays open, so it does not count as dead
+  const FakePeer again(coordinator->address(), 1, 2);
+  EXPECT_TRUE(again.roster.started());
+  EXPECT_EQ(again.roster.members(1).incarnation(), 2u);
+  EXPECT_EQ(history.until("-1.1 +1.2"), "-1.1 +1.2");
+}
+
 // Plays the coordinator for rank 1, and a parent in the tree that closes the connection.
 class LostRoster : public testing::Test {
  protected:

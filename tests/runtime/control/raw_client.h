@@ -34,6 +34,7 @@ class RawClient {
     if (fd_ < 0) ADD_FAILURE() << "nobody has connected";
   }
   ~RawClient() { ::close(fd_); }
+  void shut_down() { ::shutdown(fd_, SHUT_RDWR); }
   void send(const std::string& bytes) {
     EXPECT_EQ(::send(fd_, bytes.data(), bytes.size(), MSG_NOSIGNAL), static_cast<ssize_t>(bytes.size()));
   }

@@ -31,7 +31,11 @@ class Turn {
 
   // Wakes the thread on the caller's core. The kernel would choose an idle core, whose caches are cold.
   void give() {
-    if (const int core = ::sched_getcpu(); sleeper_ && core >= 0 && CPU_ISSET(core, &affinity_)) {
+    const int core = ::sched_getcpu();
+    pinned_ = core >= 0 && sleeper_ &&
+              ::pthread_getaffinity_np(*sleeper_, sizeof affinity_, &affinity_) == 0 &&
+              CPU_ISSET(core, &affinity_);
+    if (pinned_) {
       cpu_set_t here;
       CPU_ZERO(&here);
       CPU_SET(core, &here);
@@ -46,17 +50,19 @@ class Turn {
 
   // Lets the thread of `next` run, and returns when this turn is given again.
   void pass_to(Turn& next) {
-    if (::sched_getaffinity(0, sizeof affinity_, &affinity_) == 0) sleeper_ = ::pthread_self();
+    sleeper_ = ::pthread_self();
     next.give();
     wait();
+    sleeper_.reset();
     // The threads and processes that a script starts inherit its affinity.
-    if (std::exchange(sleeper_, std::nullopt)) ::sched_setaffinity(0, sizeof affinity_, &affinity_);
+    if (pinned_) ::sched_setaffinity(0, sizeof affinity_, &affinity_);
   }
 
  private:
   sem_t semaphore_;
   std::optional<pthread_t> sleeper_;  // the thread that is in pass_to()
-  cpu_set_t affinity_{};              // the cores that it may use
+  bool pinned_ = false;
+  cpu_set_t affinity_{};  // before it was pinned
 };
 
 // A coroutine on a thread of its own.

@@ -33,7 +33,8 @@ def leaves_the_process_unchanged():
     def state():
         generators = random.getstate(), numpy.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
         environment = [item for item in os.environ.items() if re.search("RANK|WORLD|GOSSAMER", item[0])]
-        return generators, environment, threading.enumerate(), len(_global_optimizer_post_hooks)
+        hooks = len(_global_optimizer_post_hooks), signal.getsignal(signal.SIGINT)
+        return generators, environment, threading.enumerate(), hooks
 
     before = state()
     yield
@@ -277,18 +278,16 @@ def test_keyboard_interrupt(spins, capsys):
     assert not spins or f"peer 1 was at {__file__}" in str(caught.value.__cause__)
 
 
-@pytest.mark.parametrize("spins", [False, True])
-def test_repeated_keyboard_interrupt(spins):
+@pytest.mark.parametrize("presses", [2, 1000])
+def test_repeated_keyboard_interrupt(presses):
     """The fixture checks that no peer outlives the call. One would abort the process when that exits."""
 
     def run():
         session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
         session.exchange(model, 0.1)
-        for _ in range(2 if session.rank == 1 else 0):
+        for _ in range(presses if session.rank == 1 else 0):
             signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
             time.sleep(0.05)
-        while spins and session.rank == 1:
-            pass
         while True:
             session.exchange(model, 0.1)
 
@@ -309,6 +308,20 @@ def test_peers_keep_their_cpu_affinity():
         session.finish(model)
 
     gossamer.simulate(run)
+
+
+def test_waiting_peers_can_be_pinned_from_outside():
+    core = {min(os.sched_getaffinity(0))}
+
+    def run():
+        session = gossamer.Session(model := numpy.zeros(3, numpy.float32))
+        for thread in threading.enumerate():
+            if session.rank == 0 and thread.name.startswith("gossamer"):
+                os.sched_setaffinity(thread.native_id, core)  # as `taskset --all-tasks` does
+        session.finish(model)
+        return os.sched_getaffinity(0)
+
+    assert gossamer.simulate(run, 4).values == [core] * 4
 
 
 def long_loop():

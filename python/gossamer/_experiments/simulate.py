@@ -12,6 +12,7 @@ import inspect
 import json
 import numbers
 import os
+import signal
 import sys
 import tempfile
 import threading
@@ -20,6 +21,7 @@ import traceback
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
+from types import FrameType
 from typing import Any, NoReturn, TextIO
 
 from .._core import ErrorCode, Options, Simulation, Terminated, add_late_values
@@ -119,7 +121,7 @@ def simulate(
         contextlib.closing(PrivateCall(function, params)) as call,
     ):
         directory = Path(path).absolute()
-        with _isolate(peers, settings):
+        with _ignore_repeated_interrupts(), _isolate(peers, settings):
             status = _StatusLine(core, peers, sys.stderr if progress else None)
             values = _Simulation(core, function, call, name, config, directory, force, settings).run(status)
         # A process releases its memory when it exits, even if its models are part of reference cycles.
@@ -330,26 +332,14 @@ class _Simulation:
         """Ends the simulation. Returns where the running peer was, if it had to be interrupted."""
         running = self.core.running
         self.core.cancel()
-        deadline = time.monotonic() + _SHUTDOWN_GRACE_S
-
-        def wait(timeout: float | None = None) -> bool:
-            # Peers that outlive the call change the caller's global state, and abort the process at its exit.
-            # A later Ctrl-C is still the way out if one is stuck in native code.
-            while True:
-                try:
-                    return self._done.wait(timeout)
-                except KeyboardInterrupt:
-                    if time.monotonic() > deadline:
-                        raise
-
-        if wait(_POLL_INTERVAL_S) or running is None or self.core.running != running:
-            wait()
+        if self._done.wait(_POLL_INTERVAL_S) or running is None or self.core.running != running:
+            self._done.wait()
             return None
         process = self._processes[running]  # it computes, and may not call the runtime for a long time
         ctypes.pythonapi.PyThreadState_SetAsyncExc(
             ctypes.c_ulong(process.thread.ident or 0), ctypes.py_object(Terminated)
         )
-        wait()
+        self._done.wait()
         return process.location and f"peer {process.core.rank} was at {process.location}"
 
     def _raise_failure(self) -> None:
@@ -404,6 +394,34 @@ class _StatusLine:
             self._stream.write(f"\r{text:{self._width}}" + ("" if text else "\r"))
             self._stream.flush()
             self._width = len(text)
+
+
+@contextlib.contextmanager
+def _ignore_repeated_interrupts() -> Iterator[None]:
+    """Gives the block a few seconds to clean up after Ctrl-C, in which further ones have no effect.
+
+    Peers that outlive the call change the caller's global state, and abort the process at its exit. A later
+    Ctrl-C is still the way out if a peer is stuck in native code.
+    """
+    previous = signal.getsignal(signal.SIGINT)
+    if not callable(previous) or threading.current_thread() is not threading.main_thread():
+        yield  # Ctrl-C raises nothing in this thread
+        return
+    ignore_until = 0.0
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        nonlocal ignore_until
+        if time.monotonic() < ignore_until:
+            return
+        ignore_until = time.monotonic() + _SHUTDOWN_GRACE_S
+        previous(number, frame)
+        ignore_until = 0.0  # the script's own handler has let the block continue
+
+    try:
+        signal.signal(signal.SIGINT, handle)
+        yield
+    finally:
+        signal.signal(signal.SIGINT, previous)
 
 
 @contextlib.contextmanager

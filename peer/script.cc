@@ -63,10 +63,6 @@ std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const 
 
 namespace fs = std::filesystem;
 
-fs::path attempt_directory(const fs::path& directory, int number) {
-  return directory / fmt::format("attempt-{}", number);
-}
-
 bool has_unfinished_run(const fs::path& directory) {
   std::error_code ignored;
   return fs::exists(directory / kRunConfig, ignored) && !fs::exists(directory / kSummaryFile, ignored) &&

@@ -106,6 +106,10 @@ RunSummary partial_summary(const std::string& run_yaml, const std::vector<Interv
 
 std::string model_file_name(PeerId peer) { return fmt::format("model-{}.safetensors", peer); }
 
+std::string attempt_directory(const std::string& directory, int number) {
+  return fs::path(directory) / fmt::format("attempt-{}", number);
+}
+
 Result<ReportRun> read_output_dir(const std::string& directory) {
   ReportRun run;
   const fs::path path(directory);

@@ -21,6 +21,8 @@ inline constexpr const char* kDrawingFile = "topology.svg";
 inline constexpr const char* kWatchFile = "watch.json";  // dashboard address; exists only during training
 
 std::string model_file_name(PeerId peer);  // the peer's local model
+// Where the metrics of a script's earlier jobs are kept. `number` counts from 1.
+std::string attempt_directory(const std::string& directory, int number);
 
 // Reads a run, which is named after its directory. Without summary.json, the summary is derived from the
 // latest records. Fails if there are no records either.

@@ -810,6 +810,6 @@ def test_membership_changes_between_rendezvous_and_training(algorithm, fate, tmp
             wait_for("requesting the model", "3.log")
         frozen.send_signal(signal.SIGCONT)
 
-        for rank in range(3 if fate == "fails" else 4):
-            wait_for('"step"', f"out/peer-{rank}.jsonl")
+        for index in range(3 if fate == "fails" else 4):
+            wait_for('"step"', f"out/peer-{index}.jsonl")
         assert ('"failure"' in (tmp_path / "out/incidents.jsonl").read_text()) == bool(victim)

@@ -118,6 +118,13 @@ Result<> NodeMembership::connect(SessionOptions options,
     joined = join(options);
     if (!joined && route.kind == Route::Kind::joins && joined.error().code == Errc::peer_gone)
       joined = fail(Errc::evicted, fmt::format("node {} failed before it could send the state", donor_));
+    // The others would wait for the leader in their first step, and so never admit this process.
+    if (joined && route.kind != Route::Kind::joins && peer_.session->joining())
+      joined =
+          fail(Errc::timed_out,
+               fmt::format("the run has started without local rank {} of this node; restart the node, or "
+                           "increase membership.last_call",
+                           group.rank));
   }
   GOSSAMER_TRY(group.agree(std::move(joined)));
   if (route.kind == Route::Kind::forms_again && group.is_leader())

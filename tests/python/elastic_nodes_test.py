@@ -424,3 +424,29 @@ def test_process_that_is_blocked_exits_with_its_sibling(nodes):
     wait_until(lambda: Path("joined-0").exists() and Path("joined-1").exists())
     nodes.kill(1)
     assert nodes.exit_codes() == [5]
+
+
+def test_node_with_a_process_that_misses_the_start_leaves_at_once(nodes, monkeypatch):
+    def run():
+        name = "log-{GOSSAMER_RANK}.{RANK}".format(**os.environ)
+        for descriptor in 1, 2:
+            os.dup2(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_APPEND), descriptor)
+        train_until_done(
+            membership={"mode": "elastic", "min_peers": 2, "last_call": "5 s"}, timeouts={"join": "1 h"}
+        )
+
+    monkeypatch.setenv("GOSSAMER_LOG", "debug")
+    nodes.function, nodes.count = run, 3
+    nodes.start_node(1)
+    nodes.start_node(2)
+    wait_until(lambda: all("retrying" in read(f"log-{node}.0") for node in (1, 2)))
+    late = nodes.processes[5].pid
+    os.kill(late, signal.SIGSTOP)
+    nodes.start_node(0)
+    wait_until(lambda: "starting without some peers" in read("log-0.1"))
+    os.kill(late, signal.SIGCONT)
+
+    wait_until(lambda: nodes.has_exited(2))
+    nodes.wait_for_nodes(0, 1)
+    nodes.restart(2)
+    nodes.finish()

@@ -19,6 +19,20 @@ namespace {
 // In the directory of the last step: a line "RUN TOTAL UNIT" for the loops that the script has left early.
 constexpr const char* kEarlyEndFile = "early-end";
 
+// Collective. The disk of a peer that has failed since the job's start with `launched` was not searched.
+Result<> warn_about_unsearched_disks(PeerContext& peer, std::set<PeerId> launched, std::uint64_t step) {
+  Group& group = peer.session->group();
+  GOSSAMER_TRY_ASSIGN(const auto answers, group.all_gather("searched"));
+  std::erase_if(launched, [&](PeerId rank) { return !answers[rank].empty(); });
+  const bool is_first = std::ranges::find(answers, "searched") == answers.begin() + group.rank();
+  if (!launched.empty() && is_first && peer.options.local_group.is_leader())
+    peer.log.warn(
+        "starting from step {}, but peer{} {} failed before the search for checkpoints had ended; if a newer "
+        "one is on a disk that the others cannot read, restart the job",
+        step, launched.size() == 1 ? "" : "s", fmt::join(launched, ", "));
+  return {};
+}
+
 }  // namespace
 
 bool Checkpointer::requested() const {
@@ -33,6 +47,7 @@ void Checkpointer::attach() {
   started_with_.clear();
   for (PeerId peer = 0; peer < peer_.session->group().size(); ++peer)
     if (peer_.session->group().member(peer)) started_with_.insert(peer);
+  if (launched_with_.empty()) launched_with_ = started_with_;
   coordinator_ = std::make_unique<CheckpointCoordinator>(peer_.config, *peer_.session,
                                                          peer_.options.local_group, peer_.clock, peer_.log);
   end_vote_.emplace(peer_.session->group());
@@ -412,6 +427,8 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
   if (peer_.elastic() && continues) GOSSAMER_TRY(check_former_members(directory));
   GOSSAMER_TRY_ASSIGN(
       auto point, find_resume_point(*peer_.session, peer_.options.local_group, directory, run, peer_.log));
+  if (peer_.elastic())
+    GOSSAMER_TRY(warn_about_unsearched_disks(peer_, launched_with_, point ? point->step : 0));
   if (!point) {
     if (peer_.elastic() && continues) sequence_ = 1;
     if (peer_.is_root()) peer_.log.info("no checkpoint in {}; starting from step 0", directory);

@@ -168,6 +168,7 @@ class Checkpointer {
   std::string job_;                   // see Manifest::job
   std::string recorded_dir_;          // where record_run_id() has written it
   std::set<PeerId> started_with_;     // the ranks at the rendezvous
+  std::set<PeerId> launched_with_;    // those at the first one, even if the run has formed again
   bool saves_between_steps_ = false;  // the loop uses automatic checkpoints
   std::optional<EndVote> end_vote_;
   // By unit, the largest total that a loop has not reached: in this job, and in the finished job that it

@@ -103,7 +103,8 @@ Result<> check_run_id(const std::string& root, const std::string& run) {
   for (const auto& [other, record] : local.runs)
     if (other != run && !local.replaced.contains(other))
       return fail(Errc::invalid_argument,
-                  fmt::format("{} has {} of run {}, but this peer is joining run {}; move the directory away",
+                  fmt::format("{} has {} of run {}, but this peer is joining run {}; move the directory "
+                              "away, or restart the whole job to resume from it",
                               root, record, escape_controls(other), run));
   return {};
 }

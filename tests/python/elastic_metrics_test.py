@@ -1,9 +1,11 @@
 """The time and traffic in the records of an elastic run, while peers and the aggregator fail and return."""
 
+import contextlib
 import functools
 import json
 import math
 import random
+import shutil
 
 import numpy
 import pytest
@@ -127,3 +129,37 @@ def test_replaced_peers_count_from_the_resumed_step(algorithm, tmp_path):
     summary = json.loads((tmp_path / "90" / "summary.json").read_text())
     steps = numpy.mean([peer["steps"] for peer in summary["peers"]]) - 30
     assert summary["all_reduce_bytes_per_peer"] == pytest.approx(1.5 * 4 * summary["parameters"] * steps)
+
+
+@pytest.mark.parametrize("victims", [[3], [1, 2, 3]], ids=["one", "quorum"])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path, capfd):
+    """Only the disk of rank 3 has the newest checkpoint. The victims restart at each moment of the start."""
+
+    def first_step(directory, total, crashes=()):
+        def run():
+            optimizer = sgd(model := mlp())
+            with gossamer.join(model, optimizer, algorithm, exact_steps=2) as gossip:
+                gossip.resume(directory / str(gossip.rank))
+                first.append(gossip.step)
+                for step in gossip.steps(total):
+                    optimizer.zero_grad()
+                    loss_of(model, step).backward()
+                    optimizer.step()
+
+        first = []
+        with contextlib.suppress(gossamer.Error):  # which is not silent
+            network, faults = {"latency": "1 ms"}, {"crashes": list(crashes)}
+            gossamer.simulate(run, 4, membership={"mode": "elastic"}, network=network, faults=faults)
+        return min(first, default=None)
+
+    assert first_step(tmp_path / "old", 4) == 0
+    assert first_step(shutil.copytree(tmp_path / "old", tmp_path / "new"), 8) == 4
+    shutil.copytree(tmp_path / "new/3", tmp_path / "old/3", dirs_exist_ok=True)
+    outcomes = set()
+    for at in *range(4, 40, 4), 10_000:
+        crash = {"at": f"{at} ms", "noticed_after": "1 ms", "restart_after": "5 ms"}
+        directory = shutil.copytree(tmp_path / "old", tmp_path / str(at))
+        step = first_step(directory, 10, [crash | {"peer": peer} for peer in victims])
+        outcomes.add((step, "failed before the search for checkpoints" in "".join(capfd.readouterr())))
+    assert {(4, True), (8, False)} <= outcomes and (4, False) not in outcomes

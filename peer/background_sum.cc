@@ -23,9 +23,9 @@ bool samples_are_aligned(const ExchangeSession& session) {
   return session.schedule().mode == Synchronization::sync && session.schedule().backup_workers == 0;
 }
 
-BackgroundSum::Part BackgroundSum::Part::operator+(const Part& other) const {
-  return {training + other.training, BatchStatistics::add(message, other.message),
-          std::min(slowest, other.slowest)};
+BackgroundSum::Part BackgroundSum::add(const Part& first, const Part& second) const {
+  return {first.training + second.training, add_(first.message, second.message),
+          std::min(first.slowest, second.slowest)};
 }
 
 // The lag starts short, because there is nothing else to estimate from. A new member of an elastic run needs
@@ -66,9 +66,9 @@ void BackgroundSum::follow_epoch() {
 }
 
 // After resuming, this also repeats the messages that were in flight.
-void BackgroundSum::contribute(const BatchStatistics& statistics, std::uint64_t step) {
+void BackgroundSum::contribute(const Summand& summand, std::uint64_t step) {
   follow_epoch();
-  for (const auto& [published, message] : statistics.pending()) {
+  for (const auto& [published, message] : summand.pending()) {
     if (published <= last_) continue;
     Reduction& reduction = reductions_[key(published)];
     reduction.own = {1, message, published};
@@ -77,7 +77,7 @@ void BackgroundSum::contribute(const BatchStatistics& statistics, std::uint64_t 
   last_ = std::max(last_, step);
 }
 
-Result<> BackgroundSum::begin(BatchStatistics& statistics, std::uint64_t step) {
+Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step) {
   const auto turn = session_.group().exclude_background();
   if (step <= last_ && !elastic_) {
     for (auto& [_, reduction] : reductions_) reduction.own.reset();
@@ -85,17 +85,17 @@ Result<> BackgroundSum::begin(BatchStatistics& statistics, std::uint64_t step) {
     last_ = 0;
   }
   if (last_ == 0 && session_.joining()) first_ = step;
-  statistics.publish(step, samples_are_aligned(session_));
-  contribute(statistics, step);
+  summand.publish(step, samples_are_aligned(session_));
+  contribute(summand, step);
   return poll_();
 }
 
-Result<> BackgroundSum::end(BatchStatistics& statistics, std::uint64_t step) {
+Result<> BackgroundSum::end(Summand& summand, std::uint64_t step) {
   const auto turn = session_.group().exclude_background();
   const bool aligned = samples_are_aligned(session_);
-  while (!statistics.pending().empty()) {
+  while (!summand.pending().empty()) {
     GOSSAMER_TRY(poll_());
-    const std::uint64_t oldest = statistics.pending().begin()->first;
+    const std::uint64_t oldest = summand.pending().begin()->first;
     if (aligned && oldest + lag(oldest) > step) break;
     const auto settled = [&] { return oldest <= interrupted_ || key(oldest) < oldest_ || result(oldest); };
     if (!settled()) {
@@ -108,16 +108,16 @@ Result<> BackgroundSum::end(BatchStatistics& statistics, std::uint64_t step) {
     // A step before the first one of a new member does not describe the current members.
     const Part* const others = oldest > interrupted_ ? result(oldest) : nullptr;
     if (others && others->slowest > 0)
-      statistics.complete(others->message, others->training + 1, members_);
+      summand.complete(others->message, others->training + 1, members_);
     else
-      statistics.abandon();
+      summand.abandon();
   }
   return {};
 }
 
-Result<> BackgroundSum::finish(const BatchStatistics& statistics, std::uint64_t steps) {
+Result<> BackgroundSum::finish(const Summand& summand, std::uint64_t steps) {
   const auto turn = session_.group().exclude_background();
-  contribute(statistics, steps);
+  contribute(summand, steps);
   finished_ = true;
   for (auto& [_, reduction] : reductions_) {
     if (samples_are_aligned(session_) || !reduction.own) continue;
@@ -145,7 +145,7 @@ const BackgroundSum::Part* BackgroundSum::result(std::uint64_t step) const {
 // Without a part, this asks for one.
 Result<> BackgroundSum::send(PeerId to, const Key& key, std::size_t stage, const Part* part) {
   Writer message;
-  message.put(kTag);
+  message.put(tag_);
   message.put(key.first);
   message.put(key.second);
   message.put(static_cast<std::uint8_t>(stage));
@@ -197,10 +197,10 @@ Result<> BackgroundSum::advance(const Key& key, Reduction& reduction) {
   }
   std::vector<Part>& sums = reduction.sums;
   while (sums.size() <= stages_.size() && reduction.received.contains(sums.size() - 1))
-    sums.push_back(sums.back() + reduction.received[sums.size() - 1]);
+    sums.push_back(add(sums.back(), reduction.received[sums.size() - 1]));
   withdraw_if_overtaken();
   for (std::size_t& stage = reduction.sent; stage < std::min(sums.size(), stages_.size()); ++stage) {
-    const Part part = stages_[stage].includes_own ? sums[stage] + *reduction.own : sums[stage];
+    const Part part = stages_[stage].includes_own ? add(sums[stage], *reduction.own) : sums[stage];
     GOSSAMER_TRY(send(stages_[stage].to, key, stage, &part));
   }
   if (!reduction.wanted || std::exchange(reduction.requested, true)) return {};

@@ -1,4 +1,4 @@
-// Adds up the peers' batch statistics (trainer/batch_statistics.h) over the control plane, while they train.
+// Adds up the peers' values (trainer/summand.h) over the control plane, while they train.
 //
 // The members form a ring, and each needs the sum over the n - 1 before it. A peer that knows the sum over
 // the m before it sends that m places ahead, which doubles m for the receiver. If it includes its own message
@@ -26,7 +26,7 @@
 
 #include "base/serial.h"
 #include "runtime/session/session.h"
-#include "trainer/batch_statistics.h"
+#include "trainer/summand.h"
 
 namespace gossamer {
 
@@ -37,19 +37,20 @@ bool samples_are_aligned(const ExchangeSession& session);
 
 class BackgroundSum {
  public:
-  // The first byte of this class's messages in kTrainingTopic.
-  static constexpr std::uint8_t kTag = 2;
+  // `session` must outlive this object. `tag` is the first byte of its messages in kTrainingTopic. `poll`
+  // must pass those to receive(), and then call advance().
+  BackgroundSum(ExchangeSession& session, bool elastic, std::uint8_t tag, Summand::Add add,
+                std::function<Result<>()> poll)
+      : session_(session), elastic_(elastic), tag_(tag), add_(add), poll_(std::move(poll)) {}
 
-  // `session` must outlive this object. `poll` must pass new messages to receive(), and then call advance().
-  BackgroundSum(ExchangeSession& session, bool elastic, std::function<Result<>()> poll)
-      : session_(session), elastic_(elastic), poll_(std::move(poll)) {}
+  std::uint8_t tag() const { return tag_; }
 
   // Sends the new values. Call it before the exchange of the model that ends `step`.
-  Result<> begin(BatchStatistics& statistics, std::uint64_t step);
+  Result<> begin(Summand& summand, std::uint64_t step);
   // Passes on the sums that are due. Call it after that exchange.
-  Result<> end(BatchStatistics& statistics, std::uint64_t step);
+  Result<> end(Summand& summand, std::uint64_t step);
   // Call after the last step.
-  Result<> finish(const BatchStatistics& statistics, std::uint64_t steps);
+  Result<> finish(const Summand& summand, std::uint64_t steps);
 
   // Takes a message without its tag. Fails `message` if it is malformed.
   void receive(Reader& message);
@@ -64,8 +65,6 @@ class BackgroundSum {
     std::uint32_t training = 0;  // those that had not finished
     std::string message = {};
     std::uint64_t slowest = std::numeric_limits<std::uint64_t>::max();  // the lowest step of those
-
-    Part operator+(const Part& other) const;
   };
 
   struct Stage {
@@ -82,16 +81,19 @@ class BackgroundSum {
   };
 
   Key key(std::uint64_t step) const { return {*epoch_, samples_are_aligned(session_) ? step : 0}; }
+  Part add(const Part& first, const Part& second) const;
   void withdraw_if_overtaken();
   std::uint64_t lag(std::uint64_t step) const;
   void follow_epoch();
-  void contribute(const BatchStatistics& statistics, std::uint64_t step);
+  void contribute(const Summand& summand, std::uint64_t step);
   Result<> advance(const Key& key, Reduction& reduction);
   Result<> send(PeerId to, const Key& key, std::size_t stage, const Part* part);
   const Part* result(std::uint64_t step) const;
 
   ExchangeSession& session_;
   const bool elastic_;
+  const std::uint8_t tag_;
+  const Summand::Add add_;
   const std::function<Result<>()> poll_;
   std::optional<std::uint32_t> epoch_;  // changes with the view, and when the run goes back to a checkpoint
   std::uint32_t rewinds_ = 0;

@@ -12,6 +12,7 @@
 namespace gossamer {
 namespace {
 
+constexpr std::uint8_t kStatisticsTag = 2;
 constexpr std::uint64_t kSampleLag = 2;  // exchanges
 constexpr std::uint64_t kNoMoreSamples = std::numeric_limits<std::uint64_t>::max();
 
@@ -33,7 +34,9 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
 }  // namespace
 
 SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic)
-    : session_(session), group_(group), sums_(session, elastic, [this] { return poll(); }) {
+    : session_(session),
+      group_(group),
+      sums_(session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); }) {
   if (waits())
     session.group().serve_in_background(
         [this] { background_status_ = catch_out_of_memory([this] { return poll(); }); });
@@ -64,7 +67,7 @@ Result<> SampleExchange::poll() {
   for (const auto& [peer, message] : session_.group().receive(kTrainingTopic)) {
     Reader reader(message);
     const auto tag = reader.get<std::uint8_t>();
-    if (tag == BackgroundSum::kTag) {
+    if (tag == sums_.tag()) {
       sums_.receive(reader);
     } else if (Sample sample{reader.get<std::uint64_t>(), reader.text()}; tag != 0) {
       requests_[peer] = sample.number;

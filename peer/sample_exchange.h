@@ -21,6 +21,7 @@
 #include "peer/background_sum.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
+#include "trainer/batch_statistics.h"
 #include "trainer/lr_scale.h"
 
 namespace gossamer {

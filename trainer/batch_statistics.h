@@ -30,10 +30,11 @@
 #include <vector>
 
 #include "base/serial.h"
+#include "trainer/summand.h"
 
 namespace gossamer {
 
-class BatchStatistics {
+class BatchStatistics final : public Summand {
  public:
   static constexpr std::size_t kSketchSize = 512;
   static constexpr std::size_t kHistory = 64;  // steps
@@ -67,18 +68,16 @@ class BatchStatistics {
   // Encodes the new values as a message in pending(). If the peers' steps are `aligned`, every step from the
   // first value on has a message, so that all peers wait for the same sums. Otherwise, only steps with new
   // values do, and they repeat the latest values of the other quantities.
-  void publish(std::uint64_t step, bool aligned);
-  // The messages whose sums are outstanding, by step.
-  const std::map<std::uint64_t, std::string>& pending() const { return pending_; }
+  void publish(std::uint64_t step, bool aligned) override;
+  const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
   // Returns the sum of two messages. An empty one is neutral, and malformed parts are skipped.
   static std::string add(std::string_view first, std::string_view second);
   // Removes the first pending message, and records the sum of those of the other peers. `training` of all
   // `peers` had not finished. If that number changes, the earlier steps are forgotten. Finished peers count
   // as 0, as under DDP's join(), and missing values of the others as the mean of the known ones. REQUIRES:
   // pending() is not empty.
-  void complete(std::string_view others, std::size_t training, std::size_t peers);
-  // Removes the first pending message, whose sum will not arrive.
-  void abandon() { pending_.erase(pending_.begin()); }
+  void complete(std::string_view others, std::size_t training, std::size_t peers) override;
+  void abandon() override { pending_.erase(pending_.begin()); }
 
   void save(Writer& to) const;
   // The state is valid only if from.ok() afterwards. Unless it is this peer's `own`, the steps that it has

@@ -3,6 +3,7 @@
 #include <cmath>
 
 #include "tests/protocols/cluster.h"
+#include "trainer/batch_statistics.h"
 
 namespace gossamer::protocol_test::background_sum_test {
 namespace {
@@ -24,11 +25,11 @@ std::vector<std::vector<double>> run(const sim::SimulationSetup& setup,
   std::vector<std::vector<double>> sums(peers);
   Cluster::run(setup, [&](Cluster::Process& self) -> Result<> {
     BatchStatistics statistics;
-    BackgroundSum sum(self.session(), false, [&] { return self.poll(); });
+    BackgroundSum sum(self.session(), false, 2, BatchStatistics::add, [&] { return self.poll(); });
     self.poll = [&] {
       for (const auto& [peer, message] : self.session().group().receive(kTrainingTopic)) {
         Reader reader(message);
-        EXPECT_EQ(reader.get<std::uint8_t>(), BackgroundSum::kTag);
+        EXPECT_EQ(reader.get<std::uint8_t>(), sum.tag());
         sum.receive(reader);
         EXPECT_TRUE(reader.ok());
       }

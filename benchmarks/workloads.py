@@ -4,6 +4,7 @@ The pretrained models are cut down to a few layers, so that one machine can trai
 of their frozen layers are computed once, and kept in PyTorch's download cache.
 """
 
+import collections
 import copy
 import functools
 import math
@@ -105,7 +106,7 @@ def make_scheduler(optimizer: torch.optim.Optimizer, steps: int = STEPS) -> torc
 class Workload:
     """A model, its data and its optimizers.
 
-    No model uses dropout or batch statistics, so DDP equals one process that trains on the combined batch.
+    No model uses dropout. Without BatchNorm, DDP therefore equals one process with the combined batch.
     """
 
     make_model: Callable[[], nn.Module]
@@ -118,10 +119,13 @@ class Workload:
     max_norm: float = 0  # of the gradient; 0 disables clipping
     rate: Callable[..., Tensor] | None = None  # like `loss`: the predicted probabilities of a rare event
     trainer: bool = False  # the Hugging Face Trainer runs the loop, with its default optimizer and clipping
+    accuracy: Callable[..., Tensor] | None = None  # like `loss`: whether each prediction is right
+    batch_norm: bool = False
+    sharded: bool = False  # each peer draws from its own consecutive part of the training data
 
     @torch.no_grad()
     def validate(self, measure: Callable[..., Tensor], model: nn.Module) -> float:
-        """Returns the mean of ``loss`` or ``rate`` on the validation data."""
+        """Returns the mean of ``loss``, ``rate`` or ``accuracy`` on the validation data."""
         values = []
         for batch in zip(*(tensor.split(128) for tensor in self.validation), strict=True):
             value = measure(model, *batch)
@@ -137,6 +141,28 @@ def transformer() -> Workload:
         training=(corpus.training,),
         validation=(corpus.validation,),
         batch_size=BATCH_SIZE,
+    )
+
+
+def large_batch() -> Workload:
+    """``transformer()`` with 1,024 characters per peer, so that its gradients are mostly signal."""
+    return replace(transformer(), batch_size=64, warmup=30, max_norm=1)
+
+
+def words() -> Workload:
+    """``transformer()`` on the 2,000 most frequent words, most of which are rare, with beta2 = 0.95."""
+    size, text = 2000, re.findall(r"\w+|[^\w ]", read_text().lower())
+    numbers = {word: 1 + i for i, (word, _) in enumerate(collections.Counter(text).most_common(size - 1))}
+    tokens, split = torch.tensor([numbers.get(word, 0) for word in text]), len(text) * 9 // 10
+    return Workload(
+        make_model=lambda: SmallTransformer(size, layers=1),
+        loss=lambda model, tokens: model(tokens),
+        training=(tokens[:split].unfold(0, CONTEXT + 1, 1),),
+        validation=(tokens[split:].unfold(0, CONTEXT + 1, CONTEXT),),
+        batch_size=BATCH_SIZE,
+        make_optimizers=lambda model: [torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), fused=True)],
+        warmup=30,
+        max_norm=1,
     )
 
 
@@ -181,6 +207,56 @@ def small_gpt() -> Workload:
 def tiny_gpt() -> Workload:
     """A GPT with 58,000 parameters."""
     return _gpt(width=64, layers=1, context=32, validation_stride=4, batch_size=2, warmup=30)
+
+
+def _fashion_mnist(split: str) -> tuple[Tensor, ...]:
+    load = runpy.run_path(str(EXAMPLES / "fashion.py"))["load_dataset"]
+    return load(Path("/usr/share/datasets/fashion-mnist"), split).tensors
+
+
+def _fashion(make_model: Callable[[], nn.Module], **fields: Any) -> Workload:
+    """Classifies Fashion-MNIST at 14 x 14 pixels, from scratch. The training data is sorted by class."""
+
+    def prepare(split: str) -> tuple[Tensor, Tensor]:
+        images, labels = _fashion_mnist(split)
+        order = labels.argsort(stable=True)
+        return (functional.avg_pool2d(images, 2)[order] - 0.29) / 0.35, labels[order]
+
+    return Workload(
+        make_model=make_model,
+        loss=lambda model, images, labels: functional.cross_entropy(model(images), labels),
+        accuracy=lambda model, images, labels: (model(images).argmax(1) == labels).float(),
+        training=prepare("train"),
+        validation=prepare("t10k"),
+        batch_size=32,
+        warmup=30,
+        **fields,
+    )
+
+
+def skewed_adamw() -> Workload:
+    """A perceptron whose peers each have their own classes."""
+    return _fashion(
+        lambda: nn.Sequential(nn.Flatten(), nn.Linear(196, 128), nn.ReLU(), nn.Linear(128, 10)), sharded=True
+    )
+
+
+def skewed_sgd() -> Workload:
+    return replace(
+        skewed_adamw(), make_optimizers=lambda model: [torch.optim.SGD(model.parameters(), momentum=0.9)]
+    )
+
+
+def cnn() -> Workload:
+    """A convolutional network with BatchNorm and Nesterov momentum."""
+    layer = runpy.run_path(str(EXAMPLES / "fashion.py"))["layer"]
+    return _fashion(
+        lambda: nn.Sequential(layer(1, 16), layer(16, 32), layer(32, 32), nn.Flatten(), nn.Linear(128, 10)),
+        make_optimizers=lambda model: [
+            torch.optim.SGD(model.parameters(), momentum=0.9, nesterov=True, weight_decay=5e-4)
+        ],
+        batch_norm=True,
+    )
 
 
 def _pretrained(name: str, **config: Any) -> Any:
@@ -285,8 +361,7 @@ def embedding() -> Workload:
 @torch.no_grad()
 def vit() -> Workload:
     """The first two layers of DINOv2 classify Fashion-MNIST, in nine patches."""
-    load = runpy.run_path(str(EXAMPLES / "fashion.py"))["load_dataset"]
-    images, labels = (t[:6000] for t in load(Path("/usr/share/datasets/fashion-mnist"), "t10k").tensors)
+    images, labels = (tensor[:6000] for tensor in _fashion_mnist("t10k"))
     model = _pretrained("facebook/dinov2-small")
     pixels = functional.interpolate(images, 42, mode="bilinear").expand(-1, 3, -1, -1)
     hidden = torch.cat([model.embeddings(batch) for batch in pixels.split(128)])
@@ -393,5 +468,10 @@ WORKLOADS = {
         tiny_gpt,
         transformer,
         muon,
+        large_batch,
+        words,
+        skewed_sgd,
+        skewed_adamw,
+        cnn,
     )
 }

@@ -35,6 +35,7 @@ class Result(NamedTuple):
     loss: float
     initial_loss: float | None  # the same for all methods, so only DDP's run measures it
     rate: float | None  # the final model's mean of ``Workload.rate``
+    accuracy: float | None = None
 
 
 @dataclass(frozen=True)
@@ -61,6 +62,12 @@ CASES = {
     "transformer-64": Case("transformer", 64, 500, 0.02),
     "small-gpt": Case("small_gpt", 4, 720, 0.001),
     "tiny-gpt": Case("tiny_gpt", 8, 400, 0.005),
+    "long": Case("transformer", 4, 4000, 0.01),
+    "large-batch": Case("large_batch", 4, 400, 0.02),
+    "words": Case("words", 8, 400, 0.01),
+    "skewed-sgd": Case("skewed_sgd", 5, 600, 0.1),
+    "skewed-adamw": Case("skewed_adamw", 5, 600, 0.01),
+    "cnn": Case("cnn", 4, 400, 0.2),
 }
 
 
@@ -72,10 +79,19 @@ def load(name: str) -> Workload:
 def batches(case: Case, seed: int, rank: int, ranks: int) -> Iterator[list[Tensor]]:
     """Yields a rank's batches without end. Together, any number of ranks draw the same samples."""
     workload, generator = load(case.workload), torch.Generator().manual_seed(seed)
+    size, shape = len(workload.training[0]), (case.peers, workload.batch_size)
+    starts = torch.zeros(case.peers, 1, dtype=torch.long)
+    if workload.sharded:
+        size //= case.peers
+        starts += size * torch.arange(case.peers)[:, None]
     while True:
-        shape = ranks, case.peers * workload.batch_size // ranks
-        indices = torch.randint(len(workload.training[0]), shape, generator=generator)[rank]
+        indices = (starts + torch.randint(size, shape, generator=generator)).view(ranks, -1)[rank]
         yield [tensor[indices] for tensor in workload.training]
+
+
+def _weights(model: nn.Module) -> list[Tensor]:
+    """Returns the parameters, and the statistics of BatchNorm."""
+    return [*model.parameters(), *(buffer for buffer in model.buffers() if buffer.is_floating_point())]
 
 
 class _Run:
@@ -85,7 +101,7 @@ class _Run:
         self.method, self.case, self.lr, self.seed = METHODS[method], case, lr, seed
         self.settings = settings
         self.workload = load(case.workload)
-        self.ranks = 1 if self.method.linear else case.peers
+        self.ranks = 1 if self.method.linear and not self.workload.batch_norm else case.peers
 
     def train(self) -> Tensor:
         """Runs one rank, and returns its final parameters."""
@@ -103,7 +119,7 @@ class _Run:
             with self.method.start(rank) as loop:
                 for index in loop.steps(steps):
                     loop.step(next(stream), self.lr * lr_factor(index, steps, workload.warmup))
-        return parameters_to_vector(model.parameters()).detach()
+        return parameters_to_vector(_weights(model)).detach()
 
     def run_trainer(self, model: nn.Module) -> None:
         from transformers import Trainer, TrainingArguments
@@ -154,11 +170,12 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
     else:
         vectors = gossamer.launch(run.train, run.ranks)
     torch.manual_seed(seed)
-    workload, model = run.workload, run.workload.make_model()
+    workload, model = run.workload, run.workload.make_model().eval()
     initial_loss = workload.validate(workload.loss, model) if method == "ddp" else None
-    vector_to_parameters(torch.stack(vectors).mean(0), model.parameters())
+    vector_to_parameters(torch.stack(vectors).mean(0), _weights(model))
     rate = workload.validate(workload.rate, model) if workload.rate else None
-    return Result(workload.validate(workload.loss, model), initial_loss, rate)
+    accuracy = workload.validate(workload.accuracy, model) if workload.accuracy else None
+    return Result(workload.validate(workload.loss, model), initial_loss, rate, accuracy)
 
 
 def tune(final_loss: Callable[[float], float], lr: float) -> dict[float, float]:

@@ -26,6 +26,11 @@ def _table(title: str, columns: list[str], rows: list[list[str]]) -> str:
     return f"{title}\n\n" + "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
 
+def _mean_share(values: list[float | None]) -> str:
+    known = [value for value in values if value is not None]
+    return f"{statistics.mean(known):.2%}" if known else "-"
+
+
 def quality_table(cases: dict[str, dict[str, Quality]]) -> str:
     """Takes the results by case and by the method's label. They must include DDP."""
     rows = []
@@ -36,10 +41,10 @@ def quality_table(cases: dict[str, dict[str, Quality]]) -> str:
             gaps = [own.loss - other.loss for own, other in zip(result.runs, ddp.runs, strict=True)]
             gap = f"{result.loss - ddp.loss:+.3f} ({min(gaps):+.3f} to {max(gaps):+.3f})"
             kept = (initial - result.loss) / (initial - ddp.loss)
-            rates = [run.rate for run in result.runs if run.rate is not None]
-            rate = f"{statistics.mean(rates):.2%}" if rates else "-"
+            accuracy = _mean_share([run.accuracy for run in result.runs])
+            rate = _mean_share([run.rate for run in result.runs])
             losses = f"{initial:.3f}", f"{result.loss:.3f}"
-            rows.append([case, label, f"{result.lr:g}", *losses, gap, f"{kept:.1%}", rate])
+            rows.append([case, label, f"{result.lr:g}", *losses, gap, f"{kept:.1%}", rate, accuracy])
     columns = [
         "Case",
         "Method",
@@ -48,7 +53,9 @@ def quality_table(cases: dict[str, dict[str, Quality]]) -> str:
         "Loss",
         "Difference to DDP (range of seeds)",
     ]
-    return _table("Final validation loss:", [*columns, "Improvement kept", "Predicted rate"], rows)
+    return _table(
+        "Final validation loss:", [*columns, "Improvement kept", "Predicted rate", "Accuracy"], rows
+    )
 
 
 def _rate(megabits: int) -> str:

@@ -111,7 +111,7 @@ def test_quality_table():
         return Quality(0.1, [Result(loss + offset, 3, rate) for offset in (-0.5, 0.5)])
 
     table = report.quality_table({"case": {"DDP": quality(1, 0.2), "Other": quality(1.5, 0.125)}})
-    assert table.endswith("| 3.000 | 1.500 | +0.500 (+0.500 to +0.500) | 75.0% | 12.50% |\n")
+    assert table.endswith("| 3.000 | 1.500 | +0.500 (+0.500 to +0.500) | 75.0% | 12.50% | - |\n")
 
 
 def test_settings_reach_the_run():
@@ -128,6 +128,13 @@ def test_ranks_draw_the_samples_of_one_process():
     alone, ranks = batches(case, 1, 0, 1), [batches(case, 1, rank, 8) for rank in range(8)]
     for _ in range(3):
         assert torch.equal(next(alone)[0], torch.cat([next(rank)[0] for rank in ranks]))
+
+
+def test_skewed_shards_have_their_own_classes():
+    case = CASES["skewed-sgd"]
+    labels = [next(batches(case, 1, rank, 5))[1] for rank in range(5)]
+    assert [own.unique().tolist() for own in labels] == [[2 * rank, 2 * rank + 1] for rank in range(5)]
+    assert torch.equal(next(batches(case, 1, 0, 1))[1], torch.cat(labels))
 
 
 @pytest.mark.full

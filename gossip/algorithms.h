@@ -80,8 +80,7 @@ struct Preset {
 };
 
 // The length of the exact start in tuned presets. Each of its steps sends as much as 15 to 30 gossip steps of
-// the default, so it is as short as the model quality allows on up to 8 peers. docs/benchmark.md has the
-// measurements.
+// the default, so it is as short as the model quality allows. docs/benchmark.md has the measurements.
 inline constexpr std::uint64_t kTunedExactSteps = 25;
 
 // How an algorithm communicates in a particular run. Buffers are planned from this before any mixer exists.

@@ -90,14 +90,14 @@ void add_run(RunConfig& run, Options& options) {
       {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })});
   options.add("exact_steps", count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}),
               "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
-              "25 with `algorithm: auto` or `preset: tuned`, and 200 for the default on more than 8 peers",
+              "25 with `algorithm: auto` or `preset: tuned`",
               {{{"algorithm"}, "if the algorithm mixes models", [&run] {
                   const Algorithm* algorithm = find_algorithm(run.algorithm);
                   return !algorithm || algorithm->exchanges == Exchanges::model;
                 }}});
   options.add("lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
               "[learning-rate multiplier](optimizers.md#the-learning-rate-multiplier) that compensates for "
-              "the small per-peer batch; `auto` measures it, between 1 and sqrt(peers)",
+              "the small per-peer batch; `auto` measures it for each tensor",
               {{{"trainer.optimizer.name"},
                 "with an adaptive optimizer",
                 [&run] { return run.external_loop || run.trainer.optimizer.name == "adamw"; }}},

@@ -20,18 +20,16 @@ constexpr std::size_t kPeers = 4;  // enough to demonstrate gossip, and small en
 // payloads per step.
 constexpr std::size_t kMaxOneBitNeighbours = 4;
 
-// The gap to DDP grows with the number of peers, and a longer exact start reduces it more than further hops
-// do. The hops are those of D-PSGD, whose delayed ones cost no time, but more quality with more peers.
+// The hops of D-PSGD. Delayed ones cost no time, but more quality with more peers.
 struct DefaultsUpTo {
   std::size_t peers;
   Hops hops;
-  std::uint64_t exact_start;  // in multiples of the preset's
 };
 constexpr DefaultsUpTo kDefaultsByPeers[] = {
-    {1, {.total = 1, .blocking = 1}, 0},
-    {2, {.total = 1, .blocking = 0}, 1},
-    {8, {.total = 2, .blocking = 0}, 1},
-    {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}, 8}};
+    {1, {.total = 1, .blocking = 1}},
+    {2, {.total = 1, .blocking = 0}},
+    {8, {.total = 2, .blocking = 0}},
+    {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}}};
 
 const DefaultsUpTo& defaults_for(const ExchangeOptions& options) {
   return *std::ranges::lower_bound(kDefaultsByPeers, options.topology.peers, {}, &DefaultsUpTo::peers);
@@ -115,10 +113,6 @@ Hops default_hops(const ExchangeOptions& options) {
   if (schedule.mode != Synchronization::sync || schedule.local_steps > 1 || !supports_blocking_hops(options))
     hops.blocking = hops.total;
   return hops;
-}
-
-std::uint64_t default_exact_steps(const ExchangeOptions& options) {
-  return defaults_for(options).exact_start * find_algorithm(options.algorithm)->tuned->exact_steps;
 }
 
 std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options, std::uint64_t steps,

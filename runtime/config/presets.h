@@ -40,8 +40,6 @@ struct Hops {
   std::uint32_t blocking = 1;  // the others overlap with the next step
 };
 Hops default_hops(const ExchangeOptions& options);
-// The length of its exact start. REQUIRES: the algorithm has a tuned preset.
-std::uint64_t default_exact_steps(const ExchangeOptions& options);
 
 // Returns a warning if a run has ended without using the graph or the codec that it chose. `steps` and
 // `rounds` are the largest counts of any peer. `had_neighbours` is for scripts, which can replace an empty

@@ -298,7 +298,6 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   if (!algorithm.uses_graph) drop_unused_graph(top, run, unused);
   if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, unused);
   if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
-  if (is_default) run.synchronization.exact_steps = default_exact_steps(run);
   if (is_default && (top.map("mixing").has("blocking_hops") || top.map("mixing").has("lookahead")))
     run.overlap = Overlap::delayed;
   // The default overlap depends on the options before the transport's, some of which depend on it.

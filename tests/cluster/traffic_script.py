@@ -37,8 +37,9 @@ def train(local_rank):
     os.environ.update({name: str(value) for name, value in variables.items()})
     os.environ.update(MASTER_ADDR="n1", MASTER_PORT="29500")
     torch.manual_seed(rank)
-    table = torch.nn.Embedding(3072, 256, sparse=True)
-    layers = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(4)))
+    # The limits hold from 1M parameters per process on.
+    table = torch.nn.Embedding(3072 * RANKS, 256, sparse=True)
+    layers = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(4 * RANKS)))
     model = torch.nn.Sequential(table, layers)
     optimizers = [torch.optim.SparseAdam(table.parameters()), torch.optim.AdamW(layers.parameters())]
     size, result = sum(parameter.numel() for parameter in model.parameters()), {}

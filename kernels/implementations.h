@@ -23,6 +23,8 @@ struct Store16Bit;
 struct MixSignTiles;  // kernels/reference_tiles.h
 struct ReferenceTiles;
 
+struct DampedRow;  // kernels/damping_rows.h
+
 struct WeightedVector {
   float weight = 0;
   std::span<const float> x;
@@ -92,6 +94,11 @@ struct Kernels {
   // out = elements 0 .. count-1 of one row of left right^T. `left.data` points to that row in the first
   // column.
   void (*outer)(FactorView left, FactorView right, std::size_t rank, float* out, std::size_t count) = nullptr;
+
+  // The two passes of kernels/damping.h over a row. The projection is summed in fp32, in the order of
+  // kernels/reduce.h.
+  float (*project_row)(const DampedRow& row) = nullptr;
+  void (*adjust_row)(const DampedRow& row) = nullptr;
 };
 
 // The scalar reference, which defines all results.

@@ -1,7 +1,7 @@
 # The inner loops are optimized in every build, because most of the time of the tests is spent in them.
 # Sanitizers are the exception: with them, optimizing makes compilation four times slower.
 kernel_loops_options = get_option('b_sanitize') == 'none' ? ['optimization=3'] : []
-kernel_loops_sources = files('convert.cc', 'low_rank.cc', 'positions.cc', 'scalar/factors.cc',
+kernel_loops_sources = files('convert.cc', 'damping.cc', 'low_rank.cc', 'positions.cc', 'scalar/factors.cc',
   'scalar/kernels.cc', 'scalar/reference.cc', 'select.cc', 'simd/kernels.cc', 'sketch.cc')
 kernel_loops_lib = static_library('gossamer_kernel_loops', kernel_loops_sources,
   override_options: kernel_loops_options,

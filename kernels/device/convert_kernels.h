@@ -102,7 +102,7 @@ struct SegmentTable {
   }
 };
 
-GOSSAMER_HD inline float load_as_float(const void* data, FloatType type, std::uint32_t i) {
+GOSSAMER_HD inline float load_as_float(const void* data, FloatType type, std::uint64_t i) {
   if (type == FloatType::fp32) return static_cast<const float*>(data)[i];
   return decode_16bit(type == FloatType::bf16, static_cast<const std::uint16_t*>(data)[i]);
 }

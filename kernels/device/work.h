@@ -5,6 +5,7 @@
 #include <variant>
 
 #include "kernels/device/convert_kernels.h"
+#include "kernels/device/damping_kernels.h"
 #include "kernels/device/decode_kernels.h"
 #include "kernels/device/low_rank_kernels.h"
 #include "kernels/device/mix_kernel.h"
@@ -37,6 +38,8 @@ using Work = std::variant<
     InitFactors, MatMul, TransposedMatMul, FoldBlocks, Gram, Whiten, Rotate, CopyBody, Expand,
     // Models that consist of segments.
     UpdateSegments, MaxMagnitudes,
+    // Damping.
+    ProjectUpdates, AdjustUpdates, LearnDamping,
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss>;
 

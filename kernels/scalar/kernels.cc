@@ -8,6 +8,7 @@
 #include "kernels/draws.h"
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
+#include "kernels/scalar/damping.h"
 #include "kernels/scalar/factors.h"
 #include "kernels/scalar/reference.h"
 #include "kernels/scalar/tile.h"
@@ -266,6 +267,13 @@ std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_
   return found;
 }
 
+float project_row(const DampedRow& row) {
+  float lanes[kSumLanes] = {};
+  return scalar::project_row_from(row, 0, lanes);
+}
+
+void adjust_row(const DampedRow& row) { scalar::adjust_row_from(row, 0); }
+
 }  // namespace
 
 const Kernels& scalar_kernels() {
@@ -291,7 +299,9 @@ const Kernels& scalar_kernels() {
                                       .find = find,
                                       .matmul = scalar::matmul,
                                       .transposed_matmul = scalar::transposed_matmul,
-                                      .outer = scalar::outer};
+                                      .outer = scalar::outer,
+                                      .project_row = project_row,
+                                      .adjust_row = adjust_row};
   return kScalar;
 }
 

@@ -28,6 +28,7 @@
 #include "kernels/draws.h"
 #include "kernels/implementations.h"
 #include "kernels/reduce.h"
+#include "kernels/scalar/damping.h"
 #include "kernels/scalar/reference.h"
 #include "kernels/scalar/tile.h"
 #include "kernels/wire.h"
@@ -120,6 +121,7 @@ inline bool use_non_temporal(bool streaming, const void* to) {
 }
 
 #include "kernels/simd/convert.cc"
+#include "kernels/simd/damping.cc"
 #include "kernels/simd/factors.cc"
 #include "kernels/simd/vectors.cc"
 // Depends on the reductions defined in the files above.
@@ -150,7 +152,9 @@ constexpr Kernels kKernels = {.name = kName,
                               .find = find,
                               .matmul = matmul,
                               .transposed_matmul = transposed_matmul,
-                              .outer = outer};
+                              .outer = outer,
+                              .project_row = project_row,
+                              .adjust_row = adjust_row};
 
 #endif
 

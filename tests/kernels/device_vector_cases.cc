@@ -6,6 +6,7 @@
 
 #include "kernels/compressor.h"
 #include "kernels/convert.h"
+#include "kernels/damping.h"
 #include "kernels/device/vector.h"
 #include "kernels/edge_reference.h"
 #include "kernels/low_rank.h"
@@ -453,6 +454,52 @@ std::string check_sketch(DeviceStream& stream) {
   return {};
 }
 
+// Returns the weights after each of some updates, followed by the states. The segments of both vectors end
+// within rows, and at different places.
+std::vector<float> damp_some_updates(Stream& stream, FloatType type) {
+  std::vector<DampedMatrix> matrices = {
+      {0, 3, 45, 1.5f, 0.99f, 0.9f}, {135, 1, 70, 0.5f}, {210, 260, 2, 1, 1, 0.9f}, {730, 1, 4130, 1, 1, 2}};
+  constexpr std::size_t kSize = 4860;
+  std::vector<Buffer<float>> states;
+  for (const std::size_t i : {0u, 2u, 3u})
+    matrices[i].state = states.emplace_back(initial_damping_state(stream, matrices[i])).span().data();
+  Buffer<float> memory(&stream, 2 * kSize), staging(&stream, kSize);
+  const auto split = [&](std::size_t start, std::size_t at) {
+    float* const data = memory.span().data() + start;
+    return std::vector<VectorSegment>{{data, 0, at, type}, {data + at, at, kSize - at, type}};
+  };
+  const std::vector<VectorSegment> before = split(0, 50), x = split(kSize, 301);
+  std::vector<float> values(kSize), results;
+  const auto append = [&](const Buffer<float>& buffer) {
+    const OnHost<float> copy(&stream, buffer.span());
+    results.insert(results.end(), copy.span().begin(), copy.span().end());
+  };
+  DampingWorkspace workspace;
+  for (std::size_t step = 0; step < 4; ++step) {
+    for (const auto* vector : {&before, &x}) {
+      for (std::size_t i = 0; i < kSize; ++i)
+        values[i] = static_cast<float>(i * (i + step + (vector == &x)) % 13) / 7;
+      from_host<float>(&stream, values, staging.span());
+      write_view(stream, staging.span(), VectorView(*vector));
+    }
+    adjust_matrices(stream, matrices, VectorView(before), VectorView(x), step, workspace);
+    read_view(stream, VectorView(x), staging.span());
+    append(staging);
+  }
+  for (const Buffer<float>& state : states) append(state);
+  must(stream.finish());
+  return results;
+}
+
+std::string check_damping(DeviceStream& stream) {
+  Stream host;
+  for (const FloatType type : {FloatType::fp32, FloatType::bf16, FloatType::fp16})
+    if (auto found = difference("damping", damp_some_updates(stream, type), damp_some_updates(host, type));
+        !found.empty())
+      return found;
+  return {};
+}
+
 }  // namespace
 
 std::vector<DeviceCase> vector_cases() {
@@ -464,6 +511,7 @@ std::vector<DeviceCase> vector_cases() {
           {"16-bit vectors", check_16_bit_vectors},
           {"segment tables", check_segment_tables},
           {"edge references", check_edge_references},
+          {"damping", check_damping},
           {"gathers", check_gather},
           {"trains", check_training_kernels}};
 }

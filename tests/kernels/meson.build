@@ -1,6 +1,6 @@
 kernels_test = executable('kernels_test',
-  'codecs_test.cc', 'conformance_test.cc', 'dense_codecs_test.cc', 'edge_reference_test.cc',
-  'implementations_test.cc', 'low_rank_test.cc', 'vector_test.cc',
+  'codecs_test.cc', 'conformance_test.cc', 'damping_test.cc', 'dense_codecs_test.cc',
+  'edge_reference_test.cc', 'implementations_test.cc', 'low_rank_test.cc', 'vector_test.cc',
   override_options: optimized, dependencies: [kernels_dep, gtest_dep])
 gtests += {'program': kernels_test, 'tests': {'kernels': ['*']}}
 if host_machine.cpu_family() == 'x86_64'

@@ -265,16 +265,18 @@ std::vector<VectorSegment> BucketEngine::segments_before_update() {
   return segments;
 }
 
-void BucketEngine::prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum) {
+std::vector<VectorSegment> BucketEngine::prepare_lookahead(VectorView vector,
+                                                           std::span<const MomentumRange> momentum) {
   GOSSAMER_CHECK(!in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0 && setup_.fragments == 1,
                  "lookahead requires rounds that are wholly delayed");
   GOSSAMER_CHECK(open_.empty() && !correction_ready_,
                  "prepare_lookahead() before the last round was applied");
   for (Chunk& chunk : chunks_)
     if (chunk.before_update.size() == 0) chunk.before_update = chunk.store.allocate();
-  const std::vector<VectorSegment> copy = segments_before_update();
+  std::vector<VectorSegment> copy = segments_before_update();
   copy_view(stream_, vector, VectorView(copy));
   momentum_.assign(momentum.begin(), momentum.end());
+  return copy;
 }
 
 // Turns the copies of prepare_lookahead() into the snapshots of the round.

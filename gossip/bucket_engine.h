@@ -55,7 +55,7 @@ class BucketEngine {
   bool needs_snapshot() const { return traits_.asynchronous && !published_; }
   void offer(VectorView vector);
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
-  void prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
+  std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
   void publish(VectorView vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
   void add_idle_memory(std::vector<std::span<float>>& blocks) const {

@@ -112,9 +112,10 @@ void Engine::offer(VectorView vector) {
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
-void Engine::prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum) {
+std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,
+                                                     std::span<const MomentumRange> momentum) {
   GOSSAMER_CHECK(engines_.size() == 1, "lookahead requires a single bucket");
-  engines_.front()->prepare_lookahead(vector, momentum);
+  return engines_.front()->prepare_lookahead(vector, momentum);
 }
 
 void Engine::publish(VectorView vector, double learning_rate) {

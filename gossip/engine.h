@@ -171,7 +171,8 @@ class Engine {
   // Copies `vector` before the optimizer changes it, so that the next publish() can send the vector that
   // `momentum` predicts (lookahead.h). REQUIRES: a single bucket, synchronous rounds without blocking hops or
   // fragments, no open round, no pending correction, and ranges that are sorted and within the vector.
-  void prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
+  // Returns the copy, which is valid until that publish().
+  std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
   // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
   // the snapshot. REQUIRES: can_publish() and no pending correction.

@@ -8,7 +8,7 @@
 // would diverge. Each step therefore has this order:
 //
 //   1. Apply the previous round's correction, and copy the model into the memory that has held it.
-//   2. Run the optimizer.
+//   2. Run the optimizer, and adjust its update (damping.h).
 //   3. Turn the copy into the prediction, which is the snapshot of the next round.
 #pragma once
 

@@ -326,6 +326,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     snapshots = 2;
   else if (late || options_.overlap != Overlap::none || max_open_rounds(options_) > 1)
     snapshots = max_open_rounds(options_);
+  if (damps_updates(options_) && !options_.mixing.lookahead) ++snapshots;
 
   std::size_t snapshot_bytes = 0;
   for (const std::vector<Bucket>& bucket : chunks_)

@@ -45,6 +45,17 @@ bool supports_lookahead(const ExchangeOptions& options) {
          supports_blocking_hops(options);
 }
 
+bool damps_updates(const ExchangeOptions& options) {
+  if (!options.tuned || options.topology.peers == 1 || options.synchronization.local_steps > 1 ||
+      options.overlap == Overlap::layerwise || options.outer.active())
+    return false;
+  // The default's hops come close to an exact average, so it needs neither damping nor a copy of the model if
+  // it waits for them.
+  const bool waits = options.overlap == Overlap::none && max_open_rounds(options) == 1 &&
+                     options.mixing.order == MixingOrder::adapt_then_combine;
+  return !(waits && find_algorithm(options.algorithm)->tuned->adapts_to_peers);
+}
+
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers) {
   constexpr std::size_t kMaxPeersWithGossip = 8;
   return options.synchronization.average_every > 1 ? peers <= kMaxPeersWithGossip

@@ -25,6 +25,9 @@ bool supports_blocking_hops(const ExchangeOptions& options);
 
 // Whether `mixing.lookahead` can have an effect: every step starts a round, which is wholly delayed.
 bool supports_lookahead(const ExchangeOptions& options);
+// Whether the optimizer's updates are damped (gossip/damping.h). That needs the model from before each
+// update, which takes a further copy unless the run looks ahead.
+bool damps_updates(const ExchangeOptions& options);
 
 // Whether an all-reduce uses a ring instead of halving and doubling. A larger ring needs smaller chunks,
 // which would slow down the gossip rounds between the averages of `average_every`.
@@ -54,8 +57,8 @@ Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options
 // make_mixer().
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup);
 
-// The upper limit of `lr_scale: auto` (trainer/lr_scale.h). It is 1 if the optimizer sees averaged gradients,
-// or if an outer optimizer determines the size of the averaged update.
+// The `lr_scale` that pure noise needs (trainer/lr_scale.h). It is 1 if the optimizer sees averaged
+// gradients, or if an outer optimizer determines the size of the averaged update.
 double max_lr_scale(const ExchangeOptions& options, std::size_t peers);
 
 // The gradient multiplier under `mixing.weight_by_samples` for a peer with `own_samples` of `all_samples`.

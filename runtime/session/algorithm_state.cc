@@ -14,7 +14,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStateFormat = "gossamer algorithm state 3";
+constexpr std::string_view kStateFormat = "gossamer algorithm state 4";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
 

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
@@ -70,7 +71,7 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_)),
-      exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_)),
+      exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_, options_.log)),
       state_(std::make_unique<AlgorithmState>(options_.exchange, layout_, *data_, *exchange_, *collectives_)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, schedule_, position_, *data_, *peers_,
@@ -185,20 +186,42 @@ Result<> ExchangeSession::gradient(Vector gradient, double lr) {
   return exchanges_gradients() ? exchange_->reduce_gradient(gradient.view(), lr) : Result<>();
 }
 
-bool ExchangeSession::looks_ahead() const {
-  return options_.exchange.mixing.lookahead && schedule_.local_steps == 1 && !exact_->active();
+bool ExchangeSession::sees_update() const {
+  return exchange_->sees_updates() && schedule_.local_steps == 1 && !exact_->active();
 }
+
+bool ExchangeSession::looks_ahead() const { return options_.exchange.mixing.lookahead && sees_update(); }
 
 Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRange> momentum) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("begin_update()", model));
   GOSSAMER_TRY(check_momentum(momentum, layout_.size()));
-  if (!looks_ahead()) return {};
+  if (!sees_update()) return {};
   data_->set_model(model.view());
-  GOSSAMER_TRY(wait_->for_rounds());  // before the guard; see overlaps_on_device()
+  // These precede the guard; see overlaps_on_device().
+  if (looks_ahead()) {
+    GOSSAMER_TRY(wait_->for_rounds());
+  } else if (overlaps_on_device()) {
+    exchange_->use_idle_time(model.stream);
+    GOSSAMER_TRY(exchange_->wait_until_ready());
+  }
   const StreamGuard stream(*data_, model);
   state_->mark_modified();
-  exchange_->prepare_lookahead(momentum);
+  exchange_->begin_update(momentum);
+  return {};
+}
+
+Result<> ExchangeSession::end_update(Vector model, std::span<const TensorUpdate> updates) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(check_step_call("end_update()", model));
+  for (const TensorUpdate& update : updates)
+    if (update.offset > layout_.size() || update.count > layout_.size() - update.offset ||
+        (update.columns > 0 && update.count % update.columns != 0))
+      return fail(Errc::invalid_argument, "an update must consist of whole rows within the model");
+  if (!sees_update()) return {};
+  data_->set_model(model.view());
+  const StreamGuard stream(*data_, model);
+  exchange_->end_update(updates, mix_seed(position_.step, group_->rank()));
   return {};
 }
 
@@ -536,7 +559,7 @@ Result<> ExchangeSession::allocate() {
   const MemoryCheck memory(options_, *world_, data_->topology(), layout_, peers_->roster());
   return memory.allocate([this]() -> Result<> {
     GOSSAMER_TRY(data_->open(layout_, peers_->roster()));
-    exchange_->reserve(layout_.size());
+    exchange_->reserve(layout_);
     return {};
   });
 }

@@ -46,6 +46,7 @@
 #include "base/serial.h"
 #include "base/vector_view.h"
 #include "gossip/lookahead.h"
+#include "gossip/tensor_update.h"
 #include "runtime/config/options.h"
 #include "runtime/control/control.h"
 #include "runtime/session/bucket_exchange.h"
@@ -122,13 +123,17 @@ class ExchangeSession {
 
   // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients().
   Result<> gradient(Vector gradient, double lr);
-  // Whether begin_update() has an effect in the current step.
+  // Whether begin_update() and end_update() have an effect in the current step.
+  bool sees_update() const;
+  // Whether begin_update() also waits for the previous round and applies its result to the model, so that
+  // exchange() can send the model that the momentum predicts (gossip/lookahead.h).
   bool looks_ahead() const;
-  // Optional, just before the optimizer step. Waits for the previous round and applies its result to the
-  // model, so that exchange() can send the model that `momentum` predicts (gossip/lookahead.h). Does nothing
-  // unless looks_ahead(). Errors: invalid_argument unless the ranges are sorted, disjoint and within the
-  // model.
+  // Optional, just before the optimizer step. Errors: invalid_argument unless the ranges are sorted, disjoint
+  // and within the model.
   Result<> begin_update(Vector model, std::span<const MomentumRange> momentum);
+  // Optional, after each optimizer of a step that has called begin_update(). Damps and scales its updates in
+  // place (gossip/damping.h). Errors: invalid_argument unless they are whole rows within the model.
+  Result<> end_update(Vector model, std::span<const TensorUpdate> updates);
   // Mixes the model in place after the optimizer step. If the exchange fails, some chunks of
   // the model may already be mixed.
   Result<> exchange(Vector model, double lr);

@@ -1,28 +1,53 @@
 #include "runtime/session/vector_exchange.h"
 
+#include <fmt/format.h>
+
 #include <thread>
 
 #include "gossip/vector_io.h"
 #include "kernels/convert.h"
 #include "kernels/device/stream.h"
 #include "kernels/vector.h"
+#include "runtime/config/composition.h"
 
 namespace gossamer {
+namespace {
+
+// The limits of DistanceWatch::doublings(). Momentum spreads a sudden rise of the gradients over up to four.
+constexpr unsigned kUnstableDoublings = 5, kDivergedDoublings = 12;
+
+}  // namespace
+
+VectorExchange::VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait, Log* log)
+    : data_(data),
+      wait_(wait),
+      log_(log),
+      free_running_(is_free_running(options)),
+      late_(applies_late(options)),
+      delayed_(options.overlap == Overlap::delayed),
+      looks_ahead_(options.mixing.lookahead),
+      damps_(damps_updates(options)),
+      adjuster_(damps_) {}
 
 // The engine's thread may still be reducing the delayed gradient.
 VectorExchange::~VectorExchange() {
   if (outstanding_ && delayed_gradient_.size() > 0) data_.lock()->cancel();
 }
 
-void VectorExchange::reserve(std::size_t size) {
+void VectorExchange::reserve(const Layout& layout) {
   constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
-  if (!delayed_ || !data_.exchanges_gradients()) return;
   const auto guard = data_.lock();
+  if (damps_ && !looks_ahead_) copy_ = copy_format_.emplace(data_.stream(), layout, nullptr).allocate();
+  if (!delayed_ || !data_.exchanges_gradients()) return;
+  const std::size_t size = layout.size();
   delayed_gradient_ = Buffer<float>(&data_.stream(), size);
   swap_block_ = Buffer<float>(&data_.stream(), std::min(size, kSwapBlockSize));
 }
 
-void VectorExchange::apply(VectorView vector) { data_.lock()->apply(vector); }
+void VectorExchange::apply(VectorView vector) {
+  data_.lock()->apply(vector);
+  if (!looks_ahead_) before_update_.clear();  // the correction would count as an update
+}
 
 // Starts a round without waiting for it. A model first receives the corrections that are ready.
 Result<> VectorExchange::publish(VectorView vector, double lr) {
@@ -30,6 +55,7 @@ Result<> VectorExchange::publish(VectorView vector, double lr) {
   LockedEngine engine = data_.lock();
   if (!data_.exchanges_gradients()) engine->apply(vector);
   engine->publish(vector, lr);
+  before_update_.clear();
   outstanding_ = true;
   return wait_.progress(std::move(engine));
 }
@@ -86,16 +112,57 @@ void VectorExchange::use_idle_time(void* stream) {
     std::this_thread::sleep_for(kPollInterval);
 }
 
-void VectorExchange::prepare_lookahead(std::span<const MomentumRange> momentum) {
+void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
+  adjuster_.begin_step();
+  if (!looks_ahead_) {
+    const auto guard = data_.lock();
+    const VectorView copy = copy_format_->view(copy_);
+    copy_view(data_.stream(), data_.model(), copy);
+    before_update_.clear();
+    copy.for_each_segment([this](const VectorSegment& segment) { before_update_.push_back(segment); });
+    return;
+  }
+  watch_distances();
+  if (unstable_) momentum = {};  // a round that is not delayed needs no prediction
   const LockedEngine engine = data_.lock();
   engine->apply(data_.model());
   outstanding_ = false;
-  engine->prepare_lookahead(data_.model(), momentum);
+  before_update_ = engine->prepare_lookahead(data_.model(), momentum);
+}
+
+void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding) {
+  if (before_update_.empty()) return;
+  const auto guard = data_.lock();
+  adjuster_.adjust(data_.stream(), updates, VectorView(before_update_), data_.model(), rounding);
+}
+
+// A synchronous run calls this only while no round is open, so the verdict does not depend on timing. Each
+// peer decides for itself, because its neighbours receive the same messages whether it waits or not.
+void VectorExchange::watch_distances() {
+  if (!unwatched_lr_) return;
+  distances_.observe(data_.lock()->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
+  if (distances_.doublings() < kUnstableDoublings || std::exchange(unstable_, true) || !log_) return;
+  if (late_ && !free_running_)
+    log_->warn(
+        "the distances between the peers' models keep growing, so each step now waits for its exchange; a "
+        "lower learning rate or normalized inputs would let it overlap with the computation");
+  else
+    log_->warn(
+        "the distances between the peers' models keep growing, so training may diverge; lower the learning "
+        "rate, or use `algorithm: auto`");
 }
 
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
-  if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
+  watch_distances();
+  if (free_running_ && distances_.doublings() >= kDivergedDoublings)
+    return fail(
+        Errc::diverged,
+        fmt::format("training has diverged: the distances between the peers' models have doubled {} "
+                    "times; lower the learning rate, or use `algorithm: auto` with synchronous rounds",
+                    distances_.doublings()));
+  if (damps_) unwatched_lr_ = lr;
+  if (!free_running_ && (!late_ || unstable_)) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
   return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();
 }
@@ -132,6 +199,7 @@ Result<bool> VectorExchange::settle(double lr, Time deadline) {
 
 Result<> VectorExchange::prepare_save() {
   GOSSAMER_TRY(wait_.for_rounds());
+  watch_distances();  // a resumed engine does not know the norm of its correction
   if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) apply(delayed_gradient_.span());
   return wait_.for_delivery();
 }
@@ -139,17 +207,24 @@ Result<> VectorExchange::prepare_save() {
 void VectorExchange::save(Engine& engine, Writer& to) const {
   to.put<std::uint8_t>(delayed_gradient_.size() > 0);
   if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
+  adjuster_.save(data_.stream(), to);
+  distances_.save(to);
+  to.put<std::uint8_t>(unstable_);
   if (keeps_correction()) engine.save_corrections(to);
 }
 
 void VectorExchange::load(Engine& engine, Reader& from) {
   if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
+  adjuster_.load(data_.stream(), from);
+  distances_.load(from);
+  unstable_ = from.get<std::uint8_t>() != 0;
   if (!keeps_correction()) return;
   engine.load_corrections(from);
   outstanding_ = engine.correction_ready();
 }
 
 void VectorExchange::discard_pending() {
+  before_update_.clear();
   outstanding_ = false;
   if (delayed_gradient_.size() > 0) clear(data_.stream(), delayed_gradient_.span());
 }

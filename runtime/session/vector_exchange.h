@@ -7,6 +7,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "gossip/chunk_store.h"
+#include "gossip/damping.h"
 #include "kernels/buffer.h"
 #include "runtime/session/wait_loop.h"
 
@@ -14,17 +16,12 @@ namespace gossamer {
 
 class VectorExchange {
  public:
-  // `data` and `wait` must outlive this object.
-  VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait)
-      : data_(data),
-        wait_(wait),
-        free_running_(is_free_running(options)),
-        late_(applies_late(options)),
-        delayed_(options.overlap == Overlap::delayed) {}
+  // The arguments must outlive this object. `log` may be null.
+  VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait, Log* log);
   ~VectorExchange();
 
-  // Allocates the buffers for vectors of `size` elements. Call it once, after DataPlane::open().
-  void reserve(std::size_t size);
+  // Allocates the buffers for vectors with this layout. Call it once, after DataPlane::open().
+  void reserve(const Layout& layout);
 
   // Match the steps with the reductions. A loop may learn only after a step's reduction that the previous
   // step is over, so one reduction can be carried into the next step. take_reduction() ends a step, and
@@ -35,8 +32,15 @@ class VectorExchange {
   // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
   // zero in the first step.
   Result<> reduce_gradient(VectorView gradient, double lr);
-  // Applies the delayed round's result and copies the model for lookahead. REQUIRES: no round is open.
-  void prepare_lookahead(std::span<const MomentumRange> momentum);
+  // Whether begin_update() may be called.
+  bool sees_updates() const { return looks_ahead_ || damps_; }
+  // Copies the model before the optimizer changes it. With lookahead, it first applies the delayed round's
+  // result, and no round may be open.
+  void begin_update(std::span<const MomentumRange> momentum);
+  // Damps and scales the updates since begin_update(). Does nothing if the step had no such call.
+  void end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding);
+  // If the distances to the neighbours keep growing, a run that damps stops delaying its rounds. Errors:
+  // diverged if the growth goes on in a free-running one, which cannot wait.
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
   Result<> offer_model();
@@ -71,14 +75,24 @@ class VectorExchange {
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
+  void watch_distances();
 
   DataPlane& data_;
   WaitLoop& wait_;
-  const bool free_running_, late_, delayed_;
+  Log* const log_;
+  const bool free_running_, late_, delayed_, looks_ahead_, damps_;
   int reductions_ = 0;              // that no step has taken
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
   Buffer<float> swap_block_;
+
+  UpdateAdjuster adjuster_;
+  std::optional<ChunkStore> copy_format_;  // of `copy_`, which exists unless the engine has one for lookahead
+  Buffer<float> copy_;
+  std::vector<VectorSegment> before_update_;  // either copy, from begin_update() until the next round
+  DistanceWatch distances_;
+  std::optional<double> unwatched_lr_;  // of the last round, until `distances_` has seen it
+  bool unstable_ = false;               // the distances have kept growing
 };
 
 }  // namespace gossamer

@@ -1,7 +1,7 @@
 # The engine over fabrics in one process.
 engine_test = executable('engine_test',
   'average_test.cc', 'engine_alone_test.cc', 'engine_test.cc', 'fusion_test.cc', 'last_steps_test.cc',
-  'membership_test.cc', 'transfers_test.cc', cuda_found ? 'device_test.cc' : [],
+  'damping_test.cc', 'membership_test.cc', 'transfers_test.cc', cuda_found ? 'device_test.cc' : [],
   link_with: fabric_backends, override_options: unoptimized, dependencies: [cuda_dep, gossip_dep, gtest_dep])
 # In device memory, on the fake CUDA driver and on a GPU if there is one.
 gossip_device = cuda_found ? {'gossip-device': ['*GossipOnDevice.*', {'depends': fake_cuda_driver}]} : {}

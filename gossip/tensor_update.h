@@ -1,0 +1,27 @@
+// Describes an optimizer's update of one tensor, for the damping and the multiplier (damping.h).
+#pragma once
+
+#include <cstddef>
+#include <span>
+#include <vector>
+
+namespace gossamer {
+
+struct TensorUpdate {
+  std::size_t offset = 0, count = 0;  // in elements of the vector
+  std::size_t columns = 0;            // the length of a row in memory, or 0 if the tensor must not be damped
+  float momentum = 0;                 // the decay rate of the optimizer's average of gradients, from 0 to 1
+  bool nesterov = false;              // the update adds the gradient to that average once more
+  float scale = 1;                    // multiplies the update, apart from the weight decay
+  float decay = 0;                    // the share of each weight that decoupled weight decay has removed
+};
+
+// Returns TensorUpdate::columns for a row-major shape. Scalars and vectors are not damped.
+std::size_t damped_columns(std::span<const std::size_t> shape);
+
+// Returns the parts of `updates` within the `size` elements from `first` on, relative to `first`. A part of a
+// row becomes a matrix of its own.
+std::vector<TensorUpdate> slice_updates(std::span<const TensorUpdate> updates, std::size_t first,
+                                        std::size_t size);
+
+}  // namespace gossamer

@@ -55,7 +55,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   GOSSAMER_TRY(peer_.progress.finish());
   GOSSAMER_TRY(checkpoints_.begin_finish());
   if (const auto* const estimator = peer_.state->lr_scale_estimator())
-    GOSSAMER_TRY(peer_.samples->finish(*estimator));
+    GOSSAMER_TRY(peer_.samples->finish(*estimator, peer_.steps));
   if (const auto* const statistics = peer_.state->batch_statistics())
     GOSSAMER_TRY(peer_.samples->sums().finish(*statistics, peer_.steps));
   // A script's last record describes its last step, and not the rounds that slower peers may still need. It

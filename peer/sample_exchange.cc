@@ -12,13 +12,12 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint8_t kStatisticsTag = 2;
+constexpr std::uint8_t kStatisticsTag = 2, kShadowTag = 3;
 constexpr std::uint64_t kSampleLag = 2;  // exchanges
 constexpr std::uint64_t kNoMoreSamples = std::numeric_limits<std::uint64_t>::max();
 
 struct SamplePartners {
   PeerId to = 0, from = 0;
-  std::size_t members = 0;
 };
 
 // A peer that is alone is its own partner.
@@ -28,7 +27,7 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
       static_cast<std::size_t>(std::ranges::find(members, session.group().rank()) - members.begin());
   const std::size_t count = members.size();
   const std::size_t distance = count == 1 ? 0 : count >> (1 + number % (std::bit_width(count) - 1));
-  return {members[(self + distance) % count], members[(self + count - distance) % count], count};
+  return {members[(self + distance) % count], members[(self + count - distance) % count]};
 }
 
 }  // namespace
@@ -36,7 +35,8 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
 SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic)
     : session_(session),
       group_(group),
-      sums_(session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); }) {
+      sums_(session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); }),
+      shadow_sums_(session, elastic, kShadowTag, ShadowOptimizer::add, [this] { return poll(); }) {
   if (waits())
     session.group().serve_in_background(
         [this] { background_status_ = catch_out_of_memory([this] { return poll(); }); });
@@ -69,6 +69,8 @@ Result<> SampleExchange::poll() {
     const auto tag = reader.get<std::uint8_t>();
     if (tag == sums_.tag()) {
       sums_.receive(reader);
+    } else if (tag == shadow_sums_.tag()) {
+      shadow_sums_.receive(reader);
     } else if (Sample sample{reader.get<std::uint64_t>(), reader.text()}; tag != 0) {
       requests_[peer] = sample.number;
     } else if (sent_through_ != kNoMoreSamples) {
@@ -85,6 +87,7 @@ Result<> SampleExchange::poll() {
     else
       requests_[peer] = number;
   }
+  GOSSAMER_TRY(shadow_sums_.advance());
   return sums_.advance();
 }
 
@@ -109,7 +112,9 @@ Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
   return bytes;
 }
 
-Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t number) {
+Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t step) {
+  GOSSAMER_TRY(shadow_sums_.begin(estimator.shadow(), step));
+  const std::uint64_t number = session_.schedule().exchanges_in(step);
   auto turn = session_.group().exclude_background();
   estimator.publish(number);
   GOSSAMER_TRY(send_pending(estimator, number));
@@ -117,12 +122,13 @@ Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t num
     const std::uint64_t oldest = estimator.pending().begin()->first;
     const SamplePartners partners = sample_partners(session_, oldest);
     GOSSAMER_TRY_ASSIGN(const std::string other, take(oldest, partners.from));
-    estimator.compare(other, partners.members);
+    estimator.compare(other);
   }
   if (waits()) std::erase_if(received_, [&](const Sample& old) { return old.number + kSampleLag <= number; });
   turn = {};
+  GOSSAMER_TRY(shadow_sums_.end(estimator.shadow(), step));
 
-  // The processes of a peer share one multiplier. Their collective blocks, so not every step runs it.
+  // The processes of a peer share their multipliers. Their collective blocks, so not every step runs it.
   constexpr std::uint64_t kGroupInterval = 4;
   const bool due = group_.size == 1 || session_.schedule().local_steps > 1 || number % kGroupInterval == 0;
   if (!due || estimator.empty()) return {};
@@ -131,7 +137,8 @@ Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t num
   return {};
 }
 
-Result<> SampleExchange::finish(const LrScaleEstimator& estimator) {
+Result<> SampleExchange::finish(const LrScaleEstimator& estimator, std::uint64_t steps) {
+  GOSSAMER_TRY(shadow_sums_.finish(estimator.shadow(), steps));
   return send_pending(estimator, kNoMoreSamples);
 }
 

@@ -1,7 +1,8 @@
-// Delivers the gradient samples of the learning-rate multiplier (trainer/lr_scale.h) over the control plane.
+// Delivers the messages of trainer/lr_scale.h over the control plane. Those of its shadow are added up.
 //
-// With each exchange of the model, a peer sends its sample to one partner: of n members, the one n/2, n/4,
-// ..., 1 places after it, in turn. That works on any graph, and needs O(log n) connections.
+// With each exchange of the model, a peer also sends a sample of the parameters and rows that it has used to
+// one partner: of n members, the one n/2, n/4, ..., 1 places after it, in turn. That works on any graph, and
+// needs O(log n) connections.
 //
 // In a synchronous run, a sample is compared two exchanges later, by when the partner's has normally arrived.
 // If not, the peer asks for it and waits, so the result does not depend on timing. A partner that has no such
@@ -35,10 +36,11 @@ class SampleExchange {
   // The messages of the batch statistics have the same topic, so poll() also serves those.
   BackgroundSum& sums() { return sums_; }
 
-  // Call before exchange `number` of the model. Sends the new sample and updates the multipliers.
-  Result<> exchange(LrScaleEstimator& estimator, std::uint64_t number);
+  // Call before the exchange of the model that ends `step`. Sends the new samples and updates the
+  // multipliers.
+  Result<> exchange(LrScaleEstimator& estimator, std::uint64_t step);
   // Call after the last step.
-  Result<> finish(const LrScaleEstimator& estimator);
+  Result<> finish(const LrScaleEstimator& estimator, std::uint64_t steps);
   // Receives samples and answers requests. Call it from SessionObserver::waiting().
   Result<> poll();
 
@@ -55,7 +57,7 @@ class SampleExchange {
 
   ExchangeSession& session_;
   const LocalGroup& group_;
-  BackgroundSum sums_;
+  BackgroundSum sums_, shadow_sums_;
   Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be
   std::map<PeerId, std::uint64_t> requests_;  // unanswered

@@ -20,7 +20,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint64_t kLiveSamples = 2000;  // test samples per evaluation during training
-constexpr const char* kOnlyGroup = "model";   // all parameters share one learning-rate multiplier
+constexpr const char* kOnlyGroup = "model";   // all parameters are clipped together
 // Peers compare their gradients for clipping by a sketch of a sample, which spares a GPU a full download.
 constexpr std::size_t kClippingSample = 4096;
 
@@ -159,8 +159,6 @@ Result<> TrainingPeer::build_trainer() {
   task.initialize(run_.seeds.model, initial.span());
   from_host<float>(&stream_, initial.span(), initial_model_.span());
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(training.optimizer, task.layout().size(), &stream_));
-  if (training.optimizer.name == "adamw" && training.optimizer.lr_scale == 0)
-    gradient_sample_ = Buffer<float>(&stream_, LrScaleEstimator::sample_size(initial.size(), initial.size()));
   if (training.optimizer.clip > 0)
     clipping_sample_ = Buffer<float>(&stream_, std::min(initial.size(), kClippingSample));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
@@ -261,6 +259,7 @@ Result<> TrainingPeer::between_steps() {
 }
 
 Result<> TrainingPeer::train() {
+  rule_.emplace(*worker_, lr_scale_, task().layout(), local_group(), run_.trainer.optimizer.lr_scale, log_);
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
   while (!is_done()) {
@@ -268,8 +267,7 @@ Result<> TrainingPeer::train() {
     const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();
     bucket_wait_ = {};
-    const double lr_scale = next_lr_scale();
-    optimizer_->set_lr_scale(lr_scale);
+    scale_optimizer();
     catching_up_ = run_.trainer.catch_up && is_lagging();
     if (catching_up_ || !worker_->session().layerwise().active()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
@@ -287,7 +285,7 @@ Result<> TrainingPeer::train() {
                               trainer_->steps(), last_loss_));
     if (setup_.throttle && !catching_up_) setup_.throttle->reach(1);
     skipped_steps_ += catching_up_;
-    GOSSAMER_TRY(update_and_exchange(lr_scale, clock_.now() - start - bucket_wait_));
+    GOSSAMER_TRY(update_and_exchange(clock_.now() - start - bucket_wait_));
     GOSSAMER_TRY(between_steps());
   }
   record_deferred_ = false;  // the final record follows
@@ -419,17 +417,22 @@ Result<> TrainingPeer::finish() {
   return {};
 }
 
-double TrainingPeer::next_lr_scale() const {
-  if (worker_->session().in_exact_start()) return 1;
-  if (run_.trainer.optimizer.lr_scale > 0) return run_.trainer.optimizer.lr_scale;
-  return lr_scale_.empty() ? 1 : lr_scale_.scales(worker_->max_lr_scale()).begin()->second;
+void TrainingPeer::scale_optimizer() {
+  const OptimizerOptions& options = run_.trainer.optimizer;
+  if (options.name != "adamw") return;
+  const Multipliers& used = rule_->multipliers({.first_moment = options.beta1,
+                                                .second_moment = options.beta2,
+                                                .epsilon = options.epsilon,
+                                                .adam = true});
+  optimizer_->set_lr_scale(used.lr_scale, used.second_moment);
 }
 
-void TrainingPeer::sample_gradient() {
-  const std::span<float> sample = gradient_sample_.span();
-  gossamer::sample_gradient(stream_, trainer_->gradient(), sample);
-  lr_scale_.observe(kOnlyGroup, OnHost<float>(&stream_, sample).span(),
-                    {.second_moment = run_.trainer.optimizer.beta2}, worker_->session().in_exact_start());
+TensorUpdate TrainingPeer::describe_update(double lr) const {
+  const OptimizerOptions& options = run_.trainer.optimizer;
+  if (options.name != "adamw")
+    return {.momentum = static_cast<float>(options.momentum), .nesterov = options.nesterov};
+  return {.momentum = static_cast<float>(options.beta1),
+          .decay = static_cast<float>(lr * options.weight_decay)};
 }
 
 // An algorithm that keeps state about gradients must see the clipped ones.
@@ -522,7 +525,7 @@ Result<> TrainingPeer::compute_bucketed() {
 }
 
 // Runs the optimizer and exchanges the result with the neighbours.
-Result<> TrainingPeer::update_and_exchange(double lr_scale, Duration compute_time) {
+Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
   const double lr = trainer_->learning_rate();
   const bool bucketed = !catching_up_ && worker_->session().layerwise().active();
   const bool moved = bucketed && !worker_->session().exchanges_gradients();
@@ -533,20 +536,18 @@ Result<> TrainingPeer::update_and_exchange(double lr_scale, Duration compute_tim
     if (clips_first) clip_gradient();
     GOSSAMER_TRY(reduce_gradient(lr));
     if (!clips_first) clip_gradient();
-    const OptimizerOptions& optimizer = run_.trainer.optimizer;
-    const auto momentum =
-        static_cast<float>(optimizer.name == "adamw" ? optimizer.beta1 : optimizer.momentum);
-    GOSSAMER_TRY(worker_->begin_update(std::array{MomentumRange{0, trainer_->model().size(), momentum}}));
+    GOSSAMER_TRY(rule_->begin(describe_update(lr)));
     pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
+    GOSSAMER_TRY(rule_->end());
   }
-  if (gradient_sample_.size() > 0 && !catching_up_ && worker_->max_lr_scale() > 1) sample_gradient();
+  if (run_.trainer.optimizer.name == "adamw" && !catching_up_) rule_->observe(stream_, trainer_->gradient());
   StepOptions options{.compute_time = compute_time, .record = [this] { return record_or_defer(); }};
   options.after_exchange = [&]() -> Result<> {
     if (trainer_->model().data() != initial_model_.span().data())
       initial_model_ = {};  // free the buffer if the trainer no longer uses it
     if (moved) trainer_->finish_step();
     GOSSAMER_TRY(adapt_local_steps());
-    if (run_.trainer.optimizer.name == "adamw") worker_->log("lr_scale", lr_scale);
+    rule_->log();
     return worker_->optimizer_average_due() ? average_optimizer_state() : Result<>();
   };
   return worker_->step(lr, last_loss_, options);

@@ -11,6 +11,7 @@
 
 #include "base/log.h"
 #include "kernels/buffer.h"
+#include "peer/update_rule.h"
 #include "peer/worker.h"
 #include "runtime/config/run_config.h"
 #include "trainer/batch_statistics.h"
@@ -112,8 +113,8 @@ class TrainingPeer final : private TrainingState {
   Result<> between_steps();
   LocalGroup local_group() const;
   bool interrupted();
-  double next_lr_scale() const;
-  void sample_gradient();
+  void scale_optimizer();
+  TensorUpdate describe_update(double lr) const;
   void compute_gradient();
   bool clips_before_reduction() const;
   void clip_gradient();
@@ -122,7 +123,7 @@ class TrainingPeer final : private TrainingState {
   Result<> wait_next_bucket();
   Result<> wait_pending_buckets();
   bool is_lagging();
-  Result<> update_and_exchange(double lr_scale, Duration compute_time);
+  Result<> update_and_exchange(Duration compute_time);
   Result<> reduce_gradient(double lr);
   Result<> average(std::span<float> values);
   Result<> adapt_local_steps();
@@ -148,7 +149,7 @@ class TrainingPeer final : private TrainingState {
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
   LrScaleEstimator lr_scale_;
-  Buffer<float> gradient_sample_;  // empty unless `lr_scale` is `auto`
+  std::optional<UpdateRule> rule_;  // set while training
   BatchStatistics statistics_;
   Buffer<float> clipping_sample_;  // empty without clipping
   std::unique_ptr<Trainer> trainer_;

@@ -242,7 +242,7 @@ Result<> Worker::poll() {
 
 Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
   PeerContext& peer = *peer_;
-  if (!began_update_ || !session().looks_ahead()) return {};
+  if (!began_update_ || !session().sees_update()) return {};
   const Vector slice = peer.model();
   std::vector<MomentumRange> ranges(momentum.begin(), momentum.end());
   if (peer.options.node)
@@ -256,6 +256,14 @@ Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
   if (!status && status.error().code == Errc::invalid_argument) return status;
   began_update_ = status;
   return {};
+}
+
+Result<> Worker::end_update(std::span<const TensorUpdate> updates) {
+  if (!began_update_ || !session().sees_update()) return {};
+  const Vector slice = peer_->model();
+  if (!peer_->options.node) return session().end_update(slice, updates);
+  const auto first = static_cast<std::size_t>(slice.data - peer_->state->model().data);
+  return session().end_update(slice, slice_updates(updates, first, slice.size));
 }
 
 Result<> Worker::step(double lr, double loss, const StepOptions& options) {
@@ -311,7 +319,7 @@ Result<> Worker::exchange(double lr) {
   auto* const statistics = exchanges || session().in_exact_start() ? peer.state->batch_statistics() : nullptr;
   if (statistics) GOSSAMER_TRY(peer.samples->sums().begin(*statistics, step));
   if (auto* const estimator = peer.state->lr_scale_estimator(); estimator && exchanges)
-    GOSSAMER_TRY(peer.samples->exchange(*estimator, schedule.exchanges_in(step)));
+    GOSSAMER_TRY(peer.samples->exchange(*estimator, step));
   GOSSAMER_TRY(session().exchange(peer.model(), lr));
   if (session().exchanged()) GOSSAMER_TRY(peer.gather_model());
   return statistics ? peer.samples->sums().end(*statistics, step) : Result<>();

@@ -132,7 +132,7 @@ class Worker {
   // This peer's own count of steps. Loops and schedules go by progress() instead.
   std::uint64_t steps() const;
   std::size_t member_count() const;
-  // The upper limit of the automatic learning-rate multiplier, for the current members.
+  // The learning-rate multiplier that gradients of pure noise need, for the current members.
   double max_lr_scale() const;
   // Whether the caller must now average its optimizer state, after step().
   bool optimizer_average_due() const;
@@ -154,6 +154,8 @@ class Worker {
   // TrainingState::model(). It changes only this process's slice, which step() gathers, so the processes of a
   // node may call it independently. If the run fails meanwhile, step() returns the error or recovers from it.
   Result<> begin_update(std::span<const MomentumRange> momentum);
+  // Likewise after each optimizer; see ExchangeSession::end_update().
+  Result<> end_update(std::span<const TensorUpdate> updates);
   // Ends a step after the optimizer has run: exchanges the model, and records the metrics if they are due.
   // `loss` may be NaN if it is unknown. A peer that is evicted or has a bad update rejoins. It has a member's
   // model and step count at once, and the rest of that member's state after between_steps().

@@ -138,7 +138,12 @@ void bind_functions(nb::module_& module) {
   module.def("exit_with_failure_later",
              [] { ::on_exit([](int status, void*) { status == 0 ? std::exit(1) : void(); }, nullptr); });
   module.def("slice_size", [](std::size_t size, std::size_t count) { return slice_size(size, count); });
-  module.def("gradient_sample_size", &LrScaleEstimator::sample_size);
+  module.def("choose_sample", [](std::size_t size, std::size_t tensors, std::size_t model_size,
+                                 std::size_t process, std::size_t processes) {
+    const SamplePositions positions = choose_sample(size, tensors, model_size, process, processes);
+    return std::tuple(positions.first, positions.stride, positions.count);
+  });
+  module.def("damped_columns", [](const std::vector<std::size_t>& shape) { return damped_columns(shape); });
   module.def("check_device", [](int device) { call_runtime([&] { return make_cuda_stream(device); }); });
   module.def("launch_info", [] {
     static LaunchInfo info;  // keeps the rendezvous port reserved
@@ -262,6 +267,31 @@ void bind_options(nb::module_& module) {
       });
 }
 
+using NormalizationFields = std::tuple<double, double, double, double, bool, bool>;
+// The key, the size, whether it is a matrix, and the number of sampled elements.
+using SampledTensors = std::vector<std::tuple<std::uint32_t, std::uint64_t, bool, std::size_t>>;
+
+// `values` has the sampled gradients of all tensors. If there are `steps`, their second moments follow.
+std::vector<TensorSample> split_samples(const SampledTensors& tensors, std::span<const float> values,
+                                        const std::vector<double>& steps) {
+  const auto take = [&values](std::size_t count) {
+    if (count > values.size()) throw nb::value_error("the sample has too few values");
+    return std::exchange(values, values.subspan(count)).first(count);
+  };
+  std::vector<TensorSample> samples;
+  for (const auto& [key, size, is_matrix, count] : tensors)
+    samples.push_back({key, size, is_matrix, take(count)});
+  for (std::size_t i = 0; i < steps.size(); ++i) {
+    samples.at(i).steps = static_cast<std::uint64_t>(steps[i]);
+    samples[i].squares = take(samples[i].gradient.size());
+  }
+  return samples;
+}
+
+Normalization to_normalization(const NormalizationFields& fields) {
+  return std::apply([](auto... field) { return Normalization{field...}; }, fields);
+}
+
 // The state provider calls save_lr_scale() and load_lr_scale() while another call is in progress.
 void bind_lr_scale(nb::class_<PythonWorker>& type) {
   using Sample = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
@@ -271,15 +301,22 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
     return scale > 0 ? std::optional(scale) : std::nullopt;
   });
   type.def_prop_ro("max_lr_scale", [](Self self) { return self.worker().max_lr_scale(); });
-  type.def_prop_ro("lr_scales",
-                   [](Self self) { return estimator(self).scales(self.worker().max_lr_scale()); });
-  type.def("observe_gradient", [](Self self, const std::string& group, const Sample& sample, double momentum,
-                                  double second_moment, const nb::bytes& shared, bool averaged) {
+  type.def("multipliers",
+           [](Self self, const std::vector<std::uint32_t>& keys, const NormalizationFields& fields) {
+             // The samples of the previous step are still on their way to the host.
+             const Multipliers result = estimator(self).shadow().multipliers(keys, to_normalization(fields),
+                                                                             self.worker().member_count(), 1);
+             return std::tuple(result.lr_scale, result.second_moment, result.residuals);
+           });
+  type.def("observe_update", [](Self self, const SampledTensors& tensors, const Sample& values,
+                                const std::vector<double>& steps, const NormalizationFields& fields,
+                                double lr_scale, double second_moment, bool averaged) {
     self.script();  // a call in progress may be using the estimator
-    const std::span flags(reinterpret_cast<const std::uint8_t*>(shared.c_str()), shared.size());
-    estimator(self).observe(group, {sample.data(), sample.size()}, {momentum, second_moment, flags},
-                            averaged);
+    estimator(self).observe(split_samples(tensors, {values.data(), values.size()}, steps),
+                            to_normalization(fields), {lr_scale, second_moment}, averaged);
   });
+  type.def_prop_ro("agreement", [](Self self) { return estimator(self).shadow().agreement(); });
+  type.def("take_agreement_warning", [](Self self) { return estimator(self).shadow().take_warning(); });
   type.def_prop_ro("usage", [](Self self) {
     nb::dict usage;
     for (const auto& [parameter, estimate] : estimator(self).usage().estimates())
@@ -304,18 +341,19 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
       overlaps[nb::int_(table)] = nb::make_tuple(estimate.shared, estimate.correlation);
     return overlaps;
   });
-  type.def("forget_lr_scale", [](Self self, const std::string& group) { estimator(self).forget(group); });
+  type.def("forget_lr_scale", [](Self self, std::uint32_t key) { estimator(self).shadow().forget(key); });
   type.def("save_lr_scale", [](Self self) {
     Writer writer;
     estimator(self).save(writer);
     return nb::bytes(writer.view().data(), writer.view().size());
   });
-  type.def("load_lr_scale", [](Self self, const nb::bytes& state, bool own) {
+  type.def("load_lr_scale", [](Self self, const nb::bytes& state, bool own, bool keeps_shadow) {
     Reader reader(std::string_view(state.c_str(), state.size()));
     LrScaleEstimator loaded = LrScaleEstimator::load(reader, own);
     if (!reader.ok())
       raise_error(
           {Errc::corrupt, "the saved learning-rate multiplier is corrupt; resume from another checkpoint"});
+    if (keeps_shadow) loaded.shadow() = std::move(estimator(self).shadow());
     estimator(self) = std::move(loaded);
   });
 }
@@ -386,7 +424,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
       .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
-      .def_prop_ro("looks_ahead", [](Self self) { return self.session().looks_ahead(); })
+      .def_prop_ro("sees_update", [](Self self) { return self.session().sees_update(); })
       .def_prop_ro("averages_exactly", [](Self self) { return self.session().averages_exactly(); })
       .def_prop_ro("compares_gradients", [](Self self) { return self.session().compares_gradients(); })
       .def("applied_gradient",
@@ -470,6 +508,14 @@ void bind_training(nb::class_<PythonWorker>& type) {
                return worker.begin_update(momentum);
              });
            });
+  using UpdateFields = std::tuple<std::size_t, std::size_t, std::size_t, float, bool, float, float>;
+  type.def("end_update", [](Self self, const std::vector<UpdateFields>& tensors, std::size_t first,
+                            std::size_t size) {
+    std::vector<TensorUpdate> updates;
+    for (const UpdateFields& fields : tensors)
+      updates.push_back(std::apply([](auto... field) { return TensorUpdate{field...}; }, fields));
+    self.call([&](Worker& worker) { return worker.end_update(slice_updates(updates, first, size)); });
+  });
   type.def("step", [](Self self, double lr, double loss) {
     self.call([&, host = self.script().host.get()](Worker& worker) {
       if (host) host->before_step();

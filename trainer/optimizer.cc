@@ -148,7 +148,11 @@ class AdamW final : public OptimizerBase {
     each(stream, offset, gradient, model, step);
   }
 
-  void set_lr_scale(double scale) override { lr_scale_ = scale; }
+  void set_lr_scale(double scale, double beta2) override {
+    lr_scale_ = scale;
+    options_.beta2 = beta2;
+    step_.beta2 = static_cast<float>(beta2);
+  }
 
  private:
   OptimizerOptions options_;

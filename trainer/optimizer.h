@@ -26,8 +26,8 @@ class Optimizer {
   virtual void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
                      std::span<float> model) = 0;
 
-  // Sets the learning-rate multiplier (lr_scale.h) for the next steps. It is initially 1. SGD needs none.
-  virtual void set_lr_scale(double) {}
+  // Sets the learning-rate multiplier and beta2 (shadow_optimizer.h) for the next steps. SGD has neither.
+  virtual void set_lr_scale(double /*scale*/, double /*beta2*/) {}
   // The momentum buffers, which the caller may average across peers between steps.
   virtual std::vector<std::span<float>> moments() = 0;
 

@@ -4,7 +4,6 @@
 
 #include "runtime/config/composition.h"
 #include "runtime/node/node.h"
-#include "trainer/lr_scale.h"
 
 namespace gossamer {
 
@@ -77,17 +76,6 @@ Result<> GradientReducer::reduce(ExchangeSession& session, Node* node, std::span
   GOSSAMER_TRY(pass(memory_.vector(gradients_.copy())));
   gradients_.write();
   return {};
-}
-
-Result<std::vector<float>> GradientReducer::sample() {
-  std::vector<float> values(LrScaleEstimator::sample_size(gradients_.size(), gradients_.size()));
-  const Vector gradient = gradients_.in_place();
-  memory_.enqueue([&](Stream& stream) {
-    if (sample_.size() == 0) sample_ = Buffer<float>(&stream, values.size());
-    sample_gradient(stream, gradient.view(), sample_.span());
-  });
-  GOSSAMER_TRY(memory_.download(std::as_bytes(sample_.span()), values.data()));
-  return values;
 }
 
 }  // namespace gossamer

@@ -23,15 +23,14 @@ class GradientReducer {
   Result<> reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients, double lr);
   // Forgets the calls of add().
   void reset();
-  // Returns the sample for LrScaleEstimator of the gradients of the last reduce().
-  Result<std::vector<float>> sample();
+  // The gradients of the last reduce().
+  VectorView gradients() { return gradients_.in_place().view(); }
 
  private:
   Result<> add_parts(ExchangeSession& session);
 
   const TensorMemory& memory_;
   TensorList gradients_;
-  Buffer<float> sample_;
   const bool supports_segments_;
   std::vector<bool> added_;
   std::size_t complete_tensors_ = 0, sent_buckets_ = 0;  // both are counted from the last

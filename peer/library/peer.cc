@@ -14,6 +14,7 @@
 #include "peer/library/model_adapter.h"
 #include "peer/library/signal_handler.h"
 #include "peer/script.h"
+#include "peer/update_rule.h"
 
 namespace gossamer {
 namespace {
@@ -95,6 +96,9 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
       return fail(Errc::invalid_argument,
                   "the checkpoint settings need a directory; set PeerOptions::checkpoint_dir");
     GOSSAMER_TRY(worker.start(*model));
+    rule.emplace(worker, *model->lr_scale_estimator(), model->layout(),
+                 node() ? node()->local_group() : LocalGroup(), config().trainer.optimizer.lr_scale,
+                 *script->log);
     if (!worker.session().joining()) GOSSAMER_TRY(model->combine_buffers(worker.session(), node(), 0));
     GOSSAMER_TRY(worker.accept_model());
     if (!checkpoint_dir.empty()) {
@@ -104,6 +108,18 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     if (!start_from.empty()) GOSSAMER_TRY(worker.checkpoints().start_from(start_from));
     if (handle_signals && worker.checkpoints().enabled()) signals.emplace();
     return {};
+  }
+
+  Multipliers scale(const Normalization& normalization) {
+    worker();
+    require(stage == Stage::reduced,
+            "call adam_settings() or lr_scale() once between reduce_gradients() and end_step()");
+    stage = Stage::scaled;
+    return call([&]() -> Result<Multipliers> {
+      const Multipliers& used = rule->multipliers(normalization);
+      model->memory().enqueue([&](Stream& stream) { rule->observe(stream, reducer->gradients()); });
+      return used;
+    });
   }
 
   Result<> finish(const std::function<TestResult()>& evaluate) {
@@ -175,6 +191,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
 
   void close() {
     stage = Stage::left;
+    rule.reset();
     script->worker.reset();
     script->node.reset();
     reducer.reset();
@@ -186,6 +203,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   ScriptOptions script_options;
   std::optional<ModelAdapter> model;
   std::optional<GradientReducer> reducer;
+  std::optional<UpdateRule> rule;
   std::optional<SignalHandler> signals;
   std::unique_ptr<ScriptWorker> script;
   std::atomic<bool> stop_requested = false;
@@ -286,34 +304,30 @@ void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
   impl_->call([&] { return impl_->reducer->add(session, index, gradient, lr); });
 }
 
-double Peer::lr_scale(double second_moment, double momentum) {
-  Worker& worker = impl_->worker();
-  require(impl_->stage == Impl::Stage::reduced,
-          "call lr_scale() once between reduce_gradients() and end_step()");
-  require(second_moment >= 0 && second_moment <= 1 && momentum >= 0 && momentum <= 1,
-          "the decay rates must be from 0 to 1, got {} and {}", second_moment, momentum);
-  impl_->stage = Impl::Stage::scaled;
-  const bool averaged = worker.session().in_exact_start();
-  if (const double fixed = impl_->config().trainer.optimizer.lr_scale; fixed > 0) return averaged ? 1 : fixed;
-  if (worker.max_lr_scale() == 1) return 1;
-  const std::string group = "all";
-  LrScaleEstimator& estimator = *impl_->model->lr_scale_estimator();
-  estimator.observe(group, impl_->call([&] { return impl_->reducer->sample(); }), {momentum, second_moment},
-                    averaged);
-  const double scale = averaged ? 1 : estimator.scales(worker.max_lr_scale()).at(group);
-  worker.log("lr_scale", scale);
-  return scale;
+AdamSettings Peer::adam_settings(double beta1, double beta2, double epsilon) {
+  require(beta1 >= 0 && beta1 < 1 && beta2 >= 0 && beta2 < 1 && epsilon >= 0,
+          "the betas must be at least 0 and below 1, and epsilon at least 0, got {}, {} and {}", beta1, beta2,
+          epsilon);
+  const Multipliers used =
+      impl_->scale({.first_moment = beta1, .second_moment = beta2, .epsilon = epsilon, .adam = true});
+  return {used.lr_scale, used.second_moment};
 }
 
-void Peer::begin_update(double momentum) {
-  Worker& worker = impl_->worker();
+double Peer::lr_scale(double second_moment, double momentum) {
+  require(second_moment >= 0 && second_moment <= 1 && momentum >= 0 && momentum <= 1,
+          "the decay rates must be from 0 to 1, got {} and {}", second_moment, momentum);
+  return impl_->scale({.momentum = momentum, .second_moment = second_moment}).lr_scale;
+}
+
+void Peer::begin_update(double momentum, double decay, bool nesterov) {
+  impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,
           "call begin_update() between next_step() and end_step()");
-  require(momentum >= 0 && momentum <= 1, "the momentum must be from 0 to 1, got {}", momentum);
-  if (!worker.session().looks_ahead()) return;
+  require(momentum >= 0 && momentum <= 1 && decay >= 0 && decay <= 1,
+          "the momentum and the decay must be from 0 to 1, got {} and {}", momentum, decay);
   impl_->call([&] {
-    const MomentumRange all{0, impl_->model->model().size, static_cast<float>(momentum)};
-    return worker.begin_update({&all, 1});
+    return impl_->rule->begin(
+        {.momentum = static_cast<float>(momentum), .nesterov = nesterov, .decay = static_cast<float>(decay)});
   });
 }
 
@@ -328,7 +342,9 @@ void Peer::end_step(double lr, double loss) {
   impl_->last_lr = lr;
   impl_->reducer->reset();  // the step may have been skipped after some gradients were announced
   impl_->call([&]() -> Result<> {
+    GOSSAMER_TRY(impl_->rule->end());
     GOSSAMER_TRY(worker.step(lr, loss));
+    impl_->rule->log();
     return worker.optimizer_average_due() ? impl_->model->average_moments(worker.session(), impl_->node())
                                           : Result<>();
   });

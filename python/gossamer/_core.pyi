@@ -80,7 +80,12 @@ def exit_with_failure_later() -> None:
     """Makes this process exit with code 1 if it would otherwise exit with code 0."""
 
 def accept_signal_only_from(owner: int, signal: int, /) -> None: ...
-def gradient_sample_size(group_elements: int, model_elements: int, /) -> int: ...
+def choose_sample(
+    size: int, tensors: int, model_size: int, process: int, processes: int, /
+) -> tuple[int, int, int]:
+    """Returns the first element, the stride and the count."""
+
+def damped_columns(shape: Sequence[int], /) -> int: ...
 def slice_size(size: int, local_world_size: int, /) -> int: ...
 def check_device(device: int, /) -> None:
     """Raises an error if the runtime cannot use this CUDA device."""
@@ -294,13 +299,13 @@ class Worker:
     exchanged: bool
     next_step_reads_model: bool
     in_exact_start: bool
-    looks_ahead: bool
+    sees_update: bool
     averages_exactly: bool
     compares_gradients: bool
     record_due: bool  # the last step has a metrics record
     fixed_lr_scale: float | None  # None for `auto`
     max_lr_scale: float
-    lr_scales: dict[str, float]  # by the name of the parameter group
+    agreement: float | None
     usage: dict[int, tuple[float, float, bool]]  # overlap, updates and due; see trainer/parameter_usage.h
     row_overlaps: dict[int, tuple[float, float]]  # shared and correlation; see trainer/row_overlap.h
     row_sample_size: int
@@ -329,22 +334,34 @@ class Worker:
     def begin_update(self, momentum: list[tuple[int, int, float]], /) -> None:
         """``momentum`` has the offset, size and momentum of ranges of the model, in order."""
 
+    def end_update(
+        self, tensors: Sequence[tuple[int, int, int, float, bool, float, float]], first: int, size: int, /
+    ) -> None:
+        """Takes the ``TensorUpdate`` of whole tensors, and the range of this process's slice."""
+
     def step(self, lr: float, loss: float, /) -> None: ...
-    def observe_gradient(
+    def multipliers(
+        self, keys: Sequence[int], normalization: tuple[float, float, float, float, bool, bool], /
+    ) -> tuple[float, float, list[float]]:
+        """Returns the fields of ``Multipliers``; see trainer/shadow_optimizer.h."""
+
+    def observe_update(
         self,
-        group: str,
-        sample: _Floats,
-        momentum: float,
+        tensors: Sequence[tuple[int, int, bool, int]],
+        values: _Floats,
+        steps: Sequence[float],
+        normalization: tuple[float, float, float, float, bool, bool],
+        lr_scale: float,
         second_moment: float,
-        shared: bytes,
         averaged: bool,
         /,
     ) -> None: ...
+    def take_agreement_warning(self) -> str | None: ...
     def observe_usage(self, step: int, unused: Sequence[int], updated: Sequence[int], /) -> None: ...
     def observe_rows(self, table: int, step: int, sample: Sequence[int], /) -> None: ...
-    def forget_lr_scale(self, group: str, /) -> None: ...
+    def forget_lr_scale(self, key: int, /) -> None: ...
     def save_lr_scale(self) -> bytes: ...
-    def load_lr_scale(self, state: bytes, own: bool, /) -> None: ...
+    def load_lr_scale(self, state: bytes, own: bool, keeps_shadow: bool, /) -> None: ...
     SKETCH_SIZE: ClassVar[int]
     MAX_PIECES: ClassVar[int]
     def estimate_mean(self, name: str, /) -> list[tuple[float, float, float, float]]:

@@ -480,7 +480,7 @@ class WatchedOptimizer final : public Optimizer {
       : inner_(std::move(inner)), self_(self), chunks_(std::move(chunks)) {}
 
   void begin(double learning_rate) override { inner_->begin(learning_rate); }
-  void set_lr_scale(double scale) override { inner_->set_lr_scale(scale); }
+  void set_lr_scale(double scale, double beta2) override { inner_->set_lr_scale(scale, beta2); }
   std::vector<std::span<float>> moments() override { return inner_->moments(); }
 
   void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,

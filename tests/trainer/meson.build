@@ -1,6 +1,6 @@
 trainer_test = executable('trainer_test',
-  'allocation_test.cc', 'data_test.cc', 'lr_scale_test.cc', 'optimizer_test.cc', 'parameter_usage_test.cc',
-  'partition_test.cc', 'primitives_test.cc', 'tasks_test.cc', 'training_test.cc',
+  'allocation_test.cc', 'data_test.cc', 'optimizer_test.cc', 'parameter_usage_test.cc',
+  'partition_test.cc', 'primitives_test.cc', 'shadow_optimizer_test.cc', 'tasks_test.cc', 'training_test.cc',
   cuda_found ? 'device_test.cc' : [],
   cpp_args: '-DGOSSAMER_EXAMPLES="@0@"'.format(meson.project_source_root() / 'examples'),
   override_options: unoptimized,

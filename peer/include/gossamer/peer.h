@@ -45,6 +45,14 @@ struct Metrics {
   std::optional<double> consensus_distance;
 };
 
+/// What Adam or AdamW must use in one step; see Peer::adam_settings().
+struct AdamSettings {
+  /// Multiplies the learning rate and epsilon, but not the decoupled weight decay.
+  double lr_scale = 1;
+  /// Replaces beta2, also in the bias correction.
+  double beta2 = 0;
+};
+
 /// One participant of a training run. The program owns the model, the optimizer and the loop:
 ///
 ///     gossamer::Peer peer(options);
@@ -52,8 +60,8 @@ struct Metrics {
 ///     while (peer.next_step(1000)) {
 ///       ...  // compute the gradients for step peer.steps()
 ///       peer.reduce_gradients(gradients, lr);
-///       peer.begin_update(beta1);
-///       ...  // update the parameters; with Adam, multiply lr by peer.lr_scale(beta2)
+///       peer.begin_update(beta1, lr * weight_decay);
+///       ...  // update the parameters; with Adam, use peer.adam_settings(beta1, beta2, epsilon)
 ///       peer.end_step(lr, loss);
 ///     }
 ///     peer.finish();
@@ -141,26 +149,37 @@ class GOSSAMER_EXPORT Peer {
   /// @param lr The learning rate of this step.
   void gradient_ready(std::size_t index, void* gradient, double lr);
 
-  /// Returns the factor for this step's learning rate with an optimizer that normalizes its updates, such as
-  /// Adam. Without it, gossip moves the model up to sqrt(world_size()) times less than averaged gradients do.
+  /// Returns the settings with which the peers' Adam updates add up to that of averaged gradients. Without
+  /// them, gossip moves the model up to sqrt(world_size()) times less, and underweights rare gradients.
   ///
-  /// Call it once per step, after reduce_gradients() and clipping, and on all peers or none. Divide decoupled
-  /// weight decay by the result, and multiply Adam's epsilon by it. Do not use it with SGD. It reads a sample
-  /// of the arrays that reduce_gradients() received, for which it waits for the GPU.
+  /// Call it once per update from the optimizer's first on, after reduce_gradients() and clipping, and on all
+  /// peers or none. It reads a sample of the arrays that reduce_gradients() received, for which it waits for
+  /// the GPU. While gradients are averaged, the result changes nothing.
   ///
-  /// @param second_moment The decay rate of the optimizer's average of squared gradients, such as Adam's
-  ///     beta2, or 0 if it has none.
+  /// @param beta1 The decay rate of the first moment, at least 0 and below 1.
+  /// @param beta2 The decay rate of the second moment, likewise.
+  /// @param epsilon The constant that is added to the root of the second moment.
+  AdamSettings adam_settings(double beta1, double beta2, double epsilon);
+
+  /// Replaces adam_settings() for other optimizers that normalize their updates. Do not use it with SGD.
+  ///
+  /// @param second_moment The decay rate of the optimizer's average of squared gradients, such as RMSprop's
+  ///     alpha, or 0 if it has none.
   /// @param momentum The decay rate of the momentum if the optimizer normalizes that, as Lion and Muon do.
-  /// @return A value from 1 to sqrt(world_size()), which is 1 while gradients are averaged.
+  /// @return See AdamSettings::lr_scale.
   double lr_scale(double second_moment, double momentum = 0);
 
-  /// Lets delayed gossip send the parameters that the optimizer's momentum predicts for the next step, which
-  /// improves the model (`mixing.lookahead`). Optional; call it just before the optimizer. It waits for the
-  /// previous exchange and applies its result, so it may change the parameters.
+  /// Lets end_step() see the optimizer's update, to damp it where it overshoots, to give each tensor its own
+  /// multiplier, and to send the parameters that the momentum predicts. Without it, gossip needs a smaller
+  /// learning rate than averaged gradients. Call it just before the optimizer. It may wait for the previous
+  /// exchange and apply its result, which changes the parameters.
   ///
   /// @param momentum The decay rate of the optimizer's average of gradients, such as Adam's beta1, from 0
-  /// to 1.
-  void begin_update(double momentum);
+  ///     to 1.
+  /// @param decay The share of each weight that decoupled weight decay removes in this step, such as AdamW's
+  ///     `lr * weight_decay`.
+  /// @param nesterov Whether the momentum is Nesterov's.
+  void begin_update(double momentum, double decay = 0, bool nesterov = false);
 
   /// Ends the step by mixing the parameters with those of the neighbours, if the algorithm does so in this
   /// step. Call it after the optimizer, even if the update was skipped.

@@ -103,7 +103,7 @@ class PartlySharedRowsCheck(StepCheck):
 
 
 class RareParameterCheck(StepCheck):
-    """Warns on rank 0 if a rarely used dense parameter gets too few updates, or too small a multiplier."""
+    """Warns on rank 0 if a rarely used dense parameter gets too few updates."""
 
     _TOPIC = "unused-parameters"
     _WINDOW = 32  # updates per check
@@ -119,7 +119,7 @@ class RareParameterCheck(StepCheck):
     def update_prepared(self, update: Update) -> None:
         for use in update.parameters:
             if self._active:
-                self._observe(use, update.peers)
+                self._observe(use)
 
     def step_ended(self, gossiped: bool) -> None:
         if not gossiped:
@@ -130,17 +130,14 @@ class RareParameterCheck(StepCheck):
             if messages:
                 self._warn(messages[0][1])
 
-    def _observe(self, use: ParameterUse, peers: float) -> None:
+    def _observe(self, use: ParameterUse) -> None:
         self._windows[use.key].append((self._steps, use.has_own_gradient))
         if len(self._windows[use.key]) < self._WINDOW:
             return
         steps, uses = zip(*self._windows.pop(use.key), strict=True)
-        # The smallest multiplier that it can need, while the moments still remember the exact start.
-        share = self._steps / max(self._comm.peer.worker.steps, self._steps, 1)
-        needed = (1 - share + share * (1 + (peers - 1) * use.overlap) / peers) ** -0.5
-        if needed / use.scale * math.sqrt(use.updates * sum(uses) / len(uses)) <= self._MAX_SHORTFALL:
+        if math.sqrt(use.updates * sum(uses) / len(uses)) <= self._MAX_SHORTFALL:
             return
-        remedy = "shuffle the data across the peers and give such parameters their own parameter group"
+        remedy = "shuffle the data across the peers"
         if all(uses) and steps[-1] - steps[0] >= len(steps):  # there was no chance for the additional updates
             remedy = "keep it trainable and call its optimizer's step() in every iteration"
         self._warn(

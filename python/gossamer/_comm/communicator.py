@@ -188,7 +188,7 @@ class Communicator:
         self.flat.write()
 
     def begin_update(self, momenta: Mapping[int, float]) -> None:
-        """Applies the result of the previous exchange, so that the next one can look ahead.
+        """Copies the model before its update. With lookahead, it first applies the previous exchange.
 
         Only this process's slice changes, and ``step()`` gathers it, so this is not a collective.
 
@@ -196,17 +196,32 @@ class Communicator:
             momenta: The momentum of each parameter's optimizer, by the parameter's index.
         """
         offsets = self.flat.offsets
-        first, end = 0, offsets[-1]
-        if self.node:
-            first, end = self.node.slice_bounds(offsets[-1])
+        first, end = self._slice_bounds()
         ranges = []
         for index, momentum in sorted(momenta.items()):
             start, stop = max(offsets[index], first), min(offsets[index + 1], end)
             if start < stop:
                 ranges.append((start - first, stop - start, momentum))
+        with self._updating_slice() as worker:
+            worker.begin_update(ranges)
+
+    def end_update(self, tensors: Sequence[tuple[int, int, int, float, bool, float, float]]) -> None:
+        """Damps and scales the updates of these tensors, likewise only in this process's slice."""
+        first, end = self._slice_bounds()
+        with self._updating_slice() as worker:
+            worker.end_update(tensors, first, end - first)
+
+    def _slice_bounds(self) -> tuple[int, int]:
+        size = self.flat.offsets[-1]
+        if self.node:
+            return self.node.slice_bounds(size)
+        return 0, size
+
+    @contextlib.contextmanager
+    def _updating_slice(self) -> Iterator[Worker]:
         with self.worker() as worker:
             self.push_model()
-            worker.begin_update(ranges)
+            yield worker
             if self.stages_on_host:
                 _copy_segments(self._model, self._slice)
             self.flat.write()

@@ -29,9 +29,7 @@ class ParameterUse(NamedTuple):
     name: str
     key: int
     has_own_gradient: bool
-    overlap: float  # the probability that another peer has a gradient in the same step
     updates: float  # under DDP, per local gradient
-    scale: float
 
 
 @dataclasses.dataclass(eq=False)
@@ -44,6 +42,7 @@ class Update:
             unless the multiplier is measured from local gradients.
         traits: The optimizer's, if it has a multiplier.
         scaled_groups: The parameter groups with their multipliers.
+        residuals: The further factor of each parameter's update, by the parameter's index.
         peers: The number of members that the multiplier assumes.
         tables: For the checks, as is ``parameters``.
     """
@@ -52,6 +51,7 @@ class Update:
     keys: dict[int, int] | None = None
     traits: Traits | None = None
     scaled_groups: list[tuple[dict[str, Any], float]] = dataclasses.field(default_factory=list)
+    residuals: dict[int, float] = dataclasses.field(default_factory=dict)
     peers: float = 1.0
     tables: list[TableUse] = dataclasses.field(default_factory=list)
     parameters: list[ParameterUse] = dataclasses.field(default_factory=list)

@@ -23,14 +23,15 @@ class Estimators(Estimator):
         self.statistics = BatchStatistics(comm)
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
+            "unused": UnusedParameters(comm, optimizers, rows),  # the others see the gradients that it adds
             "lr_scale": self.lr_scale,
             "rows": rows,
-            "unused": UnusedParameters(comm, optimizers, rows),
-            "adagrad": AdagradSums(comm),  # also applies to the gradients that the previous one adds
+            "adagrad": AdagradSums(comm),
             "statistics": self.statistics,
         }
 
     def before_update(self, update: Update) -> None:
+        self.lr_scale.classify(update)
         for estimator in self._all.values():
             estimator.before_update(update)
 

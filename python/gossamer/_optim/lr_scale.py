@@ -1,40 +1,28 @@
 """Learning-rate scaling for optimizers that normalize their updates.
 
-The C++ ``LrScaleEstimator`` determines the multiplier. This module samples the gradients for it and applies
-the result. See docs/optimizers.md.
+The C++ ``ShadowOptimizer`` determines the multipliers. This module samples the updates for it and applies the
+result. See docs/update-rule.md.
 """
 
-import bisect
-import collections
 import dataclasses
-import itertools
-import math
-import random
 import warnings
 import weakref
-import zlib
-from collections.abc import Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
-from .._comm.parameters import FlatParameters
-from .._comm.tensors import local
-from .._core import Worker, gradient_sample_size
+from .._comm.tensors import has_strides_of, local
+from .._core import Worker, choose_sample
 from .._runtime.errors import ConfigError
 from .estimator import DelayedValues, Estimator, Update
 from .optimizer_set import OptimizerSet
-from .optimizers import LR_POWERS, Traits, has_no_known_correction, traits_of
+from .optimizers import LR_POWERS, Normalization, Traits, has_no_known_correction, traits_of
 
-# Each sampled tensor costs a kernel launch per step.
-_MAX_TENSORS = 16  # per parameter group
-_MIN_VALUES_PER_TENSOR = 32
-
-# The arguments of Worker.observe_gradient(). None stands for empty bytes, which torch.load() rejects.
-_Observation = tuple[str, Tensor, float, float, bytes | None, bool]
+# The arguments of Worker.observe_update(), with the step counts in a tensor.
+_Observation = tuple[list[tuple[int, int, bool, int]], Tensor, Tensor, Normalization, float, float, bool]
 
 
 def measures_local_gradients(worker: Worker) -> bool:
@@ -43,61 +31,37 @@ def measures_local_gradients(worker: Worker) -> bool:
 
 
 class _Sampler:
-    """Reads a fixed sample of the gradients of some parameters, which is the same on all peers.
+    """Reads a fixed sample of each parameter's elements, which is the same on all peers."""
 
-    Attributes:
-        same_matrix: For each sampled element, 1 if it is from the same matrix as the previous one, or else 0.
-    """
+    def __init__(self, comm: Communicator) -> None:
+        self._flat = flat = comm.flat
+        share = 0, 1
+        if comm.node:
+            share = comm.node.local_rank, comm.node.size
+        size = sum(parameter.numel() for parameter in flat.parameters)
+        self._positions = [choose_sample(view.numel(), len(flat.views), size, *share) for view in flat.views]
 
-    def __init__(self, flat: FlatParameters, positions: list[int]) -> None:
-        self.positions = positions
-        sizes = [flat.views[position].numel() for position in positions]
-        count = gradient_sample_size(sum(sizes), flat.offsets[-1])
-        self._parts = [
-            (flat.parameters[positions[index]], elements.to(flat.device))
-            for index, elements in _choose_sample(sizes, count)
-        ]
-        self.same_matrix = bytes(
-            i > 0 and parameter.ndim > 1 for parameter, elements in self._parts for i in range(len(elements))
-        )
+    def describe(self, index: int) -> tuple[int, bool, int]:
+        """Returns a parameter's size, whether it is a matrix, and the size of its sample."""
+        parameter = self._flat.parameters[index]
+        return parameter.numel(), parameter.ndim > 1, self._positions[index][2]
 
-    def read(self, coupled_decay: float, loss_scale: Tensor | None) -> Tensor:
-        """Returns the float32 values that the optimizer sees, after unscaling and adding its decay."""
-        if not self._parts:
+    def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
+        """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
+        if not indices:
             return torch.empty(0, dtype=torch.float32, device="cpu")
-        sample = torch.cat([_take(parameter.grad, elements) for parameter, elements in self._parts]).float()
-        if loss_scale is not None:
-            sample /= loss_scale.to(sample.device)
-        if coupled_decay:
-            weights = torch.cat([_take(parameter, elements) for parameter, elements in self._parts])
-            sample.add_(weights, alpha=coupled_decay)
-        return sample
+        parts = []
+        for index, tensor in zip(indices, map(local, tensors), strict=True):
+            stored, like = tensor, self._flat.views[index]
+            if not has_strides_of(tensor, like):
+                stored = torch.empty_like(like, dtype=tensor.dtype).copy_(tensor)
+            first, stride, count = self._positions[index]
+            parts.append(stored.as_strided((count,), (stride,), stored.storage_offset() + first))
+        return torch.cat(parts).float()
 
 
-def _take(tensor: Tensor | None, elements: Tensor) -> Tensor:
-    """Returns the elements with these row-major indices. A missing gradient consists of zeros."""
-    if tensor is None:
-        return torch.zeros_like(elements, dtype=torch.float32)
-    if not tensor.is_sparse:
-        return local(tensor).take(elements)
-    width = tensor.shape[1:].numel()
-    rows = tensor.detach().index_select(0, elements // width).to_dense().view(len(elements), width)
-    return rows.gather(1, (elements % width)[:, None])[:, 0]
-
-
-def _choose_sample(sizes: list[int], count: int) -> Iterator[tuple[int, Tensor]]:
-    """Chooses tensors in proportion to their size, and yields each index with its share of ``count``."""
-    if not count:
-        return
-    ends, generator = list(itertools.accumulate(sizes)), random.Random(0)
-    draws = min(math.ceil(count / _MIN_VALUES_PER_TENSOR), _MAX_TENSORS)
-    # Evenly spaced positions would select the same tensor in every layer.
-    shares = collections.Counter(
-        bisect.bisect(ends, (draw + generator.random()) / draws * ends[-1]) for draw in range(draws)
-    )
-    for index, share in shares.items():
-        elements = generator.sample(range(sizes[index]), min(share * count // draws, sizes[index]))
-        yield index, torch.tensor(sorted(elements), device="cpu")
+def _to_host(tensor: Tensor) -> Tensor:
+    return tensor.to("cpu", non_blocking=tensor.is_cuda)
 
 
 class _Override:
@@ -117,27 +81,39 @@ class _Override:
         self._group[self.key] = self._original
 
 
+class _Measurement(NamedTuple):
+    """One update of the parameter groups that share their settings."""
+
+    keys: dict[int, int]  # of the parameters with a dense gradient, by their index
+    gradients: Tensor  # sampled before the update, which may overwrite them
+    normalization: Normalization
+    scale: float
+    second_moment: float
+
+
 @dataclasses.dataclass
 class _ScaledUpdate:
     """What ``LrScale.before_update()`` leaves for ``after_update()``."""
 
     overrides: list[_Override] = dataclasses.field(default_factory=list)
-    samples: list[_Observation] = dataclasses.field(default_factory=list)
+    measurements: list[_Measurement] = dataclasses.field(default_factory=list)
 
 
 class LrScale(Estimator):
-    """Scales the learning rate only during an update, so schedulers and hooks see the original value.
+    """Changes the hyperparameters only during an update, so schedulers and hooks see the script's values.
 
     Attributes:
         value: The largest multiplier of any parameter group in the last step that used one.
+        agreement: The cosine between the peers' mean update and DDP's, once it has been measured.
     """
 
     def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         self.value = 1.0
+        self.agreement: float | None = None
         self._comm = comm
         self._optimizers = optimizers
         self._fixed = comm.peer.worker.fixed_lr_scale  # None if the multiplier is measured
-        self._samplers: dict[str, _Sampler] = {}
+        self._sampler = _Sampler(comm)
         self._samples: DelayedValues[_Observation] = DelayedValues(comm.flat.device)
         self._running: dict[Update, _ScaledUpdate] = {}
         self._step_scales: list[float] = []
@@ -159,34 +135,36 @@ class LrScale(Estimator):
                 "lr_scale only applies to adaptive optimizers such as Adam; change the learning rate instead"
             )
 
-    def before_update(self, update: Update) -> None:
-        """Scales the update, but not the weight decay."""
-        worker, optimizer = self._comm.peer.worker, update.optimizer
+    def classify(self, update: Update) -> None:
+        """Fills in what all estimators need to know: the update's keys, traits and peers."""
+        worker = self._comm.peer.worker
         limit = self._fixed or worker.max_lr_scale
         if limit == 1:
             self.value = 1.0
             return
         if measures_local_gradients(worker):
-            update.keys = self._optimizers.usage_keys()[optimizer]
-        traits = self._adaptive_traits(optimizer)
-        if traits is None:
-            return
-        update.traits = traits
+            update.keys = self._optimizers.usage_keys()[update.optimizer]
+        update.traits = self._adaptive_traits(update.optimizer)
         update.peers = limit**2
 
+    def before_update(self, update: Update) -> None:
+        """Scales the update, but not the weight decay."""
+        worker, optimizer, traits = self._comm.peer.worker, update.optimizer, update.traits
+        if traits is None:
+            return
         running = self._running[update] = _ScaledUpdate()
-        measured = worker.lr_scales
         for unit in _scaling_units(optimizer, traits):
-            scale = self._fixed or 1.0
-            if not self._fixed and self._positions(optimizer, unit):
-                name = self._unit_name(optimizer, unit)
-                running.samples.append(self._sample(name, optimizer, traits, unit))
-                scale = measured.get(name, 1.0)
-            if worker.in_exact_start:  # the samples only prepare the estimate for the steps after it
-                scale = 1.0
+            scale = 1.0
+            if not self._fixed:
+                measurement = self._measure(update, traits, unit)
+                running.measurements.append(measurement)
+                scale = measurement.scale
+                if traits.adam and not worker.in_exact_start:
+                    running.overrides += [_replace_beta2(group, measurement) for group in unit]
+            elif not worker.in_exact_start:
+                scale = self._fixed
             self._step_scales.append(scale)
-            for index in unit:
-                group = optimizer.param_groups[index]
+            for group in unit:
                 running.overrides += _scale_group(group, traits, scale)
                 update.scaled_groups.append((group, scale))
 
@@ -203,55 +181,55 @@ class LrScale(Estimator):
             return traits
         return None
 
-    def _sample(self, name: str, optimizer: Optimizer, traits: Traits, unit: list[int]) -> _Observation:
-        """Starts copying a sample of the unit's gradients to the host."""
-        flat, group = self._comm.flat, optimizer.param_groups[unit[0]]
-        trained = [
-            index for index in self._positions(optimizer, unit) if flat.parameters[index].requires_grad
-        ]
-        if name not in self._samplers or self._samplers[name].positions != trained:
-            self._samplers[name] = _Sampler(flat, trained)
-        sampler = self._samplers[name]
-        decay = 0.0
-        if traits.decay_of(group) == "coupled":
-            decay = float(group["weight_decay"])
-        sample = sampler.read(decay, getattr(optimizer, "grad_scale", None))
-        sample = sample.to("cpu", non_blocking=sample.is_cuda)
-        shared = None
-        if traits.factored and len(sample):
-            shared = sampler.same_matrix
+    def _measure(self, update: Update, traits: Traits, unit: list[dict[str, Any]]) -> _Measurement:
+        """Samples the gradients that the optimizer sees, and looks up the multipliers."""
+        flat, worker = self._comm.flat, self._comm.peer.worker
+        all_keys = update.keys or self._optimizers.usage_keys()[update.optimizer]
+        keys = {}
+        for index in flat.positions(parameter for group in unit for parameter in group["params"]):
+            gradient = flat.parameters[index].grad
+            if gradient is not None and not gradient.is_sparse:  # see SparseRowScale
+                keys[index] = all_keys[index]
+
+        parameters = [flat.parameters[index] for index in keys]
+        gradients = self._sampler.read(list(keys), [parameter.grad for parameter in parameters])
+        loss_scale = getattr(update.optimizer, "grad_scale", None)
+        if loss_scale is not None and keys:
+            gradients /= loss_scale.to(gradients.device)
+        if traits.decay_of(unit[0]) == "coupled":
+            gradients.add_(self._sampler.read(list(keys), parameters), alpha=float(unit[0]["weight_decay"]))
+
+        normalization = traits.normalization_of(unit[0])
+        scale, second_moment = 1.0, traits.second_moment_of(unit[0])
+        if not worker.in_exact_start:  # whose samples only prepare the shadow
+            scale, second_moment, residuals = worker.multipliers(list(keys.values()), normalization)
+            update.residuals.update(zip(keys, residuals, strict=True))
+        return _Measurement(keys, gradients, normalization, scale, second_moment)
+
+    def _observe(self, update: Update, measurement: _Measurement) -> _Observation:
+        """Starts copying the samples of a completed update to the host."""
+        keys, values, normalization, scale, second_moment = measurement
+        steps = torch.empty(0, device="cpu")
+        if keys and update.traits and update.traits.adam:
+            states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in keys]
+            squares = self._sampler.read(list(keys), [state["exp_avg_sq"] for state in states])
+            values = torch.cat([values, squares])
+            steps = torch.stack([state["step"] for state in states])
+        tensors = [(key, *self._sampler.describe(index)) for index, key in keys.items()]
         averaged = self._comm.peer.worker.in_exact_start
-        return name, sample, traits.momentum_of(group), traits.second_moment_of(group), shared, averaged
-
-    def _positions(self, optimizer: Optimizer, unit: list[int]) -> list[int]:
-        return self._comm.flat.positions(p for i in unit for p in optimizer.param_groups[i]["params"])
-
-    def _unit_name(self, optimizer: Optimizer, unit: list[int]) -> str:
-        """Returns a name that survives restarts and ``add_param_group()``.
-
-        Optimizers may share parameters, also with others of the same class.
-        """
-        kind, positions = type(optimizer).__name__, self._positions(optimizer, unit[:1])
-        earlier = itertools.takewhile(lambda other: other is not optimizer, self._optimizers.updaters)
-        twins = sum(
-            self._positions(other, [index]) == positions
-            for other in earlier
-            if type(other).__name__ == kind
-            for index in range(len(other.param_groups))
-        )
-        return f"{kind}/{zlib.crc32(str(positions).encode()):08x}{'+' * twins}"
+        return tensors, _to_host(values), _to_host(steps), normalization, scale, second_moment, averaged
 
     def after_update(self, update: Update) -> None:
         """Restores the hyperparameters. Raises ConfigError if the update changed one while it was scaled."""
         running = self._running.pop(update, None)
         if running is None:
             return
-        self._samples.current += running.samples
         modified = [override for override in running.overrides if override.modified()]
         for override in running.overrides:
             if override not in modified or override.scale != 1:
                 override.undo()
         if not modified:
+            self._samples.current += [self._observe(update, each) for each in running.measurements]
             return
         cause = f"{type(update.optimizer).__name__}.step() sets '{modified[0].key}'"
         remedy = "use a scheduler outside step(), or pass lr_scale=1"
@@ -267,12 +245,8 @@ class LrScale(Estimator):
     def _disable(self, optimizer: Optimizer, cause: str, remedy: str) -> None:
         self._disabled.add(optimizer)
         # A checkpoint would otherwise resume with a multiplier that this optimizer cannot use.
-        for unit in _scaling_units(optimizer, traits_of(optimizer)):
-            if self._positions(optimizer, unit):
-                name = self._unit_name(optimizer, unit)
-                self._comm.peer.worker.forget_lr_scale(name)
-                for samples in self._samples.steps():
-                    samples[:] = [sample for sample in samples if sample[0] != name]
+        for key in self._optimizers.usage_keys()[optimizer].values():
+            self._comm.peer.worker.forget_lr_scale(key)
         warnings.warn(
             f"{cause}, so the learning-rate multiplier is disabled and training may be slower than with DDP; "
             f"{remedy}",
@@ -281,29 +255,40 @@ class LrScale(Estimator):
 
     def end_updates(self) -> None:
         """Passes the previous step's samples to the runtime."""
-        for name, sample, momentum, decay, shared, averaged in self._samples.end_step():
-            self._comm.peer.worker.observe_gradient(name, sample, momentum, decay, shared or b"", averaged)
+        worker = self._comm.peer.worker
+        for tensors, values, steps, normalization, scale, beta2, averaged in self._samples.end_step():
+            worker.observe_update(tensors, values, steps.tolist(), normalization, scale, beta2, averaged)
 
     def copy_within_node(self, source: int, is_behind: bool) -> None:
-        # The processes combine their gradient statistics, and expect each other to have some.
+        # The processes combine their statistics, and expect each other to have some. Each has its own
+        # part of the shadow.
         assert self._comm.node
         worker = self._comm.peer.worker
         theirs = self._comm.node.all_gather(worker.save_lr_scale())[source]
         if is_behind:
-            worker.load_lr_scale(theirs, True)
+            worker.load_lr_scale(theirs, True, True)
 
     def log(self) -> None:
-        """Adds the multiplier of the step that has just ended to the metrics."""
-        if self._step_scales:
-            self.value = max(self._step_scales)
-            self._step_scales.clear()
-            self._comm.peer.worker.log("lr_scale", self.value)
+        """Adds the multiplier and the agreement of the step that has just ended to the metrics."""
+        if not self._step_scales:
+            return
+        worker = self._comm.peer.worker
+        self.value = max(self._step_scales)
+        self._step_scales.clear()
+        worker.log("lr_scale", self.value)
+        self.agreement = worker.agreement
+        if self.agreement is None:
+            return
+        worker.log("agreement", self.agreement)
+        reports = self._comm.is_node_leader and worker.rank == worker.aggregator
+        if reports and (message := worker.take_agreement_warning()):
+            warnings.warn(message, stacklevel=1)
 
     def state_dict(self) -> dict[str, Any]:
         return {"estimator": self._comm.peer.worker.save_lr_scale(), "samples": self._samples.steps()}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
-        self._comm.peer.worker.load_lr_scale(state["estimator"], own)
+        self._comm.peer.worker.load_lr_scale(state["estimator"], own, False)
         self._samples.load(state["samples"], own=own)
 
 
@@ -347,12 +332,19 @@ def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_O
     return [_Override(group, key, value, scale) for key, value in scaled.items()]
 
 
-def _scaling_units(optimizer: Optimizer, traits: Traits | None) -> list[list[int]]:
-    """Partitions the indices of the parameter groups into sets that share a multiplier."""
-    indices = list(range(len(optimizer.param_groups)))
-    if traits and traits.shared_lr:
-        return [indices]
-    return [[index] for index in indices]
+def _replace_beta2(group: dict[str, Any], measurement: _Measurement) -> _Override:
+    beta1, beta2 = group["betas"]
+    slow: float | Tensor = measurement.second_moment
+    if isinstance(beta2, Tensor):
+        slow = torch.full_like(beta2, measurement.second_moment)
+    return _Override(group, "betas", (beta1, slow), measurement.scale)
+
+
+def _scaling_units(optimizer: Optimizer, traits: Traits) -> list[list[dict[str, Any]]]:
+    """Partitions the parameter groups into sets that share a multiplier."""
+    if traits.shared_lr:
+        return [optimizer.param_groups]
+    return [[group] for group in optimizer.param_groups]
 
 
 def _why_not_scalable(optimizer: Optimizer, traits: Traits | None) -> tuple[str, str] | None:

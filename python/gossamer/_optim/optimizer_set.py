@@ -219,7 +219,7 @@ class OptimizerSet:
         momenta: dict[int, float] = {}
         for optimizer in self.updaters:
             traits = traits_of(optimizer)
-            if traits is None:
+            if traits is None or not traits.persistent:
                 continue
             for group in optimizer.param_groups:
                 indices = self._comm.flat.positions(group["params"])

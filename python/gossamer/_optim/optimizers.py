@@ -16,6 +16,8 @@ from .._runtime.errors import ConfigError
 
 Group = Mapping[str, Any]
 WeightDecay = Literal["decoupled", "proportional", "corrected", "independent", "coupled"]
+# The fields of the C++ struct in trainer/shadow_optimizer.h.
+Normalization = tuple[float, float, float, float, bool, bool]
 
 # The decay per step is proportional to this power of the learning rate.
 LR_POWERS: dict[WeightDecay, int] = {
@@ -47,6 +49,8 @@ class Traits:
     factored: bool = False
     weight_copy: str | None = None
     persistent: bool = True  # whether the momentum carries an update over into the next step
+    adam: bool = False  # whether it has the betas, the bias correction and the state of torch.optim.Adam
+    nesterov: bool = False  # whether its momentum is Nesterov's even if a group does not say so
 
     def decay_of(self, group: Group) -> WeightDecay | None:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
@@ -71,13 +75,28 @@ class Traits:
 
     def lookahead_of(self, group: Group) -> float:
         """Returns the share of an update that the next one is expected to repeat."""
-        if not self.persistent:
-            return 0.0
         return min(max(self.momentum_of(group), self.first_moment_of(group), 0.0), 1.0)
 
     def second_moment_of(self, group: Group) -> float:
         """Returns the decay rate of the average of squares that the optimizer divides by, or 0."""
         return _rates(self.second_moment, group)[-1]
+
+    def normalization_of(self, group: Group) -> Normalization:
+        """Describes an adaptive optimizer to the shadow."""
+        epsilon = 0.0
+        if self.epsilon:
+            epsilon = float(group.get(self.epsilon, 0))
+        moments = self.momentum_of(group), self.first_moment_of(group), self.second_moment_of(group)
+        return *moments, epsilon, self.factored, self.adam
+
+    def shrinkage_of(self, group: Group) -> float | None:
+        """Returns the share of each weight that a step removes besides its update, if that is known."""
+        decay = self.decay_of(group)
+        if decay == "decoupled":
+            return float(group["lr"]) * float(group["weight_decay"])
+        if decay in (None, "coupled"):
+            return 0.0
+        return None
 
 
 def _rates(setting: str | float | None, group: Group) -> list[float]:
@@ -331,12 +350,12 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.ASGD": _PLAIN,
     "torch.optim.Adafactor": _adafactor("decoupled"),
     "torch.optim.Adagrad": _adaptive("coupled", second_moment=1, epsilon="eps"),
-    "torch.optim.Adam": _adam(_decoupled_if("decoupled_weight_decay")),
-    "torch.optim.AdamW": _adam("decoupled"),
+    "torch.optim.Adam": _adam(_decoupled_if("decoupled_weight_decay"), adam=True),
+    "torch.optim.AdamW": _adam("decoupled", adam=True),
     "torch.optim.Adamax": _adam("coupled"),
-    "torch.optim.LBFGS": _PLAIN,
+    "torch.optim.LBFGS": Traits(adaptive=False, persistent=False),
     "torch.optim.Muon": _adaptive("decoupled", momentum="momentum"),
-    "torch.optim.NAdam": _adam(_decoupled_if("decoupled_weight_decay")),
+    "torch.optim.NAdam": _adam(_decoupled_if("decoupled_weight_decay"), adam=True, nesterov=True),
     "torch.optim.RAdam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
     "torch.optim.SGD": _HEAVY_BALL,
@@ -346,8 +365,8 @@ _BUILT_IN: dict[str, Traits] = {
     "schedulefree.AdamWScheduleFreePaper": _SCHEDULE_FREE,
     "schedulefree.RAdamScheduleFree": _SCHEDULE_FREE,
     "schedulefree.RAdamScheduleFreeClosure": _SCHEDULE_FREE,
-    "schedulefree.SGDScheduleFree": Traits(adaptive=False, weight_copy="z"),
-    "schedulefree.SGDScheduleFreeClosure": Traits(adaptive=False, weight_copy="z"),
+    "schedulefree.SGDScheduleFree": Traits(adaptive=False, weight_copy="z", persistent=False),
+    "schedulefree.SGDScheduleFreeClosure": Traits(adaptive=False, weight_copy="z", persistent=False),
     "transformers.optimization.Adafactor": _adafactor(_adafactor_decay),
     "timm.optim.AdaBelief": _adam(_adabelief_decay),
     "timm.optim.Adafactor": _adafactor(_adafactor_decay),
@@ -355,7 +374,7 @@ _BUILT_IN: dict[str, Traits] = {
     "timm.optim.Adahessian": _adam("decoupled"),
     "timm.optim.AdamP": _adam("decoupled"),
     "timm.optim.AdamWLegacy": _adam(_timm_decoupled),
-    "timm.optim.Adan": _adam("decoupled"),
+    "timm.optim.Adan": _adam("decoupled", nesterov=True),
     "timm.optim.Adopt": _adam(_decoupled_if("decoupled")),
     "timm.optim.LaProp": _adam(_timm_decoupled),
     "timm.optim.Lamb": _adaptive(
@@ -365,8 +384,8 @@ _BUILT_IN: dict[str, Traits] = {
     "timm.optim.Lion": _adaptive(_timm_decoupled, momentum="betas"),
     "timm.optim.Mars": _adam("decoupled"),
     "timm.optim.Muon": _adaptive("decoupled", momentum="momentum", epsilon="eps"),
-    "timm.optim.NAdamLegacy": _adam("coupled"),
-    "timm.optim.NAdamW": _adam(_timm_decoupled),
+    "timm.optim.NAdamLegacy": _adam("coupled", nesterov=True),
+    "timm.optim.NAdamW": _adam(_timm_decoupled, nesterov=True),
     "timm.optim.NvNovoGrad": _adam(_decoupled_if("decoupled_decay", "proportional")),
     "timm.optim.RAdamLegacy": _adam("decoupled"),
     "timm.optim.RMSpropTF": _adam(_decoupled_if("decoupled_decay"), second_moment="alpha"),

@@ -226,26 +226,24 @@ class UnusedParameters(Estimator):
         self._used.update(
             key for index, key in update.keys.items() if flat.parameters[index].grad is not None
         )
-        if not usage:
+        if not usage or update.traits is None:
             return
-        for group, scale in update.scaled_groups:
-            for index in flat.positions(group["params"]):
-                key = update.keys[index]
-                if key in usage and not self._rows.covers(key):
-                    self._prepare_parameter(update, index, key, usage[key], scale)
+        for index, key in update.keys.items():
+            if key in usage and not self._rows.covers(key):
+                self._prepare_parameter(update, index, key, usage[key])
 
     def _prepare_parameter(
-        self, update: Update, index: int, key: int, usage: tuple[float, float, bool], scale: float
+        self, update: Update, index: int, key: int, usage: tuple[float, float, bool]
     ) -> None:
         parameter, name = self._comm.flat.parameters[index], self._comm.flat.names[index]
-        overlap, updates, is_due = usage
+        _, updates, is_due = usage
         # What a frozen parameter is owed waits until it is trainable again.
         if parameter.grad is None and is_due and parameter.requires_grad:
             parameter.grad = torch.zeros_like(parameter)
             self._filled.setdefault(update, []).append(parameter)
             self._updated.add(key)
         if parameter.grad is not None:
-            update.parameters.append(ParameterUse(name, key, key in self._used, overlap, updates, scale))
+            update.parameters.append(ParameterUse(name, key, key in self._used, updates))
 
     def after_update(self, update: Update) -> None:
         self.cancel_update(update)

@@ -13,7 +13,7 @@ from typing import Any, SupportsFloat
 import numpy
 from numpy.typing import NDArray
 
-from .._core import Attendance, StateSource, Worker, parse_yaml
+from .._core import Attendance, StateSource, Worker, damped_columns, parse_yaml
 from . import rng
 from .errors import ConfigError
 from .loop import ExplicitLoop, check_count
@@ -67,6 +67,7 @@ class Session:
     ) -> None:
         self._shape = _check_array(model).shape
         self._lr = 0.0
+        self._momentum: float | None = None  # of the update that has begun
         self._is_averaged = False
         options = make_options(
             config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
@@ -167,10 +168,10 @@ class Session:
             worker.gradient([_check_array(gradient, self._shape)], lr)
 
     def begin_update(self, model: Array, momentum: float) -> None:
-        """Lets delayed gossip send the model that the optimizer's momentum predicts (``mixing.lookahead``).
+        """Lets ``exchange()`` damp the update of a matrix, and send the model that the momentum predicts.
 
-        The call is optional. Make it just before the local update. It waits for the previous exchange and
-        applies its result to the model in place.
+        The call is optional. Make it just before the local update. It may wait for the previous exchange and
+        apply its result to the model in place.
 
         Args:
             model: The model before the local update.
@@ -180,6 +181,7 @@ class Session:
             self._state.model = _check_array(model, self._shape)
             worker.set_model([model])
             worker.begin_update([(0, model.size, momentum)])
+            self._momentum = momentum
 
     def exchange(self, model: Array, lr: float, loss: SupportsFloat | None = None) -> None:
         """Ends a step by mixing the model with its neighbours' models in place.
@@ -193,6 +195,10 @@ class Session:
             self._state.model, self._lr = _check_array(model, self._shape), lr
             self._loop.count_step()
             worker.set_model([model])
+            if self._momentum is not None:
+                update = 0, model.size, damped_columns(model.shape), self._momentum, False, 1.0, 0.0
+                worker.end_update([update], 0, model.size)
+                self._momentum = None
             worker.step(lr, math.nan if loss is None else float(loss))
 
     def log(self, **scalars: SupportsFloat) -> None:

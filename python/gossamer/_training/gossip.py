@@ -814,8 +814,9 @@ class Gossip:
         return self._peer.stats()
 
     def metrics(self) -> dict[str, float]:
-        """Returns the known ``stats()`` and ``lr_scale`` as plain floats, for loggers such as TensorBoard."""
-        stats = {**self.stats(), "lr_scale": self._estimators.lr_scale.value}
+        """Returns the known ``stats()``, ``lr_scale`` and ``agreement`` as plain floats, for loggers."""
+        measured = self._estimators.lr_scale
+        stats = {**self.stats(), "lr_scale": measured.value, "agreement": measured.agreement}
         stats["max_staleness"] = max(stats.pop("staleness").values(), default=0)
         return {name: float(value) for name, value in stats.items() if value is not None}
 

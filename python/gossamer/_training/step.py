@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
 from .._comm.tensors import are_finite, stored_values
+from .._optim.damping import TensorUpdates
 from .._optim.estimator import Update
 from .._optim.estimators import Estimators
 from .._optim.moments import average_moments
@@ -89,6 +90,8 @@ class TrainingStep:
         self._skipped_at = ""  # the collective that has ended this iteration's step
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
+        self._tensor_updates = TensorUpdates(comm.flat)
+        self._sees_update = False  # the runtime has the model from before this step's updates
 
     # The backward pass
 
@@ -251,7 +254,7 @@ class TrainingStep:
                 self.sync.ensure_reduced()  # a hook may have run another backward pass
                 self.sync.finalize(optimizer, indices)
                 if not self.state.has_updated:
-                    self._look_ahead()
+                    self._sees_update = self._begin_updates()
                 self.state.update()
             self.sync.mark_applied(indices)
             for check in self._checks:
@@ -268,24 +271,26 @@ class TrainingStep:
             raise
         return update
 
-    def _look_ahead(self) -> None:
-        """Applies the previous exchange just before the step's first update, so that it sees that alone."""
+    def _begin_updates(self) -> bool:
+        """Shows the runtime the model before the step's first update, if possible. Returns whether it has."""
         comm = self._comm
-        if not comm.peer.worker.looks_ahead:
-            return
+        if not comm.peer.worker.sees_update:
+            return False
         if torch._C._current_graph_task_id() != -1:  # the backward pass is still using the weights
-            return
+            return False
         # Until the step ends, only the process that owns a slice has its correction. An optimizer that copies
         # weights between the processes of the node, as ZeRO does, would erase it.
         if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
-            return
+            return False
         momenta = self._optimizers.momenta()
-        if any(momenta.values()) and self.sync.node.all_update(self._share_corrections):
-            with self._replica.copies.following():
-                comm.begin_update(momenta)
+        if not (momenta and self.sync.node.all_update(self._share_corrections)):
+            return False
+        with self._replica.copies.following():
+            comm.begin_update(momenta)
+        return True
 
     def _share_corrections(self) -> None:
-        """Collective within a node: gives all processes what ``_look_ahead()`` has applied to each slice."""
+        """Collective within a node: gives all processes what the step has applied to each slice."""
         with self._replica.copies.following(), self._comm.worker(recoverable=False):
             self._comm.push_model()
             self._comm.pull_model()
@@ -309,6 +314,9 @@ class TrainingStep:
         if is_outermost:
             for check in self._checks:
                 check.optimizer_finished(optimizer)
+        if update and self._sees_update:
+            with self._replica.copies.following():
+                self._comm.end_update(self._tensor_updates.of(update))
 
     def end_optimizer(self, optimizers: list[Optimizer]) -> None:
         """The script's call of ``step()`` returns. It has stepped its optimizer, and maybe some others."""
@@ -338,6 +346,7 @@ class TrainingStep:
         has_updated = self.state.has_updated
         self.sync.end_step()
         self.state.end()
+        self._sees_update = False
         self._loop.count_step()
         self.taken += 1
         self._guard.mark_trained()

@@ -1,0 +1,90 @@
+"""Gossip on quadratics, at step sizes up to 80% of those at which averaged gradients diverge."""
+
+import itertools
+from typing import NamedTuple
+
+import pytest
+import torch
+from pairwise import pairwise
+
+import gossamer
+
+FEATURES, OUTPUTS, STEPS = 64, 4, 300
+# The momentum, whether it is Nesterov's, and the largest stable product of learning rate and curvature.
+OPTIMIZERS = {"sgd": (0, False, 2), "momentum": (0.9, False, 3.8), "nesterov": (0.9, True, 3.8 / 2.8)}
+WAITS = "each step now waits for its exchange"
+
+
+class Problem(NamedTuple):
+    optimizer: str
+    share: float  # of the stability limit
+    sharp: int  # directions with the largest curvature; the others have at most a tenth of it
+    peers: int
+
+    def __str__(self):
+        return "-".join(map(str, self))
+
+    def hessian(self):
+        generator = torch.Generator().manual_seed(self.sharp)
+        rotation = torch.linalg.qr(torch.randn(FEATURES, FEATURES, generator=generator))[0]
+        curvatures = torch.linspace(0.1, 0.05, FEATURES)
+        curvatures[: self.sharp] = 1
+        return rotation * curvatures @ rotation.T
+
+
+def solve(problem, settings, steps=STEPS, checkpoint=None):
+    """Returns the final weights, whose optimum is 1. Without settings, one process gets the mean gradient."""
+    momentum, nesterov, limit = OPTIMIZERS[problem.optimizer]
+    model = torch.nn.ParameterList([torch.zeros(OUTPUTS, FEATURES)])
+    optimizer = torch.optim.SGD(model.parameters(), problem.share * limit, momentum, nesterov=nesterov)
+    hessian, generator = problem.hessian(), torch.Generator()
+
+    def update(step, ranks):
+        noise = 1e-3 * torch.randn(problem.peers, OUTPUTS, FEATURES, generator=generator.manual_seed(step))
+        model[0].grad = (model[0].detach() - 1) @ hessian + noise[ranks].mean(0)
+        optimizer.step()
+
+    if settings is None:
+        for step in range(steps):
+            update(step, slice(None))
+        return model[0].detach()
+    with gossamer.join(model, optimizer, out=None, **settings) as gossip:
+        if checkpoint:
+            gossip.resume(checkpoint)
+        for step in range(gossip.step, steps):
+            update(step, [gossip.rank])
+        if checkpoint:
+            gossip.save(checkpoint)
+    return model[0].detach()
+
+
+def excess_loss(problem, **settings):
+    """Returns the loss relative to that of averaged gradients, which ends at the level of the noise."""
+    weights = gossamer.simulate(lambda: solve(problem, settings), problem.peers).values[0]
+    errors = weights - 1, solve(problem, None) - 1
+    loss, reference = ((error @ problem.hessian() * error).sum().item() for error in errors)
+    return loss / reference
+
+
+FACTORS = Problem(list(OPTIMIZERS), [0.2, 0.5, 0.8], [1, 2, 16], [2, 5, 8])
+SAMPLED = pairwise(FACTORS, lambda _: True)
+OTHERS = [case for case in itertools.starmap(Problem, itertools.product(*FACTORS)) if case not in SAMPLED]
+problems = pytest.mark.parametrize(
+    "problem", [*SAMPLED, *(pytest.param(case, marks=pytest.mark.long) for case in OTHERS)], ids=str
+)
+
+
+@pytest.mark.full
+@problems
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+def test_converges_where_ddp_does(problem, algorithm):
+    assert excess_loss(problem, algorithm=algorithm, preset="tuned") < 10
+
+
+@pytest.mark.full
+@problems
+def test_ad_psgd_converges_or_fails(problem):
+    try:
+        assert excess_loss(problem, algorithm="ad-psgd", preset="tuned") < 10
+    except gossamer.Error as error:
+        assert problem.share > 0.2 and error.code == gossamer.ErrorCode.DIVERGED, error

@@ -1,0 +1,368 @@
+#include "trainer/shadow_optimizer.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <numeric>
+#include <utility>
+
+#include "kernels/codes.h"
+
+namespace gossamer {
+namespace {
+
+constexpr double kMultiplierDecay = 0.7;
+constexpr double kAgreementDecay = 0.97;
+// Peers whose gradients cancel would need any multiplier, and their own updates would drive them apart. It is
+// therefore at most this many times what independent peers need.
+constexpr double kCancellationLimit = 1.25;
+// A slow second moment needs a further factor while gradients shrink. The multiplier is a few steps late if
+// they return, so it is at most this many times sqrt(peers).
+constexpr double kStalenessLimit = 4;
+// Local steps leave gaps between the samples, but a second moment needs several of them.
+constexpr double kMinSkippedDecay = 0.9;
+constexpr double kPoorAgreement = 0.5;
+constexpr std::uint64_t kPoorComparisons = 100;
+
+template <class T>
+std::vector<T> read_sampled(Reader& from) {
+  const auto size = Reader(from).get<std::uint64_t>();
+  std::vector<T> values(std::min<std::uint64_t>(size, from.left() / sizeof(T)));
+  from.array(std::span(values));
+  return values;
+}
+
+float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
+
+// Samples travel as bfloat16, which has the range of any gradient.
+void put_bf16(float value, Writer& to) { to.put(static_cast<std::uint16_t>(to_bf16(value))); }
+float get_bf16(Reader& from) {
+  return finite_or_zero(float_of(std::uint32_t{from.get<std::uint16_t>()} << 16));
+}
+
+double bias_correction(double decay, std::uint64_t steps) {
+  return 1 - std::pow(decay, static_cast<double>(steps));
+}
+
+}  // namespace
+
+SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
+                              std::size_t process, std::size_t processes) {
+  constexpr std::size_t kElementsPerValue = 512, kMinTotal = 512, kMaxTotal = 16384, kMin = 8, kMax = 512;
+  if (size == 0) return {};
+  const std::size_t total = std::clamp(model_size / kElementsPerValue, kMinTotal, kMaxTotal);
+  const std::size_t count = std::min(size, std::clamp(total / tensors, kMin, kMax));
+  // A stride that shares a factor with the length of a row would visit only some columns.
+  std::size_t stride = size / count;
+  while (std::gcd(stride, size) != 1) --stride;
+  const std::size_t margin = (size - 1 - (count - 1) * stride) / 2;
+  const std::size_t begin = (count * process + processes - 1) / processes;
+  const std::size_t end = (count * (process + 1) + processes - 1) / processes;
+  if (begin == end) return {};
+  return {margin + begin * stride, stride, end - begin};
+}
+
+void ShadowOptimizer::SecondMoment::add(std::span<const float> values, double decay, bool shared) {
+  const double share = decay < 1 ? 1 - decay : 1;
+  double mean = 0;
+  if (shared)
+    for (const double value : values) mean += value * value / static_cast<double>(values.size());
+  for (std::size_t i = 0; i < values.size(); ++i)
+    squares[i] = decay * squares[i] + share * (shared ? mean : double{values[i]} * values[i]);
+  weight = decay * weight + share;
+}
+
+double ShadowOptimizer::SecondMoment::normalize(std::size_t i, double value, double epsilon) const {
+  return squares[i] > 0 ? value / (std::sqrt(squares[i] / weight) + epsilon) : 0;
+}
+
+void ShadowOptimizer::Tensor::resize(std::size_t count) {
+  if (sample.size() == count) return;
+  sample.assign(count, 0);
+  for (std::vector<double>* values : {&local.squares, &global.squares, &ideal, &actual})
+    values->assign(count, 0);
+  global.weight = 0;
+}
+
+Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
+                                         const Normalization& normalization, std::size_t peers,
+                                         std::uint64_t unobserved) const {
+  const auto n = static_cast<double>(peers);
+  Multipliers result{.second_moment = normalization.second_moment};
+  const auto is_known = [this](std::uint32_t key) { return tensors_.contains(key); };
+  if (normalization.adam && std::ranges::any_of(keys, is_known))
+    result.second_moment = 1 - (1 - normalization.second_moment) / n;
+
+  // The optimizer applies the mean multiplier, so that 16-bit weights are rounded at about the right size.
+  double weighted = 0, size = 0;
+  for (const std::uint32_t key : keys) {
+    double& scale = result.residuals.emplace_back(0);
+    if (!is_known(key)) continue;
+    const Tensor& tensor = tensors_.at(key);
+    scale = tensor.ratio > 0 ? std::min(tensor.ratio, kStalenessLimit * std::sqrt(n)) : 1;
+    if (normalization.adam) {
+      // Adam corrects its bias as if it had always had the new beta2.
+      const double gained = bias_correction(result.second_moment, unobserved + 1);
+      const double weight = (1 - gained) * tensor.local.weight + gained;
+      scale *= std::sqrt(weight / bias_correction(result.second_moment, tensor.steps + unobserved + 1));
+    }
+    weighted += static_cast<double>(tensor.size) * scale;
+    size += static_cast<double>(tensor.size);
+  }
+  if (size > 0) result.lr_scale = weighted / size;
+  for (double& scale : result.residuals) scale = scale > 0 ? scale / result.lr_scale : 1;
+  return result;
+}
+
+void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& normalization,
+                              const Multipliers& used, bool averaged) {
+  Tensor& tensor = tensors_[sample.key];
+  if (sample.steps > 0 && sample.steps == tensor.steps) return;  // a fused optimizer has skipped an overflow
+  tensor.resize(sample.gradient.size());
+  tensor.size = sample.size;
+  tensor.normalization = normalization;
+  const bool shared = tensor.normalization.factored &= sample.is_matrix;
+  if (sample.steps > 0 && sample.steps != tensor.steps + 1) {  // its state was loaded, or has been reset
+    if (tensor.steps == 0 || sample.steps < tensor.steps)
+      tensor.local.weight = bias_correction(normalization.second_moment, sample.steps - 1);
+    tensor.steps = sample.steps - 1;
+  }
+  ++tensor.steps;
+
+  const double momentum = normalization.momentum;
+  for (std::size_t i = 0; i < tensor.sample.size(); ++i)
+    tensor.sample[i] =
+        static_cast<float>(momentum * tensor.sample[i] + (1 - momentum) * finite_or_zero(sample.gradient[i]));
+  tensor.local.add(tensor.sample, used.second_moment, shared);
+  for (std::size_t i = 0; i < sample.squares.size(); ++i)
+    tensor.local.squares[i] = finite_or_zero(sample.squares[i]);
+  if (averaged) return tensor.global.add(tensor.sample, normalization.second_moment, shared);
+
+  double epsilon = used.lr_scale * normalization.epsilon;
+  if (normalization.adam)
+    epsilon *= std::sqrt(bias_correction(used.second_moment, tensor.steps) / tensor.local.weight);
+  Sum& own = latest_.sums[sample.key] = {tensor.sample, {}};
+  for (std::size_t i = 0; i < tensor.sample.size(); ++i) {
+    own.normalized.push_back(static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon)));
+    own.power += own.normalized.back() * own.normalized.back();
+  }
+  latest_.peers = 1;
+}
+
+void ShadowOptimizer::Message::add(const Message& other) {
+  peers += other.peers;
+  for (const auto& [key, theirs] : other.sums) {
+    const auto [entry, is_new] = sums.try_emplace(key, theirs);
+    Sum& sum = entry->second;
+    if (is_new || sum.gradient.size() != theirs.gradient.size()) continue;
+    for (std::size_t i = 0; i < sum.gradient.size(); ++i) {
+      sum.gradient[i] = finite_or_zero(sum.gradient[i] + theirs.gradient[i]);
+      sum.normalized[i] = finite_or_zero(sum.normalized[i] + theirs.normalized[i]);
+    }
+    sum.power = finite_or_zero(sum.power + theirs.power);
+  }
+}
+
+std::string ShadowOptimizer::Message::encode() const {
+  if (peers == 0) return {};
+  Writer to;
+  to.put(peers);
+  for (const auto& [key, sum] : sums) {
+    to.put(key);
+    to.put(static_cast<std::uint16_t>(sum.gradient.size()));
+    put_bf16(sum.power, to);
+    for (const float value : sum.gradient) put_bf16(value, to);
+    for (const float value : sum.normalized) put_bf16(value, to);
+  }
+  return to.string();
+}
+
+ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes) {
+  Reader from(bytes);
+  Message message{from.get<std::uint32_t>()};
+  while (from.left() > 0) {
+    Sum& sum = message.sums[from.get<std::uint32_t>()];
+    const std::size_t count = from.get<std::uint16_t>();
+    sum = {std::vector<float>(count), std::vector<float>(count), get_bf16(from)};
+    for (float& value : sum.gradient) value = get_bf16(from);
+    for (float& value : sum.normalized) value = get_bf16(from);
+  }
+  if (!from.ok()) return {};
+  return message;
+}
+
+// Aligned peers have a message in every step from their first on, so that all wait for the same sums.
+void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
+  publishes_ = latest_.peers > 0 || (aligned && publishes_);
+  if (publishes_) pending_[step] = std::exchange(latest_, {}).encode();
+}
+
+std::string ShadowOptimizer::add(std::string_view first, std::string_view second) {
+  if (first.empty() || second.empty()) return std::string(first.empty() ? second : first);
+  Message sum = Message::decode(first);
+  sum.add(Message::decode(second));
+  return sum.encode();
+}
+
+void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t) {
+  const std::uint64_t step = pending_.begin()->first;
+  const std::uint64_t elapsed = compared_step_ > 0 && step > compared_step_ ? step - compared_step_ : 1;
+  compared_step_ = step;
+  Message all = Message::decode(pending_.begin()->second);
+  abandon();
+  all.add(Message::decode(others));
+  if (all.peers < 2) return;
+  for (const auto& [key, sum] : all.sums) {
+    const auto found = tensors_.find(key);
+    if (found != tensors_.end() && found->second.sample.size() == sum.gradient.size())
+      found->second.compare(sum, all.peers, elapsed);
+  }
+  poor_comparisons_ = agreement_.value_or(1) < kPoorAgreement ? poor_comparisons_ + 1 : 0;
+}
+
+// Both updates are smoothed after their normalization. They then come from the same samples, even if some
+// steps are missing or repeated, as in an asynchronous run.
+void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_t elapsed) {
+  std::vector<float> mean = sum.gradient;
+  for (float& value : mean) value = static_cast<float>(value / peers);
+  const double beta1 = normalization.first_moment, beta2 = normalization.second_moment;
+  global.add(mean, std::max(std::pow(beta2, static_cast<double>(elapsed)), std::min(beta2, kMinSkippedDecay)),
+             normalization.factored);
+
+  Powers now{.independent = sum.power / (peers * peers)};
+  for (std::size_t i = 0; i < mean.size(); ++i) {
+    const double normalized = global.normalize(i, mean[i], normalization.epsilon);
+    ideal[i] = beta1 * ideal[i] + (1 - beta1) * normalized;
+    actual[i] = beta1 * actual[i] + (1 - beta1) * sum.normalized[i] / peers;
+    now.ideal_gradient += normalized * normalized;
+    now.ideal += ideal[i] * ideal[i];
+    now.actual += actual[i] * actual[i];
+    now.long_product += ideal[i] * actual[i];
+  }
+  now.long_ideal = now.ideal;
+  now.long_actual = now.actual;
+  for (double* power : {&powers.ideal, &powers.actual, &powers.ideal_gradient, &powers.independent})
+    *power *= kMultiplierDecay;
+  for (double* power : {&powers.long_ideal, &powers.long_actual, &powers.long_product})
+    *power *= kAgreementDecay;
+  powers.add(now);
+}
+
+void ShadowOptimizer::Powers::add(const Powers& other) {
+  ideal += other.ideal;
+  actual += other.actual;
+  ideal_gradient += other.ideal_gradient;
+  independent += other.independent;
+  long_ideal += other.long_ideal;
+  long_actual += other.long_actual;
+  long_product += other.long_product;
+}
+
+std::string ShadowOptimizer::statistics() const {
+  Writer to;
+  for (const auto& [key, tensor] : tensors_) {
+    to.put(key);
+    to.array<Powers>({&tensor.powers, 1});
+  }
+  return to.string();
+}
+
+void ShadowOptimizer::update(std::span<const std::string> statistics) {
+  // Updates are about 1. Smaller sums are only the fading remains of earlier steps.
+  constexpr double kNegligible = 1e-30;
+  std::map<std::uint32_t, Powers> totals;
+  for (const std::string& process : statistics) {
+    for (Reader from(process); from.left() > 0;) {
+      Powers& total = totals[from.get<std::uint32_t>()];
+      Powers part;
+      from.array<Powers>({&part, 1});
+      total.add(part);
+    }
+  }
+  double agreeing = 0, size = 0;
+  for (auto& [key, tensor] : tensors_) {
+    const Powers& total = totals[key];
+    if (std::min({total.ideal, total.ideal_gradient, total.independent}) < kNegligible) continue;
+    tensor.ratio = std::min(std::sqrt(total.ideal / (total.actual + kNegligible)),
+                            kCancellationLimit * std::sqrt(total.ideal_gradient / total.independent));
+    const double cosine =
+        total.long_product / std::sqrt(total.long_ideal * (total.long_actual + kNegligible));
+    agreeing += static_cast<double>(tensor.size) * cosine;
+    size += static_cast<double>(tensor.size);
+  }
+  if (size > 0) agreement_ = agreeing / size;
+}
+
+std::optional<std::string> ShadowOptimizer::take_warning() {
+  if (poor_comparisons_ < kPoorComparisons || std::exchange(warned_, true)) return std::nullopt;
+  return fmt::format(
+      "the peers' mean update has an agreement of only {:.2f} with DDP's, so the model will differ from "
+      "DDP's; each optimizer normalizes its own gradients, which undoes per-peer loss weights and distorts "
+      "skewed shards; give every peer a random sample of all data, or use `algorithm: all-reduce`",
+      agreement_.value_or(0));
+}
+
+void ShadowOptimizer::Tensor::save(Writer& to) const {
+  for (const std::uint64_t count : {size, steps}) to.put(count);
+  for (const double value : {normalization.first_moment, normalization.second_moment, normalization.epsilon,
+                             local.weight, global.weight, ratio})
+    to.put(value);
+  to.put<std::uint8_t>(normalization.factored);
+  to.array<Powers>({&powers, 1});
+  to.array<float>(sample);
+  for (const auto* values : {&local.squares, &global.squares, &ideal, &actual}) to.array<double>(*values);
+}
+
+void ShadowOptimizer::Tensor::load(Reader& from) {
+  for (std::uint64_t* count : {&size, &steps}) *count = from.get<std::uint64_t>();
+  for (double* value : {&normalization.first_moment, &normalization.second_moment, &normalization.epsilon,
+                        &local.weight, &global.weight, &ratio})
+    *value = from.get<double>();
+  normalization.factored = from.get<std::uint8_t>() != 0;
+  from.array<Powers>({&powers, 1});
+  sample = read_sampled<float>(from);
+  for (auto* values : {&local.squares, &global.squares, &ideal, &actual}) {
+    values->resize(sample.size());
+    from.array<double>(*values);
+  }
+}
+
+void ShadowOptimizer::save(Writer& to) const {
+  to.put<std::uint64_t>(tensors_.size());
+  for (const auto& [key, tensor] : tensors_) {
+    to.put(key);
+    tensor.save(to);
+  }
+  to.put<std::uint64_t>(pending_.size());
+  for (const auto& [step, message] : pending_) {
+    to.put(step);
+    to.text(message);
+  }
+  to.text(latest_.encode());
+  to.put<std::uint8_t>(publishes_);
+  to.put(compared_step_);
+  to.put(poor_comparisons_);
+  to.put<double>(agreement_.value_or(NAN));
+}
+
+ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
+  ShadowOptimizer loaded;
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left)
+    loaded.tensors_[from.get<std::uint32_t>()].load(from);
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    const auto step = from.get<std::uint64_t>();
+    loaded.pending_[step] = from.text();
+  }
+  loaded.latest_ = Message::decode(from.text());
+  loaded.publishes_ = from.get<std::uint8_t>() != 0;
+  loaded.compared_step_ = from.get<std::uint64_t>();
+  loaded.poor_comparisons_ = from.get<std::uint64_t>();
+  if (const auto agreement = from.get<double>(); !std::isnan(agreement)) loaded.agreement_ = agreement;
+  if (own) return loaded;
+  loaded.pending_.clear();
+  loaded.latest_ = {};
+  return loaded;
+}
+
+}  // namespace gossamer

@@ -40,7 +40,7 @@ struct CodecHeader {
   std::uint8_t code = 0;     // element format (enum Code)
   std::uint8_t norm = 0;     // Norm used by the quantizer
   std::uint8_t scope = 0;    // Scope
-  std::uint8_t flags = 0;    // kOneScale, kUnbiased
+  std::uint8_t flags = 0;    // kOneScale, kUnbiased, kBf16Scales
   std::uint32_t levels = 0;  // number of quantization levels, or the rank for low-rank
   std::uint64_t count = 0;   // number of elements
   std::uint64_t used = 0;    // payload size in bytes, including this header
@@ -54,6 +54,7 @@ static_assert(sizeof(CodecHeader) == 64 && std::is_trivially_copyable_v<CodecHea
 
 inline constexpr std::uint8_t kOneScale = 1;  // one scale per chunk instead of per tile
 inline constexpr std::uint8_t kUnbiased = 2;
+inline constexpr std::uint8_t kBf16Scales = 4;  // only in the payloads of kernels/edge_reference.h
 inline constexpr std::size_t kCodecHeaderSize = sizeof(CodecHeader);
 
 }  // namespace gossamer

@@ -24,12 +24,7 @@ struct EdgePart {
   std::size_t first, count;  // elements
   ReferenceTiles reference;
   std::size_t codes, scales;  // byte offsets in a sign payload
-  const Chunk& chunk;
 };
-
-bool is_bf16_chunk(const Layout& layout, const Chunk& chunk) {
-  return layout.tensors()[chunk.number - layout.origin().tensor].bf16;
-}
 
 // A reference together with the tiles and the format of its sign payloads.
 struct EdgeFormat {
@@ -39,7 +34,7 @@ struct EdgeFormat {
     GOSSAMER_CHECK(device::aligned(packed.data(), 2), "a reference must be aligned to 2 bytes");
     auto* const bytes = const_cast<std::byte*>(packed.data());
     reference = {reinterpret_cast<std::int16_t*>(bytes),
-                 reinterpret_cast<std::uint8_t*>(bytes + 2 * layout.size())};
+                 reinterpret_cast<ReferenceFormat*>(bytes + 2 * layout.size())};
   }
 
   // Calls body(EdgePart) for all parts on the threads of a host stream. Returns whether all calls returned
@@ -56,8 +51,7 @@ struct EdgeFormat {
                 .count = std::min(kSumChunk, chunk.count - at),
                 .reference = reference.advanced(chunk.first, chunk.first_tile).from_tile(tile),
                 .codes = signs.codes_at(chunks) + chunk.codes + tile * tile_stride(Code::sign, kTile),
-                .scales = signs.scale_at(chunks, chunk, tile),
-                .chunk = chunk}))
+                .scales = signs.scale_at(chunks, chunk, tile)}))
           all = false;
       }
     };
@@ -78,7 +72,7 @@ struct EdgeFormat {
     return {};
   }
 
-  const TilePayload signs{CompressionOptions{.codec = CodecId::sign}};
+  const TilePayload signs{CompressionOptions{.codec = CodecId::sign}, kSignScaleBytes};
   const ChunkTable chunks;
   const CodecHeader header;
   ReferenceTiles reference;
@@ -90,14 +84,6 @@ Result<std::vector<T>> host_copy(Stream& stream, std::span<const T> on_device) {
   device::stream_of(stream).download(on_device.data(), values.data(), on_device.size_bytes());
   GOSSAMER_TRY(stream.finish());
   return values;
-}
-
-// Returns MixSigns::is_bf16.
-Result<const std::byte*> upload_bf16_flags(Stream& stream, const Layout& layout, const ChunkTable& chunks) {
-  if (std::ranges::none_of(layout.tensors(), &Tensor::bf16)) return static_cast<const std::byte*>(nullptr);
-  std::vector<std::byte> flags;
-  for (const Chunk& chunk : chunks.chunks()) flags.push_back(std::byte{is_bf16_chunk(layout, chunk)});
-  return device::stream_of(stream).constant(flags);
 }
 
 // These functions explain an error of a kernel by repeating its checks on the host.
@@ -140,14 +126,15 @@ Result<> diagnose_mix(Stream& stream, const Layout& layout, const SignMix& mix) 
 std::size_t reference_size(const Layout& layout) {
   std::size_t tiles = 0;
   for (const Tensor& tensor : layout.tensors()) tiles += tile_count(tensor.count);
-  return padded(2 * layout.size() + tiles, 16);
+  return padded(2 * layout.size() + sizeof(ReferenceFormat) * tiles, 16);
 }
 
 Result<> pack_reference(Stream& stream, const Layout& layout, std::span<const float> x,
                         std::span<std::byte> packed) {
   GOSSAMER_CHECK(x.size() == layout.size(), "the input size must match the layout");
   const EdgeFormat format(layout, packed);
-  const std::span<std::byte> padding = packed.subspan(2 * layout.size() + format.chunks.tiles());
+  const std::span<std::byte> padding =
+      packed.subspan(2 * layout.size() + sizeof(ReferenceFormat) * format.chunks.tiles());
   if (stream.kind() != MemoryKind::host)
     return format.launch(
         stream, device::PackReference{.x = x.data(), .padding = static_cast<unsigned>(padding.size())},
@@ -217,7 +204,6 @@ Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix) {
   if (stream.kind() != MemoryKind::host) {
     for (const std::span<const std::byte> payload : {mix.own, mix.theirs})
       GOSSAMER_TRY(check_size(codec_name(CodecId::sign), payload.size(), format.header.used));
-    GOSSAMER_TRY_ASSIGN(const std::byte* const is_bf16, upload_bf16_flags(stream, layout, format.chunks));
     const device::MixSigns kernel{.own = mix.own.data(),
                                   .theirs = mix.theirs.data(),
                                   .weight = mix.weight,
@@ -225,7 +211,6 @@ Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix) {
                                   .origin = mix.origin.empty() ? nullptr : mix.origin.data(),
                                   .out = mix.out.data(),
                                   .squared_norm = mix.squared_norm,
-                                  .is_bf16 = is_bf16,
                                   .expected = format.header};
     return format.launch(stream, kernel,
                          [&stream, &layout, mix] { return diagnose_mix(stream, layout, mix); });
@@ -235,16 +220,8 @@ Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix) {
     GOSSAMER_TRY(format.signs.check(payload, layout, format.chunks));
   std::vector<double> squares(format.chunks.parts());
   const bool finite = format.all_parts(stream, [&, &kernels = best_kernels()](const EdgePart& part) {
-    const std::byte* own_scales = mix.own.data() + part.scales;
-    const std::byte* their_scales = mix.theirs.data() + part.scales;
-    float common[kSumChunk / kTile];
-    if (is_bf16_chunk(layout, part.chunk)) {
-      for (std::size_t tile = 0; tile < tile_count(part.count); ++tile)
-        common[tile] = common_scale(load<float>(own_scales + 4 * tile), load<float>(their_scales + 4 * tile));
-      own_scales = their_scales = reinterpret_cast<const std::byte*>(common);
-    }
-    return kernels.mix_signs({.own = {mix.own.data() + part.codes, own_scales},
-                              .theirs = {mix.theirs.data() + part.codes, their_scales},
+    return kernels.mix_signs({.own = {mix.own.data() + part.codes, mix.own.data() + part.scales},
+                              .theirs = {mix.theirs.data() + part.codes, mix.theirs.data() + part.scales},
                               .weight = mix.weight,
                               .reference = part.reference,
                               .x = mix.x.data() + part.first,

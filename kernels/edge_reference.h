@@ -1,7 +1,11 @@
 // Kernels of one-bit gossip, in which two peers exchange the signs of their distances from a shared vector.
 //
-// That vector is the reference of their edge. Both ends hold it bitwise identically, packed into 16-bit block
-// floating point (kernels/reference_tiles.h). Packing an unpacked reference reproduces its values.
+// That vector is the reference of their edge. Both ends hold bitwise the same values, packed into 16-bit
+// block floating point (kernels/reference_tiles.h). Packing an unpacked reference reproduces its values.
+//
+// A sign stands for the scale of its tile times the gain of its element. As in adaptive delta modulation
+// (Jayant 1970), gains are not sent: both ends derive them from the past signs, and keep them in the
+// reference. The few weights on which peers with different data keep disagreeing thus mix in larger steps.
 //
 // All spans are in the stream's memory, and the results are bitwise identical for any CPU, GPU and thread
 // count. On a device, each call is one launch and is deferred (kernels/compressor.h): only a wrong size is
@@ -24,7 +28,8 @@ namespace gossamer {
 // Returns the size in bytes of a packed reference, which is a multiple of 16.
 std::size_t reference_size(const Layout& layout);
 
-// Rounds x to a reference, and writes all bytes of `packed`. Errors: diverged if x is not finite.
+// Rounds x to a reference whose gains are 1, and writes all bytes of `packed`.
+// Errors: diverged if x is not finite.
 Result<> pack_reference(Stream& stream, const Layout& layout, std::span<const float> x,
                         std::span<std::byte> packed);
 
@@ -33,9 +38,9 @@ Result<> pack_reference(Stream& stream, const Layout& layout, std::span<const fl
 Result<> unpack_reference(Stream& stream, const Layout& layout, std::span<const std::byte> packed,
                           std::span<float> x);
 
-// Writes the payload that the `sign` codec with default options gives for x - reference, in one pass, and
-// returns its size. Errors: diverged if the difference is not finite or too large for that codec.
-// REQUIRES: `payload` has at least the capacity() of that codec.
+// Writes the signs of x - reference in one pass, and returns the size of the payload. Its format is that of
+// the `sign` codec with bf16 scales. Errors: diverged if the difference is not finite or too large for that
+// codec. REQUIRES: `payload` has at least the capacity() of that codec.
 Result<std::size_t> encode_signs(Stream& stream, const Layout& layout, std::span<const float> x,
                                  std::span<const std::byte> reference, std::span<std::byte> payload);
 
@@ -51,15 +56,15 @@ struct SignMix {
 
 // Completes an exchange in one pass:
 //
-//   reference = pack(reference + ((0.5 q) + (0.5 p)))
-//   d = weight (p - q)
+//   reference = pack(reference + 0.5 (q + p))
+//   d = (weight share) (p - q), where share is 1 less a quarter for each end that has reversed its sign
 //   out = (x - origin) + d
-//   *squared_norm += |d|^2
+//   *squared_norm += |d|^2, before d is rounded
 //
-// The first line is symmetric in q and p, so the references of both ends stay identical.
+// The first line and the update of the gains are symmetric in q and p, so both ends keep the same values.
 //
-// In the bf16 tensors of the layout, q and p both get the mean of their scales, so d is zero wherever their
-// signs agree. Otherwise one differing weight would give its whole tile a tiny d. Stochastic rounding would
+// q and p both get the mean of their scales, so d is zero wherever their signs agree. Otherwise one differing
+// weight would move its whole tile, including pruned and frozen weights. In bf16, stochastic rounding would
 // turn that into further differences, and the models would drift for ever, even without updates.
 //
 // Errors: corrupt or version if a payload is invalid; diverged if d or the reference overflows.

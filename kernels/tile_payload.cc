@@ -15,7 +15,8 @@ CodecHeader TilePayload::header(const Layout& layout, const ChunkTable& chunks) 
           .norm = static_cast<std::uint8_t>(options.quantizer.norm),
           .scope = static_cast<std::uint8_t>(scope),
           .flags = static_cast<std::uint8_t>((options.one_scale ? kOneScale : 0) |
-                                             (options.unbiased ? kUnbiased : 0)),
+                                             (options.unbiased ? kUnbiased : 0) |
+                                             (scale_bytes == 2 ? kBf16Scales : 0)),
           .levels = is_stochastic(code()) ? options.quantizer.levels : 0,
           .count = layout.size(),
           .used = size_of(chunks),
@@ -45,11 +46,14 @@ Result<> TilePayload::check(std::span<const std::byte> encoded, const Layout& la
   GOSSAMER_TRY(check_size(codec_name(codec), encoded.size(), expected.used));
   if (has_header()) GOSSAMER_TRY(check_header(codec_name(codec), encoded, expected));
 
+  const auto scale = [&](std::size_t index) {
+    const std::byte* const at = encoded.data() + kCodecHeaderSize + scale_bytes * index;
+    return scale_bytes == 2 ? decode_element(Code::bf16, load<std::uint16_t>(at), 1) : load<float>(at);
+  };
   std::size_t bad = scales_of(chunks);
   for (std::size_t s = 0; s < scales_of(chunks); ++s)
-    if (!valid_scale(code(), load<float>(encoded.data() + kCodecHeaderSize + 4 * s))) bad = std::min(bad, s);
-  if (bad < scales_of(chunks))
-    return bad_scale(bad, load<float>(encoded.data() + kCodecHeaderSize + 4 * bad));
+    if (!valid_scale(code(), scale(s))) bad = std::min(bad, s);
+  if (bad < scales_of(chunks)) return bad_scale(bad, scale(bad));
   return {};
 }
 

@@ -3,7 +3,8 @@
 //   payload = header, scales (one float32 per tile or per chunk) padded to 64 bytes, codes
 //
 // bf16 has no scales. `none` has no header either, so a receive buffer can be used directly as a float
-// vector. In a dither8 payload, the codes of small tensors (Tensor::small) have 16 bits.
+// vector. In a dither8 payload, the codes of small tensors (Tensor::small) have 16 bits. The payloads of
+// kernels/edge_reference.h have bf16 scales.
 //
 // Immutable and thread-safe.
 #pragma once
@@ -19,12 +20,13 @@
 namespace gossamer {
 
 struct TilePayload {
-  explicit TilePayload(const CompressionOptions& from)
-      : codec(from.codec), scope(from.scope), options(tile_options(from)) {}
+  explicit TilePayload(const CompressionOptions& from, std::size_t bytes_per_scale = sizeof(float))
+      : codec(from.codec), scope(from.scope), options(tile_options(from)), scale_bytes(bytes_per_scale) {}
 
   CodecId codec;
   Scope scope;
   TileOptions options;
+  std::size_t scale_bytes;  // 4 for float32, or 2 for bf16
 
   Code code() const { return options.quantizer.code; }
   bool has_header() const { return code() != Code::f32; }
@@ -45,11 +47,13 @@ struct TilePayload {
   std::size_t scale_at(const ChunkTable& chunks, const Chunk& chunk, std::uint64_t tile) const {
     const std::size_t index = options.one_scale ? static_cast<std::size_t>(&chunk - chunks.chunks().data())
                                                 : chunk.first_tile + tile;
-    return kCodecHeaderSize + 4 * index;
+    return kCodecHeaderSize + scale_bytes * index;
   }
-  std::size_t scales_end(const ChunkTable& chunks) const { return kCodecHeaderSize + 4 * scales_of(chunks); }
+  std::size_t scales_end(const ChunkTable& chunks) const {
+    return kCodecHeaderSize + scale_bytes * scales_of(chunks);
+  }
   std::size_t codes_at(const ChunkTable& chunks) const {
-    return has_header() ? kCodecHeaderSize + padded(4 * scales_of(chunks), 64) : 0;
+    return has_header() ? kCodecHeaderSize + padded(scale_bytes * scales_of(chunks), 64) : 0;
   }
   std::size_t size_of(const ChunkTable& chunks) const {
     // fp32 payloads are not padded.

@@ -1,7 +1,7 @@
 // One-bit gossip: CHOCO-SGD (choco.cc) with one reference per edge instead of two replicas.
 //
 // Both ends of an edge hold the same reference r. In each hop they send each other the compressed distance of
-// their models from it, by default its signs and one scale per tile:
+// their models from it, by default its signs, whose step size adapts to each element:
 //
 //     q_i = Q(x_i - r);   r += (q_i + q_j) / 2;   x_i += gamma w_ij (q_j - q_i)
 //
@@ -32,7 +32,7 @@
 namespace gossamer {
 namespace {
 
-// Whether the fused kernels produce the payloads of the run's codec.
+// Whether the adaptive signs of kernels/edge_reference.h take the place of the run's codec.
 bool sends_tiled_signs(const CompressionOptions& codec) {
   return codec.codec == CodecId::sign && codec.scope == Scope::tensor && !codec.one_scale;
 }

@@ -13,13 +13,18 @@
 
 namespace gossamer::device {
 
+// One lane's elements of a reference.
+struct ReferenceLane {
+  Float8 values;
+  std::uint32_t histories[8];
+};
+
 // One tile of a vector, of its reference and of its sign payload.
 struct EdgeTile {
   std::uint64_t first;
   unsigned count;
   ReferenceTiles reference;
   std::uint64_t codes, scale;  // byte offsets in a payload
-  std::uint32_t chunk;         // index in the table
 
   // Calls visit(index in the lane's Float8, index in the tile) for the elements of `lane`.
   template <class Visit>
@@ -35,23 +40,25 @@ struct EdgeTile {
     return values;
   }
 
-  GOSSAMER_HD Float8 unpack(unsigned lane) const {
-    Float8 values{};
-    const std::uint32_t exponent = *reference.exponents;
-    for_elements(lane,
-                 [&](unsigned r, unsigned i) { values.v[r] = from_reference(reference.codes[i], exponent); });
-    return values;
+  GOSSAMER_HD ReferenceLane unpack(unsigned lane) const {
+    ReferenceLane elements{};
+    const ReferenceFormat format = *reference.formats;
+    for_elements(lane, [&](unsigned r, unsigned i) {
+      elements.values.v[r] = format.value(reference.codes[i]);
+      elements.histories[r] = format.history(reference.codes[i]);
+    });
+    return elements;
   }
 
-  template <class Warp, class Values>
-  GOSSAMER_HD void pack(Warp& warp, Values& values, Status* status) const {
-    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(values[lane]); });
+  template <class Warp, class Lanes>
+  GOSSAMER_HD void pack(Warp& warp, Lanes& lanes, float sign_scale, Status* status) const {
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(lanes[lane].values); });
     if (max_bits >= kInfinityBits) return warp.once([&] { status->non_finite = 1; });
-    const std::uint32_t exponent = reference_exponent(max_bits);
+    const ReferenceFormat format = reference_format(max_bits, sign_scale);
     warp.each([&](unsigned lane) {
-      if (lane == 0) *reference.exponents = static_cast<std::uint8_t>(exponent);
+      if (lane == 0) *reference.formats = format;
       for_elements(lane, [&](unsigned r, unsigned i) {
-        reference.codes[i] = to_reference(values[lane].v[r], exponent);
+        reference.codes[i] = format.code(lanes[lane].values.v[r], lanes[lane].histories[r]);
       });
     });
   }
@@ -70,8 +77,7 @@ struct EdgeTiles {
                      .count = static_cast<unsigned>(smaller(left, kTile)),
                      .reference = reference.advanced(chunk.first, chunk.first_tile).from_tile(tile),
                      .codes = chunk.codes + tile * tile_stride(Code::sign, kTile),
-                     .scale = chunk.scales + 4 * tile,
-                     .chunk = c});
+                     .scale = chunk.scales + kSignScaleBytes * tile});
     });
   }
 };
@@ -79,7 +85,7 @@ struct EdgeTiles {
 struct PackReference {
   EdgeTiles tiles;
   const float* x = nullptr;
-  unsigned padding = 0;  // bytes after the exponents
+  unsigned padding = 0;  // bytes after the formats
   Status* status = nullptr;
 
   GOSSAMER_HD std::uint64_t warps() const { return warps_for(tiles.chunks); }
@@ -87,12 +93,13 @@ struct PackReference {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     warp.each([&](unsigned lane) {
-      if (index == 0 && lane < padding) tiles.reference.exponents[tiles.chunks.tiles + lane] = 0;
+      if (index == 0 && lane < padding / sizeof(ReferenceFormat))
+        tiles.reference.formats[tiles.chunks.tiles + lane] = {};
     });
     tiles.for_each(index, [&](const EdgeTile& tile) {
-      typename Warp::template PerLane<Float8> values;
-      warp.each([&](unsigned lane) { values[lane] = tile.load(x, lane); });
-      tile.pack(warp, values, status);
+      typename Warp::template PerLane<ReferenceLane> lanes;
+      warp.each([&](unsigned lane) { lanes[lane] = {tile.load(x, lane), {}}; });
+      tile.pack(warp, lanes, 0, status);
     });
   }
 };
@@ -108,7 +115,7 @@ struct UnpackReference {
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     tiles.for_each(index, [&](const EdgeTile& tile) {
       warp.each([&](unsigned lane) {
-        const Float8 values = tile.unpack(lane);
+        const Float8 values = tile.unpack(lane).values;
         if (largest_bits(values) >= kInfinityBits)
           status->rejected = 1;
         else
@@ -130,40 +137,56 @@ struct EncodeSigns {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    if (index == 0) write_header(warp, header, scales_end, codes_at, payload);
+    if (index == 0) {
+      // write_header() pads with whole words.
+      if (scales_end % 4 != 0) warp.once([&] { store_any(std::uint16_t{0}, payload + scales_end); });
+      write_header(warp, header, scales_end + scales_end % 4, codes_at, payload);
+    }
     tiles.for_each(index, [&](const EdgeTile& tile) { encode(warp, tile); });
   }
 
  private:
   template <class Warp>
   GOSSAMER_HD void encode(Warp& warp, const EdgeTile& tile) const {
-    typename Warp::template PerLane<Float8> values;
-    const float sum = warp.sum([&](unsigned lane) {
-      const Float8 model = tile.load(x, lane), reference = tile.unpack(lane);
-      float total = 0;
-      GOSSAMER_UNROLL
-      for (unsigned r = 0; r < 8; ++r) {
-        values[lane].v[r] = model.v[r] - reference.v[r];
-        total += float_of(magnitude_bits(values[lane].v[r])) * 0x1p-8f;
-      }
-      return total;
+    typename Warp::template PerLane<Float8> values, gains;
+    const std::uint32_t max_bits = warp.max([&](unsigned lane) {
+      const Float8 model = tile.load(x, lane);
+      const ReferenceLane reference = tile.unpack(lane);
+      values[lane] = gains[lane] = Float8{};
+      tile.for_elements(lane, [&](unsigned r, unsigned) {
+        values[lane].v[r] = model.v[r] - reference.values.v[r];
+        gains[lane].v[r] = gain_of(reference.histories[r]);
+      });
+      return largest_bits(values[lane]);
     });
-    const float mean = sum * (256.0f / static_cast<float>(tile.count));
-    const float scale = scaling_of({.code = Code::sign}, mean).scale;
+    const std::uint32_t exponent = reference_exponent(max_bits);
+    const auto sum = [&](auto term) {
+      return warp.sum([&](unsigned lane) {
+        float total = 0;
+        GOSSAMER_UNROLL
+        for (unsigned r = 0; r < 8; ++r)
+          total += term(gains[lane].v[r],
+                        float_of(magnitude_bits(values[lane].v[r])) * reference_factor(exponent));
+        return total;
+      });
+    };
+    const float products = sum([](float gain, float size) { return gain * size; });
+    const float squares = sum([](float, float size) { return size * size; });
+    const float gain_squares = sum([](float gain, float) { return gain * gain; });
+    const std::uint16_t scale = sign_scale_of(products, squares, gain_squares, exponent);
 
     // Lane r keeps word r, so that one store writes the tile.
     typename Warp::template PerLane<std::uint32_t> words{};
     GOSSAMER_UNROLL
     for (unsigned r = 0; r < 8; ++r) {
       const std::uint32_t word =
-          warp.ballot([&](unsigned lane) { return scale != 0 && is_negative(values[lane].v[r]) != 0; });
+          warp.ballot([&](unsigned lane) { return is_negative(values[lane].v[r]) != 0; });
       warp.each([&](unsigned lane) {
         if (lane == r) words[lane] = word;
       });
     }
     warp.each([&](unsigned lane) {
-      if (largest_bits(values[lane]) >= rejected_bits(Code::sign) || !valid_scale(Code::sign, scale))
-        status->rejected = 1;
+      if (max_bits >= rejected_bits(Code::sign)) status->rejected = 1;
       if (lane == 0) store_any(scale, payload + tile.scale);
       // A partial tile ends its chunk, which is padded to 64 bits.
       if (lane < (tile.count + 63) / 64 * 2) store_any(words[lane], payload + tile.codes + 4 * lane);
@@ -181,7 +204,6 @@ struct MixSigns {
   const float* origin = nullptr;
   float* out = nullptr;
   double* squared_norm = nullptr;
-  const std::byte* is_bf16 = nullptr;  // for each chunk; null if none is
   CodecHeader expected = {};
   Status* status = nullptr;
 
@@ -202,35 +224,45 @@ struct MixSigns {
   }
 
  private:
+  // An invalid scale is flagged and replaced by 0.
+  GOSSAMER_HD std::uint32_t load_scale(const std::byte* from) const {
+    const std::uint32_t scale = load_any<std::uint16_t>(from);
+    if (valid_scale(Code::sign, float_of(scale << 16))) return scale;
+    status->rejected = 1;
+    return 0;
+  }
+
   // Returns the sum of the squares of d.
   template <class Warp>
   GOSSAMER_HD double mix(Warp& warp, const EdgeTile& tile) const {
-    float q_scale = checked_scale<Code::sign>(own + tile.scale, status),
-          p_scale = checked_scale<Code::sign>(theirs + tile.scale, status);
-    if (is_bf16 != nullptr && is_bf16[tile.chunk] != std::byte{0})
-      q_scale = p_scale = common_scale(q_scale, p_scale);
-    typename Warp::template PerLane<Float8> moved;
-    const unsigned opposite = warp.sum([&](unsigned lane) {
+    const float scale = common_scale(load_scale(own + tile.scale), load_scale(theirs + tile.scale));
+    const ReferenceFormat format = *tile.reference.formats;
+    typename Warp::template PerLane<ReferenceLane> moved;
+    const float gain_squares = warp.sum([&](unsigned lane) {
       moved[lane] = tile.unpack(lane);
       Float8 model = tile.load(x, lane);
       const Float8 start = origin != nullptr ? tile.load(origin, lane) : Float8{};
-      unsigned count = 0;
+      float total = 0;
       tile.for_elements(lane, [&](unsigned r, unsigned i) {
         const std::uint32_t q_sign = code_at<Code::sign>(own + tile.codes, tile.count, i),
                             p_sign = code_at<Code::sign>(theirs + tile.codes, tile.count, i);
-        const float q = decode_element(Code::sign, q_sign, q_scale),
-                    p = decode_element(Code::sign, p_sign, p_scale);
-        moved[lane].v[r] += 0.5f * q + 0.5f * p;
-        model.v[r] = (model.v[r] - start.v[r]) + weight * (p - q);
-        count += q_sign ^ p_sign;
+        std::uint32_t& history = moved[lane].histories[r];
+        const std::uint32_t reversals = format.reversals(history, q_sign, p_sign);
+        const float gain = gain_of(history), share = share_of(reversals);
+        const float q = decode_element(Code::sign, q_sign, gain * scale),
+                    p = decode_element(Code::sign, p_sign, gain * scale);
+        moved[lane].values.v[r] += 0.5f * (q + p);
+        history = next_history(history, reversals, q_sign, p_sign);
+        model.v[r] = (model.v[r] - start.v[r]) + weight * share * (p - q);
+        if (q_sign != p_sign) total += (share * gain) * (share * gain);
       });
       // Storing last lets all loads overlap, although `out` may alias them.
       tile.for_elements(lane, [&](unsigned r, unsigned i) { out[tile.first + i] = model.v[r]; });
-      return count;
+      return total;
     });
-    warp.each([](unsigned) {});  // all lanes have read the exponent before it is replaced
-    tile.pack(warp, moved, status);
-    return sign_mix_squares(weight, p_scale, q_scale, tile.count, opposite);
+    warp.each([](unsigned) {});  // all lanes have read the format before it is replaced
+    tile.pack(warp, moved, scale, status);
+    return sign_mix_squares(weight, scale, gain_squares);
   }
 };
 

@@ -5,23 +5,55 @@ using I16 = hn::Rebind<std::int16_t, F>;
 
 constexpr std::size_t kSignStride = tile_stride(Code::sign, kTile);
 
-HWY_INLINE VF unpack_lanes(const std::int16_t* codes, VF scale) {
-  return hn::Mul(hn::ConvertTo(F(), hn::PromoteTo(I(), hn::LoadU(I16(), codes))), scale);
+HWY_INLINE VU reference_codes(const std::int16_t* codes) {
+  return uints(hn::PromoteTo(I(), hn::LoadU(I16(), codes)));
+}
+
+HWY_INLINE VF unpack_lanes(VU codes, ReferenceFormat format) {
+  const VI steps = ints(hn::And(codes, set(~format.history_mask())));
+  return hn::Mul(hn::ConvertTo(F(), steps), hn::Set(F(), reference_scale(format.exponent)));
+}
+
+HWY_INLINE VU gain_levels(VU codes, ReferenceFormat format) {
+  return hn::And(codes, set(kTopLevel & format.history_mask()));
+}
+
+HWY_INLINE VF gain_lanes(VU codes, ReferenceFormat format) {
+  return float_from(hn::Add(set(float_bits(1.0f)), hn::ShiftLeft<22>(gain_levels(codes, format))));
+}
+
+// `signs` has the bits of a history.
+HWY_INLINE VI count_reversals(VU codes, ReferenceFormat format, VU signs) {
+  if (format.has_history == 0) return hn::Set(I(), 1);
+  const VU reversed = hn::Xor(codes, signs);
+  return ints(hn::Add(hn::And(hn::ShiftRight<kOwnSignBit>(reversed), set(1)),
+                      hn::And(hn::ShiftRight<kTheirSignBit>(reversed), set(1))));
+}
+
+HWY_INLINE VU next_histories(VU levels, VI reversals, VU signs) {
+  const VI level = hn::Sub(ints(hn::Add(levels, set(1))), reversals);
+  return hn::Or(uints(hn::Min(hn::Max(level, hn::Zero(I())), ints(set(kTopLevel)))), signs);
+}
+
+HWY_INLINE VF share_lanes(VI reversals) {
+  return hn::NegMulAdd(hn::Set(F(), 0.25f), hn::ConvertTo(F(), reversals), hn::Set(F(), 1.0f));  // exact
 }
 
 HWY_INLINE void prefetch_codes(const ReferenceTiles& tile) {
   prefetch<kTile / 2>(reinterpret_cast<const float*>(tile.codes));
 }
 
-HWY_INLINE bool pack_tile(const float* v, const ReferenceTiles tile) {
+HWY_INLINE bool pack_tile(const float* v, const ReferenceTiles tile, float sign_scale = 0,
+                          const std::uint32_t* histories = nullptr) {
   const std::uint32_t max_bits = largest_of(v);
   if (max_bits >= kInfinityBits) return false;
-  const std::uint32_t exponent = reference_exponent(max_bits);
-  *tile.exponents = static_cast<std::uint8_t>(exponent);
-  const VF factor = hn::Set(F(), reference_factor(exponent));
-  const VI lowest = hn::Set(I(), -kReferenceCodeMax);  // DemoteTo() saturates at the other end
+  const ReferenceFormat format = *tile.formats = reference_format(max_bits, sign_scale);
+  const VF factor = hn::Set(F(), reference_factor(format.exponent + format.history_bits()));
+  const VI limit = hn::Set(I(), kReferenceCodeMax >> format.history_bits());
   for (std::size_t i = 0; i < kTile; i += kLanes) {
-    const VI code = hn::Max(to_ints(hn::Mul(load(v + i), factor)), lowest);
+    VI code = hn::Min(hn::Max(to_ints(hn::Mul(load(v + i), factor)), hn::Neg(limit)), limit);
+    if (histories != nullptr && format.has_history != 0)
+      code = hn::Or(hn::ShiftLeft<kHistoryBits>(code), ints(hn::LoadU(U(), histories + i)));
     hn::StoreU(hn::DemoteTo(I16(), code), I16(), tile.codes + i);
   }
   return true;
@@ -39,15 +71,31 @@ bool unpack_reference(const ReferenceTiles& from, std::size_t count, float* x) {
   for (std::size_t t = 0; t < full; ++t) {
     const ReferenceTiles tile = from.from_tile(t);
     // Only the largest scales can overflow, so only their elements need to be checked.
-    if (*tile.exponents >= reference_exponent(kInfinityBits - 1)) {
+    if (tile.formats->exponent >= reference_exponent(kInfinityBits - 1)) {
       if (!scalar::unpack_reference(tile, kTile, x + t * kTile)) return false;
       continue;
     }
-    const VF scale = hn::Set(F(), reference_scale(*tile.exponents));
+    const ReferenceFormat format = *tile.formats;
     for (std::size_t i = 0; i < kTile; i += kLanes)
-      store(unpack_lanes(tile.codes + i, scale), x + t * kTile + i);
+      store(unpack_lanes(reference_codes(tile.codes + i), format), x + t * kTile + i);
   }
   return scalar::unpack_reference(from.from_tile(full), count % kTile, x + full * kTile);
+}
+
+HWY_INLINE std::uint16_t fit_sign_scale(const float* v, const ReferenceTiles tile, std::uint32_t exponent) {
+  const VF factor = hn::Set(F(), reference_factor(exponent));
+  VF products[kParts], squares[kParts], gain_squares = hn::Zero(F());
+  for (std::size_t p = 0; p < kParts; ++p) {
+    products[p] = squares[p] = hn::Zero(F());
+    for (std::size_t i = p * kLanes; i < kTile; i += kSumLanes) {
+      const VF size = hn::Mul(hn::Abs(load(v + i)), factor),
+               gain = gain_lanes(reference_codes(tile.codes + i), *tile.formats);
+      products[p] = hn::Add(products[p], hn::Mul(gain, size));
+      squares[p] = hn::Add(squares[p], hn::Mul(size, size));
+      gain_squares = hn::Add(gain_squares, hn::Mul(gain, gain));
+    }
+  }
+  return sign_scale_of(folded(products), folded(squares), folded(F(), gain_squares), exponent);
 }
 
 bool encode_signs(const float* x, const ReferenceTiles& reference, std::size_t count, std::byte* codes,
@@ -58,27 +106,16 @@ bool encode_signs(const float* x, const ReferenceTiles& reference, std::size_t c
     const ReferenceTiles tile = reference.from_tile(t);
     prefetch<kTile>(x + t * kTile);
     prefetch_codes(tile);
-    const VF step = hn::Set(F(), reference_scale(*tile.exponents));
+    const ReferenceFormat format = *tile.formats;
     for (std::size_t i = 0; i < kTile; i += kLanes)
-      store(hn::Sub(load(x + t * kTile + i), unpack_lanes(tile.codes + i, step)), v + i);
-    if (largest_of(v) >= rejected_bits(Code::sign)) return false;
-    const float scale = scaling_of({.code = Code::sign}, mean_magnitude(v)).scale;
-    if (!valid_scale(Code::sign, scale)) return false;
-    gossamer::store(scale, scales + 4 * t);
-    if (scale == 0)
-      std::memset(codes + t * kSignStride, 0, kSignStride);
-    else
-      write_signs(v, codes + t * kSignStride);
+      store(hn::Sub(load(x + t * kTile + i), unpack_lanes(reference_codes(tile.codes + i), format)), v + i);
+    const std::uint32_t max_bits = largest_of(v);
+    if (max_bits >= rejected_bits(Code::sign)) return false;
+    gossamer::store(fit_sign_scale(v, tile, reference_exponent(max_bits)), scales + kSignScaleBytes * t);
+    write_signs(v, codes + t * kSignStride);
   }
   return scalar::encode_signs(x + full * kTile, reference.from_tile(full), count % kTile,
-                              codes + full * kSignStride, scales + 4 * full);
-}
-
-HWY_INLINE unsigned count_opposite_signs(const std::byte* a, const std::byte* b) {
-  int count = 0;
-  for (std::size_t at = 0; at < kSignStride; at += 8)
-    count += std::popcount(gossamer::load<std::uint64_t>(a + at) ^ gossamer::load<std::uint64_t>(b + at));
-  return static_cast<unsigned>(count);
+                              codes + full * kSignStride, scales + kSignScaleBytes * full);
 }
 
 bool mix_signs(const MixSignTiles& arguments, double* squares) {
@@ -86,6 +123,7 @@ bool mix_signs(const MixSignTiles& arguments, double* squares) {
   const std::size_t full = job.count / kTile;
   const VF half = hn::Set(F(), 0.5f), weight = hn::Set(F(), job.weight);
   alignas(64) float moved[kTile];
+  alignas(64) std::uint32_t histories[kTile];
   for (std::size_t t = 0; t < full; ++t) {
     const ReferenceTiles tile = job.reference.from_tile(t);
     const std::size_t first = t * kTile;
@@ -94,20 +132,31 @@ bool mix_signs(const MixSignTiles& arguments, double* squares) {
     prefetch_codes(tile);
     const std::byte* const own = job.own.codes + t * kSignStride;
     const std::byte* const theirs = job.theirs.codes + t * kSignStride;
-    const auto q_scale = gossamer::load<float>(job.own.scales + 4 * t),
-               p_scale = gossamer::load<float>(job.theirs.scales + 4 * t);
-    const VF step = hn::Set(F(), reference_scale(*tile.exponents));
+    const float scale = common_scale(gossamer::load<std::uint16_t>(job.own.scales + kSignScaleBytes * t),
+                                     gossamer::load<std::uint16_t>(job.theirs.scales + kSignScaleBytes * t));
+    const ReferenceFormat format = *tile.formats;
+    VF gain_squares = hn::Zero(F());
     for (std::size_t i = 0; i < kTile; i += kLanes) {
-      const VF q = decode_lanes<Code::sign>(own, i, hn::Set(F(), q_scale)),
-               p = decode_lanes<Code::sign>(theirs, i, hn::Set(F(), p_scale));
-      const VF mean = hn::Add(hn::Mul(half, q), hn::Mul(half, p));
-      store(hn::Add(unpack_lanes(tile.codes + i, step), mean), moved + i);
+      const VU codes = reference_codes(tile.codes + i);
+      const VU q_sign = bits_of(decode_lanes<Code::sign>(own, i, hn::Zero(F()))),
+               p_sign = bits_of(decode_lanes<Code::sign>(theirs, i, hn::Zero(F())));
+      const VF gain = gain_lanes(codes, format);
+      const VU size = bits_of(hn::Mul(gain, hn::Set(F(), scale)));
+      const VF q = float_from(hn::Xor(size, q_sign)), p = float_from(hn::Xor(size, p_sign));
+      store(hn::Add(unpack_lanes(codes, format), hn::Mul(half, hn::Add(q, p))), moved + i);
+      const VU signs =
+          hn::Or(hn::ShiftRight<31 - kOwnSignBit>(q_sign), hn::ShiftRight<31 - kTheirSignBit>(p_sign));
+      const VI reversals = count_reversals(codes, format, signs);
+      hn::StoreU(next_histories(gain_levels(codes, format), reversals, signs), U(), histories + i);
+      const VF share = share_lanes(reversals), applied = hn::Mul(share, gain);
+      const auto agree = hn::RebindMask(F(), hn::Eq(q_sign, p_sign));
+      gain_squares = hn::Add(gain_squares, hn::IfThenZeroElse(agree, hn::Mul(applied, applied)));
       VF x = load(job.x + first + i);
       if (job.origin != nullptr) x = hn::Sub(x, load(job.origin + first + i));
-      store(hn::Add(x, hn::Mul(weight, hn::Sub(p, q))), job.out + first + i);
+      store(hn::Add(x, hn::Mul(hn::Mul(weight, share), hn::Sub(p, q))), job.out + first + i);
     }
-    if (!pack_tile(moved, tile)) return false;
-    *squares += sign_mix_squares(job.weight, p_scale, q_scale, kTile, count_opposite_signs(own, theirs));
+    if (!pack_tile(moved, tile, scale, histories)) return false;
+    *squares += sign_mix_squares(job.weight, scale, folded(F(), gain_squares));
   }
   return scalar::mix_signs_from(arguments, full, squares);
 }

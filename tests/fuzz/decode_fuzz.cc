@@ -31,15 +31,23 @@ void fuzz_reference(const Layout& layout, std::vector<std::byte> bytes, bool res
     std::abort();
 }
 
-// mix_signs() must accept the same payloads as the sign codec, and keep the model and the reference finite.
-void fuzz_signs(const Layout& layout, std::span<const std::byte> payload, std::size_t capacity, bool valid) {
+// Each mutation is a two-byte offset and a one-byte value.
+void mutate(std::span<std::byte> payload, std::span<const std::uint8_t> mutations) {
+  for (std::size_t i = 0; i + 2 < mutations.size() && !payload.empty(); i += 3)
+    payload[(mutations[i] * 256u + mutations[i + 1]) % payload.size()] = std::byte{mutations[i + 2]};
+}
+
+// mix_signs() must keep the model and the reference finite, also when a repeated payload raises the gains.
+void fuzz_signs(const Layout& layout, std::span<const std::uint8_t> mutations, std::size_t capacity) {
   Stream stream;
   std::vector<float> x(layout.size(), 0.5f);
   std::vector<std::byte> reference(reference_size(layout)), own(capacity);
-  if (!encode_signs(stream, layout, x, reference, own)) std::abort();
-  const auto done = mix_signs(stream, layout, {own, payload, 0.5f, reference, x, {}, x});
-  if (done.has_value() != valid || !all_finite(x) || !unpack_reference(stream, layout, reference, x))
-    std::abort();
+  own.resize(encode_signs(stream, layout, x, reference, own).value());
+  std::vector<std::byte> theirs = own;
+  mutate(theirs, mutations);
+  for (int exchange = 0; exchange < 9; ++exchange)
+    if (!mix_signs(stream, layout, {own, theirs, 0.5f, reference, x, {}, x}) && theirs == own) std::abort();
+  if (!all_finite(x) || !unpack_reference(stream, layout, reference, x)) std::abort();
 }
 
 }  // namespace
@@ -85,12 +93,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   Layout layout;
   for (int t = 0; t <= (data[1] >> 1) % 4; ++t) {
     const std::size_t count = (data[1] * std::size_t{37} + 61u * static_cast<unsigned>(t)) % count_limit;
-    const bool bf16 = t % 2 == 1;  // mix_signs() treats the scales of such tensors differently
-
     if (count % 6 == 0)  // a matrix, for low-rank
-      layout.add("", {6, count / 6}, bf16);
+      layout.add("", {6, count / 6});
     else
-      layout.add("", {count}, bf16);
+      layout.add("", {count});
   }
 
   // A separate copy, so that AddressSanitizer detects a read past its end.
@@ -100,8 +106,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if ((data[1] & 1) != 0) payload.resize((*codec)->capacity(layout));
 
   Stream stream;
-  // Random bytes rarely pass the header check, so half of the inputs mutate a valid payload. Each mutation is
-  // a two-byte offset and a one-byte value.
+  // Random bytes rarely pass the header check, so half of the inputs mutate a valid payload.
   if (mutates) {
     std::vector<float> x(layout.size());
     for (std::size_t i = 0; i < x.size(); ++i)
@@ -110,8 +115,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     const auto used = (*codec)->encode(stream, x, layout, 1, payload);
     if (!used) std::abort();
     payload.resize(*used);
-    for (std::size_t i = 2; i + 2 < size && !payload.empty(); i += 3)
-      payload[(data[i] * 256u + data[i + 1]) % payload.size()] = static_cast<std::byte>(data[i + 2]);
+    mutate(payload, {data + 2, size - 2});
   }
   std::vector<float> target(layout.size(), 0.5f);
   const auto done = (*codec)->add_decoded(stream, payload, layout, 1.0f, target);
@@ -119,6 +123,6 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
            : std::any_of(target.begin(), target.end(), [](float x) { return x != 0.5f; }))
     std::abort();
   if (options.codec == CodecId::sign && !options.one_scale && options.scope == Scope::tensor)
-    fuzz_signs(layout, payload, (*codec)->capacity(layout), done.has_value());
+    fuzz_signs(layout, {data + 2, size - 2}, (*codec)->capacity(layout));
   return 0;
 }

@@ -60,7 +60,7 @@ TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
   std::vector<float> valid_x(layout.size(), 1);
   std::vector<std::byte> valid_reference(reference_size(layout)),
       valid_payload(must(make_compressor({.codec = CodecId::sign}))->capacity(layout));
-  must(encode_signs(host, layout, valid_x, valid_reference, valid_payload));
+  valid_payload.resize(must(encode_signs(host, layout, valid_x, valid_reference, valid_payload)));
 
   enum class Call { pack, unpack, encode, mix_own, mix_theirs };
   // Damages the operands, and expects the same error from the host and the device.
@@ -98,13 +98,18 @@ TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
       check(call, [&](auto& x, auto&, auto&) { x[290] = value; });
   check(Call::encode, [](auto& x, auto&, auto&) { x[20] = 0x1p121f; });
   for (const Call call : {Call::unpack, Call::encode, Call::mix_own})
-    check(call, [&](auto&, auto& reference, auto&) { reference[2 * layout.size() + 1] = std::byte{0xff}; });
-  constexpr std::size_t kLastScale = kCodecHeaderSize + 8;
+    check(call, [&](auto&, auto& reference, auto&) { reference[2 * layout.size() + 2] = std::byte{0xff}; });
+  constexpr std::size_t kLastScale = kCodecHeaderSize + 4;
   for (const Call call : {Call::mix_own, Call::mix_theirs})
-    for (const std::size_t at : {std::size_t{0}, offsetof(CodecHeader, version), kLastScale + 3})
+    for (const std::size_t at : {std::size_t{0}, offsetof(CodecHeader, version), kLastScale + 1})
       check(call, [&](auto&, auto&, auto& payload) { payload[at] = std::byte{0xff}; });
   check(
-      Call::mix_own, [&](auto&, auto&, auto& payload) { store(0x1p119f, &payload[kLastScale]); }, 1e6f);
+      Call::mix_own,
+      [&](auto&, auto&, auto& payload) {
+        store(std::uint16_t{0x7b00}, &payload[kLastScale]);  // 2^119
+        payload[payload.size() - 8] = std::byte{1};          // only opposite signs move the model
+      },
+      1e6f);
 }
 
 std::string case_name(const ::testing::TestParamInfo<DeviceCase>& info) {

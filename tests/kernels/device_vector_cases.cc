@@ -385,7 +385,10 @@ std::string check_edge(DeviceStream& stream, const Layout& layout, std::size_t k
   std::vector<float> start = vector(1), x = vector(2), y = vector(3), out(n);
   if (kind == 5 && n > 0) x[n / 2] = y[n / 2] = start[n / 2] = -std::numeric_limits<float>::max();
   std::vector<std::byte> reference(reference_size(layout), std::byte{0xa5}),
-      own(must(make_compressor({.codec = CodecId::sign}))->capacity(layout), std::byte{0xa5}), theirs(own);
+      own(must(make_compressor({.codec = CodecId::sign}))->capacity(layout), std::byte{0xa5});
+  own.resize(must(encode_signs(host, layout, out, std::vector<std::byte>(reference.size()), own)));
+  std::ranges::fill(own, std::byte{0xa5});
+  std::vector<std::byte> theirs(own);
   const OnDevice<float> start_device(stream, start, shift), x_device(stream, x, shift),
       y_device(stream, y, 0), out_device(stream, out, shift);
   const OnDevice<std::byte> reference_device(stream, reference, 2 * shift), own_device(stream, own, shift);
@@ -428,6 +431,36 @@ std::string check_edge(DeviceStream& stream, const Layout& layout, std::size_t k
   return std::abs(squares_device.to_host()[0] - squares) <= 1e-12 * squares ? "" : "wrong norm";
 }
 
+// Runs enough exchanges to reach all gains. The updates of the first tile become too small for a history.
+std::string check_edge_gains(DeviceStream& stream) {
+  Stream host;
+  const Layout layout = Layout::flat(600);
+  std::vector<float> x(layout.size(), 1), y(x);
+  std::vector<std::byte> reference(reference_size(layout)), own(reference), theirs(reference);
+  must(pack_reference(host, layout, x, reference));
+  const OnDevice<std::byte> reference_device(stream, reference, 0);
+  for (int exchange = 0; exchange < 14; ++exchange) {
+    for (std::size_t i = exchange < 3 ? 0 : 256; i < x.size(); ++i)
+      x[i] += i % 50 == 0 && i >= 256 ? 0.3f : 0.001f * static_cast<float>(i % 13) - 0.005f;
+    const OnDevice<float> x_device(stream, x, 0);
+    own.resize(must(encode_signs(host, layout, x, reference, own)));
+    theirs.resize(must(encode_signs(host, layout, y, reference, theirs)));
+    must(mix_signs(host, layout, {own, theirs, 0.5f, reference, x, {}, x}));
+
+    const OnDevice<std::byte> own_device(stream, theirs, 0), theirs_device(stream, theirs, 0);
+    const std::span<float> model = x_device.span();
+    must(encode_signs(stream, layout, model, reference_device.span(), own_device.span()));
+    must(mix_signs(
+        stream, layout,
+        {own_device.span(), theirs_device.span(), 0.5f, reference_device.span(), model, {}, model}));
+    for (const auto& found : {difference("signs", own_device.to_host(), own),
+                              difference("reference", reference_device.to_host(), reference),
+                              difference("model", x_device.to_host(), x)})
+      if (!found.empty()) return found + " in exchange " + std::to_string(exchange);
+  }
+  return {};
+}
+
 std::string check_edge_references(DeviceStream& stream) {
   Layout tensors;
   for (const std::size_t n : {1u, 0u, 7u, 32u, 33u, 300u, 64u, 65u, 256u, 255u, 2u, 1025u})
@@ -436,7 +469,7 @@ std::string check_edge_references(DeviceStream& stream) {
     for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind)
       if (auto found = check_edge(stream, layout, kind, (kind + layout.size()) % 2); !found.empty())
         return found + " for size " + std::to_string(layout.size()) + " and kind " + std::to_string(kind);
-  return {};
+  return check_edge_gains(stream);
 }
 
 // Sums of small integers are exact, so the order of summation does not matter.

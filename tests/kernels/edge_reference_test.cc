@@ -1,9 +1,10 @@
-// Compares kernels/edge_reference.h and extrapolate() with plain definitions and with the sign codec.
+// Compares kernels/edge_reference.h and extrapolate() with plain definitions.
 #include "kernels/edge_reference.h"
 
 #include <algorithm>
 #include <cfloat>
 
+#include "kernels/codec_header.h"
 #include "kernels/codes.h"
 #include "kernels/convert.h"
 #include "kernels/parallel.h"
@@ -28,22 +29,100 @@ std::vector<Layout> layouts() {
   return all;
 }
 
-// Rounds each tile to multiples of the smallest power of two for which 32767 steps cover it.
-Floats block_rounded(const Layout& layout, Floats x) {
+struct Tile {
+  std::size_t first, count;
+  std::size_t scale_at, signs_at;  // in a payload
+};
+
+std::vector<Tile> tiles_of(const Layout& layout) {
+  std::vector<Tile> tiles;
+  std::size_t signs_at = 64;
   for (const Tensor& tensor : layout.tensors())
     for (std::size_t first = 0; first < tensor.count; first += 256) {
-      const auto tile =
-          std::span(x).subspan(tensor.offset + first, std::min<std::size_t>(256, tensor.count - first));
-      double step = 0x1p-126;
-      for (const double value : tile)
-        while (std::abs(value) > 32767 * step && step < 0x1p113) step *= 2;
-      for (float& value : tile) {
-        const long code = std::clamp(std::lrint(value / step), -32767L, 32767L);
-        value = static_cast<float>(static_cast<double>(code) * step);
-      }
+      const std::size_t count = std::min<std::size_t>(256, tensor.count - first);
+      tiles.push_back({tensor.offset + first, count, 64 + 2 * tiles.size(), signs_at});
+      signs_at += (count + 63) / 64 * 8;
     }
+  for (Tile& tile : tiles) tile.signs_at += (tiles.size() + 31) / 32 * 64;
+  return tiles;
+}
+
+float scale_in(const Bytes& payload, const Tile& tile) {
+  return std::bit_cast<float>(std::uint32_t{load<std::uint16_t>(&payload[tile.scale_at])} << 16);
+}
+
+int sign_in(const Bytes& payload, const Tile& tile, std::size_t i) {
+  return 1 - 2 * (std::to_integer<int>(payload[tile.signs_at + i / 8]) >> i % 8 & 1);
+}
+
+// Rounds to multiples of the smallest power of two for which 32767 steps cover the tile. If `scale` is at
+// least 16 such steps, uses 32 times larger ones and returns true.
+bool round_tile(std::span<float> tile, double scale) {
+  double step = 0x1p-126;
+  for (const double value : tile)
+    while (std::abs(value) > 32767 * step && step < 0x1p113) step *= 2;
+  const bool coarse = scale >= 16 * step;
+  if (coarse) step *= 32;
+  const long limit = coarse ? 1023 : 32767;
+  for (float& value : tile)
+    value =
+        static_cast<float>(static_cast<double>(std::clamp(std::lrint(value / step), -limit, limit)) * step);
+  return coarse;
+}
+
+Floats block_rounded(const Layout& layout, Floats x) {
+  for (const Tile& tile : tiles_of(layout)) round_tile(std::span(x).subspan(tile.first, tile.count), 0);
   return x;
 }
+
+// An edge by its definition, with nothing packed.
+struct PlainEdge {
+  struct History {
+    int level = 0, own = 0, theirs = 0;  // signs are 0 if unknown
+    float gain() const { return std::ldexp(level % 2 == 0 ? 1.0f : 1.5f, level / 2); }
+  };
+
+  void check_payload(const Bytes& payload, const Floats& x) const {
+    for (const Tile& tile : tiles) {
+      double products = 0, distances = 0, gains = 0;
+      for (std::size_t i = 0, e = tile.first; i < tile.count; ++i, ++e) {
+        const double v = x[e] - reference[e], gain = histories[e].gain();
+        ASSERT_EQ(sign_in(payload, tile, i), v < 0 ? -1 : 1);
+        products += gain * std::abs(v);
+        distances += v * v;
+        gains += gain * gain;
+      }
+      const double scale = std::min(std::sqrt(distances / gains), 1.5 * products / gains);
+      ASSERT_NEAR(scale_in(payload, tile), scale < 0x1p-80 ? 0 : scale, 0x1p-8 * scale);  // bf16
+    }
+  }
+
+  // Returns the correction.
+  Floats mix(const Bytes& own, const Bytes& theirs, float weight) {
+    Floats d(reference.size());
+    for (const Tile& tile : tiles) {
+      const float scale = (scale_in(own, tile) + scale_in(theirs, tile)) / 2;
+      for (std::size_t i = 0, e = tile.first; i < tile.count; ++i, ++e) {
+        History& last = histories[e];
+        const int q = sign_in(own, tile, i), p = sign_in(theirs, tile, i);
+        const int trend = (q * last.own + p * last.theirs) / 2;
+        const float size = last.gain() * scale, share = static_cast<float>(3 + trend) / 4;
+        reference[e] += size * static_cast<float>((q + p) / 2);
+        d[e] = weight * share * (size * static_cast<float>(p) - size * static_cast<float>(q));
+        squares += std::pow(double{weight} * share * last.gain() * scale * (p - q), 2);
+        last = {std::clamp(last.level + trend, 0, 7), q, p};
+      }
+      if (!round_tile(std::span(reference).subspan(tile.first, tile.count), scale))
+        std::fill_n(&histories[tile.first], tile.count, History{});
+    }
+    return d;
+  }
+
+  std::vector<Tile> tiles;
+  Floats reference;
+  std::vector<History> histories = std::vector<History>(reference.size());
+  double squares = 0;
+};
 
 Bytes packed(Stream& stream, const Layout& layout, const Floats& x, std::byte garbage = std::byte{0xa5}) {
   Bytes reference(reference_size(layout), garbage);
@@ -102,41 +181,65 @@ TEST(EdgeReference, RoundsToBlockFloatingPoint) {
     }
 }
 
-TEST(EdgeReference, MatchesTheSignCodecAtBothEnds) {
+TEST(EdgeReference, MatchesItsDefinitionAtBothEnds) {
   Stream stream;
-  const auto codec = compressor({.codec = CodecId::sign});
   for (const Layout& layout : layouts())
     for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind) {
       SCOPED_TRACE("size " + std::to_string(layout.size()) + ", kind " + std::to_string(kind));
       const std::size_t n = layout.size();
       const auto vector = [&](std::uint64_t seed) { return edge_case_vector(n, kind, seed, 0x1p118f); };
-      const Floats x = vector(1), origin = vector(2);
+      Floats x = vector(1);
+      const Floats origin = vector(2);
       Bytes reference = packed(stream, layout, vector(3));
       End other{vector(4), reference};
-      const Floats before = unpacked(stream, layout, reference);
-      Floats difference(n);
-      for (std::size_t i = 0; i < n; ++i) difference[i] = x[i] - before[i];
-      const Bytes own = signs(stream, layout, x, reference),
-                  theirs = signs(stream, layout, other.x, reference);
-      ASSERT_TRUE(own == encoded(*codec, difference, layout));
-
-      const Floats q = decoded(*codec, own, layout), p = decoded(*codec, theirs, layout);
-      Floats moved(n), d(n), expected(n), expected_other(n), out(n);
-      for (std::size_t i = 0; i < n; ++i) {
-        moved[i] = before[i] + (0.5f * q[i] + 0.5f * p[i]);
-        d[i] = 0.3f * (p[i] - q[i]);
-        expected[i] = (x[i] - origin[i]) + d[i];
-        expected_other[i] = other.x[i] - d[i];
+      PlainEdge plain{tiles_of(layout), unpacked(stream, layout, reference)};
+      // The gains rise at first. Later, the models are too close to keep a history.
+      for (int exchange = 0; exchange < 30; ++exchange) {
+        const Bytes own = signs(stream, layout, x, reference),
+                    theirs = signs(stream, layout, other.x, other.reference);
+        ASSERT_NO_FATAL_FAILURE(plain.check_payload(own, x));
+        const Floats d = plain.mix(own, theirs, 0.3f);
+        Floats expected(n), expected_other(n), out(n);
+        ASSERT_TRUE(mix_signs(stream, layout, {own, theirs, 0.3f, reference, x, origin, out, nullptr}));
+        for (std::size_t i = 0; i < n; ++i) {
+          expected[i] = (x[i] - origin[i]) + d[i];
+          expected_other[i] = other.x[i] - d[i];
+          x[i] += d[i];
+        }
+        ASSERT_TRUE(other.mix(stream, layout, theirs, own, 0.3f));
+        ASSERT_TRUE(bitwise_equal(unpacked(stream, layout, reference), plain.reference));
+        ASSERT_TRUE(bitwise_equal(unpacked(stream, layout, other.reference), plain.reference));
+        ASSERT_TRUE(bitwise_equal(out, expected));
+        ASSERT_TRUE(other.x == expected_other);
+        ASSERT_NEAR(other.squares, plain.squares, 1e-12 * plain.squares);
       }
-      ASSERT_TRUE(mix_signs(stream, layout, {own, theirs, 0.3f, reference, x, origin, out, nullptr}));
-      other.squares = squared(d);
-      ASSERT_TRUE(other.mix(stream, layout, theirs, own, 0.3f));
-      EXPECT_TRUE(bitwise_equal(unpacked(stream, layout, reference), block_rounded(layout, moved)));
-      EXPECT_TRUE(reference == other.reference);
-      EXPECT_TRUE(bitwise_equal(out, expected));
-      EXPECT_TRUE(other.x == expected_other);
-      EXPECT_NEAR(other.squares, 2 * squared(d), 1e-12 * squared(d));
     }
+}
+
+TEST(EdgeReference, MixesPersistentDifferencesAndLeavesEqualWeights) {
+  Stream stream;
+  const Layout layout = Layout::flat(32 * 256);
+  const Floats start = normal_vector(layout.size());
+  End a{start, packed(stream, layout, start)}, b = a;
+  const auto exchange = [&] {
+    const Bytes own = signs(stream, layout, a.x, a.reference),
+                theirs = signs(stream, layout, b.x, b.reference);
+    EXPECT_EQ(own.size(), 64u + 32 * 34);
+    EXPECT_TRUE(a.mix(stream, layout, own, theirs) && b.mix(stream, layout, theirs, own));
+  };
+  constexpr float kUpdate = 0.1f;
+  for (int step = 0; step < 100; ++step) {
+    for (std::size_t i = 0; i < start.size(); i += 64) a.x[i] += kUpdate, b.x[i] -= kUpdate / 2;
+    exchange();
+  }
+  // With one step size per tile, these weights would end dozens of updates apart.
+  for (std::size_t i = 0; i < start.size(); i += 64) ASSERT_NEAR(a.x[i], b.x[i], 5 * kUpdate);
+
+  for (int step = 0; step < 200; ++step) exchange();
+  for (std::size_t i = 0; i < start.size(); ++i) {
+    ASSERT_TRUE(i % 64 == 0 || (a.x[i] == start[i] && b.x[i] == start[i])) << i;
+    ASSERT_NEAR(a.x[i], b.x[i], 0x1p-7) << "closer than a step of a reference with a history";
+  }
 }
 
 TEST(EdgeReference, DoesNotDependOnThreadsOrSlices) {
@@ -196,9 +299,9 @@ TEST(EdgeReference, ReportsOverflow) {
   Stream stream;
   for (const std::size_t n : {3u, 256u}) {
     const Layout layout = Layout::flat(n);
-    const auto codec = compressor({.codec = CodecId::sign});
-    const Bytes up = encoded(*codec, Floats(n, 0x1p119f), layout),
-                down = encoded(*codec, Floats(n, -0x1p119f), layout);
+    const Bytes zeros(reference_size(layout));
+    const Bytes up = signs(stream, layout, Floats(n, 0x1p119f), zeros),
+                down = signs(stream, layout, Floats(n, -0x1p119f), zeros);
     End end{Floats(n), packed(stream, layout, Floats(n, FLT_MAX))};
     expect_error(End(end).mix(stream, layout, up, up), Errc::diverged, "overflows");
     expect_error(End(end).mix(stream, layout, up, down, 1e6f), Errc::diverged, "overflows");
@@ -229,27 +332,33 @@ TEST(EdgeReference, UnpacksOnlyFiniteValues) {
   }
 }
 
-TEST(EdgeReference, ValidatesPayloadsLikeTheSignCodec) {
+TEST(EdgeReference, ValidatesPayloads) {
   Stream stream;
   const Layout layout = edge_case_layout();
   const auto codec = compressor({.codec = CodecId::sign});
   const End start{normal_vector(layout.size(), 1), packed(stream, layout, normal_vector(layout.size(), 2))};
   const Bytes valid = signs(stream, layout, start.x, start.reference);
-  std::vector<Bytes> payloads = {{}, Bytes(valid.begin(), valid.end() - 1), Bytes(valid.size() + 1)};
-  for (std::size_t at = 0; at < valid.size(); ++at)
-    payloads.push_back(with_word(valid, at, std::uint8_t{0xff}));
-  for (const Bytes& payload : payloads) {
-    const std::string status = decode_status(*codec, payload, layout);
+  for (const Bytes& payload : {Bytes(), Bytes(valid.begin(), valid.end() - 1), Bytes(valid.size() + 1),
+                               encoded(*codec, start.x, layout)})
+    expect_error(End(start).mix(stream, layout, valid, payload), Errc::corrupt, "sign payload");
+  for (std::size_t at = 0; at < valid.size(); ++at) {
+    const Bytes payload = with_word(valid, at, std::uint8_t{0xff});
+    PlainEdge plain{tiles_of(layout), unpacked(stream, layout, start.reference)};
+    bool acceptable = payload == valid || at >= kCodecHeaderSize || at / 8 == offsetof(CodecHeader, seed) / 8;
+    for (const Tile& tile : plain.tiles) acceptable &= scale_in(payload, tile) >= 0;
     End first = start, second = start;
-    for (const auto& done :
-         {first.mix(stream, layout, valid, payload), second.mix(stream, layout, payload, valid)})
-      ASSERT_EQ(done ? "accepted" : done.error().message, status);
-    EXPECT_TRUE(first.reference == second.reference);
-    if (status != "accepted") continue;
+    ASSERT_EQ(first.mix(stream, layout, valid, payload).has_value(), acceptable) << at;
+    ASSERT_EQ(second.mix(stream, layout, payload, valid).has_value(), acceptable) << at;
     // Bits beyond the end of a tile must not count.
-    const double expected =
-        squared_error(decoded(*codec, payload, layout), decoded(*codec, valid, layout)) / 4;
-    EXPECT_NEAR(first.squares, expected, 1e-6 * expected);
+    if (acceptable) plain.mix(valid, payload, 0.5f);
+    for (const End& end : {first, second}) {
+      EXPECT_TRUE(bitwise_equal(unpacked(stream, layout, end.reference), plain.reference));
+      EXPECT_NEAR(end.squares, plain.squares, 1e-12 * plain.squares);
+    }
+  }
+  for (const int scale : {0x7b81, 0x7f80, 0x7fc0}) {  // above 2^120, infinite and NaN
+    const Bytes payload = with_word(valid, kCodecHeaderSize + 2, static_cast<std::uint16_t>(scale));
+    expect_error(End(start).mix(stream, layout, valid, payload), Errc::corrupt, "scale 1 is");
   }
 }
 

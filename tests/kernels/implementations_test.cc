@@ -480,7 +480,7 @@ TEST(Implementations, Convert16BitValues) {
           << kernels->name << " " << bf16;
 }
 
-// Runs one exchange over an edge, and returns the bytes of all outputs.
+// Runs enough exchanges over an edge to reach all gains, and returns the bytes of all outputs.
 std::vector<std::byte> exchanged_by(const Kernels& kernels, const std::vector<float>& start,
                                     std::vector<float> x, const std::vector<float>& y) {
   const std::size_t n = start.size();
@@ -489,21 +489,22 @@ std::vector<std::byte> exchanged_by(const Kernels& kernels, const std::vector<fl
     for (const std::byte byte : std::as_bytes(std::span(values))) all.push_back(byte);
   };
   std::vector<std::int16_t> codes(n);
-  std::vector<std::uint8_t> exponents(tile_count(n));
-  const ReferenceTiles reference{codes.data(), exponents.data()};
+  std::vector<ReferenceFormat> formats(tile_count(n));
+  const ReferenceTiles reference{codes.data(), formats.data()};
   std::vector<float> values(n);
   EXPECT_TRUE(kernels.pack_reference(start.data(), n, reference));
   EXPECT_TRUE(kernels.unpack_reference(reference, n, values.data()));
   record(values);
 
   // Each payload is one byte that misaligns it, the scales and the signs.
-  const std::size_t signs_at = 1 + 4 * tile_count(n);
+  const std::size_t signs_at = 1 + kSignScaleBytes * tile_count(n);
   std::vector<std::byte> own(signs_at + chunk_code_bytes(Code::sign, n)), theirs(own);
-  if (!kernels.encode_signs(x.data(), reference, n, &own[signs_at], &own[1]) ||
-      !kernels.encode_signs(y.data(), reference, n, &theirs[signs_at], &theirs[1]))
-    return all;
-  record(own);
-  for (const float* origin : {y.data(), static_cast<const float*>(nullptr)}) {
+  for (int exchange = 0; exchange < 12; ++exchange) {
+    if (!kernels.encode_signs(x.data(), reference, n, &own[signs_at], &own[1]) ||
+        !kernels.encode_signs(y.data(), reference, n, &theirs[signs_at], &theirs[1]))
+      return all;
+    record(own);
+    const float* const origin = exchange == 1 ? y.data() : nullptr;
     double squares[] = {0};
     EXPECT_TRUE(kernels.mix_signs({.own = {&own[signs_at], &own[1]},
                                    .theirs = {&theirs[signs_at], &theirs[1]},
@@ -516,7 +517,7 @@ std::vector<std::byte> exchanged_by(const Kernels& kernels, const std::vector<fl
                                   squares));
     record(x);
     record(codes);
-    record(exponents);
+    record(formats);
     record(squares);
   }
   return all;

@@ -1,6 +1,7 @@
 """The default algorithm past its exact start: one-bit gossip and lookahead."""
 
 import collections
+import functools
 
 import numpy
 import pytest
@@ -26,17 +27,39 @@ import gossamer
 
 TILE = 256
 SIZE = 8 * TILE
+GAINS = numpy.array([1, 1.5, 2, 3, 4, 6, 8, 12])
 
 
-def signs(distance):
-    tiles = distance.reshape(-1, TILE)
-    return (numpy.where(tiles < 0, -1, 1) * numpy.abs(tiles).mean(1, keepdims=True)).ravel()
+def scale_of(distance, gains):
+    weight = (gains**2).sum(1, keepdims=True)
+    same_norm = numpy.sqrt((distance**2).sum(1, keepdims=True) / weight)
+    least_squares = (gains * numpy.abs(distance)).sum(1, keepdims=True) / weight
+    return torch.from_numpy(numpy.minimum(same_norm, 1.5 * least_squares)).bfloat16().double().numpy()
 
 
-def to_16_bits(values):
-    tiles = values.reshape(-1, TILE)
-    level = 2.0 ** numpy.ceil(numpy.log2(numpy.abs(tiles).max(1, keepdims=True) / 32767))
-    return (numpy.round(tiles / level) * level).ravel()
+class Edge:
+    """What both ends of an edge know, with one row per tile."""
+
+    def __init__(self, model):
+        tiles = model.reshape(-1, TILE)
+        self.store(tiles, scale=0, levels=numpy.zeros(tiles.shape, int), signs=0)
+
+    def store(self, reference, scale, levels, signs):
+        step = 2.0 ** numpy.ceil(numpy.log2(numpy.abs(reference).max(1, keepdims=True) / 32767))
+        has_history = scale >= 16 * step
+        step, limit = numpy.where(has_history, 32 * step, step), numpy.where(has_history, 1023, 32767)
+        self.reference = numpy.round(reference / step).clip(-limit, limit) * step
+        self.levels, self.signs = levels * has_history, signs * has_history
+
+    def exchange(self, models):
+        """Returns the parts of both payloads that move the models."""
+        distances, gains = models.reshape(2, -1, TILE) - self.reference, GAINS[self.levels]
+        scale = sum(scale_of(distance, gains) for distance in distances) / 2
+        signs = numpy.where(distances < 0, -1, 1)
+        payloads = scale * gains * signs
+        trend = (signs * self.signs).sum(0) // 2
+        self.store(self.reference + payloads.mean(0), scale, (self.levels + trend).clip(0, 7), signs)
+        return (payloads * (3 + trend) / 4).reshape(2, -1)
 
 
 def initial_model():
@@ -54,11 +77,11 @@ def models_by_the_equations(matrices, hops, momentum, steps, switches=()):
     """
     peers = len(matrices[0])
     models = numpy.tile(initial_model().astype(float), (peers, 1))
-    references = collections.defaultdict(to_16_bits(models[0]).copy)
+    edges = collections.defaultdict(functools.partial(Edge, initial_model().astype(float)))
     correction = numpy.zeros_like(models)
     for step in range(steps):
         if step in switches:
-            matrices, references = switches[step], collections.defaultdict(to_16_bits(models.mean(0)).copy)
+            matrices, edges = switches[step], collections.defaultdict(functools.partial(Edge, models.mean(0)))
         updates = numpy.stack([update_of(peer, step) for peer in range(peers)])
         models += correction + updates
         predicted = models + momentum * updates
@@ -66,8 +89,7 @@ def models_by_the_equations(matrices, hops, momentum, steps, switches=()):
         for hop in range(hops):
             matrix, sent = matrices[(step * hops + hop) % len(matrices)], mixed.copy()
             for i, j in zip(*numpy.triu(matrix, 1).nonzero()):
-                own, theirs = signs(sent[i] - references[i, j]), signs(sent[j] - references[i, j])
-                references[i, j] = to_16_bits(references[i, j] + (own + theirs) / 2)
+                own, theirs = edges[i, j].exchange(sent[[i, j]])
                 mixed[i] += matrix[i, j] * (theirs - own)
                 mixed[j] -= matrix[i, j] * (theirs - own)
         correction = mixed - predicted
@@ -234,6 +256,22 @@ def test_lookahead_cancels_the_delay(create, settings):
     assert spread_with_persistent_gradients(create, **settings) < 0.95 * delayed
 
 
+def test_payloads_keep_the_stability_limit_of_the_delay():
+    """Without compression, the peers stay together up to a learning rate of 1 / curvature."""
+
+    def run():
+        model, velocity = initial_model(), numpy.zeros(SIZE, numpy.float32)
+        with gossamer.Session(model, exact_steps=0) as session:
+            for step in range(150):
+                velocity = 0.9 * velocity + model + update_of(session.rank, step)
+                session.begin_update(model, 0.9)
+                model -= 0.9 * velocity
+                session.exchange(model, 0.9)
+            return torch.tensor(model)
+
+    assert spread_of(gossamer.simulate(run, 8).values) < 0.05  # five times the noise
+
+
 @pytest.mark.parametrize("where", ["inside", "after"])
 def test_lookahead_is_stable_with_pruning(where):
     """Pruning undoes the corrections of the pruned weights, which must not count as an update."""
@@ -258,6 +296,61 @@ def test_lookahead_is_stable_with_pruning(where):
             return flat(model)
 
     assert spread_of(gossamer.simulate(run, 8).values) < 0.02  # two updates
+
+
+@pytest.mark.parametrize("peers", [3, 4])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_pruned_and_frozen_weights_stay_as_they_are(dtype, peers):
+    start = torch.from_numpy(initial_model()).to(dtype).view(-1, TILE)
+    kind = torch.arange(SIZE).view_as(start) % 5
+    start[kind == 0] = 0
+    trained = kind > 1
+
+    def run():
+        model = nn.ParameterList([start.clone()])
+        optimizer = adamw(model, weight_decay=0)
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in range(30):
+                model[0].grad = (torch.randn(start.shape, generator=generator) * trained).to(dtype)
+                optimizer.step()
+        return model[0].detach()
+
+    for weights in gossamer.simulate(run, peers).values:
+        assert torch.equal(weights[~trained], start[~trained])
+        assert not torch.equal(weights, start)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("peers", [4, 8])
+def test_mixes_peers_that_have_their_own_classes(peers):
+    steps, classes, features = 300, 8, 128
+    torch.manual_seed(0)
+    # Each class resembles one class of another peer.
+    centres = torch.randn(classes // 2, features).repeat(2, 1) + 0.15 * torch.randn(classes, features)
+    each = classes // peers
+    labels = torch.randint(each, (steps, peers, 256 // peers)) + each * torch.arange(peers)[:, None]
+    test_labels = torch.arange(classes).repeat(1000)
+    inputs, test_inputs = (centres[y] + torch.randn(*y.shape, features) for y in (labels, test_labels))
+
+    def accuracy(distributed=True):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(features, 64), nn.ReLU(), nn.Linear(64, classes))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.03, momentum=0.9)
+        scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+        gossip = gossamer.join(model, optimizer) if distributed else None
+        shards = [gossip.rank] if gossip else list(range(peers))
+        for step in range(steps):
+            optimizer.zero_grad()
+            logits = model(inputs[step, shards].flatten(0, 1))
+            nn.functional.cross_entropy(logits, labels[step, shards].flatten()).backward()
+            optimizer.step()
+            scheduler.step()
+        if gossip:
+            gossip.finish()
+        return (model(test_inputs).argmax(1) == test_labels).float().mean().item()
+
+    assert gossamer.simulate(accuracy, peers).values[0] > accuracy(distributed=False) - 0.03
 
 
 @pytest.mark.filterwarnings("ignore:all peers appear to train on identical batches")

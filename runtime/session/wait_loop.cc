@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <utility>
 
 namespace gossamer {
 
@@ -34,6 +35,7 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   const Time start = clock_.now();
   // Its slices occupy receive buffers until the caller adds the rest, which it cannot do while it waits.
   abort_incomplete_average();
+  bool has_polled = false;
   for (Time next_report = start + stall;;) {
     if ((done_unlocked && done_unlocked()) || (deadline && clock_.now() >= *deadline)) break;
     LockedEngine engine = data_.lock();
@@ -41,7 +43,8 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
     if (done && done(*engine)) break;
     waiting_since_ = start;
     Result<> status;
-    if (!peers_.is_ahead())  // events that the background thread has taken would not end the wait
+    // Events that an earlier poll or the background thread has taken would not end the wait.
+    if (std::exchange(has_polled, true) && !peers_.is_ahead())
       status = source != Source::control && !engine->held() ? engine.wait() : engine.pause(deadline);
     engine.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));

@@ -52,6 +52,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   // ExchangeSession::finish() checks the weights, whose fault would be the cause of one in the state.
   if (const Result<> healthy = peer_.check_state(); !healthy) return peer_.check_weights_and_state();
   if (peer_.node_membership) GOSSAMER_TRY(peer_.node_membership->poll());
+  GOSSAMER_TRY(peer_.samples->norms().finish());
   GOSSAMER_TRY(peer_.progress.finish());
   GOSSAMER_TRY(checkpoints_.begin_finish());
   if (const auto* const estimator = peer_.state->lr_scale_estimator())

@@ -35,6 +35,7 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
 SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic)
     : session_(session),
       group_(group),
+      norms_(session, elastic, [this] { return poll(); }),
       sums_(session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); }),
       shadow_sums_(session, elastic, kShadowTag, ShadowOptimizer::add, [this] { return poll(); }) {
   if (waits())
@@ -71,6 +72,8 @@ Result<> SampleExchange::poll() {
       sums_.receive(reader);
     } else if (tag == shadow_sums_.tag()) {
       shadow_sums_.receive(reader);
+    } else if (tag == NormExchange::kTag) {
+      norms_.receive(peer, reader);
     } else if (Sample sample{reader.get<std::uint64_t>(), reader.text()}; tag != 0) {
       requests_[peer] = sample.number;
     } else if (sent_through_ != kNoMoreSamples) {
@@ -88,6 +91,7 @@ Result<> SampleExchange::poll() {
       requests_[peer] = number;
   }
   GOSSAMER_TRY(shadow_sums_.advance());
+  GOSSAMER_TRY(norms_.answer());
   return sums_.advance();
 }
 

@@ -20,6 +20,7 @@
 #include <string>
 
 #include "peer/background_sum.h"
+#include "peer/norm_exchange.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
 #include "trainer/batch_statistics.h"
@@ -35,6 +36,7 @@ class SampleExchange {
 
   // The messages of the batch statistics have the same topic, so poll() also serves those.
   BackgroundSum& sums() { return sums_; }
+  NormExchange& norms() { return norms_; }
 
   // Call before the exchange of the model that ends `step`. Sends the new samples and updates the
   // multipliers.
@@ -57,6 +59,7 @@ class SampleExchange {
 
   ExchangeSession& session_;
   const LocalGroup& group_;
+  NormExchange norms_;
   BackgroundSum sums_, shadow_sums_;
   Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be

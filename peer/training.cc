@@ -442,7 +442,7 @@ bool TrainingPeer::clips_before_reduction() const {
 }
 
 // Takes the squared norm of this peer's gradient, and returns that of the mean over all peers.
-double TrainingPeer::combined_squared_norm(double own) {
+Result<double> TrainingPeer::combined_squared_norm(double own) {
   const ExchangeSession& session = worker_->session();
   if (averages_gradients(run_)) return own;
   // The rule of Deep Gradient Compression (Lin et al., ICLR 2018).
@@ -455,15 +455,23 @@ double TrainingPeer::combined_squared_norm(double own) {
   gossamer::sample_gradient(stream_, trainer_->gradient(), clipping_sample_.span());
   std::array<double, BatchStatistics::kSketchSize> sums{};
   sketch(OnHost<float>(&stream_, clipping_sample_.span()).span(), 0, sums);
-  statistics_.observe(kOnlyGroup, own, std::vector<float>(sums.begin(), sums.end()));
-  return estimate.at(own);
+  const std::vector<float> projection(sums.begin(), sums.end());
+  const double limit = statistics_.spike_limit(kOnlyGroup, run_.trainer.optimizer.clip);
+  statistics_.observe(kOnlyGroup, own, projection);
+  GOSSAMER_TRY(worker_->offer_gradient(kOnlyGroup, own, projection));
+  if (own <= limit) return estimate.at(own);
+  GOSSAMER_TRY_ASSIGN(const auto measured, worker_->wait_for_squared_norm());
+  return measured.value_or(estimate.at(own));
 }
 
-void TrainingPeer::clip_gradient() {
+Result<> TrainingPeer::clip_gradient() {
   const double max_norm = run_.trainer.optimizer.clip;
-  if (max_norm == 0 || catching_up_) return;
-  const double norm = std::sqrt(combined_squared_norm(squared_norm(stream_, trainer_->gradient())));
+  if (max_norm == 0 || catching_up_) return {};
+  GOSSAMER_TRY_ASSIGN(const double squared,
+                      combined_squared_norm(squared_norm(stream_, trainer_->gradient())));
+  const double norm = std::sqrt(squared);
   if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
+  return {};
 }
 
 void TrainingPeer::compute_gradient() {
@@ -533,9 +541,9 @@ Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
     pending_buckets_ = worker_->session().layerwise().buckets().size();
   if (!moved) {
     const bool clips_first = clips_before_reduction();
-    if (clips_first) clip_gradient();
+    if (clips_first) GOSSAMER_TRY(clip_gradient());
     GOSSAMER_TRY(reduce_gradient(lr));
-    if (!clips_first) clip_gradient();
+    if (!clips_first) GOSSAMER_TRY(clip_gradient());
     GOSSAMER_TRY(rule_->begin(describe_update(lr)));
     pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
     GOSSAMER_TRY(rule_->end());

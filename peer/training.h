@@ -117,8 +117,8 @@ class TrainingPeer final : private TrainingState {
   TensorUpdate describe_update(double lr) const;
   void compute_gradient();
   bool clips_before_reduction() const;
-  void clip_gradient();
-  double combined_squared_norm(double own);
+  Result<> clip_gradient();
+  Result<double> combined_squared_norm(double own);
   Result<> compute_bucketed();
   Result<> wait_next_bucket();
   Result<> wait_pending_buckets();

@@ -1,6 +1,7 @@
 #include "peer/worker.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <thread>
 #include <utility>
@@ -75,6 +76,7 @@ Result<> Worker::join() {
   options.reporter.on_wait = [this]() -> Result<> {
     if (!checkpoints_->attached()) return {};
     checkpoints_->forward_stop_request();
+    peer_->samples->norms().count_collectives();
     GOSSAMER_TRY(peer_->samples->poll());
     GOSSAMER_TRY(peer_->progress.waiting());
     GOSSAMER_TRY(evaluator_->waiting());
@@ -240,6 +242,35 @@ Result<> Worker::poll() {
   return peer_->options.local_group.size > 1 ? checkpoints_->coordinator().poll_group() : Result<>();
 }
 
+Result<> Worker::offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch) {
+  return peer_->samples->norms().offer(steps() + 1, name, BatchStatistics::summarize(squared_norm, sketch));
+}
+
+Result<std::optional<double>> Worker::wait_for_squared_norm() {
+  constexpr int kStallsPerTimeout = 12;  // a minute by default, well below the timeouts of NCCL and Gloo
+  PeerContext& peer = *peer_;
+  // With too few members, the others may have stopped before this step.
+  if (!began_update_ || member_count() < peer.config.membership.min_peers) return std::optional<double>();
+  const Time entered = peer.clock.now();
+  in_step_since_ = entered;
+  const auto outcome = peer.samples->norms().wait(peer.clock, kStallsPerTimeout * peer.config.timeouts.stall);
+  in_step_since_.reset();
+  update_wait_ += peer.clock.now() - entered;
+  if (!outcome) {
+    if (outcome.error().code == Errc::invalid_argument) return Failure(outcome.error());
+    began_update_ = Failure(outcome.error());
+    return std::optional<double>();
+  }
+  if (!outcome->timed_out.empty())
+    peer.log.warn(
+        "step {}: clipping without the gradient of peer {}, so this run may not be reproducible; clip on all "
+        "peers before any collective of the script, or raise timeouts.stall if a peer is only slow",
+        steps() + 1, fmt::join(outcome->timed_out, ", "));
+  return outcome->squared_norm;
+}
+
+Result<> Worker::enter_barrier() { return peer_->samples->norms().enter_barrier(); }
+
 Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
   PeerContext& peer = *peer_;
   if (!began_update_ || !session().sees_update()) return {};
@@ -280,6 +311,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   // An evicted process has kept its own gradient, so no process of its node may compare the update.
   if (peer.node_membership && session().in_exact_start())
     status = peer.options.local_group.agree(session().poll());
+  if (status) status = peer.samples->norms().end_step(peer.steps + 1, compute_time);
   if (status) status = exchange(lr);
   status = peer.options.local_group.agree(std::move(status));
   // The files that a node saves after a failure form a checkpoint only if they have the same step, so a

@@ -150,6 +150,14 @@ class Worker {
   // The setting or request that only between_steps() can fulfil, or an empty string if the call is optional.
   std::string_view loop_requirement() const;
 
+  // For clipping; see peer/norm_exchange.h. The arguments are those of BatchStatistics::observe().
+  Result<> offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch);
+  // Returns the squared norm of the mean of the gradient just offered and the others', if they have any. If
+  // the run fails meanwhile, step() returns the error or recovers from it.
+  Result<std::optional<double>> wait_for_squared_norm();
+  // See NormExchange::enter_barrier().
+  Result<> enter_barrier();
+
   // Optional, just before the optimizer runs; see ExchangeSession::begin_update(). The ranges refer to
   // TrainingState::model(). It changes only this process's slice, which step() gathers, so the processes of a
   // node may call it independently. If the run fails meanwhile, step() returns the error or recovers from it.
@@ -235,8 +243,8 @@ class Worker {
   const std::unique_ptr<Finalizer> finalizer_;
   const std::unique_ptr<Evaluator> evaluator_;
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
-  Result<> began_update_;              // the outcome of begin_update() in this step
-  Duration update_wait_{};             // the time that it has taken
+  Result<> began_update_;              // the outcome of the waits before this step's update
+  Duration update_wait_{};             // the time that they have taken
   bool passed_boundary_ = false;       // between_steps() has been called since the last step
 };
 

@@ -359,9 +359,8 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
 }
 
 auto pieces_of(const BatchStatistics::Estimate& estimate) {
-  std::vector<std::tuple<double, double, double, double>> pieces;
-  for (const auto& [start, weight, offset, spike] : estimate.pieces)
-    pieces.emplace_back(start, weight, offset, spike);
+  std::vector<std::tuple<double, double, double>> pieces;
+  for (const auto& [start, weight, offset] : estimate.pieces) pieces.emplace_back(start, weight, offset);
   return pieces;
 }
 
@@ -385,6 +384,21 @@ void bind_statistics(nb::class_<PythonWorker>& type) {
     averaged ? statistics.observe_averaged(name, *values.data())
              : statistics.observe(name, *values.data(), {values.data() + 1, values.size() - 1}, subset);
   });
+  type.def("spike_limit", [](Self self, const std::string& name, double max_norm, std::uint32_t subset) {
+    return self.state().batch_statistics()->spike_limit(name, max_norm, subset);
+  });
+  type.def("offer_gradient", [](Self self, const std::string& name, const Values& values) {
+    if (values.size() == 0) throw nb::value_error("expected a value, followed by its sketch");
+    value_or_raise(
+        self.worker().offer_gradient(name, *values.data(), {values.data() + 1, values.size() - 1}));
+  });
+  type.def("wait_for_squared_norm", [](Self self) {
+    return self.call([host = self.script().host.get()](Worker& worker) {
+      if (host) host->before_part(0);
+      return worker.wait_for_squared_norm();
+    });
+  });
+  type.def("enter_barrier", [](Self self) { value_or_raise(self.worker().enter_barrier()); });
   type.def("save_statistics", [](Self self) {
     Writer writer;
     self.state().batch_statistics()->save(writer);

@@ -9,8 +9,11 @@
 namespace gossamer {
 namespace {
 
-constexpr double kSpikeFactor = 4;            // a squared norm this many times the peak is a spike
-constexpr double kPeakDecay = 0.998;          // per step, so that a size stays familiar for 700 steps
+// A spike exceeds the median of the last norms by some standard deviations, within a range of factors.
+constexpr std::size_t kMinSpikeSteps = 3, kSpikeSteps = 20;
+constexpr double kSpikeDeviations = 3;
+constexpr double kMinSpikeFactor = 1.5, kMaxSpikeFactor = 4;
+
 constexpr std::size_t kValuesPerMessage = 8;  // of one quantity; earlier local steps are left out
 constexpr std::size_t kStepsPerSubset = 4;
 constexpr std::size_t kLevelSteps = 4;
@@ -29,6 +32,13 @@ double sketch_power(std::span<const double> sketch) {
   return std::inner_product(sketch.begin(), sketch.end(), sketch.begin(), 0.);
 }
 
+double median_of_last(std::span<const double> values, std::size_t count) {
+  values = values.last(std::min(count, values.size()));
+  std::vector<double> sorted(values.begin(), values.end());
+  std::ranges::sort(sorted);
+  return sorted.empty() ? 0 : (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
+}
+
 // Is 1 for equal values, 0.3 if one is 1.5 times the other, and 0.02 if it is twice as large.
 double similarity_of(double a, double b) {
   const double distance = a == b ? 0 : (a - b) / (std::abs(a) + std::abs(b));
@@ -41,13 +51,20 @@ double similarity_of(double a, double b) {
 
 double BatchStatistics::Estimate::at(double own) const {
   const Piece& piece = std::ranges::upper_bound(pieces, own, {}, &Piece::start)[-1];
-  return piece.weight * own + piece.offset + (1 - piece.weight) * std::max(own - piece.spike, 0.);
+  return piece.weight * own + piece.offset;
+}
+
+std::optional<BatchStatistics::Sum> BatchStatistics::Sum::of(double value, std::span<const float> sketch) {
+  Sum sum{value, {sketch.begin(), sketch.end()}, 1};
+  const double power = sketch_power(sum.sketch);
+  if (!std::isfinite(value + power)) return {};
+  for (double& element : sum.sketch) element *= power > 0 ? std::sqrt(std::abs(value) / power) : 0;
+  return sum;
 }
 
 void BatchStatistics::Sum::add(const Sum& other) {
   value += other.value;
   peers += other.peers;
-  largest = std::max(largest, other.largest);
   sketch.resize(std::max(sketch.size(), other.sketch.size()));
   for (std::size_t i = 0; i < other.sketch.size(); ++i) sketch[i] += other.sketch[i];
 }
@@ -59,18 +76,18 @@ void BatchStatistics::Sum::save(Writer& to) const {
   std::vector<std::int8_t> levels;
   for (const double element : sketch)
     levels.push_back(static_cast<std::int8_t>(unit > 0 ? std::lround(element / unit) : 0));
-  for (const double number : {value, largest, unit, level}) to.put(number);
+  for (const double number : {value, unit, level}) to.put(number);
   for (const std::uint32_t number : {peers, subset}) to.put(number);
   to.array<std::int8_t>(levels);
 }
 
 BatchStatistics::Sum BatchStatistics::Sum::load(Reader& from) {
-  Sum sum{from.get<double>(), from.get<double>()};
+  Sum sum{from.get<double>()};
   const auto unit = from.get<double>();
   sum.level = from.get<double>();
   for (std::uint32_t* number : {&sum.peers, &sum.subset}) *number = from.get<std::uint32_t>();
   for (const std::int8_t levels : read_statistics<std::int8_t>(from)) sum.sketch.push_back(unit * levels);
-  if (!std::isfinite(sum.value + sum.largest + sketch_power(sum.sketch))) from.fail();
+  if (!std::isfinite(sum.value + sketch_power(sum.sketch))) from.fail();
   return sum;
 }
 
@@ -78,17 +95,17 @@ void BatchStatistics::observe(const std::string& name, double value, std::span<c
                               std::uint32_t subset) {
   Quantity& quantity = quantities_[name];
   ++quantity.count;
-  Sum own{value, value, {sketch.begin(), sketch.end()}, 1, subset, quantity.level()};
-  const double power = sketch_power(own.sketch);
-  if (!std::isfinite(value + power)) return;
-  for (double& element : own.sketch) element *= power > 0 ? std::sqrt(std::abs(value) / power) : 0;
+  std::optional<Sum> own = Sum::of(value, sketch);
+  if (!own) return;
+  own->subset = subset;
+  own->level = quantity.level();
 
-  if (value > 0) quantity.recent.push_back(std::log(value));
-  if (quantity.recent.size() > kLevelSteps) quantity.recent.erase(quantity.recent.begin());
-  if (quantity.recent.size() == 1) own.level = quantity.level();
+  if (value > 0) quantity.recent.push_back({std::log(value), subset});
+  if (quantity.recent.size() > kHistory) quantity.recent.erase(quantity.recent.begin());
+  if (quantity.recent.size() == 1) own->level = quantity.level();
   if (std::exchange(quantity.idle, 0) > 0) quantity.latest.clear();
   if (quantity.latest.size() >= kValuesPerMessage) quantity.latest.erase(quantity.latest.begin());
-  quantity.latest.push_back(std::move(own));
+  quantity.latest.push_back(std::move(*own));
 }
 
 void BatchStatistics::observe_averaged(const std::string& name, double value) {
@@ -97,9 +114,9 @@ void BatchStatistics::observe_averaged(const std::string& name, double value) {
 
 // The median ignores a single spike.
 double BatchStatistics::Quantity::level() const {
-  std::vector<double> sorted = recent;
-  std::ranges::sort(sorted);
-  return sorted.empty() ? 0 : (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
+  std::vector<double> logarithms;
+  for (const Size& size : recent) logarithms.push_back(size.logarithm);
+  return median_of_last(logarithms, kLevelSteps);
 }
 
 // A ridge regression of the others' logarithms on this peer's level. It gives about 1 while all gradients
@@ -140,8 +157,8 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
   const auto n = static_cast<double>(peers);
   if (history.empty() || peers == 1) {
     if (averaged == 0 || peers == 1) return {};
-    // A peer that accounts for the whole mean has n times its norm.
-    return {{{.weight = 0, .offset = averaged, .spike = kSpikeFactor * n * n * averaged}}};
+    // A peer that accounts for the whole mean has n times its norm. Twice that is unlikely to cancel.
+    return {{{.weight = 0, .offset = averaged}, {.start = 4 * n * n * averaged, .weight = 1 / (n * n)}}};
   }
   std::vector<double> values;
   for (const Record& record : history)
@@ -161,7 +178,6 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
           values[i - 1] > 0 ? std::sqrt(values[i - 1] * values[i]) : (values[i - 1] + values[i]) / 2;
     piece.weight = is_norm ? record.coherence / (n * n) : 1 / n;
     piece.offset = piece.weight * (n - 1) * record.others * std::exp(exponent * (now - record.level));
-    if (is_norm) piece.spike = kSpikeFactor * std::max(peak, record.own);
   }
   return result;
 }
@@ -175,6 +191,57 @@ BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name,
                                                         std::uint32_t subset) const {
   const auto found = quantities_.find(name);
   return found == quantities_.end() ? Estimate() : found->second.estimate(peers, true, subset);
+}
+
+double BatchStatistics::spike_limit(const std::string& name, double max_norm, std::uint32_t subset) const {
+  // Gradients below this need no clipping even if all peers share them.
+  const double harmless = max_norm * max_norm;
+  const auto found = quantities_.find(name);
+  if (found == quantities_.end() || found->second.recent.size() < kMinSpikeSteps) return harmless;
+  const std::vector<Size>& recent = found->second.recent;
+  const bool recurs =
+      static_cast<std::size_t>(std::ranges::count(recent, subset, &Size::subset)) >= kStepsPerSubset;
+  std::vector<double> logarithms, changes;  // of the norms
+  for (const Size& size : recent)
+    if (!recurs || size.subset == subset) logarithms.push_back(size.logarithm / 2);
+  for (std::size_t i = 1; i < logarithms.size(); ++i)
+    changes.push_back(std::abs(logarithms[i] - logarithms[i - 1]));
+  // The median change is about one standard deviation of the noise, and ignores trends and earlier spikes.
+  const double noise = changes.size() < kSpikeSteps ? 0 : median_of_last(changes, kHistory);
+  const double factor = std::clamp(std::exp(kSpikeDeviations * noise), kMinSpikeFactor, kMaxSpikeFactor);
+  const double limit = factor * std::exp(median_of_last(logarithms, kSpikeSteps));
+  return std::max(limit * limit, harmless);
+}
+
+std::string BatchStatistics::summarize(double squared_norm, std::span<const float> sketch) {
+  Writer to;
+  if (const auto sum = Sum::of(squared_norm, sketch)) sum->save(to);
+  return to.string();
+}
+
+std::optional<double> BatchStatistics::combine(std::string_view own, std::span<const std::string> others,
+                                               std::size_t training, std::size_t peers) {
+  const auto read = [](std::string_view summary) {
+    Reader from(summary);
+    const Sum sum = Sum::load(from);
+    return from.ok() ? sum : Sum();
+  };
+  const Sum mine = read(own);
+  Sum theirs, all = mine;
+  for (const std::string& summary : others) theirs.add(read(summary));
+  all.add(theirs);
+  double total = sketch_power(all.sketch);
+  if (const double known = theirs.peers, expected = static_cast<double>(training - 1); known < expected) {
+    if (known == 0) return {};
+    // These are mean inner products. This peer's gradient is unusual, so it does not stand in for any other.
+    const double power = sketch_power(theirs.sketch);
+    const double with_own = std::max(total - power - sketch_power(mine.sketch), 0.) / (2 * known);
+    const double mutual = known > 1        ? std::max(power - theirs.value, 0.) / (known * (known - 1))
+                          : mine.value > 0 ? with_own * std::sqrt(theirs.value / mine.value)
+                                           : 0;
+    total += (expected - known) * (theirs.value / known + 2 * with_own + (expected + known - 1) * mutual);
+  }
+  return total / static_cast<double>(peers * peers);
 }
 
 std::string BatchStatistics::encode(const Message& message) {
@@ -241,9 +308,6 @@ void BatchStatistics::complete(std::string_view others, std::size_t training, st
     if (std::exchange(quantity.training, training) != training) quantity.history.clear();
     if (quantity.history.size() >= kHistory) quantity.history.erase(quantity.history.begin());
     quantity.history.push_back(record);
-    // A spike raises the peak only by kSpikeFactor, so a size has to recur to become familiar.
-    const double familiar = quantity.peak > 0 ? kSpikeFactor * quantity.peak : sum.largest;
-    quantity.peak = std::max(kPeakDecay * quantity.peak, std::min(sum.largest, familiar));
   }
 }
 
@@ -259,8 +323,8 @@ void BatchStatistics::save(Writer& to) const {
       to.array<double>(own.sketch);
     }
     to.array<Record>(quantity.history);
-    to.array<double>(quantity.recent);
-    for (const double number : {quantity.averaged, quantity.peak}) to.put(number);
+    to.array<Size>(quantity.recent);
+    to.put(quantity.averaged);
     for (const std::uint64_t number : {quantity.count, quantity.idle, quantity.training}) to.put(number);
   }
   to.put<std::uint64_t>(pending_.size());
@@ -278,17 +342,15 @@ BatchStatistics BatchStatistics::load(Reader& from, bool own) {
       const auto value = from.get<double>();
       const auto subset = from.get<std::uint32_t>();
       const auto level = from.get<double>();
-      quantity.latest.push_back({value, value, read_statistics<double>(from), 1, subset, level});
+      quantity.latest.push_back({value, read_statistics<double>(from), 1, subset, level});
     }
     quantity.history = read_statistics<Record>(from);
-    quantity.recent = read_statistics<double>(from);
+    quantity.recent = read_statistics<Size>(from);
     if (quantity.latest.size() > kValuesPerMessage || quantity.history.size() > kHistory) from.fail();
-    for (double* number : {&quantity.averaged, &quantity.peak}) *number = from.get<double>();
+    quantity.averaged = from.get<double>();
     for (std::uint64_t* number : {&quantity.count, &quantity.idle, &quantity.training})
       *number = from.get<std::uint64_t>();
-    if (!own)
-      quantity = {
-          .history = std::move(quantity.history), .averaged = quantity.averaged, .peak = quantity.peak};
+    if (!own) quantity = {.history = std::move(quantity.history), .averaged = quantity.averaged};
   }
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
     const auto step = from.get<std::uint64_t>();

@@ -13,8 +13,8 @@
 // which are random projections, and so learn how much the gradients have reinforced or cancelled each other.
 // The peer's own latest norms tell how far the others' have risen or fallen since that step.
 //
-// A gradient far above those of similar steps counts as this peer's alone if some peer has had one of that
-// size before, as with a rare class. Otherwise, all peers are assumed to have one.
+// Earlier steps cannot tell whether the others share a spike. A peer whose gradient exceeds spike_limit()
+// therefore waits for their sketches of the current step (peer/norm_exchange.h).
 //
 // This class does no I/O; peer/background_sum.h adds up the messages. Not thread-safe.
 #pragma once
@@ -23,6 +23,7 @@
 #include <cstdint>
 #include <limits>
 #include <map>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
@@ -45,7 +46,6 @@ class BatchStatistics final : public Summand {
     struct Piece {
       double start = -std::numeric_limits<double>::infinity();  // it applies from here to the next piece
       double weight = 1, offset = 0;
-      double spike = std::numeric_limits<double>::infinity();  // all peers are taken to share any excess
     };
     std::vector<Piece> pieces = {Piece()};  // at most kHistory, in ascending order
 
@@ -64,6 +64,15 @@ class BatchStatistics final : public Summand {
   Estimate mean(const std::string& name, std::size_t peers) const;
   // The squared norm of the mean of their gradients. It prefers steps with the same `subset`.
   Estimate squared_norm(const std::string& name, std::size_t peers, std::uint32_t subset = 0) const;
+
+  // The squared norm above which this peer's gradient is too unusual to clip it by that estimate.
+  double spike_limit(const std::string& name, double max_norm, std::uint32_t subset = 0) const;
+  // Encodes one gradient for combine(). The result is empty if it is not finite.
+  static std::string summarize(double squared_norm, std::span<const float> sketch);
+  // The squared norm of the mean gradient of all `peers`, of which `training` have not finished. The valid
+  // summaries among `others` stand in for the missing ones. Returns nothing if all are missing.
+  static std::optional<double> combine(std::string_view own, std::span<const std::string> others,
+                                       std::size_t training, std::size_t peers);
 
   // Encodes the new values as a message in pending(). If the peers' steps are `aligned`, every step from the
   // first value on has a message, so that all peers wait for the same sums. Otherwise, only steps with new
@@ -87,13 +96,14 @@ class BatchStatistics final : public Summand {
  private:
   // The values of one or more peers in one step.
   struct Sum {
-    double value = 0, largest = 0;
+    double value = 0;
     std::vector<double> sketch = {};  // each peer's has the norm of its gradient
     std::uint32_t peers = 0;
     // These describe only one peer.
     std::uint32_t subset = 0;
     double level = 0;
 
+    static std::optional<Sum> of(double value, std::span<const float> sketch);  // empty unless finite
     void add(const Sum& other);
     void save(Writer& to) const;
     static Sum load(Reader& from);
@@ -108,12 +118,16 @@ class BatchStatistics final : public Summand {
     double level = 0;  // before that step
   };
 
+  struct Size {
+    double logarithm = 0;
+    std::uint64_t subset = 0;
+  };
+
   struct Quantity {
     std::vector<Sum> latest = {};      // the values of one message, oldest first
     std::vector<Record> history = {};  // oldest first
-    std::vector<double> recent = {};   // the logarithms of the last few positive values
+    std::vector<Size> recent = {};     // of the last kHistory positive values
     double averaged = 0;
-    double peak = 0;             // the largest value of any peer, which fades slowly
     std::uint64_t count = 0;     // of local values
     std::uint64_t idle = 1;      // messages since `latest` has changed
     std::uint64_t training = 0;  // peers during `history`, or 0 if another peer has recorded that

@@ -158,7 +158,7 @@ Result<> VectorExchange::mix_model(double lr) {
   if (free_running_ && distances_.doublings() >= kDivergedDoublings)
     return fail(
         Errc::diverged,
-        fmt::format("training has diverged: the distances between the peers' models have doubled {} "
+        fmt::format("the distances between the peers' models have doubled {} "
                     "times; lower the learning rate, or use `algorithm: auto` with synchronous rounds",
                     distances_.doublings()));
   if (damps_) unwatched_lr_ = lr;

@@ -15,6 +15,7 @@ from torch import nn
 from training import assert_close, can_clip_sparse_gradients, flat, join, loss_of, mlp, raises, rank, sgd
 
 import gossamer
+from gossamer._optim.batch_statistics import BatchStatistics
 
 SETTINGS = {
     "default": {"exact_steps": 5},
@@ -397,7 +398,7 @@ def test_spike_is_clipped_and_forgotten():
         return results
 
     norms, sizes = numpy.array(gossamer.simulate(run, 4).values).transpose(2, 0, 1)
-    assert sizes[1, 20] == pytest.approx(1, rel=0.01) and math.isnan(norms[1, 24])
+    assert sizes[1, 20] / 4 == pytest.approx(1, rel=0.01) and math.isnan(norms[1, 24])
     assert sum(abs(norms[0, 20:] / 16 - 1) > 0.2) <= 1  # as with DDP, it affects one step
     assert norms[:, -1] / 16 == pytest.approx(1, rel=0.1)
 
@@ -412,8 +413,144 @@ def test_spike_on_all_peers_is_clipped(peers, steps):
     _, clipped = simulate_clipping(gradient_of, max(steps) + 1, peers, exact_steps=5)
     sizes = numpy.linalg.norm(clipped.mean(0), axis=1)
     assert sizes[steps[:3]].max() < 1.01
-    # The estimate takes over from the guard once a rise has lasted for a while.
+    # The estimate takes over once a rise has lasted for a while.
     assert sizes[steps].max() < 2
+
+
+@pytest.mark.parametrize("name", ["default", "directed", "local steps", "compressed gradients"])
+def test_spikes_get_the_norm_of_their_step(name):
+    spikes = {12: [0, 1, 2, 3, 4], 15: [2], 16: [0, 3], 21: [0, 1, 2, 3, 4]}
+
+    def gradient_of(step):
+        gradients = gradients_of(step, 5, 0)
+        gradients[spikes.get(step, [])] = 2 * gradients_of(step, 5, step % 3)[spikes.get(step, [])]
+        return gradients
+
+    norms, _ = simulate_clipping(gradient_of, 22, 5, **SETTINGS[name])
+    for step, peers in spikes.items():
+        expected = numpy.linalg.norm(gradient_of(step).mean(0))
+        assert norms[peers, step] == pytest.approx(expected, rel=3 * math.sqrt(SKETCH_VARIANCE))
+
+
+@pytest.mark.parametrize("peers", [[0, 1, 2, 3], [2]], ids=str)
+def test_asynchronous_peers_tell_shared_spikes_from_their_own(peers):
+    def gradient_of(step):
+        gradients = gradients_of(step, 4, 0)
+        gradients[peers] += 100 * (step == 20)
+        return gradients
+
+    _, clipped = simulate_clipping(gradient_of, 24, 4, algorithm="ad-psgd", exact_steps=3)
+    assert numpy.linalg.norm(clipped[peers, 20].sum(0)) / 4 == pytest.approx(1, rel=0.05)
+
+
+@pytest.mark.parametrize("noise", [0.2, 0.6])
+def test_calm_run_rarely_waits(noise, monkeypatch, tmp_path):
+    scales = numpy.random.default_rng(0).lognormal(0, noise, (300, 2, 1)).astype("float32")
+    wait = BatchStatistics._wait_for_squared_norm
+
+    def counted(*arguments):
+        with open(tmp_path / "waits", "a") as file:
+            file.write(".")
+        wait(*arguments)
+
+    monkeypatch.setattr(BatchStatistics, "_wait_for_squared_norm", counted)
+    result = gossamer.simulate(
+        lambda: clip(lambda step: gradients_of(step, 2, 0.5) * scales[step], 300),
+        2,
+        exact_steps=1,
+        network={"compute": "10 ms"},
+    )
+    # In virtual time, a wait takes at most one step.
+    assert result.runs.seconds.item() < 300 * 0.01 * (1 + 2 / 15)
+    assert len((tmp_path / "waits").read_text()) < scales.size / 15
+
+
+def test_spikes_are_independent_of_timing_and_resume_bitwise(tmp_path):
+    scales = numpy.random.default_rng(0).choice([1, 1, 1, 9], (24, 3, 1)).astype("float32")
+    scales[12, 0] = 50
+
+    def run(save_at=None, **settings):
+        def train():
+            return clip(lambda step: gradients_of(step, 3, 0.5) * scales[step], 24, tmp_path, save_at)
+
+        return gossamer.simulate(train, 3, exact_steps=3, **settings).values
+
+    expected = numpy.array(run(save_at=12))
+    slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
+    assert numpy.array_equal(run(network=slow), expected[:, 12:])
+
+
+@pytest.mark.parametrize("barrier", ["none", "gossamer", "torch"])
+def test_spike_while_another_peer_does_not_clip(barrier, capfd):
+    def run():
+        torch.distributed.init_process_group("gloo")
+        model = nn.ParameterList([torch.zeros(9)])
+        optimizer, norm = sgd(model), None
+        timeouts = {"stall": "200 ms"} if barrier == "torch" else {}
+        with join(model, optimizer, exact_steps=2, node_group=False, timeouts=timeouts) as gossip:
+            for step in range(12):
+                model[0].grad = torch.full((9,), 10.0 if (step, gossip.rank) == (11, 0) else 1.0)
+                if (step, gossip.rank) != (11, 2):
+                    norm = gossip.clip_grad_norm_(1).item()
+                {"none": lambda: None, "gossamer": gossip.barrier, "torch": torch.distributed.barrier}[
+                    barrier
+                ]()
+                optimizer.step()
+        return norm
+
+    assert gossamer.launch(run, 3)[0] == pytest.approx(3 * (10 + 1 + 1) / 3)
+    assert ("clipping without the gradient of peer 2" in capfd.readouterr().out) == (barrier == "torch")
+
+
+@pytest.mark.parametrize(
+    ("wrap", "dtype"), [pytest.param(shard, torch.float32, marks=needs_fsdp), (unwrapped, torch.bfloat16)]
+)
+def test_spike_on_all_nodes(wrap, dtype):
+    def run(node):
+        model = wrap(mlp().to(dtype), node)
+        optimizer = sgd(model, lr=1e-6)
+        with join(model, optimizer, node_group=node, exact_steps=2) as gossip:
+            for step in gossip.steps(12):
+                optimizer.zero_grad()
+                (loss_of(model, 0, shard=0) * (10 * (1 + rank()) if step == 11 else 1)).backward()
+                norm = gossip.clip_grad_norm_(0.01).item()
+                optimizer.step()
+        return norm
+
+    reference = mlp()
+    (25 * loss_of(reference, 0, shard=0)).backward()
+    norms = on_nodes(run)
+    assert norms[::2] == norms[1::2]
+    assert norms == pytest.approx([nn.utils.clip_grad_norm_(reference.parameters(), 1).item()] * 4, rel=0.02)
+
+
+def test_spike_does_not_wait_for_processes_that_follow_their_nodes(capfd):
+    """Each remaining process asks one that is waiting for the other remaining process."""
+
+    def run(node):
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, node_group=node, exact_steps=2) as gossip:
+            for step in range(8 if rank() in (0, 3) else 12):
+                optimizer.zero_grad()
+                (loss_of(model, 0) * (100 if step in (8, 11) else 1)).backward()
+                gossip.clip_grad_norm_(0.01)
+                optimizer.step()
+
+    on_nodes(run)
+    assert "clipping without" not in capfd.readouterr().out
+
+
+def test_spikes_while_a_member_fails_and_returns(capfd):
+    def run():
+        return clip(lambda step: gradients_of(step, 4, 100 * (step % 3 == 0) + 10), 60)[:, 0]
+
+    faults = {"crashes": [{"peer": 1, "at": "1550 ms", "restart_after": "1 s"}]}
+    settings = {"membership": {"mode": "elastic"}, "network": {"compute": "100 ms"}}
+    norms = gossamer.simulate(run, 4, faults=faults, exact_steps=3, **settings).values
+    expected = numpy.linalg.norm(gradients_of(57, 4, 110).mean(0))
+    assert len(norms[1]) < 60 and [own[-3] for own in norms] == pytest.approx([expected] * 4, rel=0.01)
+    assert "clipping without" not in capfd.readouterr().err
 
 
 def test_large_gradient_that_recurs_gets_the_weight_it_has_under_ddp():

@@ -410,13 +410,32 @@ def test_step_does_not_wait_for_its_kernels(tmp_path, peers, settings):
                     optimizer.zero_grad()
                     (loss := model(x).square().mean()).backward()
                     if step % 4 == 0:
-                        gossip.clip_grad_norm_(1)
+                        gossip.clip_grad_norm_(math.inf)
                     optimizer.step()
                     gossip.log(loss, accuracy=loss / 2)
 
     launch(run, peers, **settings)
     records = list(map(json.loads, (tmp_path / "peer-0.jsonl").read_text().splitlines()))
     assert [record["step"] for record in records if record["accuracy"]] == list(range(1, 19))
+
+
+@needs_fake_gpus
+def test_clipping_synchronizes_like_one_download_even_for_a_spike():
+    def run():
+        model, counts = mlp(), []
+        with join(model, optimizer := sgd(model, lr=1e-3), exact_steps=1) as gossip:
+            for step in range(10):
+                optimizer.zero_grad()
+                (loss_of(model, 0) * (100 if step == 8 else 1)).backward()
+                before = fake_gpus.counters()
+                gossip.clip_grad_norm_(0.01)
+                counts.append((fake_gpus.counters() - before)["thread_synchronizations"])
+                optimizer.step()
+        before = fake_gpus.counters()
+        model[0].bias.cpu()
+        assert counts[6:] == [(fake_gpus.counters() - before)["thread_synchronizations"]] * 4
+
+    launch(run, 2)
 
 
 @needs_fake_gpus

@@ -258,6 +258,7 @@ class Communicator:
     def exchange_gradient(self, gradient: list[Tensor], lr: float, buckets_sent: bool) -> None:
         """Lets the algorithm average or correct the gradient's segments in place."""
         with self.worker() as worker:
+            worker.enter_barrier()
             part = self._local_slice(gradient)
             if not buckets_sent:
                 self._stage_gradient(part, 0)

@@ -23,7 +23,7 @@ _PROJECTIONS = 8  # per tensor; with a single one, a gradient of low rank could 
 
 # The name, the value followed by its sketch, whether it covers all peers exactly, and the parameters' hash.
 _Observation = tuple[str, Tensor, bool, int]
-_Pieces = list[tuple[float, float, float, float]]
+_Pieces = list[tuple[float, float, float]]
 
 
 class Clipping(NamedTuple):
@@ -94,8 +94,8 @@ def _as_matrix(tensor: Tensor) -> Tensor:
 def _evaluate(pieces: Tensor, own: Tensor) -> Tensor:
     """Does what the C++ ``Estimate::at()`` does, without waiting for the device."""
     index = (pieces[1:, 0] <= own).sum(0, keepdim=True)
-    _, weight, offset, spike = pieces.index_select(0, index)[0]
-    return own * weight + offset + (own - spike).clamp(min=0) * (1 - weight)
+    _, weight, offset = pieces.index_select(0, index)[0]
+    return own * weight + offset
 
 
 class BatchStatistics(Estimator):
@@ -200,18 +200,43 @@ class BatchStatistics(Estimator):
             return Clipping(norm.to(comm.flat.device), [], None)
 
         subset = zlib.crc32(str(sorted(comm.flat.positions(parameters))).encode())
-        estimate: _Pieces = []
-        if self._estimates_norms:
-            estimate = worker.estimate_squared_norm(name, subset)
-        own, pieces = self._prepare(self._measure(gradients), estimate, not self._clips_alone)
-        if self._estimates_norms:
-            self._observe(name, own, averaged=False, subset=subset)
-        norm = _evaluate(pieces, own[0]).sqrt()
+        norm = self._squared_norm(name, self._measure(gradients), max_norm, subset).sqrt()
         if not gradients or max_norm == math.inf:
             return Clipping(norm, [], None)
         factor = (max_norm / (norm + 1e-6)).clamp(max=1)
         torch._foreach_mul_(list(gradients.values()), factor)
         return Clipping(norm, list(gradients), factor)
+
+    def _squared_norm(self, name: str, share: Tensor, max_norm: float, subset: int) -> Tensor:
+        """Takes the result of ``_measure()``, and returns the squared norm of the mean gradient."""
+        comm, worker = self._comm, self._comm.peer.worker
+        estimate: _Pieces = []
+        limit = 0.0
+        if self._estimates_norms:
+            estimate = worker.estimate_squared_norm(name, subset)
+            limit = worker.spike_limit(name, max_norm, subset)
+        if comm.node and not self._clips_alone:  # the mean over the node is then the leader's limit
+            limit *= comm.node.size
+        values = nn.functional.pad(share, (0, 1), value=min(limit, torch.finfo(share.dtype).max))
+        values, pieces = self._prepare(values, estimate, not self._clips_alone)
+        result = _evaluate(pieces, values[0])
+        if max_norm < math.inf and not comm.peer.evaluating:
+            values = values.cpu()  # the only wait for the device: the host has to know about a spike
+            if self._estimates_norms:
+                worker.offer_gradient(name, values[:-1])
+            if values[0] > values[-1]:
+                self._wait_for_squared_norm(result)
+        if self._estimates_norms:
+            self._observe(name, values[:-1], averaged=False, subset=subset)
+        return result
+
+    def _wait_for_squared_norm(self, estimate: Tensor) -> None:
+        """Overwrites the estimate with the value of the current step, if other peers have gradients."""
+        with self._comm.worker() as worker:
+            if self._estimates_norms and (measured := worker.wait_for_squared_norm()) is not None:
+                estimate.fill_(min(measured, torch.finfo(estimate.dtype).max))
+            if self._comm.node and not self._clips_alone:
+                self._comm.node.broadcast(estimate.view(1))
 
     def _measure(self, gradients: dict[int, Tensor]) -> Tensor:
         """Returns this process's share of the squared norm of its peer's gradient, followed by its sketch."""
@@ -237,7 +262,7 @@ class BatchStatistics(Estimator):
         if over_node:
             node = self._comm.node
         if node:  # all processes need the same size
-            estimate = estimate + (estimate[-1:] or [(0, 0, 0, 0)]) * (Worker.MAX_PIECES - len(estimate))
+            estimate = estimate + (estimate[-1:] or [(0, 0, 0)]) * (Worker.MAX_PIECES - len(estimate))
         pieces = torch.tensor(estimate, dtype=torch.float32, device="cpu")
         pieces = pieces.to(own.device, non_blocking=own.is_cuda)
         if not node:

@@ -499,8 +499,9 @@ class Gossip:
 
         Use it instead of ``torch.nn.utils.clip_grad_norm_()``, which would see only the local gradient and so
         suppress the batches that contain rare examples. Call it on all processes, after ``backward()`` and
-        GradScaler's ``unscale_()``. Where gradients are not averaged, the norm is an estimate that waits
-        neither for other peers nor for the device, and the local gradient may stay above ``max_norm``.
+        GradScaler's ``unscale_()``. Where gradients are not averaged, the norm is an estimate, and the local
+        gradient may stay above ``max_norm``. Only an unusually large gradient waits for the other peers. To
+        detect one, the call waits for the device unless ``max_norm`` is infinite.
 
         Args:
             max_norm: The largest norm of the averaged gradient. With ``math.inf``, the norm is only measured.

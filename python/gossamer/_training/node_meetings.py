@@ -199,6 +199,8 @@ class NodeMeetings:
     def _meet(self, own: Call) -> tuple[list[Call], list[_Status]]:
         """Takes part in others' reductions. Returns the next call and the status of each process."""
         with self._comm.peer.guard(recoverable=False):
+            # Another node must not wait for this process to clip, because this one may be waiting for it.
+            self._comm.peer.worker.enter_barrier()
             if self._reducer.started:  # an exception has ended the backward pass
                 self._early.discard()
                 self._reduce_for_others()

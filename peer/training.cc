@@ -420,10 +420,8 @@ Result<> TrainingPeer::finish() {
 void TrainingPeer::scale_optimizer() {
   const OptimizerOptions& options = run_.trainer.optimizer;
   if (options.name != "adamw") return;
-  const Multipliers& used = rule_->multipliers({.first_moment = options.beta1,
-                                                .second_moment = options.beta2,
-                                                .epsilon = options.epsilon,
-                                                .adam = true});
+  const Multipliers& used =
+      rule_->multipliers({.second_moment = options.beta2, .epsilon = options.epsilon, .adam = true});
   optimizer_->set_lr_scale(used.lr_scale, used.second_moment);
 }
 

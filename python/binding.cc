@@ -267,7 +267,7 @@ void bind_options(nb::module_& module) {
       });
 }
 
-using NormalizationFields = std::tuple<double, double, double, double, bool, bool>;
+using NormalizationFields = std::tuple<double, double, double, bool, bool>;
 // The key, the size, whether it is a matrix, and the number of sampled elements.
 using SampledTensors = std::vector<std::tuple<std::uint32_t, std::uint64_t, bool, std::size_t>>;
 

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <numbers>
 #include <numeric>
 #include <utility>
 
@@ -13,7 +14,7 @@ namespace gossamer {
 namespace {
 
 constexpr double kMultiplierDecay = 0.7;
-constexpr double kAgreementDecay = 0.97;
+constexpr double kUpdateDecay = 0.9, kAgreementDecay = 0.97;
 // Peers whose gradients cancel would need any multiplier, and their own updates would drive them apart. It is
 // therefore at most this many times what independent peers need.
 constexpr double kCancellationLimit = 1.25;
@@ -22,7 +23,8 @@ constexpr double kCancellationLimit = 1.25;
 constexpr double kStalenessLimit = 4;
 // Local steps leave gaps between the samples, but a second moment needs several of them.
 constexpr double kMinSkippedDecay = 0.9;
-constexpr double kPoorAgreement = 0.5;
+// Shuffled data reaches 0.9 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
+constexpr double kPoorAgreement = 0.75, kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
 
 template <class T>
@@ -218,33 +220,32 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
     if (found != tensors_.end() && found->second.sample.size() == sum.gradient.size())
       found->second.compare(sum, all.peers, elapsed);
   }
-  poor_comparisons_ = agreement_.value_or(1) < kPoorAgreement ? poor_comparisons_ + 1 : 0;
+  poor_comparisons_ = agrees_poorly_ ? poor_comparisons_ + 1 : 0;
 }
 
-// Both updates are smoothed after their normalization. They then come from the same samples, even if some
-// steps are missing or repeated, as in an asynchronous run.
+// The optimizer's first moment is left out of both updates. They then come from the same samples, even if
+// some steps are missing or repeated, as in an asynchronous run.
 void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_t elapsed) {
   std::vector<float> mean = sum.gradient;
   for (float& value : mean) value = static_cast<float>(value / peers);
-  const double beta1 = normalization.first_moment, beta2 = normalization.second_moment;
+  const double beta2 = normalization.second_moment;
   global.add(mean, std::max(std::pow(beta2, static_cast<double>(elapsed)), std::min(beta2, kMinSkippedDecay)),
              normalization.factored);
 
   Powers now{.independent = sum.power / (peers * peers)};
   for (std::size_t i = 0; i < mean.size(); ++i) {
-    const double normalized = global.normalize(i, mean[i], normalization.epsilon);
-    ideal[i] = beta1 * ideal[i] + (1 - beta1) * normalized;
-    actual[i] = beta1 * actual[i] + (1 - beta1) * sum.normalized[i] / peers;
-    now.ideal_gradient += normalized * normalized;
-    now.ideal += ideal[i] * ideal[i];
-    now.actual += actual[i] * actual[i];
-    now.long_product += ideal[i] * actual[i];
+    const double wanted = global.normalize(i, mean[i], normalization.epsilon),
+                 made = sum.normalized[i] / peers;
+    now.ideal += wanted * wanted;
+    now.actual += made * made;
+    ideal[i] = kUpdateDecay * ideal[i] + wanted;
+    actual[i] = kUpdateDecay * actual[i] + made;
+    now.smooth_ideal += ideal[i] * ideal[i];
+    now.smooth_actual += actual[i] * actual[i];
+    now.smooth_product += ideal[i] * actual[i];
   }
-  now.long_ideal = now.ideal;
-  now.long_actual = now.actual;
-  for (double* power : {&powers.ideal, &powers.actual, &powers.ideal_gradient, &powers.independent})
-    *power *= kMultiplierDecay;
-  for (double* power : {&powers.long_ideal, &powers.long_actual, &powers.long_product})
+  for (double* power : {&powers.ideal, &powers.actual, &powers.independent}) *power *= kMultiplierDecay;
+  for (double* power : {&powers.smooth_ideal, &powers.smooth_actual, &powers.smooth_product})
     *power *= kAgreementDecay;
   powers.add(now);
 }
@@ -252,11 +253,10 @@ void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_
 void ShadowOptimizer::Powers::add(const Powers& other) {
   ideal += other.ideal;
   actual += other.actual;
-  ideal_gradient += other.ideal_gradient;
   independent += other.independent;
-  long_ideal += other.long_ideal;
-  long_actual += other.long_actual;
-  long_product += other.long_product;
+  smooth_ideal += other.smooth_ideal;
+  smooth_actual += other.smooth_actual;
+  smooth_product += other.smooth_product;
 }
 
 std::string ShadowOptimizer::statistics() const {
@@ -280,18 +280,22 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
       total.add(part);
     }
   }
-  double agreeing = 0, size = 0;
+  double agreeing = 0, attainable = 0, all = 0;
   for (auto& [key, tensor] : tensors_) {
     const Powers& total = totals[key];
-    if (std::min({total.ideal, total.ideal_gradient, total.independent}) < kNegligible) continue;
-    tensor.ratio = std::min(std::sqrt(total.ideal / (total.actual + kNegligible)),
-                            kCancellationLimit * std::sqrt(total.ideal_gradient / total.independent));
-    const double cosine =
-        total.long_product / std::sqrt(total.long_ideal * (total.long_actual + kNegligible));
-    agreeing += static_cast<double>(tensor.size) * cosine;
-    size += static_cast<double>(tensor.size);
+    if (std::min(total.ideal, total.independent) < kNegligible) continue;
+    const double actual =
+        std::max(std::sqrt(total.actual), std::sqrt(total.independent) / kCancellationLimit);
+    tensor.ratio = std::sqrt(total.ideal) / actual;
+    const auto size = static_cast<double>(tensor.size);
+    agreeing +=
+        size * total.smooth_product / (std::sqrt(total.smooth_ideal * total.smooth_actual) + kNegligible);
+    attainable += size * (tensor.normalization.second_moment > 0 ? 1 : kSignAgreement);
+    all += size;
   }
-  if (size > 0) agreement_ = agreeing / size;
+  if (all == 0) return;
+  agreement_ = agreeing / all;
+  agrees_poorly_ = agreeing < kPoorAgreement * attainable;
 }
 
 std::optional<std::string> ShadowOptimizer::take_warning() {
@@ -305,8 +309,8 @@ std::optional<std::string> ShadowOptimizer::take_warning() {
 
 void ShadowOptimizer::Tensor::save(Writer& to) const {
   for (const std::uint64_t count : {size, steps}) to.put(count);
-  for (const double value : {normalization.first_moment, normalization.second_moment, normalization.epsilon,
-                             local.weight, global.weight, ratio})
+  for (const double value :
+       {normalization.second_moment, normalization.epsilon, local.weight, global.weight, ratio})
     to.put(value);
   to.put<std::uint8_t>(normalization.factored);
   to.array<Powers>({&powers, 1});
@@ -316,8 +320,8 @@ void ShadowOptimizer::Tensor::save(Writer& to) const {
 
 void ShadowOptimizer::Tensor::load(Reader& from) {
   for (std::uint64_t* count : {&size, &steps}) *count = from.get<std::uint64_t>();
-  for (double* value : {&normalization.first_moment, &normalization.second_moment, &normalization.epsilon,
-                        &local.weight, &global.weight, &ratio})
+  for (double* value :
+       {&normalization.second_moment, &normalization.epsilon, &local.weight, &global.weight, &ratio})
     *value = from.get<double>();
   normalization.factored = from.get<std::uint8_t>() != 0;
   from.array<Powers>({&powers, 1});
@@ -342,7 +346,6 @@ void ShadowOptimizer::save(Writer& to) const {
   to.text(latest_.encode());
   to.put<std::uint8_t>(publishes_);
   to.put(compared_step_);
-  to.put(poor_comparisons_);
   to.put<double>(agreement_.value_or(NAN));
 }
 
@@ -357,7 +360,6 @@ ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
   loaded.latest_ = Message::decode(from.text());
   loaded.publishes_ = from.get<std::uint8_t>() != 0;
   loaded.compared_step_ = from.get<std::uint64_t>();
-  loaded.poor_comparisons_ = from.get<std::uint64_t>();
   if (const auto agreement = from.get<double>(); !std::isnan(agreement)) loaded.agreement_ = agreement;
   if (own) return loaded;
   loaded.pending_.clear();

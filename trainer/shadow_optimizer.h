@@ -6,7 +6,8 @@
 // For a fixed sample of each tensor, the peers add up their gradients, and the same gradients after their own
 // optimizers have normalized them. The shadow normalizes the first sum as DDP's optimizer would. A tensor's
 // multiplier is the norm of that ideal update over the norm of the second sum, and their cosine is the
-// agreement with DDP.
+// agreement with DDP. For that, both are averaged over some steps first, because a lasting difference matters
+// most.
 //
 // A peer's square also enters its second moment n times more strongly than DDP's, which damps rare gradients
 // but not steady ones. Adam therefore gets a beta2 with which it remembers n times as many steps.
@@ -42,7 +43,6 @@ SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t
 // How an optimizer normalizes its updates, with the script's settings. Decay rates are per step, in [0, 1].
 struct Normalization {
   double momentum = 0;       // of the average of gradients that it normalizes, as Lion and Muon do
-  double first_moment = 0;   // of the average that smooths its updates: Adam's beta1
   double second_moment = 0;  // of the average of squares that it divides by: Adam's beta2. 1 is a plain sum.
   double epsilon = 0;        // is added to the divisor
   bool factored = false;     // the elements of a matrix share that average, as in Adafactor
@@ -126,10 +126,9 @@ class ShadowOptimizer final : public Summand {
 
   // Moving sums of squared norms and inner products, over the sample.
   struct Powers {
-    double ideal = 0, actual = 0;  // of DDP's update and of the peers' mean one
-    // The same without the first moment. The latter is as if the peers were independent.
-    double ideal_gradient = 0, independent = 0;
-    double long_ideal = 0, long_actual = 0, long_product = 0;  // for the agreement
+    double ideal = 0, actual = 0;  // of DDP's normalized gradient, and of the mean of the peers'
+    double independent = 0;        // what `actual` would be if the peers were independent
+    double smooth_ideal = 0, smooth_actual = 0, smooth_product = 0;  // of their moving averages
 
     void add(const Powers& other);
   };
@@ -139,7 +138,7 @@ class ShadowOptimizer final : public Summand {
     Normalization normalization = {};
     std::vector<float> sample = {};  // of what the optimizer normalizes
     SecondMoment local = {}, global = {};
-    std::vector<double> ideal = {}, actual = {};  // the first moments of the two updates
+    std::vector<double> ideal = {}, actual = {};  // moving averages of the normalized gradients
     Powers powers = {};
     double ratio = 0;  // 0 until it is measured
 
@@ -155,6 +154,7 @@ class ShadowOptimizer final : public Summand {
   std::map<std::uint64_t, std::string> pending_;
   std::uint64_t compared_step_ = 0;
   std::optional<double> agreement_;
+  bool agrees_poorly_ = false;
   std::uint64_t poor_comparisons_ = 0;  // in a row
   bool warned_ = false;
 };

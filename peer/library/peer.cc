@@ -304,12 +304,10 @@ void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
   impl_->call([&] { return impl_->reducer->add(session, index, gradient, lr); });
 }
 
-AdamSettings Peer::adam_settings(double beta1, double beta2, double epsilon) {
-  require(beta1 >= 0 && beta1 < 1 && beta2 >= 0 && beta2 < 1 && epsilon >= 0,
-          "the betas must be at least 0 and below 1, and epsilon at least 0, got {}, {} and {}", beta1, beta2,
-          epsilon);
-  const Multipliers used =
-      impl_->scale({.first_moment = beta1, .second_moment = beta2, .epsilon = epsilon, .adam = true});
+AdamSettings Peer::adam_settings(double beta2, double epsilon) {
+  require(beta2 >= 0 && beta2 < 1 && epsilon >= 0,
+          "beta2 must be at least 0 and below 1, and epsilon at least 0, got {} and {}", beta2, epsilon);
+  const Multipliers used = impl_->scale({.second_moment = beta2, .epsilon = epsilon, .adam = true});
   return {used.lr_scale, used.second_moment};
 }
 

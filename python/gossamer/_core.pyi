@@ -341,7 +341,7 @@ class Worker:
 
     def step(self, lr: float, loss: float, /) -> None: ...
     def multipliers(
-        self, keys: Sequence[int], normalization: tuple[float, float, float, float, bool, bool], /
+        self, keys: Sequence[int], normalization: tuple[float, float, float, bool, bool], /
     ) -> tuple[float, float, list[float]]:
         """Returns the fields of ``Multipliers``; see trainer/shadow_optimizer.h."""
 
@@ -350,7 +350,7 @@ class Worker:
         tensors: Sequence[tuple[int, int, bool, int]],
         values: _Floats,
         steps: Sequence[float],
-        normalization: tuple[float, float, float, float, bool, bool],
+        normalization: tuple[float, float, float, bool, bool],
         lr_scale: float,
         second_moment: float,
         averaged: bool,

@@ -25,7 +25,6 @@ from training import (
 
 import gossamer
 from gossamer import launch, register_optimizer
-from gossamer._optim.lr_scale import _choose_sample, _take
 from gossamer._optim.optimizers import _BUILT_IN, has_no_known_correction, traits_of
 
 
@@ -160,21 +159,6 @@ def distances_by_group(distributed):
 def test_each_group_moves_as_far_as_ddp():
     ratios = launch(distances_by_group, 4, True)[0] / distances_by_group(False)
     assert ratios.tolist() == pytest.approx([1, 1], abs=0.12)
-
-
-def test_sample_covers_repeated_layers():
-    assert len({index % 4 for index, _ in _choose_sample([100] * (16 * 4), 4096)}) >= 3
-
-
-@pytest.mark.parametrize("layout", ["contiguous", "channels_last", "bfloat16", "sparse"])
-def test_sample_does_not_depend_on_the_storage(layout):
-    values = torch.arange(80.0).view(5, 4, 2, 2)
-    stored = {
-        "channels_last": values.to(memory_format=torch.channels_last),
-        "bfloat16": values.bfloat16(),
-        "sparse": values.to_sparse(1),
-    }
-    assert _take(stored.get(layout, values), torch.tensor([1, 7, 79])).tolist() == [1, 7, 79]
 
 
 def gradients_of_all_peers(step, peers):

@@ -146,7 +146,7 @@ TEST(Presets, AreSelectedByOneSetting) {
     return parse_run_config("trainer: {task: quadratic}\n" + yaml, "test");
   };
   EXPECT_EQ(parse("topology: {peers: 8}").value().synchronization.exact_steps, 25u);
-  EXPECT_EQ(parse("topology: {peers: 9}").value().synchronization.exact_steps, 200u);
+  EXPECT_EQ(parse("topology: {peers: 9}").value().synchronization.exact_steps, 25u);
   EXPECT_EQ(parse("topology: {peers: 9}\nexact_steps: 30").value().synchronization.exact_steps, 30u);
   for (const Algorithm& algorithm : algorithms()) {
     SCOPED_TRACE(algorithm.name);

@@ -13,7 +13,7 @@ namespace gossamer::shadow_optimizer_test {
 namespace {
 
 constexpr Normalization kRmsprop{.second_moment = 0.99};
-constexpr Normalization kAdam{.first_moment = 0.9, .second_moment = 0.95, .adam = true};
+constexpr Normalization kAdam{.second_moment = 0.95, .adam = true};
 constexpr std::size_t kPeers = 4;
 
 // The gradient of each tensor is its signal plus independent noise.

@@ -61,7 +61,7 @@ struct AdamSettings {
 ///       ...  // compute the gradients for step peer.steps()
 ///       peer.reduce_gradients(gradients, lr);
 ///       peer.begin_update(beta1, lr * weight_decay);
-///       ...  // update the parameters; with Adam, use peer.adam_settings(beta1, beta2, epsilon)
+///       ...  // update the parameters; with Adam, use peer.adam_settings(beta2, epsilon)
 ///       peer.end_step(lr, loss);
 ///     }
 ///     peer.finish();
@@ -156,10 +156,9 @@ class GOSSAMER_EXPORT Peer {
   /// peers or none. It reads a sample of the arrays that reduce_gradients() received, for which it waits for
   /// the GPU. While gradients are averaged, the result changes nothing.
   ///
-  /// @param beta1 The decay rate of the first moment, at least 0 and below 1.
-  /// @param beta2 The decay rate of the second moment, likewise.
+  /// @param beta2 The decay rate of the second moment, at least 0 and below 1.
   /// @param epsilon The constant that is added to the root of the second moment.
-  AdamSettings adam_settings(double beta1, double beta2, double epsilon);
+  AdamSettings adam_settings(double beta2, double epsilon);
 
   /// Replaces adam_settings() for other optimizers that normalize their updates. Do not use it with SGD.
   ///

@@ -17,7 +17,7 @@ from .._runtime.errors import ConfigError
 Group = Mapping[str, Any]
 WeightDecay = Literal["decoupled", "proportional", "corrected", "independent", "coupled"]
 # The fields of the C++ struct in trainer/shadow_optimizer.h.
-Normalization = tuple[float, float, float, float, bool, bool]
+Normalization = tuple[float, float, float, bool, bool]
 
 # The decay per step is proportional to this power of the learning rate.
 LR_POWERS: dict[WeightDecay, int] = {
@@ -86,8 +86,7 @@ class Traits:
         epsilon = 0.0
         if self.epsilon:
             epsilon = float(group.get(self.epsilon, 0))
-        moments = self.momentum_of(group), self.first_moment_of(group), self.second_moment_of(group)
-        return *moments, epsilon, self.factored, self.adam
+        return self.momentum_of(group), self.second_moment_of(group), epsilon, self.factored, self.adam
 
     def shrinkage_of(self, group: Group) -> float | None:
         """Returns the share of each weight that a step removes besides its update, if that is known."""

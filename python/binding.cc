@@ -268,8 +268,8 @@ void bind_options(nb::module_& module) {
 }
 
 using NormalizationFields = std::tuple<double, double, double, bool, bool>;
-// The key, the size, whether it is a matrix, and the number of sampled elements.
-using SampledTensors = std::vector<std::tuple<std::uint32_t, std::uint64_t, bool, std::size_t>>;
+// The key, the size, whether it is a matrix, the number of sampled elements, and whether it is used.
+using SampledTensors = std::vector<std::tuple<std::uint32_t, std::uint64_t, bool, std::size_t, bool>>;
 
 // `values` has the sampled gradients of all tensors. If there are `steps`, their second moments follow.
 std::vector<TensorSample> split_samples(const SampledTensors& tensors, std::span<const float> values,
@@ -279,8 +279,8 @@ std::vector<TensorSample> split_samples(const SampledTensors& tensors, std::span
     return std::exchange(values, values.subspan(count)).first(count);
   };
   std::vector<TensorSample> samples;
-  for (const auto& [key, size, is_matrix, count] : tensors)
-    samples.push_back({key, size, is_matrix, take(count)});
+  for (const auto& [key, size, is_matrix, count, is_used] : tensors)
+    samples.push_back({key, size, is_matrix, take(count), is_used});
   for (std::size_t i = 0; i < steps.size(); ++i) {
     samples.at(i).steps = static_cast<std::uint64_t>(steps[i]);
     samples[i].squares = take(samples[i].gradient.size());

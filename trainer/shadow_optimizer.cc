@@ -140,6 +140,8 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   for (std::size_t i = 0; i < sample.squares.size(); ++i)
     tensor.local.squares[i] = finite_or_zero(sample.squares[i]);
   if (averaged) return tensor.global.add(tensor.sample, normalization.second_moment, shared);
+  publishes_ = true;
+  if (!sample.is_used) return;  // DDP makes an update only if another peer has a gradient
 
   double epsilon = used.lr_scale * normalization.epsilon;
   if (normalization.adam)
@@ -149,7 +151,6 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
     own.normalized.push_back(static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon)));
     own.power += own.normalized.back() * own.normalized.back();
   }
-  latest_.peers = 1;
 }
 
 void ShadowOptimizer::Message::add(const Message& other) {
@@ -167,7 +168,6 @@ void ShadowOptimizer::Message::add(const Message& other) {
 }
 
 std::string ShadowOptimizer::Message::encode() const {
-  if (peers == 0) return {};
   Writer to;
   to.put(peers);
   for (const auto& [key, sum] : sums) {
@@ -194,10 +194,12 @@ ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes
   return message;
 }
 
-// Aligned peers have a message in every step from their first on, so that all wait for the same sums.
+// A peer has a message in every step from its first on. Its missing gradients count as zeros, as under DDP.
 void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
-  publishes_ = latest_.peers > 0 || (aligned && publishes_);
-  if (publishes_) pending_[step] = std::exchange(latest_, {}).encode();
+  aligned_ = aligned;
+  if (!publishes_) return;
+  latest_.peers = 1;
+  pending_[step] = std::exchange(latest_, {}).encode();
 }
 
 std::string ShadowOptimizer::add(std::string_view first, std::string_view second) {
@@ -208,12 +210,15 @@ std::string ShadowOptimizer::add(std::string_view first, std::string_view second
 }
 
 void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t) {
+  // Samples that repeat, as those of finished peers do, would look like steady gradients.
+  const Message theirs = Message::decode(others);
+  if (!aligned_ && std::exchange(last_others_, others) == others && !theirs.sums.empty()) return abandon();
   const std::uint64_t step = pending_.begin()->first;
   const std::uint64_t elapsed = compared_step_ > 0 && step > compared_step_ ? step - compared_step_ : 1;
   compared_step_ = step;
   Message all = Message::decode(pending_.begin()->second);
   abandon();
-  all.add(Message::decode(others));
+  all.add(theirs);
   if (all.peers < 2) return;
   for (const auto& [key, sum] : all.sums) {
     const auto found = tensors_.find(key);
@@ -364,6 +369,7 @@ ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
   if (own) return loaded;
   loaded.pending_.clear();
   loaded.latest_ = {};
+  loaded.publishes_ = false;
   return loaded;
 }
 

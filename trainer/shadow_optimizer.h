@@ -63,6 +63,7 @@ struct TensorSample {
   std::uint64_t size = 0;  // of the whole tensor
   bool is_matrix = false;
   std::span<const float> gradient = {};
+  bool is_used = true;  // false if zeros stand in for a missing gradient (parameter_usage.h)
   // Adam's count of updates and its second moments, after the update. With a count of 0, the shadow derives
   // both from the samples, and so cannot notice that the optimizer's state was replaced.
   std::uint64_t steps = 0;
@@ -150,7 +151,8 @@ class ShadowOptimizer final : public Summand {
 
   std::map<std::uint32_t, Tensor> tensors_;
   Message latest_;  // since the last publish()
-  bool publishes_ = false;
+  bool publishes_ = false, aligned_ = true;
+  std::string last_others_;  // unless aligned
   std::map<std::uint64_t, std::string> pending_;
   std::uint64_t compared_step_ = 0;
   std::optional<double> agreement_;

@@ -347,7 +347,7 @@ class Worker:
 
     def observe_update(
         self,
-        tensors: Sequence[tuple[int, int, bool, int]],
+        tensors: Sequence[tuple[int, int, bool, int, bool]],
         values: _Floats,
         steps: Sequence[float],
         normalization: tuple[float, float, float, bool, bool],

@@ -168,13 +168,15 @@ def gradients_of_all_peers(step, peers):
 
 
 def true_multiplier(steps, peers, exact_steps):
-    """Compares Adam's second moment with the one that the true mean gradients give."""
+    """Compares the divisor of a peer's Adam with the one that the true mean gradients give."""
     local = mean = 0
     for step in range(steps):
         gradients = gradients_of_all_peers(step, peers)
-        seen = gradients.mean(0) if step < exact_steps else gradients[0]
-        local, mean = 0.99 * local + seen**2, 0.99 * mean + gradients.mean(0) ** 2
-    return (mean / local).mean() ** -0.5
+        seen, beta2 = gradients.mean(0), 0.99
+        if step >= exact_steps:
+            seen, beta2 = gradients[0], 1 - 0.01 / peers
+        local, mean = beta2 * local + (1 - beta2) * seen**2, 0.99 * mean + 0.01 * gradients.mean(0) ** 2
+    return (mean / (1 - 0.99**steps) / (local / (1 - beta2**steps))).mean() ** -0.5
 
 
 @pytest.mark.parametrize(
@@ -398,8 +400,8 @@ def test_unknown_optimizer_trains_without_the_multiplier():
     (weights, count), _ = launch(run, 2, Unknown, "auto")
     assert count == 1
     assert_identical(launch(run, 2, Unknown, 1)[0], (weights, 0))
-    # Its momentum is unknown too, so it does not look ahead.
-    known = functools.partial(run, torch.optim.AdamW, 1, mixing={"lookahead": False})
+    # Its momentum is unknown too, so it neither looks ahead nor is damped, as in the published algorithm.
+    known = functools.partial(run, torch.optim.AdamW, 1, algorithm="one-bit-gossip", overlap="delayed")
     assert_identical(launch(known, 2)[0], (weights, 0))
 
 
@@ -486,18 +488,18 @@ def test_new_group_does_not_reset_the_multiplier():
 
 
 @pytest.mark.quick
-def test_equal_gradients_need_no_multiplier():
+def test_equal_gradients_move_as_far_as_in_one_process():
     def run():
         torch.manual_seed(0)
         model = nn.ParameterList([torch.zeros(1024)])
         optimizer = torch.optim.AdamW(model.parameters())
-        with join(model, optimizer) as gossip:
+        with join(model, optimizer):
             for _ in range(20):
                 model[0].grad = torch.randn(1024)
                 optimizer.step()
-            return gossip.metrics()["lr_scale"]
+            return flat(model).norm().item()
 
-    assert launch(run, 2) == [1, 1]
+    assert launch(run, 2) == pytest.approx([run()] * 2, rel=0.02)
 
 
 @pytest.mark.parametrize("lr", [0.1, torch.tensor(0.1)], ids=["float", "tensor"])
@@ -631,18 +633,18 @@ def test_default_rejects_outliers_that_it_cannot_resolve(outlier):
 def test_outliers_do_not_turn_other_weights_into_noise(outlier, settings):
     def run():
         torch.manual_seed(0)
-        model = nn.ParameterList([0.02 * torch.randn(16, 256)])
+        model = nn.ParameterList([0.02 * torch.randn(16 * 256)])  # a vector, whose updates are not damped
         weight, optimizer = model[0], sgd(model, lr=1)
-        weight.data[:, 0] = outlier
+        weight.data[::256] = outlier
         share = weight.detach().double() / 4
         torch.manual_seed(rank() + 1)
         with gossamer.join(model, optimizer, exact_steps=0, **settings):
             for _ in range(20):
-                weight.grad = 1e-3 * torch.randn(16, 256)
+                weight.grad = 1e-3 * torch.randn(16 * 256)
                 share -= weight.grad.double() / 4
                 optimizer.step()
             local = weight.detach().clone()
-        return torch.stack([share, local, weight.detach()])[:, :, 1:]
+        return torch.stack([share, local, weight.detach()]).view(3, 16, 256)[:, :, 1:]
 
     shares, local, final = torch.stack(gossamer.simulate(run, 4).values).unbind(1)
     assert_close(final[0], shares.sum(0))

@@ -16,6 +16,7 @@ python_parts = {
     'files': ['common_loops', 'composed_loops', 'recorded_steps', 'step', 'step_state']},
   'python-optimizers': quick_part + {
     'files': ['batch_statistics', 'defaults', 'identical_replicas', 'rare_rows']},
+  'python-update': {'files': ['one_bit', 'stability', 'update_rule']},
   'python-experiments': quick_part + {
     'files': ['documented_settings', 'experiments', 'graph_settings', 'plot', 'simulate', 'sweep']},
   'python-native': quick_part + {'files': ['native_restart'], 'needs': noisy_line},

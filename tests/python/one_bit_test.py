@@ -359,7 +359,12 @@ def test_equal_updates_keep_the_weights_of_one_process(dtype):
     def run(distributed=True):
         model = mlp().to(dtype)
         optimizer = sgd(model, momentum=0.9)
-        gossip = gossamer.join(model, optimizer, exact_steps=0) if distributed else None
+        undamped = {
+            "algorithm": "one-bit-gossip",
+            "overlap": "delayed",
+            "mixing": {"hops": 3, "lookahead": True},
+        }
+        gossip = gossamer.join(model, optimizer, **undamped) if distributed else None
         for step in range(10):
             optimizer.zero_grad()
             loss_of(model, step, shard=0).backward()
@@ -401,7 +406,9 @@ def test_sharded_optimizer_within_a_node_keeps_the_corrections():
             )
         else:
             optimizer = sgd(model, momentum=0.9)
-        settings = {"exact_steps": 2, "mixing": {"lookahead": sharded}, "out": None}
+        settings = {"exact_steps": 2, "out": None}
+        if not sharded:  # the same mixing without lookahead and damping
+            settings |= {"algorithm": "one-bit-gossip", "overlap": "delayed"}
         with gossamer.join(model, optimizer, node_group=node, **settings):
             train(model, optimizer, 8)
             return flat(model)

@@ -223,23 +223,25 @@ def test_rarely_used_dense_parameter_moves_as_under_ddp(peers, probability, toge
     assert not any("in different steps" in str(warning.message) for warning in recwarn)
 
 
-@pytest.mark.parametrize("cause", ["only one peer uses it", "its group has cleaner gradients"])
-def test_warns_about_dense_parameters_that_stay_slow(cause, recwarn):
-    present = random_steps(0.1, 4, steps=200) if "group" in cause else (torch.arange(4) == 1).expand(100, 4)
+@pytest.mark.parametrize("on_one_peer", [True, False])
+def test_rare_parameter_in_a_group_with_clean_gradients_moves_as_under_ddp(on_one_peer, recwarn):
+    present = (torch.arange(4) == 1).expand(100, 4) if on_one_peer else random_steps(0.1, 4, steps=200)
 
-    def fit():
+    def fit(distributed):
         model = nn.ParameterList([torch.zeros(512), torch.zeros(4)])
-        groups = [{"params": model}] if "group" in cause else [{"params": [p]} for p in model]
-        optimizer = torch.optim.Adam(groups)
-        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
-            for used in present[:, gossip.rank]:
-                model[0].grad, model[1].grad = torch.ones(512), torch.ones(4) if used else None
-                optimizer.step()
-                assert (model[1].grad is not None) == used
+        optimizer = torch.optim.Adam(model.parameters())
+        gossip = distributed and gossamer.join(model, optimizer, exact_steps=0)
+        for used in present[:, gossip.rank] if gossip else present.float().mean(1):
+            model[0].grad, model[1].grad = torch.ones(512), used * torch.ones(4) if used else None
+            optimizer.step()
+            assert (model[1].grad is not None) == bool(used)
+        if gossip:
+            gossip.finish()
+        return model[1].mean().item()
 
-    gossamer.simulate(fit, 4)
-    (message,) = (str(warning.message) for warning in recwarn if "'1' in different" in str(warning.message))
-    assert "their own parameter group" in message
+    assert gossamer.simulate(lambda: fit(True), 4).values[0] / fit(False) == pytest.approx(1, abs=0.25)
+    # The peers that never use it cannot make up its weight decay.
+    assert sum("'1' in different" in str(warning.message) for warning in recwarn) == on_one_peer
 
 
 def test_gradient_with_two_sparse_dimensions():

@@ -370,11 +370,11 @@ def common_negatives(remedy, _):
     train_tables(remedy, 1 + is_split, choose_rows, 70)
 
 
-@warns("in different steps", "their own parameter group", ALL_REDUCE, marks=LONG)
+@warns("in different steps", "shuffle the data", ALL_REDUCE, marks=LONG)
 def head_of_one_peer(remedy, _):
-    is_shuffled = remedy == "their own parameter group"
+    is_shuffled = remedy == "shuffle the data"
     model = nn.ParameterList([torch.zeros(512), torch.zeros(4)])
-    optimizer = torch.optim.Adam([{"params": [p]} for p in model] if is_shuffled else model.parameters())
+    optimizer = torch.optim.Adam(model.parameters())
     with join_for(remedy, model, optimizer) as gossip:
         generator = torch.Generator().manual_seed(gossip.rank)
         for _ in gossip.steps(100):

@@ -78,13 +78,30 @@ problems = pytest.mark.parametrize(
 @problems
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
 def test_converges_where_ddp_does(problem, algorithm):
-    assert excess_loss(problem, algorithm=algorithm, preset="tuned") < 10
+    assert excess_loss(problem, algorithm=algorithm, preset="tuned") < 2
 
 
 @pytest.mark.full
 @problems
 def test_ad_psgd_converges_or_fails(problem):
     try:
-        assert excess_loss(problem, algorithm="ad-psgd", preset="tuned") < 10
+        assert excess_loss(problem, algorithm="ad-psgd", preset="tuned") < 2
     except gossamer.Error as error:
         assert problem.share > 0.2 and error.code == gossamer.ErrorCode.DIVERGED, error
+
+
+@pytest.mark.parametrize(("sharp", "waits"), [(1, False), (16, True)])
+def test_waits_only_if_damping_is_not_enough(sharp, waits, caplog):
+    excess_loss(Problem("momentum", 0.5, sharp, 2))
+    assert caplog.text.count(WAITS) == 2 * waits
+
+
+@pytest.mark.full
+def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, caplog):
+    problem, settings = Problem("momentum", 0.5, 16, 3), {"exact_steps": 2}
+    slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
+    expected = gossamer.simulate(lambda: solve(problem, settings, 20), 3, network=slow).values[0]
+    assert WAITS in caplog.text
+    for steps in 6, 9, 10, 11, 15, 20:
+        weights = gossamer.launch(solve, 3, problem, settings, steps, tmp_path)[0]
+    assert torch.equal(weights, expected)

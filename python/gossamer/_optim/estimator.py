@@ -44,7 +44,8 @@ class Update:
         scaled_groups: The parameter groups with their multipliers.
         residuals: The further factor of each parameter's update, by the parameter's index.
         peers: The number of members that the multiplier assumes.
-        tables: For the checks, as is ``parameters``.
+        tables: For the checks.
+        parameters: Those that the peers use in different steps.
     """
 
     optimizer: Optimizer

@@ -22,7 +22,9 @@ from .optimizer_set import OptimizerSet
 from .optimizers import LR_POWERS, Normalization, Traits, has_no_known_correction, traits_of
 
 # The arguments of Worker.observe_update(), with the step counts in a tensor.
-_Observation = tuple[list[tuple[int, int, bool, int]], Tensor, Tensor, Normalization, float, float, bool]
+_Observation = tuple[
+    list[tuple[int, int, bool, int, bool]], Tensor, Tensor, Normalization, float, float, bool
+]
 
 
 def measures_local_gradients(worker: Worker) -> bool:
@@ -215,7 +217,8 @@ class LrScale(Estimator):
             squares = self._sampler.read(list(keys), [state["exp_avg_sq"] for state in states])
             values = torch.cat([values, squares])
             steps = torch.stack([state["step"] for state in states])
-        tensors = [(key, *self._sampler.describe(index)) for index, key in keys.items()]
+        unused = {use.key for use in update.parameters if not use.has_own_gradient}
+        tensors = [(key, *self._sampler.describe(index), key not in unused) for index, key in keys.items()]
         averaged = self._comm.peer.worker.in_exact_start
         return tensors, _to_host(values), _to_host(steps), normalization, scale, second_moment, averaged
 

@@ -1,0 +1,197 @@
+"""Compares the damping and the shadow's multipliers with one process that has the combined batch."""
+
+import warnings
+
+import numpy as np
+import pytest
+import torch
+from devices import DEVICE
+from node_test import needs_fsdp, shard
+from torch import nn
+from training import assert_close, assert_identical, flat
+
+import gossamer
+from gossamer import launch, simulate
+
+TUNED = [{}, {"algorithm": "choco-sgd", "preset": "tuned"}, {"algorithm": "ad-psgd", "preset": "tuned"}]
+tuned = pytest.mark.parametrize("settings", TUNED, ids=["default", "choco-sgd", "ad-psgd"])
+
+
+def noise(step, *shape):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(step))
+
+
+def distances_by_tensor(settings, dtype=torch.float32, layout=""):
+    """Returns how far a clean and a noisy tensor of one group move, on four processes or on one."""
+    model = nn.Sequential(nn.Linear(32, 16, bias=False), nn.Linear(32, 16, bias=False)).to(DEVICE, dtype)
+    model.forward = lambda inputs: torch.stack([layer(inputs) for layer in model])
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)
+    if layout:
+        settings = {**settings, "node_group": gossamer.node_group(2)}
+    if layout == "sharded":
+        shard(model, settings["node_group"])
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, betas=(0.9, 0.95), weight_decay=1)
+    steps, ranks = range(80), slice(None)
+    if settings is not None:
+        gossip = gossamer.join(model, optimizer, out=None, exact_steps=5, **settings)
+        steps, ranks = gossip.steps(80), [gossip.rank]
+    for count, _ in enumerate(steps):
+        gradients = torch.stack([torch.ones(32, 16), 0.3 + noise(count, 4, 32, 16)[ranks].mean(0)])
+        optimizer.zero_grad()
+        (model(torch.eye(32, device=DEVICE, dtype=dtype)) * gradients.to(DEVICE)).sum().backward()
+        optimizer.step()
+    if settings is not None:
+        gossip.finish()
+    return flat(model).float().view(2, -1).mean(1)
+
+
+def assert_moves_as_one_process(distances, dtype=torch.float32):
+    """One multiplier for both tensors would be 13% off with two peers, and 25% with four."""
+    assert_close(distances / distances_by_tensor(None, dtype), torch.ones(2), 0.07)
+
+
+@tuned
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype):
+    assert_moves_as_one_process(simulate(lambda: distances_by_tensor(settings, dtype), 4).values[0], dtype)
+
+
+@pytest.mark.full
+@pytest.mark.any_device
+@pytest.mark.parametrize("layout", ["", "replicated", pytest.param("sharded", marks=needs_fsdp)])
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode):
+    settings = {"membership": {"mode": mode}}
+    assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, layout)[0])
+
+
+def least_squares(layout, dtype):
+    """Has one sharp direction, with twice the curvature that delayed gossip can bear without damping."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(48, 7, bias=False)).to(DEVICE, dtype)
+    node = gossamer.node_group(2)
+    if layout == "sharded":
+        shard(model, node)
+    optimizer = torch.optim.SGD(model.parameters(), lr=2, momentum=0.9)
+    with gossamer.join(model, optimizer, out=None, node_group=node) as gossip:
+        for step in range(100):
+            inputs = (48**-0.5 + 0.1 * noise(4 * step + gossip.rank, 64, 48)).to(DEVICE, dtype)
+            optimizer.zero_grad()
+            (model(inputs).square().mean(0).sum() / 2).backward()
+            optimizer.step()
+    return flat(model).float().norm().item()
+
+
+@pytest.mark.full
+@pytest.mark.any_device
+@pytest.mark.parametrize("layout", ["replicated", pytest.param("sharded", marks=needs_fsdp)])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_damping_stabilizes_nodes_without_waiting(layout, dtype, capfd):
+    assert launch(least_squares, 4, layout, dtype)[0] < 0.05  # from 1.5
+    assert "keep growing" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("algorithm", ["one-bit-gossip", "d-psgd", "choco-sgd", "ad-psgd"])
+@pytest.mark.parametrize("is_tuned", [False, True])
+def test_only_tuned_presets_damp(algorithm, is_tuned):
+    def run():
+        model = np.ones((4, 8), "float32")
+        preset = {"preset": "tuned"} if is_tuned else {}
+        with gossamer.Session(model, algorithm, out=None, exact_steps=0, **preset) as session:
+            for step in range(20):
+                session.begin_update(model, 0)
+                model += (0.5, -0.25)[step % 2]
+                session.exchange(model, 1)
+            session.finish(model)
+        return model.mean()
+
+    assert (simulate(run, 2).values[0] != pytest.approx(3.5, abs=1e-4)) == is_tuned
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_weights_without_gradients_stay_as_they_are(dtype):
+    initial, trained = noise(0, 16, 48).to(dtype), noise(1, 16, 48) > 0
+
+    def run():
+        model = nn.ParameterList([initial.clone(), torch.zeros(64)])
+        optimizer = torch.optim.Adam(model.parameters(), 0.1)
+        with gossamer.join(model, optimizer, exact_steps=3) as gossip:
+            for step in range(40):
+                model[0].grad = (trained * ((-1) ** step + noise(4 * step + gossip.rank, 16, 48))).to(dtype)
+                model[1].grad = torch.ones(64)
+                optimizer.step()
+        return model[0].detach()
+
+    assert_identical(simulate(run, 4).values[0][~trained], initial[~trained])
+
+
+def test_only_the_update_sees_the_slow_second_moment():
+    def run():
+        model = nn.ParameterList([torch.zeros(4, 4)])
+        optimizer, seen = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.5)), []
+        optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.state_dict()["param_groups"]))
+        optimizer.register_step_post_hook(lambda *_: seen.append(optimizer.state_dict()["param_groups"]))
+        with gossamer.join(model, optimizer, exact_steps=3):
+            for step in range(5):
+                model[0].grad = torch.full((4, 4), float(step < 3))
+                optimizer.step()
+        assert seen == seen[:1] * 10
+        return optimizer.state[model[0]]["exp_avg_sq"][0, 0].item()
+
+    assert simulate(run, 4).values == pytest.approx([(1 - 0.5**3) * (1 - 0.5 / 4) ** 2] * 4)
+
+
+def test_multiplier_does_not_depend_on_the_gradients_strides():
+    def run(memory_format):
+        model = nn.ParameterList([torch.zeros(16, 16, 3, 3)])
+        optimizer = torch.optim.Adam(model.parameters())
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for step in range(12):
+                gradient = noise(2 * step + gossip.rank, 16, 16, 3, 3) * noise(-1, 16, 16, 3, 3).exp()
+                model[0].grad = gradient.to(memory_format=memory_format)
+                optimizer.step()
+            return gossip.metrics()["lr_scale"]
+
+    expected = simulate(lambda: run(torch.contiguous_format), 2).values
+    assert simulate(lambda: run(torch.channels_last), 2).values == pytest.approx(expected, rel=1e-3)
+
+
+def fit_unequal_shards(is_shuffled, settings):
+    """Two shards have 800 samples around 0, and two have 100 around 1. Their mean is 1/9."""
+    model = nn.ParameterList([torch.zeros(8)])
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.03)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 300)
+    with (
+        warnings.catch_warnings(record=True) as caught,
+        gossamer.join(model, optimizer, out=None, **settings) as gossip,
+    ):
+        warnings.simplefilter("always")
+        torch.manual_seed(gossip.rank)
+        weight, centre = [(800 / 450, 0), (100 / 450, 1)][gossip.rank // 2]
+        for _ in range(300):
+            if is_shuffled:
+                weight, centre = 1, (torch.rand(8, 8) < 1 / 9).float()
+            optimizer.zero_grad()
+            (weight * (model[0] - centre - torch.randn(8, 8)).square().mean()).backward()
+            optimizer.step()
+            scheduler.step()
+        agreement = gossip.metrics()["agreement"]
+    return model[0].mean().item(), agreement, sum("agreement" in str(each.message) for each in caught)
+
+
+@pytest.mark.full
+def test_warns_once_if_adam_undoes_loss_weights():
+    results = launch(fit_unequal_shards, 4, False, {})
+    assert results[0][1] < 0.5
+    assert [count for _, _, count in results] == [1, 0, 0, 0]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("is_shuffled", "settings"), [(True, {}), (False, {"mixing": {"optimizer_state_every": 10}})]
+)
+def test_remedies_restore_the_agreement(is_shuffled, settings):
+    mean, agreement, warnings_seen = launch(fit_unequal_shards, 4, is_shuffled, settings)[0]
+    assert mean == pytest.approx(1 / 9, abs=0.02)
+    assert agreement > 0.9 and not warnings_seen

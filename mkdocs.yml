@@ -15,6 +15,7 @@ nav:
       - frameworks.md
       - differences-from-ddp.md
       - optimizers.md
+      - update-rule.md
       - clusters.md
       - gpu.md
       - large-models.md

@@ -308,7 +308,8 @@ std::optional<std::string> ShadowOptimizer::take_warning() {
   return fmt::format(
       "the peers' mean update has an agreement of only {:.2f} with DDP's, so the model will differ from "
       "DDP's; each optimizer normalizes its own gradients, which undoes per-peer loss weights and distorts "
-      "skewed shards; give every peer a random sample of all data, or use `algorithm: all-reduce`",
+      "skewed shards; give every peer a random sample of all data, or set `mixing.optimizer_state_every: 10` "
+      "in a synchronous run, or use `algorithm: all-reduce`",
       agreement_.value_or(0));
 }
 

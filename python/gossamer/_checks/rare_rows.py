@@ -141,8 +141,8 @@ class RareParameterCheck(StepCheck):
         if all(uses) and steps[-1] - steps[0] >= len(steps):  # there was no chance for the additional updates
             remedy = "keep it trainable and call its optimizer's step() in every iteration"
         self._warn(
-            f"the peers have gradients for '{use.name}' in different steps, so it gets fewer updates and less "
-            f"weight decay than with DDP; {remedy}, or use algorithm='all-reduce'"
+            f"the peers have gradients for '{use.name}' in different steps, so it gets fewer updates and "
+            f"less weight decay than with DDP; {remedy}, or use algorithm='all-reduce'"
         )
 
     def _warn(self, message: str) -> None:

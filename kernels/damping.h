@@ -3,7 +3,7 @@
 // For a matrix with the update u, the unit vector a and the factor f:
 //
 //   z = u a                              one projection per row
-//   u = scale (u - (1 - f) z a^T)        except where u is 0
+//   u = scale (u - (1 - f) z a^T)        where each element of the last term is at most 16 |u|
 //
 // Then a moves towards u^T z, and f follows the correlation of z with that of the previous step
 // (kernels/damping_rows.h). gossip/damping.h explains the purpose.

@@ -16,8 +16,17 @@ GOSSAMER_HD inline float update_of(float x, float before, float kept) {
   return x == before || x == 0 ? 0 : x - kept * before;
 }
 
+// The damping moves a weight by at most this many times its own update. A weight without a gradient has a
+// tiny one from coupled decay or from rounding, and nothing would bring it back.
+inline constexpr float kMaxDampingPerUpdate = 16;
+
 GOSSAMER_HD inline float adjusted_weight(float x, float update, float excess, float pull, float direction) {
-  return update == 0 ? x : x + (excess * update - pull * direction);
+  if (update == 0) return x;
+  const float limit = kMaxDampingPerUpdate * (update < 0 ? -update : update);
+  float damping = pull * direction;
+  if (damping > limit) damping = limit;
+  if (damping < -limit) damping = -limit;
+  return x + (excess * update - damping);
 }
 
 // The arguments of Kernels::project_row and Kernels::adjust_row: at most kSumChunk weights of one row.

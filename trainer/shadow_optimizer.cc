@@ -18,9 +18,10 @@ constexpr double kUpdateDecay = 0.9, kAgreementDecay = 0.97;
 // Peers whose gradients cancel would need any multiplier, and their own updates would drive them apart. It is
 // therefore at most this many times what independent peers need.
 constexpr double kCancellationLimit = 1.25;
-// A slow second moment needs a further factor while gradients shrink. The multiplier is a few steps late if
-// they return, so it is at most this many times sqrt(peers).
-constexpr double kStalenessLimit = 4;
+// The multiplier makes up for a stale second moment, but would be a few steps late if large gradients
+// returned. Beyond this factor, the moment therefore forgets at the script's rate.
+constexpr double kMaxStaleness = 1.5;
+constexpr double kMaxRatio = 4;  // times sqrt(peers), which is what noise needs
 // Local steps leave gaps between the samples, but a second moment needs several of them.
 constexpr double kMinSkippedDecay = 0.9;
 // Shuffled data reaches 0.9 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
@@ -79,12 +80,27 @@ double ShadowOptimizer::SecondMoment::normalize(std::size_t i, double value, dou
   return squares[i] > 0 ? value / (std::sqrt(squares[i] / weight) + epsilon) : 0;
 }
 
-void ShadowOptimizer::Tensor::resize(std::size_t count) {
-  if (sample.size() == count) return;
-  sample.assign(count, 0);
+void ShadowOptimizer::Tensor::restart(std::size_t count, std::uint64_t earlier_steps, double beta2) {
+  *this = {.sample = std::vector<float>(count)};
   for (std::vector<double>* values : {&local.squares, &global.squares, &ideal, &actual})
-    values->assign(count, 0);
-  global.weight = 0;
+    values->resize(count);
+  local.weight = bias_correction(beta2, earlier_steps);
+}
+
+// DDP's optimizer would remember the steps before the shadow's first too, at `share` of a peer's power.
+void ShadowOptimizer::Tensor::inherit_second_moment(double share) {
+  inherits = false;
+  global.weight = bias_correction(normalization.second_moment, steps);
+  for (std::size_t i = 0; i < sample.size(); ++i)
+    global.squares[i] = share * local.squares[i] * global.weight / local.weight;
+}
+
+bool ShadowOptimizer::is_stale(std::span<const std::uint32_t> keys) const {
+  double excess = 0;
+  for (const std::uint32_t key : keys)
+    if (const auto found = tensors_.find(key); found != tensors_.end())
+      excess += static_cast<double>(found->second.size) * std::log(found->second.staleness / kMaxStaleness);
+  return excess > 0;
 }
 
 Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
@@ -92,17 +108,15 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
                                          std::uint64_t unobserved) const {
   const auto n = static_cast<double>(peers);
   Multipliers result{.second_moment = normalization.second_moment};
-  const auto is_known = [this](std::uint32_t key) { return tensors_.contains(key); };
-  if (normalization.adam && std::ranges::any_of(keys, is_known))
-    result.second_moment = 1 - (1 - normalization.second_moment) / n;
+  if (normalization.adam && !is_stale(keys)) result.second_moment = 1 - (1 - normalization.second_moment) / n;
 
   // The optimizer applies the mean multiplier, so that 16-bit weights are rounded at about the right size.
   double weighted = 0, size = 0;
   for (const std::uint32_t key : keys) {
     double& scale = result.residuals.emplace_back(0);
-    if (!is_known(key)) continue;
+    if (!tensors_.contains(key)) continue;
     const Tensor& tensor = tensors_.at(key);
-    scale = tensor.ratio > 0 ? std::min(tensor.ratio, kStalenessLimit * std::sqrt(n)) : 1;
+    scale = tensor.ratio > 0 ? std::min(tensor.ratio, kMaxRatio * std::sqrt(n)) : 1;
     if (normalization.adam) {
       // Adam corrects its bias as if it had always had the new beta2.
       const double gained = bias_correction(result.second_moment, unobserved + 1);
@@ -121,16 +135,16 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
                               const Multipliers& used, bool averaged) {
   Tensor& tensor = tensors_[sample.key];
   if (sample.steps > 0 && sample.steps == tensor.steps) return;  // a fused optimizer has skipped an overflow
-  tensor.resize(sample.gradient.size());
+  const std::uint64_t steps = sample.steps > 0 ? sample.steps : tensor.steps + 1;
+  // The optimizer's state may be older than the shadow, or may have been replaced.
+  if (tensor.steps == 0 || steps < tensor.steps || tensor.sample.size() != sample.gradient.size()) {
+    tensor.restart(sample.gradient.size(), steps - 1, used.second_moment);
+    tensor.inherits = sample.steps > 1;
+  }
+  tensor.steps = steps;
   tensor.size = sample.size;
   tensor.normalization = normalization;
   const bool shared = tensor.normalization.factored &= sample.is_matrix;
-  if (sample.steps > 0 && sample.steps != tensor.steps + 1) {  // its state was loaded, or has been reset
-    if (tensor.steps == 0 || sample.steps < tensor.steps)
-      tensor.local.weight = bias_correction(normalization.second_moment, sample.steps - 1);
-    tensor.steps = sample.steps - 1;
-  }
-  ++tensor.steps;
 
   const double momentum = normalization.momentum;
   for (std::size_t i = 0; i < tensor.sample.size(); ++i)
@@ -139,6 +153,7 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   tensor.local.add(tensor.sample, used.second_moment, shared);
   for (std::size_t i = 0; i < sample.squares.size(); ++i)
     tensor.local.squares[i] = finite_or_zero(sample.squares[i]);
+  if (averaged && tensor.inherits) return tensor.inherit_second_moment(1);
   if (averaged) return tensor.global.add(tensor.sample, normalization.second_moment, shared);
   publishes_ = true;
   if (!sample.is_used) return;  // DDP makes an update only if another peer has a gradient
@@ -231,13 +246,18 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
 // The optimizer's first moment is left out of both updates. They then come from the same samples, even if
 // some steps are missing or repeated, as in an asynchronous run.
 void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_t elapsed) {
+  if (inherits && sum.power > 0) {
+    const double joint =
+        std::inner_product(sum.normalized.begin(), sum.normalized.end(), sum.normalized.begin(), 0.);
+    inherit_second_moment(std::clamp(joint / sum.power, 1., peers) / peers);
+  }
   std::vector<float> mean = sum.gradient;
   for (float& value : mean) value = static_cast<float>(value / peers);
   const double beta2 = normalization.second_moment;
   global.add(mean, std::max(std::pow(beta2, static_cast<double>(elapsed)), std::min(beta2, kMinSkippedDecay)),
              normalization.factored);
 
-  Powers now{.independent = sum.power / (peers * peers)};
+  Powers now{.independent = sum.power / (peers * peers), .single = sum.power / peers};
   for (std::size_t i = 0; i < mean.size(); ++i) {
     const double wanted = global.normalize(i, mean[i], normalization.epsilon),
                  made = sum.normalized[i] / peers;
@@ -249,7 +269,8 @@ void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_
     now.smooth_actual += actual[i] * actual[i];
     now.smooth_product += ideal[i] * actual[i];
   }
-  for (double* power : {&powers.ideal, &powers.actual, &powers.independent}) *power *= kMultiplierDecay;
+  for (double* power : {&powers.ideal, &powers.actual, &powers.independent, &powers.single})
+    *power *= kMultiplierDecay;
   for (double* power : {&powers.smooth_ideal, &powers.smooth_actual, &powers.smooth_product})
     *power *= kAgreementDecay;
   powers.add(now);
@@ -259,6 +280,7 @@ void ShadowOptimizer::Powers::add(const Powers& other) {
   ideal += other.ideal;
   actual += other.actual;
   independent += other.independent;
+  single += other.single;
   smooth_ideal += other.smooth_ideal;
   smooth_actual += other.smooth_actual;
   smooth_product += other.smooth_product;
@@ -292,6 +314,7 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
     const double actual =
         std::max(std::sqrt(total.actual), std::sqrt(total.independent) / kCancellationLimit);
     tensor.ratio = std::sqrt(total.ideal) / actual;
+    tensor.staleness = std::sqrt(total.ideal / total.single);
     const auto size = static_cast<double>(tensor.size);
     agreeing +=
         size * total.smooth_product / (std::sqrt(total.smooth_ideal * total.smooth_actual) + kNegligible);
@@ -316,9 +339,9 @@ std::optional<std::string> ShadowOptimizer::take_warning() {
 void ShadowOptimizer::Tensor::save(Writer& to) const {
   for (const std::uint64_t count : {size, steps}) to.put(count);
   for (const double value :
-       {normalization.second_moment, normalization.epsilon, local.weight, global.weight, ratio})
+       {normalization.second_moment, normalization.epsilon, local.weight, global.weight, ratio, staleness})
     to.put(value);
-  to.put<std::uint8_t>(normalization.factored);
+  for (const bool flag : {normalization.factored, inherits}) to.put<std::uint8_t>(flag);
   to.array<Powers>({&powers, 1});
   to.array<float>(sample);
   for (const auto* values : {&local.squares, &global.squares, &ideal, &actual}) to.array<double>(*values);
@@ -326,10 +349,10 @@ void ShadowOptimizer::Tensor::save(Writer& to) const {
 
 void ShadowOptimizer::Tensor::load(Reader& from) {
   for (std::uint64_t* count : {&size, &steps}) *count = from.get<std::uint64_t>();
-  for (double* value :
-       {&normalization.second_moment, &normalization.epsilon, &local.weight, &global.weight, &ratio})
+  for (double* value : {&normalization.second_moment, &normalization.epsilon, &local.weight, &global.weight,
+                        &ratio, &staleness})
     *value = from.get<double>();
-  normalization.factored = from.get<std::uint8_t>() != 0;
+  for (bool* flag : {&normalization.factored, &inherits}) *flag = from.get<std::uint8_t>() != 0;
   from.array<Powers>({&powers, 1});
   sample = read_sampled<float>(from);
   for (auto* values : {&local.squares, &global.squares, &ideal, &actual}) {

@@ -10,7 +10,8 @@
 // most.
 //
 // A peer's square also enters its second moment n times more strongly than DDP's, which damps rare gradients
-// but not steady ones. Adam therefore gets a beta2 with which it remembers n times as many steps.
+// but not steady ones. Adam therefore gets a beta2 with which it remembers n times as many steps, except
+// while that memory is stale, because the gradients have shrunk.
 //
 // This class does no I/O; peer/background_sum.h adds up the messages. Not thread-safe.
 #pragma once
@@ -129,6 +130,7 @@ class ShadowOptimizer final : public Summand {
   struct Powers {
     double ideal = 0, actual = 0;  // of DDP's normalized gradient, and of the mean of the peers'
     double independent = 0;        // what `actual` would be if the peers were independent
+    double single = 0;             // of one peer's, on average
     double smooth_ideal = 0, smooth_actual = 0, smooth_product = 0;  // of their moving averages
 
     void add(const Powers& other);
@@ -139,15 +141,20 @@ class ShadowOptimizer final : public Summand {
     Normalization normalization = {};
     std::vector<float> sample = {};  // of what the optimizer normalizes
     SecondMoment local = {}, global = {};
+    bool inherits = false;                        // `local` has earlier steps, which `global` still lacks
     std::vector<double> ideal = {}, actual = {};  // moving averages of the normalized gradients
     Powers powers = {};
-    double ratio = 0;  // 0 until it is measured
+    double ratio = 0;      // 0 until it is measured
+    double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
 
-    void resize(std::size_t count);
+    void restart(std::size_t count, std::uint64_t earlier_steps, double beta2);
+    void inherit_second_moment(double share);
     void compare(const Sum& sum, double peers, std::uint64_t elapsed);
     void save(Writer& to) const;
     void load(Reader& from);
   };
+
+  bool is_stale(std::span<const std::uint32_t> keys) const;
 
   std::map<std::uint32_t, Tensor> tensors_;
   Message latest_;  // since the last publish()

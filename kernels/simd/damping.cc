@@ -35,7 +35,9 @@ void adjust_row(const DampedRow& arguments) {
     const VF x = load(row.x + i), update = update_lanes(x, load(row.before + i), kept);
     VF change = hn::Mul(excess, update);
     if (row.direction != nullptr) {
-      change = hn::Sub(change, hn::Mul(pull, load(row.direction + i)));
+      const VF limit = hn::Mul(hn::Set(F(), kMaxDampingPerUpdate), hn::Abs(update));
+      const VF damping = hn::Mul(pull, load(row.direction + i));
+      change = hn::Sub(change, hn::Max(hn::Min(damping, limit), hn::Neg(limit)));
       store(hn::Add(load(row.sums + i), hn::Mul(projection, update)), row.sums + i);
     }
     store(hn::IfThenElse(hn::Eq(update, hn::Zero(F())), x, hn::Add(x, change)), row.x + i);

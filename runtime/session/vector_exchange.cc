@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <cmath>
 #include <thread>
 
 #include "gossip/vector_io.h"
@@ -15,6 +16,22 @@ namespace {
 
 // The limits of DistanceWatch::doublings(). Momentum spreads a sudden rise of the gradients over up to four.
 constexpr unsigned kUnstableDoublings = 5, kDivergedDoublings = 12;
+
+// Distances also grow when training leaves a plateau, but they then stay far below the size of the model.
+bool is_far_from_neighbours(DataPlane& data) {
+  constexpr std::size_t kBlockSize = std::size_t{1} << 20;
+  constexpr double kShareOfModel = 0.25;
+  const LockedEngine engine = data.lock();
+  const VectorView model = data.model();
+  Buffer<float> block(&data.stream(), std::min(model.size(), kBlockSize));
+  double squares = 0;
+  for (std::size_t at = 0; at < model.size(); at += block.size()) {
+    const std::span<float> values = block.span().first(std::min(block.size(), model.size() - at));
+    read_view(data.stream(), model.subspan(at, values.size()), values);
+    squares += squared_norm(data.stream(), values);
+  }
+  return engine->stats().correction_norm > kShareOfModel * std::sqrt(squares);
+}
 
 }  // namespace
 
@@ -154,8 +171,9 @@ void VectorExchange::watch_distances() {
 
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
+  const unsigned checked = std::max(distances_.doublings(), kDivergedDoublings - 1);
   watch_distances();
-  if (free_running_ && distances_.doublings() >= kDivergedDoublings)
+  if (free_running_ && distances_.doublings() > checked && is_far_from_neighbours(data_))
     return fail(
         Errc::diverged,
         fmt::format("the distances between the peers' models have doubled {} "

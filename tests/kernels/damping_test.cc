@@ -58,8 +58,11 @@ TEST(Damping, FollowsItsEquationWithAnyNumberOfThreads) {
         const auto u = [&](std::size_t c) { return x[first + c] - 0.75 * before[first + c]; };
         double z = 0;
         for (std::size_t c = 0; c < columns; ++c) z += u(c) * a[c];
-        for (std::size_t c = 0; c < columns; ++c)
-          ASSERT_NEAR(result[first + c], 0.75 * before[first + c] + 1.5 * (u(c) - (1 - f) * z * a[c]), 1e-5);
+        for (std::size_t c = 0; c < columns; ++c) {
+          const double damping =
+              std::clamp(1.5 * (1 - f) * z * a[c], -16 * std::abs(u(c)), 16 * std::abs(u(c)));
+          ASSERT_NEAR(result[first + c], 0.75 * before[first + c] + 1.5 * u(c) - damping, 1e-5);
+        }
       }
     }
     EXPECT_LT(matrix.factor(), 0.5);

@@ -195,3 +195,88 @@ def test_remedies_restore_the_agreement(is_shuffled, settings):
     mean, agreement, warnings_seen = launch(fit_unequal_shards, 4, is_shuffled, settings)[0]
     assert mean == pytest.approx(1 / 9, abs=0.02)
     assert agreement > 0.9 and not warnings_seen
+
+
+def late_movement(event, distributed):
+    """Returns the movement in the last 20 of 100 steps. The gradients fall 30-fold after 10 steps."""
+    model = nn.ParameterList([torch.zeros(128)])
+    optimizer = torch.optim.Adam(model.parameters())
+    if event == "amsgrad":
+        optimizer = torch.optim.Adam(model.parameters(), betas=(0.9, 0.9), amsgrad=True)
+    if event == "short memory":
+        optimizer = torch.optim.Adam(model.parameters(), betas=(0.9, 0.8))
+    if event == "cleared RMSprop":
+        optimizer = torch.optim.RMSprop(model.parameters())
+    gossip, ranks = None, slice(None)
+    for step in range(100):
+        if distributed and step == (40 if event.startswith("loaded") else 0):
+            gossip = gossamer.join(model, optimizer, exact_steps=5)
+            ranks = [gossip.rank]
+        if step == 40 and event.startswith("cleared"):
+            optimizer.state.clear()
+        if step == 40 and event == "replaced":
+            optimizer = torch.optim.Adam(model.parameters())
+        if step == 80:
+            start = model[0].mean().item()
+        model[0].grad = (30 if step < 10 else 1) * (1 + noise(step, 4, 128)[ranks].mean(0))
+        optimizer.step()
+    moved = model[0].mean().item() - start
+    if gossip:
+        gossip.finish()
+    return moved
+
+
+@pytest.mark.parametrize(
+    "event", ["loaded", "cleared", "cleared RMSprop", "replaced", "amsgrad", "short memory"]
+)
+def test_shadow_follows_the_memory_of_the_optimizer(event):
+    moved = simulate(lambda: late_movement(event, True), 4).values[0]
+    assert moved / late_movement(event, False) == pytest.approx(1, abs=0.25)
+
+
+def test_damping_hardly_moves_weights_that_only_decay():
+    trained = noise(1, 16, 48) > 0
+
+    def run():
+        model = nn.ParameterList([noise(0, 16, 48)])
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, weight_decay=1e-5)
+        with gossamer.join(model, optimizer, exact_steps=0):
+            for step in range(40):
+                model[0].grad = trained * (2.0, -1.0)[step % 2]
+                optimizer.step()
+        return model[0].detach()
+
+    assert_close(simulate(run, 2).values[0][~trained], noise(0, 16, 48)[~trained], 0.003)
+
+
+def test_ad_psgd_may_leave_a_plateau():
+    def run():
+        model = nn.ParameterList([torch.full((64,), 1e-7)])
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with gossamer.join(model, optimizer, "ad-psgd", preset="tuned", exact_steps=0) as gossip:
+            for step in gossip.steps(250):
+                x = model[0].detach()
+                model[0].grad = x * (x * x - 1) * (1 + 0.3 * noise(2 * step + gossip.rank, 64))
+                optimizer.step()
+        return model[0].detach()
+
+    assert_close(simulate(run, 2).values[0], torch.ones(64), 0.01)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("exact_steps", [0, 2])
+def test_process_of_a_node_may_skip_the_first_local_update(exact_steps):
+    def run():
+        model = nn.Linear(16, 16)
+        optimizer = torch.optim.Adam(model.parameters())
+        settings = {"exact_steps": exact_steps, "synchronization": {"local_steps": 2}, "out": None}
+        with gossamer.join(model, optimizer, node_group=gossamer.node_group(2), **settings) as gossip:
+            for step in gossip.steps(8):
+                optimizer.zero_grad()
+                if (step, gossip.rank) != (exact_steps, 1):
+                    model(noise(4 * step + gossip.rank, 16)).square().sum().backward()
+                    optimizer.step()
+        return flat(model)
+
+    models = launch(run, 4)
+    assert_identical(models[1:], models[:1] * 3)

@@ -92,6 +92,10 @@ class _Measurement(NamedTuple):
     scale: float
     second_moment: float
 
+    @property
+    def is_adam(self) -> bool:
+        return self.normalization[-1]
+
 
 @dataclasses.dataclass
 class _ScaledUpdate:
@@ -118,6 +122,7 @@ class LrScale(Estimator):
         self._sampler = _Sampler(comm)
         self._samples: DelayedValues[_Observation] = DelayedValues(comm.flat.device)
         self._running: dict[Update, _ScaledUpdate] = {}
+        self._with_state: set[int] = set()  # the keys for which the optimizer has had a state
         self._step_scales: list[float] = []
         self._disabled: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
@@ -161,7 +166,7 @@ class LrScale(Estimator):
                 measurement = self._measure(update, traits, unit)
                 running.measurements.append(measurement)
                 scale = measurement.scale
-                if traits.adam and not worker.in_exact_start:
+                if measurement.is_adam and not worker.in_exact_start:
                     running.overrides += [_replace_beta2(group, measurement) for group in unit]
             elif not worker.in_exact_start:
                 scale = self._fixed
@@ -194,6 +199,12 @@ class LrScale(Estimator):
                 keys[index] = all_keys[index]
 
         parameters = [flat.parameters[index] for index in keys]
+        for key, parameter in zip(keys.values(), parameters, strict=True):
+            if update.optimizer.state.get(parameter):
+                self._with_state.add(key)
+            elif key in self._with_state:  # the script has cleared the state, or replaced the optimizer
+                self._with_state.remove(key)
+                worker.forget_lr_scale(key)
         gradients = self._sampler.read(list(keys), [parameter.grad for parameter in parameters])
         loss_scale = getattr(update.optimizer, "grad_scale", None)
         if loss_scale is not None and keys:
@@ -212,7 +223,7 @@ class LrScale(Estimator):
         """Starts copying the samples of a completed update to the host."""
         keys, values, normalization, scale, second_moment = measurement
         steps = torch.empty(0, device="cpu")
-        if keys and update.traits and update.traits.adam:
+        if keys and measurement.is_adam:
             states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in keys]
             squares = self._sampler.read(list(keys), [state["exp_avg_sq"] for state in states])
             values = torch.cat([values, squares])
@@ -267,9 +278,13 @@ class LrScale(Estimator):
         # part of the shadow.
         assert self._comm.node
         worker = self._comm.peer.worker
-        theirs = self._comm.node.all_gather(worker.save_lr_scale())[source]
+        _, current = self._samples.steps()
+        # This step's updates reach the runtime only in the next one.
+        updates = [([], values[:0], steps[:0], *settings) for _, values, steps, *settings in current]
+        theirs, their_updates = self._comm.node.all_gather((worker.save_lr_scale(), updates))[source]
         if is_behind:
             worker.load_lr_scale(theirs, True, True)
+            current += their_updates
 
     def log(self) -> None:
         """Adds the multiplier and the agreement of the step that has just ended to the metrics."""
@@ -288,10 +303,15 @@ class LrScale(Estimator):
             warnings.warn(message, stacklevel=1)
 
     def state_dict(self) -> dict[str, Any]:
-        return {"estimator": self._comm.peer.worker.save_lr_scale(), "samples": self._samples.steps()}
+        return {
+            "estimator": self._comm.peer.worker.save_lr_scale(),
+            "with_state": sorted(self._with_state),
+            "samples": self._samples.steps(),
+        }
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._comm.peer.worker.load_lr_scale(state["estimator"], own, False)
+        self._with_state = set(state["with_state"])
         self._samples.load(state["samples"], own=own)
 
 

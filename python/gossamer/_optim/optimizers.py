@@ -86,7 +86,17 @@ class Traits:
         epsilon = 0.0
         if self.epsilon:
             epsilon = float(group.get(self.epsilon, 0))
-        return self.momentum_of(group), self.second_moment_of(group), epsilon, self.factored, self.adam
+        return (
+            self.momentum_of(group),
+            self.second_moment_of(group),
+            epsilon,
+            self.factored,
+            self.is_adam(group),
+        )
+
+    def is_adam(self, group: Group) -> bool:
+        """Returns whether a group divides by ``exp_avg_sq``, and not by its maximum."""
+        return self.adam and not group.get("amsgrad")
 
     def shrinkage_of(self, group: Group) -> float | None:
         """Returns the share of each weight that a step removes besides its update, if that is known."""

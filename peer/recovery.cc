@@ -11,7 +11,7 @@
 namespace gossamer {
 namespace {
 
-constexpr Duration kNodePause = std::chrono::milliseconds(100);
+constexpr Duration kMembersInterval = std::chrono::milliseconds(100);
 
 }  // namespace
 
@@ -144,12 +144,9 @@ Result<> Recovery::wait_for_min_peers() {
     if (!pauses) return {};
     if (peer_.options.local_group.is_leader() && peer_.clock.now() > *pause_deadline_)
       return fail(Errc::peer_gone, problem + "; start more peers within timeouts.rejoin");
-    // Waits for one event. The processes of a node wait for the same time instead, or one that is sending its
-    // state would make progress only as often as the others wake up.
-    const Time until = peer_.clock.now() + (peer_.node_membership ? kNodePause : Duration());
-    bool woke = false;
-    GOSSAMER_TRY(
-        peer_.session->group().wait([&] { return std::exchange(woke, true) && peer_.clock.now() >= until; }));
+    // The processes of a node wait for the same time, or one that is sending its state would make progress
+    // only as often as the others wake up.
+    GOSSAMER_TRY(peer_.session->group().wait([] { return false; }, peer_.clock.now() + kMembersInterval));
   }
 }
 

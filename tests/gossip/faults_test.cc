@@ -172,7 +172,8 @@ class Cluster {
   void travel() {
     const std::vector<float> step = random_weights(random_.below(1000));
     for (const auto& peer : peers_) peer->common_step = step;
-    run_rounds(60);
+    // Signs need hundreds of rounds for a single weight that has been left behind.
+    run_rounds(case_.algorithm->name == "one-bit-gossip" ? 600 : 60);
     std::vector<double> sum(kDimension);
     for (const auto& peer : peers_)
       for (std::size_t i = 0; i < kDimension; ++i) sum[i] += peer->published[i];

@@ -35,16 +35,21 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   const Time start = clock_.now();
   // Its slices occupy receive buffers until the caller adds the rest, which it cannot do while it waits.
   abort_incomplete_average();
-  bool has_polled = false;
+  bool has_answered = options_.observer == nullptr;
   for (Time next_report = start + stall;;) {
     if ((done_unlocked && done_unlocked()) || (deadline && clock_.now() >= *deadline)) break;
     LockedEngine engine = data_.lock();
     calls_.set_can_reply(!engine->needs_snapshot());
     if (done && done(*engine)) break;
     waiting_since_ = start;
+    // Requests that an earlier poll has fetched would not end the wait, and their senders may be its cause.
+    if (!std::exchange(has_answered, true)) {
+      engine.unlock();
+      GOSSAMER_TRY(options_.observer->waiting());
+      continue;
+    }
     Result<> status;
-    // Events that an earlier poll or the background thread has taken would not end the wait.
-    if (std::exchange(has_polled, true) && !peers_.is_ahead())
+    if (!peers_.is_ahead())  // events that the background thread has taken would not end the wait
       status = source != Source::control && !engine->held() ? engine.wait() : engine.pause(deadline);
     engine.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));

@@ -197,7 +197,10 @@ double BatchStatistics::spike_limit(const std::string& name, double max_norm, st
   // Gradients below this need no clipping even if all peers share them.
   const double harmless = max_norm * max_norm;
   const auto found = quantities_.find(name);
-  if (found == quantities_.end() || found->second.recent.size() < kMinSpikeSteps) return harmless;
+  // Without an exact start, the first norms have nothing to be compared with.
+  if (found == quantities_.end() || (found->second.averaged == 0 && found->second.count < kMinSpikeSteps))
+    return std::numeric_limits<double>::infinity();
+  if (found->second.recent.size() < kMinSpikeSteps) return harmless;
   const std::vector<Size>& recent = found->second.recent;
   const bool recurs =
       static_cast<std::size_t>(std::ranges::count(recent, subset, &Size::subset)) >= kStepsPerSubset;

@@ -30,7 +30,7 @@ class RecordingWorker:
         self.worker, self.calls = worker, []
 
     def __getattr__(self, name):
-        if name in ("gradient", "step", "average_statistic", "observe_gradient", "observe_statistic"):
+        if name in ("gradient", "step", "average_statistic", "observe_update", "observe_statistic"):
             self.calls.append(name)
         return getattr(self.worker, name)
 

@@ -785,7 +785,8 @@ def test_optimizers_inside_backward():
         return flat(model)
 
     def run():
-        assert_identical(fit(True, "auto", exact_steps=0), fit(False, "auto", exact_steps=0))
+        # Such updates cannot be damped, so the default only mixes.
+        assert_identical(fit(True, "auto", exact_steps=0), fit(False, "one-bit-gossip", overlap="delayed"))
         fit(True, "auto")
 
     with raises("optimizer.step() runs during backward()", "exact_steps=0"):

@@ -89,7 +89,7 @@ def least_squares(layout, dtype):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_damping_stabilizes_nodes_without_waiting(layout, dtype, capfd):
     assert launch(least_squares, 4, layout, dtype)[0] < 0.05  # from 1.5
-    assert "keep growing" not in capfd.readouterr().err
+    assert "keep growing" not in "".join(capfd.readouterr())
 
 
 @pytest.mark.parametrize("algorithm", ["one-bit-gossip", "d-psgd", "choco-sgd", "ad-psgd"])

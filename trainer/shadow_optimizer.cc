@@ -21,7 +21,9 @@ constexpr double kCancellationLimit = 1.25;
 // The multiplier makes up for a stale second moment, but would be a few steps late if large gradients
 // returned. Beyond this factor, the moment therefore forgets at the script's rate.
 constexpr double kMaxStaleness = 1.5;
-constexpr double kMaxRatio = 4;  // times sqrt(peers), which is what noise needs
+// The limit of a multiplier, relative to the sqrt(peers) that noise needs. It starts at 1 and rises with the
+// updates, because a young second moment changes faster than the sums arrive.
+constexpr double kMaxRatio = 4, kStepsPerRatio = 16;
 // Local steps leave gaps between the samples, but a second moment needs several of them.
 constexpr double kMinSkippedDecay = 0.9;
 // Shuffled data reaches 0.9 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
@@ -116,7 +118,8 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
     double& scale = result.residuals.emplace_back(0);
     if (!tensors_.contains(key)) continue;
     const Tensor& tensor = tensors_.at(key);
-    scale = tensor.ratio > 0 ? std::min(tensor.ratio, kMaxRatio * std::sqrt(n)) : 1;
+    const double limit = std::clamp(static_cast<double>(tensor.steps) / kStepsPerRatio, 1., kMaxRatio);
+    scale = tensor.ratio > 0 ? std::min(tensor.ratio, limit * std::sqrt(n)) : 1;
     if (normalization.adam) {
       // Adam corrects its bias as if it had always had the new beta2.
       const double gained = bias_correction(result.second_moment, unobserved + 1);
@@ -314,7 +317,9 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
     const double actual =
         std::max(std::sqrt(total.actual), std::sqrt(total.independent) / kCancellationLimit);
     tensor.ratio = std::sqrt(total.ideal) / actual;
-    tensor.staleness = std::sqrt(total.ideal / total.single);
+    // Until DDP's optimizer begins to forget, a longer memory cannot be the cause of a difference.
+    if (static_cast<double>(tensor.steps) * (1 - tensor.normalization.second_moment) > 1)
+      tensor.staleness = std::sqrt(total.ideal / total.single);
     const auto size = static_cast<double>(tensor.size);
     agreeing +=
         size * total.smooth_product / (std::sqrt(total.smooth_ideal * total.smooth_actual) + kNegligible);

@@ -278,7 +278,7 @@ class LrScale(Estimator):
         # part of the shadow.
         assert self._comm.node
         worker = self._comm.peer.worker
-        _, current = self._samples.steps()
+        current, _ = self._samples.steps()  # end_updates() has run
         # This step's updates reach the runtime only in the next one.
         updates = [([], values[:0], steps[:0], *settings) for _, values, steps, *settings in current]
         theirs, their_updates = self._comm.node.all_gather((worker.save_lr_scale(), updates))[source]

@@ -541,7 +541,7 @@ def test_spike_does_not_wait_for_processes_that_follow_their_nodes(capfd):
     assert "clipping without" not in capfd.readouterr().out
 
 
-def test_spikes_while_a_member_fails_and_returns(caplog):
+def test_spikes_while_a_member_fails_and_returns(capfd):
     def run():
         return clip(lambda step: gradients_of(step, 4, 100 * (step % 3 == 0) + 10), 60)[:, 0]
 
@@ -550,7 +550,7 @@ def test_spikes_while_a_member_fails_and_returns(caplog):
     norms = gossamer.simulate(run, 4, faults=faults, exact_steps=3, **settings).values
     expected = numpy.linalg.norm(gradients_of(57, 4, 110).mean(0))
     assert len(norms[1]) < 60 and [own[-3] for own in norms] == pytest.approx([expected] * 4, rel=0.01)
-    assert "clipping without" not in caplog.text
+    assert "clipping without" not in "".join(capfd.readouterr())
 
 
 def test_large_gradient_that_recurs_gets_the_weight_it_has_under_ddp():

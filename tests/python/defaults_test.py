@@ -681,7 +681,8 @@ def test_averages_optimizer_state(mode):
                 history.append([optimizer.state[model[0]][key].item() for key in ("exp_avg", "exp_avg_sq")])
         return history
 
-    assert launch(run, 2) == [[[1, 2], [2.25, 7.5]], [[2, 8], [2.25, 7.5]]]
+    # Two peers run with a beta2 of 0.75.
+    assert launch(run, 2) == [[[1, 1], [2.25, 4.375]], [[2, 4], [2.25, 4.375]]]
 
 
 def test_rejects_averaging_unknown_state():

@@ -87,21 +87,21 @@ def test_ad_psgd_converges_or_fails(problem):
     try:
         assert excess_loss(problem, algorithm="ad-psgd", preset="tuned") < 2
     except gossamer.Error as error:
-        assert problem.share > 0.2 and error.code == gossamer.ErrorCode.DIVERGED, error
+        assert problem.share > 0.2 and "diverged" in str(error), error
 
 
 @pytest.mark.parametrize(("sharp", "waits"), [(1, False), (16, True)])
-def test_waits_only_if_damping_is_not_enough(sharp, waits, caplog):
+def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
     excess_loss(Problem("momentum", 0.5, sharp, 2))
-    assert caplog.text.count(WAITS) == 2 * waits
+    assert "".join(capfd.readouterr()).count(WAITS) == 2 * waits
 
 
 @pytest.mark.full
-def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, caplog):
+def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
     problem, settings = Problem("momentum", 0.5, 16, 3), {"exact_steps": 2}
     slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
     expected = gossamer.simulate(lambda: solve(problem, settings, 20), 3, network=slow).values[0]
-    assert WAITS in caplog.text
+    assert WAITS in "".join(capfd.readouterr())
     for steps in 6, 9, 10, 11, 15, 20:
         weights = gossamer.launch(solve, 3, problem, settings, steps, tmp_path)[0]
     assert torch.equal(weights, expected)

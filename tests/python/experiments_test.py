@@ -408,6 +408,9 @@ def test_python_rule_equals_the_built_in_one(family, peers, optimizer, settings,
 
 @for_all(4, settings=st.sampled_from(RUNS), peers=st.integers(2, 4))
 def test_hand_written_update_equals_the_optimizer(settings, peers):
+    if settings.get("algorithm") == "auto":  # only an optimizer's update is damped, so compare the mixing
+        settings = settings | {"algorithm": "one-bit-gossip", "overlap": "delayed"}
+
     def run(by_hand):
         model = mlp()
         optimizer = None if by_hand else sgd(model)

@@ -92,13 +92,13 @@ def test_ad_psgd_converges_or_fails(problem):
 
 @pytest.mark.parametrize(("sharp", "waits"), [(1, False), (16, True)])
 def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
-    excess_loss(Problem("momentum", 0.5, sharp, 2))
+    excess_loss(Problem("momentum", 0.8, sharp, 2))
     assert "".join(capfd.readouterr()).count(WAITS) == 2 * waits
 
 
 @pytest.mark.full
 def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
-    problem, settings = Problem("momentum", 0.5, 16, 3), {"exact_steps": 2}
+    problem, settings = Problem("momentum", 0.8, 16, 3), {"exact_steps": 2}
     slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
     expected = gossamer.simulate(lambda: solve(problem, settings, 20), 3, network=slow).values[0]
     assert WAITS in "".join(capfd.readouterr())

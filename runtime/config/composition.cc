@@ -50,9 +50,9 @@ bool damps_updates(const ExchangeOptions& options) {
       options.overlap == Overlap::layerwise || options.outer.active())
     return false;
   // The default's hops come close to an exact average, so it needs neither damping nor a copy of the model if
-  // it waits for them.
-  const bool waits = options.overlap == Overlap::none && max_open_rounds(options) == 1 &&
-                     options.mixing.order == MixingOrder::adapt_then_combine;
+  // it waits for some or all of them.
+  const bool waits = (options.overlap == Overlap::none || options.mixing.blocking_hops > 0) &&
+                     max_open_rounds(options) == 1 && options.mixing.order == MixingOrder::adapt_then_combine;
   return !(waits && find_algorithm(options.algorithm)->tuned->adapts_to_peers);
 }
 

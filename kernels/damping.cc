@@ -123,7 +123,9 @@ void adjust_on_device(DeviceStream& stream, std::span<const DampedMatrix> matric
   const auto entry_bytes = std::as_bytes(std::span(entries)), piece_bytes = std::as_bytes(std::span(pieces));
   std::vector<std::byte> bytes(entry_bytes.size() + piece_bytes.size());
   std::ranges::copy(piece_bytes, std::ranges::copy(entry_bytes, bytes.begin()).out);
-  if (memory.size() < bytes.size()) memory = Buffer<std::byte>(&stream, bytes.size());
+  // Replacing the buffer waits for the device. The table grows when the vectors get their multipliers.
+  constexpr std::size_t kHeadroom = 8;
+  if (memory.size() < bytes.size()) memory = Buffer<std::byte>(&stream, kHeadroom * bytes.size());
   std::byte* const uploaded = memory.span().data();
   stream.upload(bytes.data(), uploaded, bytes.size());
 

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+from torch.optim import Optimizer
+
 from .._comm.parameters import FlatParameters
 from .._core import damped_columns
 from .estimator import Update
@@ -20,6 +22,10 @@ class TensorUpdates:
         for view in flat.views:
             in_memory = sorted(range(view.ndim), key=view.stride, reverse=True)
             self._columns.append(damped_columns([view.shape[dimension] for dimension in in_memory]))
+
+    def may_change(self, optimizers: list[Optimizer]) -> bool:
+        """Returns whether the model has a matrix to damp, or an optimizer may have multipliers."""
+        return any(self._columns) or any(traits and traits.adaptive for traits in map(traits_of, optimizers))
 
     def of(self, update: Update) -> list[TensorUpdate]:
         """Call once the optimizer has the script's settings again."""

@@ -283,6 +283,8 @@ class TrainingStep:
         if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
             return False
         momenta = self._optimizers.momenta()
+        if not (any(momenta.values()) or self._tensor_updates.may_change(self._optimizers.updaters)):
+            return False
         if not (momenta and self.sync.node.all_update(self._share_corrections)):
             return False
         with self._replica.copies.following():

@@ -24,12 +24,26 @@ float noise_correlation(const TensorUpdate& update) {
   return (first * m * m + tail * m) / (first * (1 + m) + tail);
 }
 
+// Returns the rows and columns of a tensor with at least two dimensions.
+std::pair<std::size_t, std::size_t> matrix_sides(std::span<const std::size_t> shape) {
+  while (shape.size() > 2 && shape.front() == 1) shape = shape.subspan(1);  // as in a table of positions
+  return {shape.front(), std::accumulate(shape.begin() + 1, shape.end(), std::size_t{1}, std::multiplies())};
+}
+
 }  // namespace
 
-std::size_t damped_columns(std::span<const std::size_t> shape) {
-  while (shape.size() > 2 && shape.front() == 1) shape = shape.subspan(1);  // as in a table of positions
-  if (shape.size() < 2) return 0;
-  return std::accumulate(shape.begin() + 1, shape.end(), std::size_t{1}, std::multiplies());
+std::vector<std::size_t> damped_columns(const std::vector<std::vector<std::size_t>>& shapes) {
+  std::vector<std::size_t> result(shapes.size());
+  std::size_t longest_side = 0;
+  for (std::size_t i = 0; i < shapes.size(); ++i) {
+    if (shapes[i].size() < 2) continue;
+    const auto [rows, columns] = matrix_sides(shapes[i]);
+    result[i] = columns;
+    longest_side = std::max({longest_side, rows, columns});
+  }
+  for (std::size_t i = 0; i < shapes.size(); ++i)
+    if (shapes[i].size() == 1 && shapes[i].front() <= longest_side) result[i] = 1;
+  return result;
 }
 
 std::vector<TensorUpdate> slice_updates(std::span<const TensorUpdate> updates, std::size_t first,

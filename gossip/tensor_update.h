@@ -16,8 +16,10 @@ struct TensorUpdate {
   float decay = 0;                    // the share of each weight that decoupled weight decay has removed
 };
 
-// Returns TensorUpdate::columns for a row-major shape. Scalars and vectors are not damped.
-std::size_t damped_columns(std::span<const std::size_t> shape);
+// Returns TensorUpdate::columns for each row-major shape of a model. A vector, such as a bias, is a matrix of
+// one column. The damping keeps some numbers per row, so it leaves out vectors that are longer than every
+// side of every matrix, as a flattened model is. Scalars are not damped either.
+std::vector<std::size_t> damped_columns(const std::vector<std::vector<std::size_t>>& shapes);
 
 // Returns the parts of `updates` within the `size` elements from `first` on, relative to `first`. A part of a
 // row becomes a matrix of its own.

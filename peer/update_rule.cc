@@ -12,11 +12,14 @@ UpdateRule::UpdateRule(Worker& worker, LrScaleEstimator& estimator, Layout layou
       fixed_scale_(fixed_scale),
       is_leader_(group.is_leader()),
       log_(log) {
+  std::vector<std::vector<std::size_t>> shapes;
   for (const Tensor& tensor : layout_.tensors()) {
+    shapes.push_back(tensor.shape);
     keys_.push_back(static_cast<std::uint32_t>(keys_.size()));
     positions_.push_back(
         choose_sample(tensor.count, layout_.tensors().size(), layout_.size(), group.rank, group.size));
   }
+  columns_ = damped_columns(shapes);
 }
 
 const Multipliers& UpdateRule::multipliers(const Normalization& normalization) {
@@ -73,7 +76,7 @@ Result<> UpdateRule::end() {
     TensorUpdate& update = updates.emplace_back(*update_);
     update.offset = tensor.offset;
     update.count = tensor.count;
-    if (damps) update.columns = damped_columns(tensor.shape);
+    if (damps) update.columns = columns_[key];
     if (multipliers_ && !multipliers_->residuals.empty())
       update.scale = static_cast<float>(multipliers_->residuals[key]);
   }

@@ -47,6 +47,7 @@ class UpdateRule {
   const bool is_leader_;
   Log& log_;
   std::vector<std::uint32_t> keys_;
+  std::vector<std::size_t> columns_;  // see damped_columns()
   std::vector<SamplePositions> positions_;
   Buffer<float> sample_;
 

@@ -143,7 +143,7 @@ void bind_functions(nb::module_& module) {
     const SamplePositions positions = choose_sample(size, tensors, model_size, process, processes);
     return std::tuple(positions.first, positions.stride, positions.count);
   });
-  module.def("damped_columns", [](const std::vector<std::size_t>& shape) { return damped_columns(shape); });
+  module.def("damped_columns", &damped_columns);
   module.def("check_device", [](int device) { call_runtime([&] { return make_cuda_stream(device); }); });
   module.def("launch_info", [] {
     static LaunchInfo info;  // keeps the rendezvous port reserved

@@ -9,6 +9,12 @@
 namespace gossamer::damping_test {
 namespace {
 
+TEST(DampedColumns, TreatsBiasesAsColumnsAndLeavesOutFlattenedModels) {
+  using Sizes = std::vector<std::size_t>;
+  EXPECT_EQ(damped_columns({{40}, {40, 2, 3}, {1, 9, 6}, {6}, {41}, {}}), (Sizes{1, 6, 6, 1, 0, 0}));
+  EXPECT_EQ(damped_columns({Sizes{8}}), Sizes{0});
+}
+
 TEST(SliceUpdates, CoversEachElementOnceAndKeepsRowsApart) {
   const TensorUpdate updates[] = {{0, 20, 5}, {20, 3, 0}, {23, 9, 9}};
   for (std::size_t first = 0; first < 32; ++first)

@@ -96,6 +96,26 @@ def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
     assert "".join(capfd.readouterr()).count(WAITS) == 2 * waits
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "ad-psgd"])
+def test_sharp_bias_converges_without_waiting(algorithm, capfd):
+    """The bias has twice the curvature that delayed gossip can bear, and the weights have almost none."""
+
+    def run():
+        model = torch.nn.Linear(4, 32)
+        optimizer = torch.optim.SGD(model.parameters(), lr=2, momentum=0.9)
+        with gossamer.join(model, optimizer, algorithm, preset="tuned", out=None) as gossip:
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in gossip.steps(150):
+                optimizer.zero_grad()
+                errors = model(0.01 * torch.randn(16, 4, generator=generator)) - 1
+                (errors.square().mean(0).sum() / 2).backward()
+                optimizer.step()
+        return (model.bias - 1).abs().max().item()
+
+    assert gossamer.simulate(run, 4).values[0] < 0.05
+    assert "keep growing" not in "".join(capfd.readouterr())
+
+
 @pytest.mark.full
 def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
     problem, settings = Problem("momentum", 0.8, 16, 3), {"exact_steps": 2}

@@ -18,10 +18,11 @@ class TensorUpdates:
 
     def __init__(self, flat: FlatParameters) -> None:
         self._flat = flat
-        self._columns = []
+        shapes = []
         for view in flat.views:
             in_memory = sorted(range(view.ndim), key=view.stride, reverse=True)
-            self._columns.append(damped_columns([view.shape[dimension] for dimension in in_memory]))
+            shapes.append([view.shape[dimension] for dimension in in_memory])
+        self._columns = damped_columns(shapes)
 
     def may_change(self, optimizers: list[Optimizer]) -> bool:
         """Returns whether the model has a matrix to damp, or an optimizer may have multipliers."""

@@ -196,7 +196,8 @@ class Session:
             self._loop.count_step()
             worker.set_model([model])
             if self._momentum is not None:
-                update = 0, model.size, damped_columns(model.shape), self._momentum, False, 1.0, 0.0
+                (columns,) = damped_columns([model.shape])
+                update = 0, model.size, columns, self._momentum, False, 1.0, 0.0
                 worker.end_update([update], 0, model.size)
                 self._momentum = None
             worker.step(lr, math.nan if loss is None else float(loss))

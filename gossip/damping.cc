@@ -69,7 +69,7 @@ std::vector<TensorUpdate> slice_updates(std::span<const TensorUpdate> updates, s
 
 void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> updates, VectorView before,
                             VectorView model, std::uint64_t rounding) {
-  std::vector<DampedMatrix> matrices, started;
+  std::vector<DampedMatrix> matrices;
   for (const TensorUpdate& update : updates) {
     if (update.count == 0 || !adjusted_.insert(update.offset).second) continue;
     DampedMatrix matrix{.offset = update.offset,
@@ -82,16 +82,14 @@ void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> update
       matrix.columns = update.columns;
       matrix.threshold = noise_correlation(update) - kCorrelationMargin;
       Buffer<float>& state = states_[update.offset];
-      const bool is_new = state.size() != matrix.state_size();
-      if (is_new) state = initial_damping_state(stream, matrix);
+      // The first projections are onto a random direction, so the next ones look like an overshoot. The
+      // damping therefore starts before the peers have moved apart, which is worth more than it costs.
+      if (state.size() != matrix.state_size()) state = initial_damping_state(stream, matrix);
       matrix.state = state.span().data();
-      if (is_new) started.push_back(matrix);
     }
     if (matrix.state != nullptr || matrix.scale != 1) matrices.push_back(matrix);
   }
   adjust_matrices(stream, matrices, before, model, rounding, workspace_);
-  // The first projections are onto a random direction, so the next ones would look like an overshoot.
-  for (const DampedMatrix& matrix : started) clear(stream, std::span(matrix.previous(), matrix.rows));
 }
 
 void UpdateAdjuster::save(Stream& stream, Writer& to) const {

@@ -6,6 +6,7 @@ fuzz_deps = {
   'membership': [gossip_dep],
   'notification': [transports_dep],
   'ring': [transports_dep],
+  'statistics': [trainer_dep],
   'tcp': [transports_dep],
   'config': [config_dep],
   'topology': [topologies_dep],

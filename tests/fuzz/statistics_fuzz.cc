@@ -1,0 +1,63 @@
+// Fuzzes the messages with which peers add up gradient samples, norms and sketches.
+//
+// Input: pairs of a position and a byte, which overwrite a valid message of each kind. The whole input is
+// also used as a message.
+#include <cmath>
+#include <cstdint>
+#include <cstdlib>
+#include <string>
+#include <vector>
+
+#include "trainer/batch_statistics.h"
+#include "trainer/shadow_optimizer.h"
+
+using namespace gossamer;
+
+namespace {
+
+constexpr float kGradient[] = {1, -2, 3, 0};
+constexpr std::size_t kPeers = 3;
+
+std::string corrupt(std::string message, std::string_view input) {
+  for (; input.size() >= 2; input.remove_prefix(2))
+    message[static_cast<std::uint8_t>(input[0]) % message.size()] = input[1];
+  return message;
+}
+
+void exchange(Summand& summand, Summand::Add add, std::uint64_t step, std::string_view input) {
+  summand.publish(step, true);
+  summand.complete(add(corrupt(summand.pending().at(step), input), input), kPeers, kPeers);
+}
+
+void fuzz_shadow(std::string_view input) {
+  const Normalization adam{.second_moment = 0.9, .epsilon = 1e-8, .adam = true};
+  const std::uint32_t keys[] = {0};
+  ShadowOptimizer shadow;
+  for (std::uint64_t step = 1; step <= 3; ++step) {
+    const Multipliers used = shadow.multipliers(keys, adam, kPeers, 0);
+    if (!(used.lr_scale > 0 && std::isfinite(used.lr_scale))) std::abort();
+    shadow.observe({.size = 4, .gradient = kGradient}, adam, used, false);
+    exchange(shadow, ShadowOptimizer::add, step, input);
+    shadow.update(std::vector{shadow.statistics()});
+  }
+}
+
+void fuzz_norms(std::string_view input) {
+  BatchStatistics statistics;
+  for (std::uint64_t step = 1; step <= 3; ++step) {
+    statistics.observe("norm", 14, kGradient);
+    exchange(statistics, BatchStatistics::add, step, input);
+    (void)statistics.squared_norm("norm", kPeers).at(14);
+  }
+  const std::string own = BatchStatistics::summarize(14, kGradient);
+  (void)BatchStatistics::combine(own, std::vector{corrupt(own, input), std::string(input)}, kPeers, kPeers);
+}
+
+}  // namespace
+
+extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
+  const std::string_view input(reinterpret_cast<const char*>(data), size);
+  fuzz_shadow(input);
+  fuzz_norms(input);
+  return 0;
+}

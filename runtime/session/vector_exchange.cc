@@ -44,6 +44,7 @@ VectorExchange::VectorExchange(const ExchangeOptions& options, DataPlane& data, 
       delayed_(options.overlap == Overlap::delayed),
       looks_ahead_(options.mixing.lookahead),
       damps_(damps_updates(options)),
+      watches_(damps_ || (options.tuned && late_ && !options.outer.active())),
       adjuster_(damps_) {}
 
 // The engine's thread may still be reducing the delayed gradient.
@@ -179,7 +180,7 @@ Result<> VectorExchange::mix_model(double lr) {
         fmt::format("the distances between the peers' models have doubled {} "
                     "times; lower the learning rate, or use `algorithm: auto` with synchronous rounds",
                     distances_.doublings()));
-  if (damps_) unwatched_lr_ = lr;
+  if (watches_) unwatched_lr_ = lr;
   if (!free_running_ && (!late_ || unstable_)) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
   return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();

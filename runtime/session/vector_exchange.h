@@ -80,7 +80,7 @@ class VectorExchange {
   DataPlane& data_;
   WaitLoop& wait_;
   Log* const log_;
-  const bool free_running_, late_, delayed_, looks_ahead_, damps_;
+  const bool free_running_, late_, delayed_, looks_ahead_, damps_, watches_;
   int reductions_ = 0;              // that no step has taken
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed

@@ -96,6 +96,16 @@ def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
     assert "".join(capfd.readouterr()).count(WAITS) == 2 * waits
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "settings",
+    [{"mixing": {"blocking_hops": 1}}, {"synchronization": {"local_steps": 3}}, {"overlap": "none"}],
+    ids=["blocking hop", "local steps", "no overlap"],
+)
+def test_default_converges_where_it_does_not_damp(settings):
+    assert excess_loss(Problem("momentum", 0.8, 2, 8), **settings) < 2
+
+
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "ad-psgd"])
 def test_sharp_bias_converges_without_waiting(algorithm, capfd):
     """The bias has twice the curvature that delayed gossip can bear, and the weights have almost none."""

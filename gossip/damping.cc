@@ -12,7 +12,7 @@ namespace gossamer {
 namespace {
 
 // Keeps the damping off where the updates are only noise, or the curvature is harmless.
-constexpr float kCorrelationMargin = 0.015f;
+constexpr float kCorrelationMargin = 0.06f;
 
 // The correlation of successive updates if the gradients are independent noise. Curvature lowers it, and a
 // steady descent raises it.

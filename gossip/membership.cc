@@ -38,8 +38,6 @@ void put(Writer& writer, const View& view) {
   writer.array(std::span<const Incarnation>(view.incarnations));
   writer.put<std::uint64_t>(view.broken.size());
   for (const auto& [from, to] : view.broken) writer.put(from), writer.put(to);
-  writer.put<std::uint64_t>(view.absences.size());
-  for (const auto& [step, ranks] : view.absences) writer.put(step), writer.put(ranks);
 }
 
 template <class Ballot>
@@ -61,8 +59,6 @@ View get_view(Reader& reader, std::size_t peers) {
   reader.array(std::span<Incarnation>(view.incarnations));
   for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left)
     view.broken.push_back({reader.get<PeerId>(), reader.get<PeerId>()});
-  for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left)
-    view.absences.push_back({reader.get<std::uint64_t>(), reader.get<std::uint64_t>()});
   return view;
 }
 
@@ -299,10 +295,7 @@ void Membership::count_promises() {
             proposal_->incarnations,
             view_.aggregator,
             step_,
-            desired_links(proposal_->restores_links && fresh_.empty()),
-            view_.absences};
-  if (setup_.records_absences && next.members() != view_.members())
-    next.absences.push_back({next.first_step, next.incarnations.size() - next.members()});
+            desired_links(proposal_->restores_links && fresh_.empty())};
   const auto continues = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };

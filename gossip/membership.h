@@ -60,7 +60,6 @@ struct MembershipSetup {
   bool rounds_shared = true;            // false for async algorithms, where views apply immediately
   bool member = true;                   // false: a joining peer, which has to call request_join()
   std::vector<PeerId> absent = {};      // ranks without which the run started
-  bool records_absences = false;        // see View::absences
 };
 
 // Whether `present` holds for more than half of the sorted `members`, or for half including the first.

@@ -12,16 +12,6 @@ std::vector<PeerId> View::unreachable(PeerId self) const {
   return peers;
 }
 
-std::uint64_t View::missed_steps(std::uint64_t begin, std::uint64_t end, std::uint64_t delay) const {
-  std::uint64_t missed = 0;
-  for (auto absence = absences.rbegin(); absence != absences.rend(); ++absence) {
-    const std::uint64_t from = std::min(std::max(absence->step, begin) + delay, end);
-    missed += absence->ranks * (end - from);
-    end = from;
-  }
-  return missed;
-}
-
 std::vector<PeerId> disconnected(const View& before, const View& after, PeerId self) {
   std::vector<PeerId> peers = changed(before, after);
   for (const PeerId peer : after.unreachable(self))

@@ -16,14 +16,6 @@
 
 namespace gossamer {
 
-// From `step` on, this many ranks were not members.
-struct AbsentRanks {
-  std::uint64_t step = 0;
-  std::uint64_t ranks = 0;
-
-  friend bool operator==(const AbsentRanks&, const AbsentRanks&) = default;
-};
-
 struct View {
   std::uint32_t number = 0;
   Round first_round = 0;                  // 0 for asynchronous algorithms, where views apply immediately
@@ -34,9 +26,6 @@ struct View {
   std::uint64_t first_step = 0;
   // Sorted pairs of a member and another one that it cannot reach. Such a link is unused in both directions.
   std::vector<std::pair<PeerId, PeerId>> broken = {};
-  // Every change of the number of members so far, with the first_step of its view. Empty unless
-  // MembershipSetup::records_absences.
-  std::vector<AbsentRanks> absences = {};
 
   static View first(std::size_t peers) { return {0, 0, std::vector<Incarnation>(peers, 1)}; }
 
@@ -54,10 +43,6 @@ struct View {
   }
   // The other ends of the broken links of `self`. A rank may appear twice.
   std::vector<PeerId> unreachable(PeerId self) const;
-
-  // The steps that absent ranks have missed from step `begin` to `end`, if each change takes effect `delay`
-  // steps late.
-  std::uint64_t missed_steps(std::uint64_t begin, std::uint64_t end, std::uint64_t delay) const;
 
   friend bool operator==(const View&, const View&) = default;
 };

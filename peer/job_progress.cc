@@ -41,16 +41,6 @@ std::uint64_t JobProgress::steps_taken() const {
 
 bool JobProgress::is_shared() const { return peer_.config.synchronization.mode == Synchronization::async; }
 
-bool JobProgress::makes_up_steps() const { return peer_.config.membership.make_up_steps; }
-
-std::int64_t JobProgress::count_repeats() const {
-  return static_cast<std::int64_t>(peer_.session->stats().missed_steps / peer_.session->group().size());
-}
-
-void JobProgress::apply_repeats() {
-  if (makes_up_steps()) offset_ = base_offset_ - repeats_;
-}
-
 // The peers take the steps of the exact start together, and local rank 0 speaks for its node.
 bool JobProgress::communicates() const {
   return is_shared() && peer_.options.local_group.is_leader() && !peer_.finished() &&
@@ -108,16 +98,10 @@ void JobProgress::create(std::size_t peers) { counts_.reset(std::vector<std::uin
 
 void JobProgress::session_started() {
   if (is_shared()) peer_.session->group().set_step_offset(offset_);
-  if (!makes_up_steps()) return;
-  const bool joins = peer_.session->joining();
-  repeats_ = joins ? count_repeats() : 0;
-  if (!joins) base_offset_ = offset_;
-  apply_repeats();
 }
 
 void JobProgress::set_step(std::uint64_t step) {
   offset_ = static_cast<std::int64_t>(step - peer_.steps);
-  base_offset_ = offset_ + repeats_;
   if (!is_shared()) return;  // synchronous peers have their own count in common
   follows_ |= offset_ != 0 && !meeting_;
   peer_.session->group().set_step_offset(offset_);
@@ -138,7 +122,6 @@ Result<> JobProgress::resume() {
 
 // The size is a multiple of 8, which keeps the state that follows aligned.
 void JobProgress::save(Writer& to) const {
-  if (makes_up_steps()) to.put(base_offset_);
   if (!is_shared()) return;
   to.put(offset_);
   to.put<std::uint64_t>(follows_);
@@ -148,7 +131,6 @@ void JobProgress::save(Writer& to) const {
 }
 
 Result<> JobProgress::load(Reader& from) {
-  if (makes_up_steps()) base_offset_ = from.get<std::int64_t>();
   if (!is_shared()) return {};
   offset_ = from.get<std::int64_t>();
   follows_ = from.get<std::uint64_t>() != 0;
@@ -167,9 +149,7 @@ void JobProgress::begin_iteration() {
   if (total_ && communicates()) iteration_ = Iteration{step(), peer_.session->group().collectives_begun()};
 }
 
-// A repeat takes effect before the step boundary, so that the state which that sends to joining peers has it.
 void JobProgress::end_iteration() {
-  apply_repeats();
   check_for_collective();
   iteration_.reset();
 }
@@ -181,10 +161,6 @@ void JobProgress::check_for_collective() {
 }
 
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
-  if (makes_up_steps()) {
-    repeats_ = count_repeats();
-    has_stepped_ = true;
-  }
   if (!is_shared()) return {};
   Group& group = peer_.session->group();
   if (peer_.steps <= peer_.config.synchronization.exact_steps) {
@@ -232,7 +208,7 @@ Result<> JobProgress::wait_for_news() {
 }
 
 Result<> JobProgress::update() {
-  if (!std::exchange(has_stepped_, false) || !(total_ || makes_up_steps())) return {};
+  if (!std::exchange(has_stepped_, false) || !total_) return {};
   std::uint64_t next = step();
   if (communicates()) {
     GOSSAMER_TRY(exchange_messages());

@@ -12,9 +12,6 @@
 // Peers whose loops have different totals, as with uneven data, also count their own steps. The mean would
 // reach the larger total only after that peer had taken the steps that all others lack.
 //
-// With membership.make_up_steps, the members of a synchronous run repeat a step number whenever the absent
-// ranks have missed one step per rank. All members see the same numbers.
-//
 // Worker::progress() returns it. Not thread-safe.
 #pragma once
 
@@ -89,9 +86,6 @@ class JobProgress {
   Result<> finish();
 
   bool is_shared() const;
-  bool makes_up_steps() const;
-  std::int64_t count_repeats() const;
-  void apply_repeats();
   bool communicates() const;
   bool has_own_collectives() const;
   void check_for_collective();
@@ -108,8 +102,6 @@ class JobProgress {
   std::int64_t offset_ = 0;   // step() minus this peer's own count
   bool follows_ = false;      // step() has left the own count for the mean
   bool has_stepped_ = false;  // since the last update()
-  // The step numbers that a synchronous run has repeated since it was formed, and offset_ without them.
-  std::int64_t repeats_ = 0, base_offset_ = 0;
   std::optional<Iteration> iteration_;
   // The iteration of the first collective call: on this peer, and the earliest on any peer.
   std::optional<std::uint64_t> own_meeting_, meeting_;

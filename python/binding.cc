@@ -428,7 +428,6 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("elastic",
                    [](Self self) { return self.config().membership.mode == MembershipMode::elastic; })
       .def_prop_ro("asynchronous", [](Self self) { return self.algorithm().asynchronous; })
-      .def_prop_ro("makes_up_steps", [](Self self) { return self.config().membership.make_up_steps; })
       .def_prop_ro("requires_plain_sgd", [](Self self) { return self.algorithm().own_momentum; })
       .def_prop_ro("exchanges_gradients", [](Self self) { return self.session().exchanges_gradients(); })
       .def_prop_ro("averages_gradients", [](Self self) { return averages_gradients(self.config()); })

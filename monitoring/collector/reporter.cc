@@ -220,7 +220,6 @@ bool Reporter::due(std::uint64_t step) const {
     interval =
         std::min(interval, std::max(kFirstInterval, std::bit_floor(step) / kFirstIntervalsPerDoubling));
   if (run_.synchronization.mode == Synchronization::async) return step / interval > interval_step_ / interval;
-  if (run_.membership.make_up_steps && step <= interval_step_) return false;  // the step is repeated
   return step % interval == 0;
 }
 

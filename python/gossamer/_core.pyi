@@ -289,7 +289,6 @@ class Worker:
     output_dir: str
     elastic: bool
     asynchronous: bool
-    makes_up_steps: bool
     requires_plain_sgd: bool
     exchanges_gradients: bool
     averages_gradients: bool

@@ -251,7 +251,7 @@ bool CheckpointCoordinator::take_interval() {
   return true;
 }
 
-// The step of an asynchronous job may skip a multiple of the interval, and that of any job may repeat it.
+// The step of an asynchronous job may skip a multiple of the interval, or repeat it.
 bool CheckpointCoordinator::ends_step_interval(std::uint64_t step) {
   const std::uint64_t every = schedule_.every_steps;
   const std::uint64_t before = std::exchange(highest_step_, std::max(highest_step_, step));

@@ -581,11 +581,6 @@ void add_process(RunConfig& run, Options& options) {
               "resume even if enough former members are missing that they could still be training "
               "([details](fault-tolerance.md#restarts-with-missing-members))",
               {elastic});
-  options.add(
-      "membership.make_up_steps", flag(membership.make_up_steps),
-      "the members [make up](stragglers.md#absent-peers) the steps that absent peers miss, as those of "
-      "an asynchronous run always do",
-      {elastic, when("synchronization.mode", "sync, stale")});
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", {real, elastic});
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),

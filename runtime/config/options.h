@@ -104,7 +104,6 @@ struct MembershipOptions {
   std::size_t initial_peers = 0;                  // peers expected at the start; 0 means topology.peers
   Duration last_call = std::chrono::seconds(30);  // wait for more peers once `min_peers` have joined
   bool force_restart = false;  // resume even if the missing former members could still be training
-  bool make_up_steps = false;  // synchronous members take over the steps of absent ranks
   std::uint32_t restarts = 0;  // maximum restarts per peer by `gossamer run`
   Duration restart_after = std::chrono::seconds(1);
 };

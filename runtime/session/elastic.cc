@@ -210,12 +210,6 @@ View Elastic::participants() const {
   return result;
 }
 
-// A member can take its local steps, or end a step of the exact start, before it learns of a view. The delay
-// ensures that the result for a step is the same on all members.
-std::uint64_t Elastic::missed_steps() const {
-  return view().missed_steps(base_step_, position_.step, std::uint64_t{synchronization_.local_steps} + 1);
-}
-
 // A step that is waiting to start its round is not complete.
 std::uint64_t Elastic::completed_steps() const {
   if (engine_.traits().asynchronous) return position_.job_step();

@@ -97,8 +97,6 @@ class Elastic {
   // Whether a view is being decided. A collective must not start then, because the view may admit a peer at
   // an earlier step.
   bool changing() const { return membership_.changing(); }
-  // See SessionStats::missed_steps.
-  std::uint64_t missed_steps() const;
   // See PeerTracker::participants().
   View participants() const;
   // Set when this peer cannot continue.

@@ -59,8 +59,7 @@ void PeerTracker::start_elastic(ModelState& state) {
                         .alive = std::vector<Incarnation>(size()),
                         .ended = std::vector<Incarnation>(size()),
                         .rounds_shared = !data_.traits().asynchronous,
-                        .member = !roster_.started,
-                        .records_absences = options_.exchange.membership.make_up_steps};
+                        .member = !roster_.started};
   for (const Roster::Entry& peer : roster_.peers)
     (peer.alive ? setup.alive : setup.ended)[peer.rank] = peer.incarnation;
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)

@@ -524,10 +524,6 @@ SessionStats ExchangeSession::stats() const {
   stats.bytes_sent += samples.sent;
   stats.bytes_received += samples.received;
   stats.rounds += exact_->all_reduce_rounds();
-  if (options_.exchange.membership.make_up_steps && peers_->elastic()) {
-    const auto guard = data_->lock();
-    stats.missed_steps = peers_->elastic()->missed_steps();
-  }
   stats.waiting = wait_->current_wait();
   stats.waited = wait_->completed_waits() + stats.waiting;
   return stats;

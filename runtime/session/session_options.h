@@ -145,10 +145,7 @@ struct SessionStats {
   Round next_round = 0;         // counted from the start of the run
   Round view_start = 0;         // first round of the latest view
   std::uint64_t view_step = 0;  // steps that were complete when the latest view was decided
-  // With membership.make_up_steps: the steps that absent ranks have missed since the run was formed. A change
-  // of the members counts a few steps late, so that all of them have the same number after the same step.
-  std::uint64_t missed_steps = 0;
-  Round cut_short = 0;  // rounds that lost a required peer
+  Round cut_short = 0;          // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
   std::uint64_t bytes_sent = 0, bytes_received = 0;

@@ -775,85 +775,7 @@ def test_steps_that_are_missed_in_the_exact_start_are_made_up(crash):
     assert len(work) / 4 == pytest.approx(100, abs=2)
 
 
-MAKE_UP = {"membership": {"mode": "elastic", "make_up_steps": True}, "timeouts": {"heartbeat": "3 s"}}
-
-
-@pytest.mark.parametrize("seeds", [range(5), *long(range(5, 100))], ids=str)
-def test_synchronous_members_make_up_the_steps_of_absent_ones(seeds, tmp_path):
-    def run():
-        session = gossamer.Session(model := numpy.zeros(4, numpy.float32))
-        session.resume(tmp_path / str(seed))
-        numbers.append(own := [])
-        for step in session.steps(total):
-            session.exchange(model, 0.1)
-            own.append(step)
-            if step % 25 == 24:
-                session.barrier()
-        session.finish(model)
-        return own
-
-    for seed in seeds:
-        generator = random.Random(seed)
-        draw, peers = generator.choice, generator.choice([3, 4, 6])
-        gossip = {"algorithm": "d-psgd", "exact_steps": draw([0, 30])}
-        local_steps = {**gossip, "synchronization": {"local_steps": 3}}
-        method = [{}, {"algorithm": "sgp"}, {"algorithm": "choco-sgd"}, gossip, local_steps][seed % 5]
-        crashes = [
-            {"peer": peer, "at": at, **draw([{}, {"restart_after": "1 s"}, {"restart_after": "4 s"}])}
-            for peer, at in zip(generator.sample(range(peers), 2 if peers > 3 else 1), ["1 s", "6 s"])
-        ]
-        settings = {**method, **MAKE_UP, "seed": seed, "checkpoint": {"every": "40 steps"}}
-        settings["network"] = {
-            "compute": {"lognormal": "100 ms", "sigma": 0.2},
-            "latency": draw(["1 ms", "30 ms"]),
-        }
-        for done, total in (0, 120), (120, 200):  # the second job resumes and extends the first
-            numbers = []
-            results = gossamer.simulate(run, peers, faults={"crashes": crashes}, **settings)
-            finished = [own for own in results.values if own]
-            # Absences count local_steps + 1 steps late, so the job ends before it has made up the last ones.
-            delay = 4 if method is local_steps else 2
-            expected = total - done - delay * (peers - len(finished)) / peers
-            assert sum(map(len, numbers)) / peers == pytest.approx(expected, abs=2), (seed, settings)
-            longest = max(finished, key=len)
-            assert sorted(set(longest)) == list(range(done, total)) and len(longest) > total - done
-            assert all(own == longest[-len(own) :] for own in finished), (seed, settings)
-
-
-def test_schedulers_follow_the_steps_that_are_made_up():
-    def run():
-        torch.manual_seed(0)
-        optimizer = sgd(model := torch.nn.Linear(2, 1))
-        scheduler = lr_scheduler.ExponentialLR(optimizer, 0.99)
-        with gossamer.join(model, optimizer) as gossip:
-            gossip.register_state(scheduler=scheduler)
-            for step in gossip.steps(80):
-                assert optimizer.param_groups[0]["lr"] == pytest.approx(0.1 * 0.99**step)
-                optimizer.zero_grad()
-                model(torch.full((1, 2), gossip.rank + 1.0)).sum().backward()
-                optimizer.step()
-                scheduler.step()
-                work.append(step)
-        return model.weight.tolist()
-
-    work, faults = [], {"crashes": [{"peer": 1, "at": "1 s", "restart_after": "4 s"}]}
-    settings = {"exact_steps": 1000, "network": {"compute": "100 ms"}, **MAKE_UP}  # replicas must stay equal
-    results = gossamer.simulate(run, 3, faults=faults, **settings)
-    assert len(work) == pytest.approx(3 * 80, abs=4) and work.count(20) < 3
-    assert results.values == [results.values[0]] * 3
-    assert results.curves.step.is_unique and results.curves.step.iloc[-1] == 80
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        MAKE_UP,
-        {"algorithm": "choco-sgd", **MAKE_UP},
-        {"algorithm": "ad-psgd", "membership": {"mode": "elastic"}},
-    ],
-    ids=["default", "choco-sgd", "ad-psgd"],
-)
-def test_built_in_trainer_makes_up_the_steps_of_an_absent_peer(settings, tmp_path):
+def test_built_in_trainer_makes_up_the_steps_of_an_absent_peer(tmp_path):
     trainer = {
         "task": "quadratic",
         "steps": 120,
@@ -865,7 +787,8 @@ def test_built_in_trainer_makes_up_the_steps_of_an_absent_peer(settings, tmp_pat
             "topology": {"family": "complete", "peers": 4},
             "trainer": trainer,
             "exact_steps": 5,
-            **settings,
+            "algorithm": "ad-psgd",
+            "membership": {"mode": "elastic"},
         },
         "network": {"compute": "100 ms"},
         "faults": {"crashes": [{"peer": 3, "at": "2 s"}]},
@@ -883,43 +806,6 @@ def test_built_in_trainer_makes_up_the_steps_of_an_absent_peer(settings, tmp_pat
     rows = results.metrics.dropna(subset="learning_rate")
     schedule = 0.05 * (1 + numpy.cos(numpy.pi * rows.step / 120))
     assert rows.step.nunique() > 3 and list(rows.learning_rate) == pytest.approx(list(schedule), abs=0.002)
-
-
-def test_step_that_is_made_up_is_saved_once(tmp_path):
-    class Witness:
-        saves = 0
-
-        def state_dict(self):
-            self.saves += 1
-            return {}
-
-        def load_state_dict(self, state):
-            pass
-
-    def run():
-        optimizer, witness = sgd(model := scalar_model()), Witness()
-        with gossamer.join(model, optimizer) as gossip:
-            gossip.register_state(witness=witness)
-            gossip.resume(tmp_path)
-            for step in gossip.steps(30):
-                if step == 0:
-                    witness.saves = 0
-                model(torch.rand(1, 1)).sum().backward()
-                optimizer.step()
-        return witness.saves
-
-    settings = {"network": {"compute": "100 ms"}, "checkpoint": {"every": "5 steps"}, **MAKE_UP}
-    results = gossamer.simulate(run, 3, faults={"crashes": [{"peer": 1, "at": "250 ms"}]}, **settings)
-    assert results.values[0] == 30 // 5
-
-
-def test_epochs_cannot_make_up_steps():
-    def run():
-        with gossamer.join(model := scalar_model(), sgd(model)) as gossip:
-            next(gossip.epochs(range(10), 1))
-
-    with pytest.raises(gossamer.ConfigError, match=r"make_up_steps adds.*steps\(N\)"):
-        gossamer.simulate(run, 2, **MAKE_UP)
 
 
 def test_simulated_exact_steps_last_as_long_as_the_slowest_peer():

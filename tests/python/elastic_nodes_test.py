@@ -211,21 +211,6 @@ def test_node_returns_during_the_exact_start(nodes, sharded):
     assert_never_restarted(nodes, 0)
 
 
-@pytest.mark.long
-def test_nodes_make_up_the_steps_of_an_absent_one(nodes):
-    nodes.launch(3, membership={"mode": "elastic", "make_up_steps": True})
-    nodes.kill(*nodes.ranks(2))
-    nodes.wait_for_nodes(0, 1)
-    absent_since = len(history(0))
-    wait_until(lambda: len(history(0)) > absent_since + 15)
-    nodes.restart(2)
-    nodes.finish()
-    steps, members = zip(*history(0), strict=True)
-    assert sum(map(len, members)) / (3 * SIZE) == pytest.approx(steps[-1], abs=3)
-    assert sorted(set(steps)) == list(range(1, steps[-1] + 1)) and len(steps) >= steps[-1] + 4
-    assert all(history(process) == history(0) for process in nodes.ranks(0, 1))
-
-
 def test_kill_during_a_checkpoint_and_restart_of_the_job(nodes):
     nodes.launch(3, checkpoint={"every": "3 steps"})
     nodes.fail("saving", 1, 1)

@@ -152,7 +152,6 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"e2e/resume_test.cc", {"checkpoint.every", "trainer.start_from"}},
     {"monitoring/dashboard/live_run_test.cc", {"name"}},
     {"monitoring/dashboard/watch_test.py", {"report.watch"}},
-    {"python/asynchrony_test.py", {"membership.make_up_steps"}},
     {"python/containment_test.py", {"max_weight_growth"}},
     {"python/launchers_test.py", {"timeouts.heartbeat", "timeouts.heartbeat_interval"}},
     {"python/loop_test.py", {"checkpoint.keep"}},

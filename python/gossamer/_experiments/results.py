@@ -343,8 +343,6 @@ def curves(results: Results) -> pandas.DataFrame:
             last_steps = records[key].groupby("peer").step.max()
             stayed = last_steps.index.isin(peers[key].query("finished").peer)
             final["step"] = (last_steps[stayed] if stayed.any() else last_steps).mean()
-        elif run["config"].get("membership.make_up_steps") and key in records:  # the peers have taken more
-            final["step"] = records[key].step.max()
         others = peers[key].drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
         final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict() | final
         last = pandas.DataFrame([final])

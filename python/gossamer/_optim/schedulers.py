@@ -1,8 +1,7 @@
 """Keeps learning-rate schedulers in line with a step count that jumps.
 
 A run continues while a joining peer receives its state, so the restored schedulers have missed some steps.
-The step of an asynchronous job also jumps on a slow peer, and repeats on a fast one. With
-``membership.make_up_steps``, it repeats while peers are absent.
+The step of an asynchronous job also jumps on a slow peer, and repeats on a fast one.
 """
 
 import copy

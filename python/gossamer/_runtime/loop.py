@@ -135,14 +135,6 @@ class ExplicitLoop:
         """Lets asynchronous peers share the steps up to ``total``. With None, each takes all of its own."""
         self._peer.worker.set_total(None if total is None else min(total, sys.maxsize))
 
-    def require_consecutive_steps(self, loop: str) -> None:
-        """Raises ConfigError if step numbers repeat although ``loop`` takes one batch for each."""
-        if self._peer.worker.makes_up_steps:
-            raise ConfigError(
-                f"{loop} has no batches for the steps that membership.make_up_steps adds; remove the "
-                "setting, or iterate with steps(N) over an endless stream"
-            )
-
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
         self._continue_run()

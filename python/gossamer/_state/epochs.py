@@ -171,7 +171,6 @@ class Epochs:
         """Implements ``Gossip.epochs()``."""
         check_total("epochs", total, min(self._completed, self._epoch))
         self._check_owner(loader)
-        loop.require_consecutive_steps("epochs()")
         loop.start()
         if self._first_step is None:
             self._first_step = loop.step

@@ -108,8 +108,7 @@ class TrainingState:
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
         self._elastic = comm.peer.worker.elastic
         self.epochs = Epochs(comm.rank, comm.world_size, self._elastic, self._objects.values())
-        shares_steps = comm.peer.worker.asynchronous or comm.peer.worker.makes_up_steps
-        self._schedulers = SchedulerSync(self._elastic, shares_steps)
+        self._schedulers = SchedulerSync(self._elastic, comm.peer.worker.asynchronous)
         optimizers.on_attach = self._load_pending
         optimizers.on_discover = self._optimizer_states.reject_late_optimizer
 

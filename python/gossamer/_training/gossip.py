@@ -341,7 +341,6 @@ class Gossip:
         steps each on average. The step number follows that mean, so it repeats on a fast peer and jumps on a
         slow one, but every peer gets ``total - 1`` exactly once. Registered schedulers follow it. Take the
         batches from an endless stream. After a collective call in the loop, all peers take every step.
-        With ``membership.make_up_steps``, synchronous peers all repeat some numbers while others are absent.
 
         Args:
             total: The number of steps in the whole run.

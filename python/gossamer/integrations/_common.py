@@ -172,7 +172,6 @@ class FrameworkGossip(DdpGossip):
             total: The step at which the framework ends the loop.
         """
         if self._framework_loop is None:
-            self._loop.require_consecutive_steps("the framework's loop")
             self._framework_loop = self.steps(sys.maxsize)
         self._total = total
         next(self._framework_loop)

@@ -63,6 +63,8 @@ class Elastic {
   void decline_requests();
   // On a joining peer, loads the state once the transfer is complete. Except for a slice, it then applies.
   Result<> load_state();
+  // Whether a live peer has been asked for the state, and has yet to reach a step boundary.
+  bool awaits_offer() const { return source_ && !source_->offered; }
   bool has_state() const { return has_state_; }
   std::uint64_t state_step() const { return state_.step(); }
   // Asks for admission. REQUIRES: has_state().

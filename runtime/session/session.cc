@@ -29,8 +29,9 @@ class ProgressTimeout {
  public:
   ProgressTimeout(const Clock& clock, Duration limit) : clock_(clock), limit_(limit) {}
 
+  void restart() { changed_ = clock_.now(); }
   bool expired(std::uint64_t counter) {
-    if (std::exchange(counter_, counter) != counter) changed_ = clock_.now();
+    if (std::exchange(counter_, counter) != counter) restart();
     return clock_.now() - changed_ > limit_;
   }
 
@@ -638,6 +639,8 @@ Result<> ExchangeSession::wait_for_admission() {
   const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
   ProgressTimeout timeout(*world_->clock, limit);
   const Result<> status = wait_->for_control([&](Engine& engine) {
+    // The donor may evaluate for any time. Its heartbeats and its watchdog tell whether it is stuck.
+    if (elastic.awaits_offer()) timeout.restart();
     return peers_->missed_run() || elastic.member() || (options_.slice && elastic.has_state()) ||
            timeout.expired(engine.transfers().bytes_received());
   });

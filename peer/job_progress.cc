@@ -12,8 +12,8 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kMeetingTopic = "loop-meeting";  // carries the step of a collective call
-constexpr std::string_view kLoopTopic = "loop-range";       // carries a Loop to the next member
+constexpr std::string_view kFirstCallTopic = "loop-call";  // carries the step of a collective call
+constexpr std::string_view kLoopTopic = "loop-range";      // carries a Loop to the next member
 constexpr std::string_view kLoopsDifferTopic = "loops-differ";
 // About the error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
@@ -103,7 +103,7 @@ void JobProgress::session_started() {
 void JobProgress::set_step(std::uint64_t step) {
   offset_ = static_cast<std::int64_t>(step - peer_.steps);
   if (!is_shared()) return;  // synchronous peers have their own count in common
-  follows_ |= offset_ != 0 && !meeting_;
+  follows_ |= offset_ != 0 && !first_call_;
   peer_.session->group().set_step_offset(offset_);
 }
 
@@ -126,7 +126,7 @@ void JobProgress::save(Writer& to) const {
   to.put(offset_);
   to.put<std::uint64_t>(follows_);
   to.put<std::uint64_t>(loops_differ_);
-  for (const auto& meeting : {own_meeting_, meeting_}) to.put<std::uint64_t>(meeting ? *meeting + 1 : 0);
+  for (const auto& call : {own_first_call_, first_call_}) to.put<std::uint64_t>(call ? *call + 1 : 0);
   counts_.save(to);
 }
 
@@ -135,9 +135,9 @@ Result<> JobProgress::load(Reader& from) {
   offset_ = from.get<std::int64_t>();
   follows_ = from.get<std::uint64_t>() != 0;
   loops_differ_ = from.get<std::uint64_t>() != 0;
-  for (auto* const meeting : {&own_meeting_, &meeting_}) {
-    meeting->reset();
-    if (const auto saved = from.get<std::uint64_t>(); saved > 0) *meeting = saved - 1;
+  for (auto* const call : {&own_first_call_, &first_call_}) {
+    call->reset();
+    if (const auto saved = from.get<std::uint64_t>(); saved > 0) *call = saved - 1;
   }
   counts_.load(from);
   has_stepped_ = false;
@@ -155,9 +155,9 @@ void JobProgress::end_iteration() {
 }
 
 void JobProgress::check_for_collective() {
-  if (iteration_ && !own_meeting_ && peer_.session &&
+  if (iteration_ && !own_first_call_ && peer_.session &&
       peer_.session->group().collectives_begun() > iteration_->collectives)
-    own_meeting_ = iteration_->step;
+    own_first_call_ = iteration_->step;
 }
 
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
@@ -186,22 +186,22 @@ Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
 
 Result<> JobProgress::exchange_messages() {
   Group& group = peer_.session->group();
-  for (const auto& [sender, text] : group.receive(kMeetingTopic))
-    meeting_ = std::min(meeting_.value_or(UINT64_MAX), parse_step(text));
-  if (own_meeting_ && (!meeting_ || *own_meeting_ < *meeting_)) {
-    meeting_ = own_meeting_;
-    GOSSAMER_TRY(group.send(kAllPeers, kMeetingTopic, std::to_string(*meeting_)));
+  for (const auto& [sender, text] : group.receive(kFirstCallTopic))
+    first_call_ = std::min(first_call_.value_or(UINT64_MAX), parse_step(text));
+  if (own_first_call_ && (!first_call_ || *own_first_call_ < *first_call_)) {
+    first_call_ = own_first_call_;
+    GOSSAMER_TRY(group.send(kAllPeers, kFirstCallTopic, std::to_string(*first_call_)));
   }
-  if (meeting_)
+  if (first_call_)
     warn(fmt::format("the loop makes a collective call in step {}, so all peers take every later step",
-                     *meeting_),
+                     *first_call_),
          "to let fast peers take over, make such calls between loops, as in steps(100), steps(200), ...");
   return counts_.receive(group);
 }
 
 Result<> JobProgress::wait_for_news() {
   GOSSAMER_TRY(compare_loops());
-  if (!has_stepped_ || !total_ || step() >= *total_ || meeting_ || loops_differ_ || !communicates())
+  if (!has_stepped_ || !total_ || step() >= *total_ || first_call_ || loops_differ_ || !communicates())
     return {};
   GOSSAMER_TRY(exchange_messages());
   return counts_.wait_for_news(peer_.session->group(), *total_);
@@ -212,7 +212,7 @@ Result<> JobProgress::update() {
   std::uint64_t next = step();
   if (communicates()) {
     GOSSAMER_TRY(exchange_messages());
-    next = meeting_ ? step_in_lockstep() : step_of_job();
+    next = first_call_ ? step_in_lockstep() : step_of_job();
   }
   GOSSAMER_TRY_ASSIGN(const std::string decided, peer_.options.local_group.from_leader(std::to_string(next)));
   set_step(parse_step(decided));
@@ -234,8 +234,8 @@ std::uint64_t JobProgress::step_of_job() {
 // later one.
 std::uint64_t JobProgress::step_in_lockstep() {
   const bool may_have_skipped = std::exchange(follows_, false);
-  if (!own_meeting_) return may_have_skipped ? *meeting_ : step();
-  const std::uint64_t lead = *std::exchange(own_meeting_, meeting_) - *meeting_;
+  if (!own_first_call_) return may_have_skipped ? *first_call_ : step();
+  const std::uint64_t lead = *std::exchange(own_first_call_, first_call_) - *first_call_;
   return step() - lead;
 }
 

@@ -104,7 +104,7 @@ class JobProgress {
   bool has_stepped_ = false;  // since the last update()
   std::optional<Iteration> iteration_;
   // The iteration of the first collective call: on this peer, and the earliest on any peer.
-  std::optional<std::uint64_t> own_meeting_, meeting_;
+  std::optional<std::uint64_t> own_first_call_, first_call_;
   std::optional<Loop> loop_;   // the latest one that had a total
   Loop neighbours_loop_;       // likewise, of the member before this one
   bool has_new_loop_ = false;  // since the last compare_loops()

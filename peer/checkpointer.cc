@@ -50,7 +50,7 @@ void Checkpointer::attach() {
   if (launched_with_.empty()) launched_with_ = started_with_;
   coordinator_ = std::make_unique<CheckpointCoordinator>(peer_.config, *peer_.session,
                                                          peer_.options.local_group, peer_.clock, peer_.log);
-  end_vote_.emplace(peer_.session->group());
+  coordinator_->answer_in_background(peer_.stop_requested);
   if (peer_.options.synchronous_checkpoints) coordinator_->make_synchronous();
   coordinator_->on_complete([this](const CheckpointStatus& status) {
     peer_.reporter->checkpoint_completed(status.step, status.error);
@@ -59,7 +59,6 @@ void Checkpointer::attach() {
 
 void Checkpointer::detach() {
   counted_until_.reset();
-  end_vote_.reset();
   coordinator_.reset();
 }
 
@@ -118,9 +117,7 @@ Result<> Checkpointer::check_job() {
 }
 
 Result<> Checkpointer::waiting() {
-  end_vote_->advance(peer_.steps);
-  GOSSAMER_TRY(end_vote_->poll(peer_.session->stats().waiting > peer_.config.timeouts.stall));
-  if (decided_step_ != peer_.steps) GOSSAMER_TRY(coordinator_->blocked_at(peer_.steps));
+  coordinator_->advance_to(peer_.steps);
   if (!peer_.finished()) GOSSAMER_TRY(coordinator_->check_stop_deadline());
   return coordinator_->poll();
 }
@@ -251,7 +248,7 @@ Result<> Checkpointer::load_early_end(const std::string& directory, std::uint64_
 
 Result<bool> Checkpointer::agree_to_stop() { return coordinator_->agree_to_stop(peer_.stop_requested); }
 
-void Checkpointer::begin_step() { end_vote_->advance(peer_.steps + 1); }
+void Checkpointer::begin_step() { coordinator_->advance_to(peer_.steps + 1); }
 
 // A later loop may have a larger total, so only finish() can tell that the checkpoint is beyond the run's
 // end.
@@ -283,7 +280,7 @@ Result<> Checkpointer::save_loop_end() {
   if (saves && !peer_.elastic()) {
     const LocalGroup& group = peer_.options.local_group;
     if (group.is_leader()) {
-      GOSSAMER_TRY_ASSIGN(saves, end_vote_->all_end_at(peer_.steps));
+      GOSSAMER_TRY_ASSIGN(saves, coordinator_->all_loops_end_at(peer_.steps));
     }
     GOSSAMER_TRY_ASSIGN(const std::string decision, group.from_leader(saves ? "common" : ""));
     saves = !decision.empty();
@@ -294,7 +291,6 @@ Result<> Checkpointer::save_loop_end() {
 }
 
 Result<> Checkpointer::begin_finish() {
-  end_vote_->advance(UINT64_MAX);
   if (in_loop_ && enabled()) allow_rerun();
   if (!in_loop_ && loop_end_ && loop_end_ == resumed_step_ && !peer_.has_stepped()) {
     if (!excess_.empty()) return fail(Errc::invalid_argument, excess_);

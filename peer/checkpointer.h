@@ -10,7 +10,6 @@
 #include <string>
 
 #include "monitoring/collector/output_dir.h"
-#include "peer/end_vote.h"
 #include "peer/training_state.h"
 #include "runtime/checkpoint/coordinator.h"
 #include "runtime/checkpoint/member_directories.h"
@@ -170,7 +169,6 @@ class Checkpointer {
   std::set<PeerId> started_with_;     // the ranks at the rendezvous
   std::set<PeerId> launched_with_;    // those at the first one, even if the run has formed again
   bool saves_between_steps_ = false;  // the loop uses automatic checkpoints
-  std::optional<EndVote> end_vote_;
   // By unit, the largest total that a loop has not reached: in this job, and in the finished job that it
   // resumes.
   std::map<std::string, std::uint64_t> open_totals_, ended_totals_;

@@ -1,6 +1,6 @@
 # The lifecycle of a training process.
 worker_lib = static_library('gossamer_worker',
-  'background_sum.cc', 'checkpointer.cc', 'combine_models.cc', 'context.cc', 'end_vote.cc', 'evaluator.cc',
+  'background_sum.cc', 'checkpointer.cc', 'combine_models.cc', 'context.cc', 'evaluator.cc',
   'finalizer.cc', 'framework_job.cc', 'host_survey.cc', 'job_progress.cc', 'model_export.cc',
   'node_membership.cc', 'norm_exchange.cc', 'recovery.cc', 'restartable_job.cc', 'sample_exchange.cc',
   'script.cc', 'sketch_queue.cc', 'state_guard.cc', 'step_counts.cc', 'step_window.cc', 'training.cc',

@@ -5,18 +5,20 @@
 #include <algorithm>
 
 #include "gossip/algorithms.h"
+#include "kernels/buffer.h"
 #include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/order.h"
 
 namespace gossamer {
 namespace {
 
+constexpr std::string_view kCensusTopic = "census";
 constexpr std::string_view kRequestTopic = "checkpoint-request";  // carries the sender's step
 constexpr std::string_view kStoppingSuffix = " stopping";         // follows the step if the sender will exit
 constexpr std::string_view kReleaseTopic = "checkpoint-release";  // the sender has completed that step
 constexpr std::string_view kFinishedTopic = "checkpoint-finished";  // the sender will not save again
 
-constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons for a pause
+constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons to gather
 constexpr std::uint8_t kAlone = 4;            // a peer has finished before it
 constexpr std::uint8_t kTentative = 8;        // see RollCall
 
@@ -37,13 +39,64 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       elastic_(config.membership.mode == MembershipMode::elastic),
       asynchronous_(find_algorithm(config.algorithm)->asynchronous),
       simulated_(config.simulated),
-      common_interval_(elastic_ || asynchronous_ ? 0 : config.checkpoint.every_steps),
       schedule_(config.checkpoint),
       stall_(config.timeouts.stall),
       stop_timeout_(config.timeouts.stop),
       committer_(session.group(), group, log),
-      pauses_(session, stall_),
+      census_(session.group().rank(), session.group().size()),
       roll_call_(session, clock, stall_, kStop) {}
+
+CheckpointCoordinator::~CheckpointCoordinator() {
+  if (!answers_) return;
+  const auto turn = session_.group().exclude_background();
+  *answers_ = false;
+}
+
+void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) {
+  if (elastic_ || !group_.is_leader()) return;
+  answers_ = std::make_shared<bool>(true);
+  session_.group().serve_in_background([this, &stop, answers = answers_] {
+    if (!*answers) return;
+    const bool has_boundaries = census_.own().next_boundary > 0;
+    if (stop && has_boundaries && !std::exchange(census_has_stop_, true))
+      census_.own().wants |= kSave | kStop;
+    census_status_ = catch_out_of_memory([this] { return poll_census(); });
+  });
+}
+
+Result<> CheckpointCoordinator::poll_census() {
+  Group& peers = session_.group();
+  GOSSAMER_TRY(census_status_);
+  for (const auto& [peer, bytes] : peers.receive(kCensusTopic)) GOSSAMER_TRY(census_.receive(peer, bytes));
+  for (auto& [peer, bytes] : census_.take_messages())
+    GOSSAMER_TRY(peers.send(peer, kCensusTopic, std::move(bytes)));
+  return {};
+}
+
+Result<BoundaryDecision> CheckpointCoordinator::wait_at(Standing::Place place) {
+  const auto turn = session_.group().exclude_background();
+  census_.own().place = place;
+  census_.own().collectives = session_.group().collectives_begun();
+  std::optional<BoundaryDecision> decision;
+  const auto may_leave = [&] {
+    census_status_ = poll_census();
+    decision = census_.try_leave();
+    return !census_status_ || decision;
+  };
+  if (!may_leave()) GOSSAMER_TRY(session_.group().wait(may_leave));
+  return census_status_.map([&] { return *decision; });
+}
+
+void CheckpointCoordinator::advance_to(std::uint64_t step) {
+  const auto turn = session_.group().exclude_background();
+  census_.own().earliest_end = std::max(census_.own().earliest_end, step);
+}
+
+Result<bool> CheckpointCoordinator::all_loops_end_at(std::uint64_t step) {
+  const auto turn = session_.group().exclude_background();
+  census_.own().earliest_end = step;
+  return wait_at(Standing::Place::loop_ended).map([](const BoundaryDecision& end) { return end.common; });
+}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = highest_step_ = saved_step_ = step;
@@ -52,17 +105,18 @@ Result<> CheckpointCoordinator::start(std::uint64_t step) {
 }
 
 Result<> CheckpointCoordinator::finish() {
-  pauses_.end();
   roll_call_.end();
   finished_ = true;
-  if (elastic_ && asynchronous_ && !simulated_) return session_.group().send(kAllPeers, kFinishedTopic, "");
-  const bool expected = !elastic_ && schedule_.every_steps > 0 && group_.is_leader();
-  return expected ? pauses_.arrive(PauseCoordinator::kNever) : Result<>();
+  const auto turn = session_.group().exclude_background();
+  census_.own().place = Standing::Place::finished;
+  const bool is_news = elastic_ ? !simulated_ : schedule_.every_steps > 0 && !has_absentee();
+  if (asynchronous_ && is_news) GOSSAMER_TRY(session_.group().send(kAllPeers, kFinishedTopic, ""));
+  return poll_census();
 }
 
-Result<> CheckpointCoordinator::blocked_at(std::uint64_t step) {
-  const bool due = common_interval_ > 0 && step % common_interval_ == 0 && group_.is_leader();
-  return due && session_.stats().waiting > stall_ ? pauses_.arrive(meetings_ + 1) : Result<>();
+bool CheckpointCoordinator::has_absentee() {
+  for (const auto& [peer, text] : session_.group().receive(kFinishedTopic)) finished_peers_.insert(peer);
+  return !finished_peers_.empty();
 }
 
 void CheckpointCoordinator::request_stop() {
@@ -72,7 +126,9 @@ void CheckpointCoordinator::request_stop() {
 }
 
 void CheckpointCoordinator::request(std::uint8_t reasons) {
-  uses_roll_call() ? roll_call_.request(reasons) : pauses_.request(reasons);
+  if (uses_roll_call()) return roll_call_.request(reasons);
+  const auto turn = session_.group().exclude_background();
+  if ((reasons & kStop) == 0 || !std::exchange(census_has_stop_, true)) census_.own().wants |= reasons;
 }
 
 // The other half of the timeout is left for saving.
@@ -110,7 +166,10 @@ Result<> CheckpointCoordinator::poll() {
   if (uses_roll_call()) GOSSAMER_TRY(roll_call_.poll());
   if (const auto sequence = roll_call_.take_missed())
     GOSSAMER_TRY(committer_.decline(0, *sequence, "it went on training because peer 0 did not respond"));
-  return pauses_.poll();
+  const auto turn = session_.group().exclude_background();
+  census_.own().stalled = session_.stats().waiting > stall_;
+  census_.own().collectives = session_.group().collectives_begun();
+  return poll_census();
 }
 
 void CheckpointCoordinator::receive_requests() {
@@ -232,8 +291,8 @@ std::vector<PeerId> CheckpointCoordinator::members() const {
 
 void CheckpointCoordinator::list_training_members(Manifest& manifest) {
   if (!elastic_ || !asynchronous_) return;
-  for (const auto& [peer, text] : session_.group().receive(kFinishedTopic)) finished_peers_.insert(peer);
-  std::erase_if(finished_peers_, [this](PeerId peer) { return !session_.group().member(peer); });
+  if (has_absentee())
+    std::erase_if(finished_peers_, [this](PeerId peer) { return !session_.group().member(peer); });
   for (const PeerId peer : members())
     if (!finished_peers_.contains(peer)) manifest.training.insert(peer);
 }
@@ -275,11 +334,10 @@ Result<bool> CheckpointCoordinator::agree_to_stop(bool requested) {
 
 // These return the reasons for a checkpoint at this boundary, if any. `due` is one that needs no request.
 Result<std::uint8_t> CheckpointCoordinator::gather_at_step(bool due) {
-  GOSSAMER_TRY_ASSIGN(const auto pause, pauses_.reached(decisions_));
-  const std::uint8_t reasons = (pause ? pause->reasons : 0) | (due ? kSave : 0);
-  if (reasons == 0) return reasons;
-  GOSSAMER_TRY_ASSIGN(const bool complete, pauses_.meet(++meetings_));
-  return static_cast<std::uint8_t>(reasons | (complete ? 0 : kAlone));
+  if (due) request(kSave);
+  GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, wait_at(Standing::Place::at_boundary));
+  return static_cast<std::uint8_t>(decision.reasons |
+                                   (decision.reasons == 0 || decision.common ? 0 : kAlone));
 }
 
 // A peer that waits in a collective of the script, as after its loop, can put off a common checkpoint for
@@ -310,7 +368,7 @@ Result<std::uint8_t> CheckpointCoordinator::gather_by_roll_call(std::uint64_t st
   GOSSAMER_TRY_ASSIGN(const RollCall::Outcome outcome, roll_call_.reached());
   // Nothing blocks this peer while the others are in a collective that it will not reach in time.
   if (outcome.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
-  due |= !pauses_.has_absentee() && !committer_.busy() && is_save_overdue(step);
+  due |= !has_absentee() && !committer_.busy() && is_save_overdue(step);
   const std::uint8_t reasons = outcome.reasons | (due ? kSave : 0);
   // Saving alone would first wait for the peers that have yet to confirm the last checkpoint.
   if (reasons == kSave && !outcome.complete && committer_.unconfirmed()) return std::uint8_t{0};
@@ -324,7 +382,7 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
   if (group_.is_leader()) {
     // Asynchronous peers reach a step at different times, so the aggregator's count applies while it can.
     const bool by_step = ends_step_interval(step);
-    const bool own_steps = !asynchronous_ || pauses_.has_absentee();
+    const bool own_steps = !asynchronous_ || has_absentee();
     if (take_interval() || (by_step && !own_steps && is_idle_aggregator())) request(kSave);
     ++decisions_;
     const bool due = by_step && own_steps;
@@ -382,12 +440,12 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_checkpoint(const std::stri
   return largest;
 }
 
-// RollCall::meet() for all processes of this peer.
-Result<std::optional<std::uint64_t>> CheckpointCoordinator::meet(bool ready, std::uint64_t value) {
+// RollCall::barrier() for all processes of this peer.
+Result<std::optional<std::uint64_t>> CheckpointCoordinator::barrier(bool ready, std::uint64_t value) {
   GOSSAMER_TRY_ASSIGN(const auto votes, group_.all_gather(ready ? "" : "late"));
   std::optional<std::uint64_t> largest;
   if (group_.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(largest, roll_call_.meet(std::ranges::all_of(votes, &std::string::empty), value));
+    GOSSAMER_TRY_ASSIGN(largest, roll_call_.barrier(std::ranges::all_of(votes, &std::string::empty), value));
   }
   GOSSAMER_TRY_ASSIGN(const std::string text, group_.from_leader(largest ? std::to_string(*largest) : ""));
   if (text.empty()) return std::nullopt;
@@ -397,7 +455,7 @@ Result<std::optional<std::uint64_t>> CheckpointCoordinator::meet(bool ready, std
 // After the first barrier, no exchange is in flight. The second keeps a peer from starting one before the
 // others have captured their state.
 Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64_t step, const Cut& cut) {
-  static_assert(RollCall::kMeetings == 2);
+  static_assert(RollCall::kBarriers == 2);
   needs_cut_ = false;
   GOSSAMER_TRY_ASSIGN(const std::string timeout,
                       group_.from_leader(std::to_string(roll_call_.timeout().count())));
@@ -405,10 +463,10 @@ Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64
   // The previous checkpoint must be over on all peers before any of them reports a file of this one.
   GOSSAMER_TRY(committer_.wait([&] { return clock_.now() >= deadline; }));
   GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(deadline));
-  GOSSAMER_TRY_ASSIGN(const auto largest, meet(settled && !committer_.busy(), step));
+  GOSSAMER_TRY_ASSIGN(const auto largest, barrier(settled && !committer_.busy(), step));
   if (!largest) return false;
   GOSSAMER_TRY(cut.capture());
-  GOSSAMER_TRY_ASSIGN(const auto sequence, meet(true, propose_sequence(root)));
+  GOSSAMER_TRY_ASSIGN(const auto sequence, barrier(true, propose_sequence(root)));
   if (!sequence) return false;
   cut_step_ = largest;
   sequence_ = *sequence;

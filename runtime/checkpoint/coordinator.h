@@ -11,14 +11,15 @@
 // its last one. Not thread-safe.
 #pragma once
 
+#include <atomic>
 #include <functional>
 #include <future>
 #include <map>
 #include <set>
 
+#include "runtime/checkpoint/census.h"
 #include "runtime/checkpoint/committer.h"
 #include "runtime/checkpoint/member_list.h"
-#include "runtime/checkpoint/pause_coordinator.h"
 #include "runtime/checkpoint/roll_call.h"
 #include "runtime/config/run_config.h"
 
@@ -31,14 +32,19 @@ class CheckpointCoordinator {
   // The references must outlive this object.
   CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, const LocalGroup& group,
                         const Clock& clock, Log& log);
+  ~CheckpointCoordinator();
 
+  // Call before ExchangeSession::start(). Lets the session's background thread answer the census, and open
+  // one as soon as `stop` is set. That flag must outlive this object.
+  void answer_in_background(const std::atomic<bool>& stop);
   // Call when training starts or resumes at `step`.
   Result<> start(std::uint64_t step);
   // Call after the last step. The other peers then save without this one.
   Result<> finish();
-  // Call while the session waits at `step`, before should_checkpoint(). If the peers' calls do not match,
-  // this lets the others start their checkpoint, which reports the mismatch.
-  Result<> blocked_at(std::uint64_t step);
+  // Declares that no loop of this peer will end before `step`.
+  void advance_to(std::uint64_t step);
+  // Fixed membership: returns whether the loops of all peers end at `step`, as that of this peer has.
+  Result<bool> all_loops_end_at(std::uint64_t step);
 
   // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
   Result<bool> should_checkpoint(std::uint64_t step);
@@ -97,6 +103,9 @@ class CheckpointCoordinator {
   bool ends_step_interval(std::uint64_t step);
   bool uses_roll_call() const { return asynchronous_ && !stops_only_; }
   void request(std::uint8_t reasons);
+  Result<> poll_census();
+  Result<BoundaryDecision> wait_at(Standing::Place place);
+  bool has_absentee();
   bool is_stop_overdue() const;
   Result<> stop_alone() const;
   bool is_save_overdue(std::uint64_t step) const;
@@ -108,7 +117,7 @@ class CheckpointCoordinator {
   Result<bool> decide_elastic(std::uint64_t step);
   std::uint64_t propose_sequence(const std::string& root) const;
   Result<std::uint64_t> agree_on_checkpoint(const std::string& root, std::uint64_t step);
-  Result<std::optional<std::uint64_t>> meet(bool ready, std::uint64_t value);
+  Result<std::optional<std::uint64_t>> barrier(bool ready, std::uint64_t value);
   std::vector<PeerId> members() const;
   void receive_requests();
   Result<> release_stopping_peers();
@@ -122,14 +131,17 @@ class CheckpointCoordinator {
   const Clock& clock_;
   Log& log_;
   const bool elastic_, asynchronous_, simulated_;
-  const std::uint64_t common_interval_;  // if all peers save at the multiples of a step count; otherwise 0
   const CheckpointOptions& schedule_;
   const Duration stall_, stop_timeout_;
   CheckpointCommitter committer_;
-  PauseCoordinator pauses_;
+  // The background thread uses these too, so they require Group::exclude_background().
+  Census census_;
+  Result<> census_status_;
+  bool census_has_stop_ = false;
+  std::shared_ptr<bool> answers_;  // cleared by the destructor, which the thread outlives
+
   RollCall roll_call_;
-  std::uint64_t decisions_ = 0;  // should_checkpoint() calls, which pauses_ counts in place of steps
-  std::uint64_t meetings_ = 0;   // of pauses_, one for each automatic checkpoint
+  std::uint64_t decisions_ = 0;  // the number of should_checkpoint() calls
   std::uint64_t first_step_ = 0;
   std::uint64_t highest_step_ = 0;  // that a decision has seen
   Time interval_start_;
@@ -139,7 +151,7 @@ class CheckpointCoordinator {
   std::optional<Time> give_up_at_;  // set once the last checkpoint is overdue and unconfirmed
   // The Manifest::sequence of the last common checkpoint. It may be committed where this peer cannot see it.
   std::uint64_t sequence_ = 0;
-  std::set<PeerId> finished_peers_;  // elastic and asynchronous
+  std::set<PeerId> finished_peers_;  // asynchronous
   Time stop_requested_at_;
   bool stop_requested_ = false;
   bool stops_only_ = false;  // agree_to_stop() is in use

@@ -93,7 +93,7 @@ void RollCall::handle_from_caller(const Message& message) {
     case Type::release:
       if (std::exchange(awaited_, Awaited::nothing) == Awaited::release)
         released_ = message.value;
-      else if (message.flags == kMeetings)
+      else if (message.flags == kBarriers)
         missed_ = message.value;
       break;
     case Type::cancel:
@@ -171,7 +171,7 @@ Result<> RollCall::decide_call() {
   return announce(Type::suspend, 0, 0);
 }
 
-Result<> RollCall::decide_meeting() {
+Result<> RollCall::decide_barrier() {
   if (withdrawn_ || clock_.now() >= deadline_) {
     patience_ = std::min(2 * timeout_, longest_timeout());
     requested_ |= called_for_;
@@ -179,7 +179,7 @@ Result<> RollCall::decide_meeting() {
   }
   if (answered_.size() < session_.group().size()) return {};
   longest_wait_ = std::max(longest_wait_, waited());
-  if (++passed_ == kMeetings) patience_ = std::clamp(2 * longest_wait_, kLeastPatience, 2 * timeout_);
+  if (++passed_ == kBarriers) patience_ = std::clamp(2 * longest_wait_, kLeastPatience, 2 * timeout_);
   const std::uint64_t largest = largest_;
   begin_wait();
   return announce(Type::release, largest, passed_);
@@ -195,7 +195,7 @@ Result<> RollCall::poll() {
     group.rank() == 0 ? handle_from_peer(peer, message) : handle_from_caller(message);
   }
   GOSSAMER_TRY(answer());
-  if (group.rank() == 0) return awaited_ == Awaited::release ? decide_meeting() : decide_call();
+  if (group.rank() == 0) return awaited_ == Awaited::release ? decide_barrier() : decide_call();
   GOSSAMER_TRY(give_up_if_overdue());
   return requested_ == 0 ? Result<>() : send(0, {.flags = std::exchange(requested_, 0)});
 }
@@ -268,7 +268,7 @@ Result<RollCall::Outcome> RollCall::reached() {
   return status.map([this] { return std::exchange(outcome_, {}); });
 }
 
-Result<std::optional<std::uint64_t>> RollCall::meet(bool ready, std::uint64_t value) {
+Result<std::optional<std::uint64_t>> RollCall::barrier(bool ready, std::uint64_t value) {
   GOSSAMER_TRY(poll());
   if (cancelled_) return std::nullopt;
   GOSSAMER_TRY(send(0, {ready ? Type::arrive : Type::withdraw, number_, value}));

@@ -13,7 +13,7 @@
 //   with twice the timeout.
 //
 // A peer can also freeze after it has answered. A gathering that is not urgent therefore remains tentative
-// until the peers have passed kMeetings barriers, between which they prepare their work without other
+// until the peers have passed kBarriers barriers, between which they prepare their work without other
 // collectives. Every peer, including peer 0, may be given up on at each of them. Peer 0 then serves the
 // request again. The timeout starts short, and follows the time that the peers turn out to need.
 //
@@ -33,7 +33,7 @@ namespace gossamer {
 
 class RollCall {
  public:
-  static constexpr int kMeetings = 2;
+  static constexpr int kBarriers = 2;
 
   // The references must outlive this object. `urgent` has the bits of the reasons that do not wait for a
   // probe. Their first timeout is `stall` plus the time of a step.
@@ -45,7 +45,7 @@ class RollCall {
   struct Outcome {
     std::uint8_t reasons = 0;  // 0 if there is nothing to do at this boundary
     bool complete = false;     // all peers are at a boundary; otherwise, one has finished
-    bool tentative = false;    // call meet() until it fails or has been passed kMeetings times
+    bool tentative = false;    // call barrier() until it fails or has been passed kBarriers times
   };
   // Call after each step. Blocks while a call is in progress.
   Result<Outcome> reached();
@@ -57,7 +57,7 @@ class RollCall {
   // The barrier of a tentative gathering. Returns the largest `value` of all peers, or nothing if the
   // gathering is given up, as it is if a peer is not `ready`. If all peers pass the last barrier, none has
   // left the boundary before all had arrived there.
-  Result<std::optional<std::uint64_t>> meet(bool ready, std::uint64_t value);
+  Result<std::optional<std::uint64_t>> barrier(bool ready, std::uint64_t value);
   // How long a peer may take to arrive at the next barrier.
   Duration timeout() const { return timeout_; }
   // If others have passed the last barrier after this peer had given up, returns their result, once.
@@ -78,7 +78,7 @@ class RollCall {
     retry,       // from peer 0, with the count after which it calls again
     suspend,     // from peer 0, which calls again once all peers have answered
     probe,       // like `call`, but the peers do not wait for a decision
-    arrive,      // to peer 0, with the value of meet()
+    arrive,      // to peer 0, with the value of barrier()
     withdraw,    // to peer 0: the sender has left the boundary
     release,     // from peer 0, with the largest value; `flags` is the number of barriers that are passed
     cancel,      // from peer 0, which gives up a tentative gathering
@@ -106,7 +106,7 @@ class RollCall {
   Result<> call_if_ready();
   Result<> ask(Type type);
   Result<> decide_call();
-  Result<> decide_meeting();
+  Result<> decide_barrier();
   void begin_wait();
   Duration waited() const { return timeout_ - (deadline_ - clock_.now()); }
   Duration next_timeout() const;

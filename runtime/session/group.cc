@@ -133,7 +133,7 @@ Result<> Group::wait(const std::function<bool()>& done, std::optional<Time> dead
 }
 
 void Group::serve_in_background(std::function<void()> handler) {
-  peers_.set_background_handler(std::move(handler));
+  peers_.add_background_handler(std::move(handler));
 }
 
 std::unique_lock<std::recursive_mutex> Group::exclude_background() const {

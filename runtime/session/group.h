@@ -103,7 +103,7 @@ class Group {
   // may call receive(), send() and the accessors of this class, and must stay valid as long as the session.
   // Call it before ExchangeSession::start().
   void serve_in_background(std::function<void()> handler);
-  // Keeps the handler from running. The lock is recursive.
+  // Keeps all such handlers from running. The lock is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
 
  private:

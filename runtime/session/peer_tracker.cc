@@ -87,7 +87,7 @@ void PeerTracker::update_known() {
 }
 
 void PeerTracker::start_background() {
-  if (!(elastic_ || (background_handler_ && size() > 1)) || world_.control->wake_fd() < 0) return;
+  if (!(elastic_ || (!handlers_.empty() && size() > 1)) || world_.control->wake_fd() < 0) return;
   stop_fd_ = eventfd(0, EFD_CLOEXEC);
   GOSSAMER_CHECK(stop_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
   background_ = start_background_thread([this] { run_background(); });
@@ -118,7 +118,7 @@ void PeerTracker::run_background() {
     listens = elastic_ && !publishing_ && !background_error_;
     if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
     if (!elastic_) fetch_in_background();
-    if (background_handler_) background_handler_();
+    for (const auto& handler : handlers_) handler();
   }
 }
 

@@ -5,7 +5,7 @@
 // changes do not wait for the end of a step. The two threads take turns: every session call holds
 // exclude_background(). Observer events, errors and known() reach the caller only in its own poll().
 //
-// With fixed membership, that thread only fetches messages for the handler of Group::serve_in_background().
+// With fixed membership, that thread only fetches messages for the handlers of Group::serve_in_background().
 #pragma once
 
 #include <functional>
@@ -42,7 +42,7 @@ class PeerTracker {
   // without exclude_background(). The thread must be stopped before the session is destroyed.
   void start_background();
   void stop_background();
-  void set_background_handler(std::function<void()> handler) { background_handler_ = std::move(handler); }
+  void add_background_handler(std::function<void()> handler) { handlers_.push_back(std::move(handler)); }
   // In an elastic run, all methods require this lock, except poll(), rank(), size(), is_elastic() and
   // known(). It is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
@@ -158,8 +158,8 @@ class PeerTracker {
   Known known_;  // only the caller's thread uses it
   mutable std::recursive_mutex turn_;
   bool publishing_ = false, is_ahead_ = false;
-  std::optional<Error> background_error_;  // returned by the next poll()
-  std::function<void()> background_handler_;
+  std::optional<Error> background_error_;        // returned by the next poll()
+  std::vector<std::function<void()>> handlers_;  // of the background thread
   int stop_fd_ = -1;
   std::thread background_;
 };

@@ -1,5 +1,6 @@
 # Each target replays its corpus as a test. tests/fuzz/run builds the libFuzzer programs with clang.
 fuzz_deps = {
+  'census': [],
   'checkpoint': [json_dep],
   'control': [control_dep, boost_dep, protobuf_dep],
   'decode': [kernels_dep],
@@ -12,7 +13,8 @@ fuzz_deps = {
   'topology': [topologies_dep],
   'wire': [transports_dep, xxhash_dep],
 }
-fuzz_sources = {'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
+fuzz_sources = {'census': files('../../runtime/checkpoint/census.cc'),
+  'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
   'control': [files('../../monitoring/metrics/messages.cc'), control_proto[1]]}
 fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unoptimized,
   dependencies: base_dep)

@@ -205,7 +205,7 @@ inline void for_each_case(const std::function<void(Choices&)>& test) {
   }
 }
 
-// Requests for a pause or a roll call. Each has its own bit among the reasons.
+// Requests for a census or a roll call. Each has its own bit among the reasons.
 class Requests {
  public:
   static constexpr std::uint64_t kLatestStep = 20;

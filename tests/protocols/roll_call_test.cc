@@ -48,7 +48,7 @@ struct Case {
         Gathering gathering{outcome.reasons, group.collectives_begun(), arrived, self.now()};
         if (outcome.tentative) {
           attempted = outcome.reasons;
-          GOSSAMER_TRY_ASSIGN(const bool passed, meet(self, roll_call, step, gathering));
+          GOSSAMER_TRY_ASSIGN(const bool passed, barrier(self, roll_call, step, gathering));
           if (!passed) gathering.reasons = 0;
         } else if (outcome.complete) {
           GOSSAMER_TRY(group.barrier());  // as a final checkpoint does
@@ -67,13 +67,14 @@ struct Case {
   }
 
   // Passes the barriers of a tentative gathering, each after the time of a step.
-  Result<bool> meet(Cluster::Process& self, RollCall& roll_call, std::uint64_t step, Gathering& gathering) {
+  Result<bool> barrier(Cluster::Process& self, RollCall& roll_call, std::uint64_t step,
+                       Gathering& gathering) {
     gathering.step = step;
-    for (int meeting = 0; meeting < RollCall::kMeetings; ++meeting) {
+    for (int barrier = 0; barrier < RollCall::kBarriers; ++barrier) {
       GOSSAMER_TRY(self.compute());
       gathering.arrived = self.now();
       const bool ready = self.rank() != peers - 1 || refusals-- <= 0;
-      GOSSAMER_TRY_ASSIGN(const auto largest, roll_call.meet(ready, gathering.step));
+      GOSSAMER_TRY_ASSIGN(const auto largest, roll_call.barrier(ready, gathering.step));
       if (!largest) return false;
       EXPECT_TRUE(ready && *largest >= gathering.step);
       gathering.step = *largest;

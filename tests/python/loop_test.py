@@ -205,7 +205,7 @@ def test_stop_saves_after_the_scheduler_and_the_restart_ends_on_time(mode, loop)
 
     assert launch(run, 1, 49) == [130]
     newest = saved_steps("checkpoints")[-1]
-    assert newest in (50, 51)
+    assert newest == 50
     assert launch(run, 1, None) == [(newest, 100, [0.1 / 16])]
     assert saved_steps("checkpoints") == [75, 100]
 

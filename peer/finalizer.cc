@@ -221,14 +221,10 @@ Result<> Finalizer::leave_stopped() {
     session.abort(reason);
   }
   GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_.wait());
-  if (logs) {
-    if (last.error.empty())
-      peer_.log.info(
-          "stopped after saving a checkpoint at step {} in {}; a job that saves there continues from it",
-          last.step, checkpoints_.directory());
-    else
-      peer_.log.warn("stopped, but step {} was not saved", last.step);
-  }
+  if (logs && last.error.empty())
+    peer_.log.info(
+        "stopped after saving a checkpoint at step {} in {}; a job that saves there continues from it",
+        last.step, checkpoints_.directory());
   if (stopping && !leaves_first) peer_.reporter->failed(reason);
   if (CheckpointCoordinator& coordinator = checkpoints_.coordinator(); coordinator.saves_alone()) {
     // Tells the peers that have finished, which are waiting for this one.
@@ -236,10 +232,14 @@ Result<> Finalizer::leave_stopped() {
     GOSSAMER_TRY(coordinator.finish());
     GOSSAMER_TRY(session.finish(peer_.model(), peer_.last_lr.value_or(0), &stopped));
   }
-  if (!peer_.elastic()) return leave_session();
-  session.abort(reason);
-  checkpoints_.coordinator().record_exit(false);
-  return {};
+  if (peer_.elastic()) {
+    session.abort(reason);
+    checkpoints_.coordinator().record_exit(false);
+  } else {
+    GOSSAMER_TRY(leave_session());
+  }
+  if (!stopping || last.error.empty()) return {};
+  return fail(Errc::io, fmt::format("stopped, but step {} was not saved: {}", last.step, last.error));
 }
 
 void Finalizer::abort(const Error& error) {

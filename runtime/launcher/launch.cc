@@ -700,6 +700,14 @@ LaunchReport Launcher::report() const {
   if (interrupted_at_) {
     report.exit_code = exit_code(Errc::interrupted);
     report.message = "stopped by a signal";
+    // Batch scripts take that code to mean that the peers have saved.
+    for (std::size_t i = 0; i < children_.size(); ++i) {
+      const ExitStatus& status = children_[i].status;
+      const bool unsaved = status.signal == SIGKILL || status.code == exit_code(Errc::io);
+      if (!unsaved || !children_[i].stop_requested || children_[i].paused || children_[i].abandoned) continue;
+      report.failed = i;
+      report.exit_code = status.signal != 0 ? exit_code(Errc::peer_gone) : status.code;
+    }
   } else if (report.failed) {
     const ExitStatus& status = report.statuses[*report.failed];
     const bool gone = status.signal != 0 || is_lost(*report.failed);

@@ -10,7 +10,7 @@
 
 #include "base/check.h"
 #include "runtime/checkpoint/stop_policy.h"
-#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/launch.h"
 
 namespace gossamer {
 namespace {
@@ -120,7 +120,8 @@ void StopSignals::watch() {
   while (watched[1].revents == 0) {
     if (::poll(watched, 2, -1) < 0) continue;
     for (int signals = signals_.take(); signals > 0; --signals) {
-      if (policy.should_exit_now(signals_.last(), SteadyClock().now())) ::_exit(exit_code(Errc::interrupted));
+      if (policy.should_exit_now(signals_.last(), SteadyClock().now()))
+        ::_exit(kSignalCode + signals_.last());
       interrupted_ = true;
       stop_ = true;
     }

@@ -40,8 +40,8 @@ class SignalReader {
 };
 
 // Sets a stop flag on the first stop signal. StopPolicy decides whether a later signal exits immediately with
-// code 130. After destruction the signals are ignored, so that a handler installed by a library (such as
-// libinfinipath) cannot change the exit code.
+// 128 plus its number. After destruction the signals are ignored, so that a handler installed by a library
+// (such as libinfinipath) cannot change the exit code.
 class StopSignals {
  public:
   StopSignals();

@@ -137,7 +137,7 @@ TEST(AnyCommand, KillsPeerAfterStopTimeout) {
   ASSERT_TRUE(run.wait_for_stderr("ready"));
   run.send(SIGTERM);
   const ProcessResult result = run.wait();
-  EXPECT_EQ(result.code, 130) << result.err;
+  EXPECT_EQ(result.code, 5) << result.err;
   EXPECT_NE(result.err.find("did not stop within 1 s and were killed"), std::string::npos) << result.err;
 }
 

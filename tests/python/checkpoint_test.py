@@ -528,11 +528,11 @@ def test_full_disk_keeps_earlier_checkpoints(tmp_path, capsys):
                     gossip.wait_for_checkpoint()
                 gossip.request_stop()
 
-        train_until_stopped(gossip, optimizer, after_step)
+        with raises("stopped, but step 6 was not saved", "file is too large"):
+            train_until_stopped(gossip, optimizer, after_step)
 
     launch(run, 2)
-    output = capsys.readouterr().out
-    assert "file is too large" in output and "was not saved" in output
+    assert "file is too large" in capsys.readouterr().out
     assert steps_in(tmp_path) == [2, 3]
 
 

@@ -14,6 +14,7 @@
 #include "monitoring/metrics/incidents.h"
 #include "monitoring/metrics/jsonl.h"
 #include "peer/restartable_job.h"
+#include "runtime/checkpoint/identity.h"
 #include "runtime/config/check_run.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/session/config_fields.h"
@@ -63,11 +64,18 @@ std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const 
 
 namespace fs = std::filesystem;
 
+bool has_member_files(const fs::path& root) {
+  return has_run_id(root) || !list_checkpoints(root).manifests.empty();
+}
+
+// A host that did not have rank 0 in the previous job has only a checkpoint directory.
 bool has_unfinished_run(const fs::path& directory) {
   std::error_code ignored;
-  return fs::exists(directory / kRunConfig, ignored) && !fs::exists(directory / kSummaryFile, ignored) &&
-         (fs::exists(directory / record_file_name(0), ignored) ||
-          fs::exists(attempt_directory(directory, 1), ignored));
+  if (fs::exists(directory / kSummaryFile, ignored)) return false;
+  const bool has_metrics = fs::exists(directory / record_file_name(0), ignored) ||
+                           fs::exists(attempt_directory(directory, 1), ignored);
+  return (has_metrics && fs::exists(directory / kRunConfig, ignored)) || has_member_files(directory) ||
+         std::ranges::any_of(fs::directory_iterator(directory, ignored), has_member_files);
 }
 
 // Moves the metrics, incidents and report to a new subdirectory, so that a job can continue in `directory`.
@@ -251,7 +259,11 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     GOSSAMER_TRY_ASSIGN(clock, script.host->connect(config, worker));
   }
   script.worker = std::make_unique<Worker>(config, std::move(worker), *clock, *script.log);
-  const Result<> status = script.worker->join();
+  Result<> status = script.worker->join();
+  // After a restart, any host may have rank 0, and must then find the default directory on its own disk.
+  const std::string chosen = status && output_dir == "" ? script.worker->output_dir() : "";
+  if (std::error_code ignored; !chosen.empty() && !fs::exists(fs::path(chosen) / kRunConfig, ignored))
+    status = RestartableJob(environment, number).mark_directory(chosen);
   if (!status) script.worker->abort(status.error());
   return status;
 }

@@ -563,7 +563,7 @@ class ResumeSearch {
   }
 
   // Sets the file of a point that has its step, and the state that is not averaged. The file is one of
-  // `sources`: preferably this rank's own, then any readable one, and otherwise one that another peer sends.
+  // `sources`: this rank's own, on whichever host it is, or else a readable one, or else the first.
   Result<> obtain_state(std::span<SavedReplica> sources, ResumePoint* point) {
     const PeerId rank = session_.group().rank();
     std::size_t preferred = rank;
@@ -573,31 +573,34 @@ class ResumeSearch {
     for (std::size_t i = 0; i < sources.size(); ++i) {
       SavedReplica& source = sources[(preferred + i) % sources.size()];
       GOSSAMER_TRY(open_in_node(source));
-      if (!source.file) continue;
+      if (!source.file && source.entry.peer != rank) continue;
       chosen = &source;
       break;
     }
-    GOSSAMER_TRY_ASSIGN(point->file, receive_if_missing(chosen->file, sources.front()));
+    if (chosen->file) point->file = *chosen->file;
+    GOSSAMER_TRY_ASSIGN(const auto missing,
+                        session_.group().all_gather(chosen->file ? "" : std::to_string(chosen->entry.peer)));
+    for (const SavedReplica& source : sources)
+      if (std::ranges::count(missing, std::to_string(source.entry.peer)) > 0)
+        GOSSAMER_TRY(transfer(source, &source == chosen && !chosen->file ? &point->file : nullptr));
     point->state = point->file.state();
     point->state.reset_momentum = chosen->entry.peer != rank && !exchanged_gradients(point->manifest) &&
                                   has_local_momentum(session_, point->step);
     return {};
   }
 
-  // Returns `file`, or that of `donor` to the peers that have none.
-  Result<StateFile> receive_if_missing(const std::optional<StateFile>& file, const SavedReplica& donor) {
-    GOSSAMER_TRY_ASSIGN(const auto missing, session_.group().all_gather(file ? "" : "missing"));
-    if (std::ranges::all_of(missing, &std::string::empty)) return *file;
-
-    const auto copy = std::make_shared<AlignedBuffer<std::byte>>(file ? 0 : donor.entry.size);
+  // Sends the file of `donor` to the peers that pass a `target`.
+  Result<> transfer(const SavedReplica& donor, StateFile* target) {
+    const auto copy = std::make_shared<AlignedBuffer<std::byte>>(target ? donor.entry.size : 0);
     std::vector<std::byte> chunk;
     for (std::size_t offset = 0; offset < donor.entry.size; offset += chunk.size()) {
       chunk.resize(std::min<std::size_t>(kAverageChunk * sizeof(double), donor.entry.size - offset));
       if (donor.file) std::memcpy(chunk.data(), donor.file->bytes().data() + offset, chunk.size());
       GOSSAMER_TRY(session_.group().broadcast(chunk, *donor.reader));
-      if (!file) std::ranges::copy(chunk, copy->data() + offset);
+      if (target) std::ranges::copy(chunk, copy->data() + offset);
     }
-    return file ? *file : StateFile::parse(copy->span(), copy);
+    if (!target) return {};
+    return StateFile::parse(copy->span(), copy).map([&](const StateFile& file) { *target = file; });
   }
 
   // Averages one tensor. Readers broadcast their partial sums, so all peers get bitwise identical results.

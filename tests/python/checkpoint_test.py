@@ -587,6 +587,18 @@ def test_second_stop_request_keeps_the_agreed_step(tmp_path):
     assert launch(run, 2) == steps_in(tmp_path) * 2
 
 
+def test_run_is_recognized_without_the_files_of_rank_0(tmp_path):
+    def run():
+        with join(model := mlp(), optimizer := sgd(model), out=tmp_path) as gossip:
+            return train_until_stopped(gossip, optimizer, gossip.request_stop)
+
+    assert launch(run, 2) == [1, 1]
+    for path in *tmp_path.iterdir(), tmp_path / "checkpoints/1/peer-0.safetensors":
+        if path.is_file():
+            path.unlink()
+    assert launch(run, 2) == [2, 2]
+
+
 def test_preempted_job_restarts_in_its_output_directory(tmp_path):
     def run(preempted):
         model = mlp()

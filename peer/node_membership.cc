@@ -123,8 +123,9 @@ Result<> NodeMembership::connect(SessionOptions options,
       joined =
           fail(Errc::timed_out,
                fmt::format("the run has started without local rank {} of this node; restart the node, or "
-                           "increase membership.last_call",
-                           group.rank));
+                           "increase {}",
+                           group.rank,
+                           peer_.config.membership.min_peers > 0 ? "membership.last_call" : "timeouts.join"));
   }
   GOSSAMER_TRY(group.agree(std::move(joined)));
   if (route.kind == Route::Kind::forms_again && group.is_leader())

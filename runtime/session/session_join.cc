@@ -143,6 +143,10 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
     result.former_run = options.slice->contacts;
     result.initial_peers = options.slice->initial_peers;
     result.min_peers = std::min(result.min_peers, result.initial_peers);
+    if (result.min_peers == 0) {  // all leaders have joined, so a node that is missing now has failed since
+      result.min_peers = (result.initial_peers + 1) / 2;
+      result.last_call = exchange.timeouts.join / 2;
+    }
   }
   return result;
 }

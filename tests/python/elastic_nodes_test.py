@@ -411,14 +411,17 @@ def test_process_that_is_blocked_exits_with_its_sibling(nodes):
     assert nodes.exit_codes() == [5]
 
 
-def test_node_with_a_process_that_misses_the_start_leaves_at_once(nodes, monkeypatch):
+@pytest.mark.parametrize(
+    ("limits", "join"),
+    [({"min_peers": 2, "last_call": "5 s"}, "1 h"), ({}, "30 s")],
+    ids=["min_peers", "default"],
+)
+def test_node_with_a_process_that_misses_the_start_leaves_at_once(limits, join, nodes, monkeypatch):
     def run():
         name = "log-{GOSSAMER_RANK}.{RANK}".format(**os.environ)
         for descriptor in 1, 2:
             os.dup2(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_APPEND), descriptor)
-        train_until_done(
-            membership={"mode": "elastic", "min_peers": 2, "last_call": "5 s"}, timeouts={"join": "1 h"}
-        )
+        train_until_done(membership={"mode": "elastic", **limits}, timeouts={"join": join})
 
     monkeypatch.setenv("GOSSAMER_LOG", "debug")
     nodes.function, nodes.count = run, 3

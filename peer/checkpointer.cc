@@ -19,17 +19,26 @@ namespace {
 // In the directory of the last step: a line "RUN TOTAL UNIT" for the loops that the script has left early.
 constexpr const char* kEarlyEndFile = "early-end";
 
-// Collective. The disk of a peer that has failed since the job's start with `launched` was not searched.
-Result<> warn_about_unsearched_disks(PeerContext& peer, std::set<PeerId> launched, std::uint64_t step) {
+// Collective. The disk of a peer that has failed since the job's start with `launched` was not searched,
+// unless another peer shares it. `has_history` says that the other disks show an earlier job of the run.
+Result<> check_unsearched_disks(PeerContext& peer, const std::string& directory, std::set<PeerId> launched,
+                                bool has_history, std::uint64_t step) {
   Group& group = peer.session->group();
   GOSSAMER_TRY_ASSIGN(const auto answers, group.all_gather("searched"));
   std::erase_if(launched, [&](PeerId rank) { return !answers[rank].empty(); });
+  for (const PeerId rank : std::set(launched)) {
+    GOSSAMER_TRY_ASSIGN(const auto disks, group.all_gather(was_disk_of(directory, rank) ? "shared" : ""));
+    if (std::ranges::count(disks, "shared") > 0) launched.erase(rank);
+  }
+  if (launched.empty()) return {};
+  const std::string problem = fmt::format(
+      "peer{} {} failed before the search for checkpoints had ended, and may have one after step {}; restart "
+      "the job to use it",
+      launched.size() == 1 ? "" : "s", fmt::join(launched, ", "), step);
+  if (has_history && !peer.config.membership.force_restart)
+    return fail(Errc::peer_gone, problem + ", or set membership.force_restart to do without it");
   const bool is_first = std::ranges::find(answers, "searched") == answers.begin() + group.rank();
-  if (!launched.empty() && is_first && peer.options.local_group.is_leader())
-    peer.log.warn(
-        "starting from step {}, but peer{} {} failed before the search for checkpoints had ended; if a newer "
-        "one is on a disk that the others cannot read, restart the job",
-        step, launched.size() == 1 ? "" : "s", fmt::join(launched, ", "));
+  if (is_first && peer.options.local_group.is_leader()) peer.log.warn("{}", problem);
   return {};
 }
 
@@ -424,7 +433,8 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
   GOSSAMER_TRY_ASSIGN(
       auto point, find_resume_point(*peer_.session, peer_.options.local_group, directory, run, peer_.log));
   if (peer_.elastic())
-    GOSSAMER_TRY(warn_about_unsearched_disks(peer_, launched_with_, point ? point->step : 0));
+    GOSSAMER_TRY(check_unsearched_disks(peer_, directory, launched_with_, continues && !run.run.empty(),
+                                        point ? point->step : 0));
   if (!point) {
     if (peer_.elastic() && continues) sequence_ = 1;
     if (peer_.is_root()) peer_.log.info("no checkpoint in {}; starting from step 0", directory);
@@ -521,6 +531,15 @@ Result<StateSource> Checkpointer::resume(const std::string& directory) {
   }
   if (peer_.state == nullptr || peer_.has_stepped() || peer_.steps > 0)
     return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
+  const Result<StateSource> source = peer_.options.local_group.agree(try_resume(directory));
+  if (source || source.error().code != Errc::evicted) return source;
+  peer_.set_step(0);  // if this peer forms the run again, it repeats the whole search
+  peer_.progress.set_step(0);
+  GOSSAMER_TRY(rejoin_(source.error()));
+  return resume(directory);
+}
+
+Result<StateSource> Checkpointer::try_resume(const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory, directory == directory_));
   if (!point) return StateSource::none;
   GOSSAMER_TRY(restore_algorithm(*point));
@@ -645,7 +664,8 @@ Result<> Checkpointer::claim(const std::string& directory) {
   if (lock) lock_.emplace(std::move(*lock));
   directory_ = directory;
   if (!tracks_directories() || peer_.session->joining() || peer_.has_stepped()) return {};
-  return member_directories_.share(peer_.session->group(), directory, peer_.log);
+  const Result<> shared = member_directories_.share(peer_.session->group(), directory, peer_.log);
+  return !shared && shared.error().code == Errc::evicted ? Result<>() : shared;  // the next call rejoins
 }
 
 Result<> Checkpointer::write_state(StateFileWriter& file, bool with_algorithm) {

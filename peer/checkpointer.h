@@ -21,11 +21,14 @@ class PeerContext;
 
 class Checkpointer {
  public:
-  explicit Checkpointer(PeerContext& peer) : peer_(peer) {}
+  // `rejoin` repairs an eviction; see Worker::rejoin().
+  Checkpointer(PeerContext& peer, std::function<Result<>(Error)> rejoin)
+      : peer_(peer), rejoin_(std::move(rejoin)) {}
 
   // Collective. Locks `directory` against other runs, and uses it for automatic and emergency checkpoints.
   Result<> claim(const std::string& directory);
   const std::string& directory() const { return directory_; }
+  const std::string& run_id() const { return run_; }
   // Whether the config asks for automatic checkpoints, as opposed to leaving the default in place.
   bool requested() const;
   // Whether there is a directory for automatic checkpoints, and checkpoint.every is not `never`.
@@ -34,7 +37,8 @@ class Checkpointer {
   // Collective, before the first step. Loads the newest usable checkpoint in `directory`, which is not
   // modified. Fails if checkpoints exist but none is usable. A rejoining peer returns `peer` immediately.
   // If it has claimed `directory`, it fails with Errc::version unless the running job uses it for that rank.
-  // An elastic run that has claimed `directory` fails with peer_gone if its previous attempt may be running.
+  // An elastic run that has claimed `directory` fails with peer_gone if its previous attempt may be running,
+  // or if a peer fails before its disk is searched. A peer that is evicted meanwhile rejoins.
   //
   // If `directory` is claimed, this job continues the run that saved there. Otherwise it remains a new run.
   // Fails with invalid_argument if the hosts have checkpoints of different runs
@@ -103,7 +107,8 @@ class Checkpointer {
   bool may_be_foreign() const;
   bool tracks_directories() const;
 
-  // The two stages of resume(). `continues` is false if the run saves elsewhere.
+  Result<StateSource> try_resume(const std::string& directory);
+  // The two stages of try_resume(). `continues` is false if the run saves elsewhere.
   Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory, bool continues);
   Result<> restore_algorithm(const ResumePoint& point);
   // Starts the metrics and the checkpoint interval at the current step.
@@ -152,6 +157,7 @@ class Checkpointer {
   Result<std::optional<DirectoryLock>> lock_directory(const std::string& directory) const;
 
   PeerContext& peer_;
+  const std::function<Result<>(Error)> rejoin_;
   std::string directory_;
   MemberDirectories member_directories_;
   std::optional<DirectoryLock> lock_;

@@ -53,7 +53,8 @@ Result<> use_node(Node& node, WorkerOptions& options) {
 
 Worker::Worker(const RunConfig& config, WorkerOptions options, const Clock& clock, Log& log)
     : peer_(std::make_unique<PeerContext>(config, std::move(options), clock, log)),
-      checkpoints_(std::make_unique<Checkpointer>(*peer_)),
+      checkpoints_(
+          std::make_unique<Checkpointer>(*peer_, [this](Error cause) { return rejoin(std::move(cause)); })),
       recovery_(std::make_unique<Recovery>(
           *peer_, *checkpoints_,
           Recovery::Hooks{[this] { return connect(); }, [this] { return start(*peer_->state); }})),

@@ -80,6 +80,13 @@ void remove_member_lists(const std::string& root) {
   std::filesystem::remove(member_directory(root), ignored);
 }
 
+bool was_disk_of(const std::string& root, PeerId rank) {
+  Log log = Log::silent();
+  const auto list =
+      parse_member_list(read_file(fmt::format("{}/{}.json", member_directory(root), rank)).value_or(""));
+  return list && list->attempt == read_member_lists(root, log).value_or(*list).attempt;
+}
+
 // The time orders this attempt after those that only the disks of missing hosts know about.
 Result<std::uint64_t> agree_on_attempt(ExchangeSession& session, const Clock& clock) {
   const Duration now(clock.calendar().ns);

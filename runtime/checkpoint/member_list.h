@@ -22,6 +22,8 @@ struct MemberList {
 
 Result<> write_member_list(const std::string& root, PeerId writer, const MemberList& list);
 void remove_member_lists(const std::string& root);
+// Whether `rank` saved to `root` in the last attempt that used this directory.
+bool was_disk_of(const std::string& root, PeerId rank);
 
 // Collective. Returns the Manifest::attempt of a run that does not continue an earlier one.
 Result<std::uint64_t> agree_on_attempt(ExchangeSession& session, const Clock& clock);

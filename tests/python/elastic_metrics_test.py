@@ -136,7 +136,7 @@ def test_replaced_peers_count_from_the_resumed_step(algorithm, tmp_path):
 def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path, capfd):
     """Only the disk of rank 3 has the newest checkpoint. The victims restart at each moment of the start."""
 
-    def first_step(directory, total, crashes=()):
+    def first_step(directory, total, crashes=(), force=False):
         def run():
             optimizer = sgd(model := mlp())
             with gossamer.join(model, optimizer, algorithm, exact_steps=2) as gossip:
@@ -150,7 +150,8 @@ def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path,
         first = []
         with contextlib.suppress(gossamer.Error):  # which is not silent
             network, faults = {"latency": "1 ms"}, {"crashes": list(crashes)}
-            gossamer.simulate(run, 4, membership={"mode": "elastic"}, network=network, faults=faults)
+            membership = {"mode": "elastic", "force_restart": force}
+            gossamer.simulate(run, 4, membership=membership, network=network, faults=faults)
         return min(first, default=None)
 
     assert first_step(tmp_path / "old", 4) == 0
@@ -159,7 +160,11 @@ def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path,
     outcomes = set()
     for at in *range(4, 40, 4), 10_000:
         crash = {"at": f"{at} ms", "noticed_after": "1 ms", "restart_after": "5 ms"}
+        crashes = [crash | {"peer": peer} for peer in victims]
         directory = shutil.copytree(tmp_path / "old", tmp_path / str(at))
-        step = first_step(directory, 10, [crash | {"peer": peer} for peer in victims])
+        step = first_step(directory, 10, crashes)
+        assert step is None or step >= 8
+        if step is None:
+            step = first_step(directory, 10, crashes, force=True)
         outcomes.add((step, "failed before the search for checkpoints" in "".join(capfd.readouterr())))
     assert {(4, True), (8, False)} <= outcomes and (4, False) not in outcomes

@@ -428,6 +428,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("elastic",
                    [](Self self) { return self.config().membership.mode == MembershipMode::elastic; })
       .def_prop_ro("asynchronous", [](Self self) { return self.algorithm().asynchronous; })
+      .def_prop_ro("run_id", [](Self self) { return self.worker().checkpoints().run_id(); })
       .def_prop_ro("requires_plain_sgd", [](Self self) { return self.algorithm().own_momentum; })
       .def_prop_ro("exchanges_gradients", [](Self self) { return self.session().exchanges_gradients(); })
       .def_prop_ro("averages_gradients", [](Self self) { return averages_gradients(self.config()); })

@@ -289,6 +289,7 @@ class Worker:
     output_dir: str
     elastic: bool
     asynchronous: bool
+    run_id: str
     requires_plain_sgd: bool
     exchanges_gradients: bool
     averages_gradients: bool

@@ -5,12 +5,14 @@ The step of an asynchronous job also jumps on a slow peer, and repeats on a fast
 """
 
 import copy
+import inspect
 import warnings
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
 from .._runtime.errors import ConfigError
 
@@ -28,7 +30,7 @@ class _Rewind:
     def __init__(self, scheduler: LRScheduler, position: Mapping[str, Any] | None = None) -> None:
         self.scheduler = scheduler
         self.position: Mapping[str, Any] = position or {
-            "last_epoch": scheduler.last_epoch,
+            "last_epoch": _calls_of(scheduler),
             "state": scheduler.state_dict(),
             "groups": [
                 {key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group}
@@ -73,6 +75,22 @@ class SchedulerSync:
         self._surplus: dict[str, int] = {}  # calls that have yet to be undone
         self._rewinds: dict[str, list[_Rewind]] = {}  # to the last two positions
         self._saved_positions: dict[str, list[Mapping[str, Any]]] = {}  # of restored schedulers
+        self._advanced: set[str] = set()  # the schedulers that some iteration has advanced
+
+    def check(self, name: str, value: object, of_rank: bool) -> None:
+        """Raises ConfigError if ``value`` is a scheduler that could not follow the step of this run."""
+        if not (self._elastic or self._shares_steps) or not _counts_its_calls(value):
+            return
+        if not _schedulers_in({name: value}):
+            raise ConfigError(
+                f"the step of this run can jump, and the scheduler '{name}' ({type(value).__name__}) would "
+                "count only its own calls; register an LRScheduler, such as LambdaLR or the one that it "
+                "wraps, or compute the learning rate from the step number"
+            )
+        if of_rank and self._elastic:
+            raise ConfigError(
+                f"the scheduler '{name}' follows the step of the job; register it without `owner`"
+            )
 
     def unmade_calls(self, objects: Mapping[str, object], ending_epoch: int | None) -> dict[str, int]:
         """Returns the calls that each scheduler still lacks for the step or the epoch that has just ended.
@@ -84,9 +102,9 @@ class SchedulerSync:
         calls = {}
         for name, scheduler in _schedulers_in(objects).items():
             advance = self._advances.get(name)
-            if advance and self.step > self._began and scheduler.last_epoch == self._before.get(name):
+            if advance and self.step > self._began and _calls_of(scheduler) == self._before.get(name):
                 calls[name] = advance
-            elif advance == 0 and scheduler.last_epoch == ending_epoch:  # it has counted all earlier epochs
+            elif advance == 0 and _calls_of(scheduler) == ending_epoch:  # it has counted all earlier epochs
                 calls[name] = 1
         return calls
 
@@ -130,27 +148,32 @@ class SchedulerSync:
                         f"{_REMEDY}"
                     )
                 calls += advance * missed
+            if jump and name in self._advanced and self._advances.get(name, 0) is None:
+                raise ConfigError(
+                    f"the job's step has jumped to {step}, and the scheduler '{name}' cannot follow it, "
+                    f"because only some steps advance it; {_REMEDY}"
+                )
             if self._shares_steps:
                 calls = self._remove_surplus(name, scheduler, calls + jump * (self._advances.get(name) or 0))
             for _ in range(calls):
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
                     scheduler.step()
-            self._before[name] = scheduler.last_epoch
+            self._before[name] = _calls_of(scheduler)
             if self._shares_steps:
                 self._remember(name, scheduler)
 
     def _remember(self, name: str, scheduler: LRScheduler) -> None:
         last = [rewind for rewind in self._rewinds.get(name, [])[-1:] if rewind.scheduler is scheduler]
-        if not last or last[0].last_epoch != scheduler.last_epoch:
+        if not last or last[0].last_epoch != _calls_of(scheduler):
             self._rewinds[name] = [*last, _Rewind(scheduler)]
 
     def _remove_surplus(self, name: str, scheduler: LRScheduler, calls: int) -> int:
         """Takes the calls that the scheduler lacks, which may be negative, and returns those to make."""
         calls -= self._surplus.pop(name, 0)
         for rewind in reversed(self._rewinds.get(name, [])):
-            if calls < 0 and rewind.scheduler is scheduler and rewind.last_epoch < scheduler.last_epoch:
-                calls += scheduler.last_epoch - rewind.last_epoch
+            if calls < 0 and rewind.scheduler is scheduler and rewind.last_epoch < _calls_of(scheduler):
+                calls += _calls_of(scheduler) - rewind.last_epoch
                 rewind.apply()
         if calls < 0:
             self._surplus[name] = -calls
@@ -161,7 +184,9 @@ class SchedulerSync:
         for name, scheduler in _schedulers_in(objects).items():
             if name not in self._before:  # it was registered during the iteration
                 continue
-            advance = scheduler.last_epoch - self._before[name]
+            advance = _calls_of(scheduler) - self._before[name]
+            if advance:
+                self._advanced.add(name)
             usual = self._advances.setdefault(name, advance)
             if usual is not None and (advance != usual or not (advance or has_epochs)):
                 self._advances[name] = None
@@ -179,5 +204,26 @@ def _schedulers_in(objects: Mapping[str, object]) -> dict[str, LRScheduler]:
         for name, value in objects.items()
         if isinstance(value, LRScheduler)
         and not isinstance(value, ReduceLROnPlateau)
-        and hasattr(value, "last_epoch")
+        and (hasattr(value, "last_epoch") or isinstance(value, ChainedScheduler))
     }
+
+
+def _calls_of(scheduler: LRScheduler) -> int:
+    if isinstance(scheduler, ChainedScheduler):  # it has no count of its own
+        return _calls_of(scheduler._schedulers[0])
+    return scheduler.last_epoch
+
+
+def _counts_its_calls(value: Any) -> bool:
+    """Returns whether an object controls an optimizer with a ``step()`` that needs no position or metric."""
+    if isinstance(value, Optimizer) or not callable(getattr(value, "step", None)):
+        return False
+    try:
+        inspect.signature(value.step).bind()
+    except (TypeError, ValueError):
+        return False
+    for attribute in getattr(value, "__dict__", {}).values():
+        items = attribute if isinstance(attribute, list | tuple) else [attribute]
+        if any(isinstance(item, Optimizer | LRScheduler) for item in items):
+            return True
+    return False

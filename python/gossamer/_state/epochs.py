@@ -348,6 +348,11 @@ class Epochs:
                     self._digests[served] = digest
             item: Any = next(items, _END)
             if item is _END:
+                if served == 0 and isinstance(self._loader, Iterator):
+                    raise ConfigError(
+                        f"epoch {epoch} is empty, because this iterator can be read only once; pass the data "
+                        "loader itself, or use steps()"
+                    )
                 self._end((self._first_step or 0) + served)
                 self.ending = epoch
             elif complete:
@@ -470,7 +475,7 @@ class Epochs:
         if self._loaded_boundary:
             batches = _next_epoch(loader)
         else:
-            batches = iter(loader)
+            batches = _read(loader)
         skipped = 0
         for batch in itertools.islice(batches, count):
             skipped += 1
@@ -479,12 +484,17 @@ class Epochs:
         return batches, skipped, digest
 
 
+def _read(loader: Any) -> Iterator[Any]:
+    """Begins a pass. A loader may be its own iterator, which every further ``iter()`` would rewind."""
+    return map(next, itertools.repeat(iter(loader)))
+
+
 def _continue_from(loader: Any, saved: dict[str, Any]) -> Iterator[Any]:
     """Returns the batches that follow a stateful loader's saved position."""
     loader.load_state_dict(saved["state"])
     if saved["exhausted"]:  # iter() would begin the next epoch
         return iter(())
-    return iter(loader)
+    return _read(loader)
 
 
 def samplers_of(loader: Any) -> list[Any]:
@@ -511,12 +521,12 @@ def _next_epoch(loader: Any) -> Iterator[Any]:
     Some loaders and samplers begin the next epoch at once. Others first serve the empty rest of the old one.
     """
     shared, own = rng.get_state(), _generator_states(loader)
-    batches = iter(loader)
+    batches = _read(loader)
     if (first := next(batches, _END)) is not _END:
         return itertools.chain([first], batches)
     rng.set_state(shared)
     _set_generator_states(loader, own)
-    return iter(loader)
+    return _read(loader)
 
 
 def _digest(batch: Any, digest: _Digest) -> _Digest:

@@ -4,7 +4,7 @@ import json
 import math
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -32,6 +32,7 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .epochs import Epochs
 from .optimizer_state import OptimizerStates, state_checksums
+from .rank_state import RankFile, is_loader
 from .replica import ModelReplica, assign
 
 # Tensors of other types are stored as bytes.
@@ -77,7 +78,8 @@ class StatePart(Protocol):
 class TrainingState:
     """The model, optimizers, registered objects and random number generators of one process.
 
-    Saved state whose owner is not yet known is kept until that owner is attached or registered.
+    Saved state whose owner is not yet known is kept until that owner is attached or registered. A registered
+    object belongs to the job, so that any peer's copy will do, or to this rank, which never loads another's.
 
     Attributes:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
@@ -101,6 +103,11 @@ class TrainingState:
         self.reports_changes = True
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
+        self._of_rank: set[str] = set()  # the names of the objects that belong to this rank
+        self._awaited: set[str] = set()  # those whose state must come from the rank's file
+        self._has_rank_state = False  # this process has trained, or has loaded a state
+        self._rank_file: RankFile | None = None  # once checkpoints have a directory
+        self._unfiled_steps = 0
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
@@ -112,13 +119,20 @@ class TrainingState:
         optimizers.on_attach = self._load_pending
         optimizers.on_discover = self._optimizer_states.reject_late_optimizer
 
-    def register(self, objects: Mapping[str, Stateful]) -> None:
+    def register(self, objects: Mapping[str, Stateful], owner: str | None = None) -> None:
+        if owner not in (None, "job", "rank"):
+            raise ConfigError(f"owner must be 'job' or 'rank', got {owner!r}")
         for name, value in objects.items():
             if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
                 raise TypeError(
                     f"{name} needs state_dict() and load_state_dict(); pass plain values to save()"
                 )
             encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
+            self._schedulers.check(name, value, of_rank=owner == "rank")
+        for name, value in objects.items():
+            self._of_rank.discard(name)
+            if owner == "rank" or (owner is None and is_loader(value)):
+                self._of_rank.add(name)
         self._objects.update(objects)
         self.catch_up()
 
@@ -130,11 +144,49 @@ class TrainingState:
 
         Call it between steps.
         """
+        if self._of_rank:
+            self._open_rank_file()
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
             self._schedulers.catch_up(self._objects, self._comm.peer.worker.job_step)
+        if self._elastic and self._unfiled_steps >= RankFile.INTERVAL:
+            self._write_rank_file()
+
+    def _open_rank_file(self) -> None:
+        """Locates the file, which the worker's callbacks cannot do, and takes the awaited states from it."""
+        worker = self._comm.peer.worker
+        if not worker.checkpoint_dir:
+            return
+        self._rank_file = RankFile(worker.checkpoint_dir, worker.run_id, self._comm.rank)
+        if self._awaited:
+            filed = self._rank_file.read()
+            self._pending_objects.update({name: filed[name] for name in self._awaited & filed.keys()})
+            self._awaited -= filed.keys()
+
+    def _write_rank_file(self) -> None:
+        self._unfiled_steps = 0
+        if self._rank_file and (states := self._object_states(self._of_rank)):
+            self._rank_file.write(states)
+
+    def _object_states(self, names: set[str]) -> dict[str, Any]:
+        # The epoch loop saves its own loader, together with the position that belongs to it.
+        states = {
+            name: value.state_dict()
+            for name, value in self._objects.items()
+            if name in names and not self.epochs.owns(value)
+        }
+        return states | {name: state for name, state in self._pending_objects.items() if name in names}
 
     def end_step(self) -> None:
+        if self._awaited:
+            warnings.warn(
+                f"rank {self._comm.rank} has no state of its own for {', '.join(sorted(self._awaited))}, "
+                "which began anew; give each rank a checkpoint directory that outlasts a restart",
+                stacklevel=2,
+            )
+            self._awaited = set()
+        self._has_rank_state = True
+        self._unfiled_steps += 1
         self._optimizer_states.end_step()
         self.epochs.end_step()
         if self._comm.peer.worker.has_pending_state:
@@ -174,9 +226,10 @@ class TrainingState:
         """Returns the state. Its tensors are not copies."""
         self._replica.copies.stop_following()  # an evicted peer saves during the exchange
         model, omitted = self._replica.training_values(lambda: self._model_tensors(with_parameters))
-        # The epoch loop saves its own loader, together with the position that belongs to it.
         loaders = [name for name, value in self._objects.items() if self.epochs.owns(value)]
-        objects = {name: value.state_dict() for name, value in self._objects.items() if name not in loaders}
+        names = {*self._objects, *self._pending_objects}
+        if not with_parameters:  # the state is for another rank
+            names -= self._of_rank
         return {
             "model": model,
             "shapes": {name: list(local(value).shape) for name, value in self._parameters().items()},
@@ -184,7 +237,8 @@ class TrainingState:
             "omitted": {name: self._replica.frozen_checksums.get(name) for name in sorted(omitted)},
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
             "optimizers": self._optimizer_states.collect(),
-            "objects": {**objects, **self._pending_objects},
+            "objects": self._object_states(names),
+            "of_rank": sorted(self._of_rank - set(loaders)),
             "loaders": loaders,
             "schedulers": self._schedulers.state_dict(self._unmade_scheduler_calls()),
             "epochs": self.epochs.state_dict(),
@@ -242,8 +296,7 @@ class TrainingState:
             return
 
         self._optimizer_states.pending = dict(state["optimizers"])
-        self._pending_objects = dict(state["objects"])
-        _, self._saved_processes = state["epochs"]["process"]
+        self._take_objects(state, source)
         self._optimizers.stepped.clear()
         self.epochs.load_state_dict(state["epochs"])
         # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
@@ -260,8 +313,22 @@ class TrainingState:
             rng.set_state(state["rng"], self._gpu)
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])
 
+    def _take_objects(self, state: Mapping[str, Any], source: StateSource) -> None:
+        """Makes the objects' states pending, except for those that belong to another rank."""
+        saved_rank, self._saved_processes = state["epochs"]["process"]
+        self._of_rank.update(state["of_rank"] - self._objects.keys())
+        earlier, self._pending_objects = self._pending_objects, dict(state["objects"])
+        if source == StateSource.PEER or saved_rank != self._comm.rank:
+            for name in self._of_rank:
+                self._pending_objects.pop(name, None)
+                if name in earlier:
+                    self._pending_objects[name] = earlier[name]
+            if not self._has_rank_state:
+                self._awaited = set(state["of_rank"])
+        self._has_rank_state = True
+
     def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
-        missing = self._objects.keys() - state["objects"].keys() - set(state["loaders"])
+        missing = self._objects.keys() - state["objects"].keys() - {*state["loaders"], *state["of_rank"]}
         if state["optimizers"]:
             missing |= self._optimizers.by_name().keys() - state["optimizers"].keys()
         if missing:
@@ -333,6 +400,7 @@ class TrainingState:
             # Completing the exchanges in flight may have changed it. An elastic run does not do that, and the
             # processes of its nodes may save without each other.
             self._comm.pull_model(gathers=not self._elastic)
+            self._write_rank_file()
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}
@@ -465,6 +533,8 @@ class TrainingState:
             if self._guarded:
                 self._guarded[optimizer] = self._checksums(optimizer)
         for name, value in self._objects.items():
+            if name in self._pending_objects or name in self._awaited:
+                self._check_division(name, value)
             if name not in self._pending_objects:
                 continue
             remedy = "change it after resume() and register_state(), or begin a new run with start_from()"
@@ -474,15 +544,16 @@ class TrainingState:
             if isinstance(value, LRScheduler):
                 self._optimizer_states.restore_groups(value.optimizer)
 
-    def _load_object(self, name: str, value: Stateful) -> None:
-        """Loads pending state. Raises ConfigError if a data loader could not continue from it."""
-        reads_data = isinstance(value, Iterable) and not isinstance(value, nn.Module)
-        if reads_data and self._saved_processes != self._comm.world_size and not self._elastic:
+    def _check_division(self, name: str, value: Stateful) -> None:
+        if name in self._of_rank and is_loader(value) and self._saved_processes != self._comm.world_size:
             raise ConfigError(
                 f"the position of '{name}' was saved by {self._saved_processes} processes, and cannot be "
                 f"divided between {self._comm.world_size}; resume with the same number, iterate with "
                 "epochs(), or do not register it, so that it begins again"
             )
+
+    def _load_object(self, name: str, value: Stateful) -> None:
+        """Loads pending state. Raises ConfigError if a data loader could not continue from it."""
         # A DataLoader drops its iterator when it loads a state, so only the script can keep that alive.
         stale = None
         if isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None:

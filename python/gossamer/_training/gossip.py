@@ -7,7 +7,7 @@ import functools
 import math
 import operator
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Concatenate, Literal, ParamSpec, SupportsFloat, TypeVar
 
@@ -403,9 +403,9 @@ class Gossip:
         check_count("total", total, minimum=0)
         if batches_per_step is not None:
             check_count("batches_per_step", batches_per_step)
-        if isinstance(loader, Iterator):
+        if isinstance(loader, Generator):
             raise ConfigError(
-                "an iterator can be read only once; pass the data loader itself, or use steps()"
+                "a generator can be read only once; pass the data loader itself, or use steps()"
             )
         if self._lacks_data_position:
             raise ConfigError(
@@ -822,19 +822,23 @@ class Gossip:
 
     # Checkpoints
 
-    def register_state(self, **objects: Stateful) -> None:
+    def register_state(self, *, owner: str | None = None, **objects: Stateful) -> None:
         """Includes objects in checkpoints and in the state that a rejoining peer receives.
 
         If state was already loaded under an object's name, the object is restored immediately.
         ``evaluate`` runs with registered modules in ``eval()`` mode, and leaves their modes as they were.
 
         Args:
+            owner: ``"job"`` if any peer's copy of the state will do, or ``"rank"`` if a process must never
+                load another's. By default, data loaders and other iterables belong to the rank. Modules,
+                mappings and all other objects belong to the job.
             **objects: Objects with ``state_dict()`` and ``load_state_dict()``, such as a scheduler.
 
         Raises:
-            ConfigError: A state dict contains an object that would need pickling.
+            ConfigError: A state dict contains an object that would need pickling, or a scheduler could not
+                follow the step of an elastic or asynchronous run.
         """
-        self._state.register(objects)
+        self._state.register(objects, owner)
 
     @_collective
     def save(self, directory: StrPath, keep: int | None = None, **values: Any) -> None:

@@ -137,9 +137,10 @@ class GossipAccelerator(Accelerator):
 
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
+        schedulers = [wrapper.scheduler for wrapper in self._schedulers]
         if gossip.elastic:
-            gossip.register_schedulers([wrapper.scheduler for wrapper in self._schedulers])
-        gossip.register_scaler(self.scaler, () if gossip.elastic else self._schedulers)
+            gossip.register_schedulers(schedulers)
+        gossip.register_scaler(self.scaler, () if gossip.elastic else schedulers)
 
     def _register_for_loop(self) -> None:
         """Gives the checkpoints of ``steps()`` and ``epochs()`` everything that ``save_state()`` stores."""
@@ -153,7 +154,7 @@ class GossipAccelerator(Accelerator):
             if gossip.asynchronous and getattr(loader, "rng_types", None) == ["generator"]:
                 synchronize_rng_states(loader.rng_types, loader.synchronized_generator)
                 loader.rng_types = None
-        objects = {f"scheduler_{index}": item for index, item in enumerate(self._schedulers)}
+        objects = {f"scheduler_{index}": item.scheduler for index, item in enumerate(self._schedulers)}
         objects |= {f"custom_{index}": item for index, item in enumerate(self._custom_objects)}
         gossip.register_state(**objects, **({"scaler": self.scaler} if self.scaler else {}))
 

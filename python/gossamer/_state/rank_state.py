@@ -1,0 +1,46 @@
+"""The registered state that belongs to one rank, such as the position of its data loader."""
+
+import os
+import warnings
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from safetensors import SafetensorError
+from torch import nn
+
+from .._comm.serialization import dumps, loads
+
+
+def is_loader(value: object) -> bool:
+    """Returns whether a registered object serves data, as a loader, sampler or stream does."""
+    return isinstance(value, Iterable) and not isinstance(value, nn.Module | Mapping)
+
+
+class RankFile:
+    """Keeps that state for a process that continues from a neighbour's state or another rank's checkpoint.
+
+    The rank's own checkpoints would not do: they are rare, and are removed while the rank is absent.
+    """
+
+    INTERVAL = 10  # steps of an elastic run; a killed process repeats the batches of at most so many
+
+    def __init__(self, directory: str, run: str, rank: int) -> None:
+        self._path, self._run = Path(directory, "ranks", str(rank)), run
+
+    def write(self, states: Mapping[str, Any]) -> None:
+        """Replaces the file. Like a failed checkpoint, a failure does not end training."""
+        partial = self._path.with_suffix(".partial")
+        try:
+            partial.parent.mkdir(parents=True, exist_ok=True)
+            partial.write_bytes(dumps({self._run: states}))
+            os.replace(partial, self._path)
+        except OSError as error:
+            warnings.warn(f"a restart of this process may repeat its data: {error}", stacklevel=2)
+
+    def read(self) -> dict[str, Any]:
+        """Returns the states by name, or nothing unless there is an intact file of this run."""
+        try:
+            return loads(self._path.read_bytes()).get(self._run, {})
+        except (OSError, ValueError, KeyError, SafetensorError):
+            return {}

@@ -142,8 +142,8 @@ class SimLink final : public Link {
     if (!reader.ok() || reader.left() != 0 || incarnation != to_->incarnation)
       return fail(Errc::corrupt, "the region key belongs to another fabric or an earlier incarnation");
     const auto found = to_->regions.find(id);
-    if (found == to_->regions.end() && !to_->alive)
-      return fail(Errc::peer_gone, "cannot open the region: the peer has closed its fabric");
+    if (found == to_->regions.end() && (!to_->alive || (id > 0 && id < to_->next_region)))
+      return fail(Errc::peer_gone, "cannot open the region: the peer has freed it or closed its fabric");
     if (found == to_->regions.end() || found->second->view.size != remote.size)
       return fail(Errc::corrupt, "the region key does not match any region of this peer");
     return std::make_unique<SimTarget>(found->second, id_);

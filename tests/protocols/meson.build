@@ -9,3 +9,11 @@ gtests += {'program': protocols_test, 'tests': {
   'all-protocols': ['*', {'suite': 'long', 'timeout': 1800,
     'env': in_memory + {'GOSSAMER_PROTOCOL_CASES': '500'}}],
 }}
+
+# Optimized, because the libraries would otherwise use its slow copies of their templates.
+life_cycle_test = executable('life_cycle_test', 'life_cycle_test.cc', override_options: 'optimization=1',
+  dependencies: [simulator_dep, gtest_dep])
+gtests += {'program': life_cycle_test, 'tests': {
+  'life-cycle': ['Small/*', {'timeout': 600, 'env': in_memory}],
+  'all-life-cycles': ['*', {'suite': 'long', 'timeout': 7200, 'env': in_memory}],
+}}

@@ -1,0 +1,349 @@
+// Small simulated jobs with disks, in which every rank crashes, restarts or freezes at every control message
+// and state file. A second job then continues from what the first one has left.
+#include <fmt/format.h>
+
+#include <cstring>
+#include <filesystem>
+
+#include "peer/checkpointer.h"
+#include "peer/worker.h"
+#include "tests/base/temp_dir.h"
+#include "tests/protocols/cluster.h"
+
+namespace gossamer::protocol_test::life_cycle_test {
+namespace {
+
+namespace fs = std::filesystem;
+
+// The steps count from where a job begins.
+constexpr std::uint64_t kSteps = 6, kEvaluatedStep = 1, kStoppedStep = 3;
+constexpr Duration kStep = milliseconds(400);
+constexpr Duration kEvaluation = milliseconds(2500);  // longer than timeouts.join
+constexpr Duration kFreeze = milliseconds(1500);      // an elastic run evicts the peer
+
+struct Scenario {
+  std::string algorithm;
+  std::size_t peers = 3;
+  bool elastic = false, shares_disk = false, resumes = false, stops = false;
+
+  bool asynchronous() const { return algorithm == "ad-psgd"; }
+  std::uint64_t first_step() const { return resumes ? kSteps : 0; }
+  std::string disk(const std::string& root, PeerId rank) const {
+    return fmt::format("{}/{}", root, shares_disk ? 0 : rank);
+  }
+};
+
+void PrintTo(const Scenario& job, std::ostream* out) {
+  std::string name = fmt::format("{}_{}_{}_{}_{}_{}", job.algorithm, job.peers,
+                                 job.elastic ? "elastic" : "fixed", job.shares_disk ? "shared" : "local",
+                                 job.resumes ? "resumed" : "fresh", job.stops ? "stopped" : "ended");
+  std::erase(name, '-');
+  *out << name;
+}
+
+struct Fault {
+  std::string_view kind;  // "crash", "restart" or "freeze"
+  PeerId rank = 0;
+  std::uint64_t point = 0;
+};
+
+// What one process has done.
+struct Record {
+  PeerId rank = 0;
+  std::optional<Error> end;  // Errc::ok after success, and no value after a crash
+  StateSource source = StateSource::none;
+  std::optional<std::uint64_t> first_step;
+  std::uint64_t steps = 0;
+  std::uint64_t trained = 0;  // the count after its last step, unless it has rejoined since
+  float surplus = 0;          // of the first weight over the number of steps, after resuming
+  std::vector<float> weights = std::vector<float>(8);
+};
+
+class Script final : public TrainingState {
+ public:
+  Script(std::span<float> weights, std::function<void()> on_file)
+      : weights_(weights), on_file_(std::move(on_file)) {}
+
+  Vector model() override { return weights_; }
+  Result<StateDict> save(bool with_parameters) override {
+    if (!with_parameters) return StateDict();
+    on_file_();
+    return StateDict{{{"weights", "F32", {weights_.size()}, std::as_bytes(weights_), MemoryKind::host, true}},
+                     {}};
+  }
+  Result<> load(const StateDict& state, StateSource) override {
+    for (const StateTensor& tensor : state.tensors)
+      std::memcpy(weights_.data(), tensor.bytes.data(), tensor.bytes.size());
+    return {};
+  }
+
+ private:
+  std::span<float> weights_;
+  std::function<void()> on_file_;
+};
+
+sim::SimulationSetup make_setup(const Scenario& scenario) {
+  const std::string yaml = fmt::format(
+      "{{algorithm: {}, exact_steps: 1, checkpoint: {{every: 3 steps}}, membership: {{mode: {}}},"
+      " timeouts: {{join: 2 s, stall: 1 s, heartbeat: {}}}}}",
+      scenario.algorithm, scenario.elastic ? "elastic" : "fixed",
+      scenario.elastic ? "3 s, rejoin: 5 s" : "1 min");
+  const auto run = parse_run_config(yaml, "job", {.peers = scenario.peers, .external_loop = true});
+  GOSSAMER_CHECK(run, run.error().message.c_str());
+  sim::SimulationSetup setup;
+  setup.run = *run;
+  setup.run.timeouts.heartbeat_interval = milliseconds(1);
+  if (scenario.elastic) setup.run.timeouts.heartbeat = milliseconds(1000);
+  setup.network.control = sim::Delay{.kind = sim::Delay::Kind::uniform, .spread = milliseconds(20)};
+  return setup;
+}
+
+class Job final : private sim::Simulation {
+ public:
+  // Runs until all processes have ended.
+  Job(const sim::SimulationSetup& setup, const Scenario& scenario, std::string root,
+      std::optional<Fault> fault = {})
+      : Simulation(setup), scenario_(scenario), root_(std::move(root)), fault_(fault) {
+    EXPECT_TRUE(build_network());
+    for (PeerId rank = 0; rank < scenario.peers; ++rank)
+      EXPECT_TRUE(begin(*peers_.emplace_back(std::make_unique<sim::Peer>(rank, 1))));
+    busy_ = peers_.size();
+    std::vector<bool> had_mail(peers_.size());
+    while (!queue_.empty() && busy_ > 0 && queue_.now() - sim::EventQueue::kStart < std::chrono::minutes(2)) {
+      queue_.step();
+      for (const auto& peer : peers_) {
+        if (has_control_events(*peer) && !had_mail[peer->id]) pass_point();
+        had_mail[peer->id] = has_control_events(*peer);
+      }
+    }
+    EXPECT_EQ(busy_, 0u) << "the job hangs";
+    network_->close();
+    for (const auto* const list : {&peers_, &past_})
+      for (const auto& peer : *list) peer->fiber.reset();
+    workers_.clear();
+  }
+
+  std::deque<Record> records;
+  std::uint64_t points = 0, points_until_evaluated = 0;
+
+ private:
+  void pass_point() {
+    if (++points != (fault_ ? fault_->point : 0)) return;
+    queue_.at(queue_.now(), [this] {
+      if (fault_->kind == "freeze") return pause(fault_->rank, {.length = kFreeze});
+      crash(fault_->rank, milliseconds(10),
+            fault_->kind == "restart" ? std::optional(kStep / 4) : std::nullopt);
+    });
+  }
+
+  Result<> begin(sim::Peer& peer) override {
+    build_host(peer);
+    Record& record = records.emplace_back(Record{.rank = peer.id});
+    Script& script = scripts_.emplace_back(record.weights, [this, &peer] {
+      pass_point();
+      compute(peer, queue_.now() + milliseconds(1));
+    });
+    WorkerOptions options{.session = {.rank = peer.id},
+                          .layout = Layout::flat(record.weights.size()),
+                          .synchronous_checkpoints = true};
+    options.join = [this, &peer](SessionOptions session, Layout layout) {
+      peer.outcome.evicted = false;  // like a real process, it may return
+      return join(peer, std::move(session), std::move(layout));
+    };
+    Worker& worker = workers_.emplace_back(run_, std::move(options), *peer.clock, log_);
+    peer.fiber = std::make_unique<sim::Fiber>([this, &peer, &worker, &script, &record] {
+      Result<> status = worker.join();
+      if (status) status = worker.start(script);
+      if (status) status = train(peer, worker, record);
+      if (status) status = worker.leave();
+      if (!status) worker.abort(status.error());
+      record.end = status ? Error{Errc::ok, ""} : status.error();
+      peer.trains = true;
+      ended(peer, status);
+    });
+    schedule(peer, queue_.now());
+    return {};
+  }
+
+  Result<> train(sim::Peer& peer, Worker& worker, Record& record) {
+    Checkpointer& checkpoints = worker.checkpoints();
+    GOSSAMER_TRY_ASSIGN(record.source, checkpoints.continue_in(scenario_.disk(root_, peer.id)));
+    record.surplus = record.weights[0] - static_cast<float>(worker.steps());
+    const std::uint64_t first = scenario_.first_step(), total = first + kSteps;
+    for (std::optional<std::uint64_t> rejoins;;) {
+      GOSSAMER_TRY_ASSIGN(const bool proceeds, worker.between_steps());
+      const std::uint64_t step = record.steps = worker.steps();
+      record.first_step = record.first_step.value_or(step);
+      record.trained = rejoins == worker.rejoins() ? step : 0;
+      if (!proceeds) return {};
+      if (!checkpoints.continues_loop(step, total, "steps")) break;
+      worker.begin_step();
+      if (scenario_.stops && step >= first + kStoppedStep) worker.request_stop();
+      compute(peer, queue_.now() + kStep + peer.id * kStep / 16);
+      for (std::size_t i = 0; i < record.weights.size(); ++i)
+        record.weights[i] += 1 + static_cast<float>(i * peer.id) / 8;
+      rejoins = worker.rejoins();
+      GOSSAMER_TRY(worker.step(0.1, 1));
+      if (step != first + kEvaluatedStep) continue;
+      points_until_evaluated = points;
+      // The wait stands for the background thread, which handles events, but does not send the state.
+      const Time end = queue_.now() + kEvaluation;
+      if (!scenario_.elastic || !worker.session().group().wait([&] { return queue_.now() >= end; }))
+        compute(peer, std::max(end, queue_.now()));
+    }
+    GOSSAMER_TRY(checkpoints.end_loop(total, total, "steps"));
+    return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
+  }
+
+  const Scenario scenario_;
+  const std::string root_;
+  const std::optional<Fault> fault_;
+  std::deque<Script> scripts_;
+  std::deque<Worker> workers_;
+};
+
+class LifeCycle : public testing::TestWithParam<Scenario> {
+ protected:
+  // An elastic job with local disks begins with its newest checkpoint on only the last of them.
+  void SetUp() override {
+    fs::create_directories(initial_);
+    unstopped_.stops = false;
+    if (scenario_.resumes) {
+      Scenario earlier = unstopped_;
+      earlier.resumes = false;
+      const Job job(setup_, earlier, initial_);
+      const bool loses_files = scenario_.elastic && !scenario_.shares_disk;
+      for (PeerId rank = 0; loses_files && rank + 1 < scenario_.peers; ++rank)
+        fs::remove_all(checkpoint_path(scenario_.disk(initial_, rank), kSteps));
+    }
+    reset_disks();
+    reference_ = Job(setup_, unstopped_, root_).records[0].weights;
+  }
+
+  void reset_disks() const {
+    fs::remove_all(root_);
+    fs::copy(initial_, root_, fs::copy_options::recursive);
+  }
+
+  std::map<std::string, std::uintmax_t> list_files() const {
+    std::map<std::string, std::uintmax_t> sizes;
+    for (const fs::directory_entry& entry : fs::recursive_directory_iterator(root_))
+      if (entry.is_regular_file())
+        sizes[entry.path()] =
+            entry.path().filename().string().starts_with("manifest") ? 0 : entry.file_size();
+    return sizes;
+  }
+
+  // The step of the newest committed file of `rank`.
+  std::uint64_t saved_step(PeerId rank) const {
+    std::uint64_t step = 0;
+    for (const Manifest& manifest : list_checkpoints(scenario_.disk(root_, rank)).manifests)
+      if (manifest.find(rank, 0)) step = std::max(step, manifest.step);
+    return step;
+  }
+
+  // The documented ways in which a fault ends other processes than its victim.
+  bool may_fail(const Job& job, const Fault& fault, const Record& record) const {
+    if (!scenario_.elastic) return fault.kind != "freeze" && record.end->code == Errc::peer_gone;
+    const auto any_says = [&](std::string_view text) {
+      return std::ranges::any_of(job.records, [&](const Record& each) {
+        return each.end && each.end->message.find(text) != std::string::npos;
+      });
+    };
+    if (fault.rank == 0 && (scenario_.peers == 2 || any_says("broadcasting the initial model"))) return true;
+    if (scenario_.resumes && !scenario_.shares_disk &&
+        any_says(fmt::format("peer {} failed before the search", fault.rank)))
+      return true;
+    // The members may have left before the victim is back.
+    if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
+    // The last peer of a stopping job may lose its quorum, but must save.
+    return scenario_.stops && record.steps >= scenario_.first_step() + kStoppedStep &&
+           saved_step(record.rank) >= record.steps;
+  }
+
+  void check_outcome(const Job& job, const Fault& fault) const {
+    for (const Record& record : job.records) {
+      EXPECT_GE(record.first_step.value_or(UINT64_MAX), scenario_.first_step()) << "resumed from older state";
+      if (!record.end || record.end->code == Errc::finished) continue;
+      if (record.end->code != Errc::ok && record.end->code != Errc::interrupted) {
+        EXPECT_TRUE(may_fail(job, fault, record))
+            << "rank " << record.rank << " fails: " << record.end->message;
+        continue;
+      }
+      EXPECT_GE(saved_step(record.rank), record.trained) << "left without a checkpoint";
+      if (record.end->code == Errc::interrupted) continue;  // it could not complete its step
+      if (scenario_.asynchronous() || (scenario_.elastic && record.rank == fault.rank)) continue;
+      EXPECT_EQ(record.steps - scenario_.first_step(), scenario_.stops ? kStoppedStep + 1 : kSteps)
+          << "wrong last step";
+    }
+  }
+
+  void check_next_job() const {
+    std::vector<std::uint64_t> saved;
+    for (PeerId rank = 0; rank < scenario_.peers; ++rank) saved.push_back(saved_step(rank));
+    const Job next(setup_, unstopped_, root_);
+    float surplus = 0;
+    for (const Record& record : next.records) {
+      ASSERT_TRUE(record.end);
+      ASSERT_EQ(record.end->message, "") << "the next job fails";
+      if (record.source == StateSource::exact) surplus += record.surplus;
+      if (scenario_.asynchronous()) continue;
+      EXPECT_EQ(record.first_step, std::ranges::max(saved)) << "missed the newest checkpoint";
+      EXPECT_TRUE(record.source != StateSource::exact || record.weights == reference_) << "not bitwise";
+    }
+    EXPECT_TRUE(!scenario_.asynchronous() || std::abs(surplus) < 1e-4) << "the cut has moved the mean";
+  }
+
+  const Scenario scenario_ = GetParam();
+  Scenario unstopped_ = scenario_;
+  const sim::SimulationSetup setup_ = make_setup(scenario_);
+  const test::TempDir directory_;
+  const std::string initial_ = directory_ / "initial", root_ = directory_ / "job";
+  std::vector<float> reference_;
+  std::uint64_t last_steps_begin_ = 0;  // the last point before the evaluation
+};
+
+TEST_P(LifeCycle, SurvivesEveryFaultAtEveryPoint) {
+  reset_disks();
+  const Job undisturbed(setup_, scenario_, root_);
+  last_steps_begin_ = undisturbed.points_until_evaluated;
+  for (const Record& record : undisturbed.records) ASSERT_EQ(record.end.value().message, "");
+  RecordProperty("points", std::to_string(undisturbed.points));
+  std::set<std::map<std::string, std::uintmax_t>> seen;  // most faults leave the same files as another
+  for (const std::string_view kind : {"crash", "freeze", "restart"}) {
+    if (kind == "restart" && !scenario_.elastic) continue;
+    for (PeerId rank = 0; rank < scenario_.peers; ++rank)
+      for (std::uint64_t point = 1; point <= undisturbed.points; ++point) {
+        SCOPED_TRACE(fmt::format("{} of rank {} at point {} of {}", kind, rank, point, undisturbed.points));
+        const Fault fault{kind, rank, point};
+        reset_disks();
+        check_outcome(Job(setup_, scenario_, root_, fault), fault);
+        if (seen.insert(list_files()).second) check_next_job();
+      }
+  }
+}
+
+std::vector<Scenario> all_scenarios() {
+  std::vector<Scenario> all;
+  for (const char* const algorithm : {"auto", "ad-psgd", "choco-sgd"})
+    for (const std::size_t peers : {2, 4})
+      for (int bits = 0; bits < 16; ++bits)
+        all.push_back({algorithm, peers, (bits & 8) != 0, (bits & 4) != 0, (bits & 2) != 0, (bits & 1) != 0});
+  return all;
+}
+
+const Scenario kSmallScenarios[] = {
+    {.algorithm = "auto", .shares_disk = true},
+    {.algorithm = "auto", .resumes = true, .stops = true},
+    {.algorithm = "auto", .elastic = true, .resumes = true},
+    {.algorithm = "auto", .elastic = true, .shares_disk = true, .stops = true},
+    {.algorithm = "ad-psgd", .shares_disk = true, .stops = true},
+    {.algorithm = "ad-psgd", .elastic = true, .shares_disk = true, .resumes = true}};
+
+INSTANTIATE_TEST_SUITE_P(Small, LifeCycle, testing::ValuesIn(kSmallScenarios),
+                         testing::PrintToStringParamName());
+INSTANTIATE_TEST_SUITE_P(Large, LifeCycle, testing::ValuesIn(all_scenarios()),
+                         testing::PrintToStringParamName());
+
+}  // namespace
+}  // namespace gossamer::protocol_test::life_cycle_test

@@ -125,7 +125,8 @@ void add_one_bit_cases(Stream& stream, const KernelVectors& vectors, std::vector
     return stream.finish();
   };
   const auto look_ahead = [=, &stream] {
-    extrapolate(stream, 0.9f, vectors.x, vectors.out);
+    const ExtrapolatedRange all[] = {{.count = vectors.x.size(), .factor = 0.9f}};
+    extrapolate(stream, all, vectors.x, vectors.out);
     return stream.finish();
   };
   cases->push_back({.name = "one-bit encode",

@@ -96,6 +96,7 @@ struct TrafficPlan {
   std::uint32_t hops = 1;          // as in MixerTraits
   bool converts_state = false;     // the state is not stored in fp32, so a round needs temporaries for it
   bool keeps_own_payload = false;  // a chunk holds what it has sent until its neighbours' payloads arrive
+  bool borrows_snapshot = false;   // supports EngineSetup::lends_snapshots, and then holds only payloads
   // If set, returns the size in bytes of the payloads that are not the codec's.
   std::size_t (*largest_payload)(const Layout&) = nullptr;
   // For an algorithm that compresses by itself: a codec whose payloads have the same size.

@@ -62,6 +62,14 @@ bool Average::has_blocks(std::size_t size, std::size_t peers, bool shares_hosts)
   return peers > 1 && count_blocks(size, reduces_on_ring(peers, shares_hosts) ? peers : 1) > 1;
 }
 
+// One slice of each block travels at a time, and its credit returns two phases later.
+Average::RingWindow Average::ring_window(std::size_t size, std::size_t peers) {
+  constexpr std::size_t kHeaderShare = 16;  // a framework may send buffers and flags with the gradient
+  const std::size_t largest = size + size / kHeaderShare;
+  return {2 * count_blocks(largest, peers),
+          (largest / (count_blocks(size, peers) * peers) + 1) * sizeof(float)};
+}
+
 void Average::begin(const View& view, AverageTask task, std::optional<Round> number) {
   GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
   GOSSAMER_CHECK(view.has(self_) && task.vector.size() == task.mean.size(),

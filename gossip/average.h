@@ -61,6 +61,12 @@ class Average {
   // Whether the end of a vector of `size` elements can be averaged before its beginning exists.
   static bool has_blocks(std::size_t size, std::size_t peers, bool shares_hosts);
 
+  // The window with which a gradient of `size` elements circles the ring without ever waiting for credit.
+  struct RingWindow {
+    std::size_t slots = 0, slot_bytes = 0;
+  };
+  static RingWindow ring_window(std::size_t size, std::size_t peers);
+
   // See Engine::average() and Engine::average_status().
   void begin(const View& view, AverageTask task, std::optional<Round> number = {});
   std::optional<Errc> outcome() const { return outcome_; }

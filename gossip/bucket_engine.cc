@@ -32,27 +32,24 @@ void append_segments(VectorView part, std::vector<VectorSegment>& segments) {
   });
 }
 
-// previous = x + momentum (x - previous). Ranges with the same momentum share one launch on a device.
-void extrapolate_ranges(Stream& stream, std::span<const MomentumRange> ranges, VectorView x,
-                        VectorView previous) {
-  struct Operands {
-    std::vector<VectorSegment> x, previous;
-  };
-  std::map<float, Operands> by_momentum;
-  std::size_t done = 0;
-  const auto add_until = [&](std::size_t end, float momentum) {
-    if (end == done) return;
-    append_segments(x.subspan(done, end - done), by_momentum[momentum].x);
-    append_segments(previous.subspan(done, end - done), by_momentum[momentum].previous);
-    done = end;
-  };
-  for (const MomentumRange& range : ranges) {
-    add_until(range.offset, 0);
-    add_until(range.offset + range.count, range.momentum);
+// Splits the vector wherever a tensor or a momentum ends. `max_bits` is null or has one element per tensor.
+std::vector<ExtrapolatedRange> ranges_to_predict(const Layout& layout,
+                                                 std::span<const MomentumRange> momentum,
+                                                 std::uint32_t* max_bits) {
+  std::vector<ExtrapolatedRange> ranges;
+  auto next = momentum.begin();
+  for (const Tensor& tensor : layout.tensors()) {
+    const std::size_t tensor_end = tensor.offset + tensor.count;
+    for (std::size_t at = tensor.offset; at < tensor_end; at += ranges.back().count) {
+      while (next != momentum.end() && next->offset + next->count <= at) ++next;
+      const bool inside = next != momentum.end() && next->offset <= at;
+      std::size_t end = tensor_end;
+      if (next != momentum.end()) end = std::min(end, inside ? next->offset + next->count : next->offset);
+      ranges.push_back({at, end - at, inside ? next->momentum : 0, max_bits});
+    }
+    if (max_bits) ++max_bits;
   }
-  add_until(x.size(), 0);
-  for (const auto& [momentum, operands] : by_momentum)
-    extrapolate(stream, momentum, VectorView(operands.x), VectorView(operands.previous));
+  return ranges;
 }
 
 }  // namespace
@@ -84,6 +81,9 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
   GOSSAMER_CHECK(setup.blocking_hops == 0 ||
                      (setup.blocking_hops < traits_.hops && setup.max_open_rounds == 1 && !in_place_),
                  "blocking hops must be followed by delayed ones");
+  GOSSAMER_CHECK(!setup.lends_snapshots || (!in_place_ && !traits_.asynchronous && setup.blocking_hops == 0 &&
+                                            setup.max_open_rounds == 1),
+                 "only wholly delayed rounds can lend their snapshots");
   if (setup.fragments > 1) assign_fragments(size);
   reserve();
   for (std::size_t slot = setup.max_open_rounds + (traits_.asynchronous ? kMaxSetAside : 0); slot > 0; --slot)
@@ -111,6 +111,7 @@ void BucketEngine::reserve() {
   for (Chunk& chunk : chunks_) {
     if (traits_.asynchronous) chunk.snapshot = Buffer<float>(&stream_, chunk.size);
     if (!in_place_) chunk.store.reserve(setup_.max_open_rounds);
+    if (setup_.lends_snapshots) continue;
     if (!in_place_ || !traits_.mixes_in_one_pass) scratch_->put(scratch_->take(&stream_, chunk.size));
   }
 }
@@ -269,20 +270,34 @@ std::vector<VectorSegment> BucketEngine::prepare_lookahead(VectorView vector,
                                                            std::span<const MomentumRange> momentum) {
   GOSSAMER_CHECK(!in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0 && setup_.fragments == 1,
                  "lookahead requires rounds that are wholly delayed");
-  GOSSAMER_CHECK(open_.empty() && !correction_ready_,
-                 "prepare_lookahead() before the last round was applied");
+  GOSSAMER_CHECK(open_.empty(), "prepare_lookahead() while a round is open");
+  // Usually one pass adds the corrections and replaces them with the copy.
+  const bool adds = std::ranges::all_of(
+      chunks_, [](const Chunk& chunk) { return chunk.store.pending() && chunk.store.factor() == 1; });
+  if (adds)
+    for (Chunk& chunk : chunks_) chunk.before_update = chunk.store.take_correction();
+  apply(vector);
   for (Chunk& chunk : chunks_)
     if (chunk.before_update.size() == 0) chunk.before_update = chunk.store.allocate();
   std::vector<VectorSegment> copy = segments_before_update();
-  copy_view(stream_, vector, VectorView(copy));
-  momentum_.assign(momentum.begin(), momentum.end());
+  if (adds)
+    add_and_copy(stream_, vector, VectorView(copy), *rounding(chunks_.front(), setup_.self));
+  else
+    copy_view(stream_, vector, VectorView(copy));
+  momentum_.emplace(momentum.begin(), momentum.end());
   return copy;
+}
+
+void BucketEngine::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
+  GOSSAMER_CHECK(can_predict(), "predict() must follow prepare_lookahead()");
+  const std::vector<VectorSegment> segments = segments_before_update();
+  extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
+  momentum_.reset();
 }
 
 // Turns the copies of prepare_lookahead() into the snapshots of the round.
 void BucketEngine::predict_snapshots(OpenRound& round, VectorView vector) {
-  const std::vector<VectorSegment> segments = segments_before_update();
-  extrapolate_ranges(stream_, momentum_, vector, VectorView(segments));
+  if (can_predict()) predict(vector, Layout::flat(vector.size()), nullptr);
   // One launch unpacks all chunks that can be staged now.
   std::vector<VectorSegment> packed, staged;
   for (std::size_t index = 0; index < chunks_.size(); ++index) {
@@ -440,8 +455,8 @@ void BucketEngine::take_snapshots(OpenRound& round, VectorView vector) {
 
 // Whether all chunks of a round are in flight at once, so that staging them together needs no more memory.
 bool BucketEngine::stages_at_once() const {
-  return chunks_.size() <= setup_.max_active_chunks && setup_.max_open_rounds == 1 &&
-         chunks_.back().offset + chunks_.back().size == setup_.vector_size;
+  return !setup_.lends_snapshots && chunks_.size() <= setup_.max_active_chunks &&
+         setup_.max_open_rounds == 1 && chunks_.back().offset + chunks_.back().size == setup_.vector_size;
 }
 
 // Takes the snapshots of all chunks in one launch. If they will all be in flight at once, they are staged
@@ -481,7 +496,8 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, VectorView vecto
                                               ? exchange.staged.span().first(chunk.size)
                                           : needs_staging(exchange) ? placeholder.span()
                                           : round.in_place          ? values.flat()
-                                                           : exchange.snapshot.span().first(chunk.size);
+                                                                    : flat_snapshot(exchange);
+  if (setup_.lends_snapshots) exchange.info.lent_snapshot = chunk.store.view(exchange.snapshot);
 
   Plan plan = mixer_.begin(stream_, exchange.info, snapshot);
   // Rotate the receivers, or the same ones would be served last and drop this peer's payload in every round.
@@ -495,6 +511,12 @@ void BucketEngine::begin(OpenRound& round, std::uint32_t index, VectorView vecto
   find_unaware_senders(round, exchange);
   enqueue(round, exchange);
   if (traits_.asynchronous) collect_result(exchange);
+}
+
+// Empty unless the snapshot is an fp32 array.
+std::span<float> BucketEngine::flat_snapshot(Exchange& exchange) {
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  return exchange.snapshot.span().first(chunk.store.packed() ? 0 : chunk.size);
 }
 
 // Converts a chunk when the mixer first needs its values, so that only the chunks in flight exist in fp32.
@@ -578,7 +600,7 @@ void BucketEngine::convert_corrections(VectorView vector) {
   }
   update_view(stream_, static_cast<float>(factor), VectorView(corrections), vector,
               rounding(chunks_.front(), setup_.self));
-  for (Chunk& chunk : chunks_) chunk.store.drop_correction();
+  for (Chunk& chunk : chunks_) chunk.store.recycle(chunk.store.take_correction());
 }
 
 void BucketEngine::cancel() {
@@ -926,6 +948,7 @@ Result<> BucketEngine::mix(Exchange& exchange, std::span<const Arrival> arrivals
 
 // Applies the mixer's result to the trainer's vector, or stores it for apply().
 void BucketEngine::collect_result(Exchange& exchange) {
+  if (setup_.lends_snapshots) return collect_lent_snapshot(exchange);
   Chunk& chunk = chunks_[exchange.info.chunk];
   stage(exchange);
   Scratch add(scratch_, &stream_, chunk.size);
@@ -954,6 +977,15 @@ void BucketEngine::collect_result(Exchange& exchange) {
   if (traits_.asynchronous) affine_apply(stream_, affine->a, add.span(), chunk.snapshot.span());
   chunk.store.accumulate(affine->a, add.span());
   correction_ready_ = true;
+}
+
+void BucketEngine::collect_lent_snapshot(Exchange& exchange) {
+  Chunk& chunk = chunks_[exchange.info.chunk];
+  const auto affine = mixer_.result(stream_, exchange.info, flat_snapshot(exchange));
+  GOSSAMER_CHECK(affine && affine->norm_accumulated,
+                 "a mixer that borrows the snapshot must measure its result");
+  chunk.store.set_correction(affine->a, std::move(exchange.snapshot));
+  chunk.norm_unread = correction_ready_ = true;
 }
 
 std::vector<PeerId> BucketEngine::blocked_senders() const {

@@ -56,6 +56,8 @@ class BucketEngine {
   void offer(VectorView vector);
   bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
+  bool can_predict() const { return momentum_.has_value(); }
+  void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
   void publish(VectorView vector, double learning_rate);
   std::size_t open_rounds() const { return open_.size(); }
   void add_idle_memory(std::vector<std::span<float>>& blocks) const {
@@ -197,6 +199,8 @@ class BucketEngine {
   Result<bool> receive(OpenRound& round, Exchange& exchange);
   Result<> mix(Exchange& exchange, std::span<const Arrival> arrivals);
   void collect_result(Exchange& exchange);
+  void collect_lent_snapshot(Exchange& exchange);
+  std::span<float> flat_snapshot(Exchange& exchange);
   void update_snapshots(VectorView vector);
   void serve_early_requests();
   Result<> serve_request(const Arrival& arrival);
@@ -222,6 +226,7 @@ class BucketEngine {
 
   // Chunks that are not stored as an fp32 array.
   bool needs_staging(const Exchange& exchange) const {
+    if (setup_.lends_snapshots) return false;
     return exchange.in_place ? !vector_.is_flat() : chunks_[exchange.info.chunk].store.packed();
   }
   bool converts_on_device(VectorView vector) const {
@@ -261,11 +266,11 @@ class BucketEngine {
   std::shared_ptr<ScratchPool> scratch_;
 
   std::vector<Chunk> chunks_;
-  VectorView vector_;                    // in place: the trainer's vector, while a round is open
-  std::deque<ViewGraph> views_;          // the front applies to the next round
-  bool published_ = false;               // publish() or offer() has been called
-  bool owed_ = false;                    // the last publish() was skipped
-  std::vector<MomentumRange> momentum_;  // of the last prepare_lookahead()
+  VectorView vector_;            // in place: the trainer's vector, while a round is open
+  std::deque<ViewGraph> views_;  // the front applies to the next round
+  bool published_ = false;       // publish() or offer() has been called
+  bool owed_ = false;            // the last publish() was skipped
+  std::optional<std::vector<MomentumRange>> momentum_;  // from prepare_lookahead() to predict()
   bool correction_ready_ = false;
   double largest_correction_ = 0;
   Round next_round_ = 0;

@@ -70,11 +70,8 @@ Buffer<float> ChunkStore::allocate() {
 
 Buffer<float> ChunkStore::snapshot(VectorView values) {
   Buffer<float> buffer = allocate();
-  Scratch staging(scratch_, &stream_, size_);
-  if (packed() && stream_.kind() != MemoryKind::host)
-    update_view(stream_, 0, values, view(buffer));
-  else if (packed())
-    write_view(stream_, as_floats(stream_, values, staging), view(buffer));
+  if (packed())
+    copy_view(stream_, values, view(buffer));
   else
     read_view(stream_, values, view(buffer).flat());
   return buffer;
@@ -96,21 +93,22 @@ void ChunkStore::accumulate(double a, std::span<float> add) {
     affine_apply(stream_, a, add, sum);
     if (packed()) write_view(stream_, sum, view(correction_));
   } else {
-    a_ = a;
-    correction_ = snapshot(add);
+    set_correction(a, snapshot(add));
   }
+}
+
+void ChunkStore::set_correction(double a, Buffer<float> add) {
+  GOSSAMER_CHECK(!pending(), "the last correction has not been applied");
+  a_ = a;
+  correction_ = std::move(add);
 }
 
 void ChunkStore::apply(VectorView values, std::optional<std::uint64_t> rounding) {
   if (!pending()) return;
-  if (stream_.kind() != MemoryKind::host && !values.is_flat()) {
+  if (values.is_flat() && !packed())
+    affine_apply(stream_, a_, view(correction_).flat(), values.flat());
+  else
     update_view(stream_, static_cast<float>(a_), view(correction_), values, rounding);
-    return recycle(std::move(correction_));
-  }
-  Scratch staged_values(scratch_, &stream_, size_), staged_correction(scratch_, &stream_, size_);
-  const std::span<float> result = as_floats(stream_, values, staged_values);
-  affine_apply(stream_, a_, as_floats(stream_, view(correction_), staged_correction), result);
-  if (!values.is_flat()) write_view(stream_, result, values, rounding);
   recycle(std::move(correction_));
 }
 

@@ -48,13 +48,15 @@ class ChunkStore {
 
   // Composes x -> a * x + add with the pending correction.
   void accumulate(double a, std::span<float> add);
+  // Likewise for a buffer of allocate(), without a copy. REQUIRES: !pending().
+  void set_correction(double a, Buffer<float> add);
   bool pending() const { return correction_.size() > 0; }
   // Applies and clears the pending correction, if any. See write_view() for `rounding`.
   void apply(VectorView values, std::optional<std::uint64_t> rounding);
-  // For a caller that applies the pending correction itself, and then drops it.
+  // For a caller that applies the pending correction itself, and then takes its memory.
   double factor() const { return a_; }
   VectorView correction() { return view(correction_); }
-  void drop_correction() { recycle(std::move(correction_)); }
+  Buffer<float> take_correction() { return std::move(correction_); }
 
   void save(Writer& to) const;
   void load(Reader& from);

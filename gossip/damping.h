@@ -27,6 +27,9 @@ class UpdateAdjuster {
   // Unless it `damps`, it only scales the updates.
   explicit UpdateAdjuster(bool damps) : damps_(damps) {}
 
+  // Optional. Sizes the tables for a model, in which a slice may split the rows at both ends
+  // (slice_updates()).
+  void reserve(std::size_t tensors) { workspace_.max_matrices = tensors + 2; }
   // Call whenever `before` has become a new copy of the model.
   void begin_step() { adjusted_.clear(); }
   // Adjusts the updates from `before` to `model`. Only the first update of a tensor in a step is known, so

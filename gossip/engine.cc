@@ -118,6 +118,12 @@ std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,
   return engines_.front()->prepare_lookahead(vector, momentum);
 }
 
+bool Engine::can_predict() const { return engines_.front()->can_predict(); }
+
+void Engine::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
+  engines_.front()->predict(vector, layout, max_bits);
+}
+
 void Engine::publish(VectorView vector, double learning_rate) {
   for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
     publish(bucket, vector.subspan(buckets_[bucket].offset, buckets_[bucket].count), learning_rate);

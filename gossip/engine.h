@@ -81,6 +81,9 @@ struct EngineSetup {
   // hops and rounds that do not overlap each other.
   std::uint32_t blocking_hops = 0;
   std::size_t max_active_chunks = std::numeric_limits<std::size_t>::max();  // over all buckets and rounds
+  // The mixers turn each snapshot into its correction (RoundInfo::lent_snapshot), so a chunk needs no fp32
+  // temporary. Requires wholly delayed rounds that do not overlap each other.
+  bool lends_snapshots = false;
   // Round r exchanges only the chunks that start in part r % fragments of their bucket, on the graph of round
   // r / fragments. Values above 1 require synchronous rounds that do not overlap each other.
   std::size_t fragments = 1;
@@ -168,11 +171,16 @@ class Engine {
   // latest steps, and a new exchange can now start.
   bool needs_exchange() const;
 
-  // Copies `vector` before the optimizer changes it, so that the next publish() can send the vector that
-  // `momentum` predicts (lookahead.h). REQUIRES: a single bucket, synchronous rounds without blocking hops or
-  // fragments, no open round, no pending correction, and ranges that are sorted and within the vector.
-  // Returns the copy, which is valid until that publish().
+  // Like apply(), and also copies `vector` before the optimizer changes it, so that the next publish() can
+  // send the vector that `momentum` predicts (lookahead.h). REQUIRES: a single bucket, synchronous rounds
+  // without blocking hops or fragments, no open round, and ranges that are sorted and within the vector.
+  // Returns the copy, which is valid until that publish() or predict().
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
+  // Whether such a copy exists.
+  bool can_predict() const;
+  // Optional, just before publish(). Makes its prediction, and in the same pass raises max_bits[i] for tensor
+  // i of `vector`, as update_max_magnitudes() does. REQUIRES: can_predict().
+  void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
 
   // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
   // the snapshot. REQUIRES: can_publish() and no pending correction.

@@ -41,6 +41,7 @@
 #include "base/memory.h"
 #include "base/result.h"
 #include "base/serial.h"
+#include "base/vector_view.h"
 #include "gossip/view.h"
 #include "kernels/compressor.h"
 #include "topologies/topology.h"
@@ -62,6 +63,10 @@ struct RoundInfo {
   // In the stream's memory, or null. Adding squared norms to it (kernels/vector.h) avoids waiting for a
   // device.
   double* squared_norm = nullptr;
+  // With EngineSetup::lends_snapshots: the snapshot, which the last arrived() must replace with the
+  // correction. The vectors of begin() and result() are then that same memory, or empty if it is not one fp32
+  // array.
+  std::optional<VectorView> lent_snapshot = {};
 };
 
 // A payload that is encoded once and sent to every peer in `to`.
@@ -144,6 +149,10 @@ class Mixer {
 
   // Called before the first round if all peers start from the same vector. Used to initialize replicas.
   virtual void start(std::span<const float> /*common*/) {}
+  // With EngineSetup::lends_snapshots, replaces start() for a vector that is not one fp32 array.
+  virtual void start_from_segments(VectorView /*common*/) {
+    GOSSAMER_CHECK(false, "this mixer needs an fp32 array");
+  }
 
   // Changes the gradient before the optimizer uses it (tracking, quasi-global momentum).
   virtual void gradient(Stream&, const RoundInfo&, std::span<float> /*gradient*/) {}

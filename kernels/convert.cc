@@ -3,8 +3,12 @@
 #include <algorithm>
 #include <array>
 #include <cstring>
+#include <mutex>
+#include <vector>
 
+#include "kernels/buffer.h"
 #include "kernels/device/stream.h"
+#include "kernels/float_window.h"
 #include "kernels/parallel.h"
 #include "kernels/vector.h"
 
@@ -67,38 +71,71 @@ void launch_update(Stream& stream, device::UpdateSegments& work, VectorView from
   launch();
 }
 
-// Returns `count` elements of a host segment from `at` on: in place if they are fp32, and otherwise in
-// `buffer`.
-float* as_floats(const VectorSegment& segment, std::size_t at, std::size_t count, float* buffer) {
-  if (!segment.data)
-    std::fill_n(buffer, count, 0.0f);
-  else if (segment.type == FloatType::fp32)
-    return static_cast<float*>(segment.data) + at;
-  else
-    best_kernels().load_16bit({.bf16 = segment.type == FloatType::bf16,
-                               .from = static_cast<const std::uint16_t*>(segment.data) + at,
-                               .to = buffer},
-                              0, count);
-  return buffer;
+// Calls visit(offset, count, type) for blocks that fit into a FloatWindow and lie in one segment of `vector`.
+template <class Visit>
+void for_each_block(Stream& stream, VectorView vector, const Visit& visit) {
+  parallel_for(stream, vector.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
+    vector.subspan(begin, end - begin).for_each_segment([&](const VectorSegment& segment) {
+      for (std::size_t done = 0; done < segment.count; done += kSumChunk)
+        visit(begin + segment.offset + done, std::min(kSumChunk, segment.count - done), segment.type);
+    });
+  });
 }
 
-// `x` is the part of the current vector that begins at x.offset within `previous`.
-void extrapolate_on_host(float factor, const VectorSegment& x, const VectorSegment& previous) {
-  constexpr std::size_t kBlock = 1024;
-  alignas(64) float x_buffer[kBlock], previous_buffer[kBlock];
-  const std::uint32_t limit = device::overflow_bits(previous.type);
-  for (std::size_t done = 0; done < x.count; done += kBlock) {
-    const std::size_t count = std::min(kBlock, x.count - done), at = x.offset + done;
-    const float* const now = as_floats(x, done, count, x_buffer);
-    float* const values = as_floats(previous, at, count, previous_buffer);
-    for (std::size_t i = 0; i < count; ++i)
-      values[i] = device::extrapolated(factor, now[i], values[i], limit);
-    if (previous.type != FloatType::fp32)
-      best_kernels().store_16bit({.bf16 = previous.type == FloatType::bf16,
-                                  .from = values,
-                                  .to = static_cast<std::uint16_t*>(previous.data) + at},
-                                 0, count);
-  }
+void update_on_host(Stream& stream, float a, VectorView from, VectorView to,
+                    std::optional<std::uint64_t> counter) {
+  for_each_block(stream, to, [&](std::size_t offset, std::size_t count, FloatType) {
+    FloatWindow source(from), target(to);
+    const float* const term = source.open(offset, count);
+    float* const values = target.open(offset, count);
+    for (std::size_t i = 0; i < count; ++i) values[i] = a == 0 ? term[i] : a * values[i] + term[i];
+    target.write_back(counter);
+  });
+}
+
+// Returns the largest magnitude in x.
+std::uint32_t extrapolate_on_host(Stream& stream, float factor, VectorView x, VectorView previous) {
+  std::mutex mutex;
+  std::uint32_t max_bits = 0;
+  for_each_block(stream, previous, [&](std::size_t offset, std::size_t count, FloatType type) {
+    FloatWindow now(x), target(previous);
+    const std::uint32_t bits = best_kernels().extrapolate(
+        factor, now.open(offset, count), target.open(offset, count), count, device::overflow_bits(type));
+    target.write_back();
+    const std::lock_guard lock(mutex);
+    max_bits = std::max(max_bits, bits);
+  });
+  return max_bits;
+}
+
+device::SegmentPairs upload_pairs(DeviceStream& stream, std::span<const ExtrapolatedRange> ranges,
+                                  VectorView x, VectorView other) {
+  std::vector<device::SegmentPair> pairs;
+  std::uint64_t warps = 0;
+  for (const ExtrapolatedRange& range : ranges)
+    x.subspan(range.offset, range.count).for_each_segment([&](const VectorSegment& first) {
+      other.subspan(range.offset + first.offset, first.count)
+          .for_each_segment([&](const VectorSegment& second) {
+            pairs.push_back(
+                {.x = first.data ? first.bytes().data() + second.offset * first.element_size() : nullptr,
+                 .other = second.data,
+                 .count = second.count,
+                 .first_warp = warps,
+                 .max_bits = range.max_bits,
+                 .factor = range.factor,
+                 .offset = static_cast<std::uint32_t>(range.offset + first.offset + second.offset),
+                 .x_type = first.type,
+                 .other_type = second.type});
+            warps += device::ceil_div(second.count, device::kElementsPerWarp);
+          });
+    });
+  if (pairs.empty()) return {};
+  const std::size_t size = std::span(pairs).size_bytes();
+  const Result<std::byte*> table = stream.scratch(size);
+  if (!table) throw DeviceOutOfMemory(table.error().message);
+  stream.upload(pairs.data(), *table, size);
+  return {reinterpret_cast<const device::SegmentPair*>(*table), static_cast<std::uint32_t>(pairs.size()),
+          warps};
 }
 
 }  // namespace
@@ -141,26 +178,42 @@ void write_view(Stream& stream, std::span<const float> from, VectorView to,
 void update_view(Stream& stream, float a, VectorView from, VectorView to,
                  std::optional<std::uint64_t> counter) {
   GOSSAMER_CHECK(from.size() == to.size(), "vector sizes must match");
-  GOSSAMER_CHECK(stream.kind() != MemoryKind::host, "expected a device stream");
+  if (stream.kind() == MemoryKind::host) return update_on_host(stream, a, from, to, counter);
   device::UpdateSegments work{
       .a = a, .stochastic = counter.has_value(), .counter = static_cast<std::uint32_t>(counter.value_or(0))};
   launch_update(stream, work, from, to);
 }
 
-void extrapolate(Stream& stream, float factor, VectorView x, VectorView previous) {
+void add_and_copy(Stream& stream, VectorView x, VectorView other, std::uint64_t counter) {
+  GOSSAMER_CHECK(x.size() == other.size(), "vector sizes must match");
+  if (stream.kind() != MemoryKind::host) {
+    auto& device = static_cast<DeviceStream&>(stream);
+    const ExtrapolatedRange all[] = {{.count = x.size()}};
+    return device.launch(
+        device::AddAndCopy{upload_pairs(device, all, x, other), static_cast<std::uint32_t>(counter)});
+  }
+  for_each_block(stream, x, [&](std::size_t offset, std::size_t count, FloatType) {
+    FloatWindow sum(x), copy(other);
+    float* const copied = copy.open(offset, count);
+    best_kernels().add_and_copy(sum.open(offset, count), copied, count);
+    sum.write_back(counter);
+    if (sum.is_copy()) std::copy_n(sum.open(offset, count), count, copied);  // as rounded
+    copy.write_back();
+  });
+}
+
+void extrapolate(Stream& stream, std::span<const ExtrapolatedRange> ranges, VectorView x,
+                 VectorView previous) {
   GOSSAMER_CHECK(x.size() == previous.size(), "vector sizes must match");
   if (stream.kind() != MemoryKind::host) {
-    device::UpdateSegments work{.a = factor, .extrapolates = true};
-    return launch_update(stream, work, x, previous);
+    auto& device = static_cast<DeviceStream&>(stream);
+    return device.launch(device::Extrapolate{upload_pairs(device, ranges, x, previous)});
   }
-  parallel_for(stream, x.size(), kGrainSize, [&](std::uint64_t begin, std::uint64_t end) {
-    previous.subspan(begin, end - begin).for_each_segment([&](const VectorSegment& target) {
-      if (!target.data) return;
-      x.subspan(begin + target.offset, target.count).for_each_segment([&](const VectorSegment& source) {
-        extrapolate_on_host(factor, source, target);
-      });
-    });
-  });
+  for (const auto& [offset, count, factor, max_bits] : ranges) {
+    const std::uint32_t bits =
+        extrapolate_on_host(stream, factor, x.subspan(offset, count), previous.subspan(offset, count));
+    if (max_bits) *max_bits = std::max(*max_bits, bits);
+  }
 }
 
 void copy_view(Stream& stream, VectorView from, VectorView to) {

@@ -23,13 +23,25 @@ void write_view(Stream& stream, std::span<const float> from, VectorView to,
                 std::optional<std::uint64_t> counter = {});
 
 // to = (a to) + from in one pass, computed in fp32 and rounded like write_view(). With a = 0, `to` is not
-// read. REQUIRES: `stream` is a DeviceStream.
+// read.
 void update_view(Stream& stream, float a, VectorView from, VectorView to,
                  std::optional<std::uint64_t> counter = {});
 
-// previous = x + (factor (x - previous)) in one pass, computed in fp32 and rounded to nearest even. Where
-// that is not finite in the type of `previous`, x is stored instead.
-void extrapolate(Stream& stream, float factor, VectorView x, VectorView previous);
+// The next two passes take one upload and one launch for any number of segments. They throw std::bad_alloc.
+
+// x += other, rounded like write_view() with `counter`, and then other = x, rounded to nearest even.
+void add_and_copy(Stream& stream, VectorView x, VectorView other, std::uint64_t counter);
+
+struct ExtrapolatedRange {
+  std::size_t offset = 0, count = 0;  // elements
+  float factor = 0;
+  std::uint32_t* max_bits = nullptr;  // optional; raised for this range of x, as by update_max_magnitudes()
+};
+
+// previous = x + (factor (x - previous)) in each of the disjoint ranges, computed in fp32 and rounded to
+// nearest even. Where that is not finite in the type of `previous`, x is stored instead.
+void extrapolate(Stream& stream, std::span<const ExtrapolatedRange> ranges, VectorView x,
+                 VectorView previous);
 
 // to = from, rounded to nearest even.
 void copy_view(Stream& stream, VectorView from, VectorView to);

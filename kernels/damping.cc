@@ -4,10 +4,11 @@
 #include <vector>
 
 #include "base/random.h"
-#include "kernels/convert.h"
+#include "kernels/float_window.h"
 #include "kernels/implementations.h"
 #include "kernels/parallel.h"
 #include "kernels/reduce.h"
+#include "kernels/scalar/damping.h"
 
 namespace gossamer {
 namespace {
@@ -23,76 +24,86 @@ struct HostLoops {
   }
 };
 
-// Presents at most kSumChunk elements of a host vector as floats, in place if possible.
-class FloatWindow {
+// Adjusts each row of a block right after its projection, while the row is still in the cache.
+class BlockAdjuster {
  public:
-  explicit FloatWindow(VectorView vector) : vector_(vector) {}
+  BlockAdjuster(const DampedMatrix& matrix, std::uint64_t block, VectorView before, VectorView x,
+                std::uint64_t rounding)
+      : matrix_(matrix), block_(block), rounding_(rounding), old_weights_(before), weights_(x) {}
 
-  float* open(std::size_t offset, std::size_t count) {
-    if (data_ != nullptr && offset == offset_) return data_;
-    offset_ = offset;
-    range_ = vector_.subspan(offset, count);
-    data_ = buffer_;
-    range_.for_each_segment([&](const VectorSegment& segment) {
-      if (segment.count == count && segment.type == FloatType::fp32)
-        data_ = static_cast<float*>(segment.data);
-    });
-    if (data_ == buffer_) read_view(stream_, range_, {buffer_, count});
-    return data_;
-  }
-
-  void write_back(std::uint64_t rounding) {
-    if (data_ == buffer_) write_view(stream_, {buffer_, range_.size()}, range_, rounding + offset_);
+  void run() {
+    if (matrix_.state) std::fill_n(matrix_.sums(block_), matrix_.columns, 0.0f);
+    const std::uint64_t begin = block_ * matrix_.block_rows(), end = matrix_.block_end(block_);
+    if (const std::uint64_t together = kSumChunk / matrix_.columns; together > 0 && matrix_.state)
+      for (std::uint64_t row = begin; row < end; row += together)
+        adjust_short_rows(row, std::min(together, end - row));
+    else
+      for (std::uint64_t row = begin; row < end; ++row) adjust_in_parts(row);
   }
 
  private:
-  Stream stream_;
-  VectorView vector_, range_;
-  std::size_t offset_ = 0;
-  float* data_ = nullptr;
-  alignas(64) float buffer_[kSumChunk];
-};
+  DampedRow open(std::uint64_t row, std::uint64_t column, std::size_t count) {
+    const std::size_t first = matrix_.offset + row * matrix_.columns + column;
+    return {.x = weights_.open(first, count),
+            .before = old_weights_.open(first, count),
+            .direction = matrix_.state ? matrix_.direction() + column : nullptr,
+            .count = count,
+            .kept = matrix_.kept,
+            .excess = matrix_.scale - 1,
+            .sums = matrix_.state ? matrix_.sums(block_) + column : nullptr};
+  }
 
-// A row is adjusted right after its projection, while it is still in the cache.
-void adjust_block(const DampedMatrix& matrix, std::uint64_t block, VectorView before, VectorView x,
-                  std::uint64_t rounding) {
-  const Kernels& kernels = best_kernels();
-  FloatWindow old_weights(before), weights(x);
-  const auto open = [&](std::uint64_t row, std::uint64_t column) {
-    const std::size_t first = matrix.offset + row * matrix.columns + column;
-    const std::size_t count = std::min<std::size_t>(kSumChunk, matrix.columns - column);
-    return DampedRow{.x = weights.open(first, count),
-                     .before = old_weights.open(first, count),
-                     .direction = matrix.state ? matrix.direction() + column : nullptr,
-                     .count = count,
-                     .kept = matrix.kept,
-                     .excess = matrix.scale - 1};
-  };
-  if (matrix.state) std::fill_n(matrix.sums(block), matrix.columns, 0.0f);
-  for (std::uint64_t row = block * matrix.block_rows(), end = matrix.block_end(block); row < end; ++row) {
-    float projection = 0;
-    if (matrix.state) {
-      for (std::uint64_t column = 0; column < matrix.columns; column += kSumChunk)
-        projection += kernels.project_row(open(row, column));
-      matrix.projections()[row] = projection;
+  // All rows are projected first, so that the processor need not wait for each sum.
+  void adjust_short_rows(std::uint64_t first, std::uint64_t rows) {
+    DampedRow row = open(first, 0, rows * matrix_.columns);
+    row.count = matrix_.columns;
+    const bool is_column = row.count == 1;  // a call would cost far more than its work
+    float* const projections = matrix_.projections() + first;
+    DampedRow next = row;
+    for (std::uint64_t r = 0; r < rows; ++r, next.x += row.count, next.before += row.count)
+      projections[r] = 0.0f + (is_column ? update_of(*next.x, *next.before, row.kept) * *row.direction
+                                         : kernels_.project_row(next));
+    for (std::uint64_t r = 0; r < rows; ++r, row.x += row.count, row.before += row.count) {
+      row.projection = projections[r];
+      row.pull = matrix_.pull(row.projection);
+      if (is_column)
+        scalar::adjust_row_from(row, 0);
+      else
+        kernels_.adjust_row(row);
     }
-    for (std::uint64_t column = 0; column < matrix.columns; column += kSumChunk) {
-      DampedRow part = open(row, column);
-      if (matrix.state) {
-        part.pull = matrix.pull(projection);
-        part.projection = projection;
-        part.sums = matrix.sums(block) + column;
-      }
-      kernels.adjust_row(part);
-      weights.write_back(rounding);
+    weights_.write_back(rounding_);
+  }
+
+  void adjust_in_parts(std::uint64_t row) {
+    const auto part_at = [&](std::uint64_t column) {
+      return open(row, column, std::min<std::size_t>(kSumChunk, matrix_.columns - column));
+    };
+    float projection = 0;
+    if (matrix_.state) {
+      for (std::uint64_t column = 0; column < matrix_.columns; column += kSumChunk)
+        projection += kernels_.project_row(part_at(column));
+      matrix_.projections()[row] = projection;
+    }
+    for (std::uint64_t column = 0; column < matrix_.columns; column += kSumChunk) {
+      DampedRow part = part_at(column);
+      part.projection = projection;
+      if (matrix_.state) part.pull = matrix_.pull(projection);
+      kernels_.adjust_row(part);
+      weights_.write_back(rounding_);
     }
   }
-}
+
+  const Kernels& kernels_ = best_kernels();
+  const DampedMatrix& matrix_;
+  const std::uint64_t block_, rounding_;
+  FloatWindow old_weights_, weights_;
+};
 
 void adjust_on_host(Stream& stream, const DampedMatrix& matrix, VectorView before, VectorView x,
                     std::uint64_t rounding) {
   parallel_for(stream, matrix.blocks(), 1, [&](std::uint64_t begin, std::uint64_t end) {
-    for (std::uint64_t block = begin; block < end; ++block) adjust_block(matrix, block, before, x, rounding);
+    for (std::uint64_t block = begin; block < end; ++block)
+      BlockAdjuster(matrix, block, before, x, rounding).run();
   });
   if (matrix.state) matrix.learn(HostLoops());
 }
@@ -107,8 +118,16 @@ void append_pieces(VectorView before, VectorView x, std::vector<device::UpdatePi
   });
 }
 
+// Each matrix and each segment of either vector begins at most one piece.
+std::size_t max_table_size(std::size_t matrices, VectorView before, VectorView x) {
+  std::size_t pieces = matrices;
+  for (const VectorView vector : {before, x})
+    vector.for_each_segment([&](const VectorSegment&) { ++pieces; });
+  return matrices * sizeof(device::MatrixEntry) + pieces * sizeof(device::UpdatePiece);
+}
+
 void adjust_on_device(DeviceStream& stream, std::span<const DampedMatrix> matrices, VectorView before,
-                      VectorView x, std::uint64_t rounding, Buffer<std::byte>& memory) {
+                      VectorView x, std::uint64_t rounding, DampingWorkspace& workspace) {
   std::vector<device::MatrixEntry> entries;
   std::vector<device::UpdatePiece> pieces;
   std::uint64_t rows = 0, strips = 0;
@@ -123,10 +142,10 @@ void adjust_on_device(DeviceStream& stream, std::span<const DampedMatrix> matric
   const auto entry_bytes = std::as_bytes(std::span(entries)), piece_bytes = std::as_bytes(std::span(pieces));
   std::vector<std::byte> bytes(entry_bytes.size() + piece_bytes.size());
   std::ranges::copy(piece_bytes, std::ranges::copy(entry_bytes, bytes.begin()).out);
-  // Replacing the buffer waits for the device. The table grows when the vectors get their multipliers.
-  constexpr std::size_t kHeadroom = 8;
-  if (memory.size() < bytes.size()) memory = Buffer<std::byte>(&stream, kHeadroom * bytes.size());
-  std::byte* const uploaded = memory.span().data();
+  if (workspace.tables.size() < bytes.size())
+    workspace.tables = Buffer<std::byte>(
+        &stream, max_table_size(std::max(workspace.max_matrices, matrices.size()), before, x));
+  std::byte* const uploaded = workspace.tables.span().data();
   stream.upload(bytes.data(), uploaded, bytes.size());
 
   const device::MatrixTable table{
@@ -163,8 +182,7 @@ void adjust_matrices(Stream& stream, std::span<DampedMatrix> matrices, VectorVie
     if (matrix.state) matrix.scratch = std::exchange(next, next + matrix.scratch_size());
 
   if (stream.kind() != MemoryKind::host)
-    return adjust_on_device(static_cast<DeviceStream&>(stream), matrices, before, x, rounding,
-                            workspace.tables);
+    return adjust_on_device(static_cast<DeviceStream&>(stream), matrices, before, x, rounding, workspace);
   for (const DampedMatrix& matrix : matrices) adjust_on_host(stream, matrix, before, x, rounding);
 }
 

@@ -22,6 +22,8 @@
 #include "base/layout.h"
 #include "base/memory.h"
 #include "base/result.h"
+#include "base/vector_view.h"
+#include "kernels/reference_tiles.h"
 
 namespace gossamer {
 
@@ -32,6 +34,11 @@ std::size_t reference_size(const Layout& layout);
 // Errors: diverged if x is not finite.
 Result<> pack_reference(Stream& stream, const Layout& layout, std::span<const float> x,
                         std::span<std::byte> packed);
+
+// Likewise for the elements of `layout` that `slice` covers, which must be whole tiles. Waits for a device.
+// Throws std::bad_alloc.
+Result<> pack_reference_slice(Stream& stream, const Layout& layout, const Layout& slice,
+                              std::span<const float> x, std::span<std::byte> packed);
 
 // Reads a reference, which may be untrusted. Never writes a value that is not finite.
 // Errors: corrupt if `packed` has the wrong size or encodes such a value.
@@ -69,5 +76,31 @@ struct SignMix {
 //
 // Errors: corrupt or version if a payload is invalid; diverged if d or the reference overflows.
 Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix);
+
+// A round of several hops that stores no model between them. Each pass repeats the exchanges so far, one tile
+// at a time, and only the last pass writes the references. The results are bitwise those of mix_signs(). If a
+// hop has several exchanges, their corrections are first added up. A device also takes one upload per pass.
+struct SignRound {
+  VectorView snapshot;                           // one fp32 array, or one fp32 or bf16 segment per tensor
+  std::span<const HeldExchange> exchanges = {};  // in host memory, sorted by hop; may repeat a reference
+  std::uint32_t hop = 0;                         // the current one
+};
+
+// Errors: corrupt unless an untrusted payload has the size of those of encode_signs().
+Result<> check_signs_size(const Layout& layout, std::span<const std::byte> payload);
+
+// Validates and copies an untrusted payload. Errors: corrupt or version. REQUIRES: `copy` is large enough.
+Result<> hold_signs(Stream& stream, const Layout& layout, std::span<const std::byte> payload,
+                    std::span<std::byte> copy);
+
+// Like encode_signs(), for the model and the reference that the exchanges lead to.
+// REQUIRES: they belong to earlier hops, and have valid payloads.
+Result<std::size_t> encode_hop(Stream& stream, const Layout& layout, const SignRound& round,
+                               std::span<const std::byte> reference, std::span<std::byte> payload);
+
+// Updates the references, and replaces the snapshot with the correction of the round, rounded to nearest
+// even. Adds the squared norm of each hop's correction to *squared_norm, unless that is null. Fails like
+// mix_signs(). REQUIRES: the payloads of earlier hops are valid, and those of this hop have the right size.
+Result<> finish_round(Stream& stream, const Layout& layout, const SignRound& round, double* squared_norm);
 
 }  // namespace gossamer

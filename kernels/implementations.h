@@ -70,6 +70,12 @@ struct Kernels {
   void (*load_16bit)(const device::Load16Bit& work, std::size_t begin, std::size_t end) = nullptr;
   void (*store_16bit)(const device::Store16Bit& work, std::size_t begin, std::size_t end) = nullptr;
 
+  // The operations of kernels/convert.h on floats. extrapolate() takes the magnitude at which a result
+  // overflows, and returns the largest one in x.
+  void (*add_and_copy)(float* x, float* other, std::size_t count) = nullptr;
+  std::uint32_t (*extrapolate)(float factor, const float* x, float* previous, std::size_t count,
+                               std::uint32_t limit) = nullptr;
+
   // The operations of kernels/edge_reference.h on consecutive tiles of one chunk. They return false if a
   // value is not finite or too large. mix_signs() adds the squares of d to *squares, one tile at a time.
   bool (*pack_reference)(const float* x, std::size_t count, const ReferenceTiles& to) = nullptr;

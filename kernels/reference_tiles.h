@@ -141,7 +141,17 @@ struct MixSignTiles {
   const float* x = nullptr;
   const float* origin = nullptr;  // may be null
   float* out = nullptr;
-  std::size_t count = 0;  // elements; a multiple of 256 unless the range ends the chunk
+  std::size_t count = 0;    // elements; a multiple of 256 unless the range ends the chunk
+  bool only_moves = false;  // writes `out`, but neither updates the reference nor measures d
+};
+
+// An exchange whose correction is still held as its two payloads; see SignRound.
+struct HeldExchange {
+  const std::byte* own = nullptr;
+  const std::byte* theirs = nullptr;
+  std::byte* reference = nullptr;
+  float weight = 0;
+  std::uint32_t hop = 0;
 };
 
 }  // namespace gossamer

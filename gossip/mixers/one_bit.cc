@@ -12,6 +12,9 @@
 // References have 16 bits per element (kernels/edge_reference.h), and start as the common model. An edge that
 // appears later has none. Its first payloads are the whole models, in that format: the rule above with r = 0.
 //
+// If the engine lends its snapshot, a round holds only its payloads until the last hop (SignRound). Otherwise
+// each hop mixes a vector, which also works in place, for new edges and for other codecs.
+//
 // A fault can let only one end complete an exchange. Each payload therefore says how many exchanges its
 // reference has seen. If the ends disagree, they skip the exchange and start the edge again.
 #include <fmt/format.h>
@@ -25,6 +28,7 @@
 #include "gossip/mixers/choco.h"
 #include "gossip/mixers/hops.h"
 #include "gossip/mixers/mixers.h"
+#include "kernels/convert.h"
 #include "kernels/edge_reference.h"
 #include "kernels/reference_tiles.h"
 #include "kernels/vector.h"
@@ -63,11 +67,17 @@ bool hides_small_weights(std::span<const float> tile) {
 }
 
 Result<> check_outliers(Stream& stream, const Layout& layout, std::span<const float> model) {
-  const OnHost<float> weights(&stream, model);
+  std::unique_ptr<OnHost<float>> block;
+  std::size_t block_start = 0;
   for (const Tensor& tensor : layout.tensors()) {
-    for (std::size_t first = 0; first < tensor.count; first += kTile) {
-      const std::size_t count = std::min<std::size_t>(kTile, tensor.count - first);
-      if (hides_small_weights(weights.span().subspan(tensor.offset + first, count)))
+    for (std::size_t first = tensor.offset, end = first + tensor.count; first < end; first += kTile) {
+      const std::size_t count = std::min<std::size_t>(kTile, end - first);
+      if (!block || first + count > block_start + block->span().size()) {
+        block_start = first;
+        block = std::make_unique<OnHost<float>>(
+            &stream, model.subspan(first, std::min(ScratchPool::kBlockSize, model.size() - first)));
+      }
+      if (hides_small_weights(block->span().subspan(first - block_start, count)))
         return fail(Errc::invalid_argument,
                     fmt::format("parameter '{}' has weights over 4,096 times larger than most of their "
                                 "neighbours, which one-bit-gossip cannot resolve. Set `compression: dither8` "
@@ -99,6 +109,23 @@ class EdgeReferences {
       GOSSAMER_TRY(pack_reference(stream, *setup_.layout, common, values(peer)));
       references_[peer].version = kFirst;
     }
+    return {};
+  }
+
+  // Converts one block at a time.
+  Result<> start_from_segments(Stream& stream, VectorView common) {
+    const Layout& layout = *setup_.layout;
+    const std::size_t block = std::max<std::size_t>(layout.size() / 32, 1 << 16);
+    for (std::size_t begin = 0, end = 0; begin < layout.size(); begin = end) {
+      end = next_split_point({.codec = CodecId::sign}, layout, begin + block);
+      const Layout slice = layout.slice(begin, end - begin);
+      Buffer<float> weights(&stream, slice.size());
+      read_view(stream, common.subspan(begin, slice.size()), weights.span());
+      GOSSAMER_TRY(check_outliers(stream, slice, weights.span()));
+      for (const PeerId peer : neighbours_)
+        GOSSAMER_TRY(pack_reference_slice(stream, layout, slice, weights.span(), values(peer)));
+    }
+    for (const PeerId peer : neighbours_) references_[peer].version = kFirst;
     return {};
   }
 
@@ -182,6 +209,10 @@ class OneBitGossip final : public Mixer {
     Stream host;
     started_ = references_.start(setup_.stream ? *setup_.stream : host, common);
   }
+  void start_from_segments(VectorView common) override {
+    Stream host;
+    started_ = references_.start_from_segments(setup_.stream ? *setup_.stream : host, common);
+  }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = model_ = snapshot;
@@ -194,20 +225,24 @@ class OneBitGossip final : public Mixer {
     GOSSAMER_TRY(started_);
     const PeerId peer = what.to.front();
     GOSSAMER_TRY_ASSIGN(const std::size_t used, encode_distance(stream, info, peer, out));
-    keep_payload(stream, peer, out.first(used));
+    // The transport may reuse a payload's buffer before the neighbour's payload arrives.
+    const std::span<std::byte> kept = payload_memory(info).first(used);
+    enqueue_copy(stream, out.first(used), kept);
+    sent_[peer] = kept;
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    if (info.lent_snapshot) return hold_hop(stream, info, arrivals);
     // Subtracting the snapshot in the last hop leaves the correction.
     const std::span<const float> origin = is_last_hop(info, hop_) ? snapshot_ : std::span<const float>();
     return mix_hop(stream, info, arrivals, origin, mixed_.span());
   }
 
-  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
+  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     if (mixed_.acquired())
       copy(stream, mixed_.span(), add);
-    else
+    else if (!info.lent_snapshot)
       clear(stream, add);
     mixed_.release();
     drop_payloads();
@@ -233,7 +268,7 @@ class OneBitGossip final : public Mixer {
  private:
   Plan plan(const RoundInfo& info) {
     const Phase phase = phase_of_hop(info, hop_);
-    Plan plan{.continues = hops_ > 1};
+    Plan plan{.continues = hops_ > 1 || info.lent_snapshot.has_value()};
     for (const Edge& edge : edges_of_hop(info, hop_).out) {
       plan.send.push_back({.phase = phase, .kind = references_.version(edge.peer), .to = {edge.peer}});
       plan.await.push_back({edge.peer, phase});
@@ -249,6 +284,8 @@ class OneBitGossip final : public Mixer {
   Result<std::size_t> encode_distance(Stream& stream, const RoundInfo& info, PeerId peer,
                                       std::span<std::byte> out) {
     const Layout& layout = *setup_.layout;
+    if (info.lent_snapshot)
+      return encode_hop(stream, layout, held_round(info), references_.values(peer), out);
     if (is_new(peer)) {
       GOSSAMER_TRY(pack_reference(stream, layout, model_, out.first(reference_size(layout))));
       return reference_size(layout);
@@ -261,18 +298,52 @@ class OneBitGossip final : public Mixer {
     return setup_.compressor->encode(stream, distance.span(), layout, seed, out);
   }
 
-  // The transport may reuse a payload's buffer before the neighbour's payload arrives.
-  void keep_payload(Stream& stream, PeerId peer, std::span<const std::byte> payload) {
+  // Returns room for one more payload, until drop_payloads(). The pool has buffers of a payload's size if the
+  // snapshot is lent. Otherwise they have the chunk's size, so the payloads of a hop share one.
+  std::span<std::byte> payload_memory(const RoundInfo& info) {
     const std::size_t stride = aligned(payload_capacity());
-    if (!sent_memory_) sent_memory_.emplace(setup_.pool, setup_.stream, degree_ * stride / sizeof(float));
-    const std::span<std::byte> kept =
-        std::as_writable_bytes(sent_memory_->span()).subspan(sent_.size() * stride, payload.size());
-    enqueue_copy(stream, payload, kept);
-    sent_[peer] = kept;
+    if (unused_memory_.empty()) {
+      const std::size_t floats = (info.lent_snapshot ? 1 : degree_) * stride / sizeof(float);
+      unused_memory_ =
+          std::as_writable_bytes(memory_.emplace_back(setup_.pool, setup_.stream, floats).span());
+    }
+    return std::exchange(unused_memory_, unused_memory_.subspan(stride)).first(stride);
   }
   void drop_payloads() {
     sent_.clear();
-    sent_memory_.reset();
+    held_.clear();
+    memory_.clear();
+    unused_memory_ = {};
+  }
+
+  SignRound held_round(const RoundInfo& info) const {
+    return {*info.lent_snapshot, held_, static_cast<std::uint32_t>(hop_)};
+  }
+
+  // Only records the exchanges, except that the last hop completes them all. Returns the plan of the next
+  // hop.
+  Result<Plan> hold_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
+    const Layout& layout = *setup_.layout;
+    for (const Arrival& arrival : arrivals) {
+      GOSSAMER_TRY(check_version(arrival));
+      SignMix exchange = operands(info, arrival);
+      if (is_last_hop(info, hop_)) {
+        GOSSAMER_TRY(check_signs_size(layout, exchange.theirs));
+      } else {  // a copy returns the sender's credit in time for the next round
+        const std::span<std::byte> kept = payload_memory(info);
+        GOSSAMER_TRY(hold_signs(stream, layout, exchange.theirs, kept));
+        exchange.theirs = kept;
+      }
+      held_.push_back({exchange.own.data(), exchange.theirs.data(), exchange.reference.data(),
+                       exchange.weight, static_cast<std::uint32_t>(hop_)});
+      references_.count_exchange(arrival.from);
+    }
+    if (is_last_hop(info, hop_)) {
+      GOSSAMER_TRY(finish_round(stream, layout, held_round(info), info.squared_norm));
+      return Plan{};
+    }
+    ++hop_;
+    return plan(info);
   }
 
   // out = (model - origin) + the correction of this hop. Returns the plan of the next hop.
@@ -369,13 +440,17 @@ class OneBitGossip final : public Mixer {
   std::size_t hop_ = 0;
   std::size_t degree_ = 0;                             // of this hop
   std::map<PeerId, std::span<const std::byte>> sent_;  // this peer's payloads of this hop
-  std::optional<Scratch> sent_memory_;
+  std::vector<HeldExchange> held_;                     // if the snapshot is lent
+  std::vector<Scratch> memory_;                        // of the payloads
+  std::span<std::byte> unused_memory_;
 };
 
 TrafficPlan one_bit_traffic(const MixerSetup& setup) {
+  const bool only_signs = !gains_edges(setup) && sends_tiled_signs(setup.compression);
   return {.hops = hops_of(setup),
-          .converts_state = gains_edges(setup) || !sends_tiled_signs(setup.compression),
+          .converts_state = !only_signs,
           .keeps_own_payload = true,
+          .borrows_snapshot = only_signs,
           .largest_payload = gains_edges(setup) ? reference_size : nullptr};
 }
 

@@ -107,6 +107,15 @@ GOSSAMER_HD inline float load_as_float(const void* data, FloatType type, std::ui
   return decode_16bit(type == FloatType::bf16, static_cast<const std::uint16_t*>(data)[i]);
 }
 
+// Rounds like Store16Bit, and returns the value that it has stored.
+GOSSAMER_HD inline float store_as(void* data, FloatType type, std::uint64_t i, float x,
+                                  bool stochastic = false, std::uint32_t counter = 0) {
+  if (type == FloatType::fp32) return static_cast<float*>(data)[i] = x;
+  const std::uint16_t code = Store16Bit{type == FloatType::bf16, stochastic, counter}.encode(x, i);
+  static_cast<std::uint16_t*>(data)[i] = code;
+  return decode_16bit(type == FloatType::bf16, code);
+}
+
 // Returns the bit pattern of the smallest magnitude that rounds to infinity in `type`.
 GOSSAMER_HD inline std::uint32_t overflow_bits(FloatType type) {
   return type == FloatType::fp32   ? kInfinityBits
@@ -125,7 +134,6 @@ GOSSAMER_HD inline float extrapolated(float factor, float x, float previous, std
 // to = (a to) + from, computed in fp32 and stored like Store16Bit. With a = 0, `to` need not be initialized.
 struct UpdateSegments {
   float a = 0;
-  bool extrapolates = false;  // to = extrapolated(a, from, to) instead
   bool stochastic = false;
   std::uint32_t counter = 0;
   SegmentTable table;
@@ -137,18 +145,11 @@ struct UpdateSegments {
     const auto begin = static_cast<std::uint32_t>(index * kElementsPerWarp);
     const auto update = [&](const SegmentTable::Entry& entry, std::uint32_t start, std::uint32_t first,
                             std::uint32_t last) {
-      const Store16Bit store{entry.to_type == FloatType::bf16, stochastic, counter + start};
       warp.each([&](unsigned lane) {
         for (std::uint32_t i = first + lane; i < last; i += kLanes) {
           float x = entry.from ? load_as_float(entry.from, entry.from_type, i) : 0;
-          if (extrapolates || a != 0) {
-            const float old = load_as_float(entry.to, entry.to_type, i);
-            x = extrapolates ? extrapolated(a, x, old, overflow_bits(entry.to_type)) : a * old + x;
-          }
-          if (entry.to_type == FloatType::fp32)
-            static_cast<float*>(entry.to)[i] = x;
-          else
-            static_cast<std::uint16_t*>(entry.to)[i] = store.encode(x, i);
+          if (a != 0) x = a * load_as_float(entry.to, entry.to_type, i) + x;
+          store_as(entry.to, entry.to_type, i, x, stochastic, counter + start);
         }
       });
     };
@@ -182,5 +183,80 @@ struct MaxMagnitudes {
 };
 
 static_assert(sizeof(UpdateSegments) <= 4096);
+
+// Elements that are consecutive in the memory of two vectors. Null reads as zeros and ignores writes.
+struct SegmentPair {
+  void* x;
+  void* other;
+  std::uint64_t count;
+  std::uint64_t first_warp;
+  std::uint32_t* max_bits;  // this and `factor` are as in ExtrapolatedRange
+  float factor;
+  std::uint32_t offset;  // in the vectors, modulo 2^32
+  FloatType x_type, other_type;
+};
+
+// A table in device memory, which unlike a SegmentTable has no limit. Each warp works on one pair.
+struct SegmentPairs {
+  const SegmentPair* pairs = nullptr;
+  std::uint32_t size = 0;
+  std::uint64_t warps = 0;
+
+  GOSSAMER_HD SegmentPair of_warp(std::uint64_t index) const {
+    return pairs[entry_at(pairs, size, index, &SegmentPair::first_warp)];
+  }
+
+  // Calls visit(index in the pair, x, other) for one lane's elements.
+  template <class Visit>
+  GOSSAMER_HD static void for_elements(const SegmentPair& pair, std::uint64_t index, unsigned lane,
+                                       const Visit& visit) {
+    const std::uint64_t begin = (index - pair.first_warp) * kElementsPerWarp;
+    for (std::uint64_t i = begin + lane; i < smaller(begin + kElementsPerWarp, pair.count); i += kLanes)
+      visit(i, pair.x ? load_as_float(pair.x, pair.x_type, i) : 0,
+            pair.other ? load_as_float(pair.other, pair.other_type, i) : 0);
+  }
+};
+
+// The kernel of add_and_copy() (kernels/convert.h).
+struct AddAndCopy {
+  SegmentPairs table;
+  std::uint32_t counter = 0;
+
+  GOSSAMER_HD std::uint64_t warps() const { return table.warps; }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    const SegmentPair pair = table.of_warp(index);
+    warp.each([&](unsigned lane) {
+      SegmentPairs::for_elements(pair, index, lane, [&](std::uint64_t i, float x, float other) {
+        if (pair.x) x = store_as(pair.x, pair.x_type, i, x + other, true, counter + pair.offset);
+        if (pair.other) store_as(pair.other, pair.other_type, i, x);
+      });
+    });
+  }
+};
+
+// The kernel of extrapolate().
+struct Extrapolate {
+  SegmentPairs table;
+
+  GOSSAMER_HD std::uint64_t warps() const { return table.warps; }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    const SegmentPair pair = table.of_warp(index);
+    const std::uint32_t limit = overflow_bits(pair.other_type);
+    const std::uint32_t largest = warp.max([&](unsigned lane) {
+      std::uint32_t lane_max = 0;
+      SegmentPairs::for_elements(pair, index, lane, [&](std::uint64_t i, float x, float previous) {
+        lane_max = larger(lane_max, magnitude_bits(x));
+        if (pair.other)
+          store_as(pair.other, pair.other_type, i, extrapolated(pair.factor, x, previous, limit));
+      });
+      return lane_max;
+    });
+    if (pair.max_bits) warp.once([&] { Warp::atomic_max(pair.max_bits, largest); });
+  }
+};
 
 }  // namespace gossamer::device

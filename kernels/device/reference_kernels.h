@@ -8,6 +8,7 @@
 #include <cstddef>
 #include <cstdint>
 
+#include "kernels/device/convert_kernels.h"
 #include "kernels/device/decode_kernels.h"
 #include "kernels/reference_tiles.h"
 
@@ -25,6 +26,8 @@ struct EdgeTile {
   unsigned count;
   ReferenceTiles reference;
   std::uint64_t codes, scale;  // byte offsets in a payload
+  std::uint32_t chunk;
+  std::uint64_t in_chunk;  // the index of its first element there
 
   // Calls visit(index in the lane's Float8, index in the tile) for the elements of `lane`.
   template <class Visit>
@@ -77,10 +80,133 @@ struct EdgeTiles {
                      .count = static_cast<unsigned>(smaller(left, kTile)),
                      .reference = reference.advanced(chunk.first, chunk.first_tile).from_tile(tile),
                      .codes = chunk.codes + tile * tile_stride(Code::sign, kTile),
-                     .scale = chunk.scales + kSignScaleBytes * tile});
+                     .scale = chunk.scales + kSignScaleBytes * tile,
+                     .chunk = c,
+                     .in_chunk = tile * kTile});
+    });
+  }
+
+  // Returns the same tile of another reference.
+  GOSSAMER_HD EdgeTile of_edge(EdgeTile tile, std::byte* packed) const {
+    const std::ptrdiff_t formats_at =
+        reinterpret_cast<std::byte*>(tile.reference.formats) - reinterpret_cast<std::byte*>(reference.codes);
+    tile.reference = {reinterpret_cast<std::int16_t*>(packed) + tile.first,
+                      reinterpret_cast<ReferenceFormat*>(packed + formats_at)};
+    return tile;
+  }
+};
+
+// An invalid scale is flagged and replaced by 0.
+GOSSAMER_HD inline std::uint32_t load_sign_scale(const std::byte* from, Status* status) {
+  const std::uint32_t scale = load_any<std::uint16_t>(from);
+  if (valid_scale(Code::sign, float_of(scale << 16))) return scale;
+  status->rejected = 1;
+  return 0;
+}
+
+// One tile of a reference in registers.
+template <class Warp>
+struct OpenReference {
+  using Values = typename Warp::template PerLane<Float8>;
+
+  typename Warp::template PerLane<ReferenceLane> lanes;
+  ReferenceFormat format;
+  float scale = 0;  // of the last exchange
+
+  GOSSAMER_HD OpenReference(Warp& warp, const EdgeTile& tile) : format(*tile.reference.formats) {
+    warp.each([&](unsigned lane) { lanes[lane] = tile.unpack(lane); });
+  }
+
+  // Moves the reference without rounding it, and adds d to `sum`. Returns the sum of the squares of d.
+  GOSSAMER_HD double exchange(Warp& warp, const EdgeTile& tile, const HeldExchange& payloads, Values& sum,
+                              Status* status) {
+    scale = common_scale(load_sign_scale(payloads.own + tile.scale, status),
+                         load_sign_scale(payloads.theirs + tile.scale, status));
+    const float gain_squares = warp.sum([&](unsigned lane) {
+      float total = 0;
+      tile.for_elements(lane, [&](unsigned r, unsigned i) {
+        const std::uint32_t q_sign = code_at<Code::sign>(payloads.own + tile.codes, tile.count, i),
+                            p_sign = code_at<Code::sign>(payloads.theirs + tile.codes, tile.count, i);
+        std::uint32_t& history = lanes[lane].histories[r];
+        const std::uint32_t reversals = format.reversals(history, q_sign, p_sign);
+        const float gain = gain_of(history), share = share_of(reversals);
+        const float q = decode_element(Code::sign, q_sign, gain * scale),
+                    p = decode_element(Code::sign, p_sign, gain * scale);
+        lanes[lane].values.v[r] += 0.5f * (q + p);
+        history = next_history(history, reversals, q_sign, p_sign);
+        sum[lane].v[r] += payloads.weight * share * (p - q);
+        if (q_sign != p_sign) total += (share * gain) * (share * gain);
+      });
+      return total;
+    });
+    return sign_mix_squares(payloads.weight, scale, gain_squares);
+  }
+
+  // Has the effect of packing and unpacking.
+  GOSSAMER_HD void round(Warp& warp, const EdgeTile& tile) {
+    format =
+        reference_format(warp.max([&](unsigned lane) { return largest_bits(lanes[lane].values); }), scale);
+    warp.each([&](unsigned lane) {
+      tile.for_elements(lane, [&](unsigned r, unsigned) {
+        const std::int16_t code = format.code(lanes[lane].values.v[r], lanes[lane].histories[r]);
+        lanes[lane].values.v[r] = format.value(code);
+        lanes[lane].histories[r] = format.history(code);
+      });
     });
   }
 };
+
+// The snapshot of one non-empty tensor.
+struct SnapshotTensor {
+  void* data;
+  std::uint64_t is_bf16;  // leaves no padding, because tables are compared by their bytes
+};
+
+// A SignRound in device memory.
+struct HeldRound {
+  float* flat = nullptr;
+  const SnapshotTensor* tensors = nullptr;  // replaces `flat`; by chunk
+  const HeldExchange* exchanges = nullptr;
+  std::uint32_t count = 0, hop = 0;
+
+  GOSSAMER_HD SnapshotTensor snapshot_of(const EdgeTile& tile) const {
+    if (tensors == nullptr) return {flat + tile.first, 0};
+    const SnapshotTensor tensor = tensors[tile.chunk];
+    return {static_cast<std::byte*>(tensor.data) + tile.in_chunk * (tensor.is_bf16 ? 2 : 4), tensor.is_bf16};
+  }
+
+  GOSSAMER_HD Float8 load(const EdgeTile& tile, unsigned lane) const {
+    const SnapshotTensor from = snapshot_of(tile);
+    Float8 values{};
+    tile.for_elements(lane, [&](unsigned r, unsigned i) {
+      values.v[r] = load_as_float(from.data, from.is_bf16 ? FloatType::bf16 : FloatType::fp32, i);
+    });
+    return values;
+  }
+
+  // Returns the end of the exchanges that have the hop of exchange `first`.
+  GOSSAMER_HD std::uint32_t end_of_hop(std::uint32_t first) const {
+    std::uint32_t end = first + 1;
+    while (end < count && exchanges[end].hop == exchanges[first].hop) ++end;
+    return end;
+  }
+};
+
+// Returns the start of a sum of corrections. A single one must keep the signs of its zeros.
+GOSSAMER_HD inline Float8 empty_sum(std::uint32_t terms) {
+  const float zero = float_of(terms == 1 ? 0x80000000u : 0u);
+  return {{zero, zero, zero, zero, zero, zero, zero, zero}};
+}
+
+GOSSAMER_HD inline void add_eight(const Float8& term, Float8& sum) {
+  GOSSAMER_UNROLL
+  for (unsigned r = 0; r < 8; ++r) sum.v[r] += term.v[r];
+}
+
+GOSSAMER_HD inline void subtract_eight(const Float8& term, Float8& from) {
+  GOSSAMER_UNROLL
+  for (unsigned r = 0; r < 8; ++r) from.v[r] -= term.v[r];
+}
 
 struct PackReference {
   EdgeTiles tiles;
@@ -127,7 +253,7 @@ struct UnpackReference {
 
 struct EncodeSigns {
   EdgeTiles tiles;
-  const float* x = nullptr;
+  HeldRound round;
   std::byte* payload = nullptr;
   CodecHeader header = {};
   std::uint64_t scales_end = 0, codes_at = 0;  // as in EncodeWork
@@ -146,12 +272,44 @@ struct EncodeSigns {
   }
 
  private:
+  // Returns the reference `packed` as the first `count` exchanges leave it.
+  template <class Warp>
+  GOSSAMER_HD OpenReference<Warp> reference_after(Warp& warp, const EdgeTile& tile, std::byte* packed,
+                                                  std::uint32_t count) const {
+    OpenReference<Warp> reference(warp, tiles.of_edge(tile, packed));
+    for (std::uint32_t e = 0; e < count; ++e) {
+      if (round.exchanges[e].reference != packed) continue;
+      typename Warp::template PerLane<Float8> unused{};
+      reference.exchange(warp, tile, round.exchanges[e], unused, status);
+      reference.round(warp, tile);
+    }
+    return reference;
+  }
+
+  template <class Warp>
+  GOSSAMER_HD typename Warp::template PerLane<Float8> mixed_model(Warp& warp, const EdgeTile& tile) const {
+    typename Warp::template PerLane<Float8> model, sum;
+    warp.each([&](unsigned lane) { model[lane] = round.load(tile, lane); });
+    for (std::uint32_t e = 0; e < round.count;) {
+      const std::uint32_t end = round.end_of_hop(e);
+      warp.each([&](unsigned lane) { sum[lane] = empty_sum(end - e); });
+      for (; e < end; ++e) {
+        const HeldExchange payloads = round.exchanges[e];
+        reference_after(warp, tile, payloads.reference, e).exchange(warp, tile, payloads, sum, status);
+      }
+      warp.each([&](unsigned lane) { add_eight(sum[lane], model[lane]); });
+    }
+    return model;
+  }
+
   template <class Warp>
   GOSSAMER_HD void encode(Warp& warp, const EdgeTile& tile) const {
-    typename Warp::template PerLane<Float8> values, gains;
+    typename Warp::template PerLane<Float8> values = mixed_model(warp, tile), gains;
+    OpenReference<Warp> edge =
+        reference_after(warp, tile, reinterpret_cast<std::byte*>(tiles.reference.codes), round.count);
     const std::uint32_t max_bits = warp.max([&](unsigned lane) {
-      const Float8 model = tile.load(x, lane);
-      const ReferenceLane reference = tile.unpack(lane);
+      const Float8 model = values[lane];
+      const ReferenceLane& reference = edge.lanes[lane];
       values[lane] = gains[lane] = Float8{};
       tile.for_elements(lane, [&](unsigned r, unsigned) {
         values[lane].v[r] = model.v[r] - reference.values.v[r];
@@ -224,45 +382,116 @@ struct MixSigns {
   }
 
  private:
-  // An invalid scale is flagged and replaced by 0.
-  GOSSAMER_HD std::uint32_t load_scale(const std::byte* from) const {
-    const std::uint32_t scale = load_any<std::uint16_t>(from);
-    if (valid_scale(Code::sign, float_of(scale << 16))) return scale;
-    status->rejected = 1;
-    return 0;
-  }
-
   // Returns the sum of the squares of d.
   template <class Warp>
   GOSSAMER_HD double mix(Warp& warp, const EdgeTile& tile) const {
-    const float scale = common_scale(load_scale(own + tile.scale), load_scale(theirs + tile.scale));
-    const ReferenceFormat format = *tile.reference.formats;
-    typename Warp::template PerLane<ReferenceLane> moved;
-    const float gain_squares = warp.sum([&](unsigned lane) {
-      moved[lane] = tile.unpack(lane);
-      Float8 model = tile.load(x, lane);
-      const Float8 start = origin != nullptr ? tile.load(origin, lane) : Float8{};
-      float total = 0;
-      tile.for_elements(lane, [&](unsigned r, unsigned i) {
-        const std::uint32_t q_sign = code_at<Code::sign>(own + tile.codes, tile.count, i),
-                            p_sign = code_at<Code::sign>(theirs + tile.codes, tile.count, i);
-        std::uint32_t& history = moved[lane].histories[r];
-        const std::uint32_t reversals = format.reversals(history, q_sign, p_sign);
-        const float gain = gain_of(history), share = share_of(reversals);
-        const float q = decode_element(Code::sign, q_sign, gain * scale),
-                    p = decode_element(Code::sign, p_sign, gain * scale);
-        moved[lane].values.v[r] += 0.5f * (q + p);
-        history = next_history(history, reversals, q_sign, p_sign);
-        model.v[r] = (model.v[r] - start.v[r]) + weight * share * (p - q);
-        if (q_sign != p_sign) total += (share * gain) * (share * gain);
-      });
-      // Storing last lets all loads overlap, although `out` may alias them.
-      tile.for_elements(lane, [&](unsigned r, unsigned i) { out[tile.first + i] = model.v[r]; });
+    typename Warp::template PerLane<Float8> model;
+    warp.each([&](unsigned lane) {
+      model[lane] = tile.load(x, lane);
+      if (origin != nullptr) subtract_eight(tile.load(origin, lane), model[lane]);
+    });
+    OpenReference<Warp> reference(warp, tile);
+    const double squares = reference.exchange(warp, tile, {own, theirs, nullptr, weight}, model, status);
+    warp.each([&](unsigned lane) {
+      tile.for_elements(lane, [&](unsigned r, unsigned i) { out[tile.first + i] = model[lane].v[r]; });
+    });
+    tile.pack(warp, reference.lanes, reference.scale, status);
+    return squares;
+  }
+};
+
+// The kernel of hold_signs(). A payload consists of whole words.
+struct HoldSigns {
+  const std::byte* payload = nullptr;
+  std::byte* copy = nullptr;
+  CodecHeader expected = {};
+  std::uint64_t scales_end = 0;
+  Status* status = nullptr;
+
+  GOSSAMER_HD std::uint64_t warps() const { return ceil_div(expected.used, 4 * kElementsPerWarp); }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    if (index == 0) check_header(warp, payload, expected, status);
+    const std::uint64_t begin = index * 4 * kElementsPerWarp,
+                        end = smaller(begin + 4 * kElementsPerWarp, expected.used);
+    warp.each([&](unsigned lane) {
+      for (std::uint64_t at = begin + 4 * lane; at < end; at += 4 * kLanes)
+        store_any(load_any<std::uint32_t>(payload + at), copy + at);
+      for (std::uint64_t at = begin + kSignScaleBytes * lane; at < smaller(end, scales_end);
+           at += kSignScaleBytes * kLanes)
+        if (at >= kCodecHeaderSize) load_sign_scale(payload + at, status);
+    });
+  }
+};
+
+// The kernel of finish_round().
+struct FinishRound {
+  EdgeTiles tiles;  // with any of the references
+  HeldRound round;
+  double* squared_norm = nullptr;
+  CodecHeader expected = {};
+  Status* status = nullptr;
+
+  GOSSAMER_HD std::uint64_t warps() const { return warps_for(tiles.chunks); }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    if (index == 0)
+      for (std::uint32_t e = 0; e < round.count; ++e)
+        check_header(warp, round.exchanges[e].theirs, expected, status);
+    double squares = 0;
+    tiles.for_each(index, [&](const EdgeTile& tile) { squares += finish(warp, tile); });
+    warp.once([&] {
+      if (squared_norm != nullptr) Warp::add(squared_norm, squares);
+      if (!(squares <= DBL_MAX)) status->non_finite = 1;
+    });
+  }
+
+ private:
+  // Completes the exchanges from `first` to `end`. Returns the squared norm of their correction, `sum`.
+  template <class Warp, class Values>
+  GOSSAMER_HD double mix_hop(Warp& warp, const EdgeTile& tile, std::uint32_t first, std::uint32_t end,
+                             Values& sum) const {
+    warp.each([&](unsigned lane) { sum[lane] = empty_sum(end - first); });
+    double squares = 0;
+    for (std::uint32_t e = first; e < end; ++e) {
+      const HeldExchange payloads = round.exchanges[e];
+      const EdgeTile edge = tiles.of_edge(tile, payloads.reference);
+      OpenReference<Warp> reference(warp, edge);
+      squares += reference.exchange(warp, edge, payloads, sum, status);
+      edge.pack(warp, reference.lanes, reference.scale, status);
+    }
+    if (end - first == 1 || !(squares <= DBL_MAX)) return squares;
+    return warp.sum([&](unsigned lane) {
+      double total = 0;
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; ++r) total += double{sum[lane].v[r]} * sum[lane].v[r];
       return total;
     });
-    warp.each([](unsigned) {});  // all lanes have read the format before it is replaced
-    tile.pack(warp, moved, scale, status);
-    return sign_mix_squares(weight, scale, gain_squares);
+  }
+
+  template <class Warp>
+  GOSSAMER_HD double finish(Warp& warp, const EdgeTile& tile) const {
+    typename Warp::template PerLane<Float8> origin, model, sum, last{};
+    warp.each([&](unsigned lane) { model[lane] = origin[lane] = round.load(tile, lane); });
+    double squares = 0;
+    for (std::uint32_t first = 0, end = 0; first < round.count; first = end) {
+      end = round.end_of_hop(first);
+      squares += mix_hop(warp, tile, first, end, sum);
+      if (round.exchanges[first].hop == round.hop)
+        last = sum;
+      else
+        warp.each([&](unsigned lane) { add_eight(sum[lane], model[lane]); });
+    }
+    const SnapshotTensor to = round.snapshot_of(tile);
+    warp.each([&](unsigned lane) {
+      tile.for_elements(lane, [&](unsigned r, unsigned i) {
+        const float correction = (model[lane].v[r] - origin[lane].v[r]) + last[lane].v[r];
+        store_as(to.data, to.is_bf16 ? FloatType::bf16 : FloatType::fp32, i, correction);
+      });
+    });
+    return squares;
   }
 };
 

@@ -25,7 +25,7 @@ using Work = std::variant<
     EncodeWork, DecodeWork, Check, WeightedSum, Mix, CopyAndSquare<float>, CopyAndSquare<double>, Sum, Fold,
     ChunkScale, AddDifference, Blend, Widen, Each<WrapModulo>, Each<ClipByRms>,
     // References of edges.
-    PackReference, UnpackReference, EncodeSigns, MixSigns,
+    PackReference, UnpackReference, EncodeSigns, MixSigns, HoldSigns, FinishRound,
     // Metrics.
     SketchRows, FoldSketch,
     // Top-k and threshold selection.
@@ -37,7 +37,7 @@ using Work = std::variant<
     // Low rank.
     InitFactors, MatMul, TransposedMatMul, FoldBlocks, Gram, Whiten, Rotate, CopyBody, Expand,
     // Models that consist of segments.
-    UpdateSegments, MaxMagnitudes,
+    UpdateSegments, MaxMagnitudes, AddAndCopy, Extrapolate,
     // Damping.
     ProjectUpdates, AdjustUpdates, LearnDamping,
     // Training.

@@ -251,6 +251,17 @@ void convert_range(const Step& work, std::size_t begin, std::size_t end) {
   for (std::size_t i = begin; i < end; ++i) step(i);
 }
 
+void add_and_copy_floats(float* x, float* other, std::size_t count) {
+  for (std::size_t i = 0; i < count; ++i) other[i] = x[i] += other[i];
+}
+
+std::uint32_t extrapolate_floats(float factor, const float* x, float* previous, std::size_t count,
+                                 std::uint32_t limit) {
+  for (std::size_t i = 0; i < count; ++i)
+    previous[i] = device::extrapolated(factor, x[i], previous[i], limit);
+  return scalar::largest(x, nullptr, count);
+}
+
 bool mix_sign_tiles(const MixSignTiles& job, double* squares) {
   return scalar::mix_signs_from(job, 0, squares);
 }
@@ -292,6 +303,8 @@ const Kernels& scalar_kernels() {
                                       .narrow = narrow,
                                       .load_16bit = convert_range,
                                       .store_16bit = convert_range,
+                                      .add_and_copy = add_and_copy_floats,
+                                      .extrapolate = extrapolate_floats,
                                       .pack_reference = scalar::pack_reference,
                                       .unpack_reference = scalar::unpack_reference,
                                       .encode_signs = scalar::encode_signs,

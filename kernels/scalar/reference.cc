@@ -97,6 +97,7 @@ bool mix_signs_from(const MixSignTiles& job, std::size_t first_tile, double* squ
           (job.origin == nullptr ? job.x[e] : job.x[e] - job.origin[e]) + job.weight * share * (p - q);
       if (q_sign != p_sign) gain_squares += (share * gain) * (share * gain);
     }
+    if (job.only_moves) continue;
     if (!pack_tile(moved, length, reference, scale, histories)) return false;
     *squares += sign_mix_squares(job.weight, scale, gain_squares);
   }

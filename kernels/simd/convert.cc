@@ -71,3 +71,37 @@ void store_16bit_as(const device::Store16Bit step, std::size_t begin, std::size_
 void store_16bit(const device::Store16Bit& work, std::size_t begin, std::size_t end) {
   work.stochastic ? store_16bit_as<true>(work, begin, end) : store_16bit_as<false>(work, begin, end);
 }
+
+void add_and_copy(float* x, float* other, std::size_t count) {
+  std::size_t done = 0;
+  for (; done + kLine <= count; done += kLine) {
+    prefetch<kLine>(x + done);
+    prefetch<kLine>(other + done);
+    for (std::size_t i = 0; i < kLine; i += kLanes) {
+      const VF sum = hn::Add(load(x + done + i), load(other + done + i));
+      store(sum, x + done + i);
+      store(sum, other + done + i);
+    }
+  }
+  scalar_kernels().add_and_copy(x + done, other + done, count - done);
+}
+
+std::uint32_t extrapolate(float factor, const float* x, float* previous, std::size_t count,
+                          std::uint32_t limit) {
+  VI max_bits = hn::Zero(I());
+  std::size_t done = 0;
+  for (; done + kLine <= count; done += kLine) {
+    prefetch<kLine>(x + done);
+    prefetch<kLine>(previous + done);
+    for (std::size_t i = 0; i < kLine; i += kLanes) {
+      const VF now = load(x + done + i);
+      const VF next = hn::Add(now, hn::Mul(hn::Set(F(), factor), hn::Sub(now, load(previous + done + i))));
+      store(hn::IfThenElse(hn::RebindMask(F(), below(magnitudes(next), limit)), next, now),
+            previous + done + i);
+      max_bits = hn::Max(max_bits, ints(magnitudes(now)));
+    }
+  }
+  const auto largest_bits = static_cast<std::uint32_t>(hn::GetLane(hn::MaxOfLanes(I(), max_bits)));
+  return std::max(largest_bits,
+                  scalar_kernels().extrapolate(factor, x + done, previous + done, count - done, limit));
+}

@@ -7,6 +7,7 @@
 #include <numeric>
 
 #include "gossip/algorithms.h"
+#include "gossip/average.h"
 #include "gossip/direct_all_reduce.h"
 #include "runtime/config/composition.h"
 #include "topologies/topology_spec.h"
@@ -21,6 +22,17 @@ constexpr std::size_t kMinChunkBytes = 64 << 10;  // per-message costs dominate 
 constexpr std::size_t kMaxChunks = 1 << 16;
 constexpr std::size_t kMaxWindow = 64;
 constexpr std::size_t kSampledRanks = 64, kSampledRounds = 8;
+// Bounds the buffers of pieces on a network with short round trips, on which a few more trips cost nothing.
+constexpr std::size_t kPieceBufferBytes = 384 * kBytesPerMib;
+// With more exchanges per round than the default has, their payloads would take too much memory.
+constexpr std::size_t kMaxHeldExchanges = 4;
+
+// One piece can be encoded while another is staged and a third travels. More only add launches, but let a
+// very large model stay within kPieceBufferBytes.
+std::size_t count_pieces(std::size_t size) {
+  constexpr std::size_t kMinSize = 1 << 20, kUsualPieces = 3, kLargeSize = 1 << 26, kMaxPieces = 16;
+  return std::clamp<std::size_t>(size / kMinSize, 1, std::clamp(size / kLargeSize, kUsualPieces, kMaxPieces));
+}
 
 // Whether splitting a bucket leaves the algorithm's results unchanged.
 bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
@@ -112,10 +124,38 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
       busiest_ = rank;
     }
   }
+  pieces_ = plan_pieces(ranks);
   for (const Bucket& bucket : split_into_buckets(options, model))
     chunk_count_ += chunks_.emplace_back(split(bucket.layout)).size();
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket) largest_chunk_ = std::max(largest_chunk_, chunk.layout.size());
+}
+
+// An explicit `buffer_mib` asks for bounded buffers, whereas those of pieces grow with the model.
+std::optional<BufferPlan::Pieces> BufferPlan::plan_pieces(std::size_t sampled_ranks) const {
+  const std::size_t peers = topology_.peer_count();
+  const bool wholly_delayed = options_.overlap == Overlap::delayed && options_.mixing.blocking_hops == 0 &&
+                              max_open_rounds(options_) == 1 && options_.synchronization.fragments == 1;
+  const bool wraps_mixer =
+      options_.outer.active() || options_.synchronization.average_every > 0 || options_.ratio_warmup > 0;
+  if (!traffic_.borrows_snapshot || !streams_ || !wholly_delayed || wraps_mixer || options_.buffer_mib > 0 ||
+      peers == 1)
+    return std::nullopt;
+  Pieces pieces;
+  std::size_t degree = 1;
+  for (std::size_t i = 0; i < sampled_ranks; ++i) {
+    std::vector<Edge> previous;
+    for (Round hop = 0; hop <= std::min<Round>(topology_.period(), kSampledRounds); ++hop) {
+      std::vector<Edge> edges = topology_.at(hop, static_cast<PeerId>(i * peers / sampled_ranks)).in;
+      degree = std::max(degree, edges.size());
+      if (degree * traffic_.hops > kMaxHeldExchanges) return std::nullopt;
+      for (const Edge& edge : edges)
+        pieces.repeats_edges |= std::ranges::count(previous, edge.peer, &Edge::peer) > 0;
+      previous = std::move(edges);
+    }
+  }
+  pieces.held_payloads = degree * (2 * traffic_.hops - 1);  // the last ones are read from their mailboxes
+  return pieces;
 }
 
 bool BufferPlan::has_static_rounds() const {
@@ -147,7 +187,8 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
       std::max({kMinSlots, direct_ ? 0 : 2 * mailboxes_needed(), uses_ring_ ? 4 * peers : 0});
   const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
                                       model_bytes_ / kMaxChunks, sizeof(float)});
-  const std::size_t target = bytes / sizeof(float);
+  const std::size_t pieces = count_pieces(size);
+  const std::size_t target = pieces_ ? (size + pieces - 1) / pieces : bytes / sizeof(float);
   const std::size_t fragments = options_.synchronization.fragments;
   if (!streams_ || (fragments == 1 && size <= target * (only_ring_ ? peers : 1))) return {{0, bucket}};
 
@@ -172,6 +213,16 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
 
 // Returns the window and the chunks in flight that the rounds need.
 BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t scale) const {
+  if (pieces_) {
+    const std::size_t slots = pieces_->repeats_edges ? 2 : 1;  // credit takes two hops to return
+    const std::size_t payloads =
+        pieces_->held_payloads + slots * (mailboxes_needed() + 2);  // 2: send buffers
+    const std::size_t fit = std::max<std::size_t>(kPieceBufferBytes / (payloads * payload_bytes + 1), 2);
+    const std::size_t active = scale > 1 ? chunk_count_ : std::min(chunk_count_, fit);
+    return {.window = static_cast<std::uint32_t>(std::max<std::size_t>(slots * active, 2)),
+            .mailboxes = kUnlimited,
+            .active_chunks = active};
+  }
   const std::size_t fp32_slots = scale * kMinSlots;
   const std::size_t slots = scale * budget_ / std::max<std::size_t>(payload_bytes, 1);
 
@@ -211,20 +262,41 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
 }
 
 // Returns the bytes that an exact average may have in flight. It uses the same mailboxes as the rounds.
-std::size_t BufferPlan::average_window(std::size_t scale) const {
+std::size_t BufferPlan::average_budget(std::size_t scale) const {
   // A direct all-reduce also has a window of send buffers for each peer, and holds more temporaries.
   const std::size_t shares = direct_ ? 6 * senders_ : mailboxes_needed() + partners_;
-  return std::min(scale * budget_ / std::max<std::size_t>(shares, 8), model_bytes_ / 4);
+  return scale * budget_ / std::max<std::size_t>(shares, 8);
+}
+
+std::size_t BufferPlan::average_window(std::size_t scale) const {
+  return std::min(average_budget(scale), model_bytes_ / 4);
+}
+
+// Lets the exact start take only the trips of a ring, if the budget allows it.
+void BufferPlan::widen_for_averages(BufferLimits& limits) const {
+  const std::size_t peers = topology_.peer_count(), scale = options_.network.window_scale;
+  const auto ring = Average::ring_window(model_bytes_ / sizeof(float), peers);
+  const std::size_t slots = std::max<std::size_t>(limits.window, ring.slots),
+                    slot = std::max(limits.payload_size, ring.slot_bytes);
+  if (options_.synchronization.exact_steps > 0 && reduces_on_ring(peers, options_.network.shares_hosts) &&
+      slots * slot <= average_budget(scale)) {
+    limits.window = static_cast<std::uint32_t>(slots);
+    limits.payload_size = slot;
+  } else if (pieces_) {  // the slices of an average would not fill larger slots
+    limits.window = static_cast<std::uint32_t>(
+        std::clamp<std::size_t>(average_window(scale) / limits.payload_size, limits.window, kMaxWindow));
+  }
 }
 
 BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_window_bytes) const {
   const std::size_t scale = options_.network.window_scale;
   BufferLimits limits = round_limits(payload_bytes, scale);
+  limits.payload_size = std::max<std::size_t>(payload_bytes, 1);
+  widen_for_averages(limits);
   // Exact averages and broadcasts are not compressed, so the small payloads of a codec must not limit them.
   const std::size_t window = limits.window;
   const std::size_t slot =
-      std::max({payload_bytes, std::size_t{1},
-                std::min(average_window(scale) / window, largest_chunk_ * sizeof(float))});
+      std::max(limits.payload_size, std::min(average_window(scale) / window, largest_chunk_ * sizeof(float)));
   min_window_bytes = std::min(min_window_bytes, budget_ / std::max<std::size_t>(topology_.peer_count(), 4));
   limits.payload_size = std::max(slot, min_window_bytes / window);
   if (senders_vary_)
@@ -278,6 +350,11 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   const Algorithm* const algorithm = find_algorithm(options_.algorithm);
   const auto codec = compose_codec(options_);
   if (!algorithm || !codec) return {};
+  if (pieces_) {
+    const std::size_t payload = payload_size(*algorithm, **codec);
+    return std::vector(limits(payload).active_chunks * pieces_->held_payloads,
+                       aligned(payload) / sizeof(float));
+  }
   std::vector<std::size_t> sizes;
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket) sizes.push_back(chunk.layout.size());
@@ -345,7 +422,8 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
       std::min(limit.active_chunks, chunk_count_) * (uses_ring_ ? 2 * topology_.peer_count() : 1);
   const std::size_t converted = has_bf16(chunks_) ? std::min(in_flight, chunk_count_) : 0;
   const std::size_t largest = sizes.empty() ? model_bytes_ / sizeof(float) : sizes.front();
-  const std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), (1 + converted) * largest);
+  const std::size_t elements =
+      std::accumulate(sizes.begin(), sizes.end(), pieces_ ? 0 : (1 + converted) * largest);
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
                         .buffers = payloads * limit.payload_size + elements * sizeof(float),

@@ -14,7 +14,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStateFormat = "gossamer algorithm state 4";
+constexpr std::string_view kStateFormat = "gossamer algorithm state 5";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
 
@@ -173,23 +173,29 @@ Result<> AlgorithmState::restart_mixers(bool rebuild) {
 
 // Initializes the mixers with the mean of all models. Averages a few chunks at a time to bound the memory.
 Result<> AlgorithmState::start_from_mean() {
-  constexpr std::size_t kChunksPerAverage = 8;
+  const bool has_pieces = data_.mixers().buffers().has_pieces();
+  const std::size_t chunks_per_average = has_pieces ? 1 : 8;
   GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, data_.mixers().buffers().estimate());
   if (memory.state + memory.host_state == 0) return {};
   for (std::span<const EngineBucket> rest = data_.mixers().chunks(); !rest.empty();) {
-    const auto chunks = rest.first(std::min(kChunksPerAverage, rest.size()));
+    const auto chunks = rest.first(std::min(chunks_per_average, rest.size()));
     rest = rest.subspan(chunks.size());
     const std::size_t begin = chunks.front().offset,
                       count = chunks.back().offset + chunks.back().count - begin;
     auto guard = data_.lock();
-    Buffer<float> mean(&data_.stream(), count);
-    read_view(data_.stream(), data_.model().subspan(begin, count), mean.span());
+    std::span<float> mean;
+    if (has_pieces)
+      for (const std::span<float> snapshot : guard->idle_memory())
+        if (snapshot.size() >= count) mean = snapshot.first(count);
+    Buffer<float> extra(&data_.stream(), count - mean.size());
+    if (mean.empty()) mean = extra.span();
+    read_view(data_.stream(), data_.model().subspan(begin, count), mean);
     guard.unlock();
-    const Result<> averaged = collectives_.average(mean.span(), mean.span());
+    const Result<> averaged = collectives_.average(mean, mean);
     guard.lock();
     GOSSAMER_TRY(averaged);
     for (const EngineBucket& chunk : chunks)
-      chunk.mixer->start(mean.span().subspan(chunk.offset - begin, chunk.count));
+      chunk.mixer->start(mean.subspan(chunk.offset - begin, chunk.count));
     GOSSAMER_TRY(data_.stream().finish());
   }
   return {};

@@ -111,6 +111,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .trainer_waits = mixers_->buffers().in_place(),
                   .blocking_hops = exchange.mixing.blocking_hops,
                   .max_active_chunks = limits.active_chunks,
+                  .lends_snapshots = mixers_->buffers().has_pieces(),
                   .fragments = exchange.synchronization.fragments,
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
@@ -175,6 +176,10 @@ void DataPlane::start_mixers() {
   if (model_.is_flat()) return engine_->start(model_.flat());
   if (!find_algorithm(options_.exchange.algorithm)->reads_segments) return;  // then it has no state
   for (const EngineBucket& chunk : mixers_->chunks()) {
+    if (mixers_->buffers().has_pieces()) {  // which are too large for a copy
+      chunk.mixer->start_from_segments(model_.subspan(chunk.offset, chunk.count));
+      continue;
+    }
     Scratch values(mixers_->scratch(), &stream(), chunk.count);
     read_view(stream(), model_.subspan(chunk.offset, chunk.count), values.span());
     chunk.mixer->start(values.span());
@@ -186,6 +191,15 @@ Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait
   if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
   update_guard_->measure(range, offset);
   return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+}
+
+Result<> DataPlane::check_before_round() {
+  if (!lock()->can_predict()) return check_update(model_, 0, false);
+  const auto guard = lock();
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
+  update_guard_->measure_with(
+      [this](const Layout& layout, std::uint32_t* max_bits) { engine_->predict(model_, layout, max_bits); });
+  return stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
 }
 
 std::vector<float> DataPlane::checked_magnitudes() {

@@ -87,6 +87,8 @@ class DataPlane {
   // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
   // checked asynchronously, and the engine returns the error instead of sending.
   Result<> check_update(VectorView range, std::size_t offset, bool wait);
+  // For model(), just before it is published. With lookahead, the prediction shares the pass.
+  Result<> check_before_round();
   // The largest magnitude in each tensor, after a check_update() of the whole model that has waited.
   std::vector<float> checked_magnitudes();
   // For a step that sends nothing. Enqueues the check of a device model on the caller's stream.

@@ -247,7 +247,8 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
       GOSSAMER_TRY(exchange_->wait_until_ready());
     }
     stream.emplace(*data_, model, "exchange");
-    GOSSAMER_TRY(data_->check_update(model.view(), 0, false));
+    GOSSAMER_TRY(next_step_exchanges() ? data_->check_before_round()
+                                       : data_->check_update(model.view(), 0, false));
   } else {
     GOSSAMER_TRY(data_->check_local_step(model));
   }

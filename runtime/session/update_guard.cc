@@ -82,6 +82,13 @@ void UpdateGuard::measure(VectorView range, std::size_t offset) {
   ready_ = measured_;
 }
 
+void UpdateGuard::measure_with(const std::function<void(const Layout&, std::uint32_t*)>& pass) {
+  GOSSAMER_CHECK(!full(), "too many unchecked measurements");
+  collect_diverted();
+  pass(layout_, max_bits_.span().data() + row_of(measured_));
+  ready_ = ++measured_;
+}
+
 void UpdateGuard::measure_on(void* stream, VectorView model) {
   static_cast<DeviceStream&>(stream_).divert(stream, [&] { enqueue(model, 0); });
 }

@@ -12,6 +12,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <span>
 #include <vector>
 
@@ -51,6 +52,8 @@ class UpdateGuard {
   bool full() const { return measured_ - checked_ == capacity_; }
   // Measures whole tensors, starting at element `offset` of the model. Does not wait for a device.
   void measure(VectorView range, std::size_t offset = 0);
+  // Lets another pass over the model measure it, as update_max_magnitudes() would for all tensors.
+  void measure_with(const std::function<void(const Layout&, std::uint32_t* max_bits)>& pass);
   // Measures the model on the caller's CUDA stream, so that an exchange in flight does not wait for that
   // stream. check() ignores the result until the next measure() or collect_diverted().
   void measure_on(void* stream, VectorView model);

@@ -55,6 +55,7 @@ VectorExchange::~VectorExchange() {
 void VectorExchange::reserve(const Layout& layout) {
   constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
   const auto guard = data_.lock();
+  adjuster_.reserve(layout.tensors().size());
   if (damps_ && !looks_ahead_) copy_ = copy_format_.emplace(data_.stream(), layout, nullptr).allocate();
   if (!delayed_ || !data_.exchanges_gradients()) return;
   const std::size_t size = layout.size();
@@ -143,7 +144,6 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
   watch_distances();
   if (unstable_) momentum = {};  // a round that is not delayed needs no prediction
   const LockedEngine engine = data_.lock();
-  engine->apply(data_.model());
   outstanding_ = false;
   before_update_ = engine->prepare_lookahead(data_.model(), momentum);
 }

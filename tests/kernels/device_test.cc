@@ -62,7 +62,7 @@ TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
       valid_payload(must(make_compressor({.codec = CodecId::sign}))->capacity(layout));
   valid_payload.resize(must(encode_signs(host, layout, valid_x, valid_reference, valid_payload)));
 
-  enum class Call { pack, unpack, encode, mix_own, mix_theirs };
+  enum class Call { pack, unpack, encode, mix_own, mix_theirs, hold, finish };
   // Damages the operands, and expects the same error from the host and the device.
   const auto check = [&](Call call, const auto& damage, float weight = 0.5f) {
     std::vector<float> x = valid_x;
@@ -73,6 +73,9 @@ TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
       if (call == Call::pack) return pack_reference(stream, layout, v, packed);
       if (call == Call::unpack) return unpack_reference(stream, layout, packed, v);
       if (call == Call::encode) return encode_signs(stream, layout, v, packed, signs).map([](std::size_t) {});
+      if (call == Call::hold) return hold_signs(stream, layout, signs, std::as_writable_bytes(v));
+      const HeldExchange held[] = {{other.data(), signs.data(), packed.data(), weight}};
+      if (call == Call::finish) return finish_round(stream, layout, {v, held}, nullptr);
       SignMix mix{signs, other, weight, packed, v, {}, v};
       if (call == Call::mix_theirs) std::swap(mix.own, mix.theirs);
       return mix_signs(stream, layout, mix);
@@ -97,10 +100,10 @@ TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
     for (const float value : {std::nanf(""), -std::numeric_limits<float>::infinity()})
       check(call, [&](auto& x, auto&, auto&) { x[290] = value; });
   check(Call::encode, [](auto& x, auto&, auto&) { x[20] = 0x1p121f; });
-  for (const Call call : {Call::unpack, Call::encode, Call::mix_own})
+  for (const Call call : {Call::unpack, Call::encode, Call::mix_own, Call::finish})
     check(call, [&](auto&, auto& reference, auto&) { reference[2 * layout.size() + 2] = std::byte{0xff}; });
   constexpr std::size_t kLastScale = kCodecHeaderSize + 4;
-  for (const Call call : {Call::mix_own, Call::mix_theirs})
+  for (const Call call : {Call::mix_own, Call::mix_theirs, Call::hold, Call::finish})
     for (const std::size_t at : {std::size_t{0}, offsetof(CodecHeader, version), kLastScale + 1})
       check(call, [&](auto&, auto&, auto& payload) { payload[at] = std::byte{0xff}; });
   check(

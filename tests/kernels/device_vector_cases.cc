@@ -4,6 +4,7 @@
 #include <limits>
 #include <numeric>
 
+#include "kernels/buffer.h"
 #include "kernels/compressor.h"
 #include "kernels/convert.h"
 #include "kernels/damping.h"
@@ -358,10 +359,23 @@ std::string check_segment_tables(DeviceStream& stream) {
     if (auto found = difference("update_view", to_device.to_host(), to_memory); !found.empty()) return found;
   }
 
+  add_and_copy(host, to, from, 0xffff'f000);
+  add_and_copy(stream, VectorView(device_to), VectorView(device_from), 0xffff'f000);
+  for (const auto& found : {difference("sum", to_device.to_host(), to_memory),
+                            difference("copy", from_device.to_host(), from_memory)})
+    if (!found.empty()) return found;
+  write_view(host, values, from);
+  stream.upload(from_memory.data(), from_device.span().data(), from_device.span().size_bytes());
+
   // The last factors overflow fp16, and then all formats.
   for (const float factor : {0.9f, 1e5f, 1e38f}) {
-    extrapolate(host, factor, from, to);
-    extrapolate(stream, factor, VectorView(device_from), VectorView(device_to));
+    std::vector<std::uint32_t> max_bits(1);
+    const OnDevice<std::uint32_t> max_device(stream, max_bits, 0);
+    ExtrapolatedRange ranges[] = {{0, 50, 0.5f}, {50, from.size() - 50, factor, max_bits.data()}};
+    extrapolate(host, ranges, from, to);
+    ranges[1].max_bits = max_device.span().data();
+    extrapolate(stream, ranges, VectorView(device_from), VectorView(device_to));
+    if (max_device.to_host() != max_bits) return "extrapolate: wrong magnitude";
     if (auto found = difference("extrapolate", to_device.to_host(), to_memory); !found.empty()) return found;
   }
 
@@ -461,6 +475,69 @@ std::string check_edge_gains(DeviceStream& stream) {
   return {};
 }
 
+// Runs rounds whose hops have no edge, several edges and repeated ones. Returns the bytes of all results.
+std::vector<std::byte> run_held_rounds(Stream& stream, const Layout& layout, bool has_bf16, double& norm) {
+  const std::size_t n = layout.size();
+  std::vector<std::byte> results;
+  const auto record = [&](std::span<const std::byte> bytes) {
+    const OnHost<std::byte> copy(&stream, bytes);
+    results.insert(results.end(), copy.span().begin(), copy.span().end());
+  };
+  Buffer<float> values(&stream, n), memory(&stream, n);
+  Buffer<double> squares(&stream, 1);
+  const auto wave = [&](std::size_t frequency) {
+    std::vector<float> x(n);
+    for (std::size_t i = 0; i < n; ++i) x[i] = std::sin(static_cast<float>(i * frequency));
+    from_host<float>(&stream, x, values.span());
+    return values.span();
+  };
+  std::vector<VectorSegment> segments;
+  for (const Tensor& tensor : layout.tensors())
+    segments.push_back(
+        {memory.span().data() + tensor.offset, tensor.offset, tensor.count, FloatType(segments.size() % 2)});
+  const VectorView snapshot = has_bf16 ? VectorView(segments) : VectorView(memory.span());
+  std::vector<Buffer<std::byte>> buffers;
+  const auto allocate = [&] { return buffers.emplace_back(&stream, reference_size(layout)).span(); };
+  const std::span<std::byte> references[] = {allocate(), allocate()}, mailbox = allocate();
+
+  using Schedule = std::vector<std::vector<std::size_t>>;
+  for (const Schedule& schedule :
+       {Schedule{{0}, {1}}, Schedule{{0, 1}, {0}, {0, 1}}, Schedule{{}, {1}, {}}, Schedule(1)}) {
+    write_view(stream, wave(1), snapshot);
+    std::vector<HeldExchange> held;
+    std::uint32_t hop = 0;
+    for (; hop < schedule.size(); ++hop) {
+      const std::vector<HeldExchange> earlier = held;
+      for (const std::size_t edge : schedule[hop]) {
+        const std::span<std::byte> own = allocate(), theirs = allocate();
+        must(encode_hop(stream, layout, {snapshot, earlier, hop}, references[edge], own));
+        const std::size_t size =
+            must(encode_signs(stream, layout, wave(2 + edge), references[edge], mailbox));
+        must(hold_signs(stream, layout, mailbox.first(size), theirs));
+        held.push_back({own.data(), theirs.data(), references[edge].data(), 0.3f, hop});
+      }
+    }
+    must(finish_round(stream, layout, {snapshot, held, hop - 1}, squares.span().data()));
+    record(std::as_bytes(memory.span()));
+  }
+  for (const Buffer<std::byte>& buffer : buffers) record(buffer.span());
+  norm = OnHost<double>(&stream, squares.span()).span()[0];
+  must(stream.finish());
+  return results;
+}
+
+std::string check_held_rounds(DeviceStream& stream, const Layout& layout) {
+  Stream host;
+  for (const bool has_bf16 : {false, true}) {
+    double norm = 0, expected = 0;
+    const std::string found = difference("held rounds", run_held_rounds(stream, layout, has_bf16, norm),
+                                         run_held_rounds(host, layout, has_bf16, expected));
+    if (!found.empty()) return found;
+    if (!(std::abs(norm - expected) <= 1e-12 * expected)) return "held rounds: wrong norm";
+  }
+  return {};
+}
+
 std::string check_edge_references(DeviceStream& stream) {
   Layout tensors;
   for (const std::size_t n : {1u, 0u, 7u, 32u, 33u, 300u, 64u, 65u, 256u, 255u, 2u, 1025u})
@@ -469,6 +546,7 @@ std::string check_edge_references(DeviceStream& stream) {
     for (std::size_t kind = 0; kind < kEdgeCaseKinds; ++kind)
       if (auto found = check_edge(stream, layout, kind, (kind + layout.size()) % 2); !found.empty())
         return found + " for size " + std::to_string(layout.size()) + " and kind " + std::to_string(kind);
+  if (auto found = check_held_rounds(stream, tensors); !found.empty()) return found;
   return check_edge_gains(stream);
 }
 

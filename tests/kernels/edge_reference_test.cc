@@ -3,6 +3,8 @@
 
 #include <algorithm>
 #include <cfloat>
+#include <deque>
+#include <functional>
 
 #include "kernels/codec_header.h"
 #include "kernels/codes.h"
@@ -216,6 +218,49 @@ TEST(EdgeReference, MatchesItsDefinitionAtBothEnds) {
     }
 }
 
+TEST(EdgeReference, RoundsOfHeldPayloadsMatchTheDefinition) {
+  using Schedule = std::vector<std::vector<std::size_t>>;  // the edges of each hop
+  ThreadedStream stream(2);
+  for (const Layout& layout : layouts())
+    for (const Schedule& schedule : {Schedule{{0}, {1}, {2}}, Schedule{{0}, {0}, {1}, {0}},
+                                     Schedule{{0, 1}, {0, 1}}, Schedule{{}, {2}, {}}, Schedule(1)}) {
+      const std::size_t n = layout.size();
+      std::vector<Bytes> references(3, packed(stream, layout, normal_vector(n, 1)));
+      std::vector<PlainEdge> plain(3, {tiles_of(layout), unpacked(stream, layout, references[0])});
+      for (std::uint64_t round = 0; round < 4; ++round) {
+        const Floats origin = normal_vector(n, 2 + round / 2);
+        Floats snapshot = origin, x = origin, expected(n);
+        std::deque<Bytes> payloads;
+        std::vector<HeldExchange> held;
+        double expected_squares = 0, squares = 0;
+        std::uint32_t hop = 0;
+        for (; hop < schedule.size(); ++hop) {
+          const std::vector<HeldExchange> earlier = held;
+          Floats sum(n);
+          for (const std::size_t edge : schedule[hop]) {
+            const Bytes& theirs =
+                payloads.emplace_back(signs(stream, layout, normal_vector(n, 9 + edge), references[edge]));
+            Bytes& own = payloads.emplace_back(theirs.size());
+            ASSERT_TRUE(encode_hop(stream, layout, {snapshot, earlier, hop}, references[edge], own));
+            ASSERT_NO_FATAL_FAILURE(plain[edge].check_payload(own, x));
+            std::ranges::transform(sum, plain[edge].mix(own, theirs, 0.3f), sum.begin(), std::plus());
+            held.push_back({own.data(), theirs.data(), references[edge].data(), 0.3f, hop});
+          }
+          for (std::size_t i = 0; i < n; ++i) {
+            expected[i] = (x[i] - origin[i]) + sum[i];
+            x[i] += sum[i];
+            expected_squares += double{sum[i]} * sum[i];
+          }
+        }
+        ASSERT_TRUE(finish_round(stream, layout, {snapshot, held, hop - 1}, &squares));
+        ASSERT_TRUE(snapshot == expected);
+        ASSERT_NEAR(squares, expected_squares, 1e-6 * expected_squares);
+        for (std::size_t edge = 0; edge < plain.size(); ++edge)
+          ASSERT_TRUE(bitwise_equal(unpacked(stream, layout, references[edge]), plain[edge].reference));
+      }
+    }
+}
+
 TEST(EdgeReference, MixesPersistentDifferencesAndLeavesEqualWeights) {
   Stream stream;
   const Layout layout = Layout::flat(32 * 256);
@@ -349,9 +394,14 @@ TEST(EdgeReference, ValidatesPayloads) {
     End first = start, second = start;
     ASSERT_EQ(first.mix(stream, layout, valid, payload).has_value(), acceptable) << at;
     ASSERT_EQ(second.mix(stream, layout, payload, valid).has_value(), acceptable) << at;
+    End third = start;
+    Bytes copy(payload.size());
+    const HeldExchange held[] = {{valid.data(), payload.data(), third.reference.data(), 0.5f}};
+    ASSERT_EQ(hold_signs(stream, layout, payload, copy).has_value(), acceptable) << at;
+    ASSERT_EQ(finish_round(stream, layout, {third.x, held}, &third.squares).has_value(), acceptable) << at;
     // Bits beyond the end of a tile must not count.
     if (acceptable) plain.mix(valid, payload, 0.5f);
-    for (const End& end : {first, second}) {
+    for (const End& end : {first, second, third}) {
       EXPECT_TRUE(bitwise_equal(unpacked(stream, layout, end.reference), plain.reference));
       EXPECT_NEAR(end.squares, plain.squares, 1e-12 * plain.squares);
     }
@@ -384,6 +434,24 @@ struct Segmented {
   std::vector<VectorSegment> segments;
 };
 
+TEST(AddAndCopy, MatchesItsDefinitionForAnySegments) {
+  constexpr std::size_t kCount = 40'000;
+  const Floats model = normal_vector(kCount, 1), correction = normal_vector(kCount, 2);
+  Segmented x(model, 7), other(correction, 11), updated(model, 7), expected(model, 7),
+      expected_copy(correction, 11);
+  ThreadedStream stream(2);
+  Floats sum = x.read();
+  std::ranges::transform(sum, other.read(), sum.begin(), std::plus());
+  write_view(stream, sum, expected.view(), 17);
+  write_view(stream, expected.read(), expected_copy.view());
+
+  update_view(stream, 1, other.view(), updated.view(), 17);
+  add_and_copy(stream, x.view(), other.view(), 17);
+  EXPECT_TRUE(bitwise_equal(updated.memory, expected.memory));
+  EXPECT_TRUE(bitwise_equal(x.memory, expected.memory));
+  EXPECT_TRUE(bitwise_equal(other.memory, expected_copy.memory));
+}
+
 TEST(Extrapolate, MatchesItsDefinitionForAnySegments) {
   constexpr std::size_t kCount = 40'000;
   Floats now = normal_vector(kCount, 1), before = normal_vector(kCount, 2);
@@ -406,7 +474,13 @@ TEST(Extrapolate, MatchesItsDefinitionForAnySegments) {
         if (!std::isfinite(values[i])) values[i] = a[i];
       write_view(stream, values, expected.view());
 
-      extrapolate(stream, factor, x.view(), previous.view());
+      std::uint32_t max_bits[2] = {};
+      const ExtrapolatedRange ranges[] = {
+          {0, 1, factor}, {1, 4, factor, max_bits}, {5, kCount - 5, factor, max_bits + 1}};
+      extrapolate(stream, ranges, x.view(), previous.view());
+      EXPECT_EQ(float_of(max_bits[0]),
+                std::max({std::abs(a[1]), std::abs(a[2]), std::abs(a[3]), std::abs(a[4])}));
+      EXPECT_TRUE(std::isnan(float_of(max_bits[1])));
       EXPECT_TRUE(bitwise_equal(previous.memory, expected.memory)) << factor << " " << flat;
       EXPECT_TRUE(bitwise_equal(x.read(), a));
     }

@@ -513,7 +513,8 @@ std::vector<std::byte> exchanged_by(const Kernels& kernels, const std::vector<fl
                                    .x = x.data(),
                                    .origin = origin,
                                    .out = x.data(),
-                                   .count = n},
+                                   .count = n,
+                                   .only_moves = exchange == 5},
                                   squares));
     record(x);
     record(codes);

@@ -375,6 +375,7 @@ class WatchedMixer final : public Mixer {
     if (info.first_hop == 0 && !follows_offer) checkers_.begun(self_, info.round, info.edges);
     hop_ = info.first_hop;
     if (!asynchronous_) snapshots_[info.round] = snapshot;
+    if (info.lent_snapshot) snapshots_[info.round] = lent_ = std::vector(snapshot.begin(), snapshot.end());
     live_ = snapshot;
     Plan plan = inner_->begin(stream, info, snapshot);
     if (std::exchange(view_is_new_, false) && inner_->mass()) checkers_.mass_begins(self_, snapshot);
@@ -467,6 +468,7 @@ class WatchedMixer final : public Mixer {
   bool asynchronous_;
   std::map<Round, std::span<const float>> snapshots_;  // one per open round
   std::map<Round, std::vector<Await>> awaits_;         // expected in the current phase
+  std::vector<float> lent_;                            // a copy of a snapshot that the mixer overwrites
   std::span<const float> live_;
   std::optional<PeerId> partner_;  // peer of the latest payload
   std::optional<Round> offered_;

@@ -265,6 +265,23 @@ TEST(Defaults, BoundMemory) {
   }
 }
 
+TEST(Defaults, SendFewPiecesThatAreAllInFlightOnSlowNetworks) {
+  for (const std::size_t peers : {2, 5, 8, 64})
+    for (const std::size_t size : {800'000ul, 25'000'000ul, 1'000'000'000ul, 8'000'000'000ul}) {
+      SCOPED_TRACE(fmt::format("{} peers, {} parameters", peers, size));
+      RunConfig run = default_run(peers, "");
+      if (size > 25'000'000)
+        run.network.window_scale = window_scale(run, 4 * size, std::chrono::milliseconds(20));
+      const auto topology = make_topology(run.topology).value();
+      const BufferPlan plan(run, *topology, Layout::flat(size));
+      const std::size_t pieces = plan.chunks(0).size();
+      const BufferLimits limits = plan.limits(size / pieces * 9 / 64);
+      EXPECT_LE(pieces, size > 25'000'000 ? 16u : 3u);
+      EXPECT_GE(limits.active_chunks, pieces);
+      EXPECT_GE(limits.window, pieces);
+    }
+}
+
 // In the Base-2 graph of 5 peers, some peers have no neighbour in some hops.
 TEST(Hops, FullPeriodEqualsCompleteGraph) {
   for (RunConfig run :

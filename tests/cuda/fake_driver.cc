@@ -76,6 +76,10 @@ constexpr Status kInvalidValue = 1, kInvalidContext = 201, kNoBinaryForGpu = 209
 constexpr int kGpus = 4;
 constexpr std::size_t kGpuMemory = std::size_t{1} << 30;
 
+struct OperationTotals {
+  std::uint64_t count = 0, bytes_read = 0, bytes_written = 0;
+};
+
 struct DriverState {
   std::recursive_mutex mutex;
   std::condition_variable_any resumed;
@@ -92,6 +96,7 @@ struct DriverState {
   std::uint64_t capture_hazards = 0;
   bool eager = false;
   Timeline timeline;  // of eager streams, the first of which are the GPUs' default streams
+  std::map<std::string, OperationTotals> operations;  // on eager streams, by name
 };
 
 // The driver is still called during static destruction, so its state has no destructors.
@@ -131,6 +136,10 @@ void record(void* stream, const char* name, std::vector<ptx::Access> accesses) {
   std::ranges::sort(accesses, {}, [](const ptx::Access& a) { return std::pair(a.write, a.begin); });
   std::vector<ptx::Access> merged;
   for (const ptx::Access& access : accesses) ptx::append(merged, access);
+  OperationTotals& totals = state.operations[name];
+  ++totals.count;
+  for (const ptx::Access& access : merged)
+    (access.write ? totals.bytes_written : totals.bytes_read) += access.end - access.begin;
   state.timeline.add(resolve(stream), name, merged);
 }
 
@@ -315,6 +324,15 @@ void fake_cuda_launches(void (*report)(const char*, std::uint64_t)) {
     for (const LoadedKernel& kernel : state.kernels) launches[readable_name(kernel)] += kernel.launches;
   }
   for (const auto& [name, count] : launches) report(name.c_str(), count);
+}
+// Reports each kind of operation on eager streams: its count, and the bytes of device memory read and
+// written.
+void fake_cuda_operations(void (*report)(const char*, std::uint64_t, std::uint64_t, std::uint64_t)) {
+  std::unique_lock lock(state.mutex);
+  const auto operations = state.operations;
+  lock.unlock();
+  for (const auto& [name, totals] : operations)
+    report(name.c_str(), totals.count, totals.bytes_read, totals.bytes_written);
 }
 
 // --- Devices.
@@ -503,6 +521,10 @@ Status cuLaunchKernel(LoadedKernel* kernel, unsigned blocks, unsigned, unsigned,
   if (!kernel || kernel->gpu != current() || (stream && stream->gpu != current())) return kInvalidHandle;
   state.counters.session_launches += stream && stream->high_priority;
   ++kernel->launches;
+  if (state.only_counts && state.eager) {
+    record(stream, kernel->name.c_str(), {});
+    return kSuccess;
+  }
   if (state.only_counts) return submit(stream, [] {});
   if (!kernel->code) interpret(*kernel, [&] { kernel->code.emplace(kernel->module, kernel->name); });
   const auto* const argument = static_cast<const std::byte*>(arguments[0]);

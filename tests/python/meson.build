@@ -16,7 +16,7 @@ python_parts = {
     'files': ['common_loops', 'composed_loops', 'recorded_steps', 'step', 'step_state']},
   'python-optimizers': quick_part + {
     'files': ['batch_statistics', 'defaults', 'identical_replicas', 'rare_rows']},
-  'python-update': {'files': ['one_bit', 'stability', 'update_rule']},
+  'python-update': {'files': ['one_bit', 'stability', 'step_cost', 'update_rule']},
   'python-experiments': quick_part + {
     'files': ['documented_settings', 'experiments', 'graph_settings', 'plot', 'simulate', 'sweep']},
   'python-native': quick_part + {'files': ['native_restart'], 'needs': noisy_line},
@@ -38,7 +38,8 @@ pytest_suites += {
 if has_fake_gpus
   on_fake_gpus = {'wrapper': with_fake_gpus, 'needs': [fake_cudart, fake_aten, libcuda, libnvml]}
   pytest_suites += {
-    'python-device': on_fake_gpus + {'args': ['python/device_test.py', 'python/fake_gpus_test.py']},
+    'python-device': on_fake_gpus + {
+      'args': ['python/device_cost_test.py', 'python/device_test.py', 'python/fake_gpus_test.py']},
     'python-device-long': on_fake_gpus + {'args': ['python', '-m', 'long or any_device'], 'suite': 'long'},
   }
 endif

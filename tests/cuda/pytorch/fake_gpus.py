@@ -39,6 +39,26 @@ def launches() -> collections.Counter[str]:
     return counts
 
 
+def operations() -> tuple[collections.Counter[str], collections.Counter[str], collections.Counter[str]]:
+    """Returns the calls of each kernel, operator, collective and copy, and their bytes read and written.
+
+    A call counts each byte of device memory once, as if the cache served its further accesses.
+    """
+    calls, read, written = collections.Counter[str](), collections.Counter[str](), collections.Counter[str]()
+
+    def add(name: bytes, *totals: int) -> None:
+        key = name.decode()
+        calls[key], read[key], written[key] = totals
+
+    _driver.fake_cuda_operations(ctypes.CFUNCTYPE(None, ctypes.c_char_p, *[ctypes.c_uint64] * 3)(add))
+    return calls, read, written
+
+
+def only_count() -> None:
+    """Skips Gossamer's kernels from now on, so that the calls of a large model can be counted."""
+    _driver.fake_cuda_only_count()
+
+
 def occupy(seconds: float) -> None:
     """Enqueues a kernel that takes this long on the current stream, without using the CPU."""
     _driver.fake_cuda_occupy(_current_stream(), ctypes.c_double(seconds))

@@ -1,0 +1,56 @@
+"""Counts the memory traffic, launches and copies of the default's exchange on the fake GPUs."""
+
+import sys
+import time
+
+import pytest
+import torch
+from devices import FAKE_GPUS
+from torch import nn
+
+import gossamer
+
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs")]
+fake_gpus = sys.modules.get("fake_gpus")
+
+
+def cost_of_a_step(size, tensors, dtype, runs_kernels):
+    """Returns the runtime's launches and copies, and its bytes per parameter, with three hops."""
+
+    def run():
+        if not runs_kernels:
+            fake_gpus.only_count()
+        rows = size // tensors // 256
+        model = nn.ParameterList(torch.ones(rows, 256, dtype=dtype) for _ in range(tensors)).cuda()
+        optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
+        gradient, totals = torch.randn(rows, 256, dtype=dtype).cuda(), []
+        settings = {"exact_steps": 0, "out": None, "report": {"interval_steps": 100}, "transport": "tcp"}
+        with gossamer.join(model, optimizer, node_group=False, **settings) as gossip:
+            for _ in range(6):
+                for parameter in model:
+                    parameter.grad = gradient
+                optimizer.step()
+                while gossip.stats()["rounds"] < gossip.step:
+                    time.sleep(0.01)
+                gossip.barrier()
+                totals.append(fake_gpus.operations())
+                gossip.barrier()
+        calls, read, written = (
+            sum(count for name, count in (after - before).items() if not name.startswith("aten::"))
+            for before, after in zip(*totals[-2:], strict=True)
+        )
+        return calls, (read + written) / size
+
+    return gossamer.launch(run, 8)[0]
+
+
+@pytest.mark.parametrize("dtype, passes", [(torch.float32, 92), (torch.bfloat16, 58)], ids=str)
+def test_memory_traffic_is_that_of_the_documented_passes(dtype, passes):
+    _, traffic = cost_of_a_step(2**15, 1, dtype, runs_kernels=True)
+    assert passes < traffic < passes + 5.5  # the payloads and tables
+
+
+def test_launches_and_copies_are_few_for_any_number_of_tensors():
+    size = 3 * 2**20  # has as many pieces as 25M parameters
+    few, many = (cost_of_a_step(size, tensors, torch.bfloat16, runs_kernels=False)[0] for tensors in (3, 384))
+    assert few == many <= 75

@@ -1,9 +1,11 @@
-"""Projects the step time of 1B and 8B parameter models on large clusters, and prints a Markdown table.
+"""Projects the step time of 1B and 8B parameter models on large clusters, and prints Markdown tables.
 
-Gossamer runs in the simulator. DDP is an analytical lower bound. docs/when-to-use.md explains the model.
+Gossip runs in the simulator, and all-reduce is an analytical lower bound. The work within a node comes from
+gpu_counts.json, which gpu_counts.py has counted on fake GPUs. docs/when-to-use.md explains the model.
 """
 
 import argparse
+import collections
 import itertools
 import json
 import math
@@ -13,7 +15,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,22 +29,20 @@ class Model(NamedTuple):
         return 6 * self.parameters * self.tokens / NODE_FLOPS
 
     @property
-    def host_s(self) -> float:
-        """The CPU time that a GPU's process needs for one hop. docs/memory.md gives the size of a chunk."""
+    def chunks(self) -> float:
+        """The number of chunks of a GPU's share. docs/memory.md gives their size."""
         shard_bytes = 4 * self.parameters / GPUS
-        return HOST_SECONDS * shard_bytes / (min(shard_bytes / 4, 256 << 20) / 32)
+        return shard_bytes / (min(shard_bytes / 4, 256 << 20) / 32)
 
     @property
-    def kernel_s(self) -> float:
-        """The GPU time of one hop."""
-        return KERNEL_BYTES * self.parameters / GPUS / MEMORY_BYTES_PER_S
+    def pieces(self) -> int:
+        """The same for the default."""
+        return min(16, max(3, self.parameters // GPUS >> 26))
 
 
 class Method(NamedTuple):
     settings: dict[str, Any]
     bytes_per_hop: float  # for each parameter
-    hops_per_step: Callable[[int], float]  # by the number of nodes
-    exact_start: bool = False
 
 
 class Network(NamedTuple):
@@ -60,11 +59,11 @@ class Network(NamedTuple):
 GPUS = 8  # per node; each exchanges its share of the model
 NODE_FLOPS = GPUS * 400e12
 MEMORY_BYTES_PER_S = 2.5e12  # per GPU
-KERNEL_BYTES = 20  # memory traffic per parameter and hop, for copying, encoding and mixing
-HOST_SECONDS = 5e-6 + 2.5 * 3e-6  # per chunk and hop: --measure-host, and the kernel launches of docs/gpu.md
+NVLINK_BYTES_PER_S = 370e9  # per GPU and direction
+LAUNCH_SECONDS = 3e-6  # assumed for a kernel or a copy
+HOST_SECONDS = 5e-6  # per chunk and hop, from --measure-host
 TCP_SECONDS_PER_GB = 1.0  # of a process's busiest thread, with TLS; measured by network_cost.py
 STAGING_SECONDS_PER_GB = 1 / 20  # assumed for a download over PCIe, which TCP needs
-RUN_STEPS = 10_000
 JITTER = 0.05  # standard deviation of the logarithm of the compute time
 MODELS = {"1B": Model(10**9, 131072), "8B": Model(8 * 10**9, 32768)}
 NETWORKS = {
@@ -73,15 +72,40 @@ NETWORKS = {
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
 METHODS = {
-    "Default": Method(
-        {"exact_steps": 0}, 9 / 64, lambda nodes: min(4, math.ceil(math.log2(nodes))), exact_start=True
-    ),
-    "DiLoCo over gossip": Method(
-        {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1, lambda _: 1 / 12
-    ),
+    "Default": Method({"exact_steps": 0}, 34 / 256),
+    "DiLoCo over gossip": Method({"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1),
 }
+COUNTS = json.loads(Path(__file__).with_name("gpu_counts.json").read_text())
 TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
 STEPS = 12  # one DiLoCo round
+
+
+def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
+    """Scales the counts of a step to a node of GPUS processes. Bytes are per parameter of the whole model."""
+    counted_nodes = 1 if method == "DDP" else 2
+    two, four = (collections.defaultdict(float, COUNTS[f"{method}, {counted_nodes} x {n}"]) for n in (2, 4))
+    counts = four.copy()
+    for name in "runtime bytes", "torch bytes":  # a pass covers either the whole model or one slice
+        counts[name] -= (two[name] - four[name]) * (1 - 4 / GPUS)
+    if method == "Default":
+        hops = min(4, math.ceil(math.log2(nodes)))
+        one_hop, all_hops = COUNTS["Default, 2 x 1"], COUNTS[f"Default, {2**hops} x 1"]
+        counts["runtime bytes"] += (all_hops["runtime bytes"] - one_hop["runtime bytes"]) / GPUS
+        counts["runtime launches"] += all_hops["runtime launches"] - one_hop["runtime launches"]
+    # This is an upper bound, because only some launches are repeated for each chunk.
+    counts["runtime launches"] *= model.pieces if method == "Default" else model.chunks
+    return counts
+
+
+def node_seconds(method: str, model: Model, nodes: int) -> float:
+    """Returns what a method's passes, launches and collectives within a node add to a step."""
+    counts = counts_per_gpu(method, model, nodes)
+    passes = (counts["runtime bytes"] + counts["torch bytes"]) * model.parameters / MEMORY_BYTES_PER_S
+    launches = (counts["runtime launches"] + counts["torch launches"]) * LAUNCH_SECONDS
+    ring = (GPUS - 1) / GPUS * model.parameters / NVLINK_BYTES_PER_S
+    # The sum of the gradients overlaps with the backward pass, whereas nothing hides an all-gather.
+    reduction = max(0, 2 * counts["reduced bytes"] * ring - 2 / 3 * model.compute_s)
+    return passes + launches + reduction + counts["gathered bytes"] * ring
 
 
 def all_reduce_step_time(
@@ -97,13 +121,15 @@ def all_reduce_step_time(
     return statistics.mean(max(compute, compute / (3 if overlap else 1) + transfer) for compute in slowest)
 
 
-def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: int, method: Method) -> float:
+def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: int, name: str) -> float:
     """Returns the mean step time in seconds of a simulated run without an exact start."""
+    method = METHODS[name]
     # The host prepares one chunk while another travels, so the slower of the two limits the rate.
     gigabytes = 1e-9 * method.bytes_per_hop * model.parameters
-    host_s = model.host_s + (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes / GPUS
+    host_s = HOST_SECONDS * (model.pieces if name == "Default" else model.chunks)
+    host_s += (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes / GPUS
     gbit_per_s = min(network.usable_gbit_per_s, 8 * gigabytes / host_s)
-    compute_s = model.compute_s + method.hops_per_step(nodes) * model.kernel_s
+    compute_s = model.compute_s + node_seconds(name, model, nodes)
     cluster = {
         "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
@@ -142,16 +168,6 @@ def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: in
     return (duration(1 + STEPS) - duration(1)) / STEPS
 
 
-def default_exact_steps(nodes: int) -> int:
-    """Returns the length of the default's exact start."""
-    import yaml
-
-    from gossamer import _core
-
-    config = _core.TrialConfig.load("", [("nodes", [("topology.peers", str(nodes))])], True, False)
-    return int(yaml.safe_load(config.to_yaml())["exact_steps"])
-
-
 def measure_host_seconds() -> float:
     """Returns a peer's CPU time per chunk and hop, with chunks so small that arithmetic hardly counts."""
     import numpy as np
@@ -175,6 +191,20 @@ def measure_host_seconds() -> float:
     return max(gossamer.launch(run_peer, 2))
 
 
+def print_node_costs(model: Model, nodes: int) -> None:
+    columns = "Memory traffic", "All-reduced", "All-gathered", "Launches and copies", "Added time, ms"
+    print("\n| Method |", " | ".join(columns), "|\n" + "|---" * (1 + len(columns)) + "|")
+    for method in "DDP", *METHODS, "Exact start":
+        counts = counts_per_gpu(method, model, nodes)
+        traffic, launches = (
+            counts[f"runtime {kind}"] + counts[f"torch {kind}"] for kind in ("bytes", "launches")
+        )
+        print(
+            f"| {method} | {traffic:.0f} | {counts['reduced bytes']:.1f} | {counts['gathered bytes']:.1f} |",
+            f"{launches:.0f} | {1000 * node_seconds(method, model, nodes):.0f} |",
+        )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--gossamer", default="gossamer", help="path of the gossamer command")
@@ -184,24 +214,24 @@ def main() -> None:
     if args.measure_host:
         print(f"{1e6 * measure_host_seconds():.1f} us per chunk and hop")
         return
-    columns = ["Model", "Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS]
+    columns = ["Model", "Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS, "Exact start"]
     print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
     for (size, model), (name, network), nodes in itertools.product(
         MODELS.items(), NETWORKS.items(), args.nodes
     ):
-        times = [all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
+        ddp = node_seconds("DDP", model, nodes)
+        times = [ddp + all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
+        times += [simulated_step_time(args.gossamer, model, network, nodes, method) for method in METHODS]
         usable = network._replace(gbit_per_s=network.usable_gbit_per_s)
         exact = all_reduce_step_time(model, usable, nodes, 4, overlap=False)
-        for method in METHODS.values():
-            share = method.exact_start * default_exact_steps(nodes) / RUN_STEPS
-            later = simulated_step_time(args.gossamer, model, network, nodes, method)
-            times.append(share * exact + (1 - share) * later)
+        times.append(exact + node_seconds("Exact start", model, nodes))
         print(
             f"| {size} | {name} | {nodes:,} |",
             " | ".join(f"{seconds:.3f}" for seconds in times),
             "|",
             flush=True,
         )
+    print_node_costs(MODELS["1B"], args.nodes[0])
 
 
 if __name__ == "__main__":

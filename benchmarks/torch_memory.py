@@ -34,6 +34,7 @@ PHASES = "Join", "Train", "Recover", "Evaluate", "Save", "Finish"
 LIMIT = 1.15  # relative to the peak of PyTorch alone
 # With fewer processes per peer, each may also hold its share of the default's references.
 PROCESSES_WITHIN_LIMIT = 8
+BUFFERS = 0.5  # the bound for network buffers and temporaries, relative to a process's shard
 LAYERS = 32
 TEXT = "Each peer trains on its own data, and then averages its model with those of a few neighbours."
 
@@ -196,12 +197,15 @@ def run_process(settings: Settings, args: argparse.Namespace, directory: str) ->
     return run_job(settings, args, mesh, f"{directory}/run")
 
 
-def allowance(case: str, args: argparse.Namespace) -> float:
-    """Returns the memory that a case may need beyond the limit, in model sizes."""
-    if case != "default" or args.processes >= PROCESSES_WITHIN_LIMIT:
-        return 0
-    neighbours = min(4, math.ceil(math.log2(args.peers)))
-    return neighbours / 2 / args.processes
+def limit(case: str, baseline: float, args: argparse.Namespace) -> float:
+    """Returns the memory that a case may need, in model sizes."""
+    references = min(4, math.ceil(math.log2(args.peers))) / 2
+    if case == "default" and args.shards > 1:  # HSDP has no gradient buckets that would offset the snapshot
+        snapshot = getattr(torch, args.dtype).itemsize / 4
+        return baseline + (snapshot + references + BUFFERS) / args.shards
+    if case == "default" and args.processes < PROCESSES_WITHIN_LIMIT:
+        return LIMIT * baseline + references / args.processes
+    return LIMIT * baseline
 
 
 def main() -> int:
@@ -240,7 +244,7 @@ def main() -> int:
         cells = " | ".join(f"{peak:.2f}, {length:.1f} s" for peak, length in zip(peaks, seconds, strict=True))
         before, after = results[0].losses
         print(f"| {name} | {cells} | {max(peaks) / baseline:.2f} | {before:.3g} to {after:.3g} |", flush=True)
-        exceeded |= max(peaks) > LIMIT * baseline + allowance(name, args)
+        exceeded |= max(peaks) > limit(name, baseline, args)
     return int(exceeded)
 
 

@@ -27,8 +27,9 @@ half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], 
         pytest.param("--peers 2 --replicas 8 --cases default", marks=pytest.mark.long),
         pytest.param("--peers 2 --shards 4 --mib 256 --cases d-psgd all-reduce", marks=pytest.mark.long),
         pytest.param(
-            "--peers 2 --shards 2 --steps 2 --elastic --cases 8-bit-blocking", marks=pytest.mark.long
+            "--peers 2 --shards 2 --steps 2 --elastic --cases default 8-bit-blocking", marks=pytest.mark.long
         ),
+        pytest.param("--peers 2 --shards 2 --steps 2 --cases default", marks=pytest.mark.long),
     ],
 )
 def test_peak_is_close_to_pytorch(arguments):

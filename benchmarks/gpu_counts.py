@@ -1,0 +1,155 @@
+"""Counts what a step asks of a GPU beyond training alone: memory traffic, launches, copies and collectives.
+
+Run it on the fake GPUs: ``tests/cuda/pytorch/run python -m benchmarks.gpu_counts``. It prints the content of
+gpu_counts.json, from which projections.py takes its costs. The loop clips its gradients and uses fused AdamW.
+"""
+
+import argparse
+import collections
+import contextlib
+import json
+import os
+import time
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import fake_gpus
+import torch
+import torch.distributed as dist
+from tests.python.devices import ForkServer
+from torch import nn
+
+import gossamer
+
+# The arguments of join(), or None for DDP.
+METHODS: dict[str, dict[str, Any] | None] = {
+    "DDP": None,
+    "Default": {"exact_steps": 0},
+    "Exact start": {"exact_steps": 1_000_000},
+    "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
+}
+# These operators overwrite their first argument. The others that work in place also read it.
+OVERWRITING = "copy_", "fill_", "zero_"
+SELECTING = "aten::index_select", "aten::index", "aten::gather"  # these read only what they write
+
+
+class Job(NamedTuple):
+    method: str
+    nodes: int
+    gpus: int  # per node
+    parameters: int = 2**19
+    tensors: int = 8
+    warm_up_steps: int = 20
+    steps: int = 12  # one round of DiLoCo
+
+
+def totals() -> collections.Counter[str]:
+    """Returns the counts of this process so far. The runtime's include all copies from and to the host."""
+    counts: collections.Counter[str] = collections.Counter()
+    calls, read, written = fake_gpus.operations()
+    for name in calls:
+        is_torch = name.startswith(("aten::", "nccl"))
+        source = "torch" if is_torch else "runtime"
+        rereads = is_torch and name.endswith("_") and not name.endswith(OVERWRITING)
+        if name in SELECTING:
+            read[name] = written[name]
+        counts[f"{source} launches"] += calls[name]
+        counts[f"{source} bytes"] += read[name] + (1 + rereads) * written[name]
+        if name.startswith("nccl"):
+            counts["reduced bytes" if "Reduce" in name else "gathered bytes"] += max(
+                read[name], written[name]
+            )
+    return counts
+
+
+class Matrices(nn.ParameterList):
+    def __call__(self, target: int) -> torch.Tensor:  # type: ignore[override]
+        return (torch.stack(list(self)) - target).square().sum()
+
+
+def node_of(gpus: int) -> Any:
+    """The nodes share the fake GPUs, so NCCL must not span them."""
+    if gpus == 1:
+        return False
+    dist.init_process_group("gloo")
+    return dist.new_subgroups(gpus, backend="cpu:gloo,cuda:nccl")[0]
+
+
+def count_steps(job: Job, communicates: bool) -> collections.Counter[str]:
+    """Returns the counts of the steps after the warm-up."""
+    torch.manual_seed(0)
+    rows = job.parameters // job.tensors // 512
+    model: nn.Module = Matrices(torch.randn(rows, 512) for _ in range(job.tensors)).cuda()
+    optimizer, settings = torch.optim.AdamW(model.parameters(), fused=True), METHODS[job.method]
+    gossip = None
+    if communicates and settings is None:
+        dist.init_process_group("nccl")
+        model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
+    elif communicates and settings is not None:
+        gossip = gossamer.join(
+            model,
+            optimizer,
+            node_group=node_of(job.gpus),
+            out=None,
+            report={"interval_steps": 1000},
+            transport={"backend": "tcp"},
+            timeouts={"join": "10 min", "stall": "10 min", "heartbeat": "10 min"},
+            **settings,
+        )
+    marks = []
+    for steps in job.warm_up_steps, job.steps:
+        for _ in range(steps):
+            optimizer.zero_grad()
+            model(int(os.environ["RANK"])).backward()
+            if gossip:
+                gossip.clip_grad_norm_(1.0)
+            else:
+                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+        with between_rounds(gossip if job.method == "Default" else None):
+            marks.append(totals())
+    if gossip:
+        gossip.finish()
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    return marks[1] - marks[0]
+
+
+@contextlib.contextmanager
+def between_rounds(gossip: gossamer.Gossip | None) -> Iterator[None]:
+    """Waits until the exchanges in the background have ended on all peers."""
+    if gossip:
+        while gossip.stats()["rounds"] < gossip.step:
+            time.sleep(0.01)
+        gossip.barrier()
+    yield
+    if gossip:
+        gossip.barrier()
+
+
+def run_rank(job: Job) -> dict[str, float]:
+    """Returns the launches per step, and the bytes per step and parameter."""
+    alone = count_steps(job._replace(warm_up_steps=1, steps=1), communicates=False)
+    return {
+        name: round((count / job.steps - alone[name]) / (job.parameters if "bytes" in name else 1), 1)
+        for name, count in sorted(count_steps(job, communicates=True).items())
+    }
+
+
+def main() -> None:
+    argparse.ArgumentParser(description=__doc__).parse_args()
+    os.environ.setdefault("GOSSAMER_LOG", "error")
+    # Two sizes of a node tell the work on a slice from that on the whole model. More nodes add hops.
+    jobs = [Job(method, 1 if method == "DDP" else 2, gpus) for method in METHODS for gpus in (2, 4)]
+    jobs += [Job("Default", nodes, 1, 2**17, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
+    server, lines = ForkServer(), []
+    server.start()
+    for job in jobs:
+        counts = server.launch(run_rank, job.nodes * job.gpus, job)[0]
+        lines.append(f'  "{job.method}, {job.nodes} x {job.gpus}": {json.dumps(counts)}')
+    server.stop()
+    print("{", ",\n".join(lines), "}", sep="\n")
+
+
+if __name__ == "__main__":
+    main()

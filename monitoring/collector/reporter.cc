@@ -11,6 +11,7 @@
 #include <utility>
 
 #include "base/text.h"
+#include "gossip/algorithms.h"
 #include "monitoring/collector/output_dir.h"
 #include "monitoring/report/table.h"
 
@@ -24,6 +25,11 @@ constexpr std::uint64_t kFirstInterval = 10, kFirstIntervalsPerDoubling = 8;
 constexpr std::size_t kRowsKept = 1000;
 // A scalar that is logged in this many steps of an interval is averaged, which bounds the number of records.
 constexpr std::uint64_t kMaxLoggedSteps = 32;
+
+// The step of an asynchronous job advances unevenly, so several are timed together.
+std::uint64_t timing_period(const SynchronizationOptions& schedule) {
+  return std::uint64_t{schedule.local_steps} * (schedule.mode == Synchronization::async ? 8 : 1);
+}
 
 bool is_evaluation(std::string_view name) { return name == "test_loss" || name == "accuracy"; }
 
@@ -55,6 +61,11 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
   interval_ = run.report.interval_steps;
   if (interval_ == 0 && setup_.length.steps > 0)
     interval_ = std::max<std::uint64_t>(1, setup_.length.steps / kIntervalsPerRun);
+  if (find_algorithm(run.algorithm)->exchanges != Exchanges::model || topology.peer_count() == 1) return;
+  verdict_.emplace(run.synchronization.exact_steps, [this] {
+    const SessionStats now = stats();
+    return Verdict::Counters{static_cast<double>(now.bytes_sent), seconds(now.waited)};
+  });
 }
 
 Result<> Reporter::share_directory(ExchangeSession& session,
@@ -116,6 +127,7 @@ void Reporter::detach() {
 
 void Reporter::started(std::uint64_t step, std::uint64_t taken) {
   started_ = clock_.now();
+  if (verdict_) verdict_->interrupt();
   steps_ = interval_step_ = sent_step_ = step;
   taken_ = interval_taken_ = taken;
   if (!session_->joining() && !detached_at_) counted_from_ = step;
@@ -161,8 +173,19 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   log("loss", loss);
 }
 
+void Reporter::time_step(std::size_t members) {
+  if (!verdict_) return;
+  verdict_->count_step(steps_, elapsed(), members, timing_period(session_->schedule()));
+  if (verdict_->take_due()) log_verdict(verdict_->text());
+}
+
+void Reporter::log_verdict(const std::string& text) {
+  if (aggregator_ && !text.empty()) log_.info("step {}: {}", steps_, text);
+}
+
 void Reporter::log(std::string_view name, double value) {
   if (std::isnan(value)) return;
+  if (name == "agreement" && verdict_) verdict_->set_agreement(value);
   if (name == "loss") {
     interval_loss_ += value;
     ++losses_;
@@ -322,6 +345,8 @@ void Reporter::stop_clock() {
   wall_s_ = elapsed();
   waited_ = stats().waited;
   status_reports_->send_next_now();
+  if (verdict_) final_verdict_ = verdict_->text();
+  log_verdict(final_verdict_);
 }
 
 SessionStats Reporter::training_stats() const {
@@ -684,7 +709,8 @@ Result<> Reporter::write_run_results(const FinalResults& results) {
   if (const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), shown_.loss);
       !warning.empty())
     log_.warn("{}", warning);
-  if (const auto summary = aggregator_->finish(result, hub, setup_.batch_size, counted_from_)) {
+  if (const auto summary =
+          aggregator_->finish(result, hub, setup_.batch_size, counted_from_, final_verdict_)) {
     for (const auto& observer : observers_) observer->ended(*summary);
     if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, *summary}}));
     std::error_code ignored;

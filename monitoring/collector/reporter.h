@@ -21,6 +21,7 @@
 #include "monitoring/collector/status_reports.h"
 #include "monitoring/metrics/drift.h"
 #include "monitoring/metrics/messages.h"
+#include "monitoring/metrics/verdict.h"
 #include "monitoring/report/status_line.h"
 #include "runtime/config/run_config.h"
 #include "runtime/session/session.h"
@@ -107,6 +108,8 @@ class Reporter final : public SessionObserver {
   // Counts a step, which ends at `step` and `taken` as in started(). `loss` may be NaN. `computed` is the
   // compute time, which excludes session calls.
   void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed);
+  // Adds that step to the verdict, which the aggregator logs. Call it in one process of each peer.
+  void time_step(std::size_t members);
   // Moves on to a later step of an asynchronous job, which other peers have reached. Ignores earlier ones.
   void advance_to(std::uint64_t step);
   // Records a scalar; see Worker::log().
@@ -173,6 +176,7 @@ class Reporter final : public SessionObserver {
   void record_incident(Incident incident, Duration age);
   Result<> exchange_incidents();
   void show_progress();
+  void log_verdict(const std::string& text);
   IntervalRecord counters(std::uint64_t step) const;
   std::vector<double>& evaluated(std::string_view name);
   void distribute_logged(IntervalRecord& row);
@@ -235,6 +239,9 @@ class Reporter final : public SessionObserver {
   Duration evaluated_time_{};                    // since the last step
   Logged evaluated_;                             // like logged_, but never averaged
   std::map<std::string, double> final_scalars_;  // logged after the last rounds
+
+  std::optional<Verdict> verdict_;  // if the run gossips
+  std::string final_verdict_;
 
   std::optional<StatusReports> status_reports_;
 

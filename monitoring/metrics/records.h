@@ -148,6 +148,7 @@ struct RunSummary {
   double wall_s = 0;
   double samples_per_s = 0;  // summed over peers
   std::vector<PeerSummary> peers;
+  std::string verdict = {};  // see Verdict::text()
 };
 
 }  // namespace gossamer

@@ -38,6 +38,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
       {"samples_per_s", summary.samples_per_s},
       {"peers", nlohmann::ordered_json::array()}};
   if (!summary.ended) object["ended"] = false;
+  if (!summary.verdict.empty()) object["verdict"] = summary.verdict;
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
   double all_steps = 0;
   for (const PeerSummary& peer : summary.peers) all_steps += static_cast<double>(peer.steps);
@@ -98,6 +99,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
             "unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
             version, kVersion));
   reader("ended", summary.ended);
+  reader("verdict", summary.verdict);
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);
   reader("codec", summary.codec);

@@ -335,9 +335,16 @@ std::string run_config(const std::string& yaml, const Detail& detail) {
       truncated ? "\n... truncated; see run.yaml" : "");
 }
 
+std::string verdict_line(const RunSummary& summary) {
+  constexpr std::size_t kMaxLength = 400;
+  if (summary.verdict.empty()) return "";
+  return "<p><b>Verdict:</b> " + escape_html(clip(summary.verdict, kMaxLength)) + ".</p>\n";
+}
+
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  return tiles(run) + run_charts(run, detail) + incident_table(run.incidents, detail) + "<h3>Peers</h3>" +
-         peer_table(run, detail) + run_config(run.run_yaml, detail);
+  return verdict_line(run.summary) + tiles(run) + run_charts(run, detail) +
+         incident_table(run.incidents, detail) + "<h3>Peers</h3>" + peer_table(run, detail) +
+         run_config(run.run_yaml, detail);
 }
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {

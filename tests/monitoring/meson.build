@@ -1,6 +1,7 @@
 # Asio's macros change function signatures, so they must match those of the library.
 monitoring_test = executable('monitoring_test',
   'metrics/drift_test.cc', 'metrics/jsonl_test.cc', 'metrics/stalls_test.cc', 'metrics/summary_test.cc',
+  'metrics/verdict_test.cc',
   'report/chart_test.cc', 'report/html_test.cc', 'report/status_line_test.cc', 'report/table_test.cc',
   'dashboard/http_server_test.cc', 'dashboard/live_run_test.cc',
   cpp_args: asio_args, override_options: unoptimized,

@@ -7,6 +7,7 @@
 #include "kernels/device/convert_kernels.h"
 #include "kernels/device/damping_kernels.h"
 #include "kernels/device/decode_kernels.h"
+#include "kernels/device/gradient_sketch_kernel.h"
 #include "kernels/device/low_rank_kernels.h"
 #include "kernels/device/mix_kernel.h"
 #include "kernels/device/positions_kernels.h"
@@ -41,7 +42,8 @@ using Work = std::variant<
     // Damping.
     ProjectUpdates, AdjustUpdates, LearnDamping,
     // Training.
-    Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss>;
+    Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss,
+    SketchGradient>;
 
 // Calls run(kernel). Encode and decode work is dispatched to the kernel for its element format (Code). Every
 // other work item is its own kernel.

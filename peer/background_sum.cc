@@ -154,7 +154,7 @@ Result<> BackgroundSum::send(PeerId to, const Key& key, std::size_t stage, const
     message.text(part->message);
     message.put(part->slowest);
   }
-  return session_.group().send(to, kTrainingTopic, message.string());
+  return send_ ? send_(to, message.string()) : session_.group().send(to, kTrainingTopic, message.string());
 }
 
 void BackgroundSum::receive(Reader& message) {

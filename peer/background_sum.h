@@ -37,11 +37,18 @@ bool samples_are_aligned(const ExchangeSession& session);
 
 class BackgroundSum {
  public:
+  using Send = std::function<Result<>(PeerId to, std::string message)>;
+
   // `session` must outlive this object. `tag` is the first byte of its messages in kTrainingTopic. `poll`
-  // must pass those to receive(), and then call advance().
+  // must pass those to receive(), and then call advance(). `send` replaces Group::send().
   BackgroundSum(ExchangeSession& session, bool elastic, std::uint8_t tag, Summand::Add add,
-                std::function<Result<>()> poll)
-      : session_(session), elastic_(elastic), tag_(tag), add_(add), poll_(std::move(poll)) {}
+                std::function<Result<>()> poll, Send send = {})
+      : session_(session),
+        elastic_(elastic),
+        tag_(tag),
+        add_(add),
+        poll_(std::move(poll)),
+        send_(std::move(send)) {}
 
   std::uint8_t tag() const { return tag_; }
 
@@ -95,6 +102,7 @@ class BackgroundSum {
   const std::uint8_t tag_;
   const Summand::Add add_;
   const std::function<Result<>()> poll_;
+  const Send send_;
   std::optional<std::uint32_t> epoch_;  // changes with the view, and when the run goes back to a checkpoint
   std::uint32_t rewinds_ = 0;
   std::size_t members_ = 0;

@@ -12,7 +12,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint8_t kStatisticsTag = 2, kShadowTag = 3;
+constexpr std::uint8_t kStatisticsTag = 2, kShadowTag = 3, kBundleTag = 255;
 constexpr std::uint64_t kSampleLag = 2;  // exchanges
 constexpr std::uint64_t kNoMoreSamples = std::numeric_limits<std::uint64_t>::max();
 
@@ -30,17 +30,51 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
   return {members[(self + distance) % count], members[(self + count - distance) % count]};
 }
 
+// A truncated bundle ends with an empty message, which is malformed too.
+std::vector<std::string> unbundle(const std::string& bytes) {
+  Reader reader(bytes);
+  if (reader.get<std::uint8_t>() != kBundleTag) return {bytes};
+  std::vector<std::string> messages;
+  while (reader.ok() && reader.left() > 0) messages.push_back(reader.text());
+  return messages;
+}
+
 }  // namespace
 
 SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic)
     : session_(session),
       group_(group),
       norms_(session, elastic, [this] { return poll(); }),
-      sums_(session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); }),
-      shadow_sums_(session, elastic, kShadowTag, ShadowOptimizer::add, [this] { return poll(); }) {
+      sums_(
+          session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); },
+          std::bind_front(&SampleExchange::post, this)),
+      shadow_sums_(
+          session, elastic, kShadowTag, ShadowOptimizer::add, [this] { return poll(); },
+          std::bind_front(&SampleExchange::post, this)) {
   if (waits())
     session.group().serve_in_background(
         [this] { background_status_ = catch_out_of_memory([this] { return poll(); }); });
+}
+
+Result<> SampleExchange::bundle(const std::function<Result<>()>& work) {
+  const auto turn = session_.group().exclude_background();
+  if (outbox_) return work();
+  outbox_.emplace();
+  const Result<> status = catch_out_of_memory(work);
+  const auto outbox = *std::exchange(outbox_, std::nullopt);
+  for (const auto& [to, messages] : outbox) {
+    Writer all;
+    all.put(kBundleTag);
+    for (const std::string& message : messages) all.text(message);
+    GOSSAMER_TRY(post(to, messages.size() == 1 ? messages.front() : all.string()));
+  }
+  return status;
+}
+
+Result<> SampleExchange::post(PeerId to, std::string message) {
+  if (!outbox_) return session_.group().send(to, kTrainingTopic, std::move(message));
+  (*outbox_)[to].push_back(std::move(message));
+  return {};
 }
 
 Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes) {
@@ -49,7 +83,7 @@ Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, 
   message.put<std::uint8_t>(is_request);
   message.put(number);
   message.text(bytes);
-  return session_.group().send(to, kTrainingTopic, message.string());
+  return post(to, message.string());
 }
 
 // After resuming, this also repeats the samples that were in flight.
@@ -62,26 +96,35 @@ Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::ui
   return poll();
 }
 
+void SampleExchange::receive(PeerId from, Reader& message) {
+  const auto tag = message.get<std::uint8_t>();
+  if (tag == sums_.tag()) {
+    sums_.receive(message);
+  } else if (tag == shadow_sums_.tag()) {
+    shadow_sums_.receive(message);
+  } else if (tag == NormExchange::kTag) {
+    norms_.receive(from, message);
+  } else if (Sample sample{message.get<std::uint64_t>(), message.text()}; tag != 0) {
+    requests_[from] = sample.number;
+  } else if (sent_through_ != kNoMoreSamples) {
+    received_.push_back(std::move(sample));
+  }
+}
+
 Result<> SampleExchange::poll() {
   const auto turn = session_.group().exclude_background();
   GOSSAMER_TRY(background_status_);
-  for (const auto& [peer, message] : session_.group().receive(kTrainingTopic)) {
-    Reader reader(message);
-    const auto tag = reader.get<std::uint8_t>();
-    if (tag == sums_.tag()) {
-      sums_.receive(reader);
-    } else if (tag == shadow_sums_.tag()) {
-      shadow_sums_.receive(reader);
-    } else if (tag == NormExchange::kTag) {
-      norms_.receive(peer, reader);
-    } else if (Sample sample{reader.get<std::uint64_t>(), reader.text()}; tag != 0) {
-      requests_[peer] = sample.number;
-    } else if (sent_through_ != kNoMoreSamples) {
-      received_.push_back(std::move(sample));
+  for (const auto& [peer, bytes] : session_.group().receive(kTrainingTopic))
+    for (const std::string& message : unbundle(bytes)) {
+      Reader reader(message);
+      receive(peer, reader);
+      if (!reader.ok())
+        return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
     }
-    if (!reader.ok())
-      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
-  }
+  return bundle([this] { return answer(); });
+}
+
+Result<> SampleExchange::answer() {
   while (!waits() && received_.size() > 2 * kSampleLag) received_.pop_front();
   // Messages stay in order, so a sample that was sent arrives before this empty one.
   for (const auto& [peer, number] : std::exchange(requests_, {})) {
@@ -116,12 +159,20 @@ Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
   return bytes;
 }
 
-Result<> SampleExchange::exchange(LrScaleEstimator& estimator, std::uint64_t step) {
-  GOSSAMER_TRY(shadow_sums_.begin(estimator.shadow(), step));
+Result<> SampleExchange::begin(BatchStatistics* statistics, LrScaleEstimator* estimator, std::uint64_t step) {
+  return bundle([&]() -> Result<> {
+    if (statistics) GOSSAMER_TRY(sums_.begin(*statistics, step));
+    if (!estimator) return {};
+    GOSSAMER_TRY(shadow_sums_.begin(estimator->shadow(), step));
+    const std::uint64_t number = session_.schedule().exchanges_in(step);
+    estimator->publish(number);
+    return send_pending(*estimator, number);
+  });
+}
+
+Result<> SampleExchange::update(LrScaleEstimator& estimator, std::uint64_t step) {
   const std::uint64_t number = session_.schedule().exchanges_in(step);
   auto turn = session_.group().exclude_background();
-  estimator.publish(number);
-  GOSSAMER_TRY(send_pending(estimator, number));
   while (!estimator.pending().empty() && estimator.pending().begin()->first + kSampleLag <= number) {
     const std::uint64_t oldest = estimator.pending().begin()->first;
     const SamplePartners partners = sample_partners(session_, oldest);

@@ -11,13 +11,18 @@
 //
 // A peer also answers between its steps, where it may be waiting for the asker in a collective of the script.
 //
+// Small messages cost more than their bytes, so those that arise together travel to a partner as one.
+//
 // Not thread-safe.
 #pragma once
 
 #include <cstdint>
 #include <deque>
+#include <functional>
 #include <map>
+#include <optional>
 #include <string>
+#include <vector>
 
 #include "peer/background_sum.h"
 #include "peer/norm_exchange.h"
@@ -38,9 +43,10 @@ class SampleExchange {
   BackgroundSum& sums() { return sums_; }
   NormExchange& norms() { return norms_; }
 
-  // Call before the exchange of the model that ends `step`. Sends the new samples and updates the
-  // multipliers.
-  Result<> exchange(LrScaleEstimator& estimator, std::uint64_t step);
+  // Call before the exchange of the model that ends `step`. Sends the new values of those that are not null.
+  Result<> begin(BatchStatistics* statistics, LrScaleEstimator* estimator, std::uint64_t step);
+  // Call after begin(). Updates the multipliers.
+  Result<> update(LrScaleEstimator& estimator, std::uint64_t step);
   // Call after the last step.
   Result<> finish(const LrScaleEstimator& estimator, std::uint64_t steps);
   // Receives samples and answers requests. Call it from SessionObserver::waiting().
@@ -53,6 +59,12 @@ class SampleExchange {
   };
 
   bool waits() const { return samples_are_aligned(session_); }
+  // Calls `work`, which must not wait for others, and then sends what it has passed to post().
+  Result<> bundle(const std::function<Result<>()>& work);
+  Result<> post(PeerId to, std::string message);
+  // Fails `message` if it is malformed.
+  void receive(PeerId from, Reader& message);
+  Result<> answer();
   Result<> send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes = {});
   Result<> send_pending(const LrScaleEstimator& estimator, std::uint64_t through);
   Result<std::string> take(std::uint64_t number, PeerId from);
@@ -65,6 +77,7 @@ class SampleExchange {
   std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be
   std::map<PeerId, std::uint64_t> requests_;  // unanswered
   std::deque<Sample> received_;               // in order of arrival
+  std::optional<std::map<PeerId, std::vector<std::string>>> outbox_;  // set during bundle()
 };
 
 }  // namespace gossamer

@@ -192,6 +192,8 @@ JobProgress& Worker::progress() const { return peer_->progress; }
 
 const Reporter& Worker::reporter() const { return *peer_->reporter; }
 
+Stream* Worker::device() const { return peer_->device.get(); }
+
 std::uint64_t Worker::steps() const { return peer_->steps; }
 
 std::size_t Worker::member_count() const { return peer_->member_count(); }
@@ -317,8 +319,8 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   status = peer.options.local_group.agree(std::move(status));
   // The files that a node saves after a failure form a checkpoint only if they have the same step, so a
   // process must not count one whose exchange has failed in another. An elastic node has just agreed on that.
-  if (status && !peer.elastic() && checkpoints_->saves_between_steps_)
-    status = peer.options.local_group.all_gather("").map([](const auto&) {});
+  const bool confirms = status && !peer.elastic() && checkpoints_->saves_between_steps_;
+  if (confirms) status = peer.options.local_group.all_gather("").map([](const auto&) {});
   recovery_->exchanged(status);
   if (status) {
     ++peer.steps;
@@ -326,7 +328,11 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     peer.reporter->count_step(peer.progress.step(), peer.progress.steps_taken(), loss, compute_time);
     if (peer.steps == peer.config.synchronization.exact_steps && peer.is_root())
       peer.log.info("step {}: the exact start has ended; gossip begins", peer.steps);
+    if (peer.options.local_group.is_leader()) peer.reporter->time_step(member_count());
   }
+  // The checks and the polling below may fail in only some processes.
+  node_confirmed_step_ =
+      confirms && !plain_loop && !optimizer_average_due() && peer.steps % StateGuard::kInterval != 0;
   if (status && options.after_exchange) status = options.after_exchange();
   if (status && optimizer_average_due())
     status = peer.check_weights_and_state();  // a bad update also corrupts the optimizer's state
@@ -350,9 +356,9 @@ Result<> Worker::exchange(double lr) {
   const std::uint64_t step = peer.steps + 1;
   const bool exchanges = schedule.exchanges_after(step);
   auto* const statistics = exchanges || session().in_exact_start() ? peer.state->batch_statistics() : nullptr;
-  if (statistics) GOSSAMER_TRY(peer.samples->sums().begin(*statistics, step));
-  if (auto* const estimator = peer.state->lr_scale_estimator(); estimator && exchanges)
-    GOSSAMER_TRY(peer.samples->exchange(*estimator, step));
+  auto* const estimator = exchanges ? peer.state->lr_scale_estimator() : nullptr;
+  GOSSAMER_TRY(peer.samples->begin(statistics, estimator, step));
+  if (estimator) GOSSAMER_TRY(peer.samples->update(*estimator, step));
   GOSSAMER_TRY(session().exchange(peer.model(), lr));
   if (session().exchanged()) GOSSAMER_TRY(peer.gather_model());
   return statistics ? peer.samples->sums().end(*statistics, step) : Result<>();

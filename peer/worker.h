@@ -128,6 +128,8 @@ class Worker {
   Evaluator& evaluator() const { return *evaluator_; }
   JobProgress& progress() const;
   const Reporter& reporter() const;
+  // A stream on the model's GPU, or null on the host.
+  Stream* device() const;
   const std::string& output_dir() const { return reporter().directory(); }
   // This peer's own count of steps. Loops and schedules go by progress() instead.
   std::uint64_t steps() const;
@@ -170,6 +172,8 @@ class Worker {
   Result<> step(double lr, double loss, const StepOptions& options = {});
   // Whether that has happened, and the state is waiting for between_steps().
   bool has_pending_state() const;
+  // Whether the last step() is known to have succeeded in all processes of the node.
+  bool node_confirmed_step() const { return node_confirmed_step_; }
   // How often this process has rejoined the run, which replaces model().
   std::uint64_t rejoins() const;
   // Whether the next step() reads model(). If not, the caller need not bring the vector up to date.
@@ -246,6 +250,7 @@ class Worker {
   Result<> began_update_;              // the outcome of the waits before this step's update
   Duration update_wait_{};             // the time that they have taken
   bool passed_boundary_ = false;       // between_steps() has been called since the last step
+  bool node_confirmed_step_ = false;
 };
 
 }  // namespace gossamer

@@ -30,6 +30,7 @@ namespace gossamer {
 void bind_partition(nb::module_& module);
 void bind_simulation(nb::module_& module);
 void bind_sweep(nb::module_& module);
+void bind_tensors(nb::module_& module, nb::class_<PythonWorker>& type);
 
 namespace {
 
@@ -376,6 +377,10 @@ void bind_statistics(nb::class_<PythonWorker>& type) {
     const std::size_t peers = sampling_members(self.session()).size();
     return pieces_of(self.state().batch_statistics()->squared_norm(name, peers, subset));
   });
+  type.def("squared_norm_at", [](Self self, const std::string& name, std::uint32_t subset, double own) {
+    const std::size_t peers = sampling_members(self.session()).size();
+    return self.state().batch_statistics()->squared_norm(name, peers, subset).at(own);
+  });
   type.def("observe_statistic", [](Self self, const std::string& name, const Values& values, bool averaged,
                                    std::uint32_t subset) {
     self.script();  // a call in progress may be using the statistics
@@ -436,6 +441,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("steps", [](Self self) { return self.worker().steps(); })
       .def_prop_ro("job_step", [](Self self) { return self.worker().progress().step(); })
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
+      .def_prop_ro("node_confirmed_step", [](Self self) { return self.worker().node_confirmed_step(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
       .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
       .def_prop_ro("sees_update", [](Self self) { return self.session().sees_update(); })
@@ -540,7 +546,7 @@ void bind_training(nb::class_<PythonWorker>& type) {
     self.call([&](Worker& worker) { return worker.session().set_local_steps(steps); });
   });
   type.def("extend_hang_timeout", [](Self self, double extension_s) {
-    return seconds(self.worker().extend_hang_timeout(from_seconds(extension_s)));
+    return seconds(self.extend_hang_timeout(from_seconds(extension_s)));
   });
   type.def("set_caller",
            [](Self self, std::string name) { self.worker().session().group().set_caller(std::move(name)); });
@@ -708,6 +714,7 @@ NB_MODULE(_core, module) {
   bind_training(worker);
   bind_lr_scale(worker);
   bind_statistics(worker);
+  bind_tensors(module, worker);
   bind_metrics(worker);
   bind_collectives(worker);
   bind_neighbours(module, worker);

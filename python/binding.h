@@ -302,6 +302,10 @@ class PythonWorker {
   void request_stop() const {
     if (script_) script_->worker->request_stop();
   }
+  // A node's collectives call this while another call is in progress.
+  Duration extend_hang_timeout(Duration extension) const {
+    return (busy_ ? *script_->worker : worker()).extend_hang_timeout(extension);
+  }
   PythonState& state() { return state_; }
   // Makes calls that block run `monitor` twice per second, except in simulations. It may receive messages.
   void set_monitor(nb::object monitor) { monitor_ = std::move(monitor); }

@@ -86,6 +86,12 @@ def choose_sample(
     """Returns the first element, the stride and the count."""
 
 def damped_columns(shapes: Sequence[Sequence[int]], /) -> list[int]: ...
+def max_magnitude(address: int, count: int, float_type: int, /) -> float:
+    """Returns the largest magnitude, or NaN, in an array in host memory."""
+
+def read_strided(samples: Sequence[tuple[int, int, tuple[int, int, int]]], /) -> bytearray:
+    """Takes the address, float type and ``choose_sample()`` of host arrays. Returns float32 values."""
+
 def slice_size(size: int, local_world_size: int, /) -> int: ...
 def check_device(device: int, /) -> None:
     """Raises an error if the runtime cannot use this CUDA device."""
@@ -297,6 +303,7 @@ class Worker:
     steps: int  # this peer's own count
     job_step: int
     exchanged: bool
+    node_confirmed_step: bool
     next_step_reads_model: bool
     in_exact_start: bool
     sees_update: bool
@@ -367,6 +374,10 @@ class Worker:
     def estimate_mean(self, name: str, /) -> list[tuple[float, float, float]]:
         """Returns the start, weight and offset of each piece of a ``BatchStatistics::Estimate``."""
     def estimate_squared_norm(self, name: str, subset: int, /) -> list[tuple[float, float, float]]: ...
+    def squared_norm_at(self, name: str, subset: int, own: float, /) -> float: ...
+    def sketch_gradient(self, parts: tuple[int, int], size: int, seed: int, sums: tuple[int, int], /) -> None:
+        """See kernels/gradient_sketch.h. The arrays are given by address and length."""
+
     def observe_statistic(
         self, name: str, value_and_sketch: _Floats, averaged: bool, subset: int, /
     ) -> None: ...

@@ -90,7 +90,7 @@ def test_mean_of_skewed_counts(name):
 )
 def test_norm_follows_the_mean_gradient_across_the_switch(peers, signal, skew):
     def gradient_of(step):
-        return gradients_of(step, peers, signal, skew)
+        return gradients_of(100 + step, peers, signal, skew)
 
     norms, clipped = simulate_clipping(gradient_of, 32, peers, exact_steps=5)
     expected = numpy.array([numpy.linalg.norm(gradient_of(step).mean(0)) for step in range(32)])
@@ -451,7 +451,7 @@ def test_calm_run_rarely_waits(noise, monkeypatch, tmp_path):
     def counted(*arguments):
         with open(tmp_path / "waits", "a") as file:
             file.write(".")
-        wait(*arguments)
+        return wait(*arguments)
 
     monkeypatch.setattr(BatchStatistics, "_wait_for_squared_norm", counted)
     result = gossamer.simulate(

@@ -52,7 +52,7 @@ def skips_without_reducing(loop):
 def must_announce_skip(loop):
     """Returns whether nothing but skip_step() reveals a skipped step before the other peers need to know."""
     if loop.clipping in GOSSIP_CLIPS:
-        return False
+        return loop.loop == "plain"
     # Without a backward pass, a collective after the skip looks like one that precedes the step.
     return loop.loop == "plain" or (loop.gradients == "assigned" and loop.buffers == "between steps")
 

@@ -16,6 +16,7 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 from devices import FAKE_GPUS, needs_gpus
+from hook_cost_test import sketches
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 from training import (
@@ -507,6 +508,14 @@ def test_added_peer_starts_without_momentum(algorithm, tmp_path):
     launch(lambda: run(5), 2)
     *former, added = launch(lambda: run(7), 3)
     assert {"step", "exp_avg", "exp_avg_sq"} in former and added == {"step", "exp_avg_sq"}
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_gradient_sketch_matches_host(dtype):
+    parts = [torch.randn(shape) for shape in [(3,), (40, 500), (), (37, 29)]]
+    gradients = [parts, [None, *parts[1:3], None], [None] * 4]
+    host, device = (launch(sketches, 1, name, dtype, gradients)[0] for name in ("cpu", "cuda"))
+    torch.testing.assert_close(device, host, rtol=1e-5, atol=1e-4)
 
 
 def test_bad_optimizer_state_is_found():

@@ -13,7 +13,7 @@ python_parts = {
   'python-ddp': quick_part + {
     'files': ['ddp', 'exact_overlap', 'exact_start', 'hosts', 'node', 'torch', 'validation']},
   'python-step': quick_part + {
-    'files': ['common_loops', 'composed_loops', 'recorded_steps', 'step', 'step_state']},
+    'files': ['common_loops', 'composed_loops', 'hook_cost', 'recorded_steps', 'step', 'step_state']},
   'python-optimizers': quick_part + {
     'files': ['batch_statistics', 'defaults', 'identical_replicas', 'rare_rows']},
   'python-update': {'files': ['one_bit', 'stability', 'step_cost', 'update_rule']},

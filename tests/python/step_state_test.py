@@ -6,13 +6,16 @@ from pathlib import Path
 import pytest
 
 from gossamer._optim.turns import OptimizerTurns
-from gossamer._training.step_state import Phase, StepEvent, StepState
+from gossamer._training.step_state import Phase, StepState
 
 pytestmark = pytest.mark.quick
 
 METHODS = {
     "GRADIENTS": lambda state: state.end_backward(is_training=True),
+    "DEFER": lambda state: state.end_backward(is_training=True, defers=True),
     "REDUCE": StepState.reduce,
+    "CLIP": StepState.clip,
+    "CALL": StepState.call_optimizer,
     "UPDATE": StepState.update,
     "DISCARD": StepState.discard,
     "END": StepState.end,
@@ -21,6 +24,8 @@ PATHS = {
     "IDLE": [],
     "ACCUMULATING": ["GRADIENTS"],
     "REDUCED": ["GRADIENTS", "REDUCE"],
+    "DEFERRED": ["DEFER"],
+    "CLIPPED": ["GRADIENTS", "REDUCE", "CLIP"],
     "UPDATING": ["GRADIENTS", "REDUCE", "UPDATE"],
     "COUNTED": ["GRADIENTS", "REDUCE", "UPDATE", "END"],
 }
@@ -50,17 +55,17 @@ def state_after(events, *optimizers, accumulation_steps=1):
 
 
 @pytest.mark.parametrize("phase", Phase)
-@pytest.mark.parametrize("event", StepEvent)
+@pytest.mark.parametrize("event", METHODS)
 def test_every_transition_is_the_documented_one(phase, event):
-    state, expected = state_after(PATHS[phase.name]), documented_transitions()[phase.name, event.name]
+    state, expected = state_after(PATHS[phase.name]), documented_transitions()[phase.name, event]
     assert state.phase is phase
-    assert state.is_reduced == (phase.name in ("REDUCED", "UPDATING"))
+    assert state.is_reduced == (phase.name in ("REDUCED", "CLIPPED", "UPDATING"))
     if expected == "-":
-        with pytest.raises(AssertionError, match=f"cannot {event.name} in the phase {phase.name}"):
-            METHODS[event.name](state)
+        with pytest.raises(AssertionError, match=f"cannot {event} in the phase {phase.name}"):
+            METHODS[event](state)
         assert state.phase is phase
     else:
-        METHODS[event.name](state)
+        METHODS[event](state)
         assert state.phase.name == expected
 
 

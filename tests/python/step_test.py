@@ -98,6 +98,8 @@ def test_one_peer_skips_a_spike_before_an_evaluation(settings, explicit, spike_a
                 if gossip.clip_grad_norm_(1.0) > 100:
                     optimizer.zero_grad(set_to_none=step != 9)
                     skipped.append(step)
+                    if not explicit:
+                        gossip.skip_step()
                 else:
                     optimizer.step()
                 if step % 10 == 9:
@@ -208,7 +210,7 @@ def test_clipping_reduces_gradients_that_this_rank_has_not_seen(settings, source
 def test_update_after_a_step_was_counted_as_skipped_is_an_error():
     model = mlp()
     optimizer = sgd(model)
-    with raises("when it called barrier()", "no_sync()"), join(model, optimizer) as gossip:
+    with raises("a collective after zero_grad()", "no_sync()"), join(model, optimizer) as gossip:
         for step in gossip.steps(2):
             loss_of(model, step).backward()
             optimizer.zero_grad()

@@ -12,9 +12,14 @@ from .rare_rows import DenseTableCheck, PartlySharedRowsCheck, RareParameterChec
 from .rescaling import LocalRescalingCheck
 from .setup import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck, MisplacedClippingCheck
 
+INSPECTED_STEPS, INSPECTION_PERIOD = 16, 256
+
 
 class Checks:
-    """The observers of one peer. Iterating over it yields them.
+    """The observers of one peer. Iterating over it yields those that watch the current step.
+
+    A script that passes the checks is likely to keep passing them. All of them therefore watch only the first
+    steps of each period, which begins anew with gossip and with each new optimizer.
 
     Args:
         comm: The peer's communicator.
@@ -24,14 +29,15 @@ class Checks:
     Attributes:
         local_model: Evaluations pause this check.
         mixing: Checkpoints include the state of this check.
-        per_gradient: The few observers that look at single gradients, of which a step has many.
+        everyone: All observers, for the events that happen rarely.
+        per_gradient: The few that still look at single gradients, of which a step has many.
     """
 
     def __init__(self, comm: Communicator, optimizers: OptimizerSet, collectives_remedy: str) -> None:
         self.local_model = LocalModelCheck(comm)
         self.mixing = DiscardedMixingCheck(comm, optimizers)
         self.per_gradient: list[StepCheck] = [ForeignReductionCheck(comm), IdenticalBatchCheck(comm)]
-        self._observers: list[StepCheck] = [
+        self.everyone: list[StepCheck] = [
             *self.per_gradient,
             ManualUpdateCheck(comm, optimizers),
             MisplacedClippingCheck(comm),
@@ -46,6 +52,27 @@ class Checks:
             PartlySharedRowsCheck(comm),
             RareParameterCheck(comm),
         ]
+        self._comm = comm
+        self._is_exact = False
+        self.inspect()
 
     def __iter__(self) -> Iterator[StepCheck]:
-        return iter(self._observers)
+        return iter(self._watching)
+
+    def inspect(self) -> None:
+        """Begins a period."""
+        self._steps = 0
+        self._watching = self.everyone
+
+    def end_step(self, gossiped: bool) -> None:
+        """Reports the end of a step, and selects the observers of the next one."""
+        for check in self:
+            check.step_ended(gossiped)
+        if self.per_gradient:
+            self.per_gradient = [check for check in self.per_gradient if check.keeps_watching()]
+        self._steps += 1
+        was_exact, self._is_exact = self._is_exact, self._comm.peer.worker.in_exact_start
+        if self._steps == INSPECTION_PERIOD or (was_exact and not self._is_exact):
+            self.inspect()
+        elif self._steps >= INSPECTED_STEPS:
+            self._watching = [check for check in self._watching if check.keeps_watching()]

@@ -28,6 +28,9 @@ class CommunicatingOptimizerCheck(StepCheck):
         self._before: int | None = None
         self._recent: dict[type, collections.deque[bool]] = {}
 
+    def keeps_watching(self) -> bool:
+        return any(map(any, self._recent.values()))
+
     def optimizer_starts(self, optimizer: Optimizer) -> None:
         if self._comm.has_local_model:
             self._before = self._comm.count_collectives()
@@ -59,14 +62,19 @@ class PerStepCollectiveCheck(StepCheck):
         self._comm, self._remedy = comm, remedy
         self._active = comm.rank == 0
         self._counts: list[int] = []  # at the ends of consecutive steps with collectives
+        self._step = 0  # of the last count
         self._timer = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         self._timed_since = self._blocked_s = 0.0
+
+    def keeps_watching(self) -> bool:
+        return self._active and len(self._counts) > 1
 
     def step_ended(self, gossiped: bool) -> None:
         if not (self._active and gossiped):
             return
         count = self._comm.count_collectives()
-        if self._counts and count <= self._counts[-1]:  # this step had none
+        previous, self._step = self._step, self._comm.peer.worker.steps
+        if self._counts and (count <= self._counts[-1] or self._step != previous + 1):  # the series has ended
             self._counts.clear()
         self._counts.append(count)
         if len(self._counts) == 1:
@@ -130,6 +138,9 @@ class LocalModelCheck(StepCheck):
         self._steps = 0  # since the models were last identical
         self._last_reads: dict[str, int] = {}
         self._copies_every_step = self._averages_copy = False
+
+    def keeps_watching(self) -> bool:
+        return self._active
 
     def step_ended(self, gossiped: bool) -> None:
         if not gossiped:

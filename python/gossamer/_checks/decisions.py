@@ -41,6 +41,9 @@ class _DecisionCheck(StepCheck):
         self._topic = topic
         self._has_warned = False
 
+    def keeps_watching(self) -> bool:
+        return True  # any single step may be the one that differs
+
     def _send(self, message: Any) -> None:
         for rank in self._receivers():
             self._comm.peer.worker.send(rank, self._topic, json.dumps(message))

@@ -57,6 +57,9 @@ class DiscardedMixingCheck(StepCheck):
         self._evidence: dict[str, _Evidence] = {}  # by a name that identifies the optimizer across restarts
         self._running: _Sample | None = None
 
+    def keeps_watching(self) -> bool:
+        return not self._optimizers.are_built_in()  # a resumed run must probe in the same steps
+
     def optimizer_starts(self, optimizer: Optimizer) -> None:
         if not (self._comm.has_local_model and self._comm.sync_mode.gossips) or is_built_in(optimizer):
             return

@@ -9,10 +9,14 @@ from .._optim.estimator import Update
 
 
 class StepCheck:
-    """Watches the events of each step, and may warn or raise ConfigError. All methods do nothing by default.
+    """Watches the events of a step, and may warn or raise ConfigError. All methods do nothing by default.
 
     Training never depends on an observer. The methods appear in the order of the events.
     """
+
+    def keeps_watching(self) -> bool:
+        """Returns whether the check needs the next step even if that is not inspected. See ``Checks``."""
+        return False
 
     def iteration_started(self) -> None:
         """``steps()`` or ``epochs()`` is about to run the body of the script's loop."""

@@ -112,7 +112,6 @@ class RareParameterCheck(StepCheck):
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._active = comm.is_node_leader
-        self._steps = 0  # since the exact start
         # By key: the step of each update, and whether this peer had a gradient for it.
         self._windows: dict[int, list[tuple[int, bool]]] = collections.defaultdict(list)
 
@@ -122,16 +121,19 @@ class RareParameterCheck(StepCheck):
                 self._observe(use)
 
     def step_ended(self, gossiped: bool) -> None:
-        if not gossiped:
-            return
-        self._steps += 1
+        self._receive()
+
+    def training_ended(self) -> None:
+        self._receive()
+
+    def _receive(self) -> None:
         if self._active and self._comm.rank == 0:
             messages = self._comm.peer.worker.receive(self._TOPIC)
             if messages:
                 self._warn(messages[0][1])
 
     def _observe(self, use: ParameterUse) -> None:
-        self._windows[use.key].append((self._steps, use.has_own_gradient))
+        self._windows[use.key].append((self._comm.peer.worker.steps, use.has_own_gradient))
         if len(self._windows[use.key]) < self._WINDOW:
             return
         steps, uses = zip(*self._windows.pop(use.key), strict=True)

@@ -17,19 +17,21 @@ from .observer import StepCheck
 class LocalRescalingCheck(StepCheck):
     """Warns once, on rank 0, if the loop rescales most of its local gradients by a factor that varies.
 
-    It follows the largest element of each gradient from the backward pass to the optimizer, because any kind
-    of clipping changes that one. A constant factor is harmless, and so are the powers of two of a loss scaler
-    and factors that come from statistics of the combined batch.
+    It follows the largest element of a few gradients from the backward pass to the optimizer, because any
+    kind of clipping changes that one. Each inspection takes other gradients. A constant factor is harmless,
+    and so are the powers of two of a loss scaler and factors that come from statistics of the combined batch.
     """
 
-    _STEPS, _PERIOD = 16, 256  # it watches the first steps of each period, and reads the factors a step later
+    _STEPS = 16  # it reads their factors a step later
+    _TENSORS = 4  # per backward pass; each takes a dozen kernel launches
     _TOLERANCE = 0.02  # in the logarithm to base 2; it exceeds the rounding error of bfloat16
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flat = comm.flat
         self._active = comm.rank == 0 and comm.peer.worker.peers > 1
-        self._steps = 0
+        self._steps = self._inspections = 0
+        self._chosen: set[int] = set()
         # By position: the row and column of the element, and the value that the optimizer should get. The row
         # of a sparse gradient is a column of its indices.
         self._watched: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
@@ -37,14 +39,21 @@ class LocalRescalingCheck(StepCheck):
         self._values: dict[tuple[int, int | str], Tensor] = {}
         self._download: Callable[[], Tensor] | None = None
 
+    def keeps_watching(self) -> bool:
+        return self._active and self._steps > 0
+
     @property
     def _watches(self) -> bool:
         return self._active and self._steps < self._STEPS and not self._comm.sync_mode.reduces_in_backward
 
     def backward_ended(self, indices: Collection[int]) -> None:
-        if self._watches:
-            for index in indices:
-                self._watch(index)
+        if not self._watches:
+            return
+        if indices and self._chosen.isdisjoint(indices):
+            stride = math.ceil(len(indices) / self._TENSORS)
+            self._chosen.update(sorted(indices, reverse=True)[self._inspections % stride :: stride])
+        for index in self._chosen.intersection(indices):
+            self._watch(index)
 
     def gradients_reduced(self) -> None:
         for index in list(self._watched):  # the mean within a node has replaced the values
@@ -62,9 +71,8 @@ class LocalRescalingCheck(StepCheck):
         self._watched[index] = row, column, _element(gradient, row, column)
 
     def gradients_clipped(self, clipping: Clipping) -> None:
-        if clipping.factor is not None:
-            for index in self._watched.keys() & clipping.indices:
-                self._watched[index][2].mul_(clipping.factor)
+        for index in self._watched.keys() & clipping.indices:
+            self._watched[index][2].mul_(clipping.factor)
 
     def mean_estimated(self, mean: Mean) -> None:
         """A loop may divide by the result, or by the sum of a step's results."""
@@ -92,7 +100,10 @@ class LocalRescalingCheck(StepCheck):
         if self._comm.sync_mode.reduces_in_backward:
             return
         self._watched.clear()
-        self._steps = (self._steps + 1) % self._PERIOD
+        self._steps = (self._steps + 1) % (self._STEPS + 1)
+        if self._steps == 0:
+            self._inspections += 1
+            self._chosen.clear()
         download, self._download = self._download, None
         if download:
             values, self._values = dict(zip(self._values, download().tolist(), strict=True)), {}

@@ -74,6 +74,9 @@ class MisplacedClippingCheck(StepCheck):
         self._is_misplaced = False
         self._earlier_steps = 0
 
+    def keeps_watching(self) -> bool:
+        return self._earlier_steps > 0
+
     def gradients_reduced(self) -> None:
         self._has_reduced = self._comm.sync_mode.reduces_in_backward
 
@@ -112,6 +115,9 @@ class ManualUpdateCheck(StepCheck):
         self._parameter: Tensor | None = None
         self._checksums: set[int] = set()
 
+    def keeps_watching(self) -> bool:
+        return not self._optimizers.attached
+
     def updated_by_hand(self) -> None:
         self._parameter = None
         self._checksums.clear()
@@ -143,6 +149,9 @@ class IdenticalBatchCheck(StepCheck):
         self._receiving = self._sending and worker.rank == 0
         self._norms: list[Tensor] = []
         self._received: dict[int, str] = {}
+
+    def keeps_watching(self) -> bool:
+        return self._sending
 
     def gradient_accumulated(self, index: int) -> None:
         if not self._sending:

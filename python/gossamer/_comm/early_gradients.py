@@ -9,7 +9,7 @@ from torch import Tensor
 
 from .communicator import Communicator
 from .ready_gradients import ReadyGradients
-from .tensors import flatten, has_strides_of, local, on_stream, reduced_dtype
+from .tensors import flatten, in_order_of, local, on_stream, reduced_dtype
 
 _BATCH_SIZE = 1 << 18  # elements; smaller gradients wait for the next ones, because each call takes time
 _HEADER = -1  # takes the place of a parameter's index
@@ -118,10 +118,7 @@ class EarlyGradients:
         weights = self._flat.views[part.parameter]
         if gradient is None:
             return weights.new_zeros(part.end - part.start)
-        values = local(gradient)
-        if not has_strides_of(values, weights):
-            values = torch.empty_like(weights, dtype=values.dtype).copy_(values)
-        return flatten(values)[part.start : part.end]
+        return flatten(in_order_of(local(gradient), weights))[part.start : part.end]
 
     def _is_bfloat16(self, part: _Range) -> bool:
         if part.parameter == _HEADER:

@@ -7,6 +7,7 @@ import itertools
 import logging
 import os
 import socket
+import struct
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,8 +23,11 @@ from .._runtime.errors import ConfigError, Error, PeerLostError, from_core
 from .serialization import dumps, loads
 
 _T = TypeVar("_T")
+WhileLate = Callable[[], contextlib.AbstractContextManager[None]]
 
 _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
+_HEADER = struct.Struct("<B?q")  # of a process's row in a meeting: its call, in_last_update and a value
+_INLINE_BYTES = 4096 - _HEADER.size  # of a message, which follows it
 _UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
 
 
@@ -63,7 +67,7 @@ class Meeting(NamedTuple):
     """An exchange of calls in progress."""
 
     work: Any
-    rows: Tensor  # receives the call and the value of each process
+    rows: Tensor  # receives the header and the start of the message of each process
 
 
 class NodeCollectives:
@@ -81,12 +85,18 @@ class NodeCollectives:
 
     Attributes:
         rank: The local rank of this process.
+        in_last_update: Whether the processes have agreed that the running update ends the step. A meeting
+            fails if only some are still in it.
+        at_boundary: If set, the next collective also announces the step boundary to which it belongs, and
+            waits for late processes inside this context.
     """
 
     def __init__(self, tensors: Any, messages: Any, ranks: list[int], owned: bool) -> None:
         self._tensors, self._messages, self._owned = tensors, messages, owned
         self.ranks, self.rank, self.size = ranks, messages.rank(), len(ranks)
         self._message_backend = _backend_for(messages, torch.device("cpu"))
+        self.in_last_update = False
+        self.at_boundary: WhileLate | None = None
         self._pids: dict[int, int] = {}
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
         # A process ID means nothing on another host or in another container.
@@ -106,27 +116,34 @@ class NodeCollectives:
                 self._tensors._shutdown()
         self._tensors = self._messages = self._message_backend = None
 
-    def start_meeting(self, call: Call, value: int = 0) -> Meeting:
+    def start_meeting(self, call: Call, value: int = 0, message: bytes = b"") -> Meeting:
         """Announces this process's call without waiting for the others."""
-        rows = torch.zeros(self.size, 2, dtype=torch.int64, device="cpu")
-        own = torch.tensor([int(call), value], device="cpu")
+        own = _HEADER.pack(call, self.in_last_update, value) + message[:_INLINE_BYTES].ljust(_INLINE_BYTES)
+        rows = torch.empty(self.size * len(own), dtype=torch.uint8, device="cpu")
         with self._explain_failures():
-            work = _gather(self._messages, rows.view(-1), own)
+            work = _gather(self._messages, rows, _to_tensor(own))
         self._unfinished[work] = self._message_backend
         return Meeting(work, rows)
 
     def complete_meeting(
         self,
         meeting: Meeting,
-        while_late: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+        while_late: WhileLate = contextlib.nullcontext,
     ) -> tuple[list[Call], list[int]]:
         """Returns the call and the value of every process.
 
         A long wait takes place inside ``while_late()``.
         """
         self._wait(lambda: meeting.work, while_late)
-        calls, values = meeting.rows.t().tolist()
-        return list(map(Call, calls)), values
+        rows: Any = meeting.rows.numpy().reshape(self.size, -1)
+        calls, updating, values = zip(*map(_HEADER.unpack_from, rows), strict=True)
+        if len(set(updating)) > 1:
+            raise ConfigError(
+                f"rank {self.ranks[updating.index(True)]} has not completed an optimizer.step() that the "
+                "others of its node have; after an exception, call it again with the same gradients, or call "
+                "gossip.skip_step()"
+            )
+        return list(map(Call, calls)), list(values)
 
     def mismatch(self, calls: list[Call]) -> ConfigError:
         """Returns the error for calls that cannot be reconciled."""
@@ -142,12 +159,18 @@ class NodeCollectives:
 
     def all_gather(self, value: Any) -> list[Any]:
         """Returns the value of every process. It accepts the types of ``dumps()``."""
-        message = dumps(value)
-        sizes = self._begin_collective(len(message))
-        rows = torch.empty(self.size, max(sizes), dtype=torch.uint8, device="cpu")
-        own = torch.frombuffer(bytearray(message.ljust(max(sizes))), dtype=torch.uint8)
-        self._wait(lambda: _gather(self._messages, rows.view(-1), own))
-        return [loads(row[:size].tobytes()) for row, size in zip(rows.numpy(), sizes, strict=True)]
+        return list(map(loads, self.all_gather_bytes(dumps(value))))
+
+    def all_gather_bytes(self, message: bytes) -> list[bytes]:
+        """Returns the message of every process. Short ones travel with the meeting."""
+        meeting, sizes = self._begin_collective(message)
+        if max(sizes) <= _INLINE_BYTES:
+            rows = meeting.rows.numpy().reshape(self.size, -1)[:, _HEADER.size :]
+        else:
+            whole = torch.empty(self.size, max(sizes), dtype=torch.uint8, device="cpu")
+            self._wait(lambda: _gather(self._messages, whole.view(-1), _to_tensor(message.ljust(max(sizes)))))
+            rows = whole.numpy()
+        return [row[:size].tobytes() for row, size in zip(rows, sizes, strict=True)]
 
     def run_on_leader(self, function: Callable[[], _T]) -> _T:
         """Calls ``function`` on local rank 0, and returns its result or raises its Error in all processes."""
@@ -168,9 +191,16 @@ class NodeCollectives:
         self._wait(lambda: self._messages.allreduce([counts]))
         return counts.tolist()
 
-    def start_sum(self, tensor: Tensor) -> PendingSum:
-        """Starts an in-place all-reduce. The processes must have met."""
-        return self._start(tensor, lambda group: group.allreduce([tensor]))
+    def start_sum(self, tensor: Tensor, divides: bool = False) -> PendingSum:
+        """Starts an in-place all-reduce. The processes must have met. See also ``can_divide()``."""
+        options = dist.AllreduceOptions()
+        if divides:
+            options.reduceOp = cast(Any, dist.ReduceOp.AVG)
+        return self._start(tensor, lambda group: group.allreduce([tensor], options))
+
+    def can_divide(self, device: torch.device) -> bool:
+        """Returns whether ``start_sum()`` can divide each term by the number of processes."""
+        return device.type != "cpu" and "nccl" in _backend_for(self._tensors, device).name().lower()
 
     def average(self, tensor: Tensor) -> None:
         """Replaces a tensor with its mean over the processes."""
@@ -183,9 +213,10 @@ class NodeCollectives:
         self._begin_collective()
         self._start(tensor, lambda group: _broadcast(group, tensor, local_rank)).wait()
 
-    def gather_in_place(self, tensor: Tensor) -> None:
+    def gather_in_place(self, tensor: Tensor, have_met: bool = False) -> None:
         """Fills in the other processes' parts of a tensor that consists of one equal part per process."""
-        self._begin_collective()
+        if not have_met:
+            self._begin_collective()
         own = tensor.chunk(self.size)[self.rank]
         self._start(tensor, lambda group: _gather(group, tensor, own)).wait()
 
@@ -207,12 +238,17 @@ class NodeCollectives:
             return None
         return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
 
-    def _begin_collective(self, value: int = 0) -> list[int]:
-        """Waits until all processes are about to run a collective, and returns their values."""
-        calls, values = self.complete_meeting(self.start_meeting(Call.COLLECTIVE, value))
-        if len(set(calls)) > 1:
-            raise self.mismatch(calls)
-        return values
+    def _begin_collective(self, message: bytes = b"") -> tuple[Meeting, list[int]]:
+        """Waits until all processes are about to run a collective. Also returns the sizes of the messages."""
+        own = Call.BOUNDARY if self.at_boundary else Call.COLLECTIVE
+        while_late, self.at_boundary = self.at_boundary or contextlib.nullcontext, None
+        meeting = self.start_meeting(own, len(message), message)
+        calls, sizes = self.complete_meeting(meeting, while_late)
+        if set(calls) == {own}:
+            return meeting, sizes
+        if max(calls) == Call.BOUNDARY:  # those that have finished training now enter it too
+            return self._begin_collective(message)
+        raise self.mismatch(calls)
 
     def _start(self, tensor: Tensor, start: Callable[[Any], Any]) -> PendingSum:
         """Calls ``start`` with the group for the tensor's device, and tracks the work that it returns."""
@@ -249,7 +285,7 @@ class NodeCollectives:
     def _wait(
         self,
         start: Callable[[], Any],
-        while_late: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
+        while_late: WhileLate = contextlib.nullcontext,
     ) -> None:
         """Waits in short intervals, between which Python handles signals such as Ctrl-C."""
         try:
@@ -341,6 +377,11 @@ def _completes_soon(work: Any) -> bool:
     with contextlib.suppress(RuntimeError):  # a timeout leaves the work running
         return bool(work.wait(_POLL_INTERVAL))
     return bool(work.is_completed() and work.wait())
+
+
+def _to_tensor(data: bytes) -> Tensor:
+    # A tensor that refers to a Python object would make Gloo's thread take the GIL to free it.
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8).clone()
 
 
 def _gather(group: Any, output: Tensor, own: Tensor) -> Any:

@@ -472,7 +472,7 @@ class Node:
         if self.elastic:
             self._watch = SiblingWatch(self.group)
         try:
-            worker = Worker(options, self.all_gather)
+            worker = Worker(options, self.group.all_gather_bytes)
         except BaseException:
             self.begin_leaving()
             raise
@@ -531,18 +531,21 @@ class Node:
         start = length * local_rank
         return start, start + length
 
-    def gather_slices(self, vector: list[Tensor]) -> None:
-        """Collective: gives this process the results of the node's other processes for what it holds."""
+    def gather_slices(self, vector: list[Tensor], have_met: bool = False) -> None:
+        """Collective: gives this process the results of the node's other processes for what it holds.
+
+        It begins with a meeting, unless the processes ``have_met`` and none can have failed since.
+        """
         if self.shards:
             self.shards.copy_from_owners(vector)
         elif len(vector) > 1:
-            self._gather_segments(vector)
+            self._gather_segments(vector, have_met)
         else:
             # The array was allocated with padding, so that all slices have the same length.
             padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
-            self.group.gather_in_place(padded)
+            self.group.gather_in_place(padded, have_met)
 
-    def _gather_segments(self, vector: list[Tensor]) -> None:
+    def _gather_segments(self, vector: list[Tensor], have_met: bool) -> None:
         """Gathers through a buffer of at most 256 MiB, in 16-bit words, so that no value is converted."""
         slices = [
             [part.view(torch.int16) for part in self.slice(vector, owner)] for owner in range(self.size)
@@ -563,7 +566,7 @@ class Node:
                     targets += parts
                 elif parts:
                     torch.cat(parts, out=row[: sum(sizes)])
-            self.group.gather_in_place(buffer.view(-1).view(torch.uint8))
+            self.group.gather_in_place(buffer.view(-1).view(torch.uint8), have_met or start > 0)
             if targets:
                 torch._foreach_copy_(targets, received)
 

@@ -29,6 +29,9 @@ class NodeReducer:
     may use different parameters, and a parameter may receive several gradients in one pass, as under
     reentrant checkpointing. A bucket whose gradients change afterwards, also in a hook, is sent again.
 
+    A gradient that the pass has created is then replaced with a view of its bucket. Older ones get a copy of
+    their mean, because a CUDA graph or the script may still refer to their memory.
+
     Args:
         group: The processes of the node.
         parameters: The trainable parameters.
@@ -52,6 +55,9 @@ class NodeReducer:
         self._meet = meet
         self._buckets = _plan_buckets(parameters)
         self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
+        self._strides = [torch.empty_like(parameter, device="meta").stride() for parameter in parameters]
+        self._sum_divides = group.can_divide(parameters[0].device)
+        self._older: set[int] = set()  # the parameters that had a gradient before the pass
         self.started = False
         self._sent: list[_Sent] = []
         self._ready_count = 0  # how many leading gradients of the next bucket are known to be ready
@@ -63,6 +69,11 @@ class NodeReducer:
     def start(self) -> None:
         """Begins a reduction."""
         self.started = True
+        self._older = {
+            index for index, parameter in enumerate(self._parameters) if parameter.grad is not None
+        }
+        if self._older == {self._ready.latest} and len(self._parameters) > 1:  # the first of the pass
+            self._older.clear()
 
     def send_complete_buckets(self, latest: int) -> None:
         """Call after the parameter with the index ``latest`` has received a gradient."""
@@ -128,10 +139,15 @@ class NodeReducer:
             parameter = self._parameters[index]
             gradient = parameter.grad
             if dense[index]:
-                if gradient is None or gradient.is_sparse:
-                    gradient = parameter.grad = torch.empty_like(parameter, dtype=mean.dtype)
-                targets.append(gradient.data)
-                sources.append(mean)
+                if (
+                    gradient is None
+                    or gradient.is_sparse
+                    or not (index in self._older or gradient.requires_grad)
+                ):
+                    parameter.grad = mean.data  # which has its own version counter
+                else:
+                    targets.append(gradient.data)
+                    sources.append(mean)
             elif sparse[index]:
                 parameter.grad = self._to_sparse(mean, gradient)
         if targets:
@@ -150,20 +166,24 @@ class NodeReducer:
         buffer = torch.empty(sum(sizes), dtype=gradient_dtype(parameters[0]), device=parameters[0].device)
         means = {}
         targets, sources = [], []
-        for index, parameter, part in zip(bucket, parameters, buffer.split(sizes), strict=True):
-            mean = means[index] = part.view(parameter.shape)
+        share = 1 if self._sum_divides else 1 / self._group.size  # a plain sum could overflow
+        offset = 0
+        for index, parameter, size in zip(bucket, parameters, sizes, strict=True):
+            mean = means[index] = buffer.as_strided(parameter.shape, self._strides[index], offset)
+            offset += size
             gradient = self._ready.take(index)
             if gradient is None:
                 mean.zero_()
             elif gradient.is_sparse:
-                mean.zero_().add_(gradient.detach())
-            else:
+                mean.zero_().add_(gradient.detach(), alpha=share)
+            elif self._sum_divides:
                 targets.append(mean)
                 sources.append(gradient.data)
+            else:
+                torch.div(gradient.data, self._group.size, out=mean)
         if targets:
             torch._foreach_copy_(targets, sources)
-        buffer.div_(self._group.size)  # a sum could overflow
-        return _Sent(means, self._group.start_sum(buffer))
+        return _Sent(means, self._group.start_sum(buffer, self._sum_divides))
 
     def _to_sparse(self, mean: Tensor, gradient: Tensor | None) -> Tensor:
         """Keeps the rows that any process has. SparseAdam updates a row of zeros, but not a missing row."""

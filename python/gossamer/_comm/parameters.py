@@ -101,6 +101,7 @@ class FlatParameters:
         self.segmented = allow_segments and bool(immovable or misaligned) and self._are_disjoint_arrays()
         self._converts_in_place = self.segmented and bool(immovable)
         self._addresses: list[int] = []
+        self._bound_addresses: list[int] = []  # those of the parameters, if all alias their views
         self._spares_aliases = False
         if self.segmented:
             self._copied: set[int] = set()  # the parameters that read() and write() copy
@@ -176,8 +177,11 @@ class FlatParameters:
                     f"{name} was frozen when the model joined, so it is not exchanged; freeze it only after "
                     "joining, or call finish() and join again"
                 )
-        if self.sharded:
-            return
+        if not self.sharded and list(map(Tensor.data_ptr, self.parameters)) != self._bound_addresses:
+            self._adopt_moved()
+            self._bound_addresses = list(map(Tensor.data_ptr, self.views))
+
+    def _adopt_moved(self) -> None:
         array = self.segments[0]
         start, element_size = array.data_ptr(), array.element_size()
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):

@@ -16,12 +16,13 @@ class GradientStamp:
 
     def __init__(self, parameter: Tensor) -> None:
         self._parameter = parameter
-        self._gradient: weakref.ref[Tensor] | None = None
-        self._version = 0
-        gradient = parameter.grad
-        if gradient is not None:
-            self._gradient = weakref.ref(gradient)
-            self._version = gradient._version
+        self.renew()
+
+    def renew(self) -> None:
+        """Remembers the current gradient instead."""
+        gradient = self._parameter.grad
+        self._gradient = None if gradient is None else weakref.ref(gradient)
+        self._version = 0 if gradient is None else gradient._version
 
     @property
     def had_gradient(self) -> bool:

@@ -1,7 +1,6 @@
 """Helpers that treat plain tensors and FSDP2's sharded DTensors alike."""
 
 import contextlib
-import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, cast
 
@@ -21,7 +20,7 @@ def is_sharded(value: object) -> bool:
 def local(tensor: Any) -> Tensor:
     """Returns this process's part of a tensor. Writes to it are invisible to autograd."""
     if is_sharded(tensor):
-        return tensor.detach().to_local().data
+        return tensor._local_tensor.data  # to_local() would pass through autograd and DTensor's dispatch
     return tensor.data
 
 
@@ -78,6 +77,13 @@ def has_strides_of(tensor: Tensor, other: Tensor) -> bool:
             for size, a, b in zip(tensor.shape, tensor.stride(), other.stride(), strict=True)
         )
     )
+
+
+def in_order_of(tensor: Tensor, other: Tensor) -> Tensor:
+    """Returns a tensor, or a copy that stores its elements in the order of the dense ``other``."""
+    if tensor.shape == other.shape and has_strides_of(tensor, other):
+        return tensor
+    return torch.empty_like(other, dtype=tensor.dtype, device=tensor.device).copy_(tensor.detach())
 
 
 def alias(tensor: Tensor) -> Tensor:
@@ -143,20 +149,6 @@ def stored_values(gradient: Tensor) -> Tensor:
     return local(gradient)
 
 
-def are_finite(gradients: Sequence[Tensor | None], device: torch.device) -> list[bool]:
-    """Checks each gradient with one pass over the data and a single device synchronization."""
-    if not gradients:
-        return []
-    zero = torch.zeros((), dtype=torch.float32, device=device)
-    sums = []
-    for gradient in gradients:
-        if gradient is None:
-            sums.append(zero)
-        else:
-            sums.append(stored_values(gradient).sum(dtype=torch.float32))
-    return [math.isfinite(total) for total in torch.stack(sums).tolist()]
-
-
 def gradient_dtype(parameter: Tensor) -> torch.dtype:
     """Returns the dtype of a parameter's gradient."""
     return getattr(parameter, "grad_dtype", None) or parameter.dtype
@@ -196,42 +188,6 @@ def start_download(tensor: Tensor) -> Callable[[], Tensor]:
         return host
 
     return wait
-
-
-def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[float]]:
-    """Starts finding the largest magnitude, or NaN, in each group's floating-point tensors.
-
-    Returns:
-        A function that waits for the results.
-    """
-    bounds: dict[torch.device, list[tuple[int, Tensor]]] = {}
-    for index, group in enumerate(groups):
-        for part in (part for tensor in group for part in _float_parts(local(tensor))):
-            bounds.setdefault(part.device, []).extend((index, bound) for bound in part.aminmax())
-    count = len(groups)
-    downloads = [
-        ([index for index, _ in pairs], start_download(torch.stack([bound for _, bound in pairs])))
-        for pairs in bounds.values()
-    ]
-
-    def wait() -> list[float]:
-        result = [0.0] * count
-        for indices, download in downloads:
-            for index, value in zip(indices, download().abs().tolist(), strict=True):
-                if value > result[index] or math.isnan(value):
-                    result[index] = value
-        return result
-
-    return wait
-
-
-def _float_parts(tensor: Any) -> Iterator[Tensor]:
-    """Yields a floating-point tensor of at least 16 bits, or those inside a subclass, such as its scales."""
-    if hasattr(tensor, "__tensor_flatten__"):
-        for name in tensor.__tensor_flatten__()[0]:
-            yield from _float_parts(getattr(tensor, name))
-    elif is_dense(tensor) and tensor.is_floating_point() and tensor.element_size() > 1 and tensor.numel():
-        yield tensor
 
 
 def storage_users(tensor: Tensor) -> int:

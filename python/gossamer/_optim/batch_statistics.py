@@ -4,22 +4,21 @@ The C++ ``BatchStatistics`` makes the estimates. This module measures the local 
 on the device. See docs/optimizers.md.
 """
 
+import array
 import collections
 import math
 import zlib
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
+from .._comm.measures import sketch_gradients
 from .._comm.tensors import local
 from .._core import Worker
 from .._runtime.errors import ConfigError
 from .estimator import DelayedValues, Estimator
-
-_PROJECTIONS = 8  # per tensor; with a single one, a gradient of low rank could nearly vanish
 
 # The name, the value followed by its sketch, whether it covers all peers exactly, and the parameters' hash.
 _Observation = tuple[str, Tensor, bool, int]
@@ -31,7 +30,7 @@ class Clipping(NamedTuple):
 
     norm: Tensor
     indices: list[int]  # of the parameters whose local gradients were scaled by ``factor``
-    factor: Tensor | None
+    factor: float
 
 
 class Mean(NamedTuple):
@@ -40,55 +39,6 @@ class Mean(NamedTuple):
     value: Tensor
     name: str
     call: str  # also tells the position among the step's calls with that name
-
-
-class _Sketcher:
-    """Projects gradients onto a few random directions, which preserves inner products in expectation.
-
-    A sample of the elements would not do, because a few rows or tensors often make up most of the norm.
-    """
-
-    def __init__(self, parameters: Sequence[Tensor], seed: int) -> None:
-        generator = torch.Generator().manual_seed(seed)
-
-        def signs(*shape: int) -> Tensor:
-            bits = torch.randint(2, shape, generator=generator, dtype=torch.int8, device="cpu")
-            return bits.mul_(2).sub_(1).to(parameters[0].device)
-
-        matrices = [_as_matrix(local(parameter)) for parameter in parameters]
-        self._left = {
-            (len(matrix), matrix.dtype): signs(_PROJECTIONS, len(matrix)).to(matrix.dtype) / _PROJECTIONS**0.5
-            for matrix in matrices
-            if len(matrix) > _PROJECTIONS
-        }
-        self._sizes = [min(len(matrix), _PROJECTIONS) * matrix.shape[1] for matrix in matrices]
-        self._right = signs(math.ceil(sum(self._sizes) / Worker.SKETCH_SIZE), Worker.SKETCH_SIZE)
-
-    def __call__(self, gradients: dict[int, Tensor]) -> Tensor:
-        """Takes gradients by position. The others count as zero, so peers may have different ones."""
-        values = self._right.new_zeros(self._right.numel(), dtype=torch.float32)
-        parts = values[: sum(self._sizes)].split(self._sizes)
-        if gradients:
-            torch._foreach_copy_([parts[i] for i in gradients], list(map(self._project, gradients.values())))
-        return values.view_as(self._right).mul_(self._right).sum(0)
-
-    def _project(self, gradient: Tensor) -> Tensor:
-        left = None  # vectors and matrices with few rows are taken whole
-        if gradient.ndim > 1:
-            left = self._left.get((gradient.shape[0], gradient.dtype))
-        if gradient.is_sparse:
-            if left is not None and gradient.sparse_dim() == 1:
-                return (left.index_select(1, gradient._indices()[0]) @ gradient._values().flatten(1)).view(-1)
-            gradient = gradient.to_dense()
-        if left is not None:
-            gradient = torch.mm(left, gradient.flatten(1))
-        return gradient.flatten()
-
-
-def _as_matrix(tensor: Tensor) -> Tensor:
-    if tensor.ndim > 1:
-        return tensor.flatten(1)
-    return tensor.reshape(1, tensor.numel())
 
 
 def _evaluate(pieces: Tensor, own: Tensor) -> Tensor:
@@ -112,7 +62,6 @@ class BatchStatistics(Estimator):
         self._comm = comm
         self._clips_alone = not (comm.node and comm.flat.sharded)
         self._estimates_norms = self._clips_alone or comm.is_node_leader
-        self._sketcher: _Sketcher | None = None
         self._calls: collections.Counter[str] = collections.Counter()  # in the current step
         self._values: DelayedValues[_Observation] = DelayedValues(comm.flat.device)
 
@@ -164,7 +113,7 @@ class BatchStatistics(Estimator):
     def validate_clipping(self, parameters: list[Tensor], norm_type: float) -> None:
         """Raises ConfigError if ``clip()`` does not support these arguments."""
         worker = self._comm.peer.worker
-        if any(p.grad is not None and id(p) not in self._comm.flat.index for p in parameters):
+        if any(id(p) not in self._comm.flat.index and p.grad is not None for p in parameters):
             raise ConfigError(
                 "clip_grad_norm_() got a parameter that is not in the joined model; add it before "
                 "joining, or clip it with torch.nn.utils.clip_grad_norm_()"
@@ -175,7 +124,6 @@ class BatchStatistics(Estimator):
                 "at this point; use norm_type=2, or plain all-reduce"
             )
 
-    @torch.no_grad()
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Clipping:
         """Clips gradients by the norm of their average over all processes. They must have been reduced."""
         comm, worker = self._comm, self._comm.peer.worker
@@ -185,76 +133,85 @@ class BatchStatistics(Estimator):
             name = self._name_call("norm/clipped")
         else:
             name = self._name_call("norm/measured")
-        gradients = {
-            comm.flat.index[id(p)]: p.grad if p.grad.is_sparse else local(p.grad)
-            for p in parameters
-            if p.grad is not None
-        }
+        gradients = {}
+        for parameter in parameters:
+            gradient = parameter.grad
+            if gradient is not None:
+                is_plain = gradient.is_sparse or not comm.flat.sharded
+                gradients[comm.flat.index[id(parameter)]] = gradient if is_plain else local(gradient)
         if self.is_exact:
             if comm.node and comm.node.shards:
-                norm = comm.node.shards.clip(gradients, max_norm, norm_type)
+                with torch.no_grad():
+                    norm = comm.node.shards.clip(gradients, max_norm, norm_type)
             else:
                 norm = nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
             if worker.in_exact_start and self._estimates_norms:
                 self._observe(name, norm.float().square().reshape(1), averaged=True)
-            return Clipping(norm.to(comm.flat.device), [], None)
+            return Clipping(norm.to(comm.flat.device), [], 1.0)
 
-        subset = zlib.crc32(str(sorted(comm.flat.positions(parameters))).encode())
-        norm = self._squared_norm(name, self._measure(gradients), max_norm, subset).sqrt()
-        if not gradients or max_norm == math.inf:
-            return Clipping(norm, [], None)
-        factor = (max_norm / (norm + 1e-6)).clamp(max=1)
-        torch._foreach_mul_(list(gradients.values()), factor)
+        subset = zlib.crc32(array.array("i", sorted(comm.flat.positions(parameters))))
+        share = self._measure(gradients)
+        if max_norm == math.inf:
+            return Clipping(self._squared_norm_on_device(name, share, subset).sqrt(), [], 1.0)
+        # This is the only wait for the device: the host has to know about a spike.
+        value = math.sqrt(self._squared_norm_on_host(name, share.cpu(), max_norm, subset))
+        norm, factor = share.new_full((), value), max_norm / (value + 1e-6)
+        if factor >= 1 or not gradients:
+            return Clipping(norm, [], 1.0)
+        with torch.no_grad():
+            torch._foreach_mul_(list(gradients.values()), share.new_full((), factor))
         return Clipping(norm, list(gradients), factor)
-
-    def _squared_norm(self, name: str, share: Tensor, max_norm: float, subset: int) -> Tensor:
-        """Takes the result of ``_measure()``, and returns the squared norm of the mean gradient."""
-        comm, worker = self._comm, self._comm.peer.worker
-        estimate: _Pieces = []
-        limit = 0.0
-        if self._estimates_norms:
-            estimate = worker.estimate_squared_norm(name, subset)
-            limit = worker.spike_limit(name, max_norm, subset)
-        if comm.node and not self._clips_alone:  # the mean over the node is then the leader's limit
-            limit *= comm.node.size
-        values = nn.functional.pad(share, (0, 1), value=min(limit, torch.finfo(share.dtype).max))
-        values, pieces = self._prepare(values, estimate, not self._clips_alone)
-        result = _evaluate(pieces, values[0])
-        if max_norm < math.inf and not comm.peer.evaluating:
-            values = values.cpu()  # the only wait for the device: the host has to know about a spike
-            if self._estimates_norms:
-                worker.offer_gradient(name, values[:-1])
-            if values[0] > values[-1]:
-                self._wait_for_squared_norm(result)
-        if self._estimates_norms:
-            self._observe(name, values[:-1], averaged=False, subset=subset)
-        return result
-
-    def _wait_for_squared_norm(self, estimate: Tensor) -> None:
-        """Overwrites the estimate with the value of the current step, if other peers have gradients."""
-        with self._comm.worker() as worker:
-            if self._estimates_norms and (measured := worker.wait_for_squared_norm()) is not None:
-                estimate.fill_(min(measured, torch.finfo(estimate.dtype).max))
-            if self._comm.node and not self._clips_alone:
-                self._comm.node.broadcast(estimate.view(1))
 
     def _measure(self, gradients: dict[int, Tensor]) -> Tensor:
         """Returns this process's share of the squared norm of its peer's gradient, followed by its sketch."""
-        flat, node, seed = self._comm.flat, None, 0
-        if self._comm.node and not self._clips_alone:
-            node = self._comm.node
-            seed = node.local_rank  # different shards need different directions
-        if not (flat.sharded or self._estimates_norms):
-            return torch.zeros(1 + Worker.SKETCH_SIZE, dtype=torch.float32, device=flat.device)
-        if node and node.shards:
-            gradients = node.shards.select_owned(gradients)
-        self._sketcher = self._sketcher or _Sketcher(flat.parameters, seed)
-        norm = nn.utils.get_total_norm(list(gradients.values())).to(flat.device, torch.float32)
-        with torch.autocast(flat.device.type, enabled=False):
-            values = torch.cat([norm.square().reshape(1), self._sketcher(gradients)])
-        if node:  # the node averages the shares, but their sum is needed
-            values *= node.size
-        return values
+        node = self._comm.node
+        if node and node.shards:  # different shards need different directions
+            return sketch_gradients(self._comm, node.shards.select_owned(gradients), node.local_rank)
+        return sketch_gradients(self._comm, gradients, 0)
+
+    def _squared_norm_on_device(self, name: str, share: Tensor, subset: int) -> Tensor:
+        """Takes the result of ``_measure()``, and estimates the squared norm of the mean gradient."""
+        estimate: _Pieces = []
+        if self._estimates_norms:
+            estimate = self._comm.peer.worker.estimate_squared_norm(name, subset)
+        if self._comm.node and not self._clips_alone:  # the node averages the shares, but their sum is needed
+            share *= self._comm.node.size
+        values, pieces = self._prepare(share, estimate, not self._clips_alone)
+        if self._estimates_norms:
+            self._observe(name, values, averaged=False, subset=subset)
+        return _evaluate(pieces, values[0])
+
+    def _squared_norm_on_host(self, name: str, values: Tensor, max_norm: float, subset: int) -> float:
+        """Like ``_squared_norm_on_device()``, but measures the norm of a spike."""
+        comm, worker = self._comm, self._comm.peer.worker
+        limit = worker.spike_limit(name, max_norm, subset)
+        if comm.node and not self._clips_alone:
+            pieces = torch.tensor(
+                worker.estimate_squared_norm(name, subset), device="cpu", dtype=values.dtype
+            )
+            shares = comm.node.all_gather((values, pieces, limit))
+            _, pieces, limit = shares[0]
+            values = torch.stack([share for share, *_ in shares]).sum(0)
+            numbers, estimate = values.numpy(), _evaluate(pieces, values[0]).item()
+        else:
+            numbers = values.numpy()
+            estimate = worker.squared_norm_at(name, subset, numbers.item(0))
+        if self._estimates_norms:
+            self._values.current.append((name, values, False, subset))
+        if comm.peer.evaluating:
+            return estimate
+        if self._estimates_norms:
+            worker.offer_gradient(name, numbers)
+        return self._wait_for_squared_norm(estimate) if numbers.item(0) > limit else estimate
+
+    def _wait_for_squared_norm(self, estimate: float) -> float:
+        """Returns the value of the current step, or the estimate if no other peer has a gradient."""
+        with self._comm.worker() as worker:
+            if self._estimates_norms and (measured := worker.wait_for_squared_norm()) is not None:
+                estimate = measured
+            if self._comm.node and not self._clips_alone:
+                estimate = self._comm.node.all_gather(estimate)[0]
+        return estimate
 
     def _prepare(self, own: Tensor, estimate: _Pieces, over_node: bool) -> tuple[Tensor, Tensor]:
         """Returns ``own`` and the estimate on one device, or the node's mean and its leader's estimate."""
@@ -287,8 +244,8 @@ class BatchStatistics(Estimator):
     def end_step(self) -> None:
         """Passes the previous step's values to the runtime."""
         self._calls.clear()
-        for observation in self._values.end_step():
-            self._comm.peer.worker.observe_statistic(*observation)
+        for name, values, averaged, subset in self._values.end_step():
+            self._comm.peer.worker.observe_statistic(name, values.numpy(), averaged, subset)
 
     def state_dict(self) -> dict[str, Any]:
         return {

@@ -37,13 +37,17 @@ class WeightCopies:
                     named[f"{name}/{index}"] = copies[parameter]
         return named
 
-    @contextlib.contextmanager
-    def following(self) -> Iterator[None]:
+    def following(self) -> contextlib.AbstractContextManager[None]:
         """Applies the block's changes of the parameters to their copies.
 
         Meanwhile, each copy holds its difference to the parameter, so this needs no memory.
         """
-        self._relative = self.pairs()
+        pairs = self.pairs()
+        return self._following(pairs) if pairs else contextlib.nullcontext()
+
+    @contextlib.contextmanager
+    def _following(self, pairs: list[tuple[Tensor, Tensor]]) -> Iterator[None]:
+        self._relative = pairs
         for parameter, copy in self._relative:
             local(copy).sub_(local(parameter))
         try:

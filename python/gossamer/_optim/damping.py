@@ -49,9 +49,10 @@ class TensorUpdates:
             decay = traits.shrinkage_of(group)
         tensors = []
         for index in self._flat.positions(group["params"]):
-            gradient = self._flat.parameters[index].grad
-            if index not in residuals and (gradient is None or gradient.is_sparse):
-                continue
+            if index not in residuals:
+                gradient = self._flat.parameters[index].grad
+                if gradient is None or gradient.is_sparse:
+                    continue
             start, end = self._flat.offsets[index : index + 2]
             columns = self._columns[index] if is_damped else 0
             scale = 1.0

@@ -14,7 +14,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
-from .._comm.tensors import has_strides_of, local
+from .._comm.measures import read_samples
+from .._comm.tensors import in_order_of, local
 from .._core import Worker, choose_sample
 from .._runtime.errors import ConfigError
 from .estimator import DelayedValues, Estimator, Update
@@ -33,7 +34,11 @@ def measures_local_gradients(worker: Worker) -> bool:
 
 
 class _Sampler:
-    """Reads a fixed sample of each parameter's elements, which is the same on all peers."""
+    """Reads a fixed sample of each parameter's elements, which is the same on all peers.
+
+    Attributes:
+        descriptions: Each parameter's size, whether it is a matrix, and the size of its sample.
+    """
 
     def __init__(self, comm: Communicator) -> None:
         self._flat = flat = comm.flat
@@ -42,28 +47,26 @@ class _Sampler:
             share = comm.node.local_rank, comm.node.size
         size = sum(parameter.numel() for parameter in flat.parameters)
         self._positions = [choose_sample(view.numel(), len(flat.views), size, *share) for view in flat.views]
-
-    def describe(self, index: int) -> tuple[int, bool, int]:
-        """Returns a parameter's size, whether it is a matrix, and the size of its sample."""
-        parameter = self._flat.parameters[index]
-        return parameter.numel(), parameter.ndim > 1, self._positions[index][2]
+        self._layouts = [(view.shape, view.stride()) for view in flat.views]
+        self.descriptions = [
+            (parameter.numel(), parameter.ndim > 1, count)
+            for parameter, (_, _, count) in zip(flat.parameters, self._positions, strict=True)
+        ]
 
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
-        if not indices:
-            return torch.empty(0, dtype=torch.float32, device="cpu")
-        parts = []
-        for index, tensor in zip(indices, map(local, tensors), strict=True):
-            stored, like = tensor, self._flat.views[index]
-            if not has_strides_of(tensor, like):
-                stored = torch.empty_like(like, dtype=tensor.dtype).copy_(tensor)
-            first, stride, count = self._positions[index]
-            parts.append(stored.as_strided((count,), (stride,), stored.storage_offset() + first))
-        return torch.cat(parts).float()
+        stored = []
+        for index, tensor in zip(indices, tensors, strict=True):
+            is_plain = type(tensor) is Tensor and not tensor.requires_grad
+            if is_plain and (tensor.shape, tensor.stride()) == self._layouts[index]:
+                stored.append(tensor)
+            else:
+                stored.append(in_order_of(local(tensor), self._flat.views[index]))
+        return read_samples(stored, [self._positions[index] for index in indices])
 
 
 def _to_host(tensor: Tensor) -> Tensor:
-    return tensor.to("cpu", non_blocking=tensor.is_cuda)
+    return tensor if tensor.is_cpu else tensor.to("cpu", non_blocking=tensor.is_cuda)
 
 
 class _Override:
@@ -222,14 +225,17 @@ class LrScale(Estimator):
     def _observe(self, update: Update, measurement: _Measurement) -> _Observation:
         """Starts copying the samples of a completed update to the host."""
         keys, values, normalization, scale, second_moment = measurement
-        steps = torch.empty(0, device="cpu")
         if keys and measurement.is_adam:
             states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in keys]
             squares = self._sampler.read(list(keys), [state["exp_avg_sq"] for state in states])
             values = torch.cat([values, squares])
-            steps = torch.stack([state["step"] for state in states])
+            steps = read_samples([state["step"] for state in states], [(0, 1, 1)] * len(states))
+        else:
+            steps = torch.empty(0, device="cpu")
         unused = {use.key for use in update.parameters if not use.has_own_gradient}
-        tensors = [(key, *self._sampler.describe(index), key not in unused) for index, key in keys.items()]
+        tensors = [
+            (key, *self._sampler.descriptions[index], key not in unused) for index, key in keys.items()
+        ]
         averaged = self._comm.peer.worker.in_exact_start
         return tensors, _to_host(values), _to_host(steps), normalization, scale, second_moment, averaged
 
@@ -271,7 +277,9 @@ class LrScale(Estimator):
         """Passes the previous step's samples to the runtime."""
         worker = self._comm.peer.worker
         for tensors, values, steps, normalization, scale, beta2, averaged in self._samples.end_step():
-            worker.observe_update(tensors, values, steps.tolist(), normalization, scale, beta2, averaged)
+            worker.observe_update(
+                tensors, values.numpy(), steps.tolist(), normalization, scale, beta2, averaged
+            )
 
     def copy_within_node(self, source: int, is_behind: bool) -> None:
         # The processes combine their statistics, and expect each other to have some. Each has its own

@@ -1,6 +1,5 @@
 """The optimizers of a joined model."""
 
-import collections
 import math
 import weakref
 import zlib
@@ -129,7 +128,7 @@ class OptimizerSet:
         """Raises ConfigError for parameters outside the model, or if the algorithm needs plain SGD."""
         worker = self._comm.peer.worker
         for parameter in parameters_of(optimizer):
-            if parameter.requires_grad and id(parameter) not in self._comm.flat.index:
+            if id(parameter) not in self._comm.flat.index and parameter.requires_grad:
                 raise ConfigError(
                     f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the "
                     "joined model; add it to the model before joining or, if it must stay local, give it an "
@@ -186,13 +185,12 @@ class OptimizerSet:
     def usage_keys(self) -> dict[Optimizer, dict[int, int]]:
         """Numbers the pairs of an updater and a parameter, because each pair has its own steps of use."""
         count = len(self._comm.flat.parameters)
-        earlier_owners: collections.Counter[int] = collections.Counter()
-        keys = {}
+        keys: dict[Optimizer, dict[int, int]] = {}
+        unused = list(range(count))  # the next key of each parameter
         for optimizer in self.updaters:
-            keys[optimizer] = {
-                index: index + count * earlier_owners[index] for index in self.indices(optimizer)
-            }
-            earlier_owners.update(keys[optimizer].keys())
+            keys[optimizer] = {index: unused[index] for index in self.indices(optimizer)}
+            for index in keys[optimizer]:
+                unused[index] += count
         return keys
 
     def lr(self) -> float:

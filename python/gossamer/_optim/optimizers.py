@@ -62,6 +62,8 @@ class Traits:
 
     def momentum_of(self, group: Group) -> float:
         """Returns the decay rate of the average of gradients that the optimizer normalizes, or 0."""
+        if self.momentum is None:
+            return 0.0
         # Lion's mix of two averages has about as much noise as one whose weight is their geometric mean.
         weights = [1 - rate for rate in _rates(self.momentum, group)]
         return 1 - math.pow(math.prod(weights), 1 / len(weights))
@@ -176,6 +178,7 @@ def register_optimizer(
         if not (rate is None or isinstance(rate, str) or 0 <= rate <= 1):
             raise ConfigError(f"momentum and second_moment must be keys or numbers from 0 to 1, got {rate!r}")
     _registered[cls] = traits
+    _entry_of.cache_clear()
 
 
 def traits_of(optimizer: Optimizer) -> Traits | None:
@@ -184,20 +187,25 @@ def traits_of(optimizer: Optimizer) -> Traits | None:
     Raises:
         ConfigError: The entry names a hyperparameter that the optimizer does not have.
     """
-    kind = type(optimizer)
+    kind: Any = type(optimizer)
+    traits = _entry_of(kind, kind.step)
+    if traits and _registered:  # only the script's entries can be mistaken
+        for key in traits.momentum, traits.second_moment, traits.epsilon:
+            if isinstance(key, str) and not any(key in group for group in optimizer.param_groups):
+                raise ConfigError(
+                    f"the parameter groups of {kind.__name__} have no key '{key}'; correct the "
+                    "arguments of gossamer.register_optimizer()"
+                )
+    return traits
+
+
+@functools.lru_cache(maxsize=64)
+def _entry_of(kind: Any, step: Any) -> Traits | None:
     for base in kind.__mro__:
         traits = _registered.get(base) or _built_in(base)
         if traits:
             # PyTorch wraps step() in each class that it instantiates.
-            if inspect.unwrap(kind.step) is not inspect.unwrap(base.step):  # type: ignore[attr-defined]
-                return None
-            for key in traits.momentum, traits.second_moment, traits.epsilon:
-                if isinstance(key, str) and not any(key in group for group in optimizer.param_groups):
-                    raise ConfigError(
-                        f"the parameter groups of {kind.__name__} have no key '{key}'; correct the "
-                        "arguments of gossamer.register_optimizer()"
-                    )
-            return traits
+            return traits if inspect.unwrap(step) is inspect.unwrap(base.step) else None
     return None
 
 
@@ -298,12 +306,6 @@ def _held_optimizers(owner: object) -> list[Optimizer]:
     return found
 
 
-def count_hooked_steps(optimizer: Optimizer) -> int:
-    """Returns how deeply ``step()`` can nest its hooks, by calling that of a base class."""
-    steps = [vars(kind).get("step") for kind in type(optimizer).__mro__]
-    return len({inspect.unwrap(step) for step in steps if step and getattr(step, "hooked", False)})
-
-
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     """Returns an optimizer's parameters in the order that its ``state_dict()`` uses."""
     return [parameter for group in optimizer.param_groups for parameter in group["params"]]
@@ -315,7 +317,6 @@ def _check_decay(value: Any) -> WeightDecay:
     return value
 
 
-@functools.cache
 def _built_in(kind: type) -> Traits | None:
     return next((traits for path, traits in _BUILT_IN.items() if loaded_class(path) is kind), None)
 

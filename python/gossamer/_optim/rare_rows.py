@@ -84,7 +84,6 @@ class SparseRowScale(Estimator):
         """Whether the parameter has had a sparse gradient."""
         return key in self._tables
 
-    @torch.no_grad()
     def before_update(self, update: Update) -> None:
         if update.keys is None:
             return
@@ -94,6 +93,7 @@ class SparseRowScale(Estimator):
                 if gradient is not None and gradient.is_sparse:
                     self._prepare_table(update, index, gradient, group, scale)
 
+    @torch.no_grad()
     def _prepare_table(
         self, update: Update, index: int, original: Tensor, group: dict[str, Any], scale: float
     ) -> None:
@@ -169,10 +169,14 @@ class SparseRowScale(Estimator):
         parameter.grad = gradient.clone()
         parameter.grad.values().mul_(sizes)
 
-    @torch.no_grad()
     def after_update(self, update: Update) -> None:
+        if update in self._running:
+            self._lengthen(update)
+
+    @torch.no_grad()
+    def _lengthen(self, update: Update) -> None:
         """Lengthens the updates that the optimizer has made."""
-        for table in self._running.get(update, []):
+        for table in self._running[update]:
             weights, rows, factors = local(table.parameter), table.rows, table.factors
             squares = table.state.get("exp_avg_sq", table.state.get("sum"))
             used, wanted = table.epsilons
@@ -258,8 +262,9 @@ class UnusedParameters(Estimator):
             return
         # Another peer may know an optimizer that has not stepped here yet.
         known = set(range(len(self._comm.flat.parameters)))
-        for keys in self._optimizers.usage_keys().values():
-            known.update(keys.values())
+        if len(self._optimizers.updaters) > 1:
+            for keys in self._optimizers.usage_keys().values():
+                known.update(keys.values())
         worker.observe_usage(worker.steps, sorted(known - self._used), sorted(self._updated))
         self._used.clear()
         self._updated.clear()

@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from .._comm.communicator import Communicator
+from .._comm.measures import measure_magnitudes
 from .._comm.serialization import decode, encode
 from .._comm.tensors import (
     as_bytes,
@@ -21,7 +22,6 @@ from .._comm.tensors import (
     clean_name,
     is_dense,
     local,
-    measure_magnitudes,
     unshard,
 )
 from .._core import STATE_CHECK_INTERVAL, StateSource

@@ -14,6 +14,7 @@ from .._comm.tensors import checksum
 from .._runtime.errors import ConfigError
 from .buffers import broadcast_buffers
 from .gossip import Gossip
+from .step_state import Phase
 
 # The arguments after `module` in the installed release, in their order.
 DDP_DEFAULTS = {
@@ -94,7 +95,7 @@ class DdpGossip(Gossip):
     @property
     def is_accumulating(self) -> bool:
         """Whether ``gradient_accumulation_steps`` has put off the reduction of the last backward pass."""
-        return self._step.sync.window_is_open
+        return self._step.state.phase is Phase.DEFERRED
 
     def broadcast_buffers(self) -> None:
         """Collective while gradients are all-reduced: copies rank 0's buffers to all processes."""

@@ -439,9 +439,8 @@ class Gossip:
         """Takes the place of ``optimizer.step()`` in a step that this process skips, as after a bad batch.
 
         The step counts, and the peer still mixes its model, so no other peer waits for it. It leaves the
-        gradients alone. ``steps()`` and ``epochs()`` do this at the end of an iteration without a step. Under
-        gossip, so does any loop that discards its gradients after ``clip_grad_norm_()``. With several
-        optimizers, call it once, after those that do step.
+        gradients alone. ``steps()`` and ``epochs()`` do this at the end of an iteration without a step. With
+        several optimizers, call it once, after those that do step.
 
         Raises:
             ConfigError: The algorithm needs gradients from all peers, and the step has not reduced any.
@@ -1042,7 +1041,7 @@ class Gossip:
     def _after_rounds(self, restore_weights: Callable[[], None]) -> None:
         self._comm.pull_model()
         restore_weights()
-        for check in self._checks:
+        for check in self._checks.everyone:
             check.training_ended()
         self._replica.copies.select_result()
         self._comm.push_model()

@@ -7,10 +7,11 @@ from torch.optim import Optimizer
 from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
+from .._comm.measures import measure_magnitudes
 from .._comm.ready_gradients import GradientStamp, ReadyGradients
 from .._comm.reducer import ExactReducer, Reducer
 from .._comm.sync_mode import SyncMode
-from .._comm.tensors import measure_magnitudes, stored_values
+from .._comm.tensors import stored_values
 from .._optim.estimators import Estimators
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
@@ -26,11 +27,11 @@ class GradientHistory:
 
     def __init__(self, comm: Communicator) -> None:
         self._parameters = comm.flat.parameters
-        self._stamps: list[GradientStamp] = []
-        self.remember()
+        self._stamps = [GradientStamp(parameter) for parameter in self._parameters]
 
     def remember(self) -> None:
-        self._stamps = [GradientStamp(parameter) for parameter in self._parameters]
+        for stamp in self._stamps:
+            stamp.renew()
 
     def present(self) -> set[int]:
         """Returns the indices of the parameters that had a gradient."""
@@ -84,7 +85,6 @@ class GradientSync:
         requests: Which backward passes reduce.
         history: What the script has done to the gradients.
         node: Keeps the processes of a node in step.
-        window_is_open: Whether the last training pass was not reduced only because more were expected.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class GradientSync:
         self._early = EarlyGradients(comm, self._ready, self._exact_reducer.header_size)
         self.node = NodeMeetings(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
 
-        self.window_is_open = False
+        self._sends = False  # the running backward pass
         self._exchanged = False  # the algorithm has had this step's gradients; see SyncMode.exchanges_in_step
         self._reported: set[Optimizer] = set()  # whose current gradients the runtime has compared
         self._unapplied: set[int] = set()  # the parameters whose reduced gradients still await their update
@@ -142,7 +142,7 @@ class GradientSync:
     @property
     def has_final_values(self) -> bool:
         """Whether an optimizer could get the gradients as they are. Any window may turn out to be short."""
-        return self._state.is_reduced or (self.window_is_open and not self.communicates)
+        return self._state.is_reduced or (self._state.phase is Phase.DEFERRED and not self.communicates)
 
     # During a backward pass
 
@@ -155,31 +155,31 @@ class GradientSync:
                 return PassKind.LOCAL
         return kind
 
-    def gradient_ready(self, index: int, may_overlap: bool) -> None:
-        """Takes a parameter's new gradient. If the pass is going to reduce, sends what is complete."""
-        if not self.needs_all_gradients:  # they stay in this process
-            return
-        sends = may_overlap and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
+    def begin_backward(self) -> None:
+        """Decides whether the pass sends gradients before its end."""
+        reduces = self.communicates and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
         # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
-        sends = sends and self.communicates and not self._guard.may_block()
+        self._sends = reduces and not self._guard.may_block()
+
+    def gradient_ready(self, index: int) -> None:
+        """Takes a parameter's new gradient. If the pass is going to reduce, sends what is complete."""
         reducer = self._reducer
-        if sends:
+        if self._sends:
             self._ready.add(index)
             self.node.gradient_ready(index)
         if reducer is not self._exact_reducer:
-            reducer.collect_gradient(index, sends)
-        elif sends and not self._comm.node:  # a node's gradients come from its own sum instead
+            reducer.collect_gradient(index, self._sends)
+        elif self._sends and not self._comm.node:  # a node's gradients come from its own sum instead
             self._early.begin()
             self._early.take(self._early.own_gradient)
 
     def end_backward(self, kind: PassKind) -> None:
         """Records the pass, and reduces the gradients if it completes an accumulation window."""
         completes_window = self._state.completes_window
-        self._state.end_backward(is_training=kind is not PassKind.OTHER)
+        defers = kind is PassKind.SYNCED and not completes_window
+        self._state.end_backward(is_training=kind is not PassKind.OTHER, defers=defers)
         self._forget_old_gradients()
         self.requests.end_backward()
-        if kind is not PassKind.OTHER:
-            self.window_is_open = kind is PassKind.SYNCED and not completes_window
         if kind is PassKind.SYNCED and completes_window:
             self.ensure_reduced()
         else:
@@ -237,7 +237,6 @@ class GradientSync:
             self._reduce_over_peers(is_first=self._state.reductions == 0)
             for check in self._checks:
                 check.gradients_reduced()
-        self.window_is_open = False
         self._reported.clear()
         self._unapplied = set(range(len(self._comm.flat.parameters)))
         self.history.remember()
@@ -254,7 +253,7 @@ class GradientSync:
             )
 
     def _reject_changes_in_short_window(self) -> None:
-        if not (self.window_is_open and self._state.phase is Phase.ACCUMULATING):
+        if self._state.phase is not Phase.DEFERRED:
             return
         if self.communicates and self._comm.world_size > 1 and self.history.any_written():
             raise ConfigError(
@@ -331,7 +330,6 @@ class GradientSync:
     def end_step(self) -> None:
         self._clipped_leftovers = False
         self.requests.end_step(self._state.has_backward)
-        self.window_is_open = False
         self._exchanged = False
         self._reported.clear()
         self._early.reset()

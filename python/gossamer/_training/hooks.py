@@ -5,22 +5,24 @@ import contextlib
 import dataclasses
 import enum
 import functools
-import sys
-import weakref
+import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 from torch import Tensor
+from torch._C import _current_graph_task_id
 from torch._dynamo import compiled_autograd
+from torch.compiler import is_dynamo_compiling
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
 from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.optimizers import count_hooked_steps, is_hooked_wrapper
+from .._optim.optimizers import is_hooked_wrapper
 from .._runtime.peer import WorkerHandle
 from .patches import observe_compiled_autograd, observe_scalers
 from .step import TrainingStep
@@ -29,7 +31,7 @@ _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
 class BackwardHooks:
-    """Calls ``on_gradient(index)`` for every new gradient and ``on_end(indices)`` once per backward pass.
+    """Reports the beginning and end of each backward pass, and its gradients only if the step needs them.
 
     Compiled autograd traces the hooks into its graph. They then only record the indices, so that the graph
     stays whole, and ``end_compiled()`` makes the calls.
@@ -38,12 +40,12 @@ class BackwardHooks:
     def __init__(
         self,
         flat: FlatParameters,
-        on_gradient: Callable[[int], None],
-        on_end: Callable[[set[int]], None],
+        step: TrainingStep,
         cleanup: contextlib.ExitStack,
     ) -> None:
-        self._on_gradient = on_gradient
-        self._on_end = on_end
+        self._step = step
+        self._task: int | None = None  # the pass that has reported the latest gradient
+        self._reports_gradients = False
         self._indices: set[int] = set()
         self._tasks: set[int] = set()
         self._deferred = cleanup.enter_context(contextlib.ExitStack())
@@ -54,27 +56,37 @@ class BackwardHooks:
     def _accumulated(self, index: int, _: Tensor) -> None:
         if compiled_autograd.in_compiled_autograd_region:
             self._indices.add(index)
-        else:
+        elif self._reports_gradients or is_dynamo_compiling() or _current_graph_task_id() != self._task:
             self._process(index)
+        else:
+            self._indices.add(index)
 
     def end_compiled(self) -> None:
         indices, self._indices = self._indices, set()
-        for index in sorted(indices, reverse=True):
-            self._on_gradient(index)
-        if indices:
-            self._on_end(indices)
+        if not indices:
+            return
+        if self._step.begin_backward(max(indices), is_nested=False):
+            for index in sorted(indices, reverse=True):
+                self._step.on_gradient(index)
+        self._step.end_backward(indices)
+
+    def forget_pass(self) -> None:
+        """Call when no pass is running. One that fails does not report its end."""
+        self._task = None
 
     # Dynamo also traces the hooks of an ordinary backward pass that a compiled function starts.
     @torch.compiler.disable
     def _process(self, index: int) -> None:
         self._indices.add(index)
-        self._on_gradient(index)
-        if torch._C._current_graph_task_id() not in self._tasks:  # the decorator costs more than this test
+        if _current_graph_task_id() != self._task:
+            self._reports_gradients = self._step.begin_backward(index, is_nested=self._task is not None)
+            self._task = _current_graph_task_id()
             self._schedule()
+        if self._reports_gradients:
+            self._step.on_gradient(index)
 
-    @torch.compiler.disable
     def _schedule(self, *_: object) -> None:
-        task = torch._C._current_graph_task_id()
+        task = _current_graph_task_id()
         if task not in self._tasks:
             self._tasks.add(task)
             # Queueing twice runs _end() after the callbacks in which DDP and FSDP2 finalize their gradients.
@@ -90,12 +102,13 @@ class BackwardHooks:
             successors = [node for node, _ in outer.next_functions if node]
         if successors:
             for node in successors:
-                self._deferred.enter_context(node.register_prehook(self._schedule))
+                self._deferred.enter_context(node.register_prehook(torch.compiler.disable(self._schedule)))
             return
         self._deferred.close()
         self._tasks.clear()
+        self.forget_pass()
         indices, self._indices = self._indices, set()
-        self._on_end(indices)
+        self._step.end_backward(indices)
 
 
 class _Role(enum.Enum):
@@ -112,21 +125,14 @@ class _Call:
 
     optimizer: Optimizer
     role: _Role
-    handled_error: int  # identifies the exception that the script was handling at its start, if any
-    arguments: Callable[[], object] = lambda: None  # a weak reference, which dies with the call's frames
-    in_pre_hooks: bool = False
-    in_closure: bool = False
-    saw_backward: bool = False  # outside of its closure
     is_updating: bool = False  # between before_update() and after_update()
     update: Update | None = None
     stepped: list[Optimizer] = dataclasses.field(default_factory=list)  # inside it, with turns of their own
-    hooks: contextlib.ExitStack = dataclasses.field(default_factory=contextlib.ExitStack)
+    hooks: list[RemovableHandle] = dataclasses.field(default_factory=list)
 
-    def track(self, kwargs: dict[str, Any]) -> dict[str, Any]:
-        """Returns the keyword arguments that the call must use."""
-        arguments = collections.OrderedDict(kwargs)  # a plain dict does not support weak references
-        self.arguments = weakref.ref(arguments)
-        return arguments
+    def remove_hooks(self) -> None:
+        for hook in self.hooks:
+            hook.remove()
 
 
 class StepHooks:
@@ -134,7 +140,7 @@ class StepHooks:
 
     PyTorch runs the optimizer hooks for the script's call of ``step()``, and for those that a subclass, a
     container or a hook makes inside it. After an exception it skips the post-step hooks, so a call that has
-    failed looks like one that is still running. ``_drop_failed_calls()`` tells them apart.
+    failed is noticed only later, when it is no longer on the stack.
 
     Args:
         personal_step: Called for the steps of optimizers whose parameters are all outside the model.
@@ -152,18 +158,12 @@ class StepHooks:
         self._personal_step = personal_step
         self._calls: list[_Call] = []  # the outermost comes first
         cleanup = comm.peer.cleanup
-        self.backward = BackwardHooks(comm.flat, step.on_gradient, self._end_backward, cleanup)
+        self.backward = BackwardHooks(comm.flat, step, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
         if comm.flat.device.type != "cpu" and not WorkerHandle.simulated:
             # A backward pass can wait for other peers, and Ctrl-C does not reach autograd's device threads.
             cleanup.enter_context(torch.autograd.set_multithreading_enabled(False))
         cleanup.callback(self.drop_calls)
-
-    def _end_backward(self, indices: set[int]) -> None:
-        if not any(call.in_closure for call in self._calls):
-            for call in self._calls:
-                call.saw_backward = True
-        self._step.end_backward(indices)
 
     def end_compiled_pass(self) -> None:
         self.backward.end_compiled()
@@ -180,32 +180,29 @@ class StepHooks:
         """Runs at the start of every optimizer's ``step()``, before the optimizer's own hooks."""
         if is_hooked_wrapper(optimizer):
             return None
-        self._drop_failed_calls(optimizer)
         if not self._optimizers.indices(optimizer):
             if not self._calls:  # a wrapper may step an optimizer of master weights
                 self._personal_step(optimizer)
             return None
 
-        call = _Call(optimizer, self._role_of(optimizer), _handled_error())
+        self.drop_failed_calls(starting=optimizer)
+        call = _Call(optimizer, self._role_of(optimizer))
         if call.role is _Role.OUTERMOST:
             self._step.begin_optimizer(optimizer, has_closure=callable(_closure_of(args, kwargs)))
         elif call.role is _Role.INNER and not self._is_part(optimizer):
             self._step.admit(optimizer)
         self._calls.append(call)
         if call.role is _Role.IGNORED:
-            return args, call.track(kwargs)
+            return None
 
         # The optimizer's hooks are the script's code, so the update begins after them and ends before them.
         if optimizer._optimizer_step_post_hooks:
             handle = optimizer.register_step_post_hook(self._for_call(call, self._end_update))
             optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)  # type: ignore[attr-defined]
-            call.hooks.enter_context(handle)
+            call.hooks.append(handle)
         if optimizer._optimizer_step_pre_hooks:
-            call.in_pre_hooks = True
-            call.hooks.enter_context(
-                optimizer.register_step_pre_hook(self._for_call(call, self._after_hooks))
-            )
-            return args, call.track(kwargs)
+            call.hooks.append(optimizer.register_step_pre_hook(self._for_call(call, self._after_hooks)))
+            return None
         return self._after_hooks(call, args, kwargs)
 
     def _role_of(self, optimizer: Optimizer) -> _Role:
@@ -230,38 +227,33 @@ class StepHooks:
         """Returns a hook that calls ``method``, except inside the calls that a subclass makes."""
 
         def hook(_: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-            if self._find(call.optimizer, kwargs) is call:
+            if self._innermost(call.optimizer) is call:
                 return method(call, args, kwargs)
             return None
 
         return torch.compiler.disable(hook)
 
-    def _after_hooks(self, call: _Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments:
+    def _after_hooks(self, call: _Call, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Arguments | None:
         """Begins the update, or arranges for it to begin whenever the closure has computed gradients."""
-        call.in_pre_hooks = False
         closure = _closure_of(args, kwargs)
         if not callable(closure):
-            self._begin_update(call)
-            return args, call.track(kwargs)
+            self._begin_update(call, has_closure=False)
+            return None
 
         def closure_with_reduction() -> Any:
             self._cancel_update(call)
-            call.in_closure = True
-            try:
-                loss = closure()
-            finally:
-                call.in_closure = False
+            loss = closure()
             if call.role is _Role.OUTERMOST:
                 self._step.reduce_for(call.optimizer)
-            self._begin_update(call)
+            self._begin_update(call, has_closure=True)
             return loss
 
         if len(args) > 1:
-            return (args[0], closure_with_reduction, *args[2:]), call.track(kwargs)
-        return args, call.track({**kwargs, "closure": closure_with_reduction})
+            return (args[0], closure_with_reduction, *args[2:]), kwargs
+        return args, {**kwargs, "closure": closure_with_reduction}
 
-    def _begin_update(self, call: _Call) -> None:
-        call.update = self._step.before_update(call.optimizer, call.role is _Role.OUTERMOST)
+    def _begin_update(self, call: _Call, has_closure: bool) -> None:
+        call.update = self._step.before_update(call.optimizer, call.role is _Role.OUTERMOST, has_closure)
         call.is_updating = True
 
     def _cancel_update(self, call: _Call) -> None:
@@ -274,70 +266,64 @@ class StepHooks:
             call.is_updating = False
             self._step.after_update(call.optimizer, call.update, call.role is _Role.OUTERMOST)
 
-    def post_step(self, optimizer: Optimizer, _: object, kwargs: dict[str, Any]) -> None:
+    def post_step(self, optimizer: Optimizer, *_: object) -> None:
         """Runs at the end of every ``step()`` that has succeeded, after the optimizer's own hooks."""
-        call = self._find(optimizer, kwargs)
-        if call is None or is_hooked_wrapper(optimizer):
+        call = self._innermost(optimizer)
+        if call is None:
             return
-        self.drop_calls(self._calls.index(call) + 1)  # this call has handled their exceptions
         self._calls.pop()
-        call.hooks.close()
+        call.remove_hooks()
         self._end_update(call)
         if call.role is _Role.OUTERMOST:
             self._step.end_optimizer([optimizer, *call.stepped])
         elif call.role is _Role.INNER and not self._is_part(optimizer):
             self._calls[0].stepped.append(optimizer)
 
-    def _find(self, optimizer: Optimizer, kwargs: dict[str, Any]) -> _Call | None:
-        """Returns the call with these arguments or, if a hook has replaced them, the innermost one."""
-        calls = [call for call in self._calls if call.optimizer is optimizer]
-        for call in calls:
-            if call.arguments() is kwargs:
-                return call
-        if calls:
-            return calls[-1]
+    def _innermost(self, optimizer: Optimizer) -> _Call | None:
+        """Returns the call whose hooks are running, unless that optimizer is not tracked."""
+        if len(self._calls) > 1 and any(call.optimizer is optimizer for call in self._calls):
+            self.drop_failed_calls()  # it may have handled the exception of an inner one
+        if self._calls and self._calls[-1].optimizer is optimizer:
+            return self._calls[-1]
         return None
 
-    def _drop_failed_calls(self, optimizer: Optimizer) -> None:
-        """Call when ``optimizer`` starts to step. A traceback keeps a failed call's arguments alive."""
-        error = _handled_error()
+    @property
+    def in_optimizer(self) -> bool:
+        return bool(self._calls)
+
+    def drop_failed_calls(self, starting: Optimizer | None = None) -> None:
+        """Drops the calls that have left the stack. The innermost call of ``starting`` is a new one."""
+        if not self._calls:
+            return
+        running = _running_steps()
+        running[id(starting)] -= 1
         for position, call in enumerate(self._calls):
-            # The script has gone on to other things, or is handling an exception that arose since.
-            has_ended = call.arguments() is None or call.saw_backward
-            has_raised = error != call.handled_error and error != id(None)
-            if call.optimizer is optimizer:
-                has_ended |= has_raised or not self._may_call_base_class(self._calls[position:])
-            elif optimizer not in self._optimizers.updaters_in(call.optimizer):
-                has_ended |= has_raised  # whereas a container may retry one of its parts
-            if has_ended:
+            running[id(call.optimizer)] -= 1
+            if running[id(call.optimizer)] < 0:
                 self.drop_calls(position)
                 return
-
-    @staticmethod
-    def _may_call_base_class(calls: list[_Call]) -> bool:
-        """Only ``super().step()`` enters the optimizer of the first call again without being a retry."""
-        optimizer = calls[0].optimizer
-        if calls[0].in_pre_hooks or any(call.optimizer is not optimizer for call in calls):
-            return False
-        return len(calls) < count_hooked_steps(optimizer)
 
     def drop_calls(self, first: int = 0) -> None:
         """Undoes the preparations of the calls from this position on, which have failed."""
         while len(self._calls) > first:
             call = self._calls.pop()
-            call.hooks.close()
+            call.remove_hooks()
             self._cancel_update(call)
-            if call.role is _Role.OUTERMOST:
-                self._step.optimizer_failed()
-
-    def drop_ended_calls(self) -> None:
-        """Like ``drop_calls()``, for a moment that may be inside a call, as in a closure."""
-        if self._calls and self._calls[0].arguments() is None:
-            self.drop_calls()
 
 
-def _handled_error() -> int:
-    return id(sys.exc_info()[1])
+_HOOKED_STEP = Optimizer.profile_hook_step(lambda: None).__code__  # runs the hooks around every step()
+
+
+def _running_steps() -> collections.Counter[int]:
+    """Counts this thread's running calls of ``step()``, by the ID of their optimizer."""
+    running: collections.Counter[int] = collections.Counter()
+    frame = inspect.currentframe()
+    while frame:
+        code = frame.f_code  # Dynamo may run a copy, whose name contains the original one
+        if code.co_filename == _HOOKED_STEP.co_filename and _HOOKED_STEP.co_name in code.co_name:
+            running[id(frame.f_locals.get("self"))] += 1
+        frame = frame.f_back
+    return running
 
 
 def _closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

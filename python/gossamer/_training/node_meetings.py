@@ -27,14 +27,18 @@ class _Status(enum.IntFlag):
     DISCARDED = 2  # the script has cleared the result of that reduction
     SKIPPED = 4  # it ends the step without an update
     MISSED = 8  # it has had no gradients for a reduction, or has finished training
+    LAST = 16  # its update ends the step
+
+
+_NO_STATUS = _Status(0)
 
 
 class NodeMeetings:
     """Averages the gradients within a node that has no DDP or FSDP2 wrapper. Otherwise it does nothing.
 
     Each process exchanges a slice of the model, so all must take part in every step of the node. They meet
-    before each reduction, step and step boundary. One that has no gradient contributes zeros, as under DDP's
-    ``join()``, and receives the updated model from one that has.
+    before each reduction and update. One that has no gradient contributes zeros, as under DDP's ``join()``,
+    and receives the updated model from one that has.
 
     Args:
         comm: The peer's communicator.
@@ -110,7 +114,7 @@ class NodeMeetings:
         if any(statuses):  # only the followers announce a status
             self._group.all_gather(name)
 
-    def all_update(self, share_corrections: Callable[[], None]) -> bool:
+    def all_update(self, share_corrections: Callable[[], None], is_last: bool) -> bool:
         """Call before a lookahead. Returns whether all processes are about to make the same update.
 
         Otherwise none may look ahead. The copy of the model in ``end_step()`` would erase its correction, and
@@ -119,13 +123,15 @@ class NodeMeetings:
         Args:
             share_corrections: Gathers the slices. It is called if the step has another reduction, because a
                 process that misses that one causes such a copy too.
+            is_last: Whether the step ends with this update. If it does for all, they need not meet again.
         """
         if not self._follows:
             return True
-        calls, statuses = self._meet(Call.UPDATE)
+        calls, statuses = self._meet(Call.UPDATE, _Status.LAST if is_last else _NO_STATUS)
         if set(calls) != {Call.UPDATE} or any(_Status.MISSED in status for status in statuses):
             return False
         self._share_corrections = share_corrections
+        self._group.in_last_update = all(_Status.LAST in status for status in statuses)
         return True
 
     def _complete_lookahead(self) -> None:
@@ -135,22 +141,38 @@ class NodeMeetings:
 
     def end_step(self, has_updated: bool) -> None:
         """Call before the exchange. Afterwards, all processes of the node have the same model."""
-        if self._follows:
+        if self._follows and self._group.in_last_update and not self._reducer.started:
+            self._group.in_last_update = False
+            self._share_corrections = None
+        elif self._follows:
             if not has_updated:
                 self._status |= _Status.SKIPPED
             _, statuses = self._meet(Call.STEP)
             self._copy_model_to_lagging(statuses)
         self._status = _Status(0)
 
-    def enters_boundary(self) -> bool:
-        """Returns whether to run the worker's step boundary, which the node's processes do equally often."""
+    def between_steps(self, must_meet: bool) -> bool:
+        """Runs the worker's step boundary, and returns whether training goes on.
+
+        Processes that have finished must take part in its collectives. They learn of it from the first one.
+
+        Args:
+            must_meet: Whether they are needed even if there is none, as for an evaluation.
+        """
         if not self._follows or self._finishing:
-            return True
+            return self._comm.between_steps()
         if self._position() == self._last_boundary:
-            return False
+            return True
         self._last_boundary = self._position()
-        self._meet(Call.BOUNDARY)
-        return True
+        worker = self._comm.peer.worker
+        if must_meet or worker.elastic or worker.asynchronous:
+            self._meet(Call.BOUNDARY)
+            return self._comm.between_steps()
+        self._group.at_boundary = self._without_timeout
+        try:
+            return self._comm.between_steps()
+        finally:
+            self._group.at_boundary = None
 
     def follow(self, own: Call) -> Iterator[Call]:
         """Yields each call that this process must make for others, until none is short of call ``own``."""
@@ -196,7 +218,7 @@ class NodeMeetings:
             self._early.begin()
         self._reducer.start()
 
-    def _meet(self, own: Call) -> tuple[list[Call], list[_Status]]:
+    def _meet(self, own: Call, extra: _Status = _NO_STATUS) -> tuple[list[Call], list[_Status]]:
         """Takes part in others' reductions. Returns the next call and the status of each process."""
         with self._comm.peer.guard(recoverable=False):
             # Another node must not wait for this process to clip, because this one may be waiting for it.
@@ -205,7 +227,7 @@ class NodeMeetings:
                 self._early.discard()
                 self._reduce_for_others()
             while True:
-                calls, statuses = self._complete(self._announce(own))
+                calls, statuses = self._complete(self._announce(own, extra))
                 leading = max(calls)
                 if leading == Call.GRADIENTS:
                     self._begin()
@@ -216,18 +238,20 @@ class NodeMeetings:
                 elif leading != Call.UPDATE or own == Call.UPDATE:
                     return calls, statuses
 
-    def _announce(self, own: Call) -> Meeting:
-        status = self._status
+    def _announce(self, own: Call, extra: _Status = _NO_STATUS) -> Meeting:
+        status = self._status | extra
         if self._finishing:
             status |= _Status.MISSED
         return self._group.start_meeting(own, int(status))
 
+    def _without_timeout(self) -> contextlib.AbstractContextManager[None]:
+        """The watchdog of the process that is late decides whether it hangs."""
+        return self._comm.peer.extend_timeout(math.inf)
+
     def _complete(self, meeting: Meeting) -> tuple[list[Call], list[_Status]]:
         """Returns all calls, of which the greatest comes first. Raises ConfigError for a mismatch."""
-        # The watchdog of the process that is late decides whether it hangs.
-        calls, values = self._group.complete_meeting(
-            meeting, lambda: self._comm.peer.extend_timeout(math.inf)
-        )
+        calls, values = self._group.complete_meeting(meeting, self._without_timeout)
+        self._group.in_last_update = False  # the step goes on after all
         statuses = [_Status(value) for value in values]
         leading = max(calls)
         may_wait = {leading}
@@ -250,7 +274,7 @@ class NodeMeetings:
         for rank, call, status in zip(self._group.ranks, calls, statuses, strict=True):
             if call == Call.GRADIENTS and _Status.DISCARDED in status:
                 discarding.append(rank)
-            elif status == _Status.CONTRIBUTED:
+            elif status & ~_Status.LAST == _Status.CONTRIBUTED:
                 keeping.append(rank)
         if discarding and keeping:
             raise ConfigError(

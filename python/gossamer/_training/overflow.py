@@ -9,8 +9,8 @@ from torch.optim import Optimizer
 from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
+from .._comm.measures import are_finite
 from .._comm.sync_mode import SyncMode
-from .._comm.tensors import are_finite
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .._runtime.peer import WorkerHandle
@@ -100,7 +100,7 @@ class OverflowTracker:
             self._hooks.pop(optimizer).remove()
 
     def _find_overflowed(self, indices: set[int]) -> set[int]:
-        finite = are_finite([self._flat.parameters[index].grad for index in indices], self._flat.device)
+        finite = are_finite([self._flat.parameters[index].grad for index in indices])
         overflowed = {index for index, is_finite in zip(indices, finite, strict=True) if not is_finite}
         if self._comm.node and self._flat.sharded:  # each process has seen only its shards
             overflowed = set().union(*self._comm.node.all_gather(overflowed))
@@ -110,7 +110,7 @@ class OverflowTracker:
         @torch.compiler.disable
         def before_accumulation(_: Tensor) -> None:
             # Until zero_grad() clears the overflow, backward passes accumulate into the same step.
-            if are_finite([parameter.grad], parameter.device)[0]:
+            if are_finite([parameter.grad])[0]:
                 self.forget(optimizer)
 
         self._state.overflowed.add(optimizer)

@@ -11,7 +11,8 @@ from torch.optim import Optimizer
 
 from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
-from .._comm.tensors import are_finite, stored_values
+from .._comm.measures import are_finite
+from .._comm.tensors import stored_values
 from .._optim.damping import TensorUpdates
 from .._optim.estimator import Update
 from .._optim.estimators import Estimators
@@ -28,13 +29,17 @@ from .losses import LogPosition, LossLog
 from .model_guard import ModelGuard
 from .overflow import OverflowTracker
 from .step_state import Phase, StepState
-from .sync_requests import PassKind
+
+_UNANNOUNCED_SKIP = (
+    "the loop has discarded its gradients after clip_grad_norm_(), but the other peers may be waiting for "
+    "this step; call gossip.skip_step() in place of optimizer.step(), or iterate with gossip.steps(N)"
+)
 
 
 class TrainingStep:
     """Owns the current step, from its first gradient to the exchange of the model.
 
-    The main path is ``on_gradient()``, ``end_backward()``, ``clip()``, ``begin_optimizer()``,
+    The main path is ``begin_backward()``, ``end_backward()``, ``clip()``, ``begin_optimizer()``,
     ``before_update()``, ``after_update()``, ``end_optimizer()`` and ``_end_step()``. The methods after it
     cover steps that no optimizer ends. All of them lead to ``_end_step()``.
 
@@ -85,9 +90,6 @@ class TrainingStep:
         self.losses = LossLog(comm.peer)
         self.taken = 0
         self.updated_in_iteration = False
-        self._in_backward = False
-        self._owes_skip = False  # the running backward pass has shown that the previous step was skipped
-        self._skipped_at = ""  # the collective that has ended this iteration's step
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
         self._tensor_updates = TensorUpdates(comm.flat)
@@ -99,34 +101,38 @@ class TrainingStep:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
         self._overflows.note_scaler()
 
+    def begin_backward(self, first: int, is_nested: bool) -> bool:
+        """A pass has accumulated its first gradient. Returns whether it has to call ``on_gradient()``.
+
+        Args:
+            first: The index of that parameter.
+            is_nested: Whether another pass has begun and not ended, as with reentrant checkpointing.
+        """
+        if not is_nested:
+            self._notice_discarded_gradients(first)
+        if not (self.sync.needs_all_gradients or self._checks.per_gradient):
+            return False
+        self.sync.begin_backward()
+        return True
+
     def on_gradient(self, index: int) -> None:
         """Autograd has accumulated the gradient of a parameter."""
-        if not self._in_backward:
-            self._in_backward = True
-            self._notice_discarded_gradients(index)
         for check in self._checks.per_gradient:
             check.gradient_accumulated(index)
-        self.sync.gradient_ready(index, may_overlap=not self._owes_skip)
+        self.sync.gradient_ready(index)
         for check in self._checks.per_gradient:
             check.gradient_collected(index)
 
     def end_backward(self, indices: Collection[int]) -> None:
         """A backward pass has ended. It has given gradients to the parameters with these indices."""
-        self._in_backward = False
-        kind = self.sync.pass_kind()
-        if self._owes_skip:  # the pass was using the weights until now, so they could not be mixed
-            self._owes_skip = False
-            self._skip()
         for check in self._checks:
             check.backward_ended(indices)
-        self.sync.end_backward(kind)
-        if kind is PassKind.SYNCED and self._loop.in_iteration:
-            self.state.may_be_skipped = True
+        self.sync.end_backward(self.sync.pass_kind())
         self._end_overflowed_turns(indices)
 
     def before_unscaling(self) -> None:
         """GradScaler is about to look for overflows. It must see them all, even if the window was short."""
-        if self.sync.window_is_open and self.state.phase is Phase.ACCUMULATING:
+        if self.state.phase is Phase.DEFERRED:
             self.sync.ensure_reduced()
             self._end_overflowed_turns(())
 
@@ -162,10 +168,10 @@ class TrainingStep:
 
     def _reduce_for_clipping(self, indices: list[int]) -> None:
         history = self.sync.history
-        if not self.state.has_backward and self._discarding_skips():
+        if not self.state.has_backward and self._must_announce_skip():
             previous = history.present()
             if previous and history.replaced(previous) == previous:  # assigned anew
-                self._skip()
+                raise ConfigError(_UNANNOUNCED_SKIP)
         self._notice_assigned_gradients(indices)
         if self.state.phase is Phase.COUNTED and self._have_gradients(indices):
             self.sync.clip_leftovers(indices)
@@ -174,8 +180,7 @@ class TrainingStep:
         if self.state.phase in (Phase.IDLE, Phase.COUNTED) and not self.sync.communicates:
             return
         self.sync.ensure_reduced()
-        # The norm is often the reason to skip a step, and under gossip each peer has its own.
-        self.state.may_be_skipped = not (self.state.has_updated or self.state.overflowed)
+        self.state.clip()
 
     # optimizer.step()
 
@@ -199,24 +204,26 @@ class TrainingStep:
                 "backward(), or use an algorithm that only mixes models, with exact_steps=0 and "
                 "node_group=False"
             )
-        if self._skipped_at:
-            raise ConfigError(
-                f"this iteration had discarded its gradients when it called {self._skipped_at}, so its step "
-                "was counted as skipped; make that call before zero_grad() or after optimizer.step(), and "
-                "run backward passes that are not for training under no_sync()"
-            )
-        if has_closure and self._discarding_skips() and self._covers_optimizers(self.sync.history.cleared()):
-            self._skip()  # the closure computes the gradients of the next step
+        if has_closure:
+            self._reject_unannounced_skip()
         self._require_trainable()
-        self.updated_in_iteration = True
-        self.state.may_be_skipped = False
         self.admit(optimizer)
+        if self._loop.has_stepped and not (self.updated_in_iteration or self.state.is_counted(optimizer)):
+            raise ConfigError(
+                "an iteration of the training loop took a second step after its first was counted as "
+                "skipped, by skip_step(), an overflow or a collective after zero_grad(); call collectives "
+                "before zero_grad() or after optimizer.step(), and run backward passes that are not for "
+                "training under no_sync()"
+            )
+        self.updated_in_iteration = True
+        self.state.call_optimizer()
         if not has_closure:
             self.reduce_for(optimizer)
 
     def admit(self, optimizer: Optimizer) -> None:
         """Makes sure that the step knows an optimizer. Raises ConfigError if that does not suit the run."""
         if self._optimizers.admit(optimizer):
+            self._checks.inspect()
             self._estimators.lr_scale.validate()
 
     def reduce_for(self, optimizer: Optimizer) -> None:
@@ -234,12 +241,13 @@ class TrainingStep:
             self._end_step()
         self.sync.ensure_reduced(indices)
 
-    def before_update(self, optimizer: Optimizer, is_outermost: bool) -> Update | None:
+    def before_update(self, optimizer: Optimizer, is_outermost: bool, has_closure: bool) -> Update | None:
         """The optimizer's own code is about to run, after its hooks and its closure.
 
         Args:
             optimizer: The optimizer that the script has called, or one that is stepped inside that call.
             is_outermost: Whether it is the former.
+            has_closure: Whether the optimizer may compute further gradients.
 
         Returns:
             The argument for ``after_update()``. It is None for a container, whose parts have their own.
@@ -254,7 +262,8 @@ class TrainingStep:
                 self.sync.ensure_reduced()  # a hook may have run another backward pass
                 self.sync.finalize(optimizer, indices)
                 if not self.state.has_updated:
-                    self._sees_update = self._begin_updates()
+                    is_last = not has_closure and self.state.turns.awaited() == [optimizer]
+                    self._sees_update = self._begin_updates(is_last)
                 self.state.update()
             self.sync.mark_applied(indices)
             for check in self._checks:
@@ -264,14 +273,14 @@ class TrainingStep:
         update = Update(optimizer)
         try:
             self._estimators.before_update(update)
-            for check in self._checks:
+            for check in self._checks.everyone if update.tables or update.parameters else self._checks:
                 check.update_prepared(update)
         except BaseException:
             self._estimators.cancel_update(update)
             raise
         return update
 
-    def _begin_updates(self) -> bool:
+    def _begin_updates(self, is_last: bool) -> bool:
         """Shows the runtime the model before the step's first update, if possible. Returns whether it has."""
         comm = self._comm
         if not comm.peer.worker.sees_update:
@@ -285,7 +294,7 @@ class TrainingStep:
         momenta = self._optimizers.momenta()
         if not (any(momenta.values()) or self._tensor_updates.may_change(self._optimizers.updaters)):
             return False
-        if not (momenta and self.sync.node.all_update(self._share_corrections)):
+        if not (momenta and self.sync.node.all_update(self._share_corrections, is_last)):
             return False
         with self._replica.copies.following():
             comm.begin_update(momenta)
@@ -304,10 +313,6 @@ class TrainingStep:
         if is_outermost:
             for check in self._checks:
                 check.optimizer_interrupted(optimizer)
-
-    def optimizer_failed(self) -> None:
-        """The script's call of ``step()`` has raised an exception. It may retry the call, or give it up."""
-        self.state.may_be_skipped = self._loop.in_iteration and not self.state.turns.stepped
 
     def after_update(self, optimizer: Optimizer, update: Update | None, is_outermost: bool) -> None:
         """The optimizer's own code has run. Its hooks follow, and may step a scheduler."""
@@ -364,9 +369,8 @@ class TrainingStep:
         self._estimators.end_step()
 
         gossips = comm.has_local_model and comm.sync_mode.gossips
-        with contextlib.ExitStack() as stack:
-            if comm.has_local_model and worker.next_step_reads_model:
-                stack.enter_context(self._replica.copies.following())
+        mixes = comm.has_local_model and worker.next_step_reads_model
+        with self._replica.copies.following() if mixes else contextlib.nullcontext():
             comm.step(self._last_lr, loss)
         if worker.optimizer_average_due:
             average_moments(comm, self._optimizers)
@@ -376,8 +380,7 @@ class TrainingStep:
         self._estimators.lr_scale.log()
         self._buffers.end_step()
         self._saved_state.end_step()
-        for check in self._checks:
-            check.step_ended(gossips)
+        self._checks.end_step(gossips)
         self._after_step()
 
     # Steps that no optimizer ends
@@ -443,17 +446,20 @@ class TrainingStep:
         self._end_step()
 
     def before_collective(self, name: str) -> None:
-        """Ends the step if the script has skipped it, because the other peers have ended theirs by now."""
-        if not (self.state.may_be_skipped and self._comm.mixes_models) or self._in_backward:
+        """Call outside of optimizers. In an explicit loop, a step ends here if it has no gradients left."""
+        if self._replica.is_averaged or torch._C._current_graph_task_id() != -1:
             return
-        if self._replica.is_averaged or self._loop.has_stepped or self.state.overflowed:
+        state = self.state
+        if not self._loop.in_iteration:
+            if name != "finish()":  # which accepts any number of steps
+                self._reject_unannounced_skip()
             return
-        if not (self._loop.in_iteration or self._discarding_skips()):
+        if self._loop.has_stepped or state.overflowed or not self._comm.mixes_models:
             return
-        if self._covers_optimizers(self.sync.history.cleared()):
+        is_applied = state.phase is Phase.UPDATING and state.turns.stepped
+        is_pending = (state.is_reduced and not is_applied) or state.phase is Phase.DEFERRED
+        if is_pending and self._covers_optimizers(self.sync.history.cleared()):
             self._skip()
-            if self._loop.in_iteration:
-                self._skipped_at = name
 
     def before_using_model(self) -> None:
         """Call before a collective that belongs between steps, so that no optimizer of this step follows."""
@@ -465,13 +471,10 @@ class TrainingStep:
     def begin_iteration(self) -> None:
         """Call between the iterations of an explicit loop."""
         self.updated_in_iteration = False
-        self._skipped_at = ""
-        self.state.may_be_skipped = False
         self._notice_discarded_gradients(None)
 
     def end_iteration(self, has_stepped: bool) -> None:
         """Each iteration of an explicit loop is one step, whatever the script has done in it."""
-        self._in_backward = False  # an exception may have ended the pass
         if not has_stepped:
             if self.state.passes and not self.state.turns.stepped and self._has_usable_gradients():
                 raise ConfigError(
@@ -485,7 +488,7 @@ class TrainingStep:
     def _has_usable_gradients(self) -> bool:
         flat = self._comm.flat
         gradients = [parameter.grad for parameter in flat.parameters if parameter.grad is not None]
-        return all(are_finite(gradients, flat.device)) and any(stored_values(g).any() for g in gradients)
+        return all(are_finite(gradients)) and any(stored_values(g).any() for g in gradients)
 
     # What the script has done to the gradients
 
@@ -511,19 +514,24 @@ class TrainingStep:
         cleared = self.sync.history.cleared(accumulated)
         if not cleared:
             return
-        self._owes_skip = self._discarding_skips() and self._covers_optimizers(cleared)
+        if accumulated is not None:
+            self._reject_unannounced_skip(accumulated)
         self.state.discard()
         self.sync.node.note_discarded()
 
-    def _discarding_skips(self) -> bool:
-        """Returns whether a plain loop would skip a step by discarding the current gradients.
+    def _must_announce_skip(self) -> bool:
+        """Returns whether the script has to call ``skip_step()`` if it gives up the current gradients.
 
-        Such a loop has no iterations that could be counted. While gradients are averaged, all peers see the
-        same norm and skip together, so they need no count.
+        The norm is often the reason to skip a step, and under gossip each peer has its own. A plain loop has
+        no iterations that could be counted, so that peer would fall out of step with the others.
         """
-        if self._loop.in_iteration or self.state.overflowed:
+        if self.state.phase is not Phase.CLIPPED or self._loop.in_iteration:
             return False
-        return self.state.may_be_skipped and self._comm.sync_mode.gossips
+        return self._comm.sync_mode.gossips
+
+    def _reject_unannounced_skip(self, accumulated: int | None = None) -> None:
+        if self._must_announce_skip() and self._covers_optimizers(self.sync.history.cleared(accumulated)):
+            raise ConfigError(_UNANNOUNCED_SKIP)
 
     def _covers_optimizers(self, cleared: set[int]) -> bool:
         """Returns whether no optimizer has a gradient left, now that these parameters have lost theirs."""

@@ -14,55 +14,14 @@ class Phase(enum.Enum):
 
     IDLE = enum.auto()  # there are no gradients: the run has just begun, or the script has discarded them
     ACCUMULATING = enum.auto()  # some gradients have not been reduced
+    DEFERRED = enum.auto()  # likewise, but only because their accumulation window expects more passes
     REDUCED = enum.auto()  # the gradients are what an optimizer may see
+    CLIPPED = enum.auto()  # the script knows their norm, and has yet to call an optimizer
     UPDATING = enum.auto()  # an optimizer has begun to apply them, and the step has not ended
     COUNTED = enum.auto()  # the step has ended, and the next one has no gradients yet
 
 
-class StepEvent(enum.Enum):
-    """What moves a step from one phase to another."""
-
-    GRADIENTS = enum.auto()  # a backward pass has ended, or the script has assigned gradients
-    REDUCE = enum.auto()
-    UPDATE = enum.auto()
-    DISCARD = enum.auto()
-    END = enum.auto()
-
-
-# The missing entries are the two mistakes that this class exists to exclude: reducing the same gradients
-# twice, and applying gradients that have not been reduced.
-_TRANSITIONS = {
-    Phase.IDLE: {
-        StepEvent.GRADIENTS: Phase.ACCUMULATING,
-        StepEvent.REDUCE: Phase.REDUCED,  # other peers may have gradients
-        StepEvent.DISCARD: Phase.IDLE,
-        StepEvent.END: Phase.COUNTED,
-    },
-    Phase.ACCUMULATING: {
-        StepEvent.GRADIENTS: Phase.ACCUMULATING,
-        StepEvent.REDUCE: Phase.REDUCED,
-        StepEvent.DISCARD: Phase.IDLE,
-        StepEvent.END: Phase.COUNTED,
-    },
-    Phase.REDUCED: {
-        StepEvent.GRADIENTS: Phase.ACCUMULATING,
-        StepEvent.UPDATE: Phase.UPDATING,
-        StepEvent.DISCARD: Phase.IDLE,
-        StepEvent.END: Phase.COUNTED,
-    },
-    Phase.UPDATING: {
-        StepEvent.GRADIENTS: Phase.ACCUMULATING,  # for another optimizer, or in a closure
-        StepEvent.UPDATE: Phase.UPDATING,
-        StepEvent.DISCARD: Phase.IDLE,
-        StepEvent.END: Phase.COUNTED,
-    },
-    Phase.COUNTED: {
-        StepEvent.GRADIENTS: Phase.ACCUMULATING,
-        StepEvent.REDUCE: Phase.REDUCED,
-        StepEvent.DISCARD: Phase.COUNTED,
-        StepEvent.END: Phase.COUNTED,  # a step without gradients
-    },
-}
+_REDUCED_PHASES = Phase.REDUCED, Phase.CLIPPED, Phase.UPDATING
 
 
 class StepState:
@@ -78,7 +37,6 @@ class StepState:
         has_backward: Whether the step has had a backward pass. If not, any gradients were assigned.
         reductions: How often the step has reduced gradients.
         has_updated: Whether an optimizer has begun its update in this step.
-        may_be_skipped: Whether the gradients are meant for an update, so that discarding them skips the step.
         overflowed: The optimizers whose turn was counted in advance, because GradScaler is going to skip
             them. None stands for an optimizer that is not yet known.
     """
@@ -91,13 +49,12 @@ class StepState:
         self.has_backward = False
         self.reductions = 0
         self.has_updated = False
-        self.may_be_skipped = False
         self.overflowed: set[Hashable] = set()
 
     @property
     def is_reduced(self) -> bool:
         """Whether an optimizer may apply the current gradients."""
-        return self.phase in (Phase.REDUCED, Phase.UPDATING)
+        return self.phase in _REDUCED_PHASES
 
     @property
     def completes_window(self) -> bool:
@@ -109,53 +66,68 @@ class StepState:
         is_late = self.phase is Phase.COUNTED and optimizer in self.turns.idle
         return is_late or optimizer in self.overflowed or None in self.overflowed
 
-    def end_backward(self, *, is_training: bool) -> None:
-        """Records a backward pass. Only training passes count toward an accumulation window."""
-        self._advance(StepEvent.GRADIENTS)
+    def end_backward(self, *, is_training: bool, defers: bool = False) -> None:
+        """Records a backward pass.
+
+        Args:
+            is_training: Whether it counts toward an accumulation window.
+            defers: Whether it would have been reduced if it had completed that window.
+        """
+        is_deferred = defers if is_training else self.phase is Phase.DEFERRED
+        self.phase = Phase.DEFERRED if is_deferred else Phase.ACCUMULATING
         self.has_backward = True
         if is_training:
             self.passes += 1
 
     def assign_gradients(self) -> None:
         """Records gradients that no backward pass has produced."""
-        self._advance(StepEvent.GRADIENTS)
+        self.phase = Phase.ACCUMULATING
 
     def reduce(self) -> None:
         """Records a reduction. Raises AssertionError if the gradients were reduced already."""
-        self._advance(StepEvent.REDUCE)
+        self._require(not self.is_reduced, "REDUCE")
+        self.phase = Phase.REDUCED
         self.reductions += 1
+
+    def clip(self) -> None:
+        """Records that the script has clipped. Raises AssertionError before the reduction."""
+        self._require(self.is_reduced, "CLIP")
+        if not (self.has_updated or self.overflowed):
+            self.phase = Phase.CLIPPED
+
+    def call_optimizer(self) -> None:
+        """Records that the script has called ``step()``, whose closure may replace the gradients."""
+        if self.phase is Phase.CLIPPED:
+            self.phase = Phase.REDUCED
 
     def update(self) -> None:
         """Records that an optimizer begins its update. Raises AssertionError before the reduction."""
-        self._advance(StepEvent.UPDATE)
+        self._require(self.is_reduced, "UPDATE")
+        self.phase = Phase.UPDATING
         self.has_updated = True
-        self.may_be_skipped = False
         self.passes = 0
 
     def update_late(self) -> None:
         """Records an update for which ``is_counted()`` holds."""
-        self.may_be_skipped = False
         self.passes = 0
 
     def discard(self) -> None:
         """Records that the script has cleared the gradients, which begins a new accumulation window."""
-        self._advance(StepEvent.DISCARD)
+        if self.phase is not Phase.COUNTED:
+            self.phase = Phase.IDLE
         self.has_backward = False
-        self.may_be_skipped = False
         self.passes = 0
 
     def end(self) -> None:
         """Ends the step. Overflows outlast it, because the optimizer may still be called."""
-        self._advance(StepEvent.END)
+        self.phase = Phase.COUNTED
         self.turns.stepped.clear()
         self.passes = 0
         self.has_backward = False
         self.reductions = 0
         self.has_updated = False
-        self.may_be_skipped = False
 
-    def _advance(self, event: StepEvent) -> None:
-        following = _TRANSITIONS[self.phase].get(event)
-        if following is None:
-            raise AssertionError(f"a training step cannot {event.name} in the phase {self.phase.name}")
-        self.phase = following
+    def _require(self, is_allowed: bool, event: str) -> None:
+        """Excludes reducing the same gradients twice, and using gradients that have not been reduced."""
+        if not is_allowed:
+            raise AssertionError(f"a training step cannot {event} in the phase {self.phase.name}")

@@ -70,6 +70,7 @@ class StepBoundaries:
         self._loads = loads
         self._buffers = buffers
         self._checks = checks
+        self._evaluates = evaluate_every is not None
         self.resumes = False
         self.guard = ModelGuard(comm, replica, state, loads)
         self.evaluations = Evaluations(
@@ -125,8 +126,9 @@ class StepBoundaries:
 
     def before_collective(self, name: str) -> None:
         """Ends a step that the script has skipped, because the other peers have ended theirs by now."""
-        self._hooks.drop_ended_calls()
-        self.step.before_collective(name)
+        self._hooks.drop_failed_calls()
+        if not self._hooks.in_optimizer:
+            self.step.before_collective(name)
         for check in self._checks:
             check.collective_starts()
 
@@ -199,7 +201,7 @@ class StepBoundaries:
             self.guard.require_trainable("the training loop")
         self._state.release_progress()
         self._state.catch_up()
-        proceed = not self.step.sync.node.enters_boundary() or self._comm.between_steps()
+        proceed = self.step.sync.node.between_steps(must_meet=self._evaluates)
         with self._peer.guard(recoverable=False):
             self._state.catch_up()
         self.step.begin_iteration()
@@ -213,6 +215,7 @@ class StepBoundaries:
 
     def _end_iteration(self, has_stepped: bool) -> None:
         self._hooks.drop_calls()
+        self._hooks.backward.forget_pass()
         self.step.end_iteration(has_stepped)
         # Loops may or may not advance their schedulers if GradScaler skips a step.
         if self.step.updated_in_iteration:

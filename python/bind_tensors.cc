@@ -1,0 +1,70 @@
+// Passes over many tensors at once. They are given by address, because importing one through DLPack takes
+// longer than reading it. gossamer/_comm/measures.py checks them, and keeps them alive.
+#include <bit>
+
+#include "kernels/convert.h"
+#include "kernels/device/stream.h"
+#include "kernels/gradient_sketch.h"
+#include "python/binding.h"
+
+namespace gossamer {
+namespace {
+
+static_assert(device::kGradientBuckets == BatchStatistics::kSketchSize);
+
+using AddressRange = std::pair<std::uintptr_t, std::size_t>;  // the address and the number of elements
+
+template <class T>
+std::span<T> span_at(const AddressRange& range) {
+  return {reinterpret_cast<T*>(range.first), range.second};
+}
+
+void sketch_tensors(Self self, const AddressRange& parts, std::uint64_t size, std::uint32_t seed,
+                    const AddressRange& sums) {
+  const auto run = [&](Stream& stream) {
+    sketch_gradient(stream, span_at<const device::GradientPart>(parts), size, seed, span_at<float>(sums));
+  };
+  self.call([&](Worker& worker) -> Result<> {
+    if (auto* const gpu = static_cast<DeviceStream*>(worker.device())) {
+      gpu->divert(self.state().model().stream, [&] { run(*gpu); });
+      return gpu->reached(0).map([](bool) {});  // reports a failed launch without waiting
+    }
+    Stream host;
+    run(host);
+    return {};
+  });
+}
+
+float max_magnitude_at(std::uintptr_t address, std::size_t count, std::uint8_t type) {
+  const VectorSegment segment{reinterpret_cast<void*>(address), 0, count, FloatType{type}};
+  const VectorView view(std::span(&segment, 1));
+  std::uint32_t bits = 0;
+  Stream host;
+  update_max_magnitudes(host, {&view, 1}, &bits);
+  return std::bit_cast<float>(bits);
+}
+
+// The address and type of an array, and the first position, the stride and the size of its sample.
+using StridedSample =
+    std::tuple<std::uintptr_t, std::uint8_t, std::tuple<std::size_t, std::size_t, std::size_t>>;
+
+nb::bytearray read_strided(const std::vector<StridedSample>& samples) {
+  std::vector<float> values;
+  for (const auto& [address, type, positions] : samples) {
+    const auto [first, stride, count] = positions;
+    const auto* const data = reinterpret_cast<const void*>(address);
+    for (std::size_t i = 0; i < count; ++i)
+      values.push_back(device::load_as_float(data, FloatType{type}, first + i * stride));
+  }
+  return nb::bytearray(values.data(), values.size() * sizeof(float));
+}
+
+}  // namespace
+
+void bind_tensors(nb::module_& module, nb::class_<PythonWorker>& type) {
+  module.def("max_magnitude", &max_magnitude_at);
+  module.def("read_strided", &read_strided);
+  type.def("sketch_gradient", &sketch_tensors);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,141 @@
+"""Measures many tensors with a fixed number of operator calls."""
+
+import array
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from .._core import Worker, max_magnitude, read_strided
+from .communicator import Communicator
+from .tensors import in_order_of, is_dense, local, start_download, stored_values
+
+_FLOAT_TYPES = {torch.float32: 0, torch.bfloat16: 1, torch.float16: 2}  # FloatType in base/vector_view.h
+_PART_FIELDS = 4  # of GradientPart in kernels/device/gradient_sketch_kernel.h
+_ELEMENTS_PER_WARP, _MAX_WARPS = 1 << 13, 1 << 11
+
+
+def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: int) -> Tensor:
+    """Returns the squared norm of the gradients, followed by their sketch. See kernels/gradient_sketch.h.
+
+    Args:
+        comm: The peer's communicator.
+        gradients: Local ones, by the index of their parameter. The others count as zero.
+        seed: Selects the random directions.
+    """
+    flat = comm.flat
+    fields, alive = array.array("q", [0] * _PART_FIELDS), []  # a table must not be empty
+    for index in sorted(gradients):
+        gradient, offset = gradients[index], flat.offsets[index]
+        if gradient.dtype not in _FLOAT_TYPES:
+            gradient = gradient.float()
+        if comm.stages_on_host:
+            gradient = gradient.cpu()
+        if gradient.is_sparse:
+            values, rows = _sparse_parts(gradient.coalesce(), offset)
+            fields.frombytes(rows.numpy().tobytes())
+        else:
+            values = in_order_of(gradient, flat.views[index])
+            fields.extend((values.data_ptr(), offset, values.numel(), _FLOAT_TYPES[values.dtype]))
+        alive.append(values)
+
+    size, (address, _) = flat.offsets[-1], fields.buffer_info()
+    if comm.cuda_device is None:
+        sums = torch.empty(1 + Worker.SKETCH_SIZE, dtype=torch.float32, device="cpu")
+    else:
+        table = torch.frombuffer(fields, dtype=torch.int64).pin_memory().to(flat.device, non_blocking=True)
+        address, warps = table.data_ptr(), min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS)
+        sums = table.new_empty(warps, 1 + Worker.SKETCH_SIZE, dtype=torch.float32)
+    with comm.worker() as worker:
+        parts = address, len(fields) // _PART_FIELDS
+        worker.sketch_gradient(parts, size, seed, (sums.data_ptr(), sums.numel()))
+    if comm.cuda_device is not None:
+        return sums.sum(0)
+    return sums.to(flat.device) if comm.stages_on_host else sums
+
+
+def _sparse_parts(gradient: Tensor, offset: int) -> tuple[Tensor, Tensor]:
+    """Returns the values of a coalesced gradient, and a table on the host with one part for each row."""
+    values, indices = gradient._values().contiguous(), gradient._indices().cpu()
+    width = values.shape[1:].numel()
+    table = indices.new_tensor([values.data_ptr(), offset, width, _FLOAT_TYPES[values.dtype]])
+    table = table.repeat(len(values), 1)
+    table[:, 0] += torch.arange(len(values), device="cpu") * (width * values.element_size())
+    for dimension, positions in enumerate(indices):
+        table[:, 1] += positions * gradient.shape[dimension + 1 :].numel()
+    return values, table
+
+
+def read_samples(tensors: Sequence[Tensor], positions: Sequence[tuple[int, int, int]]) -> Tensor:
+    """Concatenates samples in float32.
+
+    Args:
+        tensors: Tensors on one device, whose memory has no gaps.
+        positions: The first position in that memory, the stride and the size of each sample.
+    """
+    pairs = zip(tensors, positions, strict=True)
+    # On a CPU, torch.cat() would copy each sample with an operator call of its own.
+    if all(type(t) is Tensor and t.is_cpu and t.dtype in _FLOAT_TYPES for t in tensors):
+        values = read_strided([(t.data_ptr(), _FLOAT_TYPES[t.dtype], sample) for t, sample in pairs])
+        if not values:
+            return torch.empty(0, dtype=torch.float32, device="cpu")
+        return torch.frombuffer(values, dtype=torch.float32)
+    parts = [
+        t.as_strided((count,), (stride,), t.storage_offset() + first) for t, (first, stride, count) in pairs
+    ]
+    return torch.cat(parts).float()
+
+
+def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:
+    """Checks each gradient with one pass over the data, and waits for the device."""
+    groups = [[] if gradient is None else [stored_values(gradient)] for gradient in gradients]
+    return list(map(math.isfinite, measure_magnitudes(groups)()))
+
+
+def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[float]]:
+    """Starts finding the largest magnitude, or NaN, in each group's floating-point tensors.
+
+    Returns:
+        A function that waits for the results.
+    """
+    known: list[tuple[int, float]] = []
+    batches: dict[tuple[torch.device, torch.dtype], list[tuple[int, Tensor]]] = {}
+    for index, group in enumerate(groups):
+        for tensor in group:
+            if _is_host_array(tensor):  # PyTorch does not vectorize this norm on a CPU
+                kind = _FLOAT_TYPES[tensor.dtype]
+                known.append((index, max_magnitude(tensor.data_ptr(), tensor.numel(), kind)))
+                continue
+            for part in _float_parts(local(tensor)):
+                batches.setdefault((part.device, part.dtype), []).append((index, part))
+    count, downloads = len(groups), []
+    for batch in batches.values():
+        indices, parts = zip(*batch, strict=True)
+        downloads.append((indices, start_download(torch.stack(torch._foreach_norm(parts, math.inf)))))
+
+    def wait() -> list[float]:
+        for indices, download in downloads:
+            known.extend(zip(indices, download().tolist(), strict=True))
+        result = [0.0] * count
+        for index, value in known:
+            if value > result[index] or math.isnan(value):
+                result[index] = value
+        return result
+
+    return wait
+
+
+def _is_host_array(tensor: Tensor) -> bool:
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.dtype in _FLOAT_TYPES
+    return is_plain and tensor.is_cpu and tensor.is_contiguous()
+
+
+def _float_parts(tensor: Any) -> Iterator[Tensor]:
+    """Yields a floating-point tensor of at least 16 bits, or those inside a subclass, such as its scales."""
+    if hasattr(tensor, "__tensor_flatten__"):
+        for name in tensor.__tensor_flatten__()[0]:
+            yield from _float_parts(getattr(tensor, name))
+    elif is_dense(tensor) and tensor.is_floating_point() and tensor.element_size() > 1 and tensor.numel():
+        yield tensor

@@ -1,0 +1,284 @@
+"""Counts the work of a step outside the gossip engine, and checks the passes that keep it small."""
+
+import collections
+import json
+import math
+import re
+import sys
+from unittest import mock
+
+import pytest
+import torch
+from devices import DEVICE
+from hosts_test import on_hosts
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils._python_dispatch import TorchDispatchMode
+from training import adamw, assert_close, flat, join, loss_of, mlp, raises, rank, sgd
+
+import gossamer
+from gossamer._checks import all_checks
+from gossamer._comm.measures import measure_magnitudes, sketch_gradients
+
+
+class OperatorCount(TorchDispatchMode):
+    """Counts the calls that launch kernels on a GPU."""
+
+    def __init__(self):
+        super().__init__()
+        self.calls = collections.Counter()
+
+    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
+        if not operator.is_view and "empty" not in operator.__name__ and operator.namespace == "aten":
+            self.calls[operator.__name__] += 1
+        return operator(*args, **(kwargs or {}))
+
+
+def matrices(count):
+    model = nn.ParameterList(torch.randn(16, 16) for _ in range(count))
+    return model, torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def noisy_loss(model):
+    return (torch.stack(list(model)) * torch.rand(16, 16)).square().sum()
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_operator_calls_do_not_depend_on_the_number_of_tensors(algorithm):
+    """The counted steps include those of all checks."""
+
+    def run(tensors):
+        (model, optimizer), count = matrices(tensors), OperatorCount()
+        settings = {} if algorithm == "auto" else {"preset": "tuned"}
+        torch.manual_seed(rank())
+        with join(model, optimizer, algorithm, exact_steps=0, **settings) as gossip:
+            for step in range(20):
+                optimizer.zero_grad()
+                noisy_loss(model).backward()
+                with count if step > 1 else OperatorCount():
+                    gossip.clip_grad_norm_(1e-3)
+                    optimizer.step()
+        return count.calls
+
+    for few, many in gossamer.launch(lambda: (run(8), run(48)), 2):
+        assert few == many and many.total() <= 18 * 32
+
+
+def test_single_gradients_do_not_reach_a_gossip_step():
+    def calls(tensors):
+        (model, optimizer), entered = matrices(tensors), []
+
+        def note(frame, event, _):
+            if event == "call" and frame.f_code.co_filename.endswith("_training/step.py"):
+                entered.append(frame.f_code.co_name)
+
+        with join(model, optimizer):
+            for profile in None, note:
+                sys.setprofile(profile)
+                noisy_loss(model).backward()
+                optimizer.step()
+            sys.setprofile(None)
+        return entered
+
+    few = calls(2)
+    assert "end_backward" in few and few == calls(20)
+
+
+def test_mistake_that_begins_late_is_found_by_the_next_inspection(monkeypatch):
+    monkeypatch.setattr(all_checks, "INSPECTION_PERIOD", 40)
+
+    def run():
+        model = mlp(device="cpu")
+        with gossamer.join(model, optimizer := sgd(model), exact_steps=0) as gossip:
+            for step in gossip.steps(58):
+                optimizer.zero_grad()
+                loss_of(model, step, gossip.rank).backward()
+                if step > 20:
+                    nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+                optimizer.step()
+
+    with pytest.warns(UserWarning, match="rescales most gradients"):
+        gossamer.simulate(run, 2)
+
+
+def sketches(device, dtype, gradients):
+    """Each gradient is a list with one tensor, or None, for each parameter."""
+    model = nn.ParameterList(torch.zeros(part.shape, dtype=dtype) for part in gradients[0]).to(device)
+    with join(model) as gossip:
+        given = [{i: t.to(device, dtype) for i, t in enumerate(g) if t is not None} for g in gradients]
+        return torch.stack([sketch_gradients(gossip._comm, parts, 0).cpu() for parts in given])
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
+def test_sketch_preserves_inner_products(dtype):
+    torch.manual_seed(0)
+    noise = [torch.randn(shape) for shape in [(3,), (64, 512), (), (37, 29)]]
+    column = torch.zeros(64, 512).index_fill_(1, torch.tensor(7), 1)
+    rows = noise[3] * (torch.arange(37) % 5 == 0)[:, None]
+    gradients = [
+        noise,
+        [torch.ones_like(part) for part in noise],
+        [part + 1 for part in noise],
+        [None, column, None, None],
+        [None, torch.randn(64, 1) * torch.randn(512), None, None],
+        *(
+            [None, None, None, form]
+            for form in (rows, rows.to_sparse(1), rows.to_sparse(), rows.T.contiguous().T)
+        ),
+    ]
+    whole = [[0 * n if t is None else t.to_dense() for t, n in zip(g, noise, strict=True)] for g in gradients]
+    vectors = torch.stack([torch.cat([t.flatten() for t in g]) for g in whole]).to(dtype).double()
+    norms = vectors.norm(dim=1, keepdim=True)
+    results = gossamer.launch(sketches, 1, DEVICE, dtype, gradients)[0].double()
+    assert_close(results[:, :1] / norms**2, torch.ones_like(norms), 1e-5)
+    directions, projected = vectors / norms, results[:, 1:] / norms
+    assert_close(projected @ projected.T, directions @ directions.T, 4 * math.sqrt(2 / 512))
+    assert_close(projected[-4:], projected[-1].expand(4, -1), 1e-6)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64], ids=str)
+def test_magnitudes(dtype):
+    values = torch.tensor([1, -7, 2, math.nan, -math.inf], dtype=dtype)
+    groups = [
+        [],
+        [values[:0]],
+        [values[:3], values[0]],
+        [values[:3:2]],
+        [values, values[:1]],
+        [values[1::2]],
+        [values[4]],
+    ]
+    assert str(measure_magnitudes(groups)()) == "[0.0, 0.0, 7.0, 2.0, nan, nan, inf]"
+
+
+def test_meetings_of_a_node(tmp_path):
+    """The counts leave out the steps that share their multipliers or have a metrics record."""
+
+    def meetings(node, wraps, out):
+        model, counts = mlp(), []
+        model = DistributedDataParallel(model, process_group=node) if wraps else model
+        settings = {"out": out, "node_group": node, "report": {"interval_steps": 100}}
+        with join(model, optimizer := adamw(model), **settings) as gossip:
+            group = gossip._comm.node.group
+            group.start_meeting, group.count = (
+                mock.Mock(wraps=group.start_meeting),
+                mock.Mock(wraps=group.count),
+            )
+            for step in gossip.steps(8):
+                counts.append(group.start_meeting.call_count + group.count.call_count)
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                gossip.clip_grad_norm_(0.1)
+                optimizer.step()
+        return (counts[7] - counts[4]) / 3
+
+    def run():
+        node = gossamer.node_group(2)
+        return [
+            meetings(node, wraps, out) for wraps in (True, False) for out in (None, tmp_path / str(wraps))
+        ]
+
+    assert gossamer.launch(run, 4) == [[1, 2, 4, 5]] * 4
+
+
+def test_new_gradients_of_a_node_are_views_and_older_ones_keep_their_memory():
+    def run():
+        model, reference = mlp(), mlp()
+        (sum(loss_of(reference, 0, rank() // 2 * 2 + i) for i in range(2)) / 2).backward()
+        expected = [parameter.grad for parameter in reference.parameters()]
+        with join(model, optimizer := sgd(model, lr=0)):
+            loss_of(model, 0).backward()  # the very first pass reduces only at its end
+            optimizer.step()
+            optimizer.zero_grad()
+            loss_of(model, 0).backward()
+            gradients = [parameter.grad for parameter in model.parameters()]
+            assert len({gradient.untyped_storage().data_ptr() for gradient in gradients}) == 1
+            assert_close(gradients, expected)
+            optimizer.zero_grad(set_to_none=False)
+            loss_of(model, 0).backward()
+            assert all(p.grad is old for p, old in zip(model.parameters(), gradients, strict=True))
+            assert_close(gradients, expected)
+
+    on_hosts("aabb", run)
+
+
+@pytest.mark.parametrize("reaction", ["retry", "skip", "another batch"])
+def test_update_may_fail_after_the_last_meeting_of_a_node(reaction):
+    def run():
+        model = mlp()
+        with join(model, optimizer := adamw(model)) as gossip:
+            for step in range(4):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                fails = (step, rank()) == (2, 1)
+                if fails:
+                    failing = mock.patch.object(optimizer, "_init_group", side_effect=MemoryError)
+                    with failing, pytest.raises(MemoryError):
+                        optimizer.step()
+                if fails and reaction == "another batch":
+                    loss_of(model, 9).backward()
+                gossip.skip_step() if fails and reaction == "skip" else optimizer.step()
+            return gossip.step, flat(model).tolist()
+
+    if reaction == "another batch":
+        with raises("rank 1 has not completed an optimizer.step()"):
+            on_hosts("aabb", run)
+    else:
+        first, second, *_ = on_hosts("aabb", run)
+        assert first == second and first[0] == 4
+
+
+@pytest.mark.parametrize("sequel", ["backward", "closure", "assigned", "collective"])
+def test_plain_loop_must_announce_a_skipped_spike(sequel):
+    model = mlp()
+    with raises("skip_step()", "steps(N)"), join(model, optimizer := sgd(model)) as gossip:
+        for _ in range(2):
+            if sequel == "assigned":
+                model[0].bias.grad = torch.ones_like(model[0].bias)
+            else:
+                loss_of(model, 0).backward()
+            gossip.clip_grad_norm_(1)
+            optimizer.zero_grad()
+            if sequel == "closure":
+                optimizer.step(lambda: pytest.fail("the closure has run"))
+            if sequel == "collective":
+                gossip.barrier()
+                break
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+@pytest.mark.parametrize("latency_ms", [0, 4])
+def test_verdict_has_the_simulated_times(algorithm, latency_ms, tmp_path):
+    def run():
+        model = nn.Linear(128, 128)
+        with gossamer.join(model, optimizer := adamw(model, lr=1e-3)) as gossip:
+            for _ in gossip.steps(64):
+                optimizer.zero_grad()
+                model(torch.randn(4, 128) + gossip.rank).square().mean().backward()
+                optimizer.step()
+
+    settings = {} if algorithm == "auto" else {"algorithm": algorithm, "preset": "tuned"}
+    network = {"compute": "20 ms", "latency": f"{latency_ms} ms"}
+    gossamer.simulate(run, 2, exact_steps=10, network=network, out=tmp_path, **settings)
+    [summary] = tmp_path.rglob("summary.json")
+    verdict = json.loads(summary.read_text())["verdict"]
+    exact, gossip = map(float, re.findall(r"([\d.]+) ms", verdict))
+    expected = 20 + latency_ms * (algorithm == "choco-sgd")  # which waits for its exchange
+    assert exact >= 20 + latency_ms and gossip == pytest.approx(expected, rel=0.05), verdict
+    assert ("keep DDP" in verdict) == (latency_ms == 0) and "% less; the agreement" in verdict
+    assert f"<main><p><b>Verdict:</b> {verdict[:60]}" in summary.with_name("report.html").read_text()
+
+
+def test_one_process_logs_the_verdict_twice(capsys, monkeypatch):
+    monkeypatch.setenv("GOSSAMER_LOG", "info")
+
+    def run():
+        model = mlp()
+        with join(model, optimizer := sgd(model), exact_steps=10) as gossip:
+            for step in gossip.steps(41):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+
+    on_hosts("aabb", run)
+    assert re.findall(r"step (\d+): gossip .* with all-reduce", capsys.readouterr().out) == ["39", "41"]

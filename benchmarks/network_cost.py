@@ -3,6 +3,9 @@
 Run it as root in the source tree: ``python -m benchmarks.network_cost``. The ranks get torchrun's variables
 and no further settings, so Gossamer groups them by host. The model computes almost nothing, but can
 sleep in its forward and backward passes.
+
+With ``--cpu``, it instead measures the CPU time that DDP and the default add to a step with clipping and
+AdamW, and exits with status 1 if the default exceeds a limit.
 """
 
 import argparse
@@ -15,7 +18,16 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from benchmarks.training.timing import EmulatedModel, become_host, keep_freed_memory, sent_bytes, share_cores
+from benchmarks.training import methods
+from benchmarks.training.timing import (
+    EmulatedModel,
+    become_host,
+    keep_freed_memory,
+    launch_on_hosts,
+    sent_bytes,
+    share_cores,
+)
+from benchmarks.workloads import make_optimizer
 from tests.network.namespaces import Network, missing
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
@@ -30,6 +42,9 @@ METHODS: dict[str, dict[str, Any] | None] = {
     "Exact start": {"exact_steps": 1_000_000},
     "All-reduce": {"algorithm": "all-reduce"},
 }
+CPU_LIMIT, HOOK_LIMIT = 1, 1.5  # of the default, relative to DDP
+FEW_TENSORS, TINY_WIDTH = 4, 8
+WARM_UP_STEPS = 20  # the first ones open connections and run all checks
 
 
 class Cost(NamedTuple):
@@ -38,6 +53,11 @@ class Cost(NamedTuple):
     seconds: float
     sent: float  # bytes, by all ranks of the host
     threads: list[float]  # CPU-seconds of each thread but the main one
+
+
+class Residual(nn.Linear):
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + super().forward(x).tanh() / 8
 
 
 def thread_seconds() -> dict[str, float]:
@@ -80,6 +100,63 @@ def run_rank(method: str, args: argparse.Namespace, network: Network) -> Cost:
     return Cost((end - start) / args.steps, (sent - sent_before) / args.steps, threads)
 
 
+def cpu_seconds(method: str, tensors: int, width: int, steps: int, args: argparse.Namespace) -> torch.Tensor:
+    """Returns the mean CPU time of a step and host: that of the training thread, and that of all threads."""
+
+    def loss(model: nn.Module, x: torch.Tensor) -> torch.Tensor:
+        return model(x).square().mean()
+
+    def run_host(index: int) -> list[float]:
+        torch.manual_seed(0)
+        model = nn.Sequential(*(Residual(width, width) for _ in range(tensors // 2)))
+        torch.manual_seed(index)
+        total, marks = WARM_UP_STEPS + steps + 1, []
+        settings = {"transport": "tcp", "exact_steps": 0}
+        # Every step exceeds this norm, which is the more expensive case for the default.
+        rank = methods.Rank(model, [make_optimizer(model, 0)], loss, total, settings, max_norm=1e-3)
+        with methods.METHODS[method].start(rank) as loop:
+            for step in loop.steps(total):
+                if step in (WARM_UP_STEPS, total - 1):
+                    marks.append((time.thread_time(), time.process_time()))
+                loop.step([torch.randn(8, width)], 1e-5)
+        return [(end - start) / steps for start, end in zip(*marks, strict=True)]
+
+    return torch.tensor(launch_on_hosts(run_host, args.hosts, args.megabits)).mean(0)
+
+
+def added_ms(tensors: int, width: int, steps: int, args: argparse.Namespace) -> torch.Tensor:
+    """Returns what DDP and the default add to ``cpu_seconds()`` without communication, in one row each."""
+    rounds = []
+    for _ in range(args.rounds):
+        alone, *others = (
+            cpu_seconds(name, tensors, width, steps, args) for name in ("local", "ddp", "default")
+        )
+        rounds.append(torch.stack(others) - alone)
+    return 1000 * torch.stack(rounds).median(0).values
+
+
+def compare_cpu_time(args: argparse.Namespace) -> bool:
+    """Prints a Markdown table, and returns whether the default is within its limits.
+
+    The hooks are all that the training thread does if the tensors are tiny.
+    """
+    few = added_ms(FEW_TENSORS, TINY_WIDTH, 32 * args.steps, args)[:, 0]
+    many = added_ms(args.tensors, TINY_WIDTH, 4 * args.steps, args)[:, 0]
+    per_tensor = (many - few) / (args.tensors - FEW_TENSORS)
+    width = round((2 * args.parameters / args.tensors) ** 0.5)
+    total = added_ms(args.tensors, width, 2 * args.steps, args)[:, 1]
+    rows = {
+        f"All threads, {args.parameters / 1e6:g}M parameters, ms": total,
+        f"Hooks, {args.tensors} tensors, ms": many,
+        "Hooks, fixed, ms": few - FEW_TENSORS * per_tensor,
+        "Hooks, per tensor, microseconds": 1000 * per_tensor,
+    }
+    print("| CPU time beyond the computation | DDP | Default | Ratio |\n|---|---|---|---|")
+    for label, (ddp, default) in rows.items():
+        print(f"| {label} | {ddp:.1f} | {default:.1f} | {default / ddp:.2f} |")
+    return bool(total[1] <= CPU_LIMIT * total[0] and many[1] <= HOOK_LIMIT * many[0])
+
+
 def main() -> None:
     """Prints a Markdown table."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -90,13 +167,23 @@ def main() -> None:
     parser.add_argument("--compute-ms", type=int, default=0, help="of an emulated accelerator, per step")
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=list(METHODS))
+    parser.add_argument("--cpu", action="store_true", help="measure the CPU time beyond the computation")
+    parser.add_argument("--tensors", type=int, default=300, help="with --cpu")
+    parser.add_argument("--rounds", type=int, default=3, help="with --cpu, which prints their medians")
     args = parser.parse_args()
+    for name in ("ranks", "compute_ms", "methods") if args.cpu else ("tensors", "rounds"):
+        if getattr(args, name) != parser.get_default(name):
+            parser.error(
+                f"--{name.replace('_', '-')} has no effect {'with' if args.cpu else 'without'} --cpu"
+            )
     if reason := missing():
         sys.exit(reason)
     os.environ.setdefault("GOSSAMER_LOG", "warn")
     parameters = sum(parameter.numel() for parameter in EmulatedModel(args.parameters, 0).parameters())
     torch.optim.AdamW(nn.Linear(1, 1).parameters()).step()  # lets the ranks share lazily imported modules
     gc.freeze()
+    if args.cpu:
+        sys.exit(not compare_cpu_time(args))
 
     print("| Method | Bytes per parameter | Step, ms | CPU-s/GB | Busiest thread |\n|---|---|---|---|---|")
     for method in args.methods:

@@ -278,6 +278,18 @@ def test_network_cost_of_hosts_with_several_ranks():
 
 
 @pytest.mark.full
+def test_cpu_cost_prints_every_row():
+    if reason := missing():
+        pytest.skip(reason)
+    arguments = "--cpu --hosts 2 --parameters 10000 --tensors 8 --steps 1 --rounds 1".split()
+    command = [sys.executable, "-m", "benchmarks.network_cost", *arguments]
+    result = subprocess.run(
+        command, cwd=ROOT, capture_output=True, text=True
+    )  # its status depends on the times
+    assert len(re.findall(r"(\| -?[\d.]+ ){3}\|", result.stdout)) == 4, result.stdout + result.stderr
+
+
+@pytest.mark.full
 def test_link_utilization():
     if reason := missing():
         pytest.skip(reason)

@@ -91,6 +91,14 @@ class Reader {
     if (const auto from = bytes(to.size_bytes()); from.size() == to.size_bytes() && !from.empty())
       std::memcpy(to.data(), from.data(), from.size());
   }
+  // Likewise for any length. A corrupt one allocates no more than the size of the input.
+  template <class T>
+  std::vector<T> vector() {
+    const auto size = Reader(*this).get<std::uint64_t>();
+    std::vector<T> values(size <= left() / sizeof(T) ? size : 0);
+    array(std::span(values));
+    return values;
+  }
   std::string text() {
     const auto size = get<std::uint64_t>();
     return string_of(bytes(size));

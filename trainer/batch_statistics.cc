@@ -20,14 +20,6 @@ constexpr std::size_t kLevelSteps = 4;
 constexpr double kSketchLevels = 127;
 constexpr double kOtherSubsetWeight = 1e-4;
 
-template <class T>
-std::vector<T> read_statistics(Reader& from) {
-  const auto size = Reader(from).get<std::uint64_t>();
-  std::vector<T> values(std::min<std::uint64_t>(size, from.left() / sizeof(T)));
-  from.array(std::span(values));
-  return values;
-}
-
 double sketch_power(std::span<const double> sketch) {
   return std::inner_product(sketch.begin(), sketch.end(), sketch.begin(), 0.);
 }
@@ -86,7 +78,7 @@ BatchStatistics::Sum BatchStatistics::Sum::load(Reader& from) {
   const auto unit = from.get<double>();
   sum.level = from.get<double>();
   for (std::uint32_t* number : {&sum.peers, &sum.subset}) *number = from.get<std::uint32_t>();
-  for (const std::int8_t levels : read_statistics<std::int8_t>(from)) sum.sketch.push_back(unit * levels);
+  for (const std::int8_t levels : from.vector<std::int8_t>()) sum.sketch.push_back(unit * levels);
   if (!std::isfinite(sum.value + sketch_power(sum.sketch))) from.fail();
   return sum;
 }
@@ -345,10 +337,10 @@ BatchStatistics BatchStatistics::load(Reader& from, bool own) {
       const auto value = from.get<double>();
       const auto subset = from.get<std::uint32_t>();
       const auto level = from.get<double>();
-      quantity.latest.push_back({value, read_statistics<double>(from), 1, subset, level});
+      quantity.latest.push_back({value, from.vector<double>(), 1, subset, level});
     }
-    quantity.history = read_statistics<Record>(from);
-    quantity.recent = read_statistics<Size>(from);
+    quantity.history = from.vector<Record>();
+    quantity.recent = from.vector<Size>();
     if (quantity.latest.size() > kValuesPerMessage || quantity.history.size() > kHistory) from.fail();
     quantity.averaged = from.get<double>();
     for (std::uint64_t* number : {&quantity.count, &quantity.idle, &quantity.training})

@@ -30,14 +30,6 @@ constexpr double kMinSkippedDecay = 0.9;
 constexpr double kPoorAgreement = 0.75, kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
 
-template <class T>
-std::vector<T> read_sampled(Reader& from) {
-  const auto size = Reader(from).get<std::uint64_t>();
-  std::vector<T> values(std::min<std::uint64_t>(size, from.left() / sizeof(T)));
-  from.array(std::span(values));
-  return values;
-}
-
 float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
 
 // Samples travel as bfloat16, which has the range of any gradient.
@@ -359,7 +351,7 @@ void ShadowOptimizer::Tensor::load(Reader& from) {
     *value = from.get<double>();
   for (bool* flag : {&normalization.factored, &inherits}) *flag = from.get<std::uint8_t>() != 0;
   from.array<Powers>({&powers, 1});
-  sample = read_sampled<float>(from);
+  sample = from.vector<float>();
   for (auto* values : {&local.squares, &global.squares, &ideal, &actual}) {
     values->resize(sample.size());
     from.array<double>(*values);

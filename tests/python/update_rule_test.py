@@ -66,6 +66,14 @@ def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode):
     assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, layout)[0])
 
 
+@pytest.mark.full
+@pytest.mark.parametrize("settings", TUNED[1:], ids=["choco-sgd", "ad-psgd"])
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_multipliers_of_the_presets_hold_for_nodes(settings, mode):
+    settings = {**settings, "membership": {"mode": mode}}
+    assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, "replicated")[0])
+
+
 def least_squares(layout, dtype):
     """Has one sharp direction, with twice the curvature that delayed gossip can bear without damping."""
     torch.manual_seed(0)

@@ -67,7 +67,7 @@ class BlockAdjuster {
       row.projection = projections[r];
       row.pull = matrix_.pull(row.projection);
       if (is_column)
-        scalar::adjust_row_from(row, 0);
+        scalar::adjust_row(row);
       else
         kernels_.adjust_row(row);
     }

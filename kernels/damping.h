@@ -23,8 +23,8 @@ namespace gossamer {
 struct DampingWorkspace {
   Buffer<float> scratch;
   Buffer<std::byte> tables;  // only on a device
-  std::size_t max_matrices =
-      0;  // that later calls will pass, because replacing `tables` waits for the device
+  // The most that later calls will pass. Replacing `tables` would wait for the device.
+  std::size_t max_matrices = 0;
 };
 
 // Returns the state of a matrix that has had no update. Throws std::bad_alloc.

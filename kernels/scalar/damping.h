@@ -1,4 +1,4 @@
-// The scalar loops of kernels/damping.h, from element `first` of a row on. The SIMD kernels end with them.
+// The scalar loops of kernels/damping.h. The SIMD kernels use them for very short rows.
 #pragma once
 
 #include "kernels/damping_rows.h"
@@ -6,15 +6,15 @@
 
 namespace gossamer::scalar {
 
-// `lanes` holds the sums of the earlier elements.
-inline float project_row_from(const DampedRow& row, std::size_t first, float (&lanes)[kSumLanes]) {
-  for (std::size_t i = first; i < row.count; ++i)
+inline float project_row(const DampedRow& row) {
+  float lanes[kSumLanes] = {};
+  for (std::size_t i = 0; i < row.count; ++i)
     lanes[i % kSumLanes] += update_of(row.x[i], row.before[i], row.kept) * row.direction[i];
   return fold_lanes(lanes);
 }
 
-inline void adjust_row_from(const DampedRow& row, std::size_t first) {
-  for (std::size_t i = first; i < row.count; ++i) {
+inline void adjust_row(const DampedRow& row) {
+  for (std::size_t i = 0; i < row.count; ++i) {
     const float update = update_of(row.x[i], row.before[i], row.kept);
     float direction = 0;
     if (row.direction != nullptr) {

@@ -278,13 +278,6 @@ std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_
   return found;
 }
 
-float project_row(const DampedRow& row) {
-  float lanes[kSumLanes] = {};
-  return scalar::project_row_from(row, 0, lanes);
-}
-
-void adjust_row(const DampedRow& row) { scalar::adjust_row_from(row, 0); }
-
 }  // namespace
 
 const Kernels& scalar_kernels() {
@@ -313,8 +306,8 @@ const Kernels& scalar_kernels() {
                                       .matmul = scalar::matmul,
                                       .transposed_matmul = scalar::transposed_matmul,
                                       .outer = scalar::outer,
-                                      .project_row = project_row,
-                                      .adjust_row = adjust_row};
+                                      .project_row = scalar::project_row,
+                                      .adjust_row = scalar::adjust_row};
   return kScalar;
 }
 

@@ -108,7 +108,7 @@ TEST(Damping, MovesNoWeightThatTheOptimizerHasKeptOrPruned) {
 }
 
 TEST(Damping, AllImplementationsAgree) {
-  for (const std::size_t count : {1u, 7u, 31u, 32u, 33u, 100u, 4096u})
+  for (const std::size_t count : {1u, 7u, 9u, 16u, 17u, 31u, 32u, 33u, 48u, 63u, 100u, 408u, 4096u})
     for (const bool damps : {false, true}) {
       const auto run = [&](const Kernels& kernels) {
         Floats x = normal_values(count, 1), before = normal_values(count, 2), sums = normal_values(count, 3);

@@ -59,7 +59,12 @@ void adjust_row(const DampedRow& arguments) {
   if (arguments.count < kLanes) return scalar::adjust_row(arguments);
   const DampedRow row = arguments;  // cannot alias the outputs
   std::size_t done = 0;
-  for (; done + kLanes <= row.count; done += kLanes) adjust_lanes(row, done, 0);
+  for (; done + kLanes <= row.count; done += kLanes) {
+    // The projection has brought this row into the cache, so the memory can already deliver the next ones.
+    prefetch<kLanes, kSumChunk * sizeof(float)>(row.x + done);
+    prefetch<kLanes, kSumChunk * sizeof(float)>(row.before + done);
+    adjust_lanes(row, done, 0);
+  }
   const std::size_t last = row.count - kLanes;
   if (done < row.count) adjust_lanes(row, last, done - last);
 }

@@ -102,12 +102,12 @@ HWY_INLINE float folded(VF (&parts)[kParts]) {
   return folded(F(), parts[0]);
 }
 
-// Prefetches kCount floats 1 KiB ahead of `at`; the address need not be valid. Without this, loops with
+// Prefetches kCount floats kAhead bytes after `at`; the address need not be valid. Without this, loops with
 // several inputs do not saturate memory bandwidth. Prefetches into L2, because the loop's own loads need the
 // few L1 fill buffers.
-template <std::size_t kCount>
+template <std::size_t kCount, std::uintptr_t kAhead = 1024>
 HWY_INLINE void prefetch(const float* at) {
-  constexpr std::uintptr_t kAhead = 1024, kLine = 64;
+  constexpr std::uintptr_t kLine = 64;
 #pragma GCC unroll 16
   for (std::uintptr_t line = 0; line < kCount * sizeof(float); line += kLine)
     __builtin_prefetch(reinterpret_cast<const void*>(reinterpret_cast<std::uintptr_t>(at) + kAhead + line), 0,

@@ -568,11 +568,14 @@ std::string check_sketch(DeviceStream& stream) {
 // Returns the weights after each of some updates, followed by the states. The segments of both vectors end
 // within rows, and at different places.
 std::vector<float> damp_some_updates(Stream& stream, FloatType type) {
-  std::vector<DampedMatrix> matrices = {
-      {0, 3, 45, 1.5f, 0.99f, 0.9f}, {135, 1, 70, 0.5f}, {210, 260, 2, 1, 1, 0.9f}, {730, 1, 4130, 1, 1, 2}};
-  constexpr std::size_t kSize = 4860;
+  std::vector<DampedMatrix> matrices = {{0, 3, 45, 1.5f, 0.99f, 0.9f},
+                                        {135, 1, 70, 0.5f},
+                                        {210, 260, 2, 1, 1, 0.9f},
+                                        {730, 1, 4130, 1, 1, 2},
+                                        {4860, 260, 1, 1.5f, 0.99f, 0.9f}};
+  constexpr std::size_t kSize = 5120;
   std::vector<Buffer<float>> states;
-  for (const std::size_t i : {0u, 2u, 3u})
+  for (const std::size_t i : {0u, 2u, 3u, 4u})
     matrices[i].state = states.emplace_back(initial_damping_state(stream, matrices[i])).span().data();
   Buffer<float> memory(&stream, 2 * kSize), staging(&stream, kSize);
   const auto split = [&](std::size_t start, std::size_t at) {

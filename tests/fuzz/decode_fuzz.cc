@@ -37,6 +37,20 @@ void mutate(std::span<std::byte> payload, std::span<const std::uint8_t> mutation
     payload[(mutations[i] * 256u + mutations[i + 1]) % payload.size()] = std::byte{mutations[i + 2]};
 }
 
+// Whatever hold_signs() accepts must be safe in the later hops, which do not validate it again.
+void fuzz_held_signs(const Layout& layout, std::span<const std::byte> own,
+                     std::span<const std::byte> theirs) {
+  Stream stream;
+  std::vector<float> x(layout.size(), 0.5f);
+  std::vector<std::byte> reference(reference_size(layout)), kept(own.size()), next(own.size());
+  if (!hold_signs(stream, layout, theirs, kept)) return;
+  const HeldExchange held[] = {{own.data(), kept.data(), reference.data(), 0.5f, 0},
+                               {next.data(), kept.data(), reference.data(), 0.5f, 1}};
+  if (!encode_hop(stream, layout, {x, std::span(held).first(1), 1}, reference, next)) return;
+  if (!finish_round(stream, layout, {x, held, 1}, nullptr)) return;
+  if (!all_finite(x) || !unpack_reference(stream, layout, reference, x)) std::abort();
+}
+
 // mix_signs() must keep the model and the reference finite, also when a repeated payload raises the gains.
 void fuzz_signs(const Layout& layout, std::span<const std::uint8_t> mutations, std::size_t capacity) {
   Stream stream;
@@ -45,6 +59,7 @@ void fuzz_signs(const Layout& layout, std::span<const std::uint8_t> mutations, s
   own.resize(encode_signs(stream, layout, x, reference, own).value());
   std::vector<std::byte> theirs = own;
   mutate(theirs, mutations);
+  fuzz_held_signs(layout, own, theirs);
   for (int exchange = 0; exchange < 9; ++exchange)
     if (!mix_signs(stream, layout, {own, theirs, 0.5f, reference, x, {}, x}) && theirs == own) std::abort();
   if (!all_finite(x) || !unpack_reference(stream, layout, reference, x)) std::abort();

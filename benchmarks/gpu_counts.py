@@ -9,6 +9,7 @@ import collections
 import contextlib
 import json
 import os
+import sys
 import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -30,14 +31,15 @@ METHODS: dict[str, dict[str, Any] | None] = {
 }
 # These operators overwrite their first argument. The others that work in place also read it.
 OVERWRITING = "copy_", "fill_", "zero_"
-SELECTING = "aten::index_select", "aten::index", "aten::gather"  # these read only what they write
+# These read only what they write, whereas the driver also counts the gaps of a strided sample.
+SELECTING = "aten::index_select", "aten::index", "aten::gather", "aten::cat"
 
 
 class Job(NamedTuple):
     method: str
     nodes: int
     gpus: int  # per node
-    parameters: int = 2**19
+    parameters: int = 2**17  # the fake GPUs are slow, and fixed costs hardly count at this size
     tensors: int = 8
     warm_up_steps: int = 20
     steps: int = 12  # one round of DiLoCo
@@ -141,12 +143,13 @@ def main() -> None:
     os.environ.setdefault("GOSSAMER_LOG", "error")
     # Two sizes of a node tell the work on a slice from that on the whole model. More nodes add hops.
     jobs = [Job(method, 1 if method == "DDP" else 2, gpus) for method in METHODS for gpus in (2, 4)]
-    jobs += [Job("Default", nodes, 1, 2**17, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
+    jobs += [Job("Default", nodes, 1, 2**15, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
     server, lines = ForkServer(), []
     server.start()
     for job in jobs:
         counts = server.launch(run_rank, job.nodes * job.gpus, job)[0]
         lines.append(f'  "{job.method}, {job.nodes} x {job.gpus}": {json.dumps(counts)}')
+        print(lines[-1], file=sys.stderr)  # shows the progress
     server.stop()
     print("{", ",\n".join(lines), "}", sep="\n")
 

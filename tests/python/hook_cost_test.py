@@ -12,6 +12,7 @@ import torch
 from devices import DEVICE
 from hosts_test import on_hosts
 from torch import nn
+from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
 from training import adamw, assert_close, flat, join, loss_of, mlp, raises, rank, sgd
@@ -134,6 +135,12 @@ def test_sketch_preserves_inner_products(dtype):
     directions, projected = vectors / norms, results[:, 1:] / norms
     assert_close(projected @ projected.T, directions @ directions.T, 4 * math.sqrt(2 / 512))
     assert_close(projected[-4:], projected[-1].expand(4, -1), 1e-6)
+
+
+def test_sketch_reads_a_tensor_that_wraps_another():
+    gradient = torch.randn(5, 7)
+    plain, wrapped = sketches("cpu", torch.float32, [[gradient], [AsyncCollectiveTensor(gradient)]])
+    assert torch.equal(plain, wrapped)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float64], ids=str)

@@ -26,18 +26,23 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
         seed: Selects the random directions.
     """
     flat = comm.flat
+    device = torch.device("cpu") if comm.stages_on_host else flat.device
     fields, alive = array.array("q", [0] * _PART_FIELDS), []  # a table must not be empty
     for index in sorted(gradients):
         gradient, offset = gradients[index], flat.offsets[index]
         if gradient.dtype not in _FLOAT_TYPES:
             gradient = gradient.float()
-        if comm.stages_on_host:
-            gradient = gradient.cpu()
+        if gradient.device != device:
+            gradient = gradient.to(device)
         if gradient.is_sparse:
             values, rows = _sparse_parts(gradient.coalesce(), offset)
             fields.frombytes(rows.numpy().tobytes())
         else:
             values = in_order_of(gradient, flat.views[index])
+            if type(values) is not Tensor:  # a subclass may have no memory of its own
+                plain = torch.empty_strided(values.shape, values.stride(), dtype=values.dtype, device=device)
+                plain.copy_(values.detach())
+                values = plain
             fields.extend((values.data_ptr(), offset, values.numel(), _FLOAT_TYPES[values.dtype]))
         alive.append(values)
 

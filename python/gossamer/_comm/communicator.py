@@ -145,9 +145,13 @@ class Communicator:
         if self._is_isolated:
             raise IsolatedError
         with self.peer.guard(recoverable=recoverable) as worker:
-            if self.cuda_device is not None:
-                worker.set_stream(_current_stream(self.cuda_device))
+            self.follow_current_stream()
             yield worker
+
+    def follow_current_stream(self) -> None:
+        """Orders the worker's next calls after the current CUDA stream."""
+        if self.cuda_device is not None:
+            self.peer.worker.set_stream(_current_stream(self.cuda_device))
 
     @contextlib.contextmanager
     def isolated(self) -> Iterator[None]:

@@ -53,9 +53,9 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
         table = torch.frombuffer(fields, dtype=torch.int64).pin_memory().to(flat.device, non_blocking=True)
         address, warps = table.data_ptr(), min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS)
         sums = table.new_empty(warps, 1 + Worker.SKETCH_SIZE, dtype=torch.float32)
-    with comm.worker() as worker:
-        parts = address, len(fields) // _PART_FIELDS
-        worker.sketch_gradient(parts, size, seed, (sums.data_ptr(), sums.numel()))
+    comm.follow_current_stream()
+    parts = address, len(fields) // _PART_FIELDS
+    comm.peer.worker.sketch_gradient(parts, size, seed, (sums.data_ptr(), sums.numel()))
     if comm.cuda_device is not None:
         return sums.sum(0)
     return sums.to(flat.device) if comm.stages_on_host else sums

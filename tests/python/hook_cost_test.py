@@ -205,6 +205,11 @@ def test_new_gradients_of_a_node_are_views_and_older_ones_keep_their_memory():
             loss_of(model, 0).backward()
             assert all(p.grad is old for p, old in zip(model.parameters(), gradients, strict=True))
             assert_close(gradients, expected)
+            for parameter, mean in zip(model.parameters(), expected, strict=True):
+                optimizer.zero_grad()
+                kept = parameter.grad = torch.zeros_like(parameter)
+                loss_of(model, 0).backward()
+                assert_close(kept, mean)
 
     on_hosts("aabb", run)
 

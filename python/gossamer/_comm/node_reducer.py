@@ -69,11 +69,12 @@ class NodeReducer:
     def start(self) -> None:
         """Begins a reduction."""
         self.started = True
-        self._older = {
-            index for index, parameter in enumerate(self._parameters) if parameter.grad is not None
-        }
-        if self._older == {self._ready.latest} and len(self._parameters) > 1:  # the first of the pass
-            self._older.clear()
+        self._older.clear()
+        for index, parameter in enumerate(self._parameters):
+            gradient = parameter.grad
+            # The pass has already written one gradient. Adding to an older one would have raised its version.
+            if gradient is not None and (index != self._ready.latest or gradient._version > 0):
+                self._older.add(index)
 
     def send_complete_buckets(self, latest: int) -> None:
         """Call after the parameter with the index ``latest`` has received a gradient."""

@@ -102,6 +102,34 @@ def test_mistake_that_begins_late_is_found_by_the_next_inspection(monkeypatch):
         gossamer.simulate(run, 2)
 
 
+@pytest.mark.parametrize("attached_at", [0, 20])
+def test_optimizer_that_begins_to_communicate_late_is_rejected(attached_at):
+    class Communicating(torch.optim.Optimizer):
+        is_warm = False
+
+        def step(self, closure=None):
+            if self.is_warm:
+                torch.distributed.all_reduce(torch.zeros(1))
+
+    def run():
+        torch.distributed.init_process_group("gloo")
+        model = mlp(device="cpu")
+        optimizers, late = [sgd(model[0])], Communicating(model[2].parameters(), {})
+        with join(model, optimizers, "d-psgd") as gossip:
+            for step in gossip.steps(24):
+                if step == attached_at:
+                    gossip.attach(late)
+                    optimizers = [*optimizers, late]
+                late.is_warm = step >= 20
+                model.zero_grad()
+                loss_of(model, step).backward()
+                for optimizer in optimizers:
+                    optimizer.step()
+
+    with raises("runs torch.distributed collectives"):
+        gossamer.launch(run, 2)
+
+
 def sketches(device, dtype, gradients):
     """Each gradient is a list with one tensor, or None, for each parameter."""
     model = nn.ParameterList(torch.zeros(part.shape, dtype=dtype) for part in gradients[0]).to(device)

@@ -1,6 +1,9 @@
 """The list of all checks."""
 
+import weakref
 from collections.abc import Iterator
+
+from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._optim.optimizer_set import OptimizerSet
@@ -42,7 +45,7 @@ class Checks:
             ManualUpdateCheck(comm, optimizers),
             MisplacedClippingCheck(comm),
             self.mixing,
-            CommunicatingOptimizerCheck(comm),
+            CommunicatingOptimizerCheck(comm, optimizers),
             self.local_model,
             PerStepCollectiveCheck(comm, collectives_remedy),
             LocalRescalingCheck(comm),
@@ -54,12 +57,19 @@ class Checks:
         ]
         self._comm = comm
         self._is_exact = False
-        self.inspect()
+        self._seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
+        self._inspect()
 
     def __iter__(self) -> Iterator[StepCheck]:
         return iter(self._watching)
 
-    def inspect(self) -> None:
+    def note_optimizer(self, optimizer: Optimizer) -> None:
+        """Call whenever an optimizer steps. Its first step may come long after it was attached."""
+        if optimizer not in self._seen:
+            self._seen.add(optimizer)
+            self._inspect()
+
+    def _inspect(self) -> None:
         """Begins a period."""
         self._steps = 0
         self._watching = self.everyone
@@ -73,6 +83,6 @@ class Checks:
         self._steps += 1
         was_exact, self._is_exact = self._is_exact, self._comm.peer.worker.in_exact_start
         if self._steps == INSPECTION_PERIOD or (was_exact and not self._is_exact):
-            self.inspect()
+            self._inspect()
         elif self._steps >= INSPECTED_STEPS:
             self._watching = [check for check in self._watching if check.keeps_watching()]

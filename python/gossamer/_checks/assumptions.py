@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
+from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .._state.local_hook import add_local_hook
 from .observer import StepCheck
@@ -23,13 +24,15 @@ class CommunicatingOptimizerCheck(StepCheck):
     # A single later step proves nothing, because another thread may have communicated during it.
     _STEPS = 3
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         self._comm = comm
+        self._optimizers = optimizers
         self._before: int | None = None
         self._recent: dict[type, collections.deque[bool]] = {}
 
     def keeps_watching(self) -> bool:
-        return any(map(any, self._recent.values()))
+        # An unknown optimizer may begin to communicate at any step, as after a warm-up.
+        return not self._optimizers.are_built_in() or any(map(any, self._recent.values()))
 
     def optimizer_starts(self, optimizer: Optimizer) -> None:
         if self._comm.has_local_model:

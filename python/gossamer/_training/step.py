@@ -222,8 +222,8 @@ class TrainingStep:
 
     def admit(self, optimizer: Optimizer) -> None:
         """Makes sure that the step knows an optimizer. Raises ConfigError if that does not suit the run."""
+        self._checks.note_optimizer(optimizer)
         if self._optimizers.admit(optimizer):
-            self._checks.inspect()
             self._estimators.lr_scale.validate()
 
     def reduce_for(self, optimizer: Optimizer) -> None:

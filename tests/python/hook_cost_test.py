@@ -19,7 +19,7 @@ from training import adamw, assert_close, flat, join, loss_of, mlp, raises, rank
 
 import gossamer
 from gossamer._checks import all_checks
-from gossamer._comm.measures import measure_magnitudes, sketch_gradients
+from gossamer._comm.measures import are_finite, measure_magnitudes, sketch_gradients
 
 
 class OperatorCount(TorchDispatchMode):
@@ -184,6 +184,8 @@ def test_magnitudes(dtype):
         [values[4]],
     ]
     assert str(measure_magnitudes(groups)()) == "[0.0, 0.0, 7.0, 2.0, nan, nan, inf]"
+    gradients = [values[1::2], None, values, values[:3:2], values[:3]]
+    assert are_finite(gradients) == [False, True, False, True, True]
 
 
 def test_meetings_of_a_node(tmp_path):

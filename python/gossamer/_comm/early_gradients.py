@@ -78,6 +78,8 @@ class EarlyGradients:
 
     def take(self, source: Callable[[int], Ready | None]) -> None:
         """Adds gradients until ``source`` returns None for the index of a parameter."""
+        if not self._missing:
+            return
         while self._missing:
             ready = source(self._missing[-1].parameter)
             if ready is None:

@@ -95,8 +95,17 @@ def read_samples(tensors: Sequence[Tensor], positions: Sequence[tuple[int, int, 
 
 def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:
     """Checks each gradient with one pass over the data, and waits for the device."""
-    groups = [[] if gradient is None else [stored_values(gradient)] for gradient in gradients]
-    return list(map(math.isfinite, measure_magnitudes(groups)()))
+    magnitudes, groups = [0.0] * len(gradients), {}
+    for index, gradient in enumerate(gradients):
+        if gradient is None:
+            continue
+        if _is_host_array(gradient):
+            magnitudes[index] = _host_magnitude(gradient)
+        else:
+            groups[index] = [stored_values(gradient)]
+    for index, magnitude in zip(groups, measure_magnitudes(list(groups.values()))(), strict=True):
+        magnitudes[index] = magnitude
+    return list(map(math.isfinite, magnitudes))
 
 
 def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[float]]:
@@ -110,8 +119,7 @@ def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[
     for index, group in enumerate(groups):
         for tensor in group:
             if _is_host_array(tensor):  # PyTorch does not vectorize this norm on a CPU
-                kind = _FLOAT_TYPES[tensor.dtype]
-                known.append((index, max_magnitude(tensor.data_ptr(), tensor.numel(), kind)))
+                known.append((index, _host_magnitude(tensor)))
                 continue
             for part in _float_parts(local(tensor)):
                 batches.setdefault((part.device, part.dtype), []).append((index, part))
@@ -135,6 +143,10 @@ def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[
 def _is_host_array(tensor: Tensor) -> bool:
     is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.dtype in _FLOAT_TYPES
     return is_plain and tensor.is_cpu and tensor.is_contiguous()
+
+
+def _host_magnitude(tensor: Tensor) -> float:
+    return max_magnitude(tensor.data_ptr(), tensor.numel(), _FLOAT_TYPES[tensor.dtype])
 
 
 def _float_parts(tensor: Any) -> Iterator[Tensor]:

@@ -195,11 +195,12 @@ class LrScale(Estimator):
         """Samples the gradients that the optimizer sees, and looks up the multipliers."""
         flat, worker = self._comm.flat, self._comm.peer.worker
         all_keys = update.keys or self._optimizers.usage_keys()[update.optimizer]
-        keys = {}
+        keys, dense = {}, []
         for index in flat.positions(parameter for group in unit for parameter in group["params"]):
             gradient = flat.parameters[index].grad
             if gradient is not None and not gradient.is_sparse:  # see SparseRowScale
                 keys[index] = all_keys[index]
+                dense.append(gradient)
 
         parameters = [flat.parameters[index] for index in keys]
         for key, parameter in zip(keys.values(), parameters, strict=True):
@@ -208,7 +209,7 @@ class LrScale(Estimator):
             elif key in self._with_state:  # the script has cleared the state, or replaced the optimizer
                 self._with_state.remove(key)
                 worker.forget_lr_scale(key)
-        gradients = self._sampler.read(list(keys), [parameter.grad for parameter in parameters])
+        gradients = self._sampler.read(list(keys), dense)
         loss_scale = getattr(update.optimizer, "grad_scale", None)
         if loss_scale is not None and keys:
             gradients /= loss_scale.to(gradients.device)

@@ -11,7 +11,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMagic = 0x56535347;  // "GSSV"
-constexpr std::uint16_t kVersion = 8;
+constexpr std::uint16_t kVersion = 9;
 enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5, links = 6 };
 enum PromiseFlag : std::uint8_t { kClosed = 1, kViewsPending = 2 };
 

@@ -57,6 +57,7 @@ void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) 
   answers_ = std::make_shared<bool>(true);
   session_.group().serve_in_background([this, &stop, answers = answers_] {
     if (!*answers) return;
+    census_.own().stalled = false;  // a wait for other peers excludes this thread, so the last one is over
     const bool has_boundaries = census_.own().next_boundary > 0;
     if (stop && has_boundaries && !std::exchange(census_has_stop_, true))
       census_.own().wants |= kSave | kStop;

@@ -237,6 +237,29 @@ def test_stop_reaches_a_peer_in_a_collective_of_the_script():
     assert not saved_alone() and len(glob.glob("checkpoints/*/manifest.json")) == 1
 
 
+def test_stall_in_the_last_step_does_not_prevent_a_common_checkpoint():
+    """Rank 1 has waited for rank 0, and is busy when the loop of rank 0 ends."""
+
+    def run(rank):
+        model = numpy.zeros(8, "float32")
+        timeouts = {"stall": "100 ms"}
+        with gossamer.Session(model, "d-psgd", out=None, exact_steps=0, timeouts=timeouts) as session:
+            session.resume("checkpoints")
+            for _ in session.steps(1):
+                session.exchange(model, 1.0)
+                if rank == 0:
+                    time.sleep(0.5)
+                session.barrier()
+                released.wait(TIMEOUT_S)
+                if rank == 1:
+                    time.sleep(0.5)
+            session.finish(model)
+
+    released = FORK.Barrier(2)
+    assert run_peers(run, 2) == [0, 0]
+    assert Path("checkpoints/1/manifest.json").exists()
+
+
 def script_collective(library, peers):
     """Returns a collective and the timeouts for it. Only that of another library needs one to expire."""
     barrier, timeouts = FORK.Barrier(peers), {"stop": "10 min", "stall": "10 min"}

@@ -38,6 +38,15 @@ std::vector<MomentumRange> slice_ranges(std::span<const MomentumRange> ranges, s
   return sliced;
 }
 
+// It also shares stop requests, because the leader has to know of one before it reaches the step boundary.
+Result<> confirm_step_in_node(PeerContext& peer) {
+  const std::string own = peer.stop_requested ? "stop" : "";
+  GOSSAMER_TRY_ASSIGN(const auto requests, peer.options.local_group.all_gather(own));
+  for (const std::string& request : requests)
+    if (!request.empty()) peer.stop_requested = true;
+  return {};
+}
+
 }  // namespace
 
 Result<> use_node(Node& node, WorkerOptions& options) {
@@ -320,7 +329,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   // The files that a node saves after a failure form a checkpoint only if they have the same step, so a
   // process must not count one whose exchange has failed in another. An elastic node has just agreed on that.
   const bool confirms = status && !peer.elastic() && checkpoints_->saves_between_steps_;
-  if (confirms) status = peer.options.local_group.all_gather("").map([](const auto&) {});
+  if (confirms) status = confirm_step_in_node(peer);
   recovery_->exchanged(status);
   if (status) {
     ++peer.steps;

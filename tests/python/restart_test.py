@@ -440,6 +440,15 @@ def test_nodes_with_uneven_loops_save_their_end(totals):
     assert_close(again[0][3], first[0][3])
 
 
+def test_stop_request_of_any_process_ends_the_current_step_of_its_node():
+    def run():
+        run_steps(9, stop_at=2 if rank() == 1 else None, node_group=gossamer.node_group(2))
+
+    with pytest.raises(SystemExit, match="130"):
+        launch(run, 2)
+    assert Path("out/checkpoints/3/manifest.json").exists()
+
+
 def test_steps_before_the_loop_do_not_replace_checkpoints():
     launch(run_steps, 1, 3)
     model = mlp(norm=True)

@@ -187,7 +187,7 @@ def test_requeue_exit_codes():
 
         for status in 0, 1, 2, 4, 9, 10, 11:  # a retry would give the same result
             assert run_script(status) == (status, ""), status
-        for status in 5, 6, 130, 137, 138:  # 138: SIGUSR1 arrived before the handler was installed
+        for status in 5, 6, 130, 137, 138, 143:  # 138: SIGUSR1 arrived before the handler was installed
             assert run_script(status) == (status, "requeue 7\n"), status
         summary = Path(directory, "out", "run-7.0", "summary.json")
         summary.parent.mkdir(parents=True)

@@ -263,7 +263,12 @@ class ResumeSearch {
       const Manifest& manifest = group.front();  // only independent checkpoints form groups of several
       if (run_.elastic || manifest.independent_since || !same_config(manifest)) break;
       GOSSAMER_TRY_ASSIGN(auto point, read_exact(manifest));
-      if (point) return point;
+      if (!point) continue;
+      if (&group == &groups.front()) return point;
+      // The newest one is not damaged if its files are only on other hosts than their ranks.
+      GOSSAMER_TRY_ASSIGN(const auto newest, locate_replicas(groups.front()));
+      if (newest.size() == run_.peers) break;
+      return point;
     }
     return std::nullopt;
   }

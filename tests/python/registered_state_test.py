@@ -92,7 +92,8 @@ def test_peer_that_has_lost_its_disk_says_so(tmp_path):
 def test_state_follows_its_rank_to_another_host(settings, tmp_path):
     uses = read_stream(lambda rank: tmp_path / str(rank), 5, **settings)
     uses += read_stream(lambda rank: tmp_path / str((rank + 1) % PEERS), 9, **settings)
-    assert uses == dict.fromkeys(range(9 * PEERS), 1)
+    uses += read_stream(lambda rank: tmp_path / str(rank), 12, **settings)  # each finds its file of step 5
+    assert uses == dict.fromkeys(range(12 * PEERS), 1)
 
 
 class Prefetcher:

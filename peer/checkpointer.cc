@@ -27,7 +27,9 @@ Result<> check_unsearched_disks(PeerContext& peer, const std::string& directory,
   GOSSAMER_TRY_ASSIGN(const auto answers, group.all_gather("searched"));
   std::erase_if(launched, [&](PeerId rank) { return !answers[rank].empty(); });
   for (const PeerId rank : std::set(launched)) {
-    GOSSAMER_TRY_ASSIGN(const auto disks, group.all_gather(was_disk_of(directory, rank) ? "shared" : ""));
+    // Without files of its own rank, this peer may only have moved to the former host of the other one.
+    const bool shared = was_disk_of(directory, rank) && was_disk_of(directory, group.rank());
+    GOSSAMER_TRY_ASSIGN(const auto disks, group.all_gather(shared ? "shared" : ""));
     if (std::ranges::count(disks, "shared") > 0) launched.erase(rank);
   }
   if (launched.empty()) return {};

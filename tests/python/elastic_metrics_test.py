@@ -157,6 +157,8 @@ def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path,
     assert first_step(tmp_path / "old", 4) == 0
     assert first_step(shutil.copytree(tmp_path / "old", tmp_path / "new"), 8) == 4
     shutil.copytree(tmp_path / "new/3", tmp_path / "old/3", dirs_exist_ok=True)
+    members = tmp_path / "old/2/members"
+    (members / "2.json").rename(members / "3.json")  # as if rank 3 had once been on this host
     outcomes = set()
     for at in *range(4, 40, 4), 10_000:
         crash = {"at": f"{at} ms", "noticed_after": "1 ms", "restart_after": "5 ms"}

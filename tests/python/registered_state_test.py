@@ -88,6 +88,16 @@ def test_peer_that_has_lost_its_disk_says_so(tmp_path):
         read_stream(empty_disk, 45, faults=RESTART, **ELASTIC)
 
 
+def test_rank_whose_state_is_from_another_step_says_so(tmp_path):
+    read_stream(lambda _: tmp_path, 5, **ELASTIC)
+    earlier = (tmp_path / "ranks/2").read_bytes()
+    read_stream(lambda _: tmp_path, 9, **ELASTIC)
+    (tmp_path / "ranks/2").write_bytes(earlier)
+    (tmp_path / "9/peer-2.safetensors").unlink()
+    with pytest.warns(match="from step 9, but rank 2 has its state of loader, own from step 5"):
+        read_stream(lambda _: tmp_path, 10, **ELASTIC)
+
+
 @pytest.mark.parametrize("settings", [{}, ELASTIC], ids=["fixed", "elastic"])
 def test_state_follows_its_rank_to_another_host(settings, tmp_path):
     uses = read_stream(lambda rank: tmp_path / str(rank), 5, **settings)

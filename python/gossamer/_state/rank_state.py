@@ -28,19 +28,20 @@ class RankFile:
     def __init__(self, directory: str, run: str, rank: int) -> None:
         self._path, self._run = Path(directory, "ranks", str(rank)), run
 
-    def write(self, states: Mapping[str, Any]) -> None:
+    def write(self, step: int, states: Mapping[str, Any]) -> None:
         """Replaces the file. Like a failed checkpoint, a failure does not end training."""
         partial = self._path.with_suffix(".partial")
         try:
             partial.parent.mkdir(parents=True, exist_ok=True)
-            partial.write_bytes(dumps({self._run: states}))
+            partial.write_bytes(dumps({self._run: [step, states]}))
             os.replace(partial, self._path)
         except OSError as error:
             warnings.warn(f"a restart of this process may repeat its data: {error}", stacklevel=2)
 
-    def read(self) -> dict[str, Any]:
-        """Returns the states by name, or nothing unless there is an intact file of this run."""
+    def read(self) -> tuple[int, dict[str, Any]]:
+        """Returns the step and the states by name. There are none without an intact file of this run."""
         try:
-            return loads(self._path.read_bytes()).get(self._run, {})
+            step, states = loads(self._path.read_bytes())[self._run]
         except (OSError, ValueError, KeyError, SafetensorError):
-            return {}
+            return 0, {}
+        return step, states

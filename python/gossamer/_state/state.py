@@ -107,7 +107,9 @@ class TrainingState:
         self._awaited: set[str] = set()  # those whose state must come from the rank's file
         self._has_rank_state = False  # this process has trained, or has loaded a state
         self._rank_file: RankFile | None = None  # once checkpoints have a directory
-        self._unfiled_steps = 0
+        self._resumed_step: int | None = None  # of the loaded state, unless a running peer has sent it
+        # The first step replaces the file, which may be from steps that a resumed job repeats.
+        self._unfiled_steps = RankFile.INTERVAL - 1
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
@@ -158,15 +160,24 @@ class TrainingState:
         if not worker.checkpoint_dir:
             return
         self._rank_file = RankFile(worker.checkpoint_dir, worker.run_id, self._comm.rank)
-        if self._awaited:
-            filed = self._rank_file.read()
-            self._pending_objects.update({name: filed[name] for name in self._awaited & filed.keys()})
-            self._awaited -= filed.keys()
+        if not self._awaited:
+            return
+        step, filed = self._rank_file.read()
+        found = self._awaited & filed.keys()
+        self._pending_objects.update({name: filed[name] for name in found})
+        self._awaited -= found
+        if found and self._resumed_step not in (None, step):
+            warnings.warn(
+                f"the job resumes from step {self._resumed_step}, but rank {self._comm.rank} has its state "
+                f"of {', '.join(sorted(found))} from step {step}, so it may repeat or skip the batches in "
+                "between",
+                stacklevel=2,
+            )
 
     def _write_rank_file(self) -> None:
         self._unfiled_steps = 0
         if self._rank_file and (states := self._object_states(self._of_rank)):
-            self._rank_file.write(states)
+            self._rank_file.write(self._schedulers.step, states)
 
     def _object_states(self, names: set[str]) -> dict[str, Any]:
         # The epoch loop saves its own loader, together with the position that belongs to it.
@@ -316,6 +327,7 @@ class TrainingState:
     def _take_objects(self, state: Mapping[str, Any], source: StateSource) -> None:
         """Makes the objects' states pending, except for those that belong to another rank."""
         saved_rank, self._saved_processes = state["epochs"]["process"]
+        self._resumed_step = None if source == StateSource.PEER else state["schedulers"]["step"]
         self._of_rank.update(state["of_rank"] - self._objects.keys())
         earlier, self._pending_objects = self._pending_objects, dict(state["objects"])
         if source == StateSource.PEER or saved_rank != self._comm.rank:

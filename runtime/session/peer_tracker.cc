@@ -317,8 +317,10 @@ void PeerTracker::set_greeting(const std::string& topic, std::string bytes) {
 }
 
 Result<> PeerTracker::handle_hangs() {
+  // Members that evaluate together are not hung just because this peer waits for their state.
+  const bool is_joining = roster_.started && position_.stage == SessionStage::joined;
   for (const auto& [peer, bytes] : messenger_.take(Watchdog::kProbe))
-    messenger_.send(peer, Watchdog::kReply, "");
+    if (!is_joining) messenger_.send(peer, Watchdog::kReply, "");
   messenger_.take(Watchdog::kReply);  // obsolete, because this thread is running again
   for (const auto& [peer, report] : messenger_.take(Watchdog::kHung)) {
     const std::string text =

@@ -639,9 +639,10 @@ Result<> ExchangeSession::wait_for_admission() {
   const TimeoutOptions& timeouts = options_.exchange.timeouts;
   const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
   ProgressTimeout timeout(*world_->clock, limit);
+  const Time began = world_->clock->now();
   const Result<> status = wait_->for_control([&](Engine& engine) {
-    // The donor may evaluate for any time. Its heartbeats and its watchdog tell whether it is stuck.
-    if (elastic.awaits_offer()) timeout.restart();
+    // The donor may be evaluating. It may also wait for members that wait for this peer, hence the limit.
+    if (elastic.awaits_offer() && world_->clock->now() - began < timeouts.hang) timeout.restart();
     return peers_->missed_run() || elastic.member() || (options_.slice && elastic.has_state()) ||
            timeout.expired(engine.transfers().bytes_received());
   });
@@ -656,7 +657,7 @@ Result<> ExchangeSession::wait_for_admission() {
     return fail(Errc::timed_out,
                 fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
                             "making progress, or increase timeouts.join",
-                            seconds(limit)));
+                            std::round(seconds(world_->clock->now() - began))));
   continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
   peers_->notify(
       {Event::Kind::joined, group_->rank(),

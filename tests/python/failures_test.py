@@ -453,6 +453,36 @@ def test_elastic_job_ends_if_most_peers_raise(failing, expected):
     assert run_peers(lambda _: train(50, before_step, membership={"mode": "elastic"}), 4) == expected
 
 
+def run_with_newcomer(before_step, may_join, **settings):
+    """Rank 0 starts an elastic job alone, and rank 1 starts after an event. Returns their exit codes."""
+
+    def run(rank):
+        if rank == 0:
+            os.environ["GOSSAMER_PEERS"] = "1"
+        else:
+            assert may_join.wait(TIMEOUT_S)
+        train(10**6, before_step, membership={"mode": "elastic", "max_peers": 2}, **settings)
+
+    return run_peers(run, 2)
+
+
+def test_waiting_newcomer_does_not_make_busy_members_count_as_hung():
+    busy, joined = FORK.Event(), FORK.Event()
+
+    def before_step(session, step):
+        if session.rank == 1:
+            joined.set()
+        elif step == 3:
+            busy.set()
+            time.sleep(4)
+        if joined.is_set():
+            session.request_stop()
+        time.sleep(0.005)
+
+    timeouts = {"hang": "2 s", "stall": "1 s"}
+    assert run_with_newcomer(before_step, busy, timeouts=timeouts) == [STOPPED] * 2
+
+
 @pytest.mark.parametrize("difference", ["name", "launcher", "directory"])
 def test_process_of_another_job_is_not_admitted(difference, capfd):
     """The process with rank 2 belongs to another job, and asks for a free rank of a running one."""

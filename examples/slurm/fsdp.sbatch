@@ -20,7 +20,7 @@ srun gossamer doctor --fabric --collect "doctor-$SLURM_JOB_ID.json" || exit
 srun --distribution=block python examples/slurm/fsdp.py --checkpoints "checkpoints-$SLURM_JOB_ID" "$@"
 status=$?
 case $status in
-  5 | 6 | 130 | 137 | 138)  # stopped by a signal, or a process or node failed
+  5 | 6 | 130 | 137 | 138 | 143)  # stopped by a signal, or a process or node failed
     if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
 esac
 exit $status

@@ -20,7 +20,7 @@ srun --distribution=block "$@"
 status=$?
 case $status in
   130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
-  5 | 6 | 137)                                    # a peer or node failed
+  5 | 6 | 137 | 143)                              # a peer or node failed
     if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
 esac
 exit $status

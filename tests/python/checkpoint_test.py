@@ -816,3 +816,13 @@ def test_checkpoint_survives_exception_after_save(tmp_path):
         return values
 
     assert [launch(run, 2), launch(run, 2)] == [[{}] * 2, [{"epoch": 1}] * 2]
+
+
+@pytest.mark.parametrize("use", ["out", "resume", "save"])
+@pytest.mark.parametrize("url", ["s3://bucket/run", Path("gs://bucket/run")], ids=str)
+def test_url_does_not_become_a_local_directory(use, url, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    model = mlp()
+    with raises("is a URL"), join(model, adamw(model), out=url if use == "out" else None) as gossip:
+        getattr(gossip, use)(url)
+    assert not list(tmp_path.glob("*:"))

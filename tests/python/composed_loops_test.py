@@ -371,7 +371,7 @@ def test_checks_do_not_change_the_weights(monkeypatch):
     def train(loop):
         trainer = Trainer(loop, {"exact_steps": 1})
         with trainer.gossip:
-            return trainer.train()[0]
+            return trainer.train(skips_alone=True)[0]
 
     def results():
         loops = [loop for loop in covering_loops() if loop.optimizers != "subclass"][:6]

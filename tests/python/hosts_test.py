@@ -60,7 +60,9 @@ def clipped_step(model, optimizer, loss):
 
 @pytest.mark.quick
 @pytest.mark.parametrize("hosts", ["abab", *long("aaabbb", "abcabc")])
-def test_equals_ddp_and_then_one_peer_per_host(hosts):
+def test_equals_ddp_and_then_one_peer_per_host(hosts, monkeypatch):
+    # The processes of a host would damp the parts of a matrix separately.
+    monkeypatch.setattr("gossamer._optim.damping.damped_columns", lambda shapes: [0] * len(shapes))
     names = sorted(set(hosts))
 
     def fit(model, shards, steps):

@@ -624,12 +624,13 @@ def test_processes_of_a_node_resume_the_optimizer_of_one_peer(algorithm, tmp_pat
                     loss_of(model, step).backward()
                     optimizer.step()
                 gossip.save(disk)
-            return bool(optimizer.state[model[0].weight]["exp_avg"].any())
+            return optimizer.state[model[0].weight]["exp_avg"].tolist()
 
-    on_nodes(run, "aa")
+    saved = on_nodes(run, "aa")
+    assert saved[0] == saved[1] != saved[2] == saved[3]
     shutil.copytree(tmp_path / "a", tmp_path / "b")
     (tmp_path / "b/6/peer-1.local-1.safetensors").unlink()
-    assert on_nodes(run, "ab") == [True, True, False, False]
+    assert on_nodes(run, "ab") == saved  # the other host sends the missing file
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])

@@ -50,13 +50,17 @@ class SimDriver final : public Driver {
   Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override {
     GOSSAMER_TRY(simulation_.step(peer_));
     // Events that arrived while the peer was computing have not woken it. The caller cannot always take them,
-    // so it sleeps the next time.
-    skipped_sleep_ = !skipped_sleep_ && simulation_.has_control_events(peer_);
-    if (skipped_sleep_) return {};
+    // so it sleeps if it comes back at once.
+    const Time now = simulation_.queue().now();
+    const bool is_retry = std::exchange(skipped_sleep_at_, std::nullopt) == now;
+    if (!is_retry && simulation_.has_control_events(peer_)) {
+      skipped_sleep_at_ = now;
+      return {};
+    }
     const Time next = peer_.engine->next_deadline();
     const Time due = peer_.clock->when(std::min(next, deadline.value_or(next)));
     guard.unlock();
-    simulation_.wait(peer_, std::min(due, simulation_.queue().now() + wait_max_));
+    simulation_.wait(peer_, std::min(due, now + wait_max_));
     guard.lock();
     return simulation_.step(peer_);
   }
@@ -67,7 +71,7 @@ class SimDriver final : public Driver {
   Simulation& simulation_;
   Peer& peer_;
   Duration wait_max_;
-  bool skipped_sleep_ = false;
+  std::optional<Time> skipped_sleep_at_;
   std::mutex mutex_;
 };
 

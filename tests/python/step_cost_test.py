@@ -117,3 +117,22 @@ def test_pieces_give_bitwise_the_weights_of_chunks(peers, rows, settings, dtypes
     """With an explicit buffer size, each hop mixes a whole vector."""
     expected = mixed_weights(peers, dtypes, rows, buffer_mib=1, **settings)
     assert_identical(mixed_weights(peers, dtypes, rows, **settings), expected)
+
+
+@pytest.mark.parametrize("latency_ms", [0, 1])
+def test_simulated_peers_do_not_sleep_through_requests_for_their_norms(latency_ms):
+    def train():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))
+        optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+        with gossamer.join(model, optimizer, exact_steps=4, out=None) as gossip:
+            for step in gossip.steps(26):
+                inputs = torch.randn(4, 8, generator=torch.Generator().manual_seed(4 * step + gossip.rank))
+                optimizer.zero_grad()
+                model(inputs).square().sum().backward()
+                gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+
+    network = {"compute": "10 ms", "latency": f"{latency_ms} ms"}
+    metrics = gossamer.simulate(train, 4, network=network, report={"interval_steps": 1}).metrics
+    assert metrics.seconds.max() < 2 * 26 * 0.01

@@ -39,6 +39,16 @@ double similarity_of(double a, double b) {
   return result;
 }
 
+// Returns how far the logarithm of the squared norms has moved from `level` to `now`, since a step that had
+// the value `own`. The level lags, so a step just after a jump already includes a part of that change.
+double change_since(double level, double own, double now) {
+  if (own <= 0) return now - level;
+  const double margin = 2 * std::log(kMinSpikeFactor);
+  const double lowest = std::min(level, std::log(own) + margin);
+  const double highest = std::max(level, std::log(own) - margin);
+  return now - std::clamp(now, lowest, highest);
+}
+
 }  // namespace
 
 double BatchStatistics::Estimate::at(double own) const {
@@ -169,7 +179,8 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
       piece.start =
           values[i - 1] > 0 ? std::sqrt(values[i - 1] * values[i]) : (values[i - 1] + values[i]) / 2;
     piece.weight = is_norm ? record.coherence / (n * n) : 1 / n;
-    piece.offset = piece.weight * (n - 1) * record.others * std::exp(exponent * (now - record.level));
+    const double trend = std::exp(exponent * change_since(record.level, record.own, now));
+    piece.offset = piece.weight * (n - 1) * record.others * trend;
   }
   return result;
 }

@@ -892,3 +892,13 @@ def test_rejects_bad_arguments():
                 gossip.estimate_mean(torch.ones(2))
 
     gossamer.simulate(run, 2)
+
+
+@pytest.mark.parametrize("jump", [30, 33])
+@pytest.mark.parametrize("factor", [10, 1000])
+def test_lasting_rise_of_all_gradients_is_counted_once(jump, factor):
+    def gradient_of(step):
+        return gradients_of(step, 4, 2) * (factor if step >= jump else 1)
+
+    _, clipped = simulate_clipping(gradient_of, jump + 30, 4, exact_steps=5)
+    assert numpy.linalg.norm(clipped.mean(0), axis=1) == pytest.approx(1, abs=0.5)

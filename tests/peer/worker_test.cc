@@ -292,7 +292,7 @@ TEST_F(WorkerTest, StartingFromAnotherRunCreatesNewIdentity) {
             list_checkpoints(dir_ / "shared").manifests.at(0).run);
 }
 
-TEST_F(WorkerTest, RestartContinuesWithoutPeerWhoseDiskFails) {
+TEST_F(WorkerTest, OnlyAForcedRestartContinuesWithoutPeerWhoseDiskFails) {
   local_disks_ = true;
   const auto train = [&](bool crashes) -> Body {
     return [&, crashes](Worker& worker, Script& script) -> Result<> {
@@ -307,7 +307,10 @@ TEST_F(WorkerTest, RestartContinuesWithoutPeerWhoseDiskFails) {
   for (PeerId peer = 0; peer < 3; ++peer)  // as if all had been killed
     ASSERT_TRUE(write_member_list(dir_ / std::to_string(peer), peer, {UINT64_MAX / 2, 0, {0, 1, 2}}));
   std::filesystem::create_directory(dir_ / "0/.lock");
+  const auto refuses = HasSubstr("set membership.force_restart");
   EXPECT_THAT(run(kElastic, 3, train(false)),
+              testing::ElementsAre(HasSubstr("checkpoint directory"), refuses, refuses));
+  EXPECT_THAT(run("algorithm: d-psgd\nmembership: {mode: elastic, force_restart: true}\n", 3, train(false)),
               testing::ElementsAre(HasSubstr("checkpoint directory"), "", ""));
 }
 

@@ -98,12 +98,17 @@ def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    "settings",
-    [{"mixing": {"blocking_hops": 1}}, {"synchronization": {"local_steps": 3}}, {"overlap": "none"}],
+    ("settings", "share"),
+    [
+        ({"mixing": {"blocking_hops": 1}}, 0.8),
+        # At 0.8, three local steps multiply the differences of the momenta by 1.4 even with exact averaging.
+        ({"synchronization": {"local_steps": 3}}, 0.5),
+        ({"overlap": "none"}, 0.8),
+    ],
     ids=["blocking hop", "local steps", "no overlap"],
 )
-def test_default_converges_where_it_does_not_damp(settings):
-    assert excess_loss(Problem("momentum", 0.8, 2, 8), **settings) < 2
+def test_default_converges_where_it_does_not_damp(settings, share):
+    assert excess_loss(Problem("momentum", share, 2, 8), **settings) < 2
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "ad-psgd"])

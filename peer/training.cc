@@ -417,11 +417,11 @@ Result<> TrainingPeer::finish() {
   return {};
 }
 
-void TrainingPeer::scale_optimizer() {
+void TrainingPeer::scale_optimizer(double spike_share) {
   const OptimizerOptions& options = run_.trainer.optimizer;
   if (options.name != "adamw") return;
-  const Multipliers& used =
-      rule_->multipliers({.second_moment = options.beta2, .epsilon = options.epsilon, .adam = true});
+  const Multipliers& used = rule_->multipliers(
+      {.second_moment = options.beta2, .epsilon = options.epsilon, .adam = true}, spike_share);
   optimizer_->set_lr_scale(used.lr_scale, used.second_moment);
 }
 
@@ -459,7 +459,9 @@ Result<double> TrainingPeer::combined_squared_norm(double own) {
   GOSSAMER_TRY(worker_->offer_gradient(kOnlyGroup, own, projection));
   if (own <= limit) return estimate.at(own);
   GOSSAMER_TRY_ASSIGN(const auto measured, worker_->wait_for_squared_norm());
-  return measured.value_or(estimate.at(own));
+  const double combined = measured.value_or(estimate.at(own));
+  scale_optimizer(combined / own);
+  return combined;
 }
 
 Result<> TrainingPeer::clip_gradient() {

@@ -113,7 +113,7 @@ class TrainingPeer final : private TrainingState {
   Result<> between_steps();
   LocalGroup local_group() const;
   bool interrupted();
-  void scale_optimizer();
+  void scale_optimizer(double spike_share = 0);
   TensorUpdate describe_update(double lr) const;
   void compute_gradient();
   bool clips_before_reduction() const;

@@ -22,12 +22,13 @@ UpdateRule::UpdateRule(Worker& worker, LrScaleEstimator& estimator, Layout layou
   columns_ = damped_columns(shapes);
 }
 
-const Multipliers& UpdateRule::multipliers(const Normalization& normalization) {
+const Multipliers& UpdateRule::multipliers(const Normalization& normalization, double spike_share) {
   normalization_ = normalization;
   multipliers_ = {.second_moment = normalization.second_moment};
   if (worker_.session().in_exact_start()) return *multipliers_;
   if (measures())
-    multipliers_ = estimator_.shadow().multipliers(keys_, normalization, worker_.member_count(), 0);
+    multipliers_ =
+        estimator_.shadow().multipliers(keys_, normalization, worker_.member_count(), 0, spike_share);
   else if (fixed_scale_ > 0)
     multipliers_->lr_scale = fixed_scale_;
   return *multipliers_;

@@ -24,8 +24,8 @@ class UpdateRule {
   UpdateRule(Worker& worker, LrScaleEstimator& estimator, Layout layout, const LocalGroup& group,
              double fixed_scale, Log& log);
 
-  // Returns the optimizer's settings for this step.
-  const Multipliers& multipliers(const Normalization& normalization);
+  // Returns the optimizer's settings for this step. See ShadowOptimizer::multipliers() for `spike_share`.
+  const Multipliers& multipliers(const Normalization& normalization, double spike_share = 0);
   // Passes a sample of the step's gradient to the shadow, if the multipliers are measured. It waits for
   // `stream`, which must outlive this object. REQUIRES: multipliers() was called in this step.
   void observe(Stream& stream, VectorView gradient);

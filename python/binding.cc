@@ -302,13 +302,13 @@ void bind_lr_scale(nb::class_<PythonWorker>& type) {
     return scale > 0 ? std::optional(scale) : std::nullopt;
   });
   type.def_prop_ro("max_lr_scale", [](Self self) { return self.worker().max_lr_scale(); });
-  type.def("multipliers",
-           [](Self self, const std::vector<std::uint32_t>& keys, const NormalizationFields& fields) {
-             // The samples of the previous step are still on their way to the host.
-             const Multipliers result = estimator(self).shadow().multipliers(keys, to_normalization(fields),
-                                                                             self.worker().member_count(), 1);
-             return std::tuple(result.lr_scale, result.second_moment, result.residuals);
-           });
+  type.def("multipliers", [](Self self, const std::vector<std::uint32_t>& keys,
+                             const NormalizationFields& fields, double spike_share) {
+    // The samples of the previous step are still on their way to the host.
+    const Multipliers result = estimator(self).shadow().multipliers(
+        keys, to_normalization(fields), self.worker().member_count(), 1, spike_share);
+    return std::tuple(result.lr_scale, result.second_moment, result.residuals);
+  });
   type.def("observe_update", [](Self self, const SampledTensors& tensors, const Sample& values,
                                 const std::vector<double>& steps, const NormalizationFields& fields,
                                 double lr_scale, double second_moment, bool averaged) {

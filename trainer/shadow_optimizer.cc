@@ -24,9 +24,11 @@ constexpr double kMaxStaleness = 1.5;
 // The limit of a multiplier, relative to the sqrt(peers) that noise needs. It starts at 1 and rises with the
 // updates, because a young second moment changes faster than the sums arrive.
 constexpr double kMaxRatio = 4, kStepsPerRatio = 16;
+// Below the square of the usual beta1, the updates of a weight without gradients would grow.
+constexpr double kMinSpikeDecay = 0.81;
 // Local steps leave gaps between the samples, but a second moment needs several of them.
 constexpr double kMinSkippedDecay = 0.9;
-// Shuffled data reaches 0.9 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
+// Shuffled data reaches 0.85 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
 constexpr double kPoorAgreement = 0.75, kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
 
@@ -97,12 +99,36 @@ bool ShadowOptimizer::is_stale(std::span<const std::uint32_t> keys) const {
   return excess > 0;
 }
 
+double ShadowOptimizer::Tensor::limit(double value, double peers) const {
+  const double largest = std::clamp(static_cast<double>(steps) / kStepsPerRatio, 1., kMaxRatio);
+  return std::min(value, largest * std::sqrt(peers));
+}
+
+// Over the elements of all measured tensors, or 1 if there are none.
+double ShadowOptimizer::mean_ratio(double peers) const {
+  double weighted = 0, size = 0;
+  for (const auto& [key, tensor] : tensors_) {
+    if (tensor.ratio == 0) continue;
+    weighted += static_cast<double>(tensor.size) * tensor.limit(tensor.ratio, peers);
+    size += static_cast<double>(tensor.size);
+  }
+  return size > 0 ? weighted / size : 1;
+}
+
 Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
                                          const Normalization& normalization, std::size_t peers,
-                                         std::uint64_t unobserved) const {
+                                         std::uint64_t unobserved, double spike_share) const {
   const auto n = static_cast<double>(peers);
-  Multipliers result{.second_moment = normalization.second_moment};
-  if (normalization.adam && !is_stale(keys)) result.second_moment = 1 - (1 - normalization.second_moment) / n;
+  const double beta2 = normalization.second_moment, usual_ratio = mean_ratio(n);
+  const double usual_beta2 = normalization.adam && !is_stale(keys) ? 1 - (1 - beta2) / n : beta2;
+  Multipliers result{.second_moment = usual_beta2};
+  if (normalization.adam && spike_share > 0) {
+    // The ratios are a few steps late. They stay right if a spike adds ratio^2 times as much to the second
+    // moment as it does under DDP. The usual beta2 does so only if no other peer shares the spike.
+    const double matching = 1 - (1 - beta2) * usual_ratio * usual_ratio * spike_share;
+    result.second_moment = std::min(usual_beta2, std::max(matching, kMinSpikeDecay));
+  }
+  const double gained = 1 - std::pow(usual_beta2, static_cast<double>(unobserved)) * result.second_moment;
 
   // The optimizer applies the mean multiplier, so that 16-bit weights are rounded at about the right size.
   double weighted = 0, size = 0;
@@ -110,11 +136,10 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
     double& scale = result.residuals.emplace_back(0);
     if (!tensors_.contains(key)) continue;
     const Tensor& tensor = tensors_.at(key);
-    const double limit = std::clamp(static_cast<double>(tensor.steps) / kStepsPerRatio, 1., kMaxRatio);
-    scale = tensor.ratio > 0 ? std::min(tensor.ratio, limit * std::sqrt(n)) : 1;
+    // A sample may miss all weights that have gradients, as in a table of which few rows are used.
+    scale = tensor.limit(tensor.ratio > 0 ? tensor.ratio : usual_ratio, n);
     if (normalization.adam) {
       // Adam corrects its bias as if it had always had the new beta2.
-      const double gained = bias_correction(result.second_moment, unobserved + 1);
       const double weight = (1 - gained) * tensor.local.weight + gained;
       scale *= std::sqrt(weight / bias_correction(result.second_moment, tensor.steps + unobserved + 1));
     }

@@ -73,9 +73,10 @@ struct TensorSample {
 
 class ShadowOptimizer final : public Summand {
  public:
-  // Returns the settings for an update with local gradients. `unobserved` updates precede it.
+  // Returns the settings for an update with local gradients. `unobserved` updates precede it. If clipping
+  // has measured a spike, `spike_share` is the squared norm of the mean gradient over that of this peer's.
   Multipliers multipliers(std::span<const std::uint32_t> keys, const Normalization& normalization,
-                          std::size_t peers, std::uint64_t unobserved) const;
+                          std::size_t peers, std::uint64_t unobserved, double spike_share = 0) const;
   // Records an update that had the settings `used`. `averaged` is true if its gradient was the mean over all
   // peers. Values that are not finite count as zeros.
   void observe(const TensorSample& sample, const Normalization& normalization, const Multipliers& used,
@@ -147,6 +148,7 @@ class ShadowOptimizer final : public Summand {
     double ratio = 0;      // 0 until it is measured
     double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
 
+    double limit(double value, double peers) const;
     void restart(std::size_t count, std::uint64_t earlier_steps, double beta2);
     void inherit_second_moment(double share);
     void compare(const Sum& sum, double peers, std::uint64_t elapsed);
@@ -155,6 +157,7 @@ class ShadowOptimizer final : public Summand {
   };
 
   bool is_stale(std::span<const std::uint32_t> keys) const;
+  double mean_ratio(double peers) const;
 
   std::map<std::uint32_t, Tensor> tensors_;
   Message latest_;  // since the last publish()

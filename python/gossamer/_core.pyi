@@ -348,7 +348,11 @@ class Worker:
 
     def step(self, lr: float, loss: float, /) -> None: ...
     def multipliers(
-        self, keys: Sequence[int], normalization: tuple[float, float, float, bool, bool], /
+        self,
+        keys: Sequence[int],
+        normalization: tuple[float, float, float, bool, bool],
+        spike_share: float,
+        /,
     ) -> tuple[float, float, list[float]]:
         """Returns the fields of ``Multipliers``; see trainer/shadow_optimizer.h."""
 

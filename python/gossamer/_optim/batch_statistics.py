@@ -56,9 +56,14 @@ class BatchStatistics(Estimator):
     they may skip steps.
 
     Like collectives, the calls of different peers are matched by their order within a step.
+
+    Attributes:
+        spike_shares: If this step has clipped a spike, the squared norm of the mean gradient over that of
+            this peer's, by the index of each clipped parameter.
     """
 
     def __init__(self, comm: Communicator) -> None:
+        self.spike_shares: dict[int, float] = {}
         self._comm = comm
         self._clips_alone = not (comm.node and comm.flat.sharded)
         self._estimates_norms = self._clips_alone or comm.is_node_leader
@@ -154,7 +159,7 @@ class BatchStatistics(Estimator):
         if max_norm == math.inf:
             return Clipping(self._squared_norm_on_device(name, share, subset).sqrt(), [], 1.0)
         # This is the only wait for the device: the host has to know about a spike.
-        value = math.sqrt(self._squared_norm_on_host(name, share.cpu(), max_norm, subset))
+        value = math.sqrt(self._squared_norm_on_host(name, share.cpu(), max_norm, subset, list(gradients)))
         norm, factor = share.new_full((), value), max_norm / (value + 1e-6)
         if factor >= 1 or not gradients:
             return Clipping(norm, [], 1.0)
@@ -181,7 +186,9 @@ class BatchStatistics(Estimator):
             self._observe(name, values, averaged=False, subset=subset)
         return _evaluate(pieces, values[0])
 
-    def _squared_norm_on_host(self, name: str, values: Tensor, max_norm: float, subset: int) -> float:
+    def _squared_norm_on_host(
+        self, name: str, values: Tensor, max_norm: float, subset: int, indices: list[int]
+    ) -> float:
         """Like ``_squared_norm_on_device()``, but measures the norm of a spike."""
         comm, worker = self._comm, self._comm.peer.worker
         limit = worker.spike_limit(name, max_norm, subset)
@@ -202,7 +209,11 @@ class BatchStatistics(Estimator):
             return estimate
         if self._estimates_norms:
             worker.offer_gradient(name, numbers)
-        return self._wait_for_squared_norm(estimate) if numbers.item(0) > limit else estimate
+        own = numbers.item(0)
+        if own > limit:
+            estimate = self._wait_for_squared_norm(estimate)
+            self.spike_shares.update(dict.fromkeys(indices, estimate / own))
+        return estimate
 
     def _wait_for_squared_norm(self, estimate: float) -> float:
         """Returns the value of the current step, or the estimate if no other peer has a gradient."""
@@ -244,6 +255,7 @@ class BatchStatistics(Estimator):
     def end_step(self) -> None:
         """Passes the previous step's values to the runtime."""
         self._calls.clear()
+        self.spike_shares.clear()
         for name, values, averaged, subset in self._values.end_step():
             self._comm.peer.worker.observe_statistic(name, values.numpy(), averaged, subset)
 
@@ -259,5 +271,6 @@ class BatchStatistics(Estimator):
         self._comm.peer.worker.load_statistics(state["estimator"], own)
         self._values.load(state["values"], own=own)
         self._calls.clear()
+        self.spike_shares.clear()
         if own:
             self._calls.update(state["calls"])

@@ -44,6 +44,7 @@ class Update:
         scaled_groups: The parameter groups with their multipliers.
         residuals: The further factor of each parameter's update, by the parameter's index.
         peers: The number of members that the multiplier assumes.
+        spike_shares: See ``BatchStatistics``.
         tables: For the checks.
         parameters: Those that the peers use in different steps.
     """
@@ -54,6 +55,7 @@ class Update:
     scaled_groups: list[tuple[dict[str, Any], float]] = dataclasses.field(default_factory=list)
     residuals: dict[int, float] = dataclasses.field(default_factory=dict)
     peers: float = 1.0
+    spike_shares: dict[int, float] = dataclasses.field(default_factory=dict)
     tables: list[TableUse] = dataclasses.field(default_factory=list)
     parameters: list[ParameterUse] = dataclasses.field(default_factory=list)
 

@@ -32,6 +32,7 @@ class Estimators(Estimator):
 
     def before_update(self, update: Update) -> None:
         self.lr_scale.classify(update)
+        update.spike_shares = self.statistics.spike_shares
         for estimator in self._all.values():
             estimator.before_update(update)
 

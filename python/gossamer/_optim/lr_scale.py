@@ -219,7 +219,8 @@ class LrScale(Estimator):
         normalization = traits.normalization_of(unit[0])
         scale, second_moment = 1.0, traits.second_moment_of(unit[0])
         if not worker.in_exact_start:  # whose samples only prepare the shadow
-            scale, second_moment, residuals = worker.multipliers(list(keys.values()), normalization)
+            spike = max((share for index, share in update.spike_shares.items() if index in keys), default=0)
+            scale, second_moment, residuals = worker.multipliers(list(keys.values()), normalization, spike)
             update.residuals.update(zip(keys, residuals, strict=True))
         return _Measurement(keys, gradients, normalization, scale, second_moment)
 

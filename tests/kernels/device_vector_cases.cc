@@ -10,6 +10,7 @@
 #include "kernels/damping.h"
 #include "kernels/device/vector.h"
 #include "kernels/edge_reference.h"
+#include "kernels/gradient_sketch.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
 #include "tests/kernels/device_cases.h"
@@ -614,6 +615,35 @@ std::string check_damping(DeviceStream& stream) {
   return {};
 }
 
+// The values are small integers, so the order of the sums does not matter. The parts leave gaps.
+std::vector<float> sketch_some_gradients(Stream& stream) {
+  constexpr std::size_t kCount = 700, kSpacing = 811, kParts = 3, kPartials = 2;
+  std::vector<float> values(kCount);
+  for (std::size_t i = 0; i < kCount; ++i) values[i] = static_cast<float>(i * i % 13) - 6;
+  Buffer<float> staging(&stream, kCount), memory(&stream, kParts * kCount);
+  from_host<float>(&stream, values, staging.span());
+  std::vector<device::GradientPart> parts;
+  for (const FloatType type : {FloatType::fp32, FloatType::bf16, FloatType::fp16}) {
+    const VectorSegment segment[] = {{memory.span().data() + parts.size() * kCount, 0, kCount, type}};
+    write_view(stream, staging.span(), VectorView(segment));
+    parts.push_back({segment[0].data, parts.size() * kSpacing, kCount, static_cast<std::uint64_t>(type)});
+  }
+  Buffer<device::GradientPart> table(&stream, kParts);
+  from_host<device::GradientPart>(&stream, parts, table.span());
+  Buffer<float> partials(&stream, kPartials * kGradientSketchWidth);
+  sketch_gradient(stream, table.span(), kParts * kSpacing, 5, partials.span());
+  const OnHost<float> rows(&stream, partials.span());
+  std::vector<float> sums(kGradientSketchWidth);
+  for (std::size_t i = 0; i < partials.size(); ++i) sums[i % sums.size()] += rows.span()[i];
+  must(stream.finish());
+  return sums;
+}
+
+std::string check_gradient_sketch(DeviceStream& stream) {
+  Stream host;
+  return difference("gradient sketch", sketch_some_gradients(stream), sketch_some_gradients(host));
+}
+
 }  // namespace
 
 std::vector<DeviceCase> vector_cases() {
@@ -626,6 +656,7 @@ std::vector<DeviceCase> vector_cases() {
           {"segment tables", check_segment_tables},
           {"edge references", check_edge_references},
           {"damping", check_damping},
+          {"gradient sketch", check_gradient_sketch},
           {"gathers", check_gather},
           {"trains", check_training_kernels}};
 }

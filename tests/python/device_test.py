@@ -153,6 +153,7 @@ def test_offloaded_shards_need_only_nccl(tmp_path):
 
     def fit(group, directory, **policy):
         model, norms = mlp(norm=True), []
+        model[0].bias = None  # before BatchNorm, its gradient is only rounding noise, which Adam amplifies
         fully_shard(model, mesh=dist.DeviceMesh.from_group(group, "cuda"), **policy)
         optimizer = adamw(model, foreach=False)
         with gossamer.join(model, optimizer, exact_steps=2, node_group=group, out=directory) as gossip:

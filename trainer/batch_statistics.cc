@@ -40,13 +40,11 @@ double similarity_of(double a, double b) {
 }
 
 // Returns how far the logarithm of the squared norms has moved from `level` to `now`, since a step that had
-// the value `own`. The level lags, so a step just after a jump already includes a part of that change.
+// the value `own`. The level lags, so a step just after a rise already includes a part of that change.
 double change_since(double level, double own, double now) {
-  if (own <= 0) return now - level;
-  const double margin = 2 * std::log(kMinSpikeFactor);
-  const double lowest = std::min(level, std::log(own) + margin);
-  const double highest = std::max(level, std::log(own) - margin);
-  return now - std::clamp(now, lowest, highest);
+  if (own <= 0 || now <= level) return now - level;
+  const double reached = std::log(own) - 2 * std::log(kMinSpikeFactor);  // the rest may be noise
+  return now - std::clamp(reached, level, now);
 }
 
 }  // namespace

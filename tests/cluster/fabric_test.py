@@ -36,6 +36,7 @@ def route_lost(host, address):
         cluster().hosts[host].run("ip", "route", "del", "blackhole", address)
 
 
+@pytest.mark.long
 def test_finds_throttled_host_and_broken_link():
     """The broken link also carries heartbeats, and is not an edge of the exponential graph."""
     with cluster().throttled(40, n7=8), route_lost(2, "10.80.0.6"):

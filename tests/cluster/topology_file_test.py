@@ -87,7 +87,7 @@ def weights(way, program):
     return way(program, f"{way.__name__}-{program}")
 
 
-@pytest.mark.parametrize("program", ["trainer", "script"])
+@pytest.mark.parametrize("program", ["trainer", pytest.param("script", marks=pytest.mark.long)])
 @pytest.mark.parametrize("way", [under_slurm, by_hand, in_simulation])
 def test_same_weights(way, program):
     expected = weights(over_ssh, program)

@@ -17,7 +17,7 @@ SCRIPT = Path(__file__).with_name("traffic_script.py")
 @pytest.mark.parametrize(
     ("hosts", "ranks"),
     [
-        (2, 4),
+        pytest.param(2, 4, marks=pytest.mark.long),
         (4, 1),
         *(pytest.param(*size, marks=pytest.mark.long) for size in [(8, 1), (16, 1), (2, 8), (4, 8), (8, 8)]),
     ],

@@ -106,8 +106,8 @@ def test_learn_save_reload_resume(tmp_path, entry_point, algorithm):
     "before, peers_before, after, peers_after",
     [
         pytest.param(ALGORITHMS["diloco"], 3, ALGORITHMS["diloco"], 2, id="peers"),
-        pytest.param(CHOCO, 3, {**CHOCO, "topology": "star"}, 3, id="topology"),
-        pytest.param(CHOCO, 2, {**CHOCO, "compression": "qsgd"}, 2, id="codec"),
+        pytest.param(CHOCO, 3, {**CHOCO, "topology": "star"}, 3, id="topology", marks=pytest.mark.long),
+        pytest.param(CHOCO, 2, {**CHOCO, "compression": "qsgd"}, 2, id="codec", marks=pytest.mark.long),
         pytest.param(None, 2, CHOCO, 2, id="from-ddp"),
     ],
 )

@@ -264,7 +264,7 @@ def test_goodput(tmp_path):
     assert subprocess.check_output(command, text=True) == table
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_network_cost_of_hosts_with_several_ranks():
     if reason := missing():
         pytest.skip(reason)
@@ -277,7 +277,7 @@ def test_network_cost_of_hosts_with_several_ranks():
     assert sent["Exact start"] <= 1.5 * sent["DDP"]
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_cpu_cost_prints_every_row():
     if reason := missing():
         pytest.skip(reason)

@@ -516,7 +516,7 @@ SELECTIONS = {"sample": SAMPLE, "all": LOOPS}
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("hosts", ["aa", "aabb"])
+@pytest.mark.parametrize("hosts", ["aa", *long("aabb")])
 @pytest.mark.parametrize("selection", ["sample", *long("all")])
 def test_weights_and_reductions_are_those_of_ddp(hosts, selection):
     def compare():

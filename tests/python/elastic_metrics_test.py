@@ -132,7 +132,7 @@ def test_replaced_peers_count_from_the_resumed_step(algorithm, tmp_path):
 
 
 @pytest.mark.parametrize("victims", [[3], [1, 2, 3]], ids=["one", "quorum"])
-@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+@pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd", "choco-sgd")])
 def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path, capfd):
     """Only the disk of rank 3 has the newest checkpoint. The victims restart at each moment of the start."""
 

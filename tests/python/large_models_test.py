@@ -149,7 +149,7 @@ def train_one_process(max_norms, create_optimizer=sgd):
     [
         ("fixed", "job", 2),
         ("fixed", "peer", 2),
-        ("fixed", "job", 4),
+        pytest.param("fixed", "job", 4, marks=pytest.mark.long),
         pytest.param("elastic", "peer", 2, marks=pytest.mark.any_device),
         pytest.param("elastic", "peer", 4, marks=pytest.mark.long),
         pytest.param("fixed", "peer", 4, marks=pytest.mark.long),

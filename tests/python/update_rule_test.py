@@ -63,7 +63,7 @@ def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype, monkeypatch):
 @pytest.mark.full
 @pytest.mark.any_device
 @pytest.mark.parametrize("layout", ["", "replicated", pytest.param("sharded", marks=needs_fsdp)])
-@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+@pytest.mark.parametrize("mode", [pytest.param("fixed", marks=pytest.mark.long), "elastic"])
 def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode):
     settings = {"membership": {"mode": mode}}
     assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, layout)[0])

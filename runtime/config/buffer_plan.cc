@@ -282,9 +282,12 @@ void BufferPlan::widen_for_averages(BufferLimits& limits) const {
       slots * slot <= average_budget(scale)) {
     limits.window = static_cast<std::uint32_t>(slots);
     limits.payload_size = slot;
-  } else if (pieces_) {  // the slices of an average would not fill larger slots
+  } else if (pieces_) {
+    // A ring sends each segment in slices, of which the last would leave a slot of another size half empty.
+    std::size_t slice = limits.payload_size;
+    if (const std::size_t slices = ring.slot_bytes / slice; slices > 0) slice = ring.slot_bytes / slices;
     limits.window = static_cast<std::uint32_t>(
-        std::clamp<std::size_t>(average_window(scale) / limits.payload_size, limits.window, kMaxWindow));
+        std::clamp<std::size_t>(average_window(scale) / slice, limits.window, kMaxWindow));
   }
 }
 

@@ -417,6 +417,8 @@ Result<> TrainingPeer::finish() {
   return {};
 }
 
+const std::string& TrainingPeer::verdict() const { return worker_->reporter().final_verdict(); }
+
 void TrainingPeer::scale_optimizer(double spike_share) {
   const OptimizerOptions& options = run_.trainer.optimizer;
   if (options.name != "adamw") return;

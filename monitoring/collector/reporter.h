@@ -110,6 +110,8 @@ class Reporter final : public SessionObserver {
   void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed);
   // Adds that step to the verdict, which the aggregator logs. Call it in one process of each peer.
   void time_step(std::size_t members);
+  // The verdict at stop_clock(), if there is one.
+  const std::string& final_verdict() const { return final_verdict_; }
   // Moves on to a later step of an asynchronous job, which other peers have reached. Ignores earlier ones.
   void advance_to(std::uint64_t step);
   // Records a scalar; see Worker::log().

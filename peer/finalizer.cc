@@ -66,6 +66,8 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   GOSSAMER_TRY(peer_.combine_sketch());
   GOSSAMER_TRY(peer_.report_sketches(true));
   peer_.reporter->stop_clock();
+  if (options.combines && peer_.config.tuned && !peer_.session->exchanges_gradients())
+    pruned_.emplace(peer_.device.get(), peer_.model());
   bool stopped = false;
   GOSSAMER_TRY(peer_.session->finish(peer_.model(), options.lr, &stopped));
   if (stopped) {  // the peers that were still training have saved, and there is no final model
@@ -112,6 +114,7 @@ Result<FinalModel> Finalizer::combine(Vector result) {
   if (!combined && combined.error().code == Errc::not_found && !peer_.session->server())
     return combine(result);
   GOSSAMER_TRY_ASSIGN(double squared, combined);
+  if (pruned_ && !source) GOSSAMER_TRY(pruned_->restore(*peer_.session, peer_.slice(result)));
   GOSSAMER_TRY(peer_.gather(result));
   if (peer_.options.full_size > 0) {
     GOSSAMER_TRY_ASSIGN(const auto slices, peer_.options.local_group.all_gather(fmt::format("{}", squared)));

@@ -4,6 +4,7 @@
 #pragma once
 
 #include "peer/context.h"
+#include "peer/pruned_weights.h"
 #include "peer/recovery.h"
 
 namespace gossamer {
@@ -36,9 +37,10 @@ class Finalizer {
   PeerContext& peer_;
   Checkpointer& checkpoints_;
   Recovery& recovery_;
-  bool has_output_ = false;  // local rank 0 has an output directory
-  Result<> evaluation_;      // the first failure of FinishOptions::evaluate
-  Result<> connection_;      // after the last rounds: the error that has made the session unusable
+  std::optional<PrunedWeights> pruned_;  // from the last rounds on, in a tuned run
+  bool has_output_ = false;              // local rank 0 has an output directory
+  Result<> evaluation_;                  // the first failure of FinishOptions::evaluate
+  Result<> connection_;  // after the last rounds: the error that has made the session unusable
 };
 
 }  // namespace gossamer

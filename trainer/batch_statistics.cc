@@ -195,13 +195,13 @@ BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name,
 }
 
 double BatchStatistics::spike_limit(const std::string& name, double max_norm, std::uint32_t subset) const {
-  // Gradients below this need no clipping even if all peers share them.
-  const double harmless = max_norm * max_norm;
   const auto found = quantities_.find(name);
   // Without an exact start, the first norms have nothing to be compared with.
   if (found == quantities_.end() || (found->second.averaged == 0 && found->second.count < kMinSpikeSteps))
     return std::numeric_limits<double>::infinity();
-  if (found->second.recent.size() < kMinSpikeSteps) return harmless;
+  // Until the usual norm is known, any gradient that might need clipping counts. Later, a spike below
+  // `max_norm` does too, because the multipliers depend on whether it is shared.
+  if (found->second.recent.size() < kMinSpikeSteps) return max_norm * max_norm;
   const std::vector<Size>& recent = found->second.recent;
   const bool recurs =
       static_cast<std::size_t>(std::ranges::count(recent, subset, &Size::subset)) >= kStepsPerSubset;
@@ -214,7 +214,7 @@ double BatchStatistics::spike_limit(const std::string& name, double max_norm, st
   const double noise = changes.size() < kSpikeSteps ? 0 : median_of_last(changes, kHistory);
   const double factor = std::clamp(std::exp(kSpikeDeviations * noise), kMinSpikeFactor, kMaxSpikeFactor);
   const double limit = factor * std::exp(median_of_last(logarithms, kSpikeSteps));
-  return std::max(limit * limit, harmless);
+  return limit * limit;
 }
 
 std::string BatchStatistics::summarize(double squared_norm, std::span<const float> sketch) {

@@ -31,6 +31,9 @@ constexpr double kMinSkippedDecay = 0.9;
 // Shuffled data reaches 0.85 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
 constexpr double kPoorAgreement = 0.75, kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
+// The multipliers of a small sample can fall this far by chance.
+constexpr double kReportedOvershoot = 2;
+constexpr std::size_t kMinOvershootSize = 128;  // parameters
 
 float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
 
@@ -327,13 +330,13 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
       total.add(part);
     }
   }
-  double agreeing = 0, attainable = 0, all = 0;
+  double agreeing = 0, attainable = 0, all = 0, log_overshoot = 0;
   for (auto& [key, tensor] : tensors_) {
     const Powers& total = totals[key];
     if (std::min(total.ideal, total.independent) < kNegligible) continue;
     const double actual =
         std::max(std::sqrt(total.actual), std::sqrt(total.independent) / kCancellationLimit);
-    tensor.ratio = std::sqrt(total.ideal) / actual;
+    const double used = std::exchange(tensor.ratio, std::sqrt(total.ideal) / actual);
     // Until DDP's optimizer begins to forget, a longer memory cannot be the cause of a difference.
     if (static_cast<double>(tensor.steps) * (1 - tensor.normalization.second_moment) > 1)
       tensor.staleness = std::sqrt(total.ideal / total.single);
@@ -342,13 +345,21 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
         size * total.smooth_product / (std::sqrt(total.smooth_ideal * total.smooth_actual) + kNegligible);
     attainable += size * (tensor.normalization.second_moment > 0 ? 1 : kSignAgreement);
     all += size;
+    if (used > 0 && tensor.normalization.adam) log_overshoot += size * std::log(used / tensor.ratio);
   }
   if (all == 0) return;
+  if (aligned_ && all >= kMinOvershootSize) overshoot_ = std::max(overshoot_, std::exp(log_overshoot / all));
   agreement_ = agreeing / all;
   agrees_poorly_ = agreeing < kPoorAgreement * attainable;
 }
 
 std::optional<std::string> ShadowOptimizer::take_warning() {
+  if (overshoot_ > kReportedOvershoot && !std::exchange(warned_of_overshoot_, true))
+    return fmt::format(
+        "after a gradient spike that the peers shared, a few updates were {:.1f} times as large as DDP's; if "
+        "the loss suffers, call Gossamer's clip_grad_norm_() with any finite max_norm, which measures a "
+        "spike before its update, or lower the learning rate",
+        overshoot_);
   if (poor_comparisons_ < kPoorComparisons || std::exchange(warned_, true)) return std::nullopt;
   return fmt::format(
       "the peers' mean update has an agreement of only {:.2f} with DDP's, so the model will differ from "

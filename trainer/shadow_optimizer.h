@@ -95,7 +95,8 @@ class ShadowOptimizer final : public Summand {
   void update(std::span<const std::string> statistics);
   // The cosine between the peers' mean update and DDP's, as a mean over recent steps and all parameters.
   std::optional<double> agreement() const { return agreement_; }
-  // Returns a warning with a remedy, once, if the agreement has stayed poor.
+  // Returns a warning with a remedy if the agreement has stayed poor, or the multipliers were far too large
+  // for a spike. Each appears once.
   std::optional<std::string> take_warning();
 
   void save(Writer& to) const;
@@ -168,7 +169,8 @@ class ShadowOptimizer final : public Summand {
   std::optional<double> agreement_;
   bool agrees_poorly_ = false;
   std::uint64_t poor_comparisons_ = 0;  // in a row
-  bool warned_ = false;
+  double overshoot_ = 1;                // the largest sudden fall of the multipliers
+  bool warned_ = false, warned_of_overshoot_ = false;
 };
 
 }  // namespace gossamer

@@ -293,7 +293,7 @@ def test_process_of_a_node_may_skip_the_first_local_update(exact_steps):
     assert_identical(models[1:], models[:1] * 3)
 
 
-def movement_after_spike(spiking_peers, settings):
+def movement_after_spike(spiking_peers, settings, max_norm):
     """Returns the change of the weights in the six steps from a spike on. One process has no settings."""
     model = nn.ParameterList([torch.zeros(256)])
     optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95))
@@ -301,15 +301,17 @@ def movement_after_spike(spiking_peers, settings):
     if settings is not None:
         gossip = gossamer.join(model, optimizer, exact_steps=5, **settings)
         clip, ranks = gossip.clip_grad_norm_, [gossip.rank]
-    for step in range(66):
+    for step in range(72):
         gradients = 0.005 * noise(step, 4, 256)
         if step == 60:
             start = flat(model)
             gradients[:spiking_peers] += noise(-1, 256)
         model[0].grad = gradients[ranks].mean(0)
-        clip(1.0)
+        if max_norm:
+            clip(max_norm)
         optimizer.step()
-    moved = flat(model) - start
+        if step == 65:
+            moved = flat(model) - start
     if settings is not None:
         gossip.finish()
     return moved
@@ -317,9 +319,60 @@ def movement_after_spike(spiking_peers, settings):
 
 @pytest.mark.parametrize("settings", TUNED[:2], ids=["default", "choco-sgd"])
 @pytest.mark.parametrize("spiking_peers", [1, 2, 4])
-def test_clipped_spike_moves_the_model_as_far_as_with_ddp(spiking_peers, settings):
-    moved = sum(simulate(lambda: movement_after_spike(spiking_peers, settings), 4).values) / 4
-    assert moved.norm() / movement_after_spike(spiking_peers, None).norm() == pytest.approx(1, abs=0.25)
+@pytest.mark.parametrize("max_norm", [1, 100])
+def test_measured_spike_moves_the_model_as_far_as_with_ddp(max_norm, spiking_peers, settings):
+    moved = sum(simulate(lambda: movement_after_spike(spiking_peers, settings, max_norm), 4).values) / 4
+    expected = movement_after_spike(spiking_peers, None, max_norm)
+    assert moved.norm() / expected.norm() == pytest.approx(1, abs=0.25)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("spiking_peers, max_norm, expected", [(4, None, 1), (1, None, 0), (4, 100, 0)])
+def test_warns_once_if_a_shared_spike_was_not_measured(spiking_peers, max_norm, expected):
+    def run():
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            movement_after_spike(spiking_peers, {"out": None}, max_norm)
+        return sum("gradient spike" in str(each.message) for each in caught)
+
+    assert launch(run, 4) == [expected, 0, 0, 0]
+
+
+def prune_after_each_step(settings, dtype, layout=""):
+    """Returns the final weights. All peers prune the first 8 columns, and only the first peer the ninth."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(24, 16, bias=False)).to(DEVICE, dtype)
+    first_peer = [0]
+    if layout:
+        settings, first_peer = {**settings, "node_group": gossamer.node_group(2)}, [0, 1]
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1)
+    with gossamer.join(model, optimizer, out=None, exact_steps=2, **settings) as gossip:
+        for step in gossip.steps(20):
+            optimizer.zero_grad()
+            (model(noise(4 * step + gossip.rank, 8, 24).to(DEVICE, dtype)) - 1).square().sum().backward()
+            gossip.clip_grad_norm_(1.0)
+            optimizer.step()
+            model[0].weight.data[:, :8] = 0
+            if step > 2 and gossip.rank in first_peer:
+                model[0].weight.data[:, 8] = 0
+    return flat(model).view(16, 24)
+
+
+def assert_pruned(models):
+    assert_identical(models[1:], models[:1] * 3)
+    assert not models[0][:, :8].any() and models[0][:, 8:].any(0).all()
+
+
+@tuned
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+def test_weights_pruned_after_the_update_end_at_zero(settings, dtype):
+    assert_pruned(list(simulate(lambda: prune_after_each_step(settings, dtype), 4).values))
+
+
+@pytest.mark.full
+@pytest.mark.any_device
+def test_weights_pruned_after_the_update_end_at_zero_in_nodes():
+    assert_pruned(launch(prune_after_each_step, 4, {}, torch.bfloat16, "replicated"))
 
 
 def test_tensor_whose_sample_has_no_gradients_gets_the_others_multiplier():

@@ -20,10 +20,13 @@ EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "torch"
 def run(script, *args, peers=1, status=0):
     """Runs an example in a temporary directory and returns its output."""
     start = ["gossamer", "run", "--peers", str(peers), "--"] if peers > 1 else []
+    # Without tests/startup, the interpreters finalize every object at exit, as those of users do.
+    path = [entry for entry in os.environ["PYTHONPATH"].split(os.pathsep) if Path(entry).name != "startup"]
     with tempfile.TemporaryDirectory() as directory:
         result = subprocess.run(
             [*start, sys.executable, EXAMPLES / script, *args],
             cwd=directory,
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(path)},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

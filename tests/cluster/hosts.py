@@ -31,9 +31,14 @@ def run(*args, **options):
 def wait_until(condition, description, seconds=60):
     """Polls `condition` until it is true, and fails the test on timeout."""
     deadline = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out after {seconds} s waiting for {description}"
-        time.sleep(0.05)
+    while True:
+        started = time.monotonic()
+        if condition():
+            return
+        now = time.monotonic()
+        assert now < deadline, f"timed out after {seconds} s waiting for {description}"
+        # A condition that starts a process would otherwise take much of a core from the job.
+        time.sleep(min(0.05 + 10 * (now - started), 0.5))
 
 
 class Host:

@@ -3,7 +3,6 @@
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,8 @@ ROOT = Path(__file__).resolve().parents[2]
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "out", "*_test.*", "*.cc", "*.h")
 # The files that a page's commands write, and their copies in docs/pictures.
 PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
+# The commands that print the tables of a page.
+TABLES = {"when-to-use": "python benchmarks/projections.py --nodes 8"}
 
 
 def pages():
@@ -32,15 +33,12 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
     (checkout / "build/release/cli").symlink_to(gossamer_cli.parent)
     monkeypatch.setenv("GOSSAMER", str(gossamer_cli))  # keeps examples/quickstart from building
     monkeypatch.setenv("PATH", str(console_script.parent), prepend=os.pathsep)
-    run_page(page.read_text(), checkout)
+    outputs = run_page(page.read_text(), checkout)
     for drawn, stored in PICTURES.get(page.stem, {}).items():
         assert (checkout / drawn).read_text() == (ROOT / "docs/pictures" / stored).read_text(), stored
-
-
-def test_projections_are_current():
-    command = [sys.executable, ROOT / "benchmarks/projections.py", "--nodes", "8"]
-    table = subprocess.check_output(command, text=True)
-    assert table and table in (ROOT / "docs/when-to-use.md").read_text()
+    if command := TABLES.get(page.stem):
+        rows = [line for line in outputs[command].splitlines() if not line or line.startswith("|")]
+        assert any(rows) and "\n".join(rows) in page.read_text(), outputs[command]
 
 
 def test_site_builds_without_warnings(tmp_path):

@@ -47,11 +47,17 @@ subdir('e2e')
 subdir('network')
 subdir('vm')
 
+# The longest tests start first, so that none of them runs alone at the end.
+priorities = {'cluster': 3, 'docs': 3, 'frameworks': 3, 'frameworks-restarts': 3, 'packaging': 2,
+  'combinations': 1, 'cuda-releases': 1, 'dashboard-e2e': 1, 'life-cycle': 1, 'network-faults': 1,
+  'scripts': 1, 'simulator': 1, 'swarm': 1, 'torchrun-environment': 1, 'torchtitan': 1}
+
 foreach entry : gtests
   taken = entry.get('except', [])
   foreach name, part : entry['tests']
     filter = part[0] + (taken.length() > 0 ? '-' + ':'.join(taken) : '')
-    options = {'timeout': 240} + entry.get('common', {}) + part.get(1, {})
+    options = {'timeout': 240, 'priority': priorities.get(name, 0)}
+    options += entry.get('common', {}) + part.get(1, {})
     if name in quick_gtests
       options += {'suite': [options.get('suite', []), 'quick']}
     endif
@@ -113,13 +119,7 @@ if build_binding
   endif
 endif
 foreach name, entry : pytest_suites
-  # The longest suites start first, so that none of them runs alone at the end.
-  priority = 0
-  if name in ['cluster', 'docs', 'frameworks', 'frameworks-restarts']
-    priority = 2
-  elif name.startswith('python') or name in ['network-faults', 'packaging']
-    priority = 1
-  endif
+  priority = priorities.get(name, name.startswith('python') ? 2 : 0)
   # If the test depended on a fake library directly, Meson would put it on the library path of all cases.
   built = custom_target(name + '-needs', output: name + '.stamp', command: ['touch', '@OUTPUT@'],
     depends: [under_test, entry.get('needs', [])])

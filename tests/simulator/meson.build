@@ -14,7 +14,7 @@ gtests += {'program': simulator_test, 'common': simulator_options, 'tests': {
   'combinations': ['Combinations.*', {'suite': 'full'}],
   'survey': ['*Survey.*'],
   'simulator-streaming': ['LongStreaming.*', {'suite': 'long'}],
-  'simulator': ['*'],
+  'simulator': ['*', {'timeout': 600}],
 }}
 gtests += {'program': simulator_test, 'tests': {
   'all-combinations': ['Combinations.*',

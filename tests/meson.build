@@ -67,13 +67,17 @@ foreach entry : gtests
   endforeach
 endforeach
 
+# Meson makes malloc() fill all memory. That is wasted on compilers, linters and pretrained models.
+plain_malloc = {'MALLOC_PERTURB_': '0'}
+
 # Each entry is one pytest process. It has these keys:
 #   args     the arguments of pytest; paths are relative to this directory
 #   suite    its labels (optional). With `quick`, `tests/run` runs the cases that have this marker.
 #   needs    the targets that it uses besides the CLI and the Python package (optional)
+#   env      its environment variables (optional)
 #   wrapper  a program that starts pytest (optional)
 pytest_suites = {
-  'scripts': {'args': ['scripts'], 'suite': ['scripts', 'quick']},
+  'scripts': {'args': ['scripts'], 'suite': ['scripts', 'quick'], 'env': plain_malloc},
   'cli-edge-cases': {'args': ['cli'], 'suite': ['cli-edge-cases', 'quick']},
   'dashboard-e2e': {'args': ['monitoring/dashboard'], 'suite': ['dashboard-e2e', 'quick']},
   'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
@@ -110,8 +114,9 @@ if build_binding
       'suite': ['long', 'cluster']},
     'design-large': {'args': ['cli/topology_file_test.py', '-m', 'long'], 'suite': ['long', 'cli']},
     'cluster': {'args': ['cluster'], 'suite': ['full', 'cluster'], 'needs': fake_gpu_libraries},
-    'docs': {'args': ['docs'], 'suite': ['full', 'docs']},
-    'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'needs': gossamer_lib},
+    'docs': {'args': ['docs'], 'suite': ['full', 'docs'], 'env': plain_malloc},
+    'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'needs': gossamer_lib,
+      'env': plain_malloc},
   }
   if has_fake_gpus
     pytest_suites += {'cluster-fine-tuning-device': on_fake_gpus + {'suite': ['long', 'cluster'],

@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from pairwise import each_value
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build" / "release")).resolve()
@@ -27,6 +28,31 @@ os.environ.update(
     PYTHONPATH=os.pathsep.join([*FAKE_GPUS, str(SITE), str(STARTUP)]),
     PATH=os.pathsep.join([str(CLI.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
 )
+
+
+def factor_values(item):
+    """Identifies the value that each `parametrize` of a test gives to one case. Values may be unhashable."""
+    values = []
+    for mark in item.iter_markers("parametrize"):
+        names = mark.args[0]
+        if isinstance(names, str):
+            names = names.replace(",", " ").split()
+        values.append(tuple(id(item.callspec.params[name]) for name in names))
+    return tuple(values)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    """Applies the marker `sampled`, before `-m` selects cases."""
+    tests = {}
+    for item in items:
+        if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
+            tests.setdefault(item.function, []).append(item)
+    for cases in tests.values():
+        sample = each_value([factor_values(case) for case in cases])
+        for index, case in enumerate(cases):
+            if index not in sample:
+                case.add_marker("long")
 
 
 def pytest_runtest_setup():

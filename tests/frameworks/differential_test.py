@@ -83,6 +83,7 @@ def test_exact_start(tmp_path, entry_point):
     compare_with_ddp(replace(job, on_batch=overflow_on_one_rank))
 
 
+@pytest.mark.sampled
 @pytest.mark.full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)

@@ -246,6 +246,7 @@ def test_token_counting_is_no_barrier(tmp_path):
     launch(peer)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
 def test_resume_reports_a_replaced_learning_rate(tmp_path, monkeypatch, entry_point, algorithm):
@@ -432,6 +433,7 @@ def test_rejects_unsupported_setup(tmp_path, monkeypatch, entry_point, settings,
         run(Job(entry_point, tmp_path, {"algorithm": "d-psgd", **settings}, options=options))
 
 
+@pytest.mark.sampled
 @full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("distributed", [False, True])

@@ -71,6 +71,7 @@ def test_equally_fast_peers_take_every_step(peers, capfd):
     assert "of all steps" not in capfd.readouterr().err
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("algorithm", ["ad-psgd", "gosgd"])
 @pytest.mark.parametrize(
     ("peers", "network"),
@@ -263,6 +264,7 @@ def test_collectives_between_loops_meet_at_the_step_of_the_job(mode, capfd):
     assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("calls", [[0, 20, 40], [30, 45], [31], [32, 33], [59]], ids=str)
 def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
@@ -324,6 +326,7 @@ def test_loop_that_cannot_follow_the_job_warns_once(loop, capfd):
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("mode", "exact_steps"), [("fixed", 0), ("fixed", 10), ("elastic", 0)])
 @pytest.mark.parametrize("totals", [(40, 40, 40, 50), (5, 40, 40, 40), (0, 30, 0, 30)], ids=str)
 def test_peers_with_different_totals_take_their_own_steps(totals, mode, exact_steps, capfd):

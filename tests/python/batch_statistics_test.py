@@ -894,6 +894,7 @@ def test_rejects_bad_arguments():
     gossamer.simulate(run, 2)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("jump", [30, 33])
 @pytest.mark.parametrize("factor", [10, 1000])
 def test_lasting_rise_of_all_gradients_is_counted_once(jump, factor):

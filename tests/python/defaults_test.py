@@ -73,6 +73,7 @@ def distance_moved(kind, signal, noise, lr, distributed):
     return moved.norm().item()
 
 
+@pytest.mark.sampled
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["AdamW", "Muon", *long("Adafactor", "Adagrad", "RMSprop", "Lion")])
 @pytest.mark.parametrize("signal, noise, lr", [(0, 1, 3e-3), (1, 0.01, 2e-5)], ids=["noisy", "fine-tuning"])
@@ -84,6 +85,7 @@ def test_moves_as_far_as_ddp(name, signal, noise, lr):
     assert 0.85 < ratio < 1.1
 
 
+@pytest.mark.sampled
 @pytest.mark.full
 @pytest.mark.parametrize("name", ["Adafactor", "Lion", *long("AdamW", "Muon", "RMSprop")])
 @pytest.mark.parametrize("signal", [0.3, 3])

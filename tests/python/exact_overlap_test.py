@@ -306,6 +306,7 @@ AVERAGING = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("settings", AVERAGING, ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_gradients_that_share_memory(settings, dtype):

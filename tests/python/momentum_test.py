@@ -49,6 +49,7 @@ def assert_copied(state, key, is_shared):
         assert state["exp_avg_sq"].any() and state["step"] > 0
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("attaches_late, dtype", [(False, torch.float32), (True, torch.bfloat16)])
 @pytest.mark.parametrize("key", OPTIMIZERS)
 @pytest.mark.parametrize("settings, is_shared", SETTINGS, ids=str)
@@ -66,6 +67,7 @@ def test_restarted_peers(settings, is_shared, key, attaches_late, dtype):
         assert_copied(states[0], key, is_shared)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("key", OPTIMIZERS)
 @pytest.mark.parametrize("settings, is_shared", SETTINGS, ids=str)

@@ -243,6 +243,7 @@ def spread_with_persistent_gradients(create, **settings):
     return spread_of(gossamer.simulate(run, 4, **settings).values)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "settings",
     [{}, {"compression": "bf16"}, {"algorithm": "choco-sgd", "preset": "tuned", "overlap": "delayed"}],

@@ -112,6 +112,7 @@ def test_diverged_replicas_are_an_error(event, fault, tmp_path):
             simulate(tmp_path / str(index), **case)
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore:all peers appear to train on identical batches")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("first_local_step", [1, 2, 17, 20])
@@ -146,6 +147,7 @@ def test_peers_are_compared_before_a_finished_one_copies_their_model():
         gossamer.simulate(run, 3, exact_steps=20)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("large", [1, 1e4, 1e8])
 @pytest.mark.parametrize(("steps", "error"), [(3, 1e-4), (7, 1e-2)])
 def test_large_weights_hide_nothing_in_a_single_tensor(large, steps, error):

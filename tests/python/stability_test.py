@@ -74,6 +74,7 @@ problems = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.sampled
 @pytest.mark.full
 @problems
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])

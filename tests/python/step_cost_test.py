@@ -99,6 +99,7 @@ def mixed_weights(peers, dtypes, rows, **settings):
 ALL_TYPES = [torch.bfloat16, torch.float32, torch.float16]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("dtypes", [[torch.float32], ALL_TYPES], ids=["fp32", "mixed"])
 @pytest.mark.parametrize(
     "peers, rows, settings",

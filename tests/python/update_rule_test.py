@@ -94,6 +94,7 @@ def least_squares(layout, dtype):
     return flat(model).float().norm().item()
 
 
+@pytest.mark.sampled
 @pytest.mark.full
 @pytest.mark.any_device
 @pytest.mark.parametrize("layout", ["replicated", pytest.param("sharded", marks=needs_fsdp)])

@@ -85,6 +85,8 @@ pytest_suites = {
 if ucx_dep.found() and cuda_found and not sanitized
   pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full',
     'needs': [cuda_test, channel_test, fabric_test, fabric_process, fake_cuda_driver, libcuda, libnvml]}}
+  pytest_suites += {
+    'cuda-releases-long': pytest_suites['cuda-releases'] + {'args': ['cuda', '-m', 'long'], 'suite': 'long'}}
 endif
 if ucx_dep.found() and libfabric_dep.found() and not sanitized
   pytest_suites += {'conda-forge': {'args': ['transports', '-m', 'long'], 'suite': 'long',

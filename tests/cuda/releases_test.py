@@ -33,7 +33,7 @@ def test_ucx_cuda_modules(build_dir, version):
     assert result.returncode == 0 and " OK ] Direct" in result.stdout, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
+@pytest.mark.parametrize("version", [pytest.param("1.18.1", marks=pytest.mark.long), "1.22.0"])
 @pytest.mark.parametrize(
     ("program", "cases"),
     [

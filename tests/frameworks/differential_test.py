@@ -19,6 +19,7 @@ from entry_points import (
     train,
     training_arguments,
 )
+from pairwise import each_value
 from peft import LoraConfig, get_peft_model
 from transformers import Trainer
 
@@ -32,8 +33,8 @@ CASES = [
     for i, architecture in enumerate(ARCHITECTURES)
     for j, optimizer in enumerate(OPTIMIZERS)
 ]
-# Five consecutive architectures per optimizer, and thus every entry point. The other cases are `long`.
-SAMPLE = [case for n, case in enumerate(CASES) if n // len(OPTIMIZERS) - (0, 7, 3)[n % 3] in range(5)]
+# Every architecture, optimizer, entry point and option. The other cases are `long`.
+SAMPLE = [CASES[index] for index in each_value(CASES)]
 
 
 def assert_close(actual, expected, tolerance=1e-5):
@@ -56,9 +57,8 @@ def overflow_on_one_rank(index, loss):
 
 def test_cases_cover_all_pairs():
     for a, b in itertools.combinations(range(len(FACTORS)), 2):
-        cases = CASES if FACTORS[a] is ARCHITECTURES else SAMPLE
-        assert {(case[a], case[b]) for case in cases} == set(itertools.product(FACTORS[a], FACTORS[b]))
-    assert {case[0] for case in SAMPLE} == set(ARCHITECTURES)
+        assert {(case[a], case[b]) for case in CASES} == set(itertools.product(FACTORS[a], FACTORS[b]))
+    assert list(map(set, zip(*SAMPLE))) == list(map(set, FACTORS))
 
 
 @pytest.mark.full

@@ -44,7 +44,9 @@ def cost_of_a_step(size, tensors, dtype, runs_kernels):
     return gossamer.launch(run, 8)[0]
 
 
-@pytest.mark.parametrize("dtype, passes", [(torch.float32, 92), (torch.bfloat16, 58)], ids=str)
+@pytest.mark.parametrize(
+    "dtype, passes", [pytest.param(torch.float32, 92, marks=pytest.mark.long), (torch.bfloat16, 58)], ids=str
+)
 def test_memory_traffic_is_that_of_the_documented_passes(dtype, passes):
     _, traffic = cost_of_a_step(2**15, 1, dtype, runs_kernels=True)
     assert passes < traffic < passes + 5.5  # the payloads and tables

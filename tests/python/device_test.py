@@ -119,7 +119,7 @@ def scenario(name, peers, long=False, **settings):
     [
         scenario("default", 4),
         scenario("side-stream", 2, side=True),
-        scenario("bf16", 2, dtype=torch.bfloat16),
+        scenario("bf16", 2, dtype=torch.bfloat16, long=True),
         scenario("fp16", 2, dtype=torch.float16, algorithm="gradient-tracking", long=True),
         scenario("autocast-fused", 2, amp=torch.bfloat16, fused=True, long=True),
         scenario("scaler", 2, amp=torch.float16),

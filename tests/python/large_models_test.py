@@ -148,7 +148,7 @@ def train_one_process(max_norms, create_optimizer=sgd):
     ("mode", "layout", "size"),
     [
         ("fixed", "job", 2),
-        ("fixed", "peer", 2),
+        pytest.param("fixed", "peer", 2, marks=pytest.mark.long),
         pytest.param("fixed", "job", 4, marks=pytest.mark.long),
         pytest.param("elastic", "peer", 2, marks=pytest.mark.any_device),
         pytest.param("elastic", "peer", 4, marks=pytest.mark.long),

@@ -72,7 +72,11 @@ def test_exact_start_accepts_different_gradient_dtypes():
 @pytest.mark.parametrize("size", [8_000_000, *long(25_000_000)])
 @pytest.mark.parametrize(
     ("settings", "bytes_per_parameter", "hops"),
-    [({"exact_steps": 0}, 2, 2), ({}, 6, 6), ({"algorithm": "all-reduce"}, 6, 6)],
+    [
+        ({"exact_steps": 0}, 2, 2),
+        ({}, 6, 6),
+        pytest.param({"algorithm": "all-reduce"}, 6, 6, marks=pytest.mark.long),
+    ],
     ids=["default", "exact start", "all-reduce"],
 )
 def test_windows_fill_a_link_with_high_latency(size, settings, bytes_per_parameter, hops):

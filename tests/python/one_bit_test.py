@@ -323,7 +323,7 @@ def test_pruned_and_frozen_weights_stay_as_they_are(dtype, peers):
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("peers", [4, 8])
+@pytest.mark.parametrize("peers", [pytest.param(4, marks=pytest.mark.long), 8])
 def test_mixes_peers_that_have_their_own_classes(peers):
     steps, classes, features = 300, 8, 128
     torch.manual_seed(0)

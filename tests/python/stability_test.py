@@ -83,7 +83,14 @@ def test_converges_where_ddp_does(problem, algorithm):
 
 
 @pytest.mark.full
-@problems
+@pytest.mark.parametrize(
+    "problem",
+    [
+        pytest.param(case, marks=() if case in SAMPLED and case.peers == 5 else pytest.mark.long)
+        for case in SAMPLED + OTHERS
+    ],
+    ids=str,
+)
 def test_ad_psgd_converges_or_fails(problem):
     try:
         assert excess_loss(problem, algorithm="ad-psgd", preset="tuned") < 2

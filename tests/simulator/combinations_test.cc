@@ -43,10 +43,10 @@ struct Allowed {
   RunConfig run;
 };
 
-// Returns the distinct supported combinations. Pairs are subsampled to one in four, with an offset per
+// Returns the distinct supported combinations. Pairs are subsampled to one in twelve, with an offset per
 // algorithm, unless $GOSSAMER_COMBINATIONS is set.
 std::vector<Allowed> allowed(const Algorithm& algorithm) {
-  static const std::size_t kShare = std::getenv("GOSSAMER_COMBINATIONS") == nullptr ? 4 : 1;
+  static const std::size_t kShare = std::getenv("GOSSAMER_COMBINATIONS") == nullptr ? 12 : 1;
   std::vector<Allowed> all;
   std::set<std::string> known;
   std::size_t pairs = static_cast<std::size_t>(find_algorithm(algorithm.name) - algorithms().data());

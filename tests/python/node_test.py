@@ -195,7 +195,6 @@ def test_averages_combine_small_tensors(wrap):
     on_nodes(run)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize("wrap", [unwrapped, replicate, pytest.param(shard, marks=needs_fsdp)])
 @pytest.mark.parametrize(("algorithm", "rounds"), [("all-reduce", 4), ("auto", 0)])
 @pytest.mark.any_device

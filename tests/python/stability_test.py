@@ -77,7 +77,7 @@ problems = pytest.mark.parametrize(
 @pytest.mark.sampled
 @pytest.mark.full
 @problems
-@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+@pytest.mark.parametrize("algorithm", ["choco-sgd", "auto"])
 def test_converges_where_ddp_does(problem, algorithm):
     assert excess_loss(problem, algorithm=algorithm, preset="tuned") < 2
 

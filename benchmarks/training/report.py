@@ -107,9 +107,10 @@ def _link_tables(watch: Stopwatch) -> list[str]:
         target, rows = whole["ddp"].final.loss + margin, []
         for method, run in whole.items():
             times = [_reached(watch.runs.get((name, method)), target, 1, 1) for name in links]
-            rows.append([METHODS[method].label, f"{run.final.loss:.3f}", _reached(run, target, 0, 0), *times])
+            lr, loss = f"{watch.learning_rates['fast', method]:g}", f"{run.final.loss:.3f}"
+            rows.append([METHODS[method].label, lr, loss, _reached(run, target, 0, 0), *times])
         title = f"Seconds to a loss of {target:.3f} (DDP's final loss + {margin:g}):"
-        tables.append(_table(title, ["Method", "Final loss", "Steps", *titles], rows))
+        tables.append(_table(title, ["Method", "Learning rate", "Final loss", "Steps", *titles], rows))
 
     def step_seconds(name: str, method: str) -> float:
         last = watch.runs[name, method].curve[-1]

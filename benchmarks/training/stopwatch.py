@@ -26,7 +26,7 @@ import gossamer
 
 from .cache import Cache
 from .methods import DILOCO_PERIOD, METHODS, Rank
-from .quality import CASES, Case, batches, load
+from .quality import CASES, Case, batches, load, tune
 from .timing import launch_on_hosts, sent_bytes
 
 MARGIN = 0.05  # the target loss, above DDP's final loss
@@ -37,6 +37,7 @@ WAITING_SHARE = 0.8  # of a step of DDP with the bf16 hook, on the slow link
 PACE = 3  # the duration of a paced forward and backward pass, in unpaced steps without communication
 PAUSE_SECONDS = 0.5
 CALIBRATION_STEPS = 24
+OWN_LEARNING_RATE = {"torchft"}  # its outer optimizer lengthens the updates, so DDP's rate may not suit it
 HANG_SECONDS = 60  # without a step, after which a run fails
 
 
@@ -231,6 +232,10 @@ def _evaluate(workload: Workload, vectors: dict[int, Tensor]) -> dict[int, float
     return {key: loss for share in shares for key, loss in share.items()}
 
 
+class _TimeIsUpError(Exception):
+    """A run is not in the cache, and it is too late to start it."""
+
+
 class Stopwatch:
     """Performs runs, and collects them in ``runs`` by scenario and method.
 
@@ -243,6 +248,7 @@ class Stopwatch:
     def __init__(self, cache: Cache, scenarios: dict[str, Scenario], seconds: float = math.inf) -> None:
         self.scenarios = scenarios
         self.runs: dict[tuple[str, str], Run] = {}
+        self.learning_rates: dict[tuple[str, str], float] = {}  # of those runs
         self.failures: set[tuple[str, str]] = set()
         self._cache, self._deadline = cache, time.monotonic() + seconds
         self._losses: dict[int, float] = {}  # by checksum
@@ -252,6 +258,8 @@ class Stopwatch:
         if (name, method) not in self.runs and (name, method) not in self.failures:
             try:
                 self._add_run(name, method)
+            except _TimeIsUpError:
+                print(f"skipping {method} {name}: the time is up", file=sys.stderr)
             except Exception:
                 traceback.print_exc()
                 self.failures.add((name, method))
@@ -297,18 +305,38 @@ class Stopwatch:
                     return point.step
         return scenario.case.steps
 
-    def _add_run(self, name: str, method: str) -> None:
-        stop, pace, megabits = self._last_step(name, method), self.pace(name), self.megabits(name)
-        scenario = dataclasses.replace(self.scenarios[name], megabits=megabits)
-        key = [name, *dataclasses.astuple(scenario.case), megabits, scenario.round_trip_ms, pace, stop]
+    def _best_lr(self, method: str) -> float:
+        """Returns the rate that reaches the target in the fewest steps, or else has the lowest final loss."""
+        case = self.scenarios["fast"].case
+        target = self._cached_run("fast", "ddp", case.lr, case.steps).final.loss + MARGIN
+
+        def score(lr: float) -> float:
+            run = self._cached_run("fast", method, lr, case.steps)
+            reached = run.reach(target)
+            return reached[0] if reached else case.steps + run.final.loss
+
+        trials = tune(score, case.lr)
+        return min(trials, key=trials.__getitem__)
+
+    def _cached_run(self, name: str, method: str, lr: float, stop: int) -> Run:
+        pace, megabits = self.pace(name), self.megabits(name)
+        case = dataclasses.replace(self.scenarios[name].case, lr=lr)
+        scenario = dataclasses.replace(self.scenarios[name], case=case, megabits=megabits)
+        key = [name, *dataclasses.astuple(case), megabits, scenario.round_trip_ms, pace, stop]
         if time.monotonic() >= self._deadline and not self._cache.path(method, key).exists():
-            print(f"skipping {method} {name}: the time is up", file=sys.stderr)
-            return
+            raise _TimeIsUpError
         curve, final, *rest = self._cache.get(
             method, key, lambda settings: self._measure(_Job(method, scenario, stop, pace, settings))
         )
-        run = self.runs[name, method] = Run([Point(*point) for point in curve], Point(*final), *rest)
+        run = Run([Point(*point) for point in curve], Point(*final), *rest)
         self._losses.update((point.checksum, point.loss) for point in run.curve)
+        return run
+
+    def _add_run(self, name: str, method: str) -> None:
+        scenario, stop = self.scenarios[name], self._last_step(name, method)
+        lr = self._best_lr(method) if method in OWN_LEARNING_RATE else scenario.case.lr
+        run = self.runs[name, method] = self._cached_run(name, method, lr, stop)
+        self.learning_rates[name, method] = lr
         summary = f"loss {run.final.loss:.3f} after {stop} steps and {run.final.seconds:.1f} s"
         if not scenario.paced and (target := self.target()):
             reached = run.reach(target)

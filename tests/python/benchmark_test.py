@@ -85,7 +85,8 @@ def test_stopwatch_stops_at_the_target_and_survives_a_failure(tmp_path, monkeypa
 
     def measure(self, job):
         measured.append(job.method.label)
-        return make_run(losses[job.method.label][: len(job.marks)])
+        penalty = abs(job.scenario.case.lr - case.lr)
+        return make_run([loss + penalty for loss in losses[job.method.label][: len(job.marks)]])
 
     monkeypatch.setattr(Stopwatch, "_measure", measure)
     monkeypatch.setattr(Stopwatch, "compute_seconds", lambda self, case: 0.001)
@@ -98,12 +99,31 @@ def test_stopwatch_stops_at_the_target_and_survives_a_failure(tmp_path, monkeypa
     # A ring of 4 sends 3 bytes per parameter in bf16, which must take four times as long as the computation.
     assert watch.megabits("slow") == round(24 * stopwatch.count_parameters(case) / 0.004 / 1e6)
     tables = report.stopwatch_tables(watch)
-    assert "| torchft DiLoCo | 3.000 | not reached | not reached | not reached |" in tables
-    assert "| Gossamer default | 2.000 | 24 | 11.0 | 11.0 |" in tables
+    assert f"| torchft DiLoCo | {case.lr} | 3.000 | not reached | not reached | not reached |" in tables
+    assert f"| Gossamer default | {case.lr} | 2.000 | 24 | 11.0 | 11.0 |" in tables
 
     measured.clear()
     late = Stopwatch(Cache(tmp_path), scenarios, seconds=0)
     assert late.run("slow", "default") == runs[1] and not late.run("latency", "default") and not measured
+
+
+def test_stopwatch_gives_diloco_the_rate_that_reaches_the_target_first(tmp_path, monkeypatch):
+    losses = {8: [4, *[math.nan] * 3], 4: [4, 3, 3, 3], 2: [4, 3, 2, 2], 1: [4, 3, 3, 1]}
+    measured = []
+
+    def measure(self, job):
+        if job.method.label == "DDP":
+            return make_run([4, 3, 2, 2])
+        measured.append((job.scenario.case.lr, job.stop))
+        return make_run(losses[job.scenario.case.lr][: len(job.marks)])
+
+    monkeypatch.setattr(Stopwatch, "_measure", measure)
+    case = dataclasses.replace(CASES["tiny-gpt"], peers=2, steps=36, lr=4)
+    scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
+    watch = Stopwatch(Cache(tmp_path), scenarios)
+    assert watch.run("latency", "torchft")
+    assert measured == [(4, 36), (8, 36), (2, 36), (1, 36), (2, 24)]
+    assert "| torchft DiLoCo | 2 | 2.000 |" in report.stopwatch_tables(watch)
 
 
 def test_quality_table():

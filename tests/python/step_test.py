@@ -26,6 +26,7 @@ from training import (
 )
 
 import gossamer
+from gossamer._comm import large_buffers
 
 ALGORITHMS = [{"exact_steps": 2}, {"algorithm": "choco-sgd"}, {"algorithm": "gradient-tracking"}]
 
@@ -315,6 +316,55 @@ def test_unchanged_buffers_need_no_collective(settings):
         return model.state_dict()
 
     assert_identical(*gossamer.simulate(run, 2, **settings).values)
+
+
+def train_with_tables(settings, lengths, skips):
+    """Returns the buffers that each forward pass has seen, and the sizes of each step's averages."""
+    model, seen, sizes = mlp(norm=True, device="cpu"), [], []
+    model.register_buffer("constant", torch.randn(20_000))
+    model.register_buffer("queue", torch.randn(9000))
+    model.register_buffer("mask", torch.zeros(17_000, dtype=torch.bool))
+
+    def use_buffers(*_):
+        seen.append([model.constant.clone(), model.queue.clone(), model.mask.clone()])
+        if step in (1, 3):
+            model.queue.data[step] = math.pi + gossip.rank
+        if step == 3 or gossip.rank > 0:
+            model.mask.data[step + gossip.rank] = True
+
+    model[0].register_forward_pre_hook(use_buffers)
+    with join(model, optimizer := sgd(model), **settings) as gossip:
+        average = gossip._comm.average_gradient
+        gossip._comm.average_gradient = lambda parts: (sizes[-1].append(sum(map(len, parts))), average(parts))
+        for step in gossip.steps(lengths[gossip.rank]):
+            sizes.append([])
+            optimizer.zero_grad()
+            if not (step == 1 and gossip.rank in skips):
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+    return seen, sizes
+
+
+@pytest.mark.parametrize(
+    ("hosts", "settings"),
+    [("abc", {"algorithm": "all-reduce"}), ("abc", {"exact_steps": 9}), ("aabb", {"exact_steps": 9})],
+    ids=str,
+)
+def test_large_buffers_travel_only_when_they_change(hosts, settings):
+    scripts = [([5, 5, 5, 5], []), ([5, 5, 2, 2], []), ([2, 5, 5, 5], [])]
+    if "exact_steps" in settings:
+        scripts.append(([5, 5, 5, 5], [2, 3]))
+
+    def run(large_words):
+        large_buffers.LARGE_WORDS = large_words
+        torch.manual_seed(0)
+        return [train_with_tables(settings, *script) for script in scripts]
+
+    actual, expected = (on_hosts(hosts, run, words) for words in (large_buffers.LARGE_WORDS, math.inf))
+    for results, references in zip(actual, expected, strict=True):
+        assert_identical([seen for seen, _ in results], [seen for seen, _ in references])
+        _, sizes = results[0]
+        assert [sum(step) // 1000 for step in sizes] == [75, 18, 0, 35, 0]
 
 
 def test_buffers_in_waiting_resume_bitwise(tmp_path):

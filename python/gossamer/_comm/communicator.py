@@ -16,7 +16,7 @@ from .._core import ErrorCode, Options, Worker, check_device
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import WorkerHandle
-from .header import GradientHeader
+from .header import BufferPacking, GradientHeader, HeaderBuffers
 from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
 from .parameters import FlatParameters, trainable_parameters
@@ -81,7 +81,8 @@ class Communicator:
             self.header: GradientHeader | None = None
             header_size = 0
             if options.reduces_exactly():
-                self.header = GradientHeader(model, num_parameters, broadcast_buffers)
+                packing = BufferPacking(model if broadcast_buffers else None)
+                self.header = GradientHeader(num_parameters, HeaderBuffers(packing))
                 header_size = self.header.size
             self.flat = flat = FlatParameters(model, header_size, padded_size, options.supports_segments())
             self.cuda_device = options.device = _select_device(flat.device)

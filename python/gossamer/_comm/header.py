@@ -13,12 +13,14 @@ class BufferPacking:
     """Stores a model's buffers in a float32 vector, from whose mean over the peers they can be recovered.
 
     The vector holds a flag per buffer, and then their contents with 16 bits per float. If only one process
-    fills it in, dividing the mean by the flags gives back every dtype exactly.
+    fills it in, dividing the mean by the flags gives back every dtype exactly. A vector that is not averaged
+    may be int16.
 
     Args:
         model: The model, or None for no buffers.
 
     Attributes:
+        words: The number of elements for the contents of each buffer.
         size: The number of elements in the vector.
     """
 
@@ -30,6 +32,7 @@ class BufferPacking:
                     if is_dense(buffer) and buffer.numel():
                         self._slots.append((module, name, buffer.shape, buffer.dtype))
         words = [shape.numel() * max(1, dtype.itemsize // 2) for *_, shape, dtype in self._slots]
+        self.words = words
         self._sizes = [len(words), *words]
         self.size = sum(self._sizes)
 
@@ -63,12 +66,36 @@ class BufferPacking:
         for index, (buffer, weight) in enumerate(zip(self.buffers(), present.tolist(), strict=True)):
             if buffer is None or weight == 0 or index in kept:
                 continue
-            words = contents[index].div(weight).round_().to(_word_type(buffer))
+            words = contents[index].float().div(weight).round_().to(_word_type(buffer))
             value = words.view(buffer.dtype).view(buffer.shape)
             if buffer.is_contiguous():
                 buffer.data.copy_(value)
             else:  # expanded tensors cannot be written in place
                 buffer.data = value.to(buffer.device)
+
+
+class HeaderBuffers:
+    """The part of a header that carries all of rank 0's buffers.
+
+    Attributes:
+        size: The number of elements.
+    """
+
+    def __init__(self, packing: BufferPacking) -> None:
+        self._packing = packing
+        self.size = packing.size
+
+    def write(self, part: Tensor, is_root: bool) -> None:
+        """Fills in a part that holds zeros. The root is the process that provides the buffers."""
+        if is_root:
+            self._packing.write(part)
+
+    def read(self, part: Tensor) -> Tensor:
+        """Takes the reduced part, and returns a new vector for ``BufferPacking.read()``."""
+        return part.clone()
+
+    def release(self) -> None:
+        """Frees what is kept between reductions."""
 
 
 class GradientHeader:
@@ -87,10 +114,10 @@ class GradientHeader:
 
     _ALIGNMENT = 64  # keeps the first parameter as aligned as a separate allocation
 
-    def __init__(self, model: nn.Module, num_parameters: int, broadcast_buffers: bool) -> None:
-        self._packing = BufferPacking(model if broadcast_buffers else None)
-        self.carries_buffers = self._packing.size > 0
-        self._sizes = [2 * num_parameters, 2, self._packing.size]
+    def __init__(self, num_parameters: int, buffers: HeaderBuffers) -> None:
+        self._buffers = buffers
+        self.carries_buffers = buffers.size > 0
+        self._sizes = [2 * num_parameters, 2, buffers.size]
         self.size = math.ceil(sum(self._sizes) / self._ALIGNMENT) * self._ALIGNMENT
 
     def write(self, vector: Tensor, usage: Tensor, is_root: bool, is_first: bool | None) -> None:
@@ -107,8 +134,7 @@ class GradientHeader:
         flags.copy_(usage.view(-1))
         if is_first is not None:
             position[int(is_first)] = 1
-        if is_root:
-            self._packing.write(buffers)
+        self._buffers.write(buffers, is_root)
 
     def usage(self, vector: Tensor) -> Tensor:
         """Returns the reduced flags of the parameters. One is positive if any process has set it."""
@@ -119,8 +145,8 @@ class GradientHeader:
         return bool(self._split(vector)[1].all())
 
     def buffers(self, vector: Tensor) -> Tensor:
-        """Returns a copy of the reduced buffers, for ``BufferPacking.read()``."""
-        return self._split(vector)[2].clone()
+        """Collective: returns a copy of the reduced buffers, for ``BufferPacking.read()``."""
+        return self._buffers.read(self._split(vector)[2])
 
     def _split(self, vector: Tensor) -> list[Tensor]:
         return list(vector[: sum(self._sizes)].split(self._sizes))

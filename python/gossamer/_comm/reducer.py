@@ -8,7 +8,8 @@ from torch import Tensor
 
 from .._runtime.errors import ConfigError
 from .communicator import Communicator
-from .header import GradientHeader
+from .header import BufferPacking, GradientHeader
+from .large_buffers import header_buffers
 from .ready_gradients import ReadyGradients
 from .tensors import (
     find_overlapping,
@@ -275,7 +276,7 @@ class Reducer:
 class ExactReducer(Reducer):
     """Averages the gradients during the exact start of a gossip run, and with ``overlap="backward"``.
 
-    The gradients stay where they are, and nothing is kept between two reductions.
+    The gradients stay where they are, and only ``buffers`` keeps anything between two reductions.
 
     Args:
         comm: The peer's communicator.
@@ -283,12 +284,14 @@ class ExactReducer(Reducer):
         broadcast_buffers: Whether the header carries rank 0's buffers.
 
     Attributes:
+        buffers: The part of the header that carries them.
         header_size: The elements that precede the first gradient.
     """
 
     def __init__(self, comm: Communicator, ready: ReadyGradients, broadcast_buffers: bool) -> None:
         super().__init__(comm, ready)
-        self.header = GradientHeader(self._flat.model, len(self._flat.parameters), broadcast_buffers)
+        self.buffers = header_buffers(comm, BufferPacking(self._flat.model if broadcast_buffers else None))
+        self.header = GradientHeader(len(self._flat.parameters), self.buffers)
         self.header_size = self.header.size
         self._segmented = True
 

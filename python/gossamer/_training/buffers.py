@@ -15,7 +15,7 @@ from .._state.local_hook import add_local_hook
 
 def broadcast_buffers(comm: Communicator, packing: BufferPacking, remedy: str) -> None:
     """Collective: copies rank 0's buffers to all processes. ``remedy`` is added to any error."""
-    vector = torch.zeros(packing.size, dtype=torch.float32, device=comm.flat.device)
+    vector = torch.zeros(packing.size, dtype=torch.int16, device=comm.flat.device)
     if comm.rank == 0:
         packing.write(vector)
     try:
@@ -52,7 +52,7 @@ class _BufferChanges:
         return {index for index in changed if self._tensors[index] is not None}
 
     def _pack(self) -> Tensor:
-        vector = torch.zeros(self._packing.size, dtype=torch.float32, device=self._device)
+        vector = torch.zeros(self._packing.size, dtype=torch.int16, device=self._device)
         self._packing.write(vector)
         return vector
 

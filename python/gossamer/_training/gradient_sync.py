@@ -114,6 +114,7 @@ class GradientSync:
         if comm.mixes_models or not comm.peer.worker.averages_exactly:
             self._algorithm_reducer = Reducer(comm, self._ready)
         comm.peer.cleanup.callback(self._algorithm_reducer.release)
+        comm.peer.cleanup.callback(self._exact_reducer.buffers.release)
         self._early = EarlyGradients(comm, self._ready, self._exact_reducer.header_size)
         self.node = NodeMeetings(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
 
@@ -333,5 +334,7 @@ class GradientSync:
         self._exchanged = False
         self._reported.clear()
         self._early.reset()
+        if self._reducer is not self._exact_reducer:
+            self._exact_reducer.buffers.release()
         if not self.node.reduces:  # a node has yet to complete the reduction of a pass that has failed
             self._ready.clear()

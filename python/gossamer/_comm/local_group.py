@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 WhileLate = Callable[[], contextlib.AbstractContextManager[None]]
 
 _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
-_HEADER = struct.Struct("<B?q")  # of a process's row in a meeting: its call, in_last_update and a value
+_HEADER = struct.Struct("<BBq")  # of a process's row in a meeting: its call, its section and a value
 _INLINE_BYTES = 4096 - _HEADER.size  # of a message, which follows it
 _UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
 
@@ -70,6 +70,16 @@ class Meeting(NamedTuple):
     rows: Tensor  # receives the header and the start of the message of each process
 
 
+class _Section(NamedTuple):
+    """The arguments of ``NodeCollectives.enter_section()``."""
+
+    call: Call
+    while_late: WhileLate
+
+
+_NO_SECTION = _Section(Call.COLLECTIVE, contextlib.nullcontext)
+
+
 class NodeCollectives:
     """Runs the collectives of a node, and turns the failure of one of its processes into an error.
 
@@ -85,18 +95,13 @@ class NodeCollectives:
 
     Attributes:
         rank: The local rank of this process.
-        in_last_update: Whether the processes have agreed that the running update ends the step. A meeting
-            fails if only some are still in it.
-        at_boundary: If set, the next collective also announces the step boundary to which it belongs, and
-            waits for late processes inside this context.
     """
 
     def __init__(self, tensors: Any, messages: Any, ranks: list[int], owned: bool) -> None:
         self._tensors, self._messages, self._owned = tensors, messages, owned
         self.ranks, self.rank, self.size = ranks, messages.rank(), len(ranks)
         self._message_backend = _backend_for(messages, torch.device("cpu"))
-        self.in_last_update = False
-        self.at_boundary: WhileLate | None = None
+        self._section = _NO_SECTION
         self._pids: dict[int, int] = {}
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
         # A process ID means nothing on another host or in another container.
@@ -116,9 +121,25 @@ class NodeCollectives:
                 self._tensors._shutdown()
         self._tensors = self._messages = self._message_backend = None
 
+    def enter_section(self, call: Call, while_late: WhileLate = contextlib.nullcontext) -> None:
+        """Begins a part of the step that needs no meeting of its own. Its first one, if any, announces it.
+
+        Args:
+            call: The part. A collective in it matches only those of processes in the same one.
+            while_late: The context in which that first collective waits for late processes.
+        """
+        self._section = _Section(call, while_late)
+
+    def leave_section(self) -> bool:
+        """Returns whether this process has been in a section without any meeting."""
+        section, self._section = self._section, _NO_SECTION
+        return section is not _NO_SECTION
+
     def start_meeting(self, call: Call, value: int = 0, message: bytes = b"") -> Meeting:
         """Announces this process's call without waiting for the others."""
-        own = _HEADER.pack(call, self.in_last_update, value) + message[:_INLINE_BYTES].ljust(_INLINE_BYTES)
+        header = _HEADER.pack(call, self._section.call, value)
+        self.leave_section()
+        own = header + message[:_INLINE_BYTES].ljust(_INLINE_BYTES)
         rows = torch.empty(self.size * len(own), dtype=torch.uint8, device="cpu")
         with self._explain_failures():
             work = _gather(self._messages, rows, _to_tensor(own))
@@ -136,8 +157,9 @@ class NodeCollectives:
         """
         self._wait(lambda: meeting.work, while_late)
         rows: Any = meeting.rows.numpy().reshape(self.size, -1)
-        calls, updating, values = zip(*map(_HEADER.unpack_from, rows), strict=True)
-        if len(set(updating)) > 1:
+        calls, sections, values = zip(*map(_HEADER.unpack_from, rows), strict=True)
+        updating = [section == Call.UPDATE for section in sections]
+        if any(updating) and not all(updating):
             raise ConfigError(
                 f"rank {self.ranks[updating.index(True)]} has not completed an optimizer.step() that the "
                 "others of its node have; after an exception, call it again with the same gradients, or call "
@@ -240,8 +262,8 @@ class NodeCollectives:
 
     def _begin_collective(self, message: bytes = b"") -> tuple[Meeting, list[int]]:
         """Waits until all processes are about to run a collective. Also returns the sizes of the messages."""
-        own = Call.BOUNDARY if self.at_boundary else Call.COLLECTIVE
-        while_late, self.at_boundary = self.at_boundary or contextlib.nullcontext, None
+        section, while_late = self._section
+        own = Call.BOUNDARY if section == Call.BOUNDARY else Call.COLLECTIVE
         meeting = self.start_meeting(own, len(message), message)
         calls, sizes = self.complete_meeting(meeting, while_late)
         if set(calls) == {own}:

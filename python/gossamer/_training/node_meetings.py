@@ -131,7 +131,8 @@ class NodeMeetings:
         if set(calls) != {Call.UPDATE} or any(_Status.MISSED in status for status in statuses):
             return False
         self._share_corrections = share_corrections
-        self._group.in_last_update = all(_Status.LAST in status for status in statuses)
+        if all(_Status.LAST in status for status in statuses):
+            self._group.enter_section(Call.UPDATE)
         return True
 
     def _complete_lookahead(self) -> None:
@@ -141,8 +142,7 @@ class NodeMeetings:
 
     def end_step(self, has_updated: bool) -> None:
         """Call before the exchange. Afterwards, all processes of the node have the same model."""
-        if self._follows and self._group.in_last_update and not self._reducer.started:
-            self._group.in_last_update = False
+        if self._follows and self._group.leave_section():  # what they have agreed on before the update holds
             self._share_corrections = None
         elif self._follows:
             if not has_updated:
@@ -168,11 +168,11 @@ class NodeMeetings:
         if must_meet or worker.elastic or worker.asynchronous:
             self._meet(Call.BOUNDARY)
             return self._comm.between_steps()
-        self._group.at_boundary = self._without_timeout
+        self._group.enter_section(Call.BOUNDARY, self._without_timeout)
         try:
             return self._comm.between_steps()
         finally:
-            self._group.at_boundary = None
+            self._group.leave_section()
 
     def follow(self, own: Call) -> Iterator[Call]:
         """Yields each call that this process must make for others, until none is short of call ``own``."""
@@ -251,7 +251,6 @@ class NodeMeetings:
     def _complete(self, meeting: Meeting) -> tuple[list[Call], list[_Status]]:
         """Returns all calls, of which the greatest comes first. Raises ConfigError for a mismatch."""
         calls, values = self._group.complete_meeting(meeting, self._without_timeout)
-        self._group.in_last_update = False  # the step goes on after all
         statuses = [_Status(value) for value in values]
         leading = max(calls)
         may_wait = {leading}

@@ -3,6 +3,7 @@
 import collections
 import json
 import math
+import os
 import re
 import sys
 from unittest import mock
@@ -83,6 +84,29 @@ def test_single_gradients_do_not_reach_a_gossip_step():
 
     few = calls(2)
     assert "end_backward" in few and few == calls(20)
+
+
+def test_each_tensor_adds_only_the_call_of_its_hook():
+    def calls(tensors):
+        (model, optimizer), entered = matrices(tensors), collections.Counter()
+        package = os.path.dirname(gossamer.__file__)
+
+        def note(frame, event, _):
+            if event == "call" and frame.f_code.co_filename.startswith(package):
+                entered[frame.f_code.co_name] += 1
+
+        with gossamer.join(model, optimizer, exact_steps=0, check_overflow=False) as gossip:
+            for step in gossip.steps(all_checks.INSPECTED_STEPS + 3):
+                optimizer.zero_grad()
+                sys.setprofile(note if step == all_checks.INSPECTED_STEPS + 2 else None)
+                (noisy_loss(model) * (1 + gossip.rank)).backward()
+                gossip.clip_grad_norm_(1e-3)
+                optimizer.step()
+                sys.setprofile(None)
+        return entered
+
+    few, many = (gossamer.simulate(lambda count=count: calls(count), 2).values[0] for count in (4, 44))
+    assert {name for name, added in (many - few).items() if added >= 40} == {"_accumulated"}
 
 
 def test_mistake_that_begins_late_is_found_by_the_next_inspection(monkeypatch):

@@ -117,6 +117,8 @@ class Communicator:
             self._runtime_device = torch.device("cpu")
         self.stages_on_host = self._runtime_device != flat.device
         self._host_gradient: Tensor | None = None
+        first, end = self._slice_bounds()
+        self._offsets_in_slice = [min(max(offset, first), end) - first for offset in flat.offsets]
         self._bind_model()
 
     @property
@@ -200,13 +202,12 @@ class Communicator:
         Args:
             momenta: The momentum of each parameter's optimizer, by the parameter's index.
         """
-        offsets = self.flat.offsets
-        first, end = self._slice_bounds()
-        ranges = []
-        for index, momentum in sorted(momenta.items()):
-            start, stop = max(offsets[index], first), min(offsets[index + 1], end)
-            if start < stop:
-                ranges.append((start - first, stop - start, momentum))
+        offsets = self._offsets_in_slice
+        ranges = [
+            (offsets[index], offsets[index + 1] - offsets[index], momentum)
+            for index, momentum in sorted(momenta.items())
+            if offsets[index] < offsets[index + 1]
+        ]
         with self._updating_slice() as worker:
             worker.begin_update(ranges)
 

@@ -38,11 +38,9 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
             values, rows = _sparse_parts(gradient.coalesce(), offset)
             fields.frombytes(rows.numpy().tobytes())
         else:
-            values = in_order_of(gradient, flat.views[index])
-            if type(values) is not Tensor:  # a subclass may have no memory of its own
-                plain = torch.empty_strided(values.shape, values.stride(), dtype=values.dtype, device=device)
-                plain.copy_(values.detach())
-                values = plain
+            values = gradient
+            if type(values) is not Tensor or (values.shape, values.stride()) != flat.orders[index]:
+                values = _plain_array(gradient, flat.views[index])
             fields.extend((values.data_ptr(), offset, values.numel(), _FLOAT_TYPES[values.dtype]))
         alive.append(values)
 
@@ -59,6 +57,16 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
     if comm.cuda_device is not None:
         return sums.sum(0)
     return sums.to(flat.device) if comm.stages_on_host else sums
+
+
+def _plain_array(gradient: Tensor, weights: Tensor) -> Tensor:
+    """Returns a gradient in the memory order of its weights. A subclass may have no memory of its own."""
+    values = in_order_of(gradient, weights)
+    if type(values) is Tensor:
+        return values
+    plain = torch.empty_strided(values.shape, values.stride(), dtype=values.dtype, device=values.device)
+    plain.copy_(values.detach())
+    return plain
 
 
 def _sparse_parts(gradient: Tensor, offset: int) -> tuple[Tensor, Tensor]:
@@ -80,10 +88,15 @@ def read_samples(tensors: Sequence[Tensor], positions: Sequence[tuple[int, int, 
         tensors: Tensors on one device, whose memory has no gaps.
         positions: The first position in that memory, the stride and the size of each sample.
     """
-    pairs = zip(tensors, positions, strict=True)
+    pairs = list(zip(tensors, positions, strict=True))
     # On a CPU, torch.cat() would copy each sample with an operator call of its own.
-    if all(type(t) is Tensor and t.is_cpu and t.dtype in _FLOAT_TYPES for t in tensors):
-        values = read_strided([(t.data_ptr(), _FLOAT_TYPES[t.dtype], sample) for t, sample in pairs])
+    on_host = [
+        (tensor.data_ptr(), _FLOAT_TYPES[dtype], sample)
+        for tensor, sample in pairs
+        if type(tensor) is Tensor and tensor.is_cpu and (dtype := tensor.dtype) in _FLOAT_TYPES
+    ]
+    if len(on_host) == len(pairs):
+        values = read_strided(on_host)
         if not values:
             return torch.empty(0, dtype=torch.float32, device="cpu")
         return torch.frombuffer(values, dtype=torch.float32)

@@ -76,6 +76,7 @@ class FlatParameters:
     Attributes:
         segmented: Whether the vector consists of the parameters' own memory.
         views: The part of the vector that belongs to each parameter, with that parameter's shape.
+        orders: The shape and the strides of each parameter's part.
         segments: The one-dimensional tensors that form the vector. The list is replaced if one of them moves.
     """
 
@@ -92,6 +93,7 @@ class FlatParameters:
         # empty_like() keeps memory formats such as channels_last.
         self._formats = [torch.empty_like(local(p), device="meta") for p in self.parameters]
         self.offsets = list(itertools.accumulate((f.numel() for f in self._formats), initial=header_size))
+        self.orders = [(meta.shape, meta.stride()) for meta in self._formats]
         self._capacity = padded_size(self.offsets[-1])
 
         # These parameters cannot alias a float32 array, either at all or on this device.

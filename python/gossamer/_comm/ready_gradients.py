@@ -13,16 +13,22 @@ class GradientStamp:
     """Remembers a parameter's gradient without keeping it alive. Changes through ``.data`` go unnoticed."""
 
     __slots__ = ("_gradient", "_parameter", "_version")
+    _gradient: weakref.ref[Tensor] | None
+    _version: int
 
     def __init__(self, parameter: Tensor) -> None:
         self._parameter = parameter
-        self.renew()
+        self.renew([self])
 
-    def renew(self) -> None:
-        """Remembers the current gradient instead."""
-        gradient = self._parameter.grad
-        self._gradient = None if gradient is None else weakref.ref(gradient)
-        self._version = 0 if gradient is None else gradient._version
+    @staticmethod
+    def renew(stamps: Iterable["GradientStamp"]) -> None:
+        """Makes these stamps remember the current gradients instead."""
+        for stamp in stamps:
+            gradient = stamp._parameter.grad
+            if gradient is None:
+                stamp._gradient, stamp._version = None, 0
+            else:
+                stamp._gradient, stamp._version = weakref.ref(gradient), gradient._version
 
     @property
     def had_gradient(self) -> bool:

@@ -115,10 +115,12 @@ class BatchStatistics(Estimator):
             mean = _evaluate(pieces, own[0])
         return Mean(mean.to(value.device), name, call)
 
-    def validate_clipping(self, parameters: list[Tensor], norm_type: float) -> None:
-        """Raises ConfigError if ``clip()`` does not support these arguments."""
-        worker = self._comm.peer.worker
-        if any(id(p) not in self._comm.flat.index and p.grad is not None for p in parameters):
+    def validate_clipping(self, parameters: list[Tensor], norm_type: float) -> list[int]:
+        """Returns the indices for ``clip()``. Raises ConfigError if it does not support these arguments."""
+        flat, worker = self._comm.flat, self._comm.peer.worker
+        indices = flat.positions(parameters)
+        has_others = len(indices) < len(parameters)
+        if has_others and any(id(p) not in flat.index and p.grad is not None for p in parameters):
             raise ConfigError(
                 "clip_grad_norm_() got a parameter that is not in the joined model; add it before "
                 "joining, or clip it with torch.nn.utils.clip_grad_norm_()"
@@ -128,33 +130,32 @@ class BatchStatistics(Estimator):
                 f"norm_type={norm_type} needs the averaged gradient, which {worker.algorithm} does not have "
                 "at this point; use norm_type=2, or plain all-reduce"
             )
+        return indices
 
-    def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Clipping:
+    def clip(self, indices: list[int], max_norm: float, norm_type: float) -> Clipping:
         """Clips gradients by the norm of their average over all processes. They must have been reduced."""
         comm, worker = self._comm, self._comm.peer.worker
-        parameters = [p for p in parameters if p.requires_grad or p.grad is not None]
+        parameters = comm.flat.parameters
         # Calls that only measure are often periodic, and must not shift the others.
         if max_norm < math.inf:
             name = self._name_call("norm/clipped")
         else:
             name = self._name_call("norm/measured")
-        gradients = {}
-        for parameter in parameters:
-            gradient = parameter.grad
-            if gradient is not None:
-                is_plain = gradient.is_sparse or not comm.flat.sharded
-                gradients[comm.flat.index[id(parameter)]] = gradient if is_plain else local(gradient)
+        gradients = {index: grad for index in indices if (grad := parameters[index].grad) is not None}
+        if comm.flat.sharded:
+            gradients = {index: grad if grad.is_sparse else local(grad) for index, grad in gradients.items()}
         if self.is_exact:
             if comm.node and comm.node.shards:
                 with torch.no_grad():
                     norm = comm.node.shards.clip(gradients, max_norm, norm_type)
             else:
-                norm = nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
+                norm = nn.utils.clip_grad_norm_([parameters[index] for index in indices], max_norm, norm_type)
             if worker.in_exact_start and self._estimates_norms:
                 self._observe(name, norm.float().square().reshape(1), averaged=True)
             return Clipping(norm.to(comm.flat.device), [], 1.0)
 
-        subset = zlib.crc32(array.array("i", sorted(comm.flat.positions(parameters))))
+        trained = [index for index in indices if index in gradients or parameters[index].requires_grad]
+        subset = zlib.crc32(array.array("i", sorted(trained)))
         share = self._measure(gradients)
         if max_norm == math.inf:
             return Clipping(self._squared_norm_on_device(name, share, subset).sqrt(), [], 1.0)

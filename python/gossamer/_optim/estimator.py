@@ -41,6 +41,8 @@ class Update:
         keys: Numbers the pairs of this optimizer and its parameters, by the parameter's index. It is None
             unless the multiplier is measured from local gradients.
         traits: The optimizer's, if it has a multiplier.
+        dense: The dense gradients by the parameter's index, during ``before_update()`` with multipliers.
+        sparse: Likewise, the sparse ones.
         scaled_groups: The parameter groups with their multipliers.
         residuals: The further factor of each parameter's update, by the parameter's index.
         peers: The number of members that the multiplier assumes.
@@ -52,6 +54,8 @@ class Update:
     optimizer: Optimizer
     keys: dict[int, int] | None = None
     traits: Traits | None = None
+    dense: dict[int, Tensor] = dataclasses.field(default_factory=dict)
+    sparse: dict[int, Tensor] = dataclasses.field(default_factory=dict)
     scaled_groups: list[tuple[dict[str, Any], float]] = dataclasses.field(default_factory=list)
     residuals: dict[int, float] = dataclasses.field(default_factory=dict)
     peers: float = 1.0

@@ -35,6 +35,8 @@ class Estimators(Estimator):
         update.spike_shares = self.statistics.spike_shares
         for estimator in self._all.values():
             estimator.before_update(update)
+        # The optimizer may free its gradients, and so may the script if it runs out of memory.
+        update.dense, update.sparse = {}, {}
 
     def after_update(self, update: Update) -> None:
         for estimator in reversed(self._all.values()):

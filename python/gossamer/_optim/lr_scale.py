@@ -47,7 +47,6 @@ class _Sampler:
             share = comm.node.local_rank, comm.node.size
         size = sum(parameter.numel() for parameter in flat.parameters)
         self._positions = [choose_sample(view.numel(), len(flat.views), size, *share) for view in flat.views]
-        self._layouts = [(view.shape, view.stride()) for view in flat.views]
         self.descriptions = [
             (parameter.numel(), parameter.ndim > 1, count)
             for parameter, (_, _, count) in zip(flat.parameters, self._positions, strict=True)
@@ -55,13 +54,11 @@ class _Sampler:
 
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
-        stored = []
-        for index, tensor in zip(indices, tensors, strict=True):
+        flat, stored = self._flat, list(tensors)
+        for position, (index, tensor) in enumerate(zip(indices, tensors, strict=True)):
             is_plain = type(tensor) is Tensor and not tensor.requires_grad
-            if is_plain and (tensor.shape, tensor.stride()) == self._layouts[index]:
-                stored.append(tensor)
-            else:
-                stored.append(in_order_of(local(tensor), self._flat.views[index]))
+            if not (is_plain and (tensor.shape, tensor.stride()) == flat.orders[index]):
+                stored[position] = in_order_of(local(tensor), flat.views[index])
         return read_samples(stored, [self._positions[index] for index in indices])
 
 
@@ -146,7 +143,7 @@ class LrScale(Estimator):
             )
 
     def classify(self, update: Update) -> None:
-        """Fills in what all estimators need to know: the update's keys, traits and peers."""
+        """Fills in what all estimators need to know: the update's keys, traits, peers and gradients."""
         worker = self._comm.peer.worker
         limit = self._fixed or worker.max_lr_scale
         if limit == 1:
@@ -156,6 +153,12 @@ class LrScale(Estimator):
             update.keys = self._optimizers.usage_keys()[update.optimizer]
         update.traits = self._adaptive_traits(update.optimizer)
         update.peers = limit**2
+        parameters = self._comm.flat.parameters
+        for index in update.keys or self._optimizers.indices(update.optimizer):
+            gradient = parameters[index].grad
+            if gradient is not None:
+                kind = update.sparse if gradient.is_sparse else update.dense
+                kind[index] = gradient
 
     def before_update(self, update: Update) -> None:
         """Scales the update, but not the weight decay."""
@@ -195,12 +198,9 @@ class LrScale(Estimator):
         """Samples the gradients that the optimizer sees, and looks up the multipliers."""
         flat, worker = self._comm.flat, self._comm.peer.worker
         all_keys = update.keys or self._optimizers.usage_keys()[update.optimizer]
-        keys, dense = {}, []
-        for index in flat.positions(parameter for group in unit for parameter in group["params"]):
-            gradient = flat.parameters[index].grad
-            if gradient is not None and not gradient.is_sparse:  # see SparseRowScale
-                keys[index] = all_keys[index]
-                dense.append(gradient)
+        indices = flat.positions([parameter for group in unit for parameter in group["params"]])
+        keys = {index: all_keys[index] for index in indices if index in update.dense}  # see SparseRowScale
+        dense = [update.dense[index] for index in keys]
 
         parameters = [flat.parameters[index] for index in keys]
         for key, parameter in zip(keys.values(), parameters, strict=True):

@@ -161,6 +161,11 @@ class OptimizerSet:
         """Returns the positions of the optimizer's parameters in the flat vector."""
         return self._comm.flat.positions(parameters_of(optimizer))
 
+    def trains_model(self, optimizer: Optimizer) -> bool:
+        """Returns whether any of the optimizer's parameters is in the flat vector."""
+        known = self._comm.flat.index
+        return any(id(p) in known for group in optimizer.param_groups for p in group["params"])
+
     def key(self, optimizer: Optimizer) -> str:
         """Identifies an optimizer by its class and parameters."""
         return f"{type(optimizer).__name__}-{zlib.crc32(str(self.indices(optimizer)).encode()):08x}"

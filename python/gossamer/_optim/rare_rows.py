@@ -85,13 +85,12 @@ class SparseRowScale(Estimator):
         return key in self._tables
 
     def before_update(self, update: Update) -> None:
-        if update.keys is None:
+        if update.keys is None or not update.sparse:
             return
         for group, scale in update.scaled_groups:
             for index in self._comm.flat.positions(group["params"]):
-                gradient = self._comm.flat.parameters[index].grad
-                if gradient is not None and gradient.is_sparse:
-                    self._prepare_table(update, index, gradient, group, scale)
+                if index in update.sparse:
+                    self._prepare_table(update, index, update.sparse[index], group, scale)
 
     @torch.no_grad()
     def _prepare_table(
@@ -225,11 +224,9 @@ class UnusedParameters(Estimator):
     def before_update(self, update: Update) -> None:
         if update.keys is None:
             return
-        flat, usage = self._comm.flat, self._comm.peer.worker.usage
+        usage = self._comm.peer.worker.usage
         # Other peers need to know this even if the optimizer has no multiplier.
-        self._used.update(
-            key for index, key in update.keys.items() if flat.parameters[index].grad is not None
-        )
+        self._used.update([update.keys[index] for index in (*update.dense, *update.sparse)])
         if not usage or update.traits is None:
             return
         for index, key in update.keys.items():
@@ -243,7 +240,7 @@ class UnusedParameters(Estimator):
         _, updates, is_due = usage
         # What a frozen parameter is owed waits until it is trainable again.
         if parameter.grad is None and is_due and parameter.requires_grad:
-            parameter.grad = torch.zeros_like(parameter)
+            parameter.grad = update.dense[index] = torch.zeros_like(parameter)
             self._filled.setdefault(update, []).append(parameter)
             self._updated.add(key)
         if parameter.grad is not None:

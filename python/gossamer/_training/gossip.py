@@ -513,7 +513,7 @@ class Gossip:
         Raises:
             ConfigError: The norm type is unsupported, or a parameter is not in the joined model.
         """
-        if not isinstance(max_norm, SupportsFloat):
+        if not hasattr(max_norm, "__float__"):
             raise TypeError(
                 f"max_norm must be a number, got {type(max_norm).__name__}; call clip_grad_norm_(max_norm), "
                 "and pass parameters=... to clip only some"

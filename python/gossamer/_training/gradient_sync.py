@@ -30,8 +30,7 @@ class GradientHistory:
         self._stamps = [GradientStamp(parameter) for parameter in self._parameters]
 
     def remember(self) -> None:
-        for stamp in self._stamps:
-            stamp.renew()
+        GradientStamp.renew(self._stamps)
 
     def present(self) -> set[int]:
         """Returns the indices of the parameters that had a gradient."""

@@ -180,7 +180,7 @@ class StepHooks:
         """Runs at the start of every optimizer's ``step()``, before the optimizer's own hooks."""
         if is_hooked_wrapper(optimizer):
             return None
-        if not self._optimizers.indices(optimizer):
+        if not self._optimizers.trains_model(optimizer):
             if not self._calls:  # a wrapper may step an optimizer of master weights
                 self._personal_step(optimizer)
             return None

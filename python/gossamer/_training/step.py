@@ -156,11 +156,10 @@ class TrainingStep:
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
         """Implements ``Gossip.clip_grad_norm_()``."""
         statistics = self._estimators.statistics
-        statistics.validate_clipping(parameters, norm_type)
-        indices = self._comm.flat.positions(parameters)
+        indices = statistics.validate_clipping(parameters, norm_type)
         if not self._belong_to_counted_step(indices):
             self._reduce_for_clipping(indices)
-        clipping = statistics.clip(parameters, max_norm, norm_type)
+        clipping = statistics.clip(indices, max_norm, norm_type)
         self.sync.history.remember()
         for check in self._checks:
             check.gradients_clipped(clipping)

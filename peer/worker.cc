@@ -339,9 +339,9 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
       peer.log.info("step {}: the exact start has ended; gossip begins", peer.steps);
     if (peer.options.local_group.is_leader()) peer.reporter->time_step(member_count());
   }
-  // The checks and the polling below may fail in only some processes.
-  node_confirmed_step_ =
-      confirms && !plain_loop && !optimizer_average_due() && peer.steps % StateGuard::kInterval != 0;
+  // The checks, the record and the polling below may fail in only some processes.
+  const bool checks = optimizer_average_due() || peer.steps % StateGuard::kInterval == 0;
+  node_confirmed_step_ = confirms && !checks && !peer.reporter->due(peer.progress.step()) && !plain_loop;
   if (status && options.after_exchange) status = options.after_exchange();
   if (status && optimizer_average_due())
     status = peer.check_weights_and_state();  // a bad update also corrupts the optimizer's state

@@ -1,50 +1,18 @@
 #include "peer/checkpointer.h"
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <cmath>
 #include <filesystem>
-#include <sstream>
 
 #include "base/file.h"
 #include "gossip/algorithms.h"
 #include "peer/context.h"
 #include "runtime/checkpoint/identity.h"
+#include "runtime/checkpoint/order.h"
 #include "runtime/session/config_fields.h"
 
 namespace gossamer {
-namespace {
-
-// In the directory of the last step: a line "RUN TOTAL UNIT" for the loops that the script has left early.
-constexpr const char* kEarlyEndFile = "early-end";
-
-// Collective. The disk of a peer that has failed since the job's start with `launched` was not searched,
-// unless another peer shares it. `has_history` says that the other disks show an earlier job of the run.
-Result<> check_unsearched_disks(PeerContext& peer, const std::string& directory, std::set<PeerId> launched,
-                                bool has_history, std::uint64_t step) {
-  Group& group = peer.session->group();
-  GOSSAMER_TRY_ASSIGN(const auto answers, group.all_gather("searched"));
-  std::erase_if(launched, [&](PeerId rank) { return !answers[rank].empty(); });
-  for (const PeerId rank : std::set(launched)) {
-    // Without files of its own rank, this peer may only have moved to the former host of the other one.
-    const bool shared = was_disk_of(directory, rank) && was_disk_of(directory, group.rank());
-    GOSSAMER_TRY_ASSIGN(const auto disks, group.all_gather(shared ? "shared" : ""));
-    if (std::ranges::count(disks, "shared") > 0) launched.erase(rank);
-  }
-  if (launched.empty()) return {};
-  const std::string problem = fmt::format(
-      "peer{} {} failed before the search for checkpoints had ended, and may have one after step {}; restart "
-      "the job to use it",
-      launched.size() == 1 ? "" : "s", fmt::join(launched, ", "), step);
-  if (has_history && !peer.config.membership.force_restart)
-    return fail(Errc::peer_gone, problem + ", or set membership.force_restart to do without it");
-  const bool is_first = std::ranges::find(answers, "searched") == answers.begin() + group.rank();
-  if (is_first && peer.options.local_group.is_leader()) peer.log.warn("{}", problem);
-  return {};
-}
-
-}  // namespace
 
 bool Checkpointer::requested() const {
   return peer_.config.checkpoint.enabled() && !peer_.config.checkpoint.automatic;
@@ -55,10 +23,6 @@ bool Checkpointer::enabled() const { return !directory_.empty() && peer_.config.
 void Checkpointer::drain() { coordinator_->drain(peer_.config.timeouts.stop); }
 
 void Checkpointer::attach() {
-  started_with_.clear();
-  for (PeerId peer = 0; peer < peer_.session->group().size(); ++peer)
-    if (peer_.session->group().member(peer)) started_with_.insert(peer);
-  if (launched_with_.empty()) launched_with_ = started_with_;
   coordinator_ = std::make_unique<CheckpointCoordinator>(peer_.config, *peer_.session,
                                                          peer_.options.local_group, peer_.clock, peer_.log);
   coordinator_->answer_in_background(peer_.stop_requested);
@@ -75,23 +39,27 @@ void Checkpointer::detach() {
 
 // Each local rank has its own rendezvous, but all belong to one run.
 Result<> Checkpointer::create_run_id() {
-  GOSSAMER_TRY_ASSIGN(const std::string id, peer_.options.local_group.from_leader(fmt::format(
-                                                "{:016x}", peer_.session->group().rendezvous_id())));
-  run_ = job_ = id;
+  const Group& group = peer_.session->group();
+  Writer own;
+  own.put(group.rendezvous_id());
+  for (PeerId peer = 0; peer < group.size(); ++peer)
+    if (group.member(peer)) own.put(peer);
+  GOSSAMER_TRY_ASSIGN(const std::string roster, peer_.options.local_group.from_leader(own.string()));
+  Reader reader(roster);
+  run_ = job_ = fmt::format("{:016x}", reader.get<std::uint64_t>());
+  launched_.clear();
+  while (reader.left() > 0) launched_.push_back(reader.get<PeerId>());
   return {};
 }
 
+// The time orders this attempt after those that only the disks of missing hosts know about.
 Result<> Checkpointer::begin_attempt() {
-  GOSSAMER_TRY_ASSIGN(attempt_, agree_on_attempt(*peer_.session, peer_.clock));
+  const auto now = Duration(peer_.clock.calendar().ns) / std::chrono::milliseconds(1);
+  GOSSAMER_TRY_ASSIGN(const auto times, peer_.session->group().all_gather(fmt::format("{:020}", now)));
+  if (const auto& eviction = peer_.session->group().isolation()) return Failure(*eviction);
+  GOSSAMER_TRY_ASSIGN(const auto latest, peer_.options.local_group.from_leader(std::ranges::max(times)));
+  attempt_ = std::strtoull(latest.c_str(), nullptr, 10);
   if (tracks_directories()) member_directories_.begin(peer_.session->group());
-  return share_attempt();
-}
-
-// The files of a node form a checkpoint only if they belong to the same attempt.
-Result<> Checkpointer::share_attempt() {
-  GOSSAMER_TRY_ASSIGN(const std::string attempt,
-                      peer_.options.local_group.from_leader(std::to_string(attempt_)));
-  attempt_ = std::stoull(attempt);
   return {};
 }
 
@@ -244,19 +212,6 @@ void Checkpointer::allow_rerun() const {
     mark_continuable(peer_.output_dir(), directory_);
 }
 
-// Without a shared file system, only some hosts have the record.
-Result<> Checkpointer::load_early_end(const std::string& directory, std::uint64_t step) {
-  const std::string own = read_file(checkpoint_path(directory, step, kEarlyEndFile)).value_or("");
-  GOSSAMER_TRY_ASSIGN(const auto records, peer_.session->group().all_gather(own));
-  for (const std::string& record : records) {
-    std::istringstream fields(record);
-    std::string run, unit;
-    for (std::uint64_t total = 0; fields >> run >> total >> unit;)
-      if (run == run_) ended_totals_[unit] = std::max(ended_totals_[unit], total);
-  }
-  return {};
-}
-
 Result<bool> Checkpointer::agree_to_stop() { return coordinator_->agree_to_stop(peer_.stop_requested); }
 
 void Checkpointer::begin_step() { coordinator_->advance_to(peer_.steps + 1); }
@@ -402,78 +357,77 @@ Manifest Checkpointer::describe_run() const {
           .job = job_};
 }
 
-// A majority of the former members would not be enough: a run can shrink to any size, one member at a time,
-// and its former members cannot know that. It does stop training below membership.min_peers.
-Result<> Checkpointer::check_former_members(const std::string& directory) {
-  GOSSAMER_TRY_ASSIGN(const Restart restart,
-                      find_former_members(*peer_.session, started_with_, directory, peer_.clock, peer_.log));
-  attempt_ = restart.attempt;
-  GOSSAMER_TRY(share_attempt());
-  if (restart.missing.empty()) return {};
-  const std::string problem =
-      fmt::format("the job is restarting without its former member{} {}",
-                  restart.missing.size() == 1 ? "" : "s", fmt::join(restart.missing, ", "));
-  if (restart.missing.size() >= peer_.config.membership.min_peers && !peer_.config.membership.force_restart)
-    return fail(Errc::peer_gone,
-                problem +
-                    ", which may still be training behind a network partition; restore the network or "
-                    "start more of them, or set membership.force_restart if they are gone for good");
-  if (peer_.is_root()) peer_.log.warn("{}, whose checkpoints may be newer", problem);
-  return {};
+Result<PreparedStart> Checkpointer::prepare(const std::string& directory, StartMode mode) {
+  const StartRequest request{.root = directory,
+                             .mode = mode,
+                             .job = describe_run(),
+                             .exchanges_gradients = peer_.session->exchanges_gradients(),
+                             .exact_steps = peer_.session->schedule().exact_steps,
+                             .min_peers = peer_.config.membership.min_peers,
+                             .force_restart = peer_.config.membership.force_restart};
+  return prepare_start(*peer_.session, peer_.options.local_group, request, launched_, peer_.clock, peer_.log);
 }
 
 Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::string& directory,
-                                                                 bool continues) {
-  Manifest run = describe_run();
-  GOSSAMER_TRY_ASSIGN(run.run, identify_run(*peer_.session, directory, continues));
-  if (peer_.node_membership) {  // a node may have failed after only some processes had heard from it
-    GOSSAMER_TRY_ASSIGN(const std::string id, peer_.options.local_group.from_leader(run.run));
-    run.run = id;
+                                                                 StartMode mode) {
+  GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(directory, mode));
+  if (start.point) GOSSAMER_TRY(load_state(directory, *start.point));
+  if (mode != StartMode::reads) GOSSAMER_TRY(commit_start(directory, start.plan));
+  if (!start.point && peer_.is_root()) peer_.log.info("no checkpoint in {}; starting from step 0", directory);
+  return std::move(start.point);
+}
+
+// Makes this job the run in `directory`. No earlier phase of the start changes the identity or any
+// checkpoint.
+Result<> Checkpointer::commit_start(const std::string& directory, const StartPlan& plan) {
+  if (!plan.run.empty()) run_ = plan.run;
+  if (peer_.config.external_loop) ended_totals_ = plan.ended_totals;
+  if (peer_.elastic()) {
+    attempt_ = plan.attempt;
+    sequence_ = plan.resume ? resumed_sequence(plan.resume->manifest, plan.newest_sequence, peer_.steps) : 1;
+  } else if (plan.resume) {
+    remove_member_lists(directory);  // this run replaces an earlier elastic one
   }
-  if (continues && !run.run.empty()) run_ = run.run;
-  if (peer_.elastic() && continues) GOSSAMER_TRY(check_former_members(directory));
-  GOSSAMER_TRY_ASSIGN(
-      auto point, find_resume_point(*peer_.session, peer_.options.local_group, directory, run, peer_.log));
-  if (peer_.elastic())
-    GOSSAMER_TRY(check_unsearched_disks(peer_, directory, launched_with_, continues && !run.run.empty(),
-                                        point ? point->step : 0));
-  if (!point) {
-    if (peer_.elastic() && continues) sequence_ = 1;
-    if (peer_.is_root()) peer_.log.info("no checkpoint in {}; starting from step 0", directory);
-    return point;
+  if (!plan.discards) return {};
+  if (peer_.is_root())
+    peer_.log.warn("starting over as requested; removing the checkpoints of the finished run in {}",
+                   directory);
+  if (peer_.options.local_group.is_leader()) {
+    remove_member_lists(directory);
+    prune_checkpoints(directory, 0, UINT64_MAX);
   }
+  GOSSAMER_TRY(peer_.session->group().barrier());  // nobody may save until all have removed their files
+  GOSSAMER_TRY(peer_.options.local_group.all_gather(""));
+  return {};
+}
+
+Result<> Checkpointer::load_state(const std::string& directory, const ResumePoint& point) {
   // A run whose length is given in epochs keeps its epoch when the global batch size changes.
   const RunLength& length = peer_.options.reporter.length;
-  const bool by_epoch = length.steps_per_epoch > 0 && peer_.config.trainer.steps == 0 && !point->same_config;
+  const bool by_epoch = length.steps_per_epoch > 0 && peer_.config.trainer.steps == 0 && !point.same_config;
   const std::uint64_t step =
-      by_epoch ? static_cast<std::uint64_t>(std::llround(point->manifest.epoch * length.steps_per_epoch))
-               : point->step;
+      by_epoch ? static_cast<std::uint64_t>(std::llround(point.own.epoch * length.steps_per_epoch))
+               : point.own.step;
   if (length.steps > 0 && step > length.steps)
     return fail(Errc::invalid_argument, fmt::format("the checkpoint in {} is at step {}, but the run ends at "
                                                     "step {}; increase trainer.epochs or trainer.steps",
                                                     directory, step, length.steps));
-  const bool only_model = point->step == 0 && point->manifest.step > 0;
-  const StateSource source = point->exact ? StateSource::exact
-                             : only_model ? StateSource::weights
-                                          : StateSource::averaged;
-  resumed_unevenly_ = point->uneven;
-  if (const auto loaded = peer_.state->load(point->state, source); !loaded)
-    return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
-  if (peer_.elastic() && continues)
-    sequence_ = resumed_sequence(point->manifest, point->newest_sequence, step);
-  if (!peer_.elastic() && continues)
-    remove_member_lists(directory);  // this run replaces an earlier elastic one
-  point->file.release_pages();
-  if (continues && peer_.config.external_loop) GOSSAMER_TRY(load_early_end(directory, point->manifest.step));
+  StateSource source = point.exact ? StateSource::exact : StateSource::averaged;
+  if (point.own.step == 0 && point.manifest.step > 0) source = StateSource::weights;
+  resumed_unevenly_ = point.uneven;
+  if (const auto loaded = peer_.state->load(point.state, source); !loaded)
+    return fail(checkpoint_path(directory, point.manifest.step), loaded.error());
+  point.file.release_pages();
   // Peers that have saved alone may have loops of different lengths, so only those at this step can tell.
-  const Manifest& newest = point->manifest;
-  const auto has_saved_it = [&, rank = peer_.session->group().rank()](const Manifest& saved) {
-    return saved.step == newest.step && !saved.files.empty() && saved.files.front().peer % run.peers == rank;
+  const Manifest& newest = point.manifest;
+  const Group& group = peer_.session->group();
+  const auto has_saved_it = [&](const Manifest& saved) {
+    return saved.step == newest.step && saved.files.front().peer % group.size() == group.rank();
   };
   checks_total_ = !newest.independent_since || has_saved_it(newest) ||
                   std::ranges::any_of(list_checkpoints(directory).manifests, has_saved_it);
   peer_.set_step(step);
-  return point;
+  return {};
 }
 
 Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
@@ -484,7 +438,7 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
     const SavedPosition saved = read_history(algorithm);
     collectives_ = peer_.steps > 0 ? saved.collectives : 0;
     // Asynchronous peers share the work by the steps that each has really taken.
-    const SavedPosition position = point.own_position ? saved : SavedPosition{peer_.steps, peer_.steps};
+    const SavedPosition position = point.own.own_position ? saved : SavedPosition{peer_.steps, peer_.steps};
     peer_.set_step(position.own_step);
     GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), position.own_step));
     peer_.progress.set_step(position.job_step);
@@ -524,29 +478,39 @@ void Checkpointer::record_run_id() {
     peer_.log.warn("a restart may not recognize this run: {}", written.error().message);
 }
 
-Result<StateSource> Checkpointer::resume(const std::string& directory) {
-  if (peer_.session->joining()) {
-    if (directory != directory_) return StateSource::peer;
-    GOSSAMER_TRY(check_joiner_directory(directory));
-    GOSSAMER_TRY(check_job());
-    return StateSource::peer;
+Result<bool> Checkpointer::start_or_join(const std::function<Result<>()>& start) {
+  while (!peer_.session->joining()) {
+    const Result<> status = peer_.options.local_group.agree(start());
+    if (status) return true;
+    if (status.error().code != Errc::evicted) return Failure(status.error());
+    peer_.set_step(0);  // if this peer forms the run again, it repeats the whole start
+    peer_.progress.set_step(0);
+    GOSSAMER_TRY(rejoin_(status.error()));
   }
-  if (peer_.state == nullptr || peer_.has_stepped() || peer_.steps > 0)
-    return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
-  const Result<StateSource> source = peer_.options.local_group.agree(try_resume(directory));
-  if (source || source.error().code != Errc::evicted) return source;
-  peer_.set_step(0);  // if this peer forms the run again, it repeats the whole search
-  peer_.progress.set_step(0);
-  GOSSAMER_TRY(rejoin_(source.error()));
-  return resume(directory);
+  return false;
 }
 
-Result<StateSource> Checkpointer::try_resume(const std::string& directory) {
-  GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory, directory == directory_));
-  if (!point) return StateSource::none;
-  GOSSAMER_TRY(restore_algorithm(*point));
-  GOSSAMER_TRY(start_clocks());
-  return point->exact ? StateSource::exact : StateSource::averaged;
+Result<StateSource> Checkpointer::resume(const std::string& directory) {
+  return resume_as(directory, directory == directory_ ? StartMode::continues : StartMode::reads);
+}
+
+Result<StateSource> Checkpointer::resume_as(const std::string& directory, StartMode mode) {
+  if (!peer_.session->joining() && (peer_.state == nullptr || peer_.has_stepped() || peer_.steps > 0))
+    return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
+  StateSource source = StateSource::none;
+  const auto load = [&]() -> Result<> {
+    GOSSAMER_TRY_ASSIGN(const auto point, load_checkpoint(directory, mode));
+    if (!point) return {};
+    GOSSAMER_TRY(restore_algorithm(*point));
+    source = point->exact ? StateSource::exact : StateSource::averaged;
+    return start_clocks();
+  };
+  GOSSAMER_TRY_ASSIGN(const bool started, start_or_join(load));
+  if (started) return source;
+  if (mode == StartMode::reads) return StateSource::peer;
+  GOSSAMER_TRY(check_joiner_directory(directory));
+  GOSSAMER_TRY(check_job());
+  return StateSource::peer;
 }
 
 bool Checkpointer::holds_other_run(const std::string& directory) const {
@@ -560,10 +524,8 @@ Result<StateSource> Checkpointer::continue_in(const std::string& directory) {
   // The script may still choose another directory, so check_job() waits for the step boundary.
   if (peer_.session->joining())
     return check_joiner_directory(directory).map([] { return StateSource::peer; });
-  if (!peer_.has_stepped() && peer_.steps == 0) {
-    if (peer_.options.overwrite) GOSSAMER_TRY(discard_finished_run());
-    return resume(directory);
-  }
+  if (!peer_.has_stepped() && peer_.steps == 0)
+    return resume_as(directory, peer_.options.overwrite ? StartMode::overwrites : StartMode::continues);
   if (!enabled() || !holds_other_run(directory)) return StateSource::none;
   if (peer_.has_stepped() && !peer_.options.overwrite)
     return fail(Errc::invalid_argument,
@@ -575,48 +537,26 @@ Result<StateSource> Checkpointer::continue_in(const std::string& directory) {
   return StateSource::none;
 }
 
-// A job that is restarted with the same arguments must keep its progress, so an unfinished run is kept.
-Result<> Checkpointer::discard_finished_run() {
-  const LocalGroup& group = peer_.options.local_group;
-  const std::string own = has_run_id(directory_)                 ? "unfinished"
-                          : list_checkpoints(directory_).empty() ? ""
-                                                                 : "finished";
-  GOSSAMER_TRY_ASSIGN(const auto local, group.all_gather(own));
-  GOSSAMER_TRY_ASSIGN(const auto states, peer_.session->group().all_gather(std::ranges::max(local)));
-  if (std::ranges::max(states) != "finished") return {};
-  if (peer_.is_root())
-    peer_.log.warn("starting over as requested; removing the checkpoints of the finished run in {}",
-                   directory_);
-  if (group.is_leader()) {
-    remove_member_lists(directory_);
-    prune_checkpoints(directory_, 0, UINT64_MAX);
-  }
-  GOSSAMER_TRY(peer_.session->group().barrier());
-  GOSSAMER_TRY(group.all_gather(""));
-  return {};
-}
-
 Result<bool> Checkpointer::start_from(const std::string& directory) {
   if (resumed_step_ || peer_.session->joining()) return false;
   if (peer_.has_stepped() || peer_.steps > 0)
     return fail(Errc::invalid_argument, "start_from() must be called before the first step");
-  Manifest run = describe_run();
-  run.settings = run.data = "";  // neither has to match
-  GOSSAMER_TRY_ASSIGN(run.run, identify_run(*peer_.session, directory, false));
-  GOSSAMER_TRY_ASSIGN(const auto point, find_resume_point(*peer_.session, peer_.options.local_group,
-                                                          directory, run, peer_.log));
-  if (!point)
-    return fail(Errc::not_found, fmt::format("{} has no checkpoint to start from; pass the directory that "
-                                             "contains the numbered steps, such as out/run/checkpoints",
-                                             directory));
-  if (const auto loaded = peer_.state->load(point->state, StateSource::weights); !loaded)
-    return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
-  GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model()));
-  GOSSAMER_TRY(peer_.accept_model());
-  if (peer_.is_root())
-    peer_.log.info("beginning a new run at step 0 with the weights of step {} in {}", point->manifest.step,
-                   directory);
-  return true;
+  return start_or_join([&]() -> Result<> {
+    GOSSAMER_TRY_ASSIGN(const PreparedStart start, prepare(directory, StartMode::weights));
+    const std::optional<ResumePoint>& point = start.point;
+    if (!point)
+      return fail(Errc::not_found, fmt::format("{} has no checkpoint to start from; pass the directory that "
+                                               "contains the numbered steps, such as out/run/checkpoints",
+                                               directory));
+    if (const auto loaded = peer_.state->load(point->state, StateSource::weights); !loaded)
+      return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
+    GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model()));
+    GOSSAMER_TRY(peer_.accept_model());
+    if (peer_.is_root())
+      peer_.log.info("beginning a new run at step 0 with the weights of step {} in {}", point->manifest.step,
+                     directory);
+    return {};
+  });
 }
 
 Result<bool> Checkpointer::start_at(std::uint64_t step) {
@@ -635,17 +575,18 @@ Result<bool> Checkpointer::start_at(std::uint64_t step) {
                               own, other));
   if (step == 0) return true;
 
-  peer_.set_step(step);
-  GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), step));
-  GOSSAMER_TRY(peer_.progress.resume());
-  GOSSAMER_TRY(peer_.accept_model());
-  if (peer_.is_root())
-    peer_.log.info("continuing from step {} with the state that the script has loaded", step);
-  peer_.reporter->resumed(step);
-  resumed_step_ = step;
-  checks_total_ = true;
-  GOSSAMER_TRY(start_clocks());
-  return true;
+  return start_or_join([&]() -> Result<> {
+    peer_.set_step(step);
+    GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), step));
+    GOSSAMER_TRY(peer_.progress.resume());
+    GOSSAMER_TRY(peer_.accept_model());
+    if (peer_.is_root())
+      peer_.log.info("continuing from step {} with the state that the script has loaded", step);
+    peer_.reporter->resumed(step);
+    resumed_step_ = step;
+    checks_total_ = true;
+    return start_clocks();
+  });
 }
 
 // Only the root takes the lock. Directories inside the output directory are covered by its lock.
@@ -666,8 +607,7 @@ Result<> Checkpointer::claim(const std::string& directory) {
   if (lock) lock_.emplace(std::move(*lock));
   directory_ = directory;
   if (!tracks_directories() || peer_.session->joining() || peer_.has_stepped()) return {};
-  const Result<> shared = member_directories_.share(peer_.session->group(), directory, peer_.log);
-  return !shared && shared.error().code == Errc::evicted ? Result<>() : shared;  // the next call rejoins
+  return member_directories_.share(peer_.session->group(), directory, peer_.log);
 }
 
 Result<> Checkpointer::write_state(StateFileWriter& file, bool with_algorithm) {

@@ -6,7 +6,6 @@
 #include <map>
 #include <memory>
 #include <optional>
-#include <set>
 #include <string>
 
 #include "monitoring/collector/output_dir.h"
@@ -37,8 +36,8 @@ class Checkpointer {
   // Collective, before the first step. Loads the newest usable checkpoint in `directory`, which is not
   // modified. Fails if checkpoints exist but none is usable. A rejoining peer returns `peer` immediately.
   // If it has claimed `directory`, it fails with Errc::version unless the running job uses it for that rank.
-  // An elastic run that has claimed `directory` fails with peer_gone if its previous attempt may be running,
-  // or if a peer fails before its disk is searched. A peer that is evicted meanwhile rejoins.
+  // An elastic run fails with peer_gone if a peer fails that may have the only copy of the newest checkpoint,
+  // or if it has claimed `directory` and its previous attempt may be running. An evicted peer rejoins.
   //
   // If `directory` is claimed, this job continues the run that saved there. Otherwise it remains a new run.
   // Fails with invalid_argument if the hosts have checkpoints of different runs
@@ -96,7 +95,6 @@ class Checkpointer {
   // The identity of the run: new, or transferred from a member to a joining peer.
   Result<> create_run_id();
   Result<> begin_attempt();
-  Result<> share_attempt();
   void next_attempt() { ++attempt_; }
   void save_identity(Writer& to) const;
   Result<> load_identity(Reader& from);
@@ -107,9 +105,14 @@ class Checkpointer {
   bool may_be_foreign() const;
   bool tracks_directories() const;
 
-  Result<StateSource> try_resume(const std::string& directory);
-  // The two stages of try_resume(). `continues` is false if the run saves elsewhere.
-  Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory, bool continues);
+  // Repeats `start` after every eviction. Returns false if this process has got a member's state instead.
+  Result<bool> start_or_join(const std::function<Result<>()>& start);
+  Result<StateSource> resume_as(const std::string& directory, StartMode mode);
+  Result<PreparedStart> prepare(const std::string& directory, StartMode mode);
+  Result<> load_state(const std::string& directory, const ResumePoint& point);
+  Result<> commit_start(const std::string& directory, const StartPlan& plan);
+  // The two stages of a resume.
+  Result<std::optional<ResumePoint>> load_checkpoint(const std::string& directory, StartMode mode);
   Result<> restore_algorithm(const ResumePoint& point);
   // Starts the metrics and the checkpoint interval at the current step.
   Result<> start_clocks();
@@ -136,16 +139,13 @@ class Checkpointer {
   void record_no_members(std::uint32_t view) const;
   void record_finished();
 
-  Result<> discard_finished_run();
   bool holds_other_run(const std::string& directory) const;
   void allow_rerun() const;
-  Result<> load_early_end(const std::string& directory, std::uint64_t step);
   Result<> save_loop_end();
   Result<> save_automatic();
   Result<> try_to_save_cut(std::uint32_t keep);
   Manifest describe_run() const;
   void record_run_id();
-  Result<> check_former_members(const std::string& directory);
   void write_history(Writer& to) const;
   SavedPosition read_history(Reader& from);
   void count_collectives();
@@ -172,8 +172,7 @@ class Checkpointer {
   std::string run_;                   // see Manifest::run
   std::string job_;                   // see Manifest::job
   std::string recorded_dir_;          // where record_run_id() has written it
-  std::set<PeerId> started_with_;     // the ranks at the rendezvous
-  std::set<PeerId> launched_with_;    // those at the first one, even if the run has formed again
+  std::vector<PeerId> launched_;      // the ranks at the rendezvous, even if the run has formed again
   bool saves_between_steps_ = false;  // the loop uses automatic checkpoints
   // By unit, the largest total that a loop has not reached: in this job, and in the finished job that it
   // resumes.

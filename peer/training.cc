@@ -183,8 +183,9 @@ Result<> TrainingPeer::begin() {
   bool resume = setup_.resume;
   if (setup_.checkpoints) {  // without a shared file system, only some hosts may know of the earlier job
     GOSSAMER_TRY_ASSIGN(const auto local, local_group().all_gather(resume ? "resume" : ""));
-    GOSSAMER_TRY_ASSIGN(const auto all, worker_->session().group().all_gather(std::ranges::max(local)));
-    resume = !std::ranges::max(all).empty();
+    const auto all = worker_->session().group().all_gather(std::ranges::max(local));
+    if (!all && all.error().code != Errc::evicted) return Failure(all.error());  // or else start() rejoins
+    if (all) resume = !std::ranges::max(*all).empty();
   }
   GOSSAMER_TRY(worker_->start(*this, resume ? directory : ""));
   if (!run_.trainer.start_from.empty())

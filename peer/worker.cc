@@ -158,10 +158,18 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   PeerContext& peer = *peer_;
   peer.state = &state;
   const bool joining = session().joining();
+  const auto repair = [&](const Error& error) -> Result<> {
+    const bool rejoining = peer.options.session.former_run.has_value();  // rejoin() retries by itself
+    if (error.code != Errc::evicted || rejoining) return Failure(error);
+    GOSSAMER_TRY(rejoin(error));
+    return resume_from.empty() ? Result<>() : checkpoints_->check_joiner_directory(resume_from);
+  };
   // Load first, so that an incompatible checkpoint leaves the output directory unchanged.
   std::optional<ResumePoint> point;
   if (!resume_from.empty() && !joining) {
-    GOSSAMER_TRY_ASSIGN(point, checkpoints_->load_checkpoint(resume_from, true));
+    auto loaded = checkpoints_->load_checkpoint(resume_from, StartMode::continues);
+    if (!loaded) return repair(loaded.error());
+    point = std::move(*loaded);
   }
   const bool continues_metrics = point && point->same_config;
   GOSSAMER_TRY(peer.reporter->begin(session(),
@@ -174,16 +182,14 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (started && peer.elastic() && resume_from.empty() && !session().joining())
     started = checkpoints_->begin_attempt();
   started = peer.options.local_group.agree(std::move(started));
-  if (!started) {
-    const bool rejoining = peer.options.session.former_run.has_value();  // rejoin() retries by itself
-    return started.error().code == Errc::evicted && !rejoining ? rejoin(started.error()) : started;
-  }
+  if (!started) return repair(started.error());
   if (!resume_from.empty() && session().joining())
     GOSSAMER_TRY(checkpoints_->check_joiner_directory(resume_from));
   if (point) {
     // ExchangeSession::start() has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
-    GOSSAMER_TRY(checkpoints_->restore_algorithm(*point));
+    if (const auto restored = checkpoints_->restore_algorithm(*point); !restored)
+      return repair(restored.error());
     if (!continues_metrics && !output_dir().empty())
       remove_stale_peer_files(output_dir(), session().group().size());
   }

@@ -9,24 +9,19 @@
 #include <string>
 
 #include "runtime/checkpoint/manifest.h"
-#include "runtime/session/session.h"
 
 namespace gossamer {
 
 // Creates `root` and records that `run` saves there.
 Result<> write_run_id(const std::string& root, const std::string& run);
 void remove_run_id(const std::string& root);
-// Whether a run has saved to `root`, or has begun to, and has not finished.
-bool has_run_id(const std::string& root);
+// Returns the run that has saved to `root`, or has begun to, and has not finished. Empty if there is none.
+std::string read_run_id(const std::string& root);
+inline bool has_run_id(const std::string& root) { return !read_run_id(root).empty(); }
 
 // Sets the fields of a new manifest that depend on the contents of `root`: `replaces`, and `sequence` if it
 // is 0. That becomes at least `least_sequence`.
 void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence);
-
-// Collective. Returns the run that `root` belongs to on all hosts, or an empty string if there is none.
-// Unless the job `continues` that run, only runs with checkpoints count. Errors: invalid_argument if there
-// are several.
-Result<std::string> identify_run(ExchangeSession& session, const std::string& root, bool continues);
 
 // For a peer that joins `run` in progress. Errors: invalid_argument if `root` has checkpoints of another run.
 Result<> check_run_id(const std::string& root, const std::string& run);

@@ -5,12 +5,12 @@
 #pragma once
 
 #include <cstdint>
-#include <set>
 #include <string>
 #include <vector>
 
+#include "base/ids.h"
 #include "base/log.h"
-#include "runtime/session/session.h"
+#include "base/result.h"
 
 namespace gossamer {
 
@@ -20,22 +20,17 @@ struct MemberList {
   std::vector<PeerId> ranks;  // omits the members that are known to be exiting
 };
 
-Result<> write_member_list(const std::string& root, PeerId writer, const MemberList& list);
-void remove_member_lists(const std::string& root);
-// Whether `rank` saved to `root` in the last attempt that used this directory.
-bool was_disk_of(const std::string& root, PeerId rank);
+// What several lists say together.
+struct MemberRecord {
+  MemberList last;
+  std::vector<PeerId> writers;  // of the lists of the last attempt; empty if there is no list
 
-// Collective. Returns the Manifest::attempt of a run that does not continue an earlier one.
-Result<std::uint64_t> agree_on_attempt(ExchangeSession& session, const Clock& clock);
-
-struct Restart {
-  std::uint64_t attempt = 0;    // the Manifest::attempt of the new run
-  std::vector<PeerId> missing;  // the last known members of the previous run that are not in the new one
+  void add(PeerId writer, const MemberList& list);
 };
 
-// Collective. Reads the lists of all hosts, and returns the same result on all peers. `started` has the ranks
-// at the rendezvous, which are not missing even if they have failed since.
-Result<Restart> find_former_members(ExchangeSession& session, const std::set<PeerId>& started,
-                                    const std::string& root, const Clock& clock, Log& log);
+Result<> write_member_list(const std::string& root, PeerId writer, const MemberList& list);
+void remove_member_lists(const std::string& root);
+// Skips damaged lists with a warning.
+MemberRecord read_member_lists(const std::string& root, Log& log);
 
 }  // namespace gossamer

@@ -177,8 +177,7 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
 }
 
 bool Group::is_isolated_by(const Error& error) {
-  if (error.code != Errc::evicted || position_.stage != SessionStage::training || state_.is_initial())
-    return false;
+  if (error.code != Errc::evicted || position_.stage != SessionStage::training) return false;
   isolation_ = error;
   return true;
 }

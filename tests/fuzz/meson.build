@@ -4,6 +4,7 @@ fuzz_deps = {
   'checkpoint': [json_dep],
   'control': [control_dep, boost_dep, protobuf_dep],
   'decode': [kernels_dep],
+  'inventory': [checkpoint_dep],
   'membership': [gossip_dep],
   'notification': [transports_dep],
   'ring': [transports_dep],

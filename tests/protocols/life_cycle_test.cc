@@ -167,6 +167,7 @@ class Job final : private sim::Simulation {
 
   Result<> train(sim::Peer& peer, Worker& worker, Record& record) {
     Checkpointer& checkpoints = worker.checkpoints();
+    GOSSAMER_TRY(worker.session().group().barrier());  // as in the setup of a script
     GOSSAMER_TRY_ASSIGN(record.source, checkpoints.continue_in(scenario_.disk(root_, peer.id)));
     record.surplus = record.weights[0] - static_cast<float>(worker.steps());
     const std::uint64_t first = scenario_.first_step(), total = first + kSteps;
@@ -217,6 +218,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
         fs::remove_all(checkpoint_path(scenario_.disk(initial_, rank), kSteps));
     }
     reset_disks();
+    initial_files_ = list_files();
     reference_ = Job(setup_, unstopped_, root_).records[0].weights;
   }
 
@@ -228,7 +230,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   std::map<std::string, std::uintmax_t> list_files() const {
     std::map<std::string, std::uintmax_t> sizes;
     for (const fs::directory_entry& entry : fs::recursive_directory_iterator(root_))
-      if (entry.is_regular_file())
+      if (entry.is_regular_file() && entry.path().filename() != ".lock")
         sizes[entry.path()] =
             entry.path().filename().string().starts_with("manifest") ? 0 : entry.file_size();
     return sizes;
@@ -242,6 +244,18 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     return step;
   }
 
+  // The steps that `rank` had taken in that file. An asynchronous cut is named after the fastest peer.
+  std::uint64_t saved_own_step(PeerId rank) const {
+    const std::string disk = scenario_.disk(root_, rank);
+    for (const Manifest& manifest : list_checkpoints(disk).manifests)
+      if (const CheckpointFile* const entry = manifest.find(rank, 0)) {
+        const StateFile file = StateFile::open(disk, manifest.step, *entry).value();
+        Reader algorithm(file.algorithm());
+        return SavedPosition::load(algorithm).own_step;
+      }
+    return 0;
+  }
+
   // The documented ways in which a fault ends other processes than its victim.
   bool may_fail(const Job& job, const Fault& fault, const Record& record) const {
     if (!scenario_.elastic) return fault.kind != "freeze" && record.end->code == Errc::peer_gone;
@@ -253,7 +267,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     if (fault.rank == 0 && (scenario_.peers == 2 || any_says("broadcasting the initial model"))) return true;
     if (scenario_.resumes && !scenario_.shares_disk &&
         any_says(fmt::format("peer {} failed before the search", fault.rank)))
-      return true;
+      return list_files() == initial_files_;  // a start that is refused has written nothing
     // The members may have left before the victim is back.
     if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
     // The last peer of a stopping job may lose its quorum, but must save.
@@ -264,7 +278,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   void check_outcome(const Job& job, const Fault& fault) const {
     for (const Record& record : job.records) {
       EXPECT_GE(record.first_step.value_or(UINT64_MAX), scenario_.first_step()) << "resumed from older state";
-      if (!record.end || record.end->code == Errc::finished) continue;
+      if (!record.end) continue;
       if (record.end->code != Errc::ok && record.end->code != Errc::interrupted) {
         EXPECT_TRUE(may_fail(job, fault, record))
             << "rank " << record.rank << " fails: " << record.end->message;
@@ -281,12 +295,17 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   void check_next_job() const {
     std::vector<std::uint64_t> saved;
     for (PeerId rank = 0; rank < scenario_.peers; ++rank) saved.push_back(saved_step(rank));
+    std::vector<std::uint64_t> own_steps;
+    for (PeerId rank = 0; rank < scenario_.peers; ++rank) own_steps.push_back(saved_own_step(rank));
     const Job next(setup_, unstopped_, root_);
     float surplus = 0;
     for (const Record& record : next.records) {
       ASSERT_TRUE(record.end);
       ASSERT_EQ(record.end->message, "") << "the next job fails";
       if (record.source == StateSource::exact) surplus += record.surplus;
+      // Asynchronous peers continue at their own steps, or else at that of the slowest.
+      EXPECT_GE(record.first_step,
+                record.source == StateSource::exact ? own_steps[record.rank] : std::ranges::min(own_steps));
       if (scenario_.asynchronous()) continue;
       EXPECT_EQ(record.first_step, std::ranges::max(saved)) << "missed the newest checkpoint";
       EXPECT_TRUE(record.source != StateSource::exact || record.weights == reference_) << "not bitwise";
@@ -299,6 +318,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   const sim::SimulationSetup setup_ = make_setup(scenario_);
   const test::TempDir directory_;
   const std::string initial_ = directory_ / "initial", root_ = directory_ / "job";
+  std::map<std::string, std::uintmax_t> initial_files_;
   std::vector<float> reference_;
   std::uint64_t last_steps_begin_ = 0;  // the last point before the evaluation
 };

@@ -4,7 +4,7 @@ subdir('node')
 runtime_test = executable('runtime_test',
   'checkpoint/checkpoint_files_test.cc', 'checkpoint/safetensors_test.cc', 'config/base_test.cc',
   'config/launch_info_test.cc', 'config/round_trip_test.cc', 'config/run_config_test.cc',
-  'launcher/launch_test.cc',
+  'checkpoint/start_plan_test.cc', 'launcher/launch_test.cc',
   override_options: unoptimized, dependencies: [commands_dep, gtest_dep, gmock_dep])
 gtests += {'program': runtime_test, 'tests': {
   'checkpoint': ['Checkpoint*:Safetensors.*:StopPolicy.*'],

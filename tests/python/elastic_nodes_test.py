@@ -328,6 +328,32 @@ def test_eviction_of_one_process_during_an_evaluation(nodes):
     nodes.finish()
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("call", ["resume", "barrier"])
+def test_node_that_freezes_before_its_first_step_rejoins(nodes, call, monkeypatch):
+    resume = gossamer.Gossip.resume
+
+    def freeze_and_resume(gossip, directory):
+        if takes(f"suspend-{gossip.rank}"):
+            os.kill(os.getpid(), signal.SIGSTOP)
+        if call == "barrier":
+            gossip.barrier()
+        return resume(gossip, directory)
+
+    monkeypatch.setattr(gossamer.Gossip, "resume", freeze_and_resume)
+    nodes.count = 3
+    nodes.function = lambda: train_until_done(timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
+    for process in nodes.ranks(2):
+        Path(f"suspend-{process}").touch()
+    for node in range(3):
+        nodes.start_node(node)
+    nodes.wait_for_nodes(0, 1)
+    for process in nodes.ranks(2):
+        os.kill(nodes.processes[process].pid, signal.SIGCONT)
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+
+
 def test_node_without_a_quorum_forms_the_run_again(nodes):
     nodes.launch(2, log="log", timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
     wait_until(lambda: len(history(2)) > 3)

@@ -5,21 +5,19 @@
 #include <algorithm>
 #include <set>
 
-#include "runtime/session/algorithm_state.h"
 #include "runtime/session/collectives.h"
 
 namespace gossamer {
 
 Group::Group(const SessionWorld& world, SessionPosition& position, Messenger& messenger, PeerTracker& peers,
-             CallChecker& calls, WaitLoop& wait, Collectives& collectives, const AlgorithmState& state)
+             CallChecker& calls, WaitLoop& wait, Collectives& collectives)
     : world_(world),
       position_(position),
       messenger_(messenger),
       peers_(peers),
       calls_(calls),
       wait_(wait),
-      collectives_(collectives),
-      state_(state) {}
+      collectives_(collectives) {}
 
 PeerId Group::rank() const { return peers_.rank(); }
 

@@ -18,7 +18,6 @@
 
 namespace gossamer {
 
-class AlgorithmState;
 class CallChecker;
 class Collectives;
 class Messenger;
@@ -30,7 +29,7 @@ class Group {
  public:
   // The references must outlive this object.
   Group(const SessionWorld& world, SessionPosition& position, Messenger& messenger, PeerTracker& peers,
-        CallChecker& calls, WaitLoop& wait, Collectives& collectives, const AlgorithmState& state);
+        CallChecker& calls, WaitLoop& wait, Collectives& collectives);
   Group(const Group&) = delete;
   Group& operator=(const Group&) = delete;
 
@@ -132,7 +131,6 @@ class Group {
   CallChecker& calls_;
   WaitLoop& wait_;
   Collectives& collectives_;
-  const AlgorithmState& state_;
   std::optional<Error> isolation_;
 };
 

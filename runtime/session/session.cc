@@ -77,8 +77,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, schedule_, position_, *data_, *peers_,
                                                   *wait_, *state_, *topology_)),
-      group_(std::make_unique<Group>(*world_, position_, *messenger_, *peers_, *calls_, *wait_, *collectives_,
-                                     *state_)) {}
+      group_(std::make_unique<Group>(*world_, position_, *messenger_, *peers_, *calls_, *wait_,
+                                     *collectives_)) {}
 
 ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
 

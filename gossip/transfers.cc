@@ -15,6 +15,7 @@ namespace {
 constexpr std::size_t kTransferSliceMax = std::size_t{4} << 20;
 constexpr Duration kFirstRequestInterval = std::chrono::milliseconds(10);
 constexpr Duration kLastRequestInterval = std::chrono::seconds(1);
+constexpr Duration kDetachedTurn = std::chrono::seconds(1), kDetachedPeriod = 4 * kDetachedTurn;
 
 std::size_t total_size(const Transfers::Buffers& buffers) {
   std::size_t size = 0;
@@ -51,6 +52,7 @@ void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> sou
 void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release) {
   send(to, tag, std::move(data));
   sends_[to].detached = true;
+  sends_[to].began = clock_.now();
   sends_[to].release = std::move(release);
 }
 
@@ -151,6 +153,12 @@ Result<> Transfers::advance() {
   }
   for (auto& [to, message] : sends_) {
     GOSSAMER_TRY(open(to, message, false));
+    message.yields = false;
+    if (message.detached && !message.status) {
+      const Time turn = next_turn(message);
+      message.yields = turn > clock_.now();
+    }
+    if (message.yields) continue;
     if (const auto request = requested_.find(to);
         request != requested_.end() && request->second == message.tag)
       GOSSAMER_TRY(send_slices(to, message));
@@ -160,6 +168,25 @@ Result<> Transfers::advance() {
     return message.detached && message.status && (message.status != Errc::ok || transport_.drained());
   });
   return {};
+}
+
+// Slices that start in a short gap between two exchanges would still be in flight during the second. A gap
+// therefore counts only once it has lasted as long as the exchange before it.
+void Transfers::set_exchanging(bool is_exchanging) {
+  if (is_exchanging == exchange_began_.has_value()) return;
+  const Time now = clock_.now();
+  if (is_exchanging)
+    exchange_began_ = now;
+  else
+    link_idle_at_ = now + (now - *std::exchange(exchange_began_, std::nullopt));
+}
+
+Time Transfers::next_turn(const Message& detached) const {
+  const Time now = clock_.now();
+  const Duration phase = (now - detached.began) % kDetachedPeriod;
+  if (phase < kDetachedTurn) return now;
+  const Time next_period = now + (kDetachedPeriod - phase);
+  return exchange_began_ ? next_period : std::min(next_period, std::max(now, link_idle_at_));
 }
 
 // An empty message has one empty slice.
@@ -181,6 +208,8 @@ Time Transfers::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
   for (const auto& [from, message] : receives_)
     if (!message.status && message.allocate) next = std::min(next, message.request_due);
+  for (const auto& [to, message] : sends_)
+    if (message.yields) next = std::min(next, next_turn(message));
   return next;
 }
 

@@ -39,7 +39,8 @@ class Transfers {
   // each slice is forwarded as soon as it has arrived.
   void send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source = {});
   void receive(PeerId from, Tag tag, Allocate allocate, Release release = {});
-  // Sends a message that the caller does not wait for. `release` must own the buffers.
+  // Sends a message that the caller does not wait for. `release` must own the buffers. It yields to
+  // the exchanges of training, except for one second in four, so that it ends even if they fill the link.
   void send_detached(PeerId to, Tag tag, Buffers data, Release release);
 
   // Empty while in progress, then ok, or peer_gone if the peer was lost or cancel() was called.
@@ -59,6 +60,7 @@ class Transfers {
   void take(const Request& request) { requested_[request.peer] = request.round; }
   Result<> take(const Arrival& arrival);
   Result<> advance();
+  void set_exchanging(bool is_exchanging);
   Time next_deadline() const;
 
  private:
@@ -72,7 +74,8 @@ class Transfers {
     Release release = {};
     // Sends only.
     std::optional<PeerId> source = {};
-    bool detached = false;
+    bool detached = false, yields = false;
+    Time began = {};
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
     Time request_due = {};
@@ -82,6 +85,7 @@ class Transfers {
 
   Result<> open(PeerId peer, Message& message, bool receive);
   Result<> store(Message& message, const Arrival& arrival);
+  Time next_turn(const Message& detached) const;
   Result<> send_slices(PeerId to, Message& message);
   Result<> copy_slice(Message& message, MemoryView slice, bool to_slice);
 
@@ -91,6 +95,8 @@ class Transfers {
   Stream& stream_;
   Messages sends_, receives_;
   std::map<PeerId, Tag> requested_;  // the latest request of each peer
+  std::optional<Time> exchange_began_;
+  Time link_idle_at_ = {};
   std::uint64_t failures_ = 0, bytes_received_ = 0;
 };
 

@@ -91,6 +91,7 @@ class PeerContext {
   PeerStage stage = PeerStage::ready;
   std::uint64_t steps = 0;  // this peer's own count
   std::uint64_t rejoins = 0;
+  std::size_t rehearses_for = 0;  // during a rehearsal, the number of members that train meanwhile
   JobProgress progress{*this, clock};
   std::optional<double> last_lr;  // of the last step of this process
   Time step_started;

@@ -72,7 +72,7 @@ Result<> JobProgress::compare_loops() {
     return {};
   Group& group = peer_.session->group();
   const Loop own = loop_.value_or(Loop());
-  if (std::exchange(has_new_loop_, false) && member_after_self(group) != group.rank()) {
+  if (member_after_self(group) != group.rank() && std::exchange(has_new_loop_, false)) {
     Writer message;
     message.put(own.begin);
     message.put(own.end);

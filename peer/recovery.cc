@@ -22,6 +22,8 @@ void Recovery::disconnect(const Error& cause) {
   checkpoints_.detach();
   peer_.session.reset();
   peer_.samples.reset();
+  peer_.rehearses_for = 0;
+  is_training_ = false;
 }
 
 bool Recovery::can_rejoin(const Error& error) const {
@@ -134,6 +136,7 @@ Result<> Recovery::wait_for_min_peers() {
     peer_.reporter->event(
         {Event::Kind::quorum_lost, peer_.session->group().rank(), problem + "; waiting for more"});
   if (!pause_deadline_) pause_deadline_ = peer_.clock.now() + peer_.config.timeouts.rejoin;
+  peer_.session->group().greet_joiners(kPausedTopic, "paused");
   for (;;) {
     GOSSAMER_TRY(poll());
     // The transfer to a joining peer has its own timeout.
@@ -170,6 +173,17 @@ Result<> Recovery::load_received_state() {
   return peer_.state->load(state, StateSource::peer);
 }
 
+bool Recovery::rehearses() const { return peer_.rehearses_for > 0; }
+
+Result<> Recovery::end_rehearsal() {
+  peer_.options.rehearses = is_training_ = false;
+  if (!rehearses()) return {};
+  const Result<> goes_on = peer_.stop_requested ? fail(Errc::interrupted, "asked to stop") : Result<>();
+  GOSSAMER_TRY(peer_.options.local_group.agree(goes_on));
+  ++peer_.rejoins;
+  return hooks_.start();
+}
+
 Result<> Recovery::repair(Result<> status) {
   status = peer_.options.local_group.agree(std::move(status));
   return !status && can_rejoin(status.error()) ? rejoin(status.error()) : status;
@@ -186,12 +200,15 @@ Result<> Recovery::repair_during_step(Result<> status) {
 void Recovery::exchanged(const Result<>& status) {
   exchange_failed_ = !status && status.error().code == Errc::evicted;
   if (status) ++steps_since_recovery_;
+  is_training_ = true;
+  peer_.options.rehearses = false;
 }
 
 Result<> Recovery::require_min_peers() {
   if (peer_.member_count() < peer_.config.membership.min_peers) {
     GOSSAMER_TRY_ASSIGN(const bool pauses, decide_for_node(below_min_peers()));
     if (pauses) GOSSAMER_TRY(wait_for_min_peers());
+    peer_.session->group().greet_joiners(kPausedTopic, "");
   }
   if (pause_deadline_ && peer_.member_count() >= peer_.config.membership.min_peers) pause_deadline_.reset();
   return {};
@@ -209,6 +226,8 @@ Result<> Recovery::save(Writer& to) {
   to.put(peer_.reporter->counted_from());
   peer_.progress.save(to);
   to.put<std::uint64_t>(has_local_momentum(*peer_.session, peer_.steps));
+  const bool trains = is_training_ && peer_.member_count() >= peer_.config.membership.min_peers;
+  to.put<std::uint64_t>(trains ? peer_.member_count() : 0);
   GOSSAMER_TRY_ASSIGN(const StateDict state, peer_.state->save(false));
   const Result<> status = serialize_state(state, peer_.device_stream(), to);
   peer_.state->release();
@@ -220,6 +239,8 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   peer_.reporter->set_counted_from(from.get<std::uint64_t>());
   GOSSAMER_TRY(peer_.progress.load(from));
   const bool is_local = from.get<std::uint64_t>() != 0;
+  const auto training_members = from.get<std::uint64_t>();
+  peer_.rehearses_for = peer_.options.rehearses ? training_members : 0;
   peer_.received_state = ReceivedState{from.bytes(from.left()), buffer, is_local};
   return defers_state_ ? Result<>() : load_received_state();
 }

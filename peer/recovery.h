@@ -1,6 +1,9 @@
 // Keeps a process in an elastic run: rejoins after an eviction or a bad update, transfers the state to
 // joining peers, and pauses while the run has too few members.
 //
+// A new process may need minutes to compile its model and find its data. It therefore rehearses: it runs its
+// setup and one iteration on a member's state, but alone. Then it fetches the state again, and is admitted.
+//
 // Not thread-safe.
 #pragma once
 
@@ -31,6 +34,8 @@ class Recovery final : public ModelState {
   // Like repair(), but the received state waits for load_received_state().
   Result<> repair_during_step(Result<> status);
   Result<> load_received_state();
+  // Call after a rehearsed step, and before finishing. Makes the process a member. Collective within a node.
+  Result<> end_rehearsal();
 
   // Handles membership events between steps, and sends the state to joining peers.
   Result<> poll();
@@ -45,6 +50,7 @@ class Recovery final : public ModelState {
   void set_step(std::uint64_t step) override;
   Result<> save(Writer& to) override;
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
+  bool rehearses() const override;
 
   // Leaves the run, and frees the port and buffers that the next session needs.
   void disconnect(const Error& cause);
@@ -60,6 +66,7 @@ class Recovery final : public ModelState {
   PeerContext& peer_;
   Checkpointer& checkpoints_;
   const Hooks hooks_;
+  bool is_training_ = false;            // from the first step of this session to finish()
   bool defers_state_ = false;           // set during repair_during_step()
   bool exchange_failed_ = false;        // in the current step, which has therefore not been counted
   std::optional<Time> pause_deadline_;  // set while the run is below membership.min_peers

@@ -245,6 +245,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
         {"the job's directory (`out`, or else the working directory)", place.lexically_normal().string()});
   }
   worker.overwrite = options.force || !value_of(environment, "GOSSAMER_FORCE").empty();
+  worker.rehearses = !script.host;  // a simulated first step is no slower than the others
   if (worker.local_group.is_leader()) {
     if (!script.host) worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
     if (output_dir)

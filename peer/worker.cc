@@ -177,7 +177,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (peer.options.node) GOSSAMER_TRY(peer.options.node->share(state.model()));
   Result<> started = session().start(*recovery_);
   peer.progress.session_started();
-  if (started && peer.node_membership) started = peer.node_membership->started();
+  if (started && peer.node_membership && !recovery_->rehearses()) started = peer.node_membership->started();
   if (started) started = peer.gather_model();
   if (started && peer.elastic() && resume_from.empty() && !session().joining())
     started = checkpoints_->begin_attempt();
@@ -231,7 +231,9 @@ Result<bool> Worker::between_steps() {
   GOSSAMER_TRY(checkpoints_->check_job());
   checkpoints_->forward_stop_request();
   GOSSAMER_TRY(recovery_->load_received_state());
+  if (recovery_->rehearses() && !peer.has_stepped()) return true;
   in_step_since_ = peer.clock.now();
+  if (recovery_->rehearses()) GOSSAMER_TRY(recovery_->end_rehearsal());
   Result<> status = poll();
   if (status) status = peer.progress.wait_for_news();
   status = recovery_->repair(std::move(status));
@@ -261,12 +263,14 @@ Result<> Worker::poll() {
 }
 
 Result<> Worker::offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch) {
+  if (recovery_->rehearses()) return {};
   return peer_->samples->norms().offer(steps() + 1, name, BatchStatistics::summarize(squared_norm, sketch));
 }
 
 Result<std::optional<double>> Worker::wait_for_squared_norm() {
   constexpr int kStallsPerTimeout = 12;  // a minute by default, well below the timeouts of NCCL and Gloo
   PeerContext& peer = *peer_;
+  if (recovery_->rehearses()) return std::optional<double>();
   // With too few members, the others may have stopped before this step.
   if (!began_update_ || member_count() < peer.config.membership.min_peers) return std::optional<double>();
   const Time entered = peer.clock.now();
@@ -322,6 +326,12 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
+  if (recovery_->rehearses()) {  // the next boundary discards the update
+    peer.stage = PeerStage::training;
+    peer.step_started = peer.clock.now();
+    ++peer.steps;
+    return {};
+  }
   in_step_since_ = peer.clock.now();
   const Duration waited = std::exchange(update_wait_, {});
   const Duration compute_time = options.compute_time.value_or(peer.clock.now() - peer.step_started - waited);
@@ -397,7 +407,9 @@ bool Worker::next_step_reads_model() const {
 
 Result<> Worker::record(double lr) { return peer_->record(lr); }
 
-void Worker::log(std::string_view name, double value) { peer_->reporter->log(name, value); }
+void Worker::log(std::string_view name, double value) {
+  if (!recovery_->rehearses()) peer_->reporter->log(name, value);
+}
 
 Result<> Worker::check_model() {
   Result<> status = peer_->check_weights_and_state();
@@ -432,8 +444,8 @@ Duration Worker::extend_hang_timeout(Duration extension) { return peer_->hang_ex
 Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
   GOSSAMER_TRY(checkpoints_->prepare_save(directory, keep));
   GOSSAMER_TRY(check_model());
-  if (!has_pending_state()) return checkpoints_->write_checkpoint(directory, keep);
-  peer_->log.warn("this peer rejoined during the step, so only the other members save to {}", directory);
+  if (!has_pending_state() && !recovery_->rehearses()) return checkpoints_->write_checkpoint(directory, keep);
+  peer_->log.warn("this peer is rejoining, so only the other members save to {}", directory);
   return {};
 }
 

@@ -120,7 +120,12 @@ Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view 
   return {};
 }
 
-// A peer receives the state once per incarnation, which therefore serves as the tag.
+void Elastic::request_newer_state() {
+  has_state_ = false;
+  skipped_.clear();  // they may be members by now
+  request_state(last_asked_);
+}
+
 Result<> Elastic::accept_offer(std::string_view bytes) {
   const Roster::Entry& sender = roster_.peers[source_->peer];
   Reader reader(bytes);
@@ -128,14 +133,14 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
     skip_source(bytes.empty() ? std::nullopt : std::optional(reader.get<PeerId>()));
     return {};
   }
+  const auto tag = reader.get<Transfers::Tag>();
   source_->step = reader.get<std::uint64_t>();
   source_->base_step = reader.get<std::uint64_t>();
   data_.update_guard().load(reader);
   if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
-  receive_snapshot(engine_.transfers(), sender.rank, roster_.peers[self_].incarnation, state_.model(),
-                   source_->saved);
+  receive_snapshot(engine_.transfers(), sender.rank, tag, state_.model(), source_->saved);
   return {};
 }
 
@@ -151,7 +156,7 @@ Result<> Elastic::load_state() {
   has_state_ = true;
   source_.reset();
   data_.transport().reset_traffic();
-  if (!slice_) apply({});
+  if (!slice_ && !rehearses()) apply({});
   return {};
 }
 
@@ -189,8 +194,9 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
       GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
-    send_snapshot(engine_.transfers(), rank, peer.incarnation, *snapshot);
+    send_snapshot(engine_.transfers(), rank, ++offers_, *snapshot);
     Writer offer;
+    offer.put(offers_);
     offer.put(state_.step());
     offer.put(base_step_);
     data_.update_guard().save(offer);

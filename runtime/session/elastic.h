@@ -61,11 +61,13 @@ class Elastic {
   Result<> serve_state(std::span<const PeerId> peers);
   // Makes them look for another source.
   void decline_requests();
-  // On a joining peer, loads the state once the transfer is complete. Except for a slice, it then applies.
+  // On a joining peer, loads the state once the transfer is complete. Then applies, unless the caller does.
   Result<> load_state();
   // Whether a live peer has been asked for the state, and has yet to reach a step boundary.
   bool awaits_offer() const { return source_ && !source_->offered; }
   bool has_state() const { return has_state_; }
+  bool rehearses() const { return has_state_ && state_.rehearses(); }
+  void request_newer_state();
   std::uint64_t state_step() const { return state_.step(); }
   // Asks for admission. REQUIRES: has_state().
   void apply(ViewStart earliest);
@@ -135,6 +137,7 @@ class Elastic {
   bool member_;
   std::uint64_t base_step_ = state_.step();
   std::map<PeerId, std::uint64_t> admitted_at_;  // View::first_step of each member that joined later
+  Transfers::Tag offers_ = 0;                    // numbers the states that this peer sends
   // Used on joining peers only.
   bool overwrote_model_ = false, has_state_ = false;
   ViewStart admission_;

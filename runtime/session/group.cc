@@ -175,7 +175,8 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
 }
 
 bool Group::is_isolated_by(const Error& error) {
-  if (error.code != Errc::evicted || position_.stage != SessionStage::training) return false;
+  const bool has_started = position_.stage == SessionStage::training || position_.rehearses;
+  if (error.code != Errc::evicted || !has_started) return false;
   isolation_ = error;
   return true;
 }

@@ -54,6 +54,7 @@ Result<> PeerTracker::rendezvous() {
 
 void PeerTracker::start_elastic(ModelState& state) {
   const LockedEngine engine = data_.lock();
+  if (elastic_) return elastic_->request_newer_state();
   MembershipSetup setup{.self = rank(),
                         .incarnation = roster_.peers[rank()].incarnation,
                         .alive = std::vector<Incarnation>(size()),
@@ -114,7 +115,7 @@ void PeerTracker::run_background() {
     ::poll(descriptors.data(), descriptors.size(), kIntervalMs);
     if (descriptors[0].revents != 0) return;
     const std::lock_guard turn(turn_);
-    if (position_.stage != SessionStage::training) return;
+    if (position_.stage > SessionStage::training) return;
     listens = elastic_ && !publishing_ && !background_error_;
     if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
     if (!elastic_) fetch_in_background();

@@ -18,13 +18,14 @@ struct SessionPosition {
   std::uint64_t step = 0;
   bool has_gradient = false;     // the caller has passed a gradient in the current step
   std::int64_t step_offset = 0;  // see Group::set_step_offset()
+  bool rehearses = false;        // see ModelState::rehearses(); the stage is still `joined`
 
   // The step that the peers have in common.
   std::uint64_t job_step() const { return step + static_cast<std::uint64_t>(step_offset); }
 
   // Fails with invalid_argument unless the loop is in the `expected` stage. `call` names the caller.
   Result<> require(SessionStage expected, std::string_view call) const {
-    if (stage == expected) return {};
+    if (stage == expected || (rehearses && expected == SessionStage::training)) return {};
     constexpr const char* kStages[] = {"before start()",  "between start() and finish()",
                                        "during finish()", "after finish()",
                                        "during leave()",  "after leave() or abort()"};

@@ -39,6 +39,10 @@ class ModelState {
   virtual Result<> load(Reader&) { return {}; }  // the input is 8-byte aligned
   // Override this instead of load() to keep the buffer that holds the input, or to release its pages.
   virtual Result<> adopt(Reader& from, const SpillBuffer&) { return load(from); }
+  // Asked after loading. If true, start() returns without admission, so that the caller can prepare while
+  // nobody waits for it. Its calls cover only itself, and it must start() again before exchange() or
+  // finish().
+  virtual bool rehearses() const { return false; }
 };
 
 // A membership change, a stall or a fault.
@@ -160,6 +164,8 @@ struct SessionStats {
 
 // Application messages of this topic count as traffic in SessionStats.
 inline constexpr std::string_view kTrainingTopic = "training";
+// Tells joining peers that the sender does not train until one of them is a member.
+inline constexpr std::string_view kPausedTopic = "paused";
 
 struct LinkEstimate {
   double latency = 0;                                           // seconds; half of the round-trip time

@@ -644,9 +644,9 @@ def test_rejoining_peer_receives_all_state():
             gossip.register_state(scheduler=scheduler)
             received = optimizer.param_groups[0]["lr"], model.level.item(), len(optimizer.state)
             assert scheduler.last_epoch == gossip.step
-            if gossip.step:
-                rejoined.set()
-            for _ in gossip.steps(10**6):
+            for iteration, _ in enumerate(gossip.steps(10**6)):
+                if gossip.rejoined and iteration > 0:  # the first one is a rehearsal
+                    rejoined.set()
                 if rejoined.wait(0.005):
                     break
                 model.level.fill_(9)

@@ -87,6 +87,8 @@ def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings
                 with open(f"origins-{gossip.rank}", "a") as file:
                     file.write(json.dumps(received["origin"]) + "\n")
                 witness.received = None
+            while step == first_step and Path(f"compile-{gossip.rank}").exists():
+                time.sleep(0.02)
             optimizer.zero_grad()
             loss_of(model, step, shard=gossip.rank).backward()
             gossip.clip_grad_norm_(1.0)
@@ -197,7 +199,7 @@ def test_sharded_node_returns_after_a_kill_in_a_round(nodes, algorithm):
     nodes.restart(0)
     nodes.finish()
     assert_never_restarted(nodes, 1)
-    assert len(origins(0)) == len(origins(4)) == 1
+    assert len(origins(0)) == len(origins(4)) == 2  # before and after the rehearsal
     assert Path("out/model.safetensors").exists()
 
 
@@ -235,6 +237,25 @@ def test_node_learns_of_its_donor_while_that_computes(nodes):
     nodes.start_node(2)
     wait_until(lambda: read("log").count("requesting the model") >= SIZE)
     Path("pause").unlink()
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+
+
+@pytest.mark.parametrize("loses_donor", [False, *long(True)])
+def test_nodes_train_while_a_process_of_a_new_one_compiles(nodes, loses_donor):
+    nodes.launch(3, evaluates=True)
+    nodes.kill(*nodes.ranks(2))
+    nodes.wait_for_nodes(0, 1)
+    Path("compile-5").touch()
+    nodes.start_node(2)
+    wait_until(lambda: origins(5))
+    for _ in range(5):
+        nodes.wait_for_nodes(0, 1)
+    if loses_donor:
+        donor = int(origins(5)[0][0])
+        nodes.kill(*nodes.ranks(donor))
+        nodes.start_node(donor)
+    Path("compile-5").unlink()
     nodes.wait_for_nodes(0, 1, 2)
     nodes.finish()
 

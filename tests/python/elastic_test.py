@@ -127,7 +127,7 @@ def test_collectives_follow_failure_and_rejoin(recipe):
         return run()
 
     sizes, models = zip(*launch(supervise, 3), strict=True)
-    assert sizes == ([3, 2, 3], [3], [3, 2, 3])
+    assert sizes == ([3, 2, 3], [1, 3], [3, 2, 3])  # the rehearsed step is alone
     assert_identical(models[1], models[0])
 
 

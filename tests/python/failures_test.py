@@ -2,6 +2,7 @@
 
 import contextlib
 import glob
+import itertools
 import json
 import multiprocessing
 import os
@@ -467,20 +468,75 @@ def run_with_newcomer(before_step, may_join, **settings):
 
 
 def test_waiting_newcomer_does_not_make_busy_members_count_as_hung():
+    """It waits for its donor for longer than both timeouts together."""
     busy, joined = FORK.Event(), FORK.Event()
+    iterations = itertools.count()
 
     def before_step(session, step):
-        if session.rank == 1:
+        if session.rank == 1 and next(iterations) > 0:
             joined.set()
-        elif step == 3:
+        elif (session.rank, step) == (0, 3):
             busy.set()
-            time.sleep(4)
+            time.sleep(9)
         if joined.is_set():
             session.request_stop()
         time.sleep(0.005)
 
-    timeouts = {"hang": "2 s", "stall": "1 s"}
+    timeouts = {"hang": "2 s", "stall": "1 s", "join": "6 s"}
     assert run_with_newcomer(before_step, busy, timeouts=timeouts) == [STOPPED] * 2
+
+
+@pytest.mark.parametrize("exact_steps", [2, 10**6])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_members_train_while_a_newcomer_rehearses(algorithm, exact_steps, capfd):
+    training, compiling, advanced, admitted = (FORK.Event() for _ in range(4))
+    steps = []  # of each process, since the newcomer began its first one
+
+    def before_step(session, step):
+        if session.rank == 1:
+            compiling.set()
+            assert advanced.wait(TIMEOUT_S)
+            steps.append(step)
+            if len(steps) == 3:
+                assert steps[1] > steps[0] + 10
+                admitted.set()
+        elif compiling.is_set():
+            steps.append(step)
+            if len(steps) == 50:
+                advanced.set()
+        elif step == 5:
+            training.set()
+        if admitted.is_set():
+            session.request_stop()
+        time.sleep(0.005)
+
+    codes = run_with_newcomer(before_step, training, algorithm=algorithm, exact_steps=exact_steps)
+    assert codes == [STOPPED] * 2
+    assert "rejoining" not in capfd.readouterr().err
+
+
+def test_run_may_finish_while_a_newcomer_rehearses(capfd):
+    training, compiling, finished = (FORK.Event() for _ in range(3))
+
+    def run(rank):
+        if rank == 0:
+            os.environ["GOSSAMER_PEERS"] = "1"
+        else:
+            assert training.wait(TIMEOUT_S)
+        model = numpy.zeros(8, "float32")
+        with gossamer.Session(model, out=None, membership={"mode": "elastic", "max_peers": 2}) as session:
+            for _ in session.steps(sys.maxsize):
+                training.set()
+                if rank == 1:
+                    compiling.set()
+                    assert finished.wait(TIMEOUT_S)
+                elif compiling.wait(0.005):
+                    break
+            session.finish(model)
+        finished.set()
+
+    assert run_peers(run, 2) == [0, 0]
+    assert "finished before this peer could join" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("difference", ["name", "launcher", "directory"])
@@ -537,6 +593,7 @@ def test_process_with_another_checkpoint_directory_is_not_admitted(own, other, r
     stages = [FORK.Event() for _ in range(4)]  # training, vacant, rejected, replaced
     roles = [0, 1, 2, *([3] if rank == 3 and not absent else []), "other", "own"]
     stepped = FORK.Array("i", 4)
+    iterations = itertools.count()
 
     def before_step(session, step):
         stepped[session.rank] += 1
@@ -551,6 +608,11 @@ def test_process_with_another_checkpoint_directory_is_not_admitted(own, other, r
         if stepped[rank] > 5 and stages[0].is_set():
             session.request_stop()
 
+    def replace(session, step):
+        if next(iterations) > 0:  # the first one is a rehearsal
+            stages[3].set()
+        before_step(session, step)
+
     def run(index):
         role = roles[index]
         peer = role if isinstance(role, int) else rank
@@ -560,7 +622,7 @@ def test_process_with_another_checkpoint_directory_is_not_admitted(own, other, r
         action = {
             rank: leave,
             "other": lambda *_: os._exit(1),
-            "own": lambda *args: (stages[3].set(), before_step(*args)),
+            "own": replace,
         }.get(role, before_step)
         directory = (other if role == "other" else own).format(peer)
         try:

@@ -330,7 +330,7 @@ class Epochs:
         self, loop: ExplicitLoop, epoch: int, length: int, group: int | None, repeat: bool
     ) -> Iterator[Any]:
         items: Iterator[Any] = iter(())
-        served = -1
+        served, random = -1, self._random
         while self._open == self._epoch == epoch:
             # The boundary after the last batch follows the script's end-of-epoch code.
             complete = 0 < length <= self._position(loop)
@@ -338,12 +338,16 @@ class Epochs:
                 loop.between_steps()
                 if self._epoch != epoch:
                     return
-            if served != self._position(loop):  # at the start, and whenever the step count has jumped
+            if self._elastic and 0 <= served <= self._position(loop) and not _can_skip_indices(self._loader):
+                # After a rejoin, the members must not wait while a stream is read again from its beginning.
+                served += _drop(items, self._position(loop) - served)
+                self._random = random
+            elif served != self._position(loop):  # at the start, and whenever the step count has jumped
                 items, served, digest = self._items_from(self._position(loop), group)
                 if digest and self._must_repeat(self._position(loop), digest, repeat):
                     self._repeat(loop)
                     items, served, digest = self._items_from(0, group)
-                self._digests = {}
+                self._digests, random = {}, self._random
                 if digest is not None:
                     self._digests[served] = digest
             item: Any = next(items, _END)
@@ -489,6 +493,11 @@ def _read(loader: Any) -> Iterator[Any]:
     return map(next, itertools.repeat(iter(loader)))
 
 
+def _drop(items: Iterator[Any], count: int) -> int:
+    """Skips up to ``count`` items, and returns their number."""
+    return sum(1 for _ in itertools.islice(items, count))
+
+
 def _continue_from(loader: Any, saved: dict[str, Any]) -> Iterator[Any]:
     """Returns the batches that follow a stateful loader's saved position."""
     loader.load_state_dict(saved["state"])
@@ -624,7 +633,7 @@ def _skip_indices(loader: Any, count: int) -> tuple[Iterator[Any], int]:
     """Skips batches without loading them, and draws the same random numbers as ``iter(loader)``."""
     seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))  # for the workers
     indices = iter(loader.batch_sampler)
-    skipped = sum(1 for _ in itertools.islice(indices, count))
+    skipped = _drop(indices, count)
     rest = copy.copy(loader)
     generator = torch.Generator().manual_seed(seed)
     vars(rest).update(batch_sampler=indices, generator=generator, persistent_workers=False, _iterator=None)

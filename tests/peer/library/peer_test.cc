@@ -578,6 +578,10 @@ TEST_F(PeerTest, RestartedPeerReceivesTheStateOfAMember) {
       EXPECT_GE(program.counter, 5u);
       EXPECT_LE(program.counter, program.peer.steps());  // the members train during the transfer
       EXPECT_THAT(program.parameters(), ::testing::Not(Floats(kSize, 3)));
+      EXPECT_TRUE(program.peer.next_step(total));
+      program.step();  // the rehearsal
+      EXPECT_TRUE(program.peer.next_step(total));
+      program.step();
       total = program.peer.steps() + 50;
     }
     for (bool seen = false; program.peer.next_step(total); program.step())

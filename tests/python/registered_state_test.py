@@ -68,8 +68,8 @@ def repeats_without_gaps(uses):
 @pytest.mark.parametrize(
     ("event", "most_repeats"),
     [
-        ({"faults": RESTART}, 10),
-        ({"faults": RESTART, "checkpoint": {"every": "2 steps"}}, 2),  # its own checkpoints are removed
+        ({"faults": RESTART}, 1),
+        ({"faults": RESTART, "checkpoint": {"every": "2 steps"}}, 1),  # its own checkpoints are removed
         ({"bad_step": 25}, 0),
     ],
     ids=["restart", "frequent checkpoints", "rejoin"],
@@ -77,6 +77,30 @@ def repeats_without_gaps(uses):
 def test_returning_peer_continues_its_own_data(algorithm, event, most_repeats, tmp_path):
     uses = read_stream(lambda _: tmp_path, 60, algorithm=algorithm, **event, **ELASTIC)
     assert repeats_without_gaps(uses) <= most_repeats
+
+
+@pytest.mark.parametrize("event", ["restart", "rejoin"])
+def test_returning_peer_continues_its_shuffled_epoch_and_its_own_module(event, tmp_path):
+    def run():
+        optimizer, head = sgd(model := scalar_model()), scalar_model()
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            gossip.register_state(head=head, owner="rank")
+            gossip.resume(tmp_path)
+            assert (head.weight.item() == 7) == gossip.rejoined
+            head.weight.data.fill_(7)
+            loader = StatefulDataLoader(range(gossip.rank, 60 * PEERS, PEERS), shuffle=True)
+            for _, batches in gossip.epochs(loader, 1):
+                for batch in batches:
+                    if (event, gossip.rank, gossip.step, gossip.rejoined) == ("rejoin", 2, 25, False):
+                        model.weight.data.fill_(float("nan"))
+                    take_step(model, optimizer)
+                    uses[batch.item()] += 1
+            return gossip.rejoined
+
+    uses = collections.Counter()
+    faults = RESTART if event == "restart" else None
+    assert gossamer.simulate(run, PEERS, network={"compute": "500 ms"}, faults=faults, **ELASTIC).values[2]
+    assert set(uses.values()) == {1} and len(uses) > 55 * PEERS
 
 
 def test_peer_that_has_lost_its_disk_says_so(tmp_path):

@@ -91,6 +91,7 @@ class Epochs:
 
     Attributes:
         ending: The epoch whose batches have run out, until the script asks for the next one.
+        left_at: The last ``position()`` of this rank's previous process, until the loader receives it.
     """
 
     def __init__(self, rank: int, world_size: int, elastic: bool, registered: Collection[Any]) -> None:
@@ -113,6 +114,7 @@ class Epochs:
         self._digests: dict[int, _Digest] = {}
         self._order: _Order | None = None  # the source of these checksums, if there is a sampler
         self.ending: int | None = None
+        self.left_at: dict[str, Any] = {}
         self._open: int | None = None  # the epoch whose batches the script is reading
         self._in_batch = False
         self._loader: Any = None
@@ -140,6 +142,21 @@ class Epochs:
             "digests": list(self._digests.items()),
             "loader": self._saved_loader or self._loader_state(),
         }
+
+    def position(self, step: int) -> dict[str, Any]:
+        """Returns where a stateful loader is within its epoch at this step, and nothing between epochs."""
+        if self._served != step - (self._first_step or 0) or not _is_stateful(self._loader):
+            return self.left_at
+        return {"epoch": self._epoch, "division": self._division, **self._loader_state()}
+
+    def _take_saved_loader(self, position: int) -> tuple[dict[str, Any], bool]:
+        """Returns the loader's saved state, and whether it can reach ``position`` from there."""
+        saved, self._saved_loader = self._saved_loader, {}
+        left_at, self.left_at = self.left_at, {}
+        is_same_pass = (left_at.get("epoch"), left_at.get("division")) == (self._epoch, self._division)
+        if not saved and is_same_pass and position > 0:
+            return left_at, 0 < left_at["served"] <= position
+        return saved, position > 0 and saved.get("served") == position
 
     def _loader_state(self) -> dict[str, Any]:
         if self._served is None or not _is_stateful(self._loader):
@@ -414,8 +431,8 @@ class Epochs:
         """
         loader, size = self._remaining_loader(), group or 1
         self._served, self._exhausted = position, False
-        saved, self._saved_loader = self._saved_loader, {}
-        restores = position > 0 and saved.get("served") == position and _is_stateful(loader)
+        saved, is_reachable = self._take_saved_loader(position)
+        restores = is_reachable and _is_stateful(loader)
         if position and not self._random and not self._elastic and _distributed_sampler(self._loader) is None:
             logger.warning(
                 "the checkpoint has no data position of rank %d, which skips %d batches; if the loader "
@@ -444,7 +461,8 @@ class Epochs:
 
             digest = None
             if restores:
-                batches, skipped = _continue_from(loader, saved), position * size
+                batches, skipped = _continue_from(loader, saved), saved["served"] * size
+                skipped += _drop(batches, position * size - skipped)
             elif position and _can_skip_indices(loader) and not (repeats and loader.num_workers):
                 batches, skipped = _skip_indices(loader, position * size)
             else:  # random transforms in workers repeat only if those load the same batches again

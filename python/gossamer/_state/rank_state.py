@@ -20,13 +20,14 @@ def is_loader(value: object) -> bool:
 class RankFile:
     """Keeps that state for a process that continues from a neighbour's state or another rank's checkpoint.
 
-    The rank's own checkpoints would not do: they are rare, and are removed while the rank is absent.
+    The rank's own checkpoints would not do: they are rare, and are removed while the rank is absent. An elastic
+    run writes the file after every step. Modules and optimizers are too large for that, and have a second one.
     """
 
-    INTERVAL = 10  # steps of an elastic run; a killed process repeats the batches of at most so many
+    WEIGHTS_INTERVAL = 10  # steps
 
-    def __init__(self, directory: str, run: str, rank: int) -> None:
-        self._path, self._run = Path(directory, "ranks", str(rank)), run
+    def __init__(self, directory: str, run: str, rank: int, *, weights: bool = False) -> None:
+        self._path, self._run = Path(directory, "ranks", f"{rank}-weights" if weights else str(rank)), run
 
     def write(self, step: int, states: Mapping[str, Any]) -> None:
         """Replaces the file. Like a failed checkpoint, a failure does not end training."""

@@ -57,6 +57,8 @@ _MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
     torch.uint8: "U8",
 }
 
+_EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
+
 # A tensor for the worker: its name, safetensors type, shape and bytes, and whether it belongs to the model.
 _Entry = tuple[str, str, list[int], Tensor, bool]
 
@@ -106,10 +108,12 @@ class TrainingState:
         self._of_rank: set[str] = set()  # the names of the objects that belong to this rank
         self._awaited: set[str] = set()  # those whose state must come from the rank's file
         self._has_rank_state = False  # this process has trained, or has loaded a state
-        self._rank_file: RankFile | None = None  # once checkpoints have a directory
+        self._awaits_epochs = False  # the position of the epoch loop must come from its file too
+        self._rank_files: tuple[RankFile, RankFile] | None = None  # once checkpoints have a directory
         self._resumed_step: int | None = None  # of the loaded state, unless a running peer has sent it
-        # The first step replaces the file, which may be from steps that a resumed job repeats.
-        self._unfiled_steps = RankFile.INTERVAL - 1
+        self._steps_taken = 0  # by this process
+        # The first boundary replaces the files, which may be from steps that a resumed job repeats.
+        self._filed_at: int | None = None
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
@@ -146,23 +150,33 @@ class TrainingState:
 
         Call it between steps.
         """
-        if self._of_rank:
-            self._open_rank_file()
+        if self._of_rank or (self._elastic and self.epochs.in_use):
+            self._open_rank_files()
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
             self._schedulers.catch_up(self._objects, self._comm.peer.worker.job_step)
-        if self._elastic and self._unfiled_steps >= RankFile.INTERVAL:
-            self._write_rank_file()
 
-    def _open_rank_file(self) -> None:
-        """Locates the file, which the worker's callbacks cannot do, and takes the awaited states from it."""
+    def file_rank_state(self) -> None:
+        """Lets the next process of this rank continue its data from here. Call it between steps."""
+        if self._elastic and self._filed_at != self._steps_taken:
+            self._filed_at = self._steps_taken
+            self._write_rank_files(with_weights=self._steps_taken % RankFile.WEIGHTS_INTERVAL == 0)
+
+    def _open_rank_files(self) -> None:
+        """Locates the files, which the worker's callbacks cannot do, and takes the awaited states."""
         worker = self._comm.peer.worker
         if not worker.checkpoint_dir:
             return
-        self._rank_file = RankFile(worker.checkpoint_dir, worker.run_id, self._comm.rank)
-        if not self._awaited:
-            return
-        step, filed = self._rank_file.read()
+        place = worker.checkpoint_dir, worker.run_id, self._comm.rank
+        self._rank_files = RankFile(*place), RankFile(*place, weights=True)
+        if self._awaits_epochs:
+            self._awaits_epochs = False
+            self.epochs.left_at = self._rank_files[0].read()[1].get(_EPOCHS, {})
+        for file in self._rank_files:
+            if self._awaited:
+                self._take_awaited(*file.read())
+
+    def _take_awaited(self, step: int, filed: dict[str, Any]) -> None:
         found = self._awaited & filed.keys()
         self._pending_objects.update({name: filed[name] for name in found})
         self._awaited -= found
@@ -174,10 +188,18 @@ class TrainingState:
                 stacklevel=2,
             )
 
-    def _write_rank_file(self) -> None:
-        self._unfiled_steps = 0
-        if self._rank_file and (states := self._object_states(self._of_rank)):
-            self._rank_file.write(self._schedulers.step, states)
+    def _write_rank_files(self, with_weights: bool) -> None:
+        if not self._rank_files or self._awaited:
+            return
+        step, (data_file, weights_file) = self._schedulers.step, self._rank_files
+        large = {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
+        states = self._object_states(self._of_rank - large)
+        if self._elastic and (position := self.epochs.position(step)):
+            states[_EPOCHS] = position
+        if states:
+            data_file.write(step, states)
+        if large and with_weights:
+            weights_file.write(step, self._object_states(large))
 
     def _object_states(self, names: set[str]) -> dict[str, Any]:
         # The epoch loop saves its own loader, together with the position that belongs to it.
@@ -197,7 +219,7 @@ class TrainingState:
             )
             self._awaited = set()
         self._has_rank_state = True
-        self._unfiled_steps += 1
+        self._steps_taken += 1
         self._optimizer_states.end_step()
         self.epochs.end_step()
         if self._comm.peer.worker.has_pending_state:
@@ -337,6 +359,7 @@ class TrainingState:
                     self._pending_objects[name] = earlier[name]
             if not self._has_rank_state:
                 self._awaited = set(state["of_rank"])
+                self._awaits_epochs = self._elastic
         self._has_rank_state = True
 
     def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
@@ -412,7 +435,7 @@ class TrainingState:
             # Completing the exchanges in flight may have changed it. An elastic run does not do that, and the
             # processes of its nodes may save without each other.
             self._comm.pull_model(gathers=not self._elastic)
-            self._write_rank_file()
+            self._write_rank_files(with_weights=True)
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}

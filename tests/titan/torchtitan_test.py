@@ -30,7 +30,6 @@ from torchtitan.trainer import Trainer
 import gossamer
 from gossamer._runtime.launch import reserve_port
 from gossamer._runtime.versions import TESTED
-from gossamer.integrations._torchtitan_state import DataPosition
 from gossamer.integrations.torchtitan import GossipTrainer, with_gossip
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -310,7 +309,7 @@ def test_asynchronous_nodes_warn_that_they_do_not_share_steps(capfd):
 
 @pytest.mark.long
 def test_node_of_an_elastic_run_fails_and_returns():
-    total, killed_at, saved_at = 24, 12, DataPosition.INTERVAL
+    total, killed_at, saved_at = 24, 12, 11
 
     def configured():
         membership = {"mode": "elastic", "min_peers": NODES}  # node 0 waits for the other's return
@@ -403,7 +402,7 @@ def test_job_that_cannot_replace_the_writer_fails_and_exports_when_restarted(mod
 
 @pytest.mark.long
 def test_final_checkpoint_has_the_data_position_of_an_absent_node():
-    saved_at = DataPosition.INTERVAL
+    saved_at = 4
     killed_at, total = saved_at + 1, saved_at + 3
 
     def die(run, step):
@@ -434,7 +433,7 @@ def test_final_checkpoint_has_the_data_position_of_an_absent_node():
 
 @pytest.mark.long
 def test_restarted_elastic_job_reads_the_data_from_the_step_of_its_checkpoint():
-    saved_at, killed_at, processes = 7, DataPosition.INTERVAL + 2, 2 * NODES
+    saved_at, killed_at, processes = 7, 12, 2 * NODES
 
     def configured():
         settings = {"membership": {"mode": "elastic"}, "checkpoint": {"every": f"{saved_at} steps"}}

@@ -26,6 +26,7 @@ from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
 from .._state.epochs import samplers_of
+from .._state.rank_state import RankFile
 from .._training.ddp import DdpGossip
 from .._training.gossip import Gossip
 from ._data import Shard, reseed
@@ -238,6 +239,11 @@ class FrameworkGossip(DdpGossip):
         self.require_for_elastic({"steps() instead of epochs()": not self.elastic})
         self._begin_loop()
         return super().epochs(*args, **kwargs)
+
+    def rank_files(self) -> list[RankFile]:
+        """Returns the files in which the ranks keep their data positions. Call it before finishing."""
+        worker = self._peer.worker
+        return [RankFile(worker.checkpoint_dir, worker.run_id, rank) for rank in range(self.world_size)]
 
     def data_seed(self) -> int:
         """Returns a seed offset that gives each elastic member a new data order whenever it starts."""

@@ -1,7 +1,6 @@
 """Saves and restores a torchtitan job whose nodes are separate torch.distributed worlds."""
 
 import functools
-import os
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -12,9 +11,9 @@ import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.tools import filesystem
 
-from .._comm.serialization import dumps, loads
 from .._runtime.errors import ConfigError
 from .._runtime.peer import logger
+from .._state.rank_state import RankFile
 from ._common import PEER_STATE, FrameworkGossip
 
 # What from_pretrained() reads besides the weights, which are all that torchtitan exports.
@@ -144,19 +143,19 @@ class Checkpoints:
         if manager.load_only or not self._saves_after_finishing():
             gossip.finish()
             return
-        positions = {}
+        positions, files = {}, gossip.rank_files()
         if not manager.last_save_model_only:
             positions = dict(gossip.all_gather((gossip.rank, self._loader.state_dict())))
         is_due = self._engine.num_completed_steps == self._engine.config.training.steps != self._saved_step
-        gossip.finish_and_export(functools.partial(self._save_last, positions) if is_due else None)
+        gossip.finish_and_export(functools.partial(self._save_last, positions, files) if is_due else None)
 
-    def _with_absent_nodes(self, positions: dict[int, Any]) -> list[Any]:
+    def _with_absent_nodes(self, positions: dict[int, Any], files: list[RankFile]) -> list[Any]:
         """Takes the members' data positions by rank, and adds those from which the others would continue."""
         states, missing = list(positions.values()), []
-        dump_folder = Path(self._engine.config.dump_folder).parent  # it has a folder for each node
         for rank in sorted(set(range(self._gossip.world_size)) - positions.keys()):
-            if path := next(dump_folder.glob(f"node-*/{DataPosition.file_name(rank)}"), None):
-                states.append(loads(path.read_bytes()))
+            _, filed = files[rank].read()
+            if "dataloader" in filed:
+                states.append(filed["dataloader"])
             else:
                 missing.append(rank)
         if missing and self._gossip.local_rank == 0:
@@ -164,15 +163,15 @@ class Checkpoints:
                 "gossamer: the absent ranks %s have left no data position in %s; to continue from the final "
                 "checkpoint, add '%s' to checkpointer.exclude_from_loading",
                 missing,
-                dump_folder,
+                self._gossip.checkpoint_dir,
                 DATALOADER,
             )
         return states
 
-    def _save_last(self, positions: dict[int, Any]) -> None:
+    def _save_last(self, positions: dict[int, Any], files: list[RankFile]) -> None:
         manager, config, step = self._manager, self._engine.config, self._engine.num_completed_steps
         if positions:
-            manager.states[DATALOADER] = _merge(self._with_absent_nodes(positions))
+            manager.states[DATALOADER] = _merge(self._with_absent_nodes(positions, files))
         manager.save(step, last_step=True)
         if manager.last_save_in_hf and dist.get_rank() == 0:
             for name in _HUGGING_FACE_FILES:
@@ -201,60 +200,3 @@ def _merge(states: list[Any]) -> Any:
         for key, value in state.items():
             values_by_key.setdefault(key, []).append(value)
     return {key: _merge(values) for key, values in values_by_key.items()}
-
-
-class DataPosition:
-    """Lets a process of an elastic run continue with its own part of the data.
-
-    The position is part of Gossamer's checkpoints, so a job that restarts goes back to the data of that step.
-    The state that a returning node receives is another node's, so each process also keeps a file.
-
-    Args:
-        loader: This process's loader.
-        directory: The dump folder of this node.
-        gossip: The handle of a process that has just joined.
-        restores: Whether the run has begun earlier, so that the loader must move to the saved position.
-    """
-
-    INTERVAL = 10  # steps; a node that is killed repeats the batches of at most so many
-
-    def __init__(self, loader: Any, directory: str, gossip: FrameworkGossip, restores: bool) -> None:
-        self._loader = loader
-        self._path = Path(directory, self.file_name(gossip.rank))
-        self._unsaved_steps = 0
-        self._rank = gossip.rank
-        self._loaded: dict[int, Any] = {}
-        gossip.register_state(data_position=self)
-        if self._rank in self._loaded:
-            loader.load_state_dict(self._loaded[self._rank])
-        elif restores and self._path.exists():
-            loader.load_state_dict(loads(self._path.read_bytes()))
-        elif restores and gossip.local_rank == 0:
-            logger.warning("gossamer: %s does not exist, so this node's data begins anew", self._path)
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        self.save()
-
-    @staticmethod
-    def file_name(rank: int) -> str:
-        """Returns where a process saves its position, relative to the dump folder of its node."""
-        return f"data_positions/rank-{rank}"
-
-    def state_dict(self) -> dict[int, Any]:
-        """Returns the loader's state under the rank of this process, which alone may continue from it."""
-        return {self._rank: self._loader.state_dict()}
-
-    def load_state_dict(self, state: dict[int, Any]) -> None:
-        """Only the constructor moves the loader, because a process that keeps running keeps its position."""
-        self._loaded = state
-
-    def save_if_due(self) -> None:
-        """Call between the steps."""
-        if self._unsaved_steps == self.INTERVAL:
-            self.save()
-        self._unsaved_steps += 1
-
-    def save(self) -> None:
-        partial = self._path.with_suffix(".partial")
-        partial.write_bytes(dumps(self._loader.state_dict()))
-        os.replace(partial, self._path)
-        self._unsaved_steps = 0

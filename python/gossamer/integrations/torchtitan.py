@@ -20,7 +20,7 @@ from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 from .._runtime.errors import ConfigError
 from .._runtime.versions import check_version
 from ._common import FrameworkGossip, averaged
-from ._torchtitan_state import Checkpoints, DataPosition
+from ._torchtitan_state import Checkpoints
 
 __all__ = ["GossipTrainer", "with_gossip"]
 
@@ -124,7 +124,6 @@ class GossipTrainer(Trainer):
 
     def __init__(self, config: Config) -> None:
         self.gossip: FrameworkGossip | None = None
-        self._position: DataPosition | None = None
         _check_supported(config)
         super().__init__(_with_own_dump_folder(config))
         _check_supported(self.config)  # torchtitan has applied the overrides of the command line by now
@@ -134,16 +133,12 @@ class GossipTrainer(Trainer):
         try:
             gossip = self._start()
             super().train()
-            if self._position:
-                self._position.save()
             if self.engine.checkpoints:
                 self.engine.checkpoints.finish()
             gossip.finish()
         except BaseException as error:
             if self.gossip:
                 self.gossip.abort_and_save(error, lambda: None)  # a node alone lacks the others' positions
-            if self._position:
-                self._position.save()
             raise
 
     def _start(self) -> FrameworkGossip:
@@ -154,13 +149,12 @@ class GossipTrainer(Trainer):
             checkpoints.load_without_data()
         gossip = self._join()
         self._divide_data(gossip)
-        has_begun = gossip.step > 0
         if gossip.elastic:
             self._start_elastic(gossip)
         if checkpoints:
             checkpoints.start(gossip, self.dataloader)
         if gossip.elastic:
-            self._position = DataPosition(self.dataloader, self.config.dump_folder, gossip, has_begun)
+            gossip.register_state(dataloader=self.dataloader, owner="rank")
         engine.gossip, engine.checkpoints = gossip, checkpoints
         engine.optim.gradient_clipper = _Clipper(gossip)
         self.metrics_processor.log = _with_gossip_metrics(gossip, self.metrics_processor.log)
@@ -222,8 +216,7 @@ class GossipTrainer(Trainer):
         """Runs between the steps, where stop requests and changes of the membership take effect."""
         gossip, engine, training = self.gossip, self.engine, self.config.training
         assert gossip
-        if self._position:
-            self._position.save_if_due()
+        if gossip.elastic:
             gossip.next_step(training.steps)
             skipped = gossip.step - engine.num_completed_steps  # the count jumps after resuming or rejoining
             engine.num_completed_steps += skipped

@@ -346,7 +346,8 @@ class Gossip:
             total: The number of steps in the whole run.
 
         Yields:
-            The number of completed steps. It jumps if this peer rejoins an elastic run.
+            The number of completed steps. It jumps if this peer rejoins an elastic run, and after the first
+            iteration of a new process, which is a rehearsal whose update is discarded.
 
         Raises:
             SystemExit: With code 130, after the final checkpoint of a stop request.

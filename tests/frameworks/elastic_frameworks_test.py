@@ -5,6 +5,7 @@ import json
 import multiprocessing
 import os
 import signal
+import time
 import warnings
 from pathlib import Path
 
@@ -279,6 +280,57 @@ def test_rejoining_member_does_not_replay_ordered_data(tmp_path, monkeypatch):
     gossamer.launch(supervise, 2)
     first, second = batches_by_member()
     assert len(second) > 3 and len({*first, *second}) == len(first) + len(second)
+
+
+@pytest.mark.parametrize("train", [with_trainer, with_accelerate, with_lightning])
+def test_member_trains_while_a_replacement_reads_its_stream(train, tmp_path, monkeypatch):
+    fork = multiprocessing.get_context("fork")
+    reading, advanced, admitted = (fork.Event() for _ in range(3))
+    steps = []  # of each process, since the replacement began to read
+
+    class SlowStream(IterableDataset):
+        def __iter__(self):
+            reading.set()
+            advanced.wait()
+            yield from SAMPLES
+
+    def observe(model, _):
+        gossip = model.owner.gossip
+        time.sleep(0.05)
+        if not (model.training and reading.is_set()):
+            return
+        steps.append(gossip.step)
+        assert model.scheduler.last_epoch == gossip.step
+        if len(steps) == 2 * EVALUATE_EVERY:
+            advanced.set()
+        if gossip.rejoined and len(steps) > EVALUATE_EVERY + 2:
+            assert steps[1] > steps[0] + EVALUATE_EVERY
+            admitted.set()
+        if admitted.is_set():
+            gossip.request_stop()
+
+    def run(model, data):
+        model.scheduler = torch.optim.lr_scheduler.ExponentialLR(model.optimizer, 0.99)
+        model.register_forward_pre_hook(observe)
+        options = {} if train is with_trainer else {"shuffle": False}
+        train(model, data=data, max_steps=10**6, **options)
+
+    def attempt(faults, data):
+        process = fork.Process(target=run_member, args=[run, faults], kwargs={"data": data})
+        process.start()
+        process.join()
+        return process.exitcode
+
+    def supervise():
+        if os.environ["RANK"] == "0":
+            assert attempt({}, Stream()) == 130
+        else:
+            assert attempt({3: signal.SIGKILL}, Stream()) == -signal.SIGKILL
+            assert attempt({}, SlowStream()) == 130
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
+    gossamer.launch(supervise, 2)
 
 
 @pytest.mark.parametrize("kind", ["generator", "distributed", "workers", "unsharded"])

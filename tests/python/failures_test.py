@@ -515,7 +515,7 @@ def test_members_train_while_a_newcomer_rehearses(algorithm, exact_steps, capfd)
     assert "rejoining" not in capfd.readouterr().err
 
 
-def test_run_may_finish_while_a_newcomer_rehearses(capfd):
+def test_run_may_finish_while_a_newcomer_rehearses():
     training, compiling, finished = (FORK.Event() for _ in range(3))
 
     def run(rank):
@@ -533,10 +533,10 @@ def test_run_may_finish_while_a_newcomer_rehearses(capfd):
                 elif compiling.wait(0.005):
                     break
             session.finish(model)
+        assert rank == 0, "the script has continued without the final model"
         finished.set()
 
     assert run_peers(run, 2) == [0, 0]
-    assert "finished before this peer could join" in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("difference", ["name", "launcher", "directory"])

@@ -20,8 +20,9 @@ def is_loader(value: object) -> bool:
 class RankFile:
     """Keeps that state for a process that continues from a neighbour's state or another rank's checkpoint.
 
-    The rank's own checkpoints would not do: they are rare, and are removed while the rank is absent. An elastic
-    run writes the file after every step. Modules and optimizers are too large for that, and have a second one.
+    The rank's own checkpoints would not do: they are rare, and are removed while the rank is absent.
+    An elastic run writes the file after every step. Modules and optimizers are too large for that, and have a
+    second one.
     """
 
     WEIGHTS_INTERVAL = 10  # steps

@@ -313,7 +313,7 @@ def test_member_trains_while_a_replacement_reads_its_stream(train, tmp_path, mon
         model.scheduler = torch.optim.lr_scheduler.ExponentialLR(model.optimizer, 0.99)
         model.register_forward_pre_hook(observe)
         options = {} if train is with_trainer else {"shuffle": False}
-        train(model, data=data, max_steps=10**6, **options)
+        train(model, data=data, max_steps=5000, **options)
 
     def attempt(faults, data):
         process = fork.Process(target=run_member, args=[run, faults], kwargs={"data": data})

@@ -77,8 +77,9 @@ Result<int> launch_local_peers(const LaunchRequest& request) {
   GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment, request.run_config));
   if (!report.message.empty()) fmt::print(stderr, "{}{}\n", kReportMark, report.message);
   const int signal = report.failed ? report.statuses[*report.failed].signal : 0;
-  return signal != 0 && report.exit_code != exit_code(Errc::interrupted) ? kSignalCode + signal
-                                                                         : report.exit_code;
+  const bool passes_signal =
+      signal != 0 && kSignalCode + signal != kSavedExitCode && report.exit_code == exit_code(Errc::peer_gone);
+  return passes_signal ? kSignalCode + signal : report.exit_code;
 }
 
 Result<int> handle_request() {

@@ -142,7 +142,9 @@ Result<> train(const PeerProcess& process, Log& log) {
   if (run.trainer.min_step_time > Duration::zero() || factor != 1)
     setup.throttle = std::make_unique<StragglerThrottle>(run.trainer.min_step_time, factor, process.stop);
   TrainingPeer peer(run, std::move(setup), clock, log);
-  return with_memory_remedy([&] { return peer.run(std::move(options)); });
+  const Result<> status = with_memory_remedy([&] { return peer.run(std::move(options)); });
+  if (process.saved && peer.saved_for_exit()) *process.saved = true;
+  return status;
 }
 
 }  // namespace

@@ -39,6 +39,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   const auto prepare_out = [&](const DirectoryLock& lock) {
     return prepare_directory(lock, run, arguments.resume, arguments.force);
   };
+  std::atomic<bool> saved = false;
   std::mutex mutex;
   std::vector<std::pair<std::size_t, Error>> failed;  // in order of failure
   std::vector<std::thread> threads;
@@ -57,7 +58,8 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
                                    .log = log,
                                    .hub = hub,
                                    .stop = &signals.stop(),
-                                   .status_line = !arguments.quiet});
+                                   .status_line = !arguments.quiet,
+                                   .saved = &saved});
       if (done) return;
       const std::lock_guard lock(mutex);
       failed.emplace_back(rank, done.error());
@@ -73,7 +75,7 @@ int run_in_threads(const RunArguments& arguments, const RunConfig& run, const st
   });
   const auto& [rank, error] = cause == failed.end() ? failed.front() : *cause;
   fmt::print(stderr, "gossamer: peer {}: {}\n", rank, error.message);
-  return exit_code(signals.interrupted() ? Errc::interrupted : error.code);
+  return exit_code(signals.interrupted() && cause == failed.end() ? Errc::interrupted : error.code, saved);
 }
 
 // run.yaml lists every setting explicitly, so changing the algorithm on resume does not apply its preset
@@ -339,7 +341,9 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
 
 std::string resume_hint(std::string_view command, const std::string& out, int code) {
   constexpr Errc kRecoverable[] = {Errc::peer_gone, Errc::timed_out, Errc::io, Errc::interrupted};
-  if (std::ranges::none_of(kRecoverable, [&](Errc each) { return exit_code(each) == code; })) return "";
+  if (code != kSavedExitCode &&
+      std::ranges::none_of(kRecoverable, [&](Errc each) { return exit_code(each) == code; }))
+    return "";
   const auto checkpoints = list_checkpoints(checkpoint_root(out)).manifests;
   if (checkpoints.empty()) return "";
   return fmt::format("gossamer: run `gossamer {} {} --resume` to resume from step {}{}\n", command, out,
@@ -410,18 +414,23 @@ int run_command(const RunArguments& arguments, const PeerMain& peer_main) {
 int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   PeerProcess process;
   bool started = false;
+  std::atomic<bool> saved = false;
   const auto done = start_peer(
       arguments,
-      [&](const PeerProcess& ready) {
+      [&](PeerProcess ready) {
+        ready.saved = &saved;
         started = true;
         return peer_main(ready);
       },
       process);
   if (done) return 0;
   if (!started) report_startup_failure(arguments, process, done.error());
+  const int status = exit_code(done.error().code, saved);
   // Under `gossamer run`, which sets this variable, the launcher adds the rank prefix and the resume hint.
-  if (process.launch.source.empty() || process_environment().contains("GOSSAMER_RANK"))
-    return reject("gossamer", done.error());
+  if (process.launch.source.empty() || process_environment().contains("GOSSAMER_RANK")) {
+    reject("gossamer", done.error());
+    return status;
+  }
   // Other launchers merge the output of all ranks, so only rank 0 prints an error that all of them share.
   const Errc code = done.error().code;
   const bool lost = (code == Errc::peer_gone || code == Errc::aborted) &&
@@ -429,8 +438,8 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
                     !done.error().message.starts_with("peer 0 ");
   const bool reported_by_rank0 = started && (lost || code == Errc::interrupted) &&
                                  process.launch.source != "flags" && process.launch.rank != 0;
-  if (reported_by_rank0) return exit_code(code);
-  const int status = reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
+  if (reported_by_rank0) return status;
+  reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
   if (process.launch.rank == 0) fmt::print(stderr, "{}", resume_hint("peer", process.out, status));
   return status;
 }

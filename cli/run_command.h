@@ -73,6 +73,7 @@ struct PeerProcess {
   std::shared_ptr<LoopbackHub> hub;         // connects the threads of a loopback run
   const std::atomic<bool>* stop = nullptr;  // set when a stop is requested
   bool status_line = true;                  // rank 0 prints progress to stdout
+  std::atomic<bool>* saved = nullptr;  // the peer sets it if it has committed a checkpoint for an early exit
 };
 
 using PeerMain = std::function<Result<>(const PeerProcess&)>;

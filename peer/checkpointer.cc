@@ -214,7 +214,10 @@ void Checkpointer::allow_rerun() const {
 
 Result<bool> Checkpointer::agree_to_stop() { return coordinator_->agree_to_stop(peer_.stop_requested); }
 
-void Checkpointer::begin_step() { coordinator_->advance_to(peer_.steps + 1); }
+void Checkpointer::begin_step() {
+  saved_for_exit_ = false;
+  coordinator_->advance_to(peer_.steps + 1);
+}
 
 // A later loop may have a larger total, so only finish() can tell that the checkpoint is beyond the run's
 // end.
@@ -655,7 +658,7 @@ void Checkpointer::save_emergency() {
   if ((peer_.elastic() || peer_.finished() || saves_between_steps_) && peer_.stage < PeerStage::saved &&
       enabled() && peer_.state && peer_.state->can_save() && !peer_.received_state &&
       peer_.session->group().member(peer_.session->group().rank()) && peer_.check_weights_and_state())
-    coordinator_->save_emergency(
+    saved_for_exit_ = coordinator_->save_emergency(
         directory_, keep_.value_or(peer_.config.checkpoint.keep), describe_run(),
         [this](StateFileWriter& file) { return write_state(file, peer_.elastic()); });
 }

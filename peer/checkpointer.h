@@ -80,8 +80,11 @@ class Checkpointer {
   void drain();
   // Whether the final checkpoint of a stop request has been started. Later steps will not be saved.
   bool stopping() const { return coordinator_->stopping(); }
+  // After Worker::leave() or abort(): whether a checkpoint was committed for this peer's early exit.
+  bool saved_for_exit() const { return saved_for_exit_; }
 
  private:
+  friend class Evaluator;
   friend class Finalizer;
   friend class Recovery;
   friend class Worker;
@@ -174,6 +177,7 @@ class Checkpointer {
   std::string recorded_dir_;          // where record_run_id() has written it
   std::vector<PeerId> launched_;      // the ranks at the rendezvous, even if the run has formed again
   bool saves_between_steps_ = false;  // the loop uses automatic checkpoints
+  bool saved_for_exit_ = false;
   // By unit, the largest total that a loop has not reached: in this job, and in the finished job that it
   // resumes.
   std::map<std::string, std::uint64_t> open_totals_, ended_totals_;

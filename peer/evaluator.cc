@@ -1,11 +1,10 @@
 #include "peer/evaluator.h"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <cstdlib>
 #include <utility>
 
+#include "peer/checkpointer.h"
 #include "peer/context.h"
 
 namespace gossamer {
@@ -32,8 +31,10 @@ Result<bool> Evaluator::begin(Attendance attendance) {
   if (synchronous && !peer_.finished()) GOSSAMER_TRY(unless_evicted(peer_.session->flush(peer_.model(), 0)));
   if (peer_.options.evaluation_observer) peer_.options.evaluation_observer->rounds_completed();
   if (attendance == Attendance::optional && !peer_.elastic()) {
-    GOSSAMER_TRY_ASSIGN(const bool complete, wait_for_attendance());
-    if (!complete) return false;
+    // A collective would not do, because a peer that has finished must keep serving the rounds of the others.
+    if (!all_attend_) return false;
+    GOSSAMER_TRY_ASSIGN(all_attend_, checkpoints_.coordinator().all_evaluate());
+    if (!all_attend_) return false;
   }
   GOSSAMER_TRY(assemble());
   // The collectives of a peer that has only just joined, or has been evicted, cover only itself.
@@ -43,22 +44,11 @@ Result<bool> Evaluator::begin(Attendance attendance) {
   return !std::ranges::max(findings).empty();
 }
 
-// A collective would not do, because a peer that has finished must keep serving the rounds of the others.
-Result<bool> Evaluator::wait_for_attendance() {
-  ++own_.reached;
-  GOSSAMER_TRY(announce());
-  const auto present = [this](const Progress& other) { return other.reached >= own_.reached; };
-  const auto missing = [&](const Progress& other) { return other.retired && !present(other); };
-  GOSSAMER_TRY(wait_until(
-      [&] { return std::ranges::all_of(known_, present) || std::ranges::any_of(known_, missing); }));
-  return std::ranges::all_of(known_, present);
-}
-
 // Once all peers are here, nobody needs this one's payloads any more, so later traffic is the evaluation's.
 Result<> Evaluator::assemble() {
   Group& group = peer_.session->group();
   view_ = group.view();
-  GOSSAMER_TRY_ASSIGN(const auto counts, group.all_gather(std::to_string(own_.ended)));
+  GOSSAMER_TRY_ASSIGN(const auto counts, group.all_gather(std::to_string(own_ended_)));
   for (PeerId other = 0; other < counts.size(); ++other)
     if (other != group.rank() && !counts[other].empty())
       awaited_[other] = std::strtoull(counts[other].c_str(), nullptr, 10);
@@ -71,13 +61,12 @@ Result<> Evaluator::end(bool wait) {
   Group& group = peer_.session->group();
   wait = wait && joint_ && peer_.reporter->evaluating();  // rejoining ends the evaluation
   GOSSAMER_TRY(announce_end());
-  const auto has_ended = [&](const auto& other) {
-    return known_[other.first].ended > other.second || !group.member(other.first) ||
-           !group.alive(other.first);
+  const auto is_done = [&](const auto& other) {
+    return has_ended(other.first) || !group.member(other.first) || !group.alive(other.first);
   };
   if (wait)
     GOSSAMER_TRY(unless_evicted(
-        wait_until([&] { return group.view() != view_ || std::ranges::all_of(awaited_, has_ended); })));
+        group.wait([&] { return group.view() != view_ || std::ranges::all_of(awaited_, is_done); })));
   peer_.reporter->end_evaluation();
   if (!peer_.options.evaluation_observer) return {};
   // The clock stays stopped while the observer blocks, but payloads that arrive belong to training.
@@ -87,56 +76,26 @@ Result<> Evaluator::end(bool wait) {
   return status;
 }
 
-Result<> Evaluator::retire() {
-  own_.retired = true;
-  return announce();
-}
+Result<> Evaluator::retire() { return checkpoints_.coordinator().retire(); }
 
 // A collective that another peer has skipped cannot complete. Once that peer moves on, the session reports
 // it.
 Result<> Evaluator::waiting() {
   if (!is_awaited_ || peer_.session->stats().waiting < peer_.config.timeouts.stall) return {};
-  GOSSAMER_TRY(receive());
-  const auto has_ended = [this](const auto& other) { return known_[other.first].ended > other.second; };
-  return std::ranges::any_of(awaited_, has_ended) ? announce_end() : Result<>();
+  for (const auto& [other, count] : awaited_)
+    if (has_ended(other)) return announce_end();
+  return {};
 }
 
 Result<> Evaluator::announce_end() {
   if (!std::exchange(is_awaited_, false)) return {};
-  ++own_.ended;
-  return announce();
+  return peer_.session->group().send(kAllPeers, kEvaluationTopic, std::to_string(++own_ended_));
 }
 
-Result<> Evaluator::announce() {
-  Writer message;
-  message.put(own_.reached);
-  message.put(own_.ended);
-  message.put<std::uint8_t>(own_.retired);
-  return peer_.session->group().send(kAllPeers, kEvaluationTopic, message.string());
-}
-
-Result<> Evaluator::receive() {
-  Group& group = peer_.session->group();
-  known_.resize(group.size());
-  known_[group.rank()] = own_;
-  for (const auto& [sender, message] : group.receive(kEvaluationTopic)) {
-    Reader reader(message);
-    known_.at(sender) = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>(),
-                         reader.get<std::uint8_t>() != 0};
-    if (!reader.ok())
-      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed evaluation message", sender));
-  }
-  return {};
-}
-
-template <class Condition>
-Result<> Evaluator::wait_until(const Condition& done) {
-  Result<> status;
-  GOSSAMER_TRY(peer_.session->group().wait([&] {
-    status = receive();
-    return !status || done();
-  }));
-  return status;
+bool Evaluator::has_ended(PeerId other) {
+  for (const auto& [sender, count] : peer_.session->group().receive(kEvaluationTopic))
+    ended_[sender] = std::strtoull(count.c_str(), nullptr, 10);
+  return ended_[other] > awaited_.at(other);
 }
 
 }  // namespace gossamer

@@ -6,13 +6,13 @@
 
 #include <cstdint>
 #include <map>
-#include <vector>
 
 #include "base/ids.h"
 #include "base/result.h"
 
 namespace gossamer {
 
+class Checkpointer;
 class Group;
 class PeerContext;
 
@@ -38,8 +38,8 @@ enum class Attendance : std::uint8_t {
 
 class Evaluator {
  public:
-  // `peer` must outlive this object.
-  explicit Evaluator(PeerContext& peer) : peer_(peer) {}
+  // The references must outlive this object.
+  Evaluator(PeerContext& peer, Checkpointer& checkpoints) : peer_(peer), checkpoints_(checkpoints) {}
 
   // Call between steps. Stops the clock of the metrics, and returns whether the evaluation is joint, which
   // allows collective calls. Until end(), each logged value is kept with its step.
@@ -53,26 +53,18 @@ class Evaluator {
   Result<> waiting();
 
  private:
-  // A broadcast may replace an earlier one, so each has the sender's whole progress.
-  struct Progress {
-    std::uint64_t reached = 0;  // optional evaluations
-    std::uint64_t ended = 0;    // joint evaluations
-    bool retired = false;
-  };
-
-  Result<bool> wait_for_attendance();
   Result<> assemble();
   Result<> announce_end();
-  Result<> announce();
-  Result<> receive();
-  template <class Condition>
-  Result<> wait_until(const Condition& done);
+  bool has_ended(PeerId other);
 
   PeerContext& peer_;
-  Progress own_;
-  std::vector<Progress> known_;              // by rank
-  std::map<PeerId, std::uint64_t> awaited_;  // the other participants, and their `ended` before this one
+  Checkpointer& checkpoints_;
+  std::uint64_t own_ended_ = 0;            // the number of joint evaluations
+  std::map<PeerId, std::uint64_t> ended_;  // the numbers that the other peers have announced
+  std::map<PeerId, std::uint64_t>
+      awaited_;  // the other participants, and their numbers before this evaluation
   std::uint32_t view_ = 0;
+  bool all_attend_ = true;  // no peer has retired
   bool joint_ = false;
   bool is_awaited_ = false;  // this peer has yet to announce its end
 };

@@ -75,6 +75,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
     // An asynchronous peer resumes at its own step, which the others' checkpoints do not tell.
     if (find_algorithm(peer_.config.algorithm)->asynchronous) checkpoints_.save_emergency();
     peer_.stage = PeerStage::left;
+    checkpoints_.saved_for_exit_ = true;
     GOSSAMER_TRY(leave_session());
     return fail(Errc::interrupted, "asked to stop");
   }
@@ -225,13 +226,18 @@ Result<> Finalizer::leave_stopped() {
     session.abort(reason);
   }
   GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_.wait());
+  checkpoints_.saved_for_exit_ = stopping && last.error.empty();
+  Result<> saved;
+  if (stopping && !last.error.empty())
+    saved = fail(Errc::io, fmt::format("stopped, but step {} was not saved: {}", last.step, last.error));
   if (logs && last.error.empty())
     peer_.log.info(
         "stopped after saving a checkpoint at step {} in {}; a job that saves there continues from it",
         last.step, checkpoints_.directory());
   if (stopping && !leaves_first) peer_.reporter->failed(reason);
   if (CheckpointCoordinator& coordinator = checkpoints_.coordinator(); coordinator.saves_alone()) {
-    // Tells the peers that have finished, which are waiting for this one.
+    // Tells the peers that have finished, which are waiting for this one, that the job is saved.
+    GOSSAMER_TRY(saved);
     bool stopped = true;
     GOSSAMER_TRY(coordinator.finish());
     GOSSAMER_TRY(session.finish(peer_.model(), peer_.last_lr.value_or(0), &stopped));
@@ -242,8 +248,7 @@ Result<> Finalizer::leave_stopped() {
   } else {
     GOSSAMER_TRY(leave_session());
   }
-  if (!stopping || last.error.empty()) return {};
-  return fail(Errc::io, fmt::format("stopped, but step {} was not saved: {}", last.step, last.error));
+  return saved;
 }
 
 void Finalizer::abort(const Error& error) {

@@ -143,6 +143,8 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   return status;
 }
 
+bool TrainingPeer::saved_for_exit() const { return worker_ && worker_->checkpoints().saved_for_exit(); }
+
 LocalGroup TrainingPeer::local_group() const {
   return setup_.node ? setup_.node->local_group() : LocalGroup();
 }

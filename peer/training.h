@@ -86,6 +86,7 @@ class TrainingPeer final : private TrainingState {
     return worker_ && worker_->joined() ? &worker_->session() : nullptr;
   }
   double last_loss() const { return last_loss_; }
+  bool saved_for_exit() const;  // see Checkpointer
   const Task& task() const { return *setup_.task; }
 
  private:

@@ -68,7 +68,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, const Clock& cloc
           *peer_, *checkpoints_,
           Recovery::Hooks{[this] { return connect(); }, [this] { return start(*peer_->state); }})),
       finalizer_(std::make_unique<Finalizer>(*peer_, *checkpoints_, *recovery_)),
-      evaluator_(std::make_unique<Evaluator>(*peer_)) {}
+      evaluator_(std::make_unique<Evaluator>(*peer_, *checkpoints_)) {}
 
 // The session refers to the Recovery, and other runs must not get the directory while a checkpoint is
 // written.

@@ -134,7 +134,7 @@ void bind_enums(nb::module_& module) {
 
 void bind_functions(nb::module_& module) {
   module.def("version", [] { return std::string(gossamer_version()); });
-  module.def("exit_code", [](Errc code) { return exit_code(code); });
+  module.def("exit_code", &exit_code, nb::arg("code"), nb::arg("saved") = false);
   // Python's exit handlers can neither see nor change the status. glibc lets a handler call exit() again.
   module.def("exit_with_failure_later",
              [] { ::on_exit([](int status, void*) { status == 0 ? std::exit(1) : void(); }, nullptr); });
@@ -567,9 +567,9 @@ void bind_training(nb::class_<PythonWorker>& type) {
   type.def("leave", blocking(&Worker::leave));
   type.def("abort", [](Self self, Errc code, const nb::bytes& message) {
     const Error error{code, to_string(message)};
-    self.call_unchecked([&](Worker& worker) -> Result<> {
+    return self.call_unchecked([&](Worker& worker) -> Result<bool> {
       worker.abort(error);
-      return {};
+      return worker.checkpoints().saved_for_exit();
     });
   });
   type.def("close", &PythonWorker::close);

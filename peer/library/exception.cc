@@ -32,13 +32,14 @@ Exception to_exception(const Error& error) {
   return {ErrorCode::internal, error.message};
 }
 
-Exception::Exception(ErrorCode code, const std::string& message) : std::runtime_error(message), code_(code) {}
+Exception::Exception(ErrorCode code, const std::string& message, bool saved)
+    : std::runtime_error(message), code_(code), saved_(saved) {}
 
 Exception::~Exception() = default;
 
 int Exception::exit_code() const noexcept {
   for (const auto& [from, to] : kErrorCodes)
-    if (to == code_) return gossamer::exit_code(from);
+    if (to == code_) return gossamer::exit_code(from, saved_);
   return gossamer::exit_code(Errc::internal);
 }
 

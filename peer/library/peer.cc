@@ -83,6 +83,8 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     if (!result || exception)
       abort(result ? Error{Errc::internal, "a callback of the model threw an exception"} : result.error());
     if (exception) std::rethrow_exception(exception);
+    if (!result && result.error().code == Errc::interrupted)
+      throw Exception(ErrorCode::interrupted, result.error().message, saved_for_exit);
     return value_or_throw(std::move(result));
   }
 
@@ -186,6 +188,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     }
     update_status();
     script->worker->abort(error);
+    saved_for_exit = script->worker->checkpoints().saved_for_exit();
     close();
   }
 
@@ -208,6 +211,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   std::unique_ptr<ScriptWorker> script;
   std::atomic<bool> stop_requested = false;
   Stage stage = Stage::configured;
+  bool saved_for_exit = false;
   double last_lr = 0;
   std::optional<Error> deferred_abort;
 
@@ -262,7 +266,7 @@ bool Peer::next_step(std::uint64_t total_steps) {
   worker.progress().set_total(total_steps);
   if (!impl_->call([&] { return worker.between_steps(); })) {
     impl_->leave();
-    throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()));
+    throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()), true);
   }
   if (!worker.checkpoints().continues_loop(steps(), total_steps, "steps")) {
     impl_->call([&] { return worker.checkpoints().end_loop(steps(), total_steps, "steps"); });

@@ -13,14 +13,8 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kCensusTopic = "census";
-constexpr std::string_view kRequestTopic = "checkpoint-request";  // carries the sender's step
-constexpr std::string_view kStoppingSuffix = " stopping";         // follows the step if the sender will exit
-constexpr std::string_view kReleaseTopic = "checkpoint-release";  // the sender has completed that step
-constexpr std::string_view kFinishedTopic = "checkpoint-finished";  // the sender will not save again
-
-constexpr std::uint8_t kSave = 1, kStop = 2;  // reasons to gather
-constexpr std::uint8_t kAlone = 4;            // a peer has finished before it
-constexpr std::uint8_t kTentative = 8;        // see RollCall
+constexpr std::uint8_t kSave = Standing::kSave, kStop = Standing::kStop;
+constexpr std::uint8_t kAlone = 4;  // tells the processes of a node that the checkpoint lacks a peer
 
 // Peers that save because of the same event may be a few steps apart. Their models can still be averaged.
 std::uint64_t oldest_similar_step(std::uint64_t step) {
@@ -42,9 +36,10 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       schedule_(config.checkpoint),
       stall_(config.timeouts.stall),
       stop_timeout_(config.timeouts.stop),
+      heartbeat_(config.timeouts.heartbeat),
+      min_peers_(config.membership.min_peers),
       committer_(session.group(), group, log),
-      census_(session.group().rank(), session.group().size()),
-      roll_call_(session, clock, stall_, kStop) {}
+      census_(session.group().rank(), session.group().size(), stall_) {}
 
 CheckpointCoordinator::~CheckpointCoordinator() {
   if (!answers_) return;
@@ -53,14 +48,12 @@ CheckpointCoordinator::~CheckpointCoordinator() {
 }
 
 void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) {
-  if (elastic_ || !group_.is_leader()) return;
   answers_ = std::make_shared<bool>(true);
   session_.group().serve_in_background([this, &stop, answers = answers_] {
     if (!*answers) return;
     census_.own().stalled = false;  // a wait for other peers excludes this thread, so the last one is over
     const bool has_boundaries = census_.own().next_boundary > 0;
-    if (stop && has_boundaries && !std::exchange(census_has_stop_, true))
-      census_.own().wants |= kSave | kStop;
+    if (stop && has_boundaries && !elastic_) request(kSave | kStop);
     census_status_ = catch_out_of_memory([this] { return poll_census(); });
   });
 }
@@ -68,7 +61,9 @@ void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) 
 Result<> CheckpointCoordinator::poll_census() {
   Group& peers = session_.group();
   GOSSAMER_TRY(census_status_);
+  census_.tick(clock_.now());
   for (const auto& [peer, bytes] : peers.receive(kCensusTopic)) GOSSAMER_TRY(census_.receive(peer, bytes));
+  if (census_.own().place == Standing::Place::saving) withdraw_if_blocking();
   for (auto& [peer, bytes] : census_.take_messages())
     GOSSAMER_TRY(peers.send(peer, kCensusTopic, std::move(bytes)));
   return {};
@@ -77,14 +72,19 @@ Result<> CheckpointCoordinator::poll_census() {
 Result<BoundaryDecision> CheckpointCoordinator::wait_at(Standing::Place place) {
   const auto turn = session_.group().exclude_background();
   census_.own().place = place;
+  census_.own().asynchronous = uses_cuts();
   census_.own().collectives = session_.group().collectives_begun();
   std::optional<BoundaryDecision> decision;
   const auto may_leave = [&] {
     census_status_ = poll_census();
-    decision = census_.try_leave();
+    if (!decision) decision = census_.try_leave();
     return !census_status_ || decision;
   };
-  if (!may_leave()) GOSSAMER_TRY(session_.group().wait(may_leave));
+  while (!may_leave()) {
+    const std::optional<Time> deadline = census_.deadline();
+    GOSSAMER_TRY(
+        session_.group().wait([&] { return may_leave() || census_.deadline() != deadline; }, deadline));
+  }
   return census_status_.map([&] { return *decision; });
 }
 
@@ -99,6 +99,16 @@ Result<bool> CheckpointCoordinator::all_loops_end_at(std::uint64_t step) {
   return wait_at(Standing::Place::loop_ended).map([](const BoundaryDecision& end) { return end.common; });
 }
 
+Result<bool> CheckpointCoordinator::all_evaluate() {
+  return wait_at(Standing::Place::evaluating).map([](const BoundaryDecision& all) { return all.common; });
+}
+
+Result<> CheckpointCoordinator::retire() {
+  const auto turn = session_.group().exclude_background();
+  census_.own().retired = true;
+  return poll_census();
+}
+
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = highest_step_ = saved_step_ = step;
   interval_start_ = saved_at_ = clock_.now();
@@ -106,18 +116,30 @@ Result<> CheckpointCoordinator::start(std::uint64_t step) {
 }
 
 Result<> CheckpointCoordinator::finish() {
-  roll_call_.end();
-  finished_ = true;
   const auto turn = session_.group().exclude_background();
   census_.own().place = Standing::Place::finished;
   const bool is_news = elastic_ ? !simulated_ : schedule_.every_steps > 0 && !has_absentee();
-  if (asynchronous_ && is_news) GOSSAMER_TRY(session_.group().send(kAllPeers, kFinishedTopic, ""));
+  if (asynchronous_ && is_news) census_.announce(0);
   return poll_census();
 }
 
 bool CheckpointCoordinator::has_absentee() {
-  for (const auto& [peer, text] : session_.group().receive(kFinishedTopic)) finished_peers_.insert(peer);
-  return !finished_peers_.empty();
+  const auto turn = session_.group().exclude_background();
+  return std::ranges::any_of(census_.heard(),
+                             [](const auto& peer) { return peer.second.place == Standing::Place::finished; });
+}
+
+Standing CheckpointCoordinator::heard_from(PeerId peer) {
+  const auto turn = session_.group().exclude_background();
+  return census_.heard()[peer];
+}
+
+// A peer that has exited may come back.
+void CheckpointCoordinator::forget_former_members() {
+  const auto turn = session_.group().exclude_background();
+  for (const auto& [peer, bytes] : session_.group().receive(kCensusTopic))
+    if (census_status_) census_status_ = census_.receive(peer, bytes);
+  std::erase_if(census_.heard(), [this](const auto& peer) { return !session_.group().member(peer.first); });
 }
 
 void CheckpointCoordinator::request_stop() {
@@ -127,7 +149,6 @@ void CheckpointCoordinator::request_stop() {
 }
 
 void CheckpointCoordinator::request(std::uint8_t reasons) {
-  if (uses_roll_call()) return roll_call_.request(reasons);
   const auto turn = session_.group().exclude_background();
   if ((reasons & kStop) == 0 || !std::exchange(census_has_stop_, true)) census_.own().wants |= reasons;
 }
@@ -144,7 +165,8 @@ Result<> CheckpointCoordinator::check_stop_deadline() const {
   const bool saves_together =
       asynchronous_ && (writing_ || (stopping_ && committer_.unconfirmed() && !committer_.flushing()));
   const bool waited = session_.stats().waiting >= stop_timeout_ / 2;
-  const bool blocked = saves_together ? waited : is_stop_overdue() && (waited || roll_call_.postponed());
+  const auto turn = session_.group().exclude_background();
+  const bool blocked = saves_together ? waited : is_stop_overdue() && (waited || census_.postponed());
   return blocked ? stop_alone() : Result<>();
 }
 
@@ -158,65 +180,60 @@ Result<> CheckpointCoordinator::stop_alone() const {
 
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
-  if (elastic_) {
-    receive_requests();
-    return release_stopping_peers();
-  }
-  // The aggregator keeps the time for the peers that are still training.
-  if (finished_ && decisions_ > 0 && group_.is_leader() && take_interval()) request(kSave);
-  if (uses_roll_call()) GOSSAMER_TRY(roll_call_.poll());
-  if (const auto sequence = roll_call_.take_missed())
-    GOSSAMER_TRY(committer_.decline(0, *sequence, "it went on training because peer 0 did not respond"));
   const auto turn = session_.group().exclude_background();
-  census_.own().stalled = session_.stats().waiting > stall_;
-  census_.own().collectives = session_.group().collectives_begun();
-  return poll_census();
-}
-
-void CheckpointCoordinator::receive_requests() {
-  for (const auto& [peer, text] : session_.group().receive(kRequestTopic)) {
-    const std::uint64_t step = std::strtoull(text.c_str(), nullptr, 10);
-    // Peers that stop together all send a request, and one checkpoint serves them all.
+  Standing& own = census_.own();
+  // The aggregator keeps the time for the peers that are still training.
+  if (!elastic_ && own.place == Standing::Place::finished && own.next_boundary > 0 && take_interval())
+    request(kSave);
+  own.stalled = session_.stats().waiting > (elastic_ ? std::max(stall_, heartbeat_) : stall_);
+  own.collectives = session_.group().collectives_begun();
+  GOSSAMER_TRY(poll_census());
+  // Peers that stop together all send a request, and one checkpoint serves them all.
+  for (const std::uint64_t step : census_.take_requests())
     if (status().step < step || asynchronous_) requested_at_ = step;
-    if (!text.ends_with(kStoppingSuffix)) continue;
-    stopping_peers_.insert(peer);
-    if (peer != session_.group().rank()) unreleased_[peer] = step;
-  }
+  if (const auto sequence = census_.take_missed())
+    return committer_.decline(0, *sequence, "it went on training because peer 0 did not respond");
+  return {};
 }
 
-Result<> CheckpointCoordinator::release_stopping_peers() {
-  for (auto entry = unreleased_.begin(); entry != unreleased_.end();) {
-    const auto [peer, step] = *entry;
-    if (step > boundary_ && !finished_) {
-      ++entry;
-      continue;
-    }
-    entry = unreleased_.erase(entry);
-    GOSSAMER_TRY(session_.group().send(peer, kReleaseTopic, ""));
-  }
-  return {};
+void CheckpointCoordinator::set_saving(bool saving) {
+  const auto turn = session_.group().exclude_background();
+  if (!elastic_ || asynchronous_ || census_.own().place == Standing::Place::finished) return;
+  census_.own().place = saving ? Standing::Place::saving : Standing::Place::training;
+  slow_save_at_ = clock_.now() + heartbeat_;
+}
+
+// A peer that blocks in its save gets as much time as a frozen one. It stays if most members are as slow.
+void CheckpointCoordinator::withdraw_if_blocking() {
+  if (slow_save_at_ && clock_.now() < *slow_save_at_) return;
+  if (std::exchange(slow_save_at_, std::nullopt)) census_.announce(0);
+  std::size_t waiting = 0;
+  for (const auto& [peer, standing] : census_.heard())
+    if (standing.stalled && standing.place == Standing::Place::training) ++waiting;
+  const std::size_t count = session_.group().member_count();
+  if (2 * waiting >= count && count > min_peers_)
+    session_.group().isolate(
+        "saving a checkpoint has kept the other members waiting; check the disk, or increase "
+        "timeouts.heartbeat");
 }
 
 // A member that had not completed this peer's last step would complete it without this peer's contribution.
 Result<> CheckpointCoordinator::wait_for_release() {
   if (asynchronous_) return {};
   const Time deadline = clock_.now() + std::min(stall_, stop_timeout_ / 2);
-  std::set<PeerId> released = {session_.group().rank()};
-  const Result<> status = session_.group().wait([&] {
-    receive_requests();
-    for (const auto& [peer, text] : session_.group().receive(kReleaseTopic)) released.insert(peer);
-    return clock_.now() >= deadline || std::ranges::all_of(members(), [&](PeerId peer) {
-             return released.contains(peer) || stopping_peers_.contains(peer);
-           });
-  });
+  const auto is_done = [this](PeerId peer) {
+    const Standing other = heard_from(peer);
+    return peer == session_.group().rank() || (other.wants & kStop) != 0 ||
+           other.place == Standing::Place::finished || other.next_boundary >= census_.own().next_boundary;
+  };
+  const Result<> status =
+      session_.group().wait([&] { return std::ranges::all_of(members(), is_done); }, deadline);
   return !status && status.error().code == Errc::evicted ? Result<>() : status;
 }
 
 void CheckpointCoordinator::record_members(const std::string& root, std::uint64_t attempt) {
   if (root == member_list_root_ && session_.group().view() == member_list_.view) return;
-  // A peer that has exited may come back.
-  receive_requests();
-  std::erase_if(stopping_peers_, [this](PeerId peer) { return !session_.group().member(peer); });
+  forget_former_members();
   member_list_root_ = root;
   member_list_ = {attempt, session_.group().view(), members()};
   write_members();
@@ -224,10 +241,10 @@ void CheckpointCoordinator::record_members(const std::string& root, std::uint64_
 
 void CheckpointCoordinator::record_exit(bool run_finished) {
   if (member_list_root_.empty()) return;
-  receive_requests();
+  forget_former_members();
   member_list_ = {member_list_.attempt, session_.group().view(), members()};
   std::erase_if(member_list_.ranks, [&](PeerId peer) {
-    return run_finished || peer == session_.group().rank() || stopping_peers_.contains(peer);
+    return run_finished || peer == session_.group().rank() || (heard_from(peer).wants & kStop) != 0;
   });
   write_members();
   writing_members_.wait();
@@ -292,10 +309,9 @@ std::vector<PeerId> CheckpointCoordinator::members() const {
 
 void CheckpointCoordinator::list_training_members(Manifest& manifest) {
   if (!elastic_ || !asynchronous_) return;
-  if (has_absentee())
-    std::erase_if(finished_peers_, [this](PeerId peer) { return !session_.group().member(peer); });
+  forget_former_members();
   for (const PeerId peer : members())
-    if (!finished_peers_.contains(peer)) manifest.training.insert(peer);
+    if (heard_from(peer).place != Standing::Place::finished) manifest.training.insert(peer);
 }
 
 bool CheckpointCoordinator::is_idle_aggregator() const {
@@ -315,7 +331,7 @@ bool CheckpointCoordinator::take_interval() {
 bool CheckpointCoordinator::ends_step_interval(std::uint64_t step) {
   const std::uint64_t every = schedule_.every_steps;
   const std::uint64_t before = std::exchange(highest_step_, std::max(highest_step_, step));
-  return every > 0 && step > before && (uses_roll_call() ? step / every > before / every : step % every == 0);
+  return every > 0 && step > before && (uses_cuts() ? step / every > before / every : step % every == 0);
 }
 
 Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step) {
@@ -331,14 +347,6 @@ Result<bool> CheckpointCoordinator::agree_to_stop(bool requested) {
   // If a peer has finished, the framework cannot save, and the others are about to finish too.
   if (std::exchange(alone_, false)) return stop_agreed_ = false;
   return due;
-}
-
-// These return the reasons for a checkpoint at this boundary, if any. `due` is one that needs no request.
-Result<std::uint8_t> CheckpointCoordinator::gather_at_step(bool due) {
-  if (due) request(kSave);
-  GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, wait_at(Standing::Place::at_boundary));
-  return static_cast<std::uint8_t>(decision.reasons |
-                                   (decision.reasons == 0 || decision.common ? 0 : kAlone));
 }
 
 // A peer that waits in a collective of the script, as after its loop, can put off a common checkpoint for
@@ -364,48 +372,54 @@ void CheckpointCoordinator::give_up_if_unconfirmed(std::uint64_t step) {
   if (clock_.now() >= *give_up_at_) committer_.give_up();
 }
 
-Result<std::uint8_t> CheckpointCoordinator::gather_by_roll_call(std::uint64_t step, bool due) {
+// Returns the reasons for a checkpoint at this boundary of a fixed run, if any.
+Result<BoundaryDecision> CheckpointCoordinator::gather(std::uint64_t step) {
+  // Asynchronous peers reach a step at different times, so the aggregator's count applies while it can.
+  const bool by_step = ends_step_interval(step);
+  if (take_interval() || (by_step && (!asynchronous_ || (!has_absentee() && is_idle_aggregator()))))
+    request(kSave);
+  if (!uses_cuts()) return wait_at(Standing::Place::at_boundary);
+
   give_up_if_unconfirmed(step);
-  GOSSAMER_TRY_ASSIGN(const RollCall::Outcome outcome, roll_call_.reached());
+  const auto turn = session_.group().exclude_background();
+  GOSSAMER_TRY_ASSIGN(BoundaryDecision decision, wait_at(Standing::Place::at_boundary));
+  cut_timeout_ = census_.timeout();
   // Nothing blocks this peer while the others are in a collective that it will not reach in time.
-  if (outcome.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
-  due |= !has_absentee() && !committer_.busy() && is_save_overdue(step);
-  const std::uint8_t reasons = outcome.reasons | (due ? kSave : 0);
+  if (decision.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
+  if (has_absentee() ? by_step : !committer_.busy() && is_save_overdue(step)) decision.reasons |= kSave;
   // Saving alone would first wait for the peers that have yet to confirm the last checkpoint.
-  if (reasons == kSave && !outcome.complete && committer_.unconfirmed()) return std::uint8_t{0};
-  if (outcome.tentative) return static_cast<std::uint8_t>(reasons | kTentative);
-  return static_cast<std::uint8_t>(reasons | (reasons == 0 || outcome.complete ? 0 : kAlone));
+  if (decision.reasons == kSave && !decision.common && committer_.unconfirmed()) decision.reasons = 0;
+  return decision;
 }
 
 Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
   // Local rank 0 contributes the decision, and the other processes their stop requests.
   std::uint8_t flags = stop_requested_ ? kStop : 0;
   if (group_.is_leader()) {
-    // Asynchronous peers reach a step at different times, so the aggregator's count applies while it can.
-    const bool by_step = ends_step_interval(step);
-    const bool own_steps = !asynchronous_ || has_absentee();
-    if (take_interval() || (by_step && !own_steps && is_idle_aggregator())) request(kSave);
-    ++decisions_;
-    const bool due = by_step && own_steps;
-    GOSSAMER_TRY_ASSIGN(flags, uses_roll_call() ? gather_by_roll_call(step, due) : gather_at_step(due));
+    GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, gather(step));
+    flags = decision.reasons;
+    if (flags != 0 && !decision.common) flags |= kAlone;
   }
   GOSSAMER_TRY_ASSIGN(const auto all, group_.all_gather(std::string(1, static_cast<char>(flags))));
   for (std::size_t rank = 1; rank < all.size(); ++rank)
     if (all[rank][0] & kStop) request_stop();
   stop_agreed_ |= (all[0][0] & kStop) != 0;
   alone_ = (all[0][0] & kAlone) != 0;
-  needs_cut_ = (all[0][0] & kTentative) != 0;
+  needs_cut_ = uses_cuts() && all[0][0] == kSave;
   return stop_agreed_ || (all[0][0] & kSave) != 0;
 }
 
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
-  if (stop_requested_ || (group_.is_leader() && take_interval())) {
-    requested_at_ = step;
-    const std::string request = fmt::format("{}{}", step, stop_requested_ ? kStoppingSuffix : "");
-    GOSSAMER_TRY(session_.group().send(kAllPeers, kRequestTopic, request));
+  {
+    const auto turn = session_.group().exclude_background();
+    census_.own().next_boundary = step;
+    census_.own().asynchronous = asynchronous_;
+    if (stop_requested_ || (group_.is_leader() && take_interval())) {
+      requested_at_ = step;
+      census_.announce(stop_requested_ ? kStop : kSave);
+    }
+    GOSSAMER_TRY(poll_census());
   }
-  boundary_ = step;
-  GOSSAMER_TRY(release_stopping_peers());
   // Requests reach the processes of a node at different times, so local rank 0 decides.
   GOSSAMER_TRY_ASSIGN(const std::string request,
                       group_.from_leader(requested_at_ ? std::to_string(*requested_at_) : ""));
@@ -441,33 +455,38 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_checkpoint(const std::stri
   return largest;
 }
 
-// RollCall::barrier() for all processes of this peer.
-Result<std::optional<std::uint64_t>> CheckpointCoordinator::barrier(bool ready, std::uint64_t value) {
+// Waits at a place of a cut with all processes of this peer. Returns the largest proposal, unless the cut
+// fails.
+Result<std::optional<std::uint64_t>> CheckpointCoordinator::pass(Standing::Place place, bool ready,
+                                                                 std::uint64_t proposal) {
   GOSSAMER_TRY_ASSIGN(const auto votes, group_.all_gather(ready ? "" : "late"));
   std::optional<std::uint64_t> largest;
   if (group_.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(largest, roll_call_.barrier(std::ranges::all_of(votes, &std::string::empty), value));
+    const auto turn = session_.group().exclude_background();
+    census_.own().proposal = proposal;
+    if (!std::ranges::all_of(votes, &std::string::empty)) census_.withdraw();
+    GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, wait_at(place));
+    if (decision.common) largest = decision.value;
   }
   GOSSAMER_TRY_ASSIGN(const std::string text, group_.from_leader(largest ? std::to_string(*largest) : ""));
   if (text.empty()) return std::nullopt;
   return std::optional<std::uint64_t>(std::stoull(text));
 }
 
-// After the first barrier, no exchange is in flight. The second keeps a peer from starting one before the
+// Once all peers have settled, no exchange is in flight. No peer may start another one before the
 // others have captured their state.
 Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64_t step, const Cut& cut) {
-  static_assert(RollCall::kBarriers == 2);
   needs_cut_ = false;
-  GOSSAMER_TRY_ASSIGN(const std::string timeout,
-                      group_.from_leader(std::to_string(roll_call_.timeout().count())));
+  GOSSAMER_TRY_ASSIGN(const std::string timeout, group_.from_leader(std::to_string(cut_timeout_.count())));
   const Time deadline = clock_.now() + Duration(std::stoll(timeout));
   // The previous checkpoint must be over on all peers before any of them reports a file of this one.
   GOSSAMER_TRY(committer_.wait([&] { return clock_.now() >= deadline; }));
   GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(deadline));
-  GOSSAMER_TRY_ASSIGN(const auto largest, barrier(settled && !committer_.busy(), step));
+  GOSSAMER_TRY_ASSIGN(const auto largest,
+                      pass(Standing::Place::settled, settled && !committer_.busy(), step));
   if (!largest) return false;
   GOSSAMER_TRY(cut.capture());
-  GOSSAMER_TRY_ASSIGN(const auto sequence, barrier(true, propose_sequence(root)));
+  GOSSAMER_TRY_ASSIGN(const auto sequence, pass(Standing::Place::captured, true, propose_sequence(root)));
   if (!sequence) return false;
   cut_step_ = largest;
   sequence_ = *sequence;
@@ -476,6 +495,21 @@ Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64
 
 Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
                                      const WriteState& write) {
+  // The processes of an elastic node wait for each other here, so that all withdraw if one of them blocks.
+  set_saving(true);
+  const Result<> submitted = group_.agree(submit(root, keep, std::move(manifest), write));
+  set_saving(false);
+  GOSSAMER_TRY(submitted);
+  interval_start_ = saved_at_ = clock_.now();
+  stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
+  alone_ = alone_ && stopping_;
+  if (stopping_ && elastic_) return wait_for_release();
+  if (stopping_) GOSSAMER_TRY(committer_.wait());
+  return {};
+}
+
+Result<> CheckpointCoordinator::submit(const std::string& root, std::uint32_t keep, Manifest manifest,
+                                       const WriteState& write) {
   const std::optional<std::uint64_t> cut_step = std::exchange(cut_step_, std::nullopt);
   GOSSAMER_TRY(wait());
   list_training_members(manifest);
@@ -510,18 +544,16 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   GOSSAMER_TRY(write(*file));
   writing_ = false;
   committer_.submit(std::move(job), std::move(file));
-  interval_start_ = saved_at_ = clock_.now();
-  stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
-  alone_ = alone_ && stopping_;
-  if (stopping_ && elastic_) return wait_for_release();
-  if (stopping_) GOSSAMER_TRY(committer_.wait());
   return {};
 }
 
-void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest,
+bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest,
                                            const WriteState& write, std::string_view kind) {
   committer_.join_threads();
-  if (manifest.step <= first_step_) return;
+  if (manifest.step <= first_step_)
+    return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
+      return saved.run == manifest.run && saved.step >= manifest.step;
+    });
   manifest.independent_since = oldest_similar_step(manifest.step);
   list_training_members(manifest);
   // A common checkpoint of the same step takes precedence, because it has the algorithm state.
@@ -533,7 +565,7 @@ void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
              saved.find(session_.group().rank(), 0);
     });
   };
-  if (is_committed()) return;
+  if (is_committed()) return true;
   const auto save = [&]() -> Result<> {
     // Another host may have committed the common checkpoint of this step, so its file must not change.
     if (const auto flushed = committer_.flushed_file(root, manifest.step)) {
@@ -547,13 +579,14 @@ void CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   };
   const std::optional<std::uint64_t> undecided = committer_.undecided_step();
   if (const auto saved = save()) {
-    if (!is_committed()) return;  // the last process of this peer completes the checkpoint
+    if (!is_committed()) return false;  // the last process of this peer completes the checkpoint
     log_.info("saved {} checkpoint at step {} in {}", kind, manifest.step, root);
     prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank(), {.step = undecided});
   } else {
     log_.warn("cannot save {} checkpoint: {}", kind, saved.error().message);
   }
   if (manifest.step != undecided) remove_uncommitted_files(root, manifest.step, session_.group().rank());
+  return is_committed();
 }
 
 }  // namespace gossamer

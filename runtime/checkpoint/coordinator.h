@@ -8,20 +8,19 @@
 // In an elastic run, each peer commits its own file, so that no failure can
 // block or invalidate a checkpoint. The metrics aggregator and stopping peers ask all members to save after
 // their next step. A stopping peer takes no further step, and leaves as soon as the others have completed
-// its last one. Not thread-safe.
+// its last one. A peer whose save keeps the others waiting leaves the run, and rejoins later. Not
+// thread-safe.
 #pragma once
 
 #include <atomic>
 #include <functional>
 #include <future>
-#include <map>
-#include <set>
 
 #include "runtime/checkpoint/census.h"
 #include "runtime/checkpoint/committer.h"
 #include "runtime/checkpoint/member_list.h"
-#include "runtime/checkpoint/roll_call.h"
 #include "runtime/config/run_config.h"
+#include "runtime/session/session.h"
 
 namespace gossamer {
 
@@ -45,6 +44,9 @@ class CheckpointCoordinator {
   void advance_to(std::uint64_t step);
   // Fixed membership: returns whether the loops of all peers end at `step`, as that of this peer has.
   Result<bool> all_loops_end_at(std::uint64_t step);
+  // Fixed membership: returns whether all peers come to this evaluation, or one has called retire() instead.
+  Result<bool> all_evaluate();
+  Result<> retire();
 
   // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
   Result<bool> should_checkpoint(std::uint64_t step);
@@ -82,8 +84,8 @@ class CheckpointCoordinator {
   }
 
   // Saves this peer's state without communication, after a failure. `kind` describes the checkpoint in the
-  // log.
-  void save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
+  // log. Returns whether a checkpoint of that state is committed.
+  bool save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
                       std::string_view kind = "an emergency");
 
   // Elastic runs: updates this peer's member list in `root` in the background, if the view has changed.
@@ -101,26 +103,28 @@ class CheckpointCoordinator {
   bool is_idle_aggregator() const;
   bool take_interval();
   bool ends_step_interval(std::uint64_t step);
-  bool uses_roll_call() const { return asynchronous_ && !stops_only_; }
+  bool uses_cuts() const { return asynchronous_ && !stops_only_; }
   void request(std::uint8_t reasons);
   Result<> poll_census();
   Result<BoundaryDecision> wait_at(Standing::Place place);
+  void withdraw_if_blocking();
+  Standing heard_from(PeerId peer);
+  void forget_former_members();
   bool has_absentee();
   bool is_stop_overdue() const;
   Result<> stop_alone() const;
   bool is_save_overdue(std::uint64_t step) const;
   void give_up_if_unconfirmed(std::uint64_t step);
   void list_training_members(Manifest& manifest);
-  Result<std::uint8_t> gather_at_step(bool due);
-  Result<std::uint8_t> gather_by_roll_call(std::uint64_t step, bool due);
+  Result<BoundaryDecision> gather(std::uint64_t step);
   Result<bool> decide_fixed(std::uint64_t step);
   Result<bool> decide_elastic(std::uint64_t step);
   std::uint64_t propose_sequence(const std::string& root) const;
   Result<std::uint64_t> agree_on_checkpoint(const std::string& root, std::uint64_t step);
-  Result<std::optional<std::uint64_t>> barrier(bool ready, std::uint64_t value);
+  Result<std::optional<std::uint64_t>> pass(Standing::Place place, bool ready, std::uint64_t proposal);
+  void set_saving(bool saving);
+  Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
   std::vector<PeerId> members() const;
-  void receive_requests();
-  Result<> release_stopping_peers();
   Result<> wait_for_release();
   Result<CheckpointStatus> wait_alone();
   Result<CheckpointStatus> wait_within_node();
@@ -132,16 +136,16 @@ class CheckpointCoordinator {
   Log& log_;
   const bool elastic_, asynchronous_, simulated_;
   const CheckpointOptions& schedule_;
-  const Duration stall_, stop_timeout_;
+  const Duration stall_, stop_timeout_, heartbeat_;
+  const std::size_t min_peers_;
   CheckpointCommitter committer_;
   // The background thread uses these too, so they require Group::exclude_background().
   Census census_;
   Result<> census_status_;
   bool census_has_stop_ = false;
-  std::shared_ptr<bool> answers_;  // cleared by the destructor, which the thread outlives
+  std::optional<Time> slow_save_at_;  // elastic: when to announce that the save is still in progress
+  std::shared_ptr<bool> answers_;     // cleared by the destructor, which the thread outlives
 
-  RollCall roll_call_;
-  std::uint64_t decisions_ = 0;  // the number of should_checkpoint() calls
   std::uint64_t first_step_ = 0;
   std::uint64_t highest_step_ = 0;  // that a decision has seen
   Time interval_start_;
@@ -151,22 +155,18 @@ class CheckpointCoordinator {
   std::optional<Time> give_up_at_;  // set once the last checkpoint is overdue and unconfirmed
   // The Manifest::sequence of the last common checkpoint. It may be committed where this peer cannot see it.
   std::uint64_t sequence_ = 0;
-  std::set<PeerId> finished_peers_;  // asynchronous
   Time stop_requested_at_;
   bool stop_requested_ = false;
   bool stops_only_ = false;  // agree_to_stop() is in use
-  bool finished_ = false;
   bool alone_ = false;
   bool needs_cut_ = false;
-  std::optional<std::uint64_t> cut_step_;       // names the checkpoint that try_cut() has prepared
-  bool writing_ = false;                        // all peers have arrived at the current checkpoint
-  bool stop_agreed_ = false;                    // the next checkpoint is the final one
-  bool stopping_ = false;                       // the final checkpoint has been started
-  std::optional<std::uint64_t> requested_at_;   // elastic: the step of the peer that asked for a checkpoint
-  std::set<PeerId> stopping_peers_;             // elastic: members that will exit after their checkpoint
-  std::map<PeerId, std::uint64_t> unreleased_;  // the last steps of those that are waiting for this peer
-  std::uint64_t boundary_ = 0;                  // elastic: the step of the last should_checkpoint()
-  std::string member_list_root_;                // empty until record_members() is called
+  Duration cut_timeout_{};
+  std::optional<std::uint64_t> cut_step_;      // names the checkpoint that try_cut() has prepared
+  bool writing_ = false;                       // all peers have arrived at the current checkpoint
+  bool stop_agreed_ = false;                   // the next checkpoint is the final one
+  bool stopping_ = false;                      // the final checkpoint has been started
+  std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for a checkpoint
+  std::string member_list_root_;               // empty until record_members() is called
   MemberList member_list_;
   std::future<void> writing_members_;
 };

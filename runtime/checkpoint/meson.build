@@ -1,8 +1,8 @@
 # Checkpoint files, commit protocol and resume.
 checkpoint_lib = static_library('gossamer_checkpoint',
   'census.cc', 'committer.cc', 'coordinator.cc', 'identity.cc', 'inventory.cc', 'manifest.cc',
-  'member_directories.cc', 'member_list.cc', 'order.cc', 'resume.cc', 'roll_call.cc', 'safetensors.cc',
-  'start_plan.cc', 'state_file.cc',
+  'member_directories.cc', 'member_list.cc', 'order.cc', 'resume.cc', 'safetensors.cc', 'start_plan.cc',
+  'state_file.cc',
   include_directories: root_inc, dependencies: [node_dep, json_dep, xxhash_dep],
   override_options: unity + ['optimization=1'])
 checkpoint_dep = declare_dependency(link_with: checkpoint_lib, dependencies: [node_dep])

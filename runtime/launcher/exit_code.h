@@ -8,7 +8,11 @@
 
 namespace gossamer {
 
-inline int exit_code(Errc code) {
+// A run has stopped on request, and its checkpoint is committed.
+inline constexpr int kSavedExitCode = 130;
+
+// `saved` says that the process has committed a checkpoint for its exit.
+inline int exit_code(Errc code, bool saved = false) {
   switch (code) {
     case Errc::ok:
     case Errc::finished: return 0;
@@ -26,7 +30,7 @@ inline int exit_code(Errc code) {
     case Errc::version: return 9;
     case Errc::diverged: return 10;
     case Errc::aborted: return 11;
-    case Errc::interrupted: return 130;
+    case Errc::interrupted: return saved ? kSavedExitCode : 143;
   }
   return 1;
 }
@@ -52,7 +56,8 @@ inline std::string_view describe_exit_code(int code) {
                                                 "aborted by another peer; see that peer's error"};
   if (code >= 0 && code < static_cast<int>(std::size(kDescriptions))) return kDescriptions[code];
   if (code == 126) return "the program could not be started";
-  return code == 130 ? "stopped by a signal" : "unknown exit code";
+  if (code == exit_code(Errc::interrupted)) return "interrupted without a final checkpoint";
+  return code == kSavedExitCode ? "stopped by a signal" : "unknown exit code";
 }
 
 }  // namespace gossamer

@@ -553,7 +553,7 @@ void Launcher::reap(std::size_t index, Child& child) {
     child.status.oom_kills = oom_kill_count() - initial_oom_kills_;
   read_lines(index, child);
   if (!options_.hosts.empty() && child.status.code > kSignalCode && child.status.code < kSshFailed &&
-      child.status.code != exit_code(Errc::interrupted))
+      child.status.code != kSavedExitCode)
     child.status.signal = std::exchange(child.status.code, 0) - kSignalCode;
   if (options_.independent) return;
   if (policy_.elastic && child.status.succeeded()) {
@@ -668,12 +668,13 @@ LaunchReport Launcher::report() const {
   LaunchReport report;
   for (const Child& child : children_) report.statuses.push_back(child.status);
   for (const auto& [index, status] : program_errors_) report.statuses[index] = status;
-  // Excludes children that the launcher stopped (130, SIGTERM, SIGKILL, or 1 from libinfinipath's signal
+  // Excludes children that the launcher stopped (130, 143, SIGTERM, SIGKILL, or 1 from libinfinipath's signal
   // handler) and secondary failures (5, 6, 11).
   const auto is_root_cause = [&](std::size_t i) {
     const ExitStatus& status = report.statuses[i];
+    const bool stopped = status.code == kSavedExitCode || status.code == exit_code(Errc::interrupted);
     return !status.killed && status.signal != SIGTERM && !is_secondary_failure(status) &&
-           (status.signal != 0 || (status.code != 130 && !(status.code == 1 && children_[i].stop_requested)));
+           (status.signal != 0 || (!stopped && !(status.code == 1 && children_[i].stop_requested)));
   };
   // A lower value means a more likely root cause. A user program that exits with 1 after a stop request may
   // still be the cause, because an uncaught Python exception produces the same code.
@@ -698,9 +699,13 @@ LaunchReport Launcher::report() const {
   for (const Child& child : children_)
     killed += child.status.killed && !child.paused && !child.abandoned ? 1 : 0;
   if (interrupted_at_) {
-    report.exit_code = exit_code(Errc::interrupted);
+    // A member of an elastic run may have saved and left long ago.
+    const bool saved = std::ranges::any_of(children_, [this](const Child& child) {
+      return child.status.code == kSavedExitCode && (child.stop_requested || !policy_.elastic);
+    });
+    report.exit_code = exit_code(Errc::interrupted, saved);
     report.message = "stopped by a signal";
-    // Batch scripts take that code to mean that the peers have saved.
+    // The checkpoint may lack a peer that was killed, or could not write.
     for (std::size_t i = 0; i < children_.size(); ++i) {
       const ExitStatus& status = children_[i].status;
       const bool unsaved = status.signal == SIGKILL || status.code == exit_code(Errc::io);

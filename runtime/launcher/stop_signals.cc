@@ -121,7 +121,7 @@ void StopSignals::watch() {
     if (::poll(watched, 2, -1) < 0) continue;
     for (int signals = signals_.take(); signals > 0; --signals) {
       if (policy.should_exit_now(signals_.last(), SteadyClock().now()))
-        ::_exit(kSignalCode + signals_.last());
+        ::_exit(kSignalCode + (signals_.last() == SIGINT ? SIGTERM : signals_.last()));  // 130 means saved
       interrupted_ = true;
       stop_ = true;
     }

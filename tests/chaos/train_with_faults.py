@@ -60,7 +60,7 @@ KILL_WINDOW_STEPS = 20  # covers the failure, the restart and the rejoin
 LOSS_TOLERANCE = 0.03
 THROUGHPUT_MIN = 0.9
 # Success, a foreign disk, a lost peer, a hang or timeout, a stop request, and the injected signals.
-EXPECTED_EXIT_CODES = {0, 2, 5, 6, 130, -signal.SIGKILL, -signal.SIGTERM}
+EXPECTED_EXIT_CODES = {0, 2, 5, 6, 130, 143, -signal.SIGKILL, -signal.SIGTERM}
 
 Fault = collections.namedtuple("Fault", "kind rank step")
 

@@ -273,7 +273,7 @@ TEST_F(Command, EveryCommandAndFlagIsDocumented) {
 
 TEST(Docs, ListExitCodesAndVariables) {
   const std::string text = page("commands.md");
-  std::set<int> codes = {126};
+  std::set<int> codes = {126, kSavedExitCode};
   for (int code = 0; code <= static_cast<int>(Errc::internal); ++code)
     codes.insert(exit_code(static_cast<Errc>(code)));
   for (const int code : codes)

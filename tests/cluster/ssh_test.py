@@ -199,7 +199,7 @@ def test_signal_during_startup():
     wait_until(probing.exists, "the ssh probe of n2")
     signal_launcher("early", "TERM")
     signalled.touch()
-    output = wait_for(process, 130)
+    output = wait_for(process, 143)
     assert (
         "stopped by a signal" in output
         and "did not reply" not in output

@@ -112,7 +112,7 @@ except KeyboardInterrupt:
   EXPECT_EQ(processes_with(script).size(), 7u) << "the launcher, two peers with two workers each";
   run.send(SIGINT);
   const ProcessResult result = run.wait();
-  EXPECT_EQ(result.code, 130) << result.err;
+  EXPECT_EQ(result.code, 143) << result.err;
   for (const char* line : {"[peer 0] saved\n", "[peer 1] saved\n"})
     EXPECT_NE(result.err.find(line), std::string::npos) << result.err;
   EXPECT_TRUE(result.err.ends_with("gossamer: stopped by a signal\n")) << result.err;

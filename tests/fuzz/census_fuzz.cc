@@ -1,5 +1,5 @@
 // Drives the censuses of three peers, and corrupts their messages. Until then, all messages must be accepted,
-// and the peers must gather at the same boundaries.
+// and the peers must gather at the same boundaries, or pass the places of a cut with the same proposals.
 #include <cstdlib>
 #include <deque>
 #include <map>
@@ -9,28 +9,67 @@
 
 using namespace gossamer;
 
+namespace {
+
+using Place = Standing::Place;
+constexpr PeerId kPeers = 3;
+
+// The training thread of one peer.
+struct Trainer {
+  // Returns the decision with which the peer has left its place, if it has.
+  std::optional<BoundaryDecision> advance(Census& census) {
+    if (!waits) census.own().place = next;
+    const auto decision = census.try_leave();
+    waits = !decision;
+    if (!decision) return decision;
+    const bool cuts =
+        census.own().asynchronous && decision->common && (decision->reasons & Standing::kStop) == 0;
+    if (!cuts || next == Place::captured)
+      next = Place::at_boundary;
+    else
+      next = next == Place::at_boundary ? Place::settled : Place::captured;
+    return decision;
+  }
+
+  Place next = Place::at_boundary;
+  bool waits = false;
+  std::uint64_t cuts_ended = 0;  // with a common decision, which the peer may have missed
+};
+
+}  // namespace
+
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  constexpr PeerId kPeers = 3;
   Census peers[kPeers] = {{0, kPeers}, {1, kPeers}, {2, kPeers}};
+  Trainer trainers[kPeers];
   std::deque<std::pair<PeerId, std::string>> inboxes[kPeers];
-  bool waits[kPeers] = {}, corrupted = false;
-  std::map<std::uint64_t, std::uint8_t> reasons;  // by boundary
+  bool corrupted = false;
+  std::map<std::uint64_t, std::uint64_t> outcomes;  // by boundary or cut
+  const auto agree = [&](std::uint64_t index, std::uint64_t outcome) {
+    if (!corrupted && outcomes.emplace(index, outcome).first->second != outcome) std::abort();
+  };
   Reader input(std::as_bytes(std::span(data, size)));
   const auto next = [&] { return input.get<std::uint8_t>(); };
-  while (input.left() > 0) {
+  const bool asynchronous = next() % 2 == 1;
+  for (Census& census : peers) census.own().asynchronous = asynchronous;
+  for (Time now; input.left() > 0;) {
     const PeerId rank = next() % kPeers;
     Census& census = peers[rank];
+    Trainer& trainer = trainers[rank];
     auto& inbox = inboxes[rank];
     const int action = next();
-    if (action < 16) {
-      census.own().wants |= next();
+    census.tick(now);
+    if (action < 2) {
+      now = now + std::chrono::milliseconds(10 * next());
+    } else if (action < 4) {
+      census.announce(next());
+    } else if (action < 16) {
+      census.own().wants |= action < 6 ? next() : Standing::kSave;
     } else if (action < 96) {
-      if (!waits[rank]) census.own().place = Standing::Place::at_boundary;
-      const auto decision = census.try_leave();
-      waits[rank] = !decision;
-      if (decision && !corrupted &&
-          reasons.emplace(census.own().next_boundary, decision->reasons).first->second != decision->reasons)
-        std::abort();
+      if (!trainer.waits) census.own().proposal = next();
+      if (asynchronous && !trainer.waits) census.own().advances = true;
+      const auto decision = trainer.advance(census);
+      if (decision && !asynchronous) agree(census.own().next_boundary, decision->reasons);
+      if (decision && decision->place == Place::captured) agree(trainer.cuts_ended++, decision->value);
     } else if (!inbox.empty()) {
       auto [from, bytes] = inbox.front();
       inbox.pop_front();
@@ -40,7 +79,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       if (action == 255) bytes[next() % bytes.size()] ^= static_cast<char>(next());
       if (!census.receive(from, bytes) && !corrupted) std::abort();
     }
-    for (auto& [to, bytes] : census.take_messages()) inboxes[to].emplace_back(rank, std::move(bytes));
+    if (const auto missed = census.take_missed()) agree(trainer.cuts_ended++, *missed);
+    for (const auto& [to, bytes] : census.take_messages())
+      for (PeerId other = 0; other < kPeers; ++other)
+        if (to == other || to == kAllPeers) inboxes[other].emplace_back(rank, bytes);
   }
   return 0;
 }

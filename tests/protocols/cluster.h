@@ -87,7 +87,7 @@ class Cluster final : private sim::Simulation {
     // Stops this peer at the point of the call.
     void freeze(Duration length) { cluster_.compute(peer_, now() + length); }
 
-    // A collective of another library, in which the peer handles no messages either. It ignores the peers
+    // A collective of another library, in which only the background thread answers. It ignores the peers
     // that have left their loops, and fails like that library if the others never come.
     Result<> foreign_barrier() {
       const Time start = now(), deadline = start + std::chrono::minutes(10);  // PyTorch's default for NCCL
@@ -98,6 +98,7 @@ class Cluster final : private sim::Simulation {
       while (std::ranges::any_of(cluster_.processes_, is_missing)) {
         if (now() > deadline) return fail(Errc::timed_out, "deadlock in a foreign collective");
         cluster_.compute(peer_, now() + milliseconds(10) + (now() - start) / 8);
+        if (background) GOSSAMER_TRY(session_->poll().and_then(background));
       }
       return session_->poll();
     }
@@ -110,7 +111,8 @@ class Cluster final : private sim::Simulation {
       });
     }
 
-    std::function<Result<>()> poll;  // called while the session blocks
+    std::function<Result<>()> poll;        // called while the session blocks
+    std::function<Result<>()> background;  // called during foreign collectives
 
    private:
     friend class Cluster;
@@ -205,7 +207,7 @@ inline void for_each_case(const std::function<void(Choices&)>& test) {
   }
 }
 
-// Requests for a census or a roll call. Each has its own bit among the reasons.
+// Requests for a census. Each has its own bit among the reasons.
 class Requests {
  public:
   static constexpr std::uint64_t kLatestStep = 20;

@@ -587,6 +587,18 @@ def test_second_stop_request_keeps_the_agreed_step(tmp_path):
     assert launch(run, 2) == steps_in(tmp_path) * 2
 
 
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_stop_without_a_checkpoint_has_its_own_exit_code(mode):
+    def run():
+        with join(model := mlp(), optimizer := sgd(model), out=None, membership={"mode": mode}) as gossip:
+            for _ in gossip.steps(5):
+                train(model, optimizer, 1)
+                gossip.request_stop()
+
+    with pytest.raises(SystemExit, match="143"):
+        launch(run, 1)
+
+
 def test_run_is_recognized_without_the_files_of_rank_0(tmp_path):
     def run():
         with join(model := mlp(), optimizer := sgd(model), out=tmp_path) as gossip:

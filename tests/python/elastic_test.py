@@ -377,6 +377,29 @@ def test_last_peer_continues_after_rank_0_is_preempted():
     assert Path("out/model.safetensors").exists()
 
 
+@pytest.mark.parametrize("blocked", [{1}, {0, 1, 2}], ids=len)
+def test_peer_that_blocks_in_a_checkpoint_leaves_only_if_others_wait(blocked, capsys):
+    released = FORK.Event()
+
+    def run():
+        timeouts = {"heartbeat": "3 s", "heartbeat_interval": "100 ms", "stall": "200 ms"}
+        job = Job(out="out", checkpoint={"every": "5 steps"}, timeouts=timeouts)
+
+        def block(_):
+            if rank() in blocked and job.scheduler.last_epoch == 5:
+                assert released.wait(60) if len(blocked) == 1 else not time.sleep(4)
+
+        job.optimizer.register_state_dict_pre_hook(block)
+        job.train(12)
+        released.set()
+        while len(job.gossip.all_gather(None)) < 3:
+            job.train()
+        job.gossip.finish()
+
+    launch(run, 3)
+    assert ("has kept the other members waiting" in capsys.readouterr().out) == (len(blocked) == 1)
+
+
 def test_sigterm_saves_while_neighbour_hangs():
     stopped = FORK.Event()
 

@@ -355,7 +355,7 @@ def test_exit_code_distinguishes_error_from_lost_peer(port, error, expected):
         output_of(peer, status)
 
 
-@pytest.mark.parametrize(("launcher", "status"), [(gossamer_run(3), 130), ([], -signal.SIGINT)])
+@pytest.mark.parametrize(("launcher", "status"), [(gossamer_run(3), 143), ([], -signal.SIGINT)])
 def test_ctrl_c_leaves_no_processes(tmp_path, launcher, status):
     process = start(*launcher, sys.executable, tmp_path / "train.py", *ENDLESS[2:])
     wait_for_line(process, "training")

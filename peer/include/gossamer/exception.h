@@ -32,8 +32,8 @@ enum class ErrorCode {
 /// An error from the library. `what()` states the cause and, where possible, the remedy.
 class GOSSAMER_EXPORT Exception : public std::runtime_error {
  public:
-  /// Creates an exception whose `what()` is `message`.
-  Exception(ErrorCode code, const std::string& message);
+  /// Creates an exception whose `what()` is `message`. See exit_code() for `saved`.
+  Exception(ErrorCode code, const std::string& message, bool saved = false);
   ~Exception() override;
 
   /// Returns the cause.
@@ -42,10 +42,12 @@ class GOSSAMER_EXPORT Exception : public std::runtime_error {
   /// Returns the status that `main()` should return.
   ///
   /// `gossamer run` uses it to tell the peer that failed first from those that only lost a neighbour.
+  /// For ErrorCode::interrupted, it is 130 if a final checkpoint was saved, and 143 otherwise.
   int exit_code() const noexcept;
 
  private:
   ErrorCode code_;
+  bool saved_;
 };
 
 }  // namespace v0

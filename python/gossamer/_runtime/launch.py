@@ -25,7 +25,7 @@ from .peer import close_at_exit, reject_in_simulation
 T = TypeVar("T")
 
 _PR_SET_PDEATHSIG = 1
-_STOPPED = exit_code(ErrorCode.INTERRUPTED)
+_SAVED, _UNSAVED = exit_code(ErrorCode.INTERRUPTED, saved=True), exit_code(ErrorCode.INTERRUPTED)
 # A peer can report the loss of another before that peer reports its own error.
 _ROOT_CAUSE_TIMEOUT_S = 2
 _STOP_TIMEOUT_S = 30  # the default of timeouts.stop
@@ -38,6 +38,7 @@ class _Outcome:
     traceback: str = ""
     lost_peer: bool = False
     stopped: bool = False
+    saved: bool = False
 
 
 def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any) -> list[T]:
@@ -64,6 +65,7 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
             SIGTERM, so that they can save.
         ConfigError: The host has GPUs, and the function or its arguments cannot be pickled.
         SystemExit: With code 130, if all peers have saved and stopped on request, as after SIGTERM.
+            With code 143, if they have stopped without a checkpoint.
     """
     reject_in_simulation("launch()", "pass the training function to simulate() directly")
     if peers < 1:
@@ -113,7 +115,7 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
         if outcome.failed:
             raise Error(f"peer {rank} exited without a result (exit code {exit_codes[rank]})")
     if all(outcome.stopped for outcome in outcomes.values()):
-        raise SystemExit(_STOPPED)
+        raise SystemExit(_SAVED if any(outcome.saved for outcome in outcomes.values()) else _UNSAVED)
     return [outcomes[rank].value for rank in range(peers)]
 
 
@@ -210,8 +212,8 @@ def _run_child(
             status = 0
         except BaseException as error:
             close_at_exit(error)
-            if isinstance(error, SystemExit) and error.code in (None, 0, _STOPPED):
-                outcome = _Outcome(stopped=error.code == _STOPPED)
+            if isinstance(error, SystemExit) and error.code in (None, 0, _SAVED, _UNSAVED):
+                outcome = _Outcome(stopped=bool(error.code), saved=error.code == _SAVED)
             else:
                 lost = isinstance(error, PeerLostError)
                 outcome = _Outcome(failed=True, traceback=traceback.format_exc(), lost_peer=lost)

@@ -167,15 +167,21 @@ class ExplicitLoop:
             save()
             self._stop()
 
-    def abort_framework_loop(self, error: BaseException, save: Callable[[], None]) -> None:
-        """Leaves the run after ``error``. If others are the cause, calls ``save``, which must be local."""
+    def abort_framework_loop(self, error: BaseException, save: Callable[[], bool]) -> None:
+        """Leaves the run after ``error``. If others are the cause, calls ``save``, which must be local.
+
+        ``save`` returns whether it has committed a checkpoint.
+        """
         peer = self._peer
         try:
             peer.abort((self._has_framework_loop and peer.find_lost_peer(error)) or error)
             cause = peer.failure
             blocked_stop = isinstance(cause, Error) and cause.code == ErrorCode.INTERRUPTED
             if self._has_framework_loop and (blocked_stop or isinstance(cause, PeerLostError)):
-                save()
+                saved = save()
+                if blocked_stop and isinstance(error, SystemExit):
+                    error.code = exit_code(ErrorCode.INTERRUPTED, saved)
+                    error.args = (error.code,)
         finally:
             self._signals.close(self._stopped)
 
@@ -183,7 +189,7 @@ class ExplicitLoop:
         self._stopped = True
         with self._peer.guard(recoverable=False):
             self._peer.leave("the run has stopped on request")
-        raise SystemExit(exit_code(ErrorCode.INTERRUPTED))
+        raise SystemExit(exit_code(ErrorCode.INTERRUPTED, saved=True))
 
     def continues(self, completed: int, total: int, unit: str) -> bool:
         """Returns whether the loop goes on. If not, call ``end()``."""

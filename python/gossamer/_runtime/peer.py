@@ -177,13 +177,13 @@ def _stack_dumps(options: Options) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _exit_if_ended() -> Iterator[None]:
+def _exit_if_ended(saved: bool = False) -> Iterator[None]:
     """Raises SystemExit if the run has stopped on request, or has finished without this peer."""
     try:
         yield
     except Error as error:
         if error.code == ErrorCode.INTERRUPTED:
-            raise SystemExit(error.exit_code) from error
+            raise SystemExit(exit_code(error.code, saved)) from error
         if error.code != ErrorCode.FINISHED or WorkerHandle.simulated:
             raise
         logger.warning("gossamer: %s", error)
@@ -217,6 +217,7 @@ class WorkerHandle:
         self._deferred_abort: BaseException | None = None
         self._node = node
         self._has_caller = False
+        self._saved_for_exit = False
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
@@ -267,7 +268,7 @@ class WorkerHandle:
                 self.abort(error)
             if unsaved and isinstance(error, PeerLostError):
                 error.args = (f"{error}; {self.loss_remedy}",)
-            with _exit_if_ended():
+            with _exit_if_ended(self._saved_for_exit):
                 raise
 
     @contextlib.contextmanager
@@ -408,7 +409,7 @@ class WorkerHandle:
                 with contextlib.suppress(Error):
                     self.worker.drain_checkpoint()
             if not isinstance(error, Terminated):  # like a killed process, it tells nobody
-                self.worker.abort(*to_core(error))
+                self._saved_for_exit = self.worker.abort(*to_core(error))
         finally:
             self._close()
 

@@ -157,12 +157,12 @@ class FrameworkGossip(DdpGossip):
         if self.active:
             self._loop.between_framework_steps(save_and_settle)
 
-    def abort_and_save(self, error: BaseException, save: Callable[[], None]) -> None:
+    def abort_and_save(self, error: BaseException, save: Callable[[], bool]) -> None:
         """Like ``abort()``. A healthy peer of a fixed run then calls ``save``, which must not communicate."""
 
-        def save_if_finite() -> None:
-            if all(local(p).isfinite().all() for p in self.model.parameters() if p.requires_grad):
-                save()
+        def save_if_finite() -> bool:
+            trained = (p for p in self.model.parameters() if p.requires_grad)
+            return all(local(p).isfinite().all() for p in trained) and save()
 
         self._loop.abort_framework_loop(error, save_if_finite)
 

@@ -68,16 +68,16 @@ class Job:
         if self._is_root:
             self._core.record(os.fspath(path), step, epoch, division)
 
-    def save_alone(self, step: int, epoch: float, division: str, write: Callable[[str], None]) -> None:
+    def save_alone(self, step: int, epoch: float, division: str, write: Callable[[str], None]) -> bool:
         """After another peer has failed, lets ``write`` create a checkpoint at the path that it is given.
 
         Does nothing if the job has one of this step or a later one. Errors are only logged, so that they do
-        not hide the failure.
+        not hide the failure. Returns whether this call has committed a checkpoint.
         """
         complete = False
         try:
             if self.complete or not (path := self._core.begin_alone(step, epoch, division)):
-                return
+                return False
             try:
                 write(path)
                 complete = True
@@ -86,6 +86,8 @@ class Job:
             logger.warning("gossamer: saved step %d alone; %s", step, self._advice(path))
         except Exception as error:
             logger.warning("gossamer: cannot save step %d alone: %s", step, error)
+            return False
+        return True
 
     def finish(self) -> None:
         """Call when the loop has ended and its last step is saved."""

@@ -294,9 +294,9 @@ class GossipStrategy(DDPStrategy):
         trainer: Any = self.lightning_module.trainer
         self._job.record(path, trainer.global_step, _epochs_done(trainer), self._division(trainer))
 
-    def _save_alone(self, trainer: Any) -> None:
+    def _save_alone(self, trainer: Any) -> bool:
         if not (self._job and (boundary := self._boundary)):
-            return
+            return False
 
         def write(path: str) -> None:
             self._validation.close()
@@ -308,7 +308,7 @@ class GossipStrategy(DDPStrategy):
                 plugin = plugin.checkpoint_io
             plugin.save_checkpoint(checkpoint, path)
 
-        self._job.save_alone(boundary.step, boundary.epochs, self._division(trainer), write)
+        return self._job.save_alone(boundary.step, boundary.epochs, self._division(trainer), write)
 
     def _save_job(self, trainer: Any) -> None:
         trainer.save_checkpoint(Path(trainer.checkpoint_callback.dirpath, "resume.ckpt"))

@@ -138,7 +138,7 @@ class GossipTrainer(Trainer):
             gossip.finish()
         except BaseException as error:
             if self.gossip:
-                self.gossip.abort_and_save(error, lambda: None)  # a node alone lacks the others' positions
+                self.gossip.abort_and_save(error, lambda: False)  # a node alone lacks the others' positions
             raise
 
     def _start(self) -> FrameworkGossip:

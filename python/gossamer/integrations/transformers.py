@@ -345,14 +345,15 @@ class GossipTrainer(Trainer):
         if self._job and self._job.saved_step != self.state.global_step:
             self._save_checkpoint(self.model_wrapped, None)
 
-    def _save_alone(self) -> None:
+    def _save_alone(self) -> bool:
         if self.is_fsdp_enabled:  # gathering the shards needs the process group, which has failed
-            return
+            return False
         # With save_on_each_node, the other hosts would lack the checkpoint.
         if self._job and not (self.args.save_only_model or self.args.save_on_each_node):
-            self._job.save_alone(
+            return self._job.save_alone(
                 self.state.global_step, self.state.epoch or 0, self._division(), self._write_alone
             )
+        return False
 
     def _write_alone(self, directory: str) -> None:
         """Does what ``_save_checkpoint()`` does on rank 0, without its collectives and its deletions."""

@@ -446,7 +446,7 @@ TEST_F(Launch, StopsPeersWhenMainLauncherDisconnects) {
   const auto report = launch(options, clock_);
   disconnect.join();
   ASSERT_TRUE(report) << report.error().message;
-  EXPECT_EQ(report->exit_code, 130);
+  EXPECT_EQ(report->exit_code, 143);
   EXPECT_EQ(number("asked"), 6) << "its rank";
 }
 
@@ -464,7 +464,7 @@ TEST_F(LaunchProcess, ChildrenDieWithLauncher) {
 }
 
 TEST_F(LaunchProcess, CtrlCStopsChildrenGracefully) {
-  start({"trap 'echo 1 . > $TEST_DIR/asked; exit 0' TERM; echo $$ . > $TEST_DIR/a; while :; do sleep 0.02; "
+  start({"trap 'echo 1 . > $TEST_DIR/asked; exit 130' TERM; echo $$ . > $TEST_DIR/a; while :; do sleep 0.02; "
          "done"},
         std::chrono::seconds(5));
   ASSERT_TRUE(eventually([&] { return number("a") > 0; }));
@@ -492,7 +492,7 @@ TEST_F(LaunchProcess, CtrlCCancelsPendingRestart) {
     return number("a") > 0 && lines().find("restarting it in 3600 s") != std::string::npos;
   })) << lines();
   ::kill(launcher_, SIGINT);
-  EXPECT_EQ(end(), 130);
+  EXPECT_EQ(end(), 143);
   EXPECT_EQ(starts(1), 1);
 }
 

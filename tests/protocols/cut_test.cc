@@ -1,11 +1,43 @@
-#include "runtime/checkpoint/roll_call.h"
-
+// The census of asynchronous peers, in virtual time.
+#include "runtime/checkpoint/census.h"
 #include "tests/protocols/cluster.h"
 
-namespace gossamer::protocol_test::roll_call_test {
+namespace gossamer::protocol_test::cut_test {
 namespace {
 
 constexpr std::uint64_t kEndless = 20'000;  // steps; far more than any fault delays a call
+
+using Place = Standing::Place;
+
+// Connects a census to a session.
+struct Driver {
+  Result<> poll() {
+    census.tick(self.clock().now());
+    census.own().collectives = group.collectives_begun();
+    for (const auto& [peer, bytes] : group.receive("census")) GOSSAMER_TRY(census.receive(peer, bytes));
+    for (auto& [peer, bytes] : census.take_messages()) GOSSAMER_TRY(group.send(peer, "census", bytes));
+    return {};
+  }
+
+  Result<BoundaryDecision> wait_at(Place place) {
+    census.own().place = place;
+    std::optional<BoundaryDecision> decision;
+    const auto may_leave = [&] {
+      EXPECT_TRUE(poll());
+      if (!decision) decision = census.try_leave();
+      return decision.has_value();
+    };
+    while (!may_leave()) {
+      const auto deadline = census.deadline();
+      GOSSAMER_TRY(group.wait([&] { return may_leave() || census.deadline() != deadline; }, deadline));
+    }
+    return *decision;
+  }
+
+  Cluster::Process& self;
+  Group& group;
+  Census& census;
+};
 
 struct Gathering {
   std::uint8_t reasons = 0;
@@ -20,64 +52,70 @@ struct Case {
       : peers(choose.between(1, 6)),
         setup(disturbed_setup(peers, choose)),
         requests(peers, choose),
-        urgent(static_cast<std::uint8_t>(choose.between(0, requests.all()))) {}
+        stops(choose.one_in(2)) {}
+
+  std::uint8_t wants(std::uint8_t bits) const { return static_cast<std::uint8_t>(bits << (stops ? 1 : 2)); }
+  std::uint8_t all() const { return wants(requests.all()); }
 
   // Each peer trains until it has seen all reasons, or has taken its last step.
   void run() {
     Cluster::run(setup, [this](Cluster::Process& self) -> Result<> {
       Group& group = self.session().group();
-      RollCall roll_call(self.session(), self.clock(), setup.run.timeouts.stall, urgent);
+      Census census(self.rank(), peers, setup.run.timeouts.stall);
+      census.own().asynchronous = true;
+      Driver driver{self, group, census};
       std::uint8_t& reasons = seen[self.rank()];
       std::uint8_t attempted = 0;  // the reasons of the last tentative gathering
       const auto record_missed = [&] {
-        const auto step = roll_call.take_missed();
+        const auto step = census.take_missed();
         if (!step) return;
         reasons |= attempted;
         gatherings[self.rank()].push_back({.reasons = attempted, .step = *step, .missed = true});
       };
-      self.poll = [&] { return roll_call.poll().map(record_missed); };
-      for (std::uint64_t step = 1; step <= last_steps[self.rank()] && reasons != requests.all(); ++step) {
+      self.poll = self.background = [&] { return driver.poll().map(record_missed); };
+      for (std::uint64_t step = 1; step <= last_steps[self.rank()] && reasons != all(); ++step) {
         GOSSAMER_TRY(self.compute());
         if (barrier_interval > 0 && step % barrier_interval == 0)
           GOSSAMER_TRY(barriers_are_foreign ? self.foreign_barrier() : group.barrier());
-        roll_call.request(requests.made_by(self.rank(), step));
+        census.own().wants |= wants(requests.made_by(self.rank(), step));
         const Time arrived = self.now();
-        GOSSAMER_TRY_ASSIGN(const RollCall::Outcome outcome, roll_call.reached());
+        GOSSAMER_TRY_ASSIGN(const BoundaryDecision outcome, driver.wait_at(Place::at_boundary));
         record_missed();
         EXPECT_EQ(outcome.reasons & reasons, 0) << "a request was served twice";
         Gathering gathering{outcome.reasons, group.collectives_begun(), arrived, self.now()};
-        if (outcome.tentative) {
+        if (outcome.common && (outcome.reasons & Standing::kStop) == 0) {
           attempted = outcome.reasons;
-          GOSSAMER_TRY_ASSIGN(const bool passed, barrier(self, roll_call, step, gathering));
+          GOSSAMER_TRY_ASSIGN(const bool passed, barrier(self, driver, step, gathering));
           if (!passed) gathering.reasons = 0;
-        } else if (outcome.complete) {
+        } else if (outcome.common) {
           GOSSAMER_TRY(group.barrier());  // as a final checkpoint does
         }
         longest_wait[self.rank()] = std::max(longest_wait[self.rank()], self.now() - arrived);
         reasons |= gathering.reasons;
         if (gathering.reasons == 0) continue;
-        if (outcome.complete)
+        if (outcome.common)
           gatherings[self.rank()].push_back(gathering);
         else
           ++incomplete;
       }
-      roll_call.end();
+      census.own().place = Place::finished;
       return self.finish().map(record_missed);
     });
   }
 
   // Passes the barriers of a tentative gathering, each after the time of a step.
-  Result<bool> barrier(Cluster::Process& self, RollCall& roll_call, std::uint64_t step,
-                       Gathering& gathering) {
+  Result<bool> barrier(Cluster::Process& self, Driver& driver, std::uint64_t step, Gathering& gathering) {
     gathering.step = step;
-    for (int barrier = 0; barrier < RollCall::kBarriers; ++barrier) {
+    for (const Place place : {Place::settled, Place::captured}) {
       GOSSAMER_TRY(self.compute());
       gathering.arrived = self.now();
       const bool ready = self.rank() != peers - 1 || refusals-- <= 0;
-      GOSSAMER_TRY_ASSIGN(const auto largest, roll_call.barrier(ready, gathering.step));
-      if (!largest) return false;
-      EXPECT_TRUE(ready && *largest >= gathering.step);
-      gathering.step = *largest;
+      driver.census.own().proposal = gathering.step;
+      if (!ready) driver.census.withdraw();
+      GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, driver.wait_at(place));
+      if (!decision.common) return false;
+      EXPECT_TRUE(ready && decision.value >= gathering.step);
+      gathering.step = decision.value;
     }
     gathering.left = self.now();
     return true;
@@ -101,7 +139,7 @@ struct Case {
   const std::size_t peers;
   sim::SimulationSetup setup;
   const Requests requests;
-  std::uint8_t urgent;
+  bool stops;                          // the first request is a stop
   int refusals = 0;                    // how often the last peer is not ready
   std::uint64_t barrier_interval = 0;  // in steps; 0 for none
   bool barriers_are_foreign = false;
@@ -112,34 +150,34 @@ struct Case {
   int incomplete = 0;
 };
 
-TEST(RollCall, GathersAllPeersBetweenTheCollectivesOfTheScript) {
+TEST(Cut, GathersAllPeersBetweenTheCollectivesOfTheScript) {
   for_each_case([](Choices& choose) {
     Case test(choose);
     test.barrier_interval = choose.one_of<std::uint64_t>({0, 1, 3, 25});
     test.run();
     test.check_agreement();
     EXPECT_EQ(test.incomplete, 0);
-    for (const std::uint8_t reasons : test.seen) EXPECT_EQ(reasons, test.requests.all());
+    for (const std::uint8_t reasons : test.seen) EXPECT_EQ(reasons, test.all());
   });
 }
 
-TEST(RollCall, TriesAgainIfAPeerIsNotReady) {
+TEST(Cut, TriesAgainIfAPeerIsNotReady) {
   for_each_case([](Choices& choose) {
     Case test(choose);
-    test.urgent = 0;
+    test.stops = false;
     test.refusals = static_cast<int>(choose.between(1, 3));
     test.run();
     test.check_agreement();
     EXPECT_LT(test.refusals, 0);
-    for (const std::uint8_t reasons : test.seen) EXPECT_EQ(reasons, test.requests.all());
+    for (const std::uint8_t reasons : test.seen) EXPECT_EQ(reasons, test.all());
   });
 }
 
-TEST(RollCall, NobodyWaitsLongForAPeerThatFreezesAtAnyMoment) {
+TEST(Cut, NobodyWaitsLongForAPeerThatFreezesAtAnyMoment) {
   int waits = 0;
   for_each_case([&](Choices& choose) {
     Case test(choose);
-    test.urgent = 0;
+    test.stops = false;
     test.setup = calm_setup(test.peers);
     test.setup.network.compute = {
         .kind = sim::Delay::Kind::uniform, .base = milliseconds(10), .spread = milliseconds(20)};
@@ -150,7 +188,7 @@ TEST(RollCall, NobodyWaitsLongForAPeerThatFreezesAtAnyMoment) {
     test.run();
     test.check_agreement();
     for (PeerId peer = 0; peer < test.peers; ++peer) {
-      EXPECT_EQ(test.seen[peer], test.requests.all());
+      EXPECT_EQ(test.seen[peer], test.all());
       if (peer == frozen) continue;
       EXPECT_LT(seconds(test.longest_wait[peer]), 2);
       waits += test.longest_wait[peer] > milliseconds(500);
@@ -160,7 +198,7 @@ TEST(RollCall, NobodyWaitsLongForAPeerThatFreezesAtAnyMoment) {
 }
 
 // The peers may never gather, because the collective can begin before the call arrives.
-TEST(RollCall, NeverKeepsAPeerFromAForeignCollective) {
+TEST(Cut, NeverKeepsAPeerFromAForeignCollective) {
   for_each_case([](Choices& choose) {
     Case test(choose);
     test.barrier_interval = choose.one_of<std::uint64_t>({1, 3, 25});
@@ -171,7 +209,7 @@ TEST(RollCall, NeverKeepsAPeerFromAForeignCollective) {
   });
 }
 
-TEST(RollCall, ServesTheOthersAfterAPeerHasFinished) {
+TEST(Cut, ServesTheOthersAfterAPeerHasFinished) {
   int incomplete = 0;
   for_each_case([&](Choices& choose) {
     Case test(choose);
@@ -180,13 +218,13 @@ TEST(RollCall, ServesTheOthersAfterAPeerHasFinished) {
     test.run();
     test.check_agreement();
     for (PeerId peer = 0; peer < test.peers; ++peer)
-      EXPECT_TRUE(test.last_steps[peer] != kEndless || test.seen[peer] == test.requests.all());
+      EXPECT_TRUE(test.last_steps[peer] != kEndless || test.seen[peer] == test.all());
     incomplete += test.incomplete;
   });
   EXPECT_GT(incomplete, 0);
 }
 
-TEST(RollCall, CrashEndsEveryWait) {
+TEST(Cut, CrashEndsEveryWait) {
   for_each_case([](Choices& choose) {
     Case test(choose);
     test.barrier_interval = choose.one_of<std::uint64_t>({0, 3});
@@ -198,4 +236,4 @@ TEST(RollCall, CrashEndsEveryWait) {
 }
 
 }  // namespace
-}  // namespace gossamer::protocol_test::roll_call_test
+}  // namespace gossamer::protocol_test::cut_test

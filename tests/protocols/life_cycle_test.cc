@@ -20,6 +20,8 @@ constexpr std::uint64_t kSteps = 6, kEvaluatedStep = 1, kStoppedStep = 3;
 constexpr Duration kStep = milliseconds(400);
 constexpr Duration kEvaluation = milliseconds(2500);  // longer than timeouts.join
 constexpr Duration kFreeze = milliseconds(1500);      // an elastic run evicts the peer
+// Asynchronous peers with fixed membership give up a hold long before a frozen peer is back.
+constexpr Duration kLongestHold = milliseconds(4000), kLongFreeze = 2 * kLongestHold;
 
 struct Scenario {
   std::string algorithm;
@@ -27,6 +29,7 @@ struct Scenario {
   bool elastic = false, shares_disk = false, resumes = false, stops = false;
 
   bool asynchronous() const { return algorithm == "ad-psgd"; }
+  bool cuts() const { return asynchronous() && !elastic; }
   std::uint64_t first_step() const { return resumes ? kSteps : 0; }
   std::string disk(const std::string& root, PeerId rank) const {
     return fmt::format("{}/{}", root, shares_disk ? 0 : rank);
@@ -57,6 +60,12 @@ struct Record {
   std::uint64_t trained = 0;  // the count after its last step, unless it has rejoined since
   float surplus = 0;          // of the first weight over the number of steps, after resuming
   std::vector<float> weights = std::vector<float>(8);
+  std::vector<std::uint64_t> saves;  // the steps of the files that it has written before any failure
+  std::optional<std::uint64_t> final_checkpoint;  // of a stop
+  std::uint64_t stop_requests = 0;                // it makes one in every step from kStoppedStep on
+  std::uint64_t rejoins = 0;
+  Duration longest_hold{};    // at a boundary before the stop
+  bool claims_saved = false;  // as exit code 130 does
 };
 
 class Script final : public TrainingState {
@@ -130,7 +139,8 @@ class Job final : private sim::Simulation {
   void pass_point() {
     if (++points != (fault_ ? fault_->point : 0)) return;
     queue_.at(queue_.now(), [this] {
-      if (fault_->kind == "freeze") return pause(fault_->rank, {.length = kFreeze});
+      if (fault_->kind == "freeze")
+        return pause(fault_->rank, {.length = scenario_.cuts() ? kLongFreeze : kFreeze});
       crash(fault_->rank, milliseconds(10),
             fault_->kind == "restart" ? std::optional(kStep / 4) : std::nullopt);
     });
@@ -139,7 +149,8 @@ class Job final : private sim::Simulation {
   Result<> begin(sim::Peer& peer) override {
     build_host(peer);
     Record& record = records.emplace_back(Record{.rank = peer.id});
-    Script& script = scripts_.emplace_back(record.weights, [this, &peer] {
+    Script& script = scripts_.emplace_back(record.weights, [this, &peer, &record, index = workers_.size()] {
+      record.saves.push_back(workers_[index].steps());
       pass_point();
       compute(peer, queue_.now() + milliseconds(1));
     });
@@ -156,7 +167,11 @@ class Job final : private sim::Simulation {
       if (status) status = worker.start(script);
       if (status) status = train(peer, worker, record);
       if (status) status = worker.leave();
+      const auto saves = record.saves;
       if (!status) worker.abort(status.error());
+      record.saves = saves;
+      record.rejoins = worker.rejoins();
+      record.claims_saved = worker.checkpoints().saved_for_exit();
       record.end = status ? Error{Errc::ok, ""} : status.error();
       peer.trains = true;
       ended(peer, status);
@@ -172,14 +187,22 @@ class Job final : private sim::Simulation {
     record.surplus = record.weights[0] - static_cast<float>(worker.steps());
     const std::uint64_t first = scenario_.first_step(), total = first + kSteps;
     for (std::optional<std::uint64_t> rejoins;;) {
+      const Time arrived = queue_.now();
       GOSSAMER_TRY_ASSIGN(const bool proceeds, worker.between_steps());
       const std::uint64_t step = record.steps = worker.steps();
       record.first_step = record.first_step.value_or(step);
       record.trained = rejoins == worker.rejoins() ? step : 0;
+      if (!proceeds && !scenario_.elastic)
+        record.final_checkpoint = checkpoints.wait().value_or(CheckpointStatus()).step;
       if (!proceeds) return {};
+      if (!is_stopping_) record.longest_hold = std::max(record.longest_hold, queue_.now() - arrived);
       if (!checkpoints.continues_loop(step, total, "steps")) break;
       worker.begin_step();
-      if (scenario_.stops && step >= first + kStoppedStep) worker.request_stop();
+      if (scenario_.stops && step >= first + kStoppedStep) {
+        worker.request_stop();
+        ++record.stop_requests;
+        is_stopping_ = true;
+      }
       compute(peer, queue_.now() + kStep + peer.id * kStep / 16);
       for (std::size_t i = 0; i < record.weights.size(); ++i)
         record.weights[i] += 1 + static_cast<float>(i * peer.id) / 8;
@@ -199,6 +222,7 @@ class Job final : private sim::Simulation {
   const Scenario scenario_;
   const std::string root_;
   const std::optional<Fault> fault_;
+  bool is_stopping_ = false;
   std::deque<Script> scripts_;
   std::deque<Worker> workers_;
 };
@@ -275,8 +299,40 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
            saved_step(record.rank) >= record.steps;
   }
 
+  // The peers of a fixed run act on the same decisions, as far as they get.
+  void check_agreement(const Record& one, const Record& other) const {
+    if (scenario_.elastic) return;
+    const auto [own, theirs] = std::ranges::mismatch(one.saves, other.saves);
+    EXPECT_TRUE(scenario_.asynchronous() || own == one.saves.end() || theirs == other.saves.end())
+        << "saved at different steps";
+    EXPECT_TRUE(!one.final_checkpoint || !other.final_checkpoint ||
+                one.final_checkpoint == other.final_checkpoint)
+        << "stopped with different checkpoints";
+  }
+
+  void check_boundaries(const Record& record, const Fault& fault) const {
+    // Asynchronous peers take a step if another one is missing, because it may wait for them in a collective.
+    EXPECT_TRUE(record.stop_requests <= 1 || (scenario_.cuts() && fault.kind == "freeze"))
+        << "began a step after its stop request";
+    const bool exits_as_stopped =
+        record.end && (record.end->code == Errc::interrupted || record.end->code == Errc::ok);
+    EXPECT_TRUE(!exits_as_stopped || !record.claims_saved || saved_step(record.rank) >= record.trained)
+        << "claims a checkpoint";
+    if (record.rank == fault.rank) return;
+    EXPECT_TRUE(!scenario_.cuts() || record.longest_hold < kLongestHold)
+        << "held for " << seconds(record.longest_hold) << " s";
+    const bool keeps_quorum =
+        scenario_.peers > 2 && !scenario_.stops && record.end && record.end->code == Errc::ok;
+    EXPECT_TRUE(!keeps_quorum || record.rejoins == 0)
+        << "the healthy rank " << record.rank << " was given up";
+  }
+
   void check_outcome(const Job& job, const Fault& fault) const {
     for (const Record& record : job.records) {
+      // While a peer is frozen, an asynchronous one may finish, after which the others save alone.
+      if (!scenario_.cuts() || fault.kind != "freeze")
+        for (const Record& other : job.records) check_agreement(record, other);
+      check_boundaries(record, fault);
       EXPECT_GE(record.first_step.value_or(UINT64_MAX), scenario_.first_step()) << "resumed from older state";
       if (!record.end) continue;
       if (record.end->code != Errc::ok && record.end->code != Errc::interrupted) {
@@ -292,7 +348,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     }
   }
 
-  void check_next_job() const {
+  void check_next_job() {
     std::vector<std::uint64_t> saved;
     for (PeerId rank = 0; rank < scenario_.peers; ++rank) saved.push_back(saved_step(rank));
     std::vector<std::uint64_t> own_steps;
@@ -306,11 +362,23 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       // Asynchronous peers continue at their own steps, or else at that of the slowest.
       EXPECT_GE(record.first_step,
                 record.source == StateSource::exact ? own_steps[record.rank] : std::ranges::min(own_steps));
+      resumed_exactly_ |= record.source == StateSource::exact;
       if (scenario_.asynchronous()) continue;
       EXPECT_EQ(record.first_step, std::ranges::max(saved)) << "missed the newest checkpoint";
       EXPECT_TRUE(record.source != StateSource::exact || record.weights == reference_) << "not bitwise";
     }
     EXPECT_TRUE(!scenario_.asynchronous() || std::abs(surplus) < 1e-4) << "the cut has moved the mean";
+  }
+
+  // The next job would otherwise prefer what the peers have saved alone since then.
+  void check_last_cut(const Fault& fault) {
+    reset_disks();
+    const Job job(setup_, scenario_, root_, fault);
+    for (const auto& [path, size] : list_files()) {
+      const std::string name = fs::path(path).filename();
+      if (name.starts_with("manifest") && name != "manifest.json") fs::remove(path);
+    }
+    if (saved_step(0) > 0) check_next_job();
   }
 
   const Scenario scenario_ = GetParam();
@@ -320,6 +388,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   const std::string initial_ = directory_ / "initial", root_ = directory_ / "job";
   std::map<std::string, std::uintmax_t> initial_files_;
   std::vector<float> reference_;
+  bool resumed_exactly_ = false;
   std::uint64_t last_steps_begin_ = 0;  // the last point before the evaluation
 };
 
@@ -338,9 +407,13 @@ TEST_P(LifeCycle, SurvivesEveryFaultAtEveryPoint) {
         const Fault fault{kind, rank, point};
         reset_disks();
         check_outcome(Job(setup_, scenario_, root_, fault), fault);
-        if (seen.insert(list_files()).second) check_next_job();
+        if (!seen.insert(list_files()).second) continue;
+        check_next_job();
+        if (scenario_.cuts() && !scenario_.stops && !scenario_.resumes) check_last_cut(fault);
       }
   }
+  EXPECT_TRUE(scenario_.elastic || scenario_.resumes || resumed_exactly_)
+      << "no common checkpoint was checked";
 }
 
 std::vector<Scenario> all_scenarios() {
@@ -357,6 +430,8 @@ const Scenario kSmallScenarios[] = {
     {.algorithm = "auto", .resumes = true, .stops = true},
     {.algorithm = "auto", .elastic = true, .resumes = true},
     {.algorithm = "auto", .elastic = true, .shares_disk = true, .stops = true},
+    {.algorithm = "ad-psgd", .peers = 2},
+    {.algorithm = "ad-psgd", .peers = 2, .elastic = true, .shares_disk = true, .stops = true},
     {.algorithm = "ad-psgd", .shares_disk = true, .stops = true},
     {.algorithm = "ad-psgd", .elastic = true, .shares_disk = true, .resumes = true}};
 

@@ -2,5 +2,5 @@
 #SBATCH --requeue --signal=USR1@120 --open-mode=append
 srun python "$@"
 status=$?
-if [ $status = 130 ]; then scontrol requeue "$SLURM_JOB_ID"; fi  # saved and stopped before the time limit
+if [ $status = 130 ] || [ $status = 143 ]; then scontrol requeue "$SLURM_JOB_ID"; fi  # stopped by the signal
 exit $status

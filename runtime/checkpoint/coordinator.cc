@@ -209,7 +209,8 @@ void CheckpointCoordinator::withdraw_if_blocking() {
   if (std::exchange(slow_save_at_, std::nullopt)) census_.announce(0);
   std::size_t waiting = 0;
   for (const auto& [peer, standing] : census_.heard())
-    if (standing.stalled && standing.place == Standing::Place::training) ++waiting;
+    if (session_.group().member(peer) && standing.stalled && standing.place == Standing::Place::training)
+      ++waiting;
   const std::size_t count = session_.group().member_count();
   if (2 * waiting >= count && count > min_peers_)
     session_.group().isolate(

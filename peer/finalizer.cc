@@ -72,10 +72,10 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   bool stopped = false;
   GOSSAMER_TRY(peer_.session->finish(peer_.model(), options.lr, &stopped));
   if (stopped) {  // the peers that were still training have saved, and there is no final model
+    checkpoints_.saved_for_exit_ = true;
     // An asynchronous peer resumes at its own step, which the others' checkpoints do not tell.
     if (find_algorithm(peer_.config.algorithm)->asynchronous) checkpoints_.save_emergency();
     peer_.stage = PeerStage::left;
-    checkpoints_.saved_for_exit_ = true;
     GOSSAMER_TRY(leave_session());
     return fail(Errc::interrupted, "asked to stop");
   }

@@ -14,9 +14,11 @@
 #include <cstring>
 #include <filesystem>
 #include <fstream>
+#include <functional>
 #include <memory>
 #include <optional>
 #include <set>
+#include <sstream>
 #include <utility>
 
 #include "base/file_descriptor.h"
@@ -78,6 +80,20 @@ long speed_of(const std::string& interface) {
   long speed = 0;
   std::ifstream(directory / "speed") >> speed;
   return std::max(speed, 0L);
+}
+
+std::string fastest_among(const std::function<bool(const std::string&)>& is_allowed,
+                          std::string_view preferred) {
+  std::string fastest;
+  std::pair<long, bool> best(-1, false);
+  for (const NetworkAddress& address : network_addresses()) {
+    if (address.loopback || address.link_local || address_matches("169.254.0.0/16", address)) continue;
+    const std::pair<long, bool> score(speed_of(address.interface), address.text == preferred);
+    if (score <= best || !is_allowed(address.interface)) continue;
+    best = score;
+    fastest = address.interface;
+  }
+  return fastest;
 }
 
 }  // namespace
@@ -182,16 +198,33 @@ std::string source_address_for(const std::string& host) {
 }
 
 std::string fastest_interface(std::string_view preferred) {
-  std::string fastest;
-  std::pair<long, bool> best(-1, false);
-  for (const NetworkAddress& address : network_addresses()) {
-    if (address.loopback || address.link_local || address_matches("169.254.0.0/16", address)) continue;
-    const std::pair<long, bool> score(speed_of(address.interface), address.text == preferred);
-    if (score <= best) continue;
-    best = score;
-    fastest = address.interface;
+  return fastest_among([](const std::string&) { return true; }, preferred);
+}
+
+std::string listed_interface(std::string_view list, std::string_view preferred) {
+  const bool excludes = list.starts_with('^');
+  if (excludes) list.remove_prefix(1);
+  const bool exact = list.starts_with('=');
+  if (exact) list.remove_prefix(1);
+  std::vector<std::string> entries;
+  std::istringstream stream{std::string(list)};
+  for (std::string entry; std::getline(stream, entry, ',');)
+    if (!entry.empty()) entries.push_back(entry);
+  const auto matches = [exact](const std::string& name, const std::string& entry) {
+    return exact ? name == entry : name.starts_with(entry);
+  };
+  if (excludes)
+    return fastest_among(
+        [&](const std::string& name) {
+          return std::ranges::none_of(entries, std::bind_front(matches, name));
+        },
+        preferred);
+  for (const std::string& entry : entries) {
+    std::string found =
+        fastest_among([&](const std::string& name) { return matches(name, entry); }, preferred);
+    if (!found.empty()) return found;
   }
-  return fastest;
+  return {};
 }
 
 }  // namespace gossamer

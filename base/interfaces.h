@@ -49,4 +49,8 @@ std::string source_address_for(const std::string& host);
 // Ignores loopback and link-local addresses, and returns an empty string if there are no others.
 std::string fastest_interface(std::string_view preferred);
 
+// Returns the local interface that a value of NCCL_SOCKET_IFNAME selects: a comma-separated list of prefixes,
+// of exact names after `=`, or of exclusions after `^`. Earlier entries win, and then the rules above.
+std::string listed_interface(std::string_view list, std::string_view preferred);
+
 }  // namespace gossamer

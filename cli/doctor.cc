@@ -162,11 +162,8 @@ void check_rdma_libraries(Finding& rdma) {
 Result<std::string> open_transport(const ExchangeOptions& exchange, const Environment& environment) {
   SessionOptions options = session_options_for(LaunchInfo());
   options.exchange = exchange;
-  // Under a launcher, the processes of a host take the GPUs and the ports that their peers would.
-  const std::size_t position = local_rank(environment).value_or(0);
-  options.device = gpu_of(position);
-  if (std::uint16_t& port = options.exchange.control_port; port != 0)
-    port = static_cast<std::uint16_t>(std::min<std::size_t>(port + position, 65535));
+  // Under a launcher, the processes of a host take the GPUs that their peers would.
+  options.device = gpu_of(local_rank(environment).value_or(0));
   GOSSAMER_TRY_ASSIGN(const SessionWorld world, open_world(options, Layout::flat(1024)));
   const std::string description =
       (world.preferred_fabric ? world.preferred_fabric : world.fabric)->description();

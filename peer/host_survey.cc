@@ -56,8 +56,6 @@ std::string obstacle_to_survey(const MembershipOptions& membership, const Launch
 }
 
 std::string obstacle_to_groups(const RunConfig& config) {
-  if (config.control_port != 0 || !config.control_advertise.empty())
-    return "each local rank would need its own rendezvous port; remove control.port and control.advertise";
   const Result<> sliced = check_slices(config);
   return sliced ? "" : sliced.error().message;
 }
@@ -71,7 +69,7 @@ bool shares_rank_with_siblings(const LaunchInfo& launch, const Environment& envi
          value_of(environment, "WORLD_SIZE") != "1";
 }
 
-// Collective: fills in the messages and the root address of `survey`.
+// Collective: fills in the messages and the root prefix of `survey`.
 Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config, LaunchInfo& launch,
                            std::size_t parameters, std::string message, HostSurvey& survey) {
   const Environment environment = process_environment();
@@ -88,7 +86,7 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
   session.config_fields = {{"node_group", "None"}};
   GOSSAMER_TRY_ASSIGN(Roster roster, survey_processes(session, Layout::flat(parameters), std::move(message),
                                                       options.interrupted));
-  survey.root_address = roster.peers.front().address;
+  survey.root_prefix = sibling_address(roster.peers.front().endpoint(), "");
   for (Roster::Entry& entry : roster.peers) survey.messages.push_back(std::move(entry.transport_address));
   return {};
 }

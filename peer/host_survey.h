@@ -16,7 +16,7 @@ struct HostSurvey {
   std::size_t local_world_size = 1;        // according to the launcher
   std::string obstacle = {};               // why the settings rule out groups that would have helped
   std::vector<std::string> messages = {};  // by rank; empty unless the hosts should be grouped
-  std::string root_address = {};           // IP address of rank 0
+  std::string root_prefix = {};            // followed by a port reserved on rank 0's host, it is an address
 };
 
 // Collective. Exchanges `message` between all processes if a launcher has started them on several hosts, and

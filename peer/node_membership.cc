@@ -18,6 +18,8 @@ namespace {
 constexpr std::string_view kDonorTopic = "donor";
 constexpr std::string_view kNodeRendezvousTopic = "node-rendezvous";
 
+constexpr const char* kNoAddress = "none";
+
 std::string pack_addresses(const std::vector<std::string>& addresses) {
   Writer writer;
   for (const std::string& address : addresses) writer.text(address);
@@ -101,6 +103,8 @@ Result<> NodeMembership::connect(SessionOptions options,
   GOSSAMER_TRY_ASSIGN(const ReservedPort port, group.agree(reserve_port()));
   GOSSAMER_TRY_ASSIGN(const auto listeners,
                       group.all_gather(fmt::format("{}:{}", own_host_name(), port.number)));
+  // After a restart, the address of one process may lead to another.
+  options.config_fields.push_back({"local rank", std::to_string(group.rank)});
   options.slice = SliceOptions{.leads = group.is_leader(),
                                .donor = [this] { return donor_; },
                                .agree_on_start = [this](std::uint64_t step) { return agree_on_start(step); }};
@@ -162,7 +166,8 @@ Result<NodeMembership::Route> NodeMembership::share_rendezvous(const std::vector
     const std::string name = host_part(listeners.front());
     std::vector<std::string> addresses = listeners;
     for (std::string& address : addresses)
-      if (host_part(address) == name) address.replace(0, name.size(), host_part(group.former_run().address));
+      if (host_part(address) == name)
+        address = sibling_address(group.address(0), address.substr(name.size() + 1));
     route.addresses = pack_addresses(addresses);
     for (PeerId peer = 1; peer < group.size(); ++peer)
       if (group.member(peer)) GOSSAMER_TRY(group.send(peer, kNodeRendezvousTopic, route.addresses));
@@ -193,9 +198,14 @@ Result<NodeMembership::Route> NodeMembership::find_donor() {
                 fmt::format("no running node offered its state within {:g} s; check that they are making "
                             "progress, or increase timeouts.join",
                             seconds(limit)));
-  const auto& [donor, addresses] = offers.front();
-  GOSSAMER_TRY(unpack_addresses(addresses, peer_.options.local_group.size));
-  return Route{.kind = Route::Kind::joins, .donor = donor, .addresses = addresses};
+  const PeerId donor = offers.front().first;
+  GOSSAMER_TRY_ASSIGN(auto addresses,
+                      unpack_addresses(offers.front().second, peer_.options.local_group.size));
+  // The donor does not know if its address has changed.
+  const std::string offered = host_part(addresses.front());
+  for (std::string& address : addresses)
+    if (host_part(address) == offered) address.replace(0, offered.size(), host_part(group.address(donor)));
+  return Route{.kind = Route::Kind::joins, .donor = donor, .addresses = pack_addresses(addresses)};
 }
 
 // The job's addresses belong to the leaders. The other processes contact only the one that the route names.
@@ -237,7 +247,10 @@ Result<> NodeMembership::started() {
     if (!are_equal(starts))
       return fail(Errc::evicted, "the processes of this node were admitted at different steps");
   }
-  GOSSAMER_TRY_ASSIGN(addresses_, group.all_gather(session.group().former_run().address));
+  const FormerRun self = session.group().former_run();
+  GOSSAMER_TRY_ASSIGN(addresses_, group.all_gather(self.outbound_only ? kNoAddress : self.address));
+  // The processes of a joining node must connect to the donor.
+  if (std::ranges::count(addresses_, kNoAddress) > 0) addresses_.clear();
   GOSSAMER_TRY_ASSIGN(const std::string count,
                       group.from_leader(std::to_string(session.group().member_count())));
   member_count_ = std::stoull(count);

@@ -170,11 +170,6 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
                 "layers at once; remove it");
   if (options.node_size > 1) GOSSAMER_TRY(check_native_node(config));
   if (options.node) GOSSAMER_TRY(check_slices(config));
-  if (options.node && options.node->group.size > 1 && config.membership.mode == MembershipMode::elastic &&
-      (config.control_port != 0 || !config.control_advertise.empty()))
-    return fail(Errc::invalid_argument,
-                "each process of an elastic node needs its own port; remove control.port and "
-                "control.advertise, or make each process a member");
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
   if (const MembershipOptions& membership = config.membership; !options.host)
     report_to_launcher({membership.mode == MembershipMode::elastic, membership.restarts,

@@ -203,7 +203,7 @@ void bind_options(nb::module_& module) {
       .def_ro("local_world_size", &HostSurvey::local_world_size)
       .def_ro("obstacle", &HostSurvey::obstacle)
       .def_ro("messages", &HostSurvey::messages)
-      .def_ro("root_address", &HostSurvey::root_address);
+      .def_ro("root_prefix", &HostSurvey::root_prefix);
   nb::class_<Options>(module, "Options")
       .def(nb::init<>())
       .def_rw("name", &Options::name)

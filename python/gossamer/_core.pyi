@@ -239,7 +239,7 @@ class HostSurvey:
     local_world_size: int
     obstacle: str
     messages: list[str]
-    root_address: str
+    root_prefix: str
 
 class Options:
     name: str

@@ -371,9 +371,6 @@ Result<> check_slices(const ExchangeOptions& run) {
   if (algorithm && algorithm->needs_full_tensors)
     return reject(run.algorithm, "it compresses whole matrices, which slicing would split",
                   "use choco-sgd, whose codecs work on any vector");
-  if (std::ranges::any_of(run.topology.members, [](const PeerSpec& peer) { return peer.port != 0; }))
-    return reject("ports in the topology", "each process of a node needs its own port",
-                  "remove them, and set control.port if there is a firewall");
   if (run.overlap == Overlap::layerwise)
     return reject("overlap: layerwise", "gradient slices are only available after the whole backward pass",
                   "use overlap: delayed");

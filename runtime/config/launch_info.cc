@@ -417,14 +417,7 @@ std::vector<std::string> expand_hosts(std::string_view list) {
 }
 
 Result<> check_rendezvous(const std::string& address) {
-  const std::size_t colon = address.rfind(':');
-  std::size_t port = 0;
-  const bool well_formed =
-      colon != std::string::npos && colon > 0 && parse(std::string_view(address).substr(colon + 1), &port);
-  const std::string_view host = well_formed ? std::string_view(address).substr(0, colon) : std::string_view();
-  const bool bare_v6 =
-      host.find(':') != std::string_view::npos && (host.front() != '[' || host.back() != ']');
-  if (!well_formed || port == 0 || port > 65535 || bare_v6)
+  if (!control::parse_host_port(address))
     return fail(
         Errc::invalid_argument,
         fmt::format(

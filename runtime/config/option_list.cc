@@ -554,8 +554,8 @@ void add_process(RunConfig& run, Options& options) {
               "network for the [control plane](control-plane.md)", {real}, "the rendezvous network");
   options.add(
       "control.port", count(run.control_port, {.min = 0, .max = 65535}),
-      "TCP port for the control plane and the `tcp` backend; 0 selects a free port. Further peers on the "
-      "same host use the following ports (see [firewalls and NAT](clusters.md#firewalls-and-nat))",
+      "TCP port for the control plane and the `tcp` backend; 0 selects a free port. The processes of a "
+      "host share it (see [firewalls and NAT](clusters.md#firewalls-and-nat))",
       {real});
   options.add("control.advertise", text(run.control_advertise, "host or host:port"),
               "address at which the other peers reach this one, e.g. a forwarded port of a NAT gateway",

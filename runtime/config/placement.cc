@@ -101,7 +101,9 @@ Result<> check_placement(const ExchangeOptions& run, PeerId rank, const std::str
   const std::vector<PeerSpec>& peers = run.topology.members;
   if (rank >= peers.size()) return {};
   const PeerSpec& self = peers[rank];
-  if (!self.host.empty() && peers_on_this_host({&self, 1}, environment).empty())
+  // A public address is on no interface, so only the user can say that a gateway maps it to this machine.
+  const bool is_named = self.port != 0 && value_of(environment, "GOSSAMER_RANK") == self.name;
+  if (!self.host.empty() && !is_named && peers_on_this_host({&self, 1}, environment).empty())
     return fail(
         Errc::invalid_argument,
         fmt::format("the topology places peer {0} on {1}, but it was started on {2}; start the run with "
@@ -109,7 +111,9 @@ Result<> check_placement(const ExchangeOptions& run, PeerId rank, const std::str
                     "another name of this machine",
                     self.name, self.host, control::machine_name()));
   GOSSAMER_TRY(check_variables(peers, rank, environment));
-  if (self.port != 0 && run.control_port != 0)
+  // Behind a gateway, control.port is the local end of the topology's port.
+  if (self.port != 0 && run.control_port != 0 &&
+      (self.host.empty() || resolves_to_this_host(without_user(self.host))))
     return fail(
         Errc::invalid_argument,
         fmt::format("control.port conflicts with port {} of peer {} in the topology; remove one of them",

@@ -10,6 +10,8 @@
 #include <array>
 #include <charconv>
 #include <cstring>
+#include <filesystem>
+#include <fstream>
 #include <memory>
 #include <optional>
 
@@ -35,6 +37,13 @@ std::optional<IpAddress> parse_literal(const std::string& text) {
   boost::system::error_code error;
   const IpAddress address = boost::asio::ip::make_address(text, error);
   return error ? std::nullopt : std::optional(address);
+}
+
+// Returns 0 if `text` is not such a number.
+std::uint16_t parse_16_bits(std::string_view text) {
+  std::uint16_t number = 0;
+  const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
+  return error == std::errc{} && end == text.data() + text.size() ? number : std::uint16_t{0};
 }
 
 struct LocalAddress {
@@ -85,18 +94,24 @@ Result<HostPort> parse_host_port(std::string_view text) {
     port = text.substr(colon + 1);
   }
   if (parsed.host.empty()) return invalid("missing host");
-  unsigned number = 0;
-  const auto [end, error] = std::from_chars(port.data(), port.data() + port.size(), number);
-  if (error != std::errc{} || end != port.data() + port.size() || number == 0 || number > 65535)
-    return invalid("the port must be a number from 1 to 65535");
-  parsed.port = static_cast<std::uint16_t>(number);
+  if (const std::size_t slash = port.find('/'); slash != std::string_view::npos) {
+    parsed.slot = parse_16_bits(port.substr(slash + 1));
+    if (parsed.slot == 0) return invalid("the slot must be a number from 1 to 65535");
+    port = port.substr(0, slash);
+  }
+  parsed.port = parse_16_bits(port);
+  if (parsed.port == 0) return invalid("the port must be a number from 1 to 65535");
   return parsed;
 }
 
-std::string format_host_port(std::string_view host, std::size_t port) {
+std::string format_host_port(std::string_view host, std::size_t port, std::size_t slot) {
   const bool v6 = host.find(':') != std::string_view::npos;
-  return (v6 ? "[" + std::string(host) + "]" : std::string(host)) + ":" + std::to_string(port);
+  std::string text = (v6 ? "[" + std::string(host) + "]" : std::string(host)) + ":" + std::to_string(port);
+  if (slot != 0) text.append("/").append(std::to_string(slot));
+  return text;
 }
+
+std::string HostPort::text() const { return format_host_port(host, port, slot); }
 
 IpAddress unmap_v4(const IpAddress& address) {
   if (address.is_v6() && address.to_v6().is_v4_mapped())
@@ -173,6 +188,7 @@ Result<HostPort> resolve_advertised(const std::string& text) {
   const bool has_port = !parse_literal(text) && text.find(':') != std::string::npos;
   const auto parsed = has_port ? parse_host_port(text) : HostPort{text};
   if (!parsed) return fail("control.advertise", parsed.error());
+  if (parsed->slot != 0) return fail(Errc::invalid_argument, "control.advertise: expected host or host:port");
   const auto addresses = resolve(parsed->host);
   if (!addresses) return fail("control.advertise", addresses.error());
   const IpAddress& address = addresses->front();
@@ -203,6 +219,16 @@ std::string machine_name() {
   std::array<char, 256> name{};
   if (gethostname(name.data(), name.size() - 1) != 0) return "unknown";
   return name.data();
+}
+
+std::uint64_t machine_id() {
+  std::string text;
+  std::ifstream("/proc/sys/kernel/random/boot_id") >> text;
+  std::error_code ignored;
+  text += std::filesystem::read_symlink("/proc/thread-self/ns/net", ignored).string();
+  // Machines that were resumed from one snapshot have the same boot ID.
+  text += machine_name() + primary_address().to_string();
+  return std::hash<std::string>()(text) | 1;
 }
 
 }  // namespace gossamer::control

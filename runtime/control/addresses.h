@@ -18,11 +18,18 @@ using IpAddress = boost::asio::ip::address;
 struct HostPort {
   std::string host;
   std::uint16_t port = 0;
+  std::uint16_t slot = 0;  // selects one of the processes that share the port; 0 if there is none
+
+  std::string text() const;
 };
 
-// Parses "host:port", "10.0.0.1:5000" or "[fe80::1]:5000". Errors: invalid_argument.
+// An address without a slot leads to the first one.
+constexpr std::uint16_t slot_or_first(std::uint16_t slot) { return slot == 0 ? std::uint16_t{1} : slot; }
+
+// Parses "host:port", "10.0.0.1:5000" or "[fe80::1]:5000", optionally followed by "/slot".
+// Errors: invalid_argument.
 Result<HostPort> parse_host_port(std::string_view text);
-std::string format_host_port(std::string_view host, std::size_t port);
+std::string format_host_port(std::string_view host, std::size_t port, std::size_t slot = 0);
 
 // Converts an IPv4-mapped IPv6 address to IPv4. Other addresses are returned unchanged.
 IpAddress unmap_v4(const IpAddress& address);
@@ -54,5 +61,7 @@ Result<std::vector<IpAddress>> resolve(const std::string& host);
 
 // Returns the local host name.
 std::string machine_name();
+// Returns a nonzero value that is equal only for processes that share a loopback interface.
+std::uint64_t machine_id();
 
 }  // namespace gossamer::control

@@ -16,26 +16,44 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
       options_(std::move(options)),
       tick_timer_(io),
       warnings_(log),
-      links_(options_.key, warnings_, options_.data_port.get()),
-      listener_(io, options_.peers, links_, warnings_, *this),
+      switchboard_(io, options_.data_port.get()),
+      links_(options_.key, warnings_, &switchboard_),
+      listener_(io, options_.peers, switchboard_, links_, warnings_, *this),
+      port_check_(io, options_, links_, log, std::bind_front(&ControlAgent::on_first_frame, this)),
       rendezvous_(io, options_, listener_, links_, warnings_, log),
       members_(options_.elastic, *this),
       reporter_(members_, mailbox, send_window, log),
-      connections_(io, options_, members_, links_, log, *this),
+      dialer_(io, options_.key, members_, listener_, log,
+              [this](const wire::Call& call) { connections_.send_call(call); }),
+      connections_(io, options_, members_, dialer_, links_, log, *this),
       detector_(options_, members_, connections_, log),
       messages_(options_.peers, members_, connections_, mailbox, send_window, log),
-      relay_(io, options_.heartbeat_timeout, members_, links_),
-      paths_(io, options_, members_, connections_, detector_, messages_, links_, log),
+      relay_(dialer_, options_.heartbeat_timeout, members_, links_),
+      paths_(dialer_, options_, members_, connections_, detector_, messages_, links_, log),
       rejoin_(members_, connections_, relay_, links_, warnings_, log),
       inviter_(io, options_.run_hash, members_, links_),
       shutdown_(io, members_, connections_, messages_, log) {}
 
 void ControlAgent::start() {
+  switchboard_.start(
+      {options_.key.secret, rendezvous_.request().instance()},
+      {std::bind_front(&Listener::add, &listener_), std::bind_front(&Dialer::on_called_back, &dialer_)});
+  if (options_.data_port) options_.data_port->set_dialer(std::bind_front(&ControlAgent::dial_for_data, this));
   listener_.start();
   schedule_tick();
 }
 
+// Runs on any thread.
+void ControlAgent::dial_for_data(const SharedPort::Request& request, SharedPort::Connected done) {
+  const auto hand_over = [done = std::move(done)](error_code error, const SocketPtr& socket) {
+    if (error) return done(fail(Errc::io, error.message()));
+    done(FileDescriptor(socket->release(error)));
+  };
+  boost::asio::post(io_, [this, request, hand_over] { dialer_.dial(request, hand_over); });
+}
+
 void ControlAgent::stop() {
+  if (options_.data_port) options_.data_port->set_dialer(nullptr);
   members_.stop();
   tick_timer_.cancel();
   listener_.stop();
@@ -54,7 +72,7 @@ void ControlAgent::schedule_tick() {
     rendezvous_.tick();
     rejoin_.tick();
     detector_.tick();
-    if (options_.elastic) paths_.tick();
+    paths_.tick();
     if (options_.elastic && rendezvous_.configured_endpoint())
       inviter_.tick(*rendezvous_.configured_endpoint());
     schedule_tick();
@@ -101,7 +119,26 @@ void ControlAgent::leave(wire::Departure::Kind kind, Duration timeout, Callback 
   });
 }
 
+// Whether this peer would accept or relay the request, as opposed to sending its sender elsewhere.
+bool ControlAgent::admits(const wire::Join& join) const {
+  if (rendezvous_.is_coordinating()) return !join.rejoin();
+  return options_.elastic && members_.active() && !reporter_.run_ended() &&
+         (join.relay() || members_.leader() == members_.self());
+}
+
+void ControlAgent::answer_inquiry(ControlLink& link, const wire::Inquiry& inquiry) {
+  if (members_.active() && !reporter_.run_ended() && inquiry.run_hash() == options_.run_hash)
+    return inviter_.invite(link);
+  send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of a run in progress");
+}
+
 void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
+  if (frame.has_inquiry()) return answer_inquiry(link, frame.inquiry());
+  if (frame.has_join()) {
+    rendezvous_.recognize_own_address(frame.join());
+    if (admits(frame.join()) && PortCheck::is_needed(link, frame.join(), rendezvous_.request()))
+      return port_check_.start(link, frame, members_.active());
+  }
   if (rendezvous_.handle(link, frame)) return;
   if (frame.has_hello()) {
     if (members_.in_run()) return connections_.accept(link, frame.hello());
@@ -118,7 +155,7 @@ void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
     return links_.reject(
         link, wire::Rejection::STARTED,
         fmt::format("the run has already started with {} peers and is not elastic", options_.peers));
-  } else if (frame.has_relay() && options_.elastic) {
+  } else if (frame.has_relay()) {
     if (frame.relay().run() != members_.run_id()) return link.finish(kCloseTimeout);
     return relay_.forward(link, frame.relay().to());
   } else if (frame.has_probe()) {

@@ -13,6 +13,7 @@
 #include "runtime/control/graceful_shutdown.h"
 #include "runtime/control/inviter.h"
 #include "runtime/control/membership_reporter.h"
+#include "runtime/control/port_check.h"
 #include "runtime/control/rejoin_service.h"
 #include "runtime/control/rendezvous.h"
 
@@ -69,6 +70,9 @@ class ControlAgent final : private Listener::Observer,
   void on_writable(PeerId rank) override { messages_.flush(rank); }
   void on_disconnected(PeerId rank) override;
 
+  bool admits(const wire::Join& join) const;
+  void answer_inquiry(ControlLink& link, const wire::Inquiry& inquiry);
+  void dial_for_data(const SharedPort::Request& request, SharedPort::Connected done);
   void schedule_tick();
   Roster enter_run(const RendezvousResult& result);
 
@@ -79,11 +83,14 @@ class ControlAgent final : private Listener::Observer,
 
   // Each component refers only to those above it.
   RateLimitedWarnings warnings_;
+  Switchboard switchboard_;
   LinkPool links_;
   Listener listener_;
+  PortCheck port_check_;
   Rendezvous rendezvous_;
   MemberTable members_;
   MembershipReporter reporter_;
+  Dialer dialer_;
   PeerConnections connections_;
   FailureDetector detector_;
   MessageChannel messages_;

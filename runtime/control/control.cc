@@ -97,6 +97,12 @@ Result<std::string> advertised_address(const std::string& network) {
   return listening.advertise.empty() ? control::primary_address().to_string() : listening.advertise;
 }
 
+std::string sibling_address(std::string_view address, std::string_view number) {
+  return fmt::format("{}{}", address.substr(0, address.find_last_of(":/") + 1), number);
+}
+
+std::string Roster::Entry::endpoint() const { return control::format_host_port(address, control_port, slot); }
+
 std::string_view name(Death::Cause cause) {
   switch (cause) {
     case Death::Cause::connection_reset: return "connection reset";

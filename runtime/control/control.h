@@ -50,6 +50,7 @@ struct FormerRun {
   std::uint64_t progress = 0;          // its steps plus one, or 0 if its state cannot continue the run
   bool lost_quorum = false;            // as opposed to being evicted
   Duration delay{};                    // before the first request
+  bool outbound_only = false;          // as in Roster::Entry
 };
 
 struct ControlOptions {
@@ -59,6 +60,7 @@ struct ControlOptions {
   // The host:port of any other peer. If it is empty or this peer's own address, this peer is the rendezvous
   // coordinator. Rank 0 also becomes the coordinator, and binds the rendezvous port, if the host is local and
   // `port` is 0. Launchers such as torchrun and Slurm can therefore give all peers the same address.
+  // A peer also coordinates once a request shows that a gateway maps this address to it.
   std::string rendezvous;
   // Lets a rank other than 0 bind the rendezvous port, for launchers that name a host but not its ranks.
   bool first_on_host = false;
@@ -71,12 +73,16 @@ struct ControlOptions {
   // interfaces and advertises the source address of its connection to the coordinator.
   std::string host;
   std::uint16_t port = 0;  // 0 selects a free port
-  // If nonzero, a free port is searched among the `peers` ports that start at this one.
-  std::uint16_t first_port = 0;
+  // If nonzero, this peer shares that port with the other processes of its host, instead of taking a free
+  // one. Its address is then host:port/slot, where the slot is the first free one from `first_slot` on. Rank
+  // 0 starts at the slot of `rendezvous`. An address without a slot leads to slot 1.
+  std::uint16_t shared_port = 0;
+  std::uint16_t first_slot = 1;
   // The host or host:port to advertise instead of the bound address, for example behind NAT. With a port,
-  // this peer binds exactly `first_port`, which defaults to the advertised port.
+  // this peer binds `shared_port`, which defaults to the advertised port.
   std::string advertise;
-  // Receives the data connections that arrive at this peer's port; may be null.
+  std::uint64_t machine = 0;  // if nonzero, replaces the detected Roster::Entry::machine
+  // Receives the data connections that arrive at this peer's port, and opens those to others; may be null.
   std::shared_ptr<SharedPort> data_port;
 
   // Pre-shared key for authentication and encryption. If empty, connections use plain TCP, which is meant for
@@ -121,6 +127,10 @@ std::string loopback_host(std::string_view rendezvous);
 // name), or the source address of the default route if `network` is empty.
 Result<std::string> advertised_address(const std::string& network);
 
+// Returns the address of a process on the same host as `address` that has reserved the free port `number`. If
+// `address` has a slot, the number serves as another slot of the same port.
+std::string sibling_address(std::string_view address, std::string_view number);
+
 struct Roster {
   struct Entry {
     PeerId rank = 0;
@@ -130,7 +140,13 @@ struct Roster {
     std::int64_t pid = 0;
     Incarnation incarnation = 0;
     std::string transport_address;
-    bool alive = true;  // false if the peer had died, left or never joined when the roster was created
+    bool alive = true;       // false if the peer had died, left or never joined when the roster was created
+    std::uint16_t slot = 0;  // 0 if the control port is not shared
+    std::uint64_t machine = 0;   // equal for processes that share a loopback interface
+    bool outbound_only = false;  // other machines cannot connect to it, so they ask it to connect to them
+
+    // Returns host:port, or host:port/slot.
+    std::string endpoint() const;
   };
   PeerId self = 0;
   std::vector<Entry> peers;  // indexed by rank
@@ -140,6 +156,11 @@ struct Roster {
   bool shares_hosts = false;  // there are several hosts, and one of them has several peers
   Duration round_trip{};      // the longest between the coordinator and another peer, without queueing
 };
+
+// Whether neither peer can connect to the other. They can exchange control messages, but no models.
+inline bool are_separated(const Roster::Entry& a, const Roster::Entry& b) {
+  return a.outbound_only && b.outbound_only && a.machine != b.machine;
+}
 
 // An empty message with this topic reports that the connection to `from` broke and has been restored.
 inline constexpr std::string_view kReconnectedTopic = "reconnected";

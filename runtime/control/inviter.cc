@@ -33,16 +33,18 @@ void Inviter::send_invitation(Tcp::socket socket) {
   // TCP can connect a socket to itself if nothing listens on a local port.
   error_code error;
   if (socket.local_endpoint(error) == socket.remote_endpoint(error) || error) return;
-  const LinkPtr link =
-      links_.add(std::move(socket), ControlLink::Direction::outbound, nullptr);  // expects no reply
+  invite(*links_.add(std::move(socket), ControlLink::Direction::outbound, nullptr));  // expects no reply
+}
+
+void Inviter::invite(ControlLink& link) const {
   wire::Frame frame;
   wire::Invitation& invitation = *frame.mutable_invitation();
   invitation.set_protocol(kProtocolVersion);
   invitation.set_run_hash(run_hash_);
-  invitation.set_address(endpoint_for(*link, members_.local()));
-  *invitation.mutable_fallback_addresses() = fallbacks_for(*link, members_, members_.self());
-  link->send(frame);
-  link->finish(kCloseTimeout);
+  invitation.set_address(endpoint_for(link, members_.local()));
+  *invitation.mutable_fallback_addresses() = fallbacks_for(link, members_, members_.self());
+  link.send(frame);
+  link.finish(kCloseTimeout);
 }
 
 }  // namespace gossamer::control

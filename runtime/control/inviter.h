@@ -17,6 +17,8 @@ class Inviter {
 
   // Call once per heartbeat interval in an elastic run.
   void tick(const Tcp::endpoint& rendezvous);
+  // Tells the process at the other end where the run is, and closes the connection.
+  void invite(ControlLink& link) const;
 
  private:
   void send_invitation(Tcp::socket socket);

@@ -83,28 +83,30 @@ std::string ControlLink::remote_name() const {
   return peer ? "rank " + std::to_string(*peer) + " (" + address + ")" : address;
 }
 
-void ControlLink::start(SharedPort* data_port) {
-  if (inbound() && (tls_ != nullptr || data_port != nullptr)) return detect_protocol(data_port);
+void ControlLink::start(Router* router) {
+  if (inbound() && (tls_ != nullptr || router != nullptr)) return detect_protocol(router);
   if (tls_ == nullptr) return start_io();
   encrypt(SocketStream::Encrypted::client);
 }
 
 // Allocates TLS state only after the first byte of a handshake, so that idle connections stay cheap. Other
 // data may come from a peer without a key, which gets an unencrypted rejection.
-void ControlLink::detect_protocol(SharedPort* data_port) {
+void ControlLink::detect_protocol(Router* router, bool has_knocked) {
   stream_.socket().async_wait(
-      asio::ip::tcp::socket::wait_read, [self = shared_from_this(), data_port](error_code error) {
+      asio::ip::tcp::socket::wait_read, [self = shared_from_this(), router, has_knocked](error_code error) {
         if (self->handler_ == nullptr) return;
         constexpr unsigned char kHandshake = 22;  // TLS record type
         unsigned char first = 0;
+        if (!error) self->stream_.socket().non_blocking(true, error);
         if (!error)
           self->stream_.socket().receive(asio::buffer(&first, 1), asio::socket_base::message_peek, error);
+        if (error == asio::error::would_block) return self->detect_protocol(router, has_knocked);
         if (error)
           return self->close(SocketStream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
-        if (first == SharedPort::kPreamble && data_port != nullptr) {
-          data_port->hand_over(FileDescriptor(self->stream_.socket().release(error)));
-          return self->close(CloseReason::end_of_stream);
-        }
+        const auto outcome =
+            router ? router->route(self->stream_.socket(), has_knocked) : Router::Outcome::control;
+        if (outcome == Router::Outcome::knocked) return self->detect_protocol(router, true);
+        if (outcome == Router::Outcome::taken) return self->close(CloseReason::end_of_stream);
         if (self->tls_ == nullptr) return self->start_io();
         if (first == kHandshake) return self->encrypt(SocketStream::Encrypted::server);
         self->open_ = true;

@@ -23,7 +23,6 @@
 #include "base/clock.h"
 #include "base/ids.h"
 #include "runtime/control/control.pb.h"
-#include "transports/tcp/shared_port.h"
 #include "transports/tcp/stream.h"
 
 namespace gossamer::control {
@@ -63,13 +62,27 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
     ~Handler() = default;
   };
 
+  // Sees the first bytes of an inbound connection before the link does.
+  class Router {
+   public:
+    enum class Outcome : std::uint8_t {
+      control,  // the link continues
+      knocked,  // the router has consumed a knock (knock.h), and needs to see the following bytes
+      taken,    // the router has taken the socket
+    };
+    virtual Outcome route(boost::asio::ip::tcp::socket& socket, bool has_knocked) = 0;
+
+   protected:
+    ~Router() = default;
+  };
+
   // The connection is unencrypted if `tls` is null.
   ControlLink(boost::asio::ip::tcp::socket socket, Handler& handler, std::size_t body_limit,
               Tls* tls = nullptr, Direction direction = Direction::inbound);
 
-  // Performs the TLS handshake, if any, and starts sending and receiving frames. An inbound data
-  // connection is handed over to `data_port` instead, and reported as closed.
-  void start(SharedPort* data_port = nullptr);
+  // Performs the TLS handshake, if any, and starts sending and receiving frames. An inbound connection
+  // that `router` takes is reported as closed.
+  void start(Router* router = nullptr);
   // Stops reading after the current frame.
   void pause() { paused_ = true; }
   bool paused() const { return paused_; }
@@ -118,7 +131,7 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
     std::size_t size = 0;
   };
 
-  void detect_protocol(SharedPort* data_port);
+  void detect_protocol(Router* router, bool has_knocked = false);
   void encrypt(SocketStream::Encrypted::handshake_type side);
   void start_io();
   void read_header();

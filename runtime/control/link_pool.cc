@@ -12,17 +12,17 @@ void send_rejection(ControlLink& link, wire::Rejection::Code code, const std::st
   link.finish(kRejectionTimeout);
 }
 
-LinkPool::LinkPool(const Key& key, RateLimitedWarnings& warnings, SharedPort* data_port)
+LinkPool::LinkPool(const Key& key, RateLimitedWarnings& warnings, ControlLink::Router* router)
     : tls_(key.secret.empty() ? nullptr : std::make_unique<Tls>(key.secret)),
       warnings_(warnings),
-      data_port_(data_port) {}
+      router_(router) {}
 
 LinkPtr LinkPool::add(Tcp::socket socket, ControlLink::Direction direction, ControlLink::Handler* handler,
                       std::size_t body_limit) {
   ControlLink::Handler& router = *this;
   auto link = std::make_shared<ControlLink>(std::move(socket), router, body_limit, tls_.get(), direction);
   links_.emplace(link, handler);
-  link->start(data_port_);
+  link->start(router_);
   return link;
 }
 

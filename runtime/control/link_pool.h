@@ -30,7 +30,7 @@ void send_rejection(ControlLink& link, wire::Rejection::Code code, const std::st
 
 class LinkPool final : private ControlLink::Handler {
  public:
-  LinkPool(const Key& key, RateLimitedWarnings& warnings, SharedPort* data_port = nullptr);
+  LinkPool(const Key& key, RateLimitedWarnings& warnings, ControlLink::Router* router = nullptr);
 
   // Wraps a connected socket and starts it. With a null `handler`, the link's events are ignored.
   LinkPtr add(Tcp::socket socket, ControlLink::Direction direction, ControlLink::Handler* handler,
@@ -55,7 +55,7 @@ class LinkPool final : private ControlLink::Handler {
 
   const std::unique_ptr<Tls> tls_;  // null without a key
   RateLimitedWarnings& warnings_;
-  SharedPort* const data_port_;
+  ControlLink::Router* const router_;
   std::map<LinkPtr, ControlLink::Handler*> links_;
 };
 

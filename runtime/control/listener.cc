@@ -16,27 +16,37 @@ constexpr std::size_t kMaxPending = 256;
 
 }  // namespace
 
-Listener::Listener(boost::asio::io_context& io, std::size_t peers, LinkPool& links,
+Listener::Listener(boost::asio::io_context& io, std::size_t peers, Switchboard& switchboard, LinkPool& links,
                    RateLimitedWarnings& warnings, Observer& observer)
     : peers_(peers),
+      switchboard_(switchboard),
       links_(links),
       warnings_(warnings),
       observer_(observer),
       acceptor_(io),
       retry_timer_(io) {}
 
-Result<> Listener::bind(const Tcp::endpoint& endpoint, bool dual_stack) {
+Result<> Listener::bind(const Tcp::endpoint& endpoint, bool dual_stack, std::uint16_t slot) {
   error_code error;
   acceptor_.open(endpoint.protocol(), error);
   if (!error) acceptor_.set_option(Tcp::acceptor::reuse_address(true), error);
   if (!error && dual_stack) acceptor_.set_option(boost::asio::ip::v6_only(false), error);
+  if (const int yes = 1; !error && slot != 0)
+    ::setsockopt(acceptor_.native_handle(), SOL_SOCKET, SO_REUSEPORT, &yes, sizeof yes);
   if (!error) acceptor_.bind(endpoint, error);
   if (!error) acceptor_.listen(Tcp::acceptor::max_listen_connections, error);
   if (!error) endpoint_ = acceptor_.local_endpoint(error);
-  if (!error) return {};
+  if (!error && slot == 0) return {};
+  if (!error) {
+    const Result<> taken = switchboard_.take_slot(endpoint_, slot);
+    if (taken)
+      set_close_on_fork(acceptor_.native_handle(), true);
+    else
+      close();
+    return taken;
+  }
 
-  error_code ignored;
-  acceptor_.close(ignored);
+  close();
   const std::string address = format_host_port(endpoint.address().to_string(), endpoint.port());
   if (error == boost::asio::error::address_in_use)
     return fail(
@@ -63,15 +73,18 @@ void Listener::accept() {
         if (!cancelled) accept();
       });
     }
-    const std::size_t limit = kMaxPending + 64 + 5 * peers_;
-    if (links_.size() >= limit) {
-      warnings_.add(fmt::format("rejected a connection: reached the limit of {} open connections", limit));
-      return accept();
-    }
-    recent_.push_back({links_.add(std::move(socket), ControlLink::Direction::inbound, this), steady_now()});
-    if (recent_.size() > kMaxPending + peers_) drop_oldest();
+    add(std::move(socket));
     accept();
   });
+}
+
+void Listener::add(Tcp::socket socket) {
+  const std::size_t limit = kMaxPending + 64 + 5 * peers_;
+  if (links_.size() >= limit)
+    return warnings_.add(
+        fmt::format("rejected a connection: reached the limit of {} open connections", limit));
+  recent_.push_back({links_.add(std::move(socket), ControlLink::Direction::inbound, this), steady_now()});
+  if (recent_.size() > kMaxPending + peers_) drop_oldest();
 }
 
 bool Listener::is_pending(const LinkPtr& link) const {
@@ -104,9 +117,15 @@ void Listener::tick() {
 void Listener::stop() {
   // Frees the port even if a forked child has inherited the socket.
   if (acceptor_.is_open()) ::shutdown(acceptor_.native_handle(), SHUT_RDWR);
+  close();
+  switchboard_.stop();
+  retry_timer_.cancel();
+}
+
+void Listener::close() {
+  if (acceptor_.is_open() && slot() != 0) set_close_on_fork(acceptor_.native_handle(), false);
   error_code ignored;
   acceptor_.close(ignored);
-  retry_timer_.cancel();
 }
 
 void Listener::defer(ControlLink& link, const wire::Frame& frame) {

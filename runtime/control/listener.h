@@ -10,6 +10,7 @@
 
 #include "runtime/control/addresses.h"
 #include "runtime/control/link_pool.h"
+#include "runtime/control/switchboard.h"
 
 namespace gossamer::control {
 
@@ -25,14 +26,19 @@ class Listener final : private ControlLink::Handler {
     ~Observer() = default;
   };
 
-  Listener(boost::asio::io_context& io, std::size_t peers, LinkPool& links, RateLimitedWarnings& warnings,
-           Observer& observer);
+  Listener(boost::asio::io_context& io, std::size_t peers, Switchboard& switchboard, LinkPool& links,
+           RateLimitedWarnings& warnings, Observer& observer);
+  ~Listener() { close(); }
 
+  // With a `slot`, shares the port, and takes that slot or the next free one.
   // May be called again after a failure. Errors: address_in_use, io.
-  Result<> bind(const Tcp::endpoint& endpoint, bool dual_stack);
+  Result<> bind(const Tcp::endpoint& endpoint, bool dual_stack, std::uint16_t slot);
+  std::uint16_t slot() const { return switchboard_.slot(); }
   const Tcp::endpoint& endpoint() const { return endpoint_; }
 
   void start() { accept(); }
+  // Treats a connected socket like one that was accepted here.
+  void add(Tcp::socket socket);
   // Rejects pending connections that have timed out. Call periodically.
   void tick();
   void stop();
@@ -52,10 +58,12 @@ class Listener final : private ControlLink::Handler {
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 
   void accept();
+  void close();
   bool is_pending(const LinkPtr& link) const;
   bool drop_oldest();
 
   const std::size_t peers_;
+  Switchboard& switchboard_;
   LinkPool& links_;
   RateLimitedWarnings& warnings_;
   Observer& observer_;

@@ -80,6 +80,7 @@ std::set<PeerId> MemberTable::nearest_alive(bool ascending) const {
     if (alive(rank)) ranks.insert(rank);
     found += alive(rank) || ends_run(rank);
   }
+  if (local().outbound_only() && leader().value_or(self_) != self_) ranks.insert(*leader());
   return ranks;
 }
 
@@ -101,8 +102,11 @@ std::set<PeerId> MemberTable::neighbours() const {
 }
 
 std::optional<PeerId> MemberTable::leader() const {
-  for (PeerId rank = 0; rank < size(); ++rank)
-    if (rank == self_ ? active() : alive(rank)) return rank;
+  for (const bool outbound_only : {false, true})
+    for (PeerId rank = 0; rank < size(); ++rank) {
+      const bool stays = rank == self_ ? active() : alive(rank);
+      if (stays && members_[rank].outbound_only() == outbound_only) return rank;
+    }
   return std::nullopt;
 }
 

@@ -62,6 +62,13 @@ class MemberTable {
   const wire::Member& local() const { return members_[self_]; }
   Status status(PeerId rank) const { return status_[rank]; }
   bool alive(PeerId rank) const { return status_[rank] == Status::alive; }
+  bool shares_machine(PeerId rank) const {
+    return members_[rank].place().machine() == local().place().machine();
+  }
+  // Whether this peer can connect to the member, and whether neither can connect to the other.
+  bool can_dial(PeerId rank) const { return !members_[rank].outbound_only() || shares_machine(rank); }
+  bool is_separated(PeerId rank) const { return !can_dial(rank) && local().outbound_only(); }
+  void set_address(PeerId rank, const std::string& address) { members_[rank].set_address(address); }
   // Whether the member has left because the run is ending.
   bool ends_run(PeerId rank) const;
   const MembershipLog& log() const { return log_; }
@@ -75,7 +82,8 @@ class MemberTable {
   std::set<PeerId> neighbours() const;
   // Whether a departure has shown that all other peers are about to leave as well.
   bool run_is_ending() const { return run_is_ending_; }
-  // Returns the rank that admits rejoining peers: the lowest live rank not known to be leaving.
+  // Returns the rank that admits rejoining peers: the lowest live rank not known to be leaving. Ranks that
+  // accept no connections come last. They all stay connected to the leader, which forwards calls to them.
   std::optional<PeerId> leader() const;
 
   // Merges a change into the table. Stale and invalid changes are ignored.

@@ -29,7 +29,10 @@ Roster::Entry MembershipReporter::make_entry(PeerId rank) const {
           .pid = member.pid(),
           .incarnation = member.incarnation(),
           .transport_address = member.transport_address(),
-          .alive = members_.alive(rank)};
+          .alive = members_.alive(rank),
+          .slot = static_cast<std::uint16_t>(member.place().slot()),
+          .machine = member.place().machine(),
+          .outbound_only = member.outbound_only()};
 }
 
 Death MembershipReporter::make_death(const wire::Departure& departure, std::int64_t pid) const {

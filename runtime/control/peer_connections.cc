@@ -16,15 +16,20 @@ constexpr auto kReconnectDelay = std::chrono::milliseconds(50);
 // A peer that refuses connections is declared dead only after this delay, because its leave message may
 // still be in flight.
 constexpr Duration kRefusedTimeout = std::chrono::milliseconds(300);
+// A peer that accepts no connections cannot refuse one either. If its connection breaks, it has this long to
+// open another. This also limits each attempt to connect.
+constexpr Duration kRedialTimeout = std::chrono::seconds(10);
 
 }  // namespace
 
 PeerConnections::PeerConnections(boost::asio::io_context& io, const ControlOptions& options,
-                                 MemberTable& members, LinkPool& links, Log& log, Observer& observer)
+                                 MemberTable& members, Dialer& dialer, LinkPool& links, Log& log,
+                                 Observer& observer)
     : io_(io),
       elastic_(options.elastic),
       encrypted_(!options.key.secret.empty()),
       members_(members),
+      dialer_(dialer),
       links_(links),
       log_(log),
       observer_(observer),
@@ -42,37 +47,70 @@ bool PeerConnections::needs_connection(PeerId rank, Incarnation incarnation) con
 
 void PeerConnections::open(PeerId rank) {
   if (peers_[rank].state != State::closed || !members_.alive(rank) || rank == members_.self()) return;
+  if (leave_ && !members_.can_dial(rank)) return;  // no connection is left for a call
   log_.debug("control: connecting to rank {}", rank);
   peers_[rank].state = State::connecting;
   observer_.on_activity(rank);
   connect(rank);
 }
 
+std::optional<PeerId> PeerConnections::relay() const {
+  const std::optional<PeerId> leader = members_.leader();
+  return leader && !members_[*leader].outbound_only() ? leader : std::nullopt;
+}
+
 void PeerConnections::connect(PeerId rank) {
-  const wire::Member& member = members_[rank];
-  error_code parse_error;
-  const Tcp::endpoint endpoint(boost::asio::ip::make_address(member.address(), parse_error),
-                               static_cast<std::uint16_t>(member.control_port()));
-  if (parse_error) return retry(rank, "invalid address '" + member.address() + "'", false);
-  auto socket = std::make_shared<Tcp::socket>(io_);
-  socket->async_connect(endpoint, [this, rank, incarnation = member.incarnation(), socket](error_code error) {
-    if (!needs_connection(rank, incarnation)) return;
-    const bool refused = error == boost::asio::error::connection_refused;
-    if (refused && peers_[rank].suspect) return observer_.on_peer_failure(rank, wire::Departure::RESET);
-    if (error) return retry(rank, error.message(), refused);
-    peers_[rank].outbound = links_.add(std::move(*socket), ControlLink::Direction::outbound, this);
-    peers_[rank].outbound->peer = rank;
-    send_hello(rank);
-  });
+  const PeerId via = members_.is_separated(rank) ? relay().value_or(rank) : rank;
+  const Incarnation incarnation = members_[rank].incarnation();
+  dialer_.dial(
+      via, kRedialTimeout, [this, rank, via, incarnation](error_code error, const SocketPtr& socket) {
+        if (!needs_connection(rank, incarnation)) return;
+        const bool refused = via == rank && error == boost::asio::error::connection_refused;
+        if (refused && peers_[rank].suspect) return observer_.on_peer_failure(rank, wire::Departure::RESET);
+        if (error) return retry(rank, error.message(), refused);
+        peers_[rank].outbound = links_.add(std::move(*socket), ControlLink::Direction::outbound, this);
+        peers_[rank].outbound->peer = rank;
+        if (via != rank) {
+          wire::Frame frame;
+          frame.mutable_relay()->set_run(members_.run_id());
+          frame.mutable_relay()->set_to(rank);
+          peers_[rank].outbound->send(frame);
+        }
+        send_hello(rank);
+      });
+}
+
+void PeerConnections::send_call(const wire::Call& call) {
+  if (!members_.in_run() || !members_.alive(call.to())) return;
+  forward_call(call.to(), call);
+  const PeerId leader = members_.leader().value_or(call.to());
+  if (leader == call.to()) return;
+  if (!members_.can_dial(call.to()) && disconnected(leader)) open(leader);
+  forward_call(leader, call);
+}
+
+// After a change of address, either connection may have broken silently.
+void PeerConnections::forward_call(PeerId rank, const wire::Call& call) {
+  wire::Frame frame;
+  *frame.mutable_call() = call;
+  for (ControlLink* link : {inbound(rank), outbound(rank)})
+    if (link != nullptr) link->send(frame);
 }
 
 void PeerConnections::retry(PeerId rank, const std::string& reason, bool refused) {
   Peer& peer = peers_[rank];
-  if (refused && leave_) {  // the peer has exited, so it does not need the leave message
+  const bool is_called = !members_.can_dial(rank);
+  // While there is a relay, it is the better judge, and may itself be the cause.
+  const bool is_relayed = members_.is_separated(rank) && relay();
+  if (is_called && !is_relayed && peer.suspect && !leave_ &&
+      steady_now() - peer.suspect_since >= kRedialTimeout)
+    return observer_.on_peer_failure(rank, wire::Departure::RESET);
+  // The peer has exited, or gets the leave message from others.
+  if ((refused || is_called) && leave_) {
     peer.state = State::closed;
     return observer_.on_disconnected(rank);
   }
-  if (!refused) {
+  if (!refused || is_called) {
     peer.refused_since.reset();
   } else if (!peer.refused_since) {
     peer.refused_since = steady_now();
@@ -210,6 +248,14 @@ Result<> PeerConnections::dispatch(ControlLink& link, const wire::Frame& frame, 
     }
     return {};
   }
+  if (frame.has_call()) {
+    const wire::Call& call = frame.call();
+    if (call.to() == members_.self())
+      dialer_.on_call(call);
+    else if (call.from() == rank && call.to() < peers_.size())
+      forward_call(call.to(), call);
+    return {};
+  }
   if (link.inbound()) {
     if (frame.has_chunk()) return observer_.on_chunk(rank, frame.chunk(), payload);
     if (frame.has_ping()) {
@@ -290,7 +336,7 @@ void PeerConnections::on_closed(ControlLink& link, ControlLink::CloseReason reas
   }
   // Connecting tells a network fault from a crash. If the outbound connection is up, a crash breaks it too.
   if (!link.finishing() && members_.alive(rank) && peer.state != State::ready) {
-    peer.suspect = true;
+    if (!std::exchange(peer.suspect, true)) peer.suspect_since = steady_now();
     open(rank);
   }
   observer_.on_disconnected(rank);
@@ -337,6 +383,7 @@ void PeerConnections::announce_leave(wire::Departure::Kind kind, Instant deadlin
     leave_ = deadline;
     members_.log_local_departure(kind);
     for (PeerId rank = 0; rank < peers_.size(); ++rank) {
+      if (!members_.can_dial(rank) && !peers_[rank].outbound) peers_[rank].state = State::closed;
       for (ControlLink* link : {inbound(rank), outbound(rank)}) {
         if (link == nullptr || link->finishing()) continue;
         send_changes(*link);

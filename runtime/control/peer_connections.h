@@ -7,12 +7,14 @@
 // broadcasts arrive before its departure on every path.
 //
 // The side that opened a connection reopens it if it breaks. The peer is dead if it then refuses to connect.
+// The leader relays the connections between two peers that both accept none.
 #pragma once
 
 #include <memory>
 #include <optional>
 #include <vector>
 
+#include "runtime/control/dialer.h"
 #include "runtime/control/link_pool.h"
 #include "runtime/control/member_table.h"
 
@@ -41,7 +43,7 @@ class PeerConnections final : private ControlLink::Handler {
   };
 
   PeerConnections(boost::asio::io_context& io, const ControlOptions& options, MemberTable& members,
-                  LinkPool& links, Log& log, Observer& observer);
+                  Dialer& dialer, LinkPool& links, Log& log, Observer& observer);
 
   // Starts connecting to a live peer, unless an outbound connection exists or is in progress.
   void open(PeerId rank);
@@ -61,6 +63,8 @@ class PeerConnections final : private ControlLink::Handler {
   // Returns true if no connection exists or is in progress.
   bool disconnected(PeerId rank) const { return !inbound(rank) && peers_[rank].state == State::closed; }
 
+  // Sends a call to its receiver on every path that may work.
+  void send_call(const wire::Call& call);
   // Sends each neighbour the membership changes that it has not been sent yet.
   void broadcast_changes();
   // Sends the leave message on all connections and to all neighbours, and closes the connections by
@@ -82,7 +86,7 @@ class PeerConnections final : private ControlLink::Handler {
     bool resuming = false;        // the outbound connection broke, so messages may have been lost
     std::uint64_t outbound_attempt = 0, inbound_attempt = 0;  // see Hello::attempt
     std::optional<Instant> refused_since;
-    Instant last_reply;
+    Instant suspect_since, last_reply;
     std::unique_ptr<Timer> retry_timer;
     bool leave_announced = false;
   };
@@ -94,8 +98,10 @@ class PeerConnections final : private ControlLink::Handler {
 
   bool needs_connection(PeerId rank, Incarnation incarnation) const;
   void attach(PeerId rank, const LinkPtr& link);
+  std::optional<PeerId> relay() const;
   void connect(PeerId rank);
   void retry(PeerId rank, const std::string& reason, bool refused);
+  void forward_call(PeerId rank, const wire::Call& call);
   void send_hello(PeerId rank);
   bool check_hello(ControlLink& link, const wire::Hello& hello);
   Result<> dispatch(ControlLink& link, const wire::Frame& frame, const std::string& payload);
@@ -109,6 +115,7 @@ class PeerConnections final : private ControlLink::Handler {
   const bool elastic_;
   const bool encrypted_;
   MemberTable& members_;
+  Dialer& dialer_;
   LinkPool& links_;
   Log& log_;
   Observer& observer_;

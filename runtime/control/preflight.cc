@@ -124,10 +124,7 @@ std::vector<std::string> unreachable(const std::vector<Destination>& destination
   for (std::size_t i = 0; i < destinations.size() && problems.empty(); i += kMaxConcurrentProbes)
     problems =
         probe_batch(&destinations[i], std::min(kMaxConcurrentProbes, destinations.size() - i), from, timeout);
-  if (!problems.empty())
-    problems.front() +=
-        "; open the peers' ports in the firewall (control.port), set control.advertise behind NAT, or select "
-        "another network with transport.interface";
+  if (!problems.empty()) problems.front() += kReachRemedy;
   return problems;
 }
 

@@ -36,6 +36,9 @@ struct Destination {
 };
 
 inline constexpr Duration kReachTimeout = std::chrono::seconds(5);
+inline constexpr const char* kReachRemedy =
+    "; open the peers' ports in the firewall (control.port), set control.advertise behind NAT, or select "
+    "another network with transport.interface";
 
 // Connects to each destination, from source address `from` unless it is empty, and returns one message per
 // failure. Refused connections are retried until the timeout, because the port may not be open yet. Probing

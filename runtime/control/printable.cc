@@ -35,6 +35,7 @@ void make_printable(wire::Frame& frame) {
     case wire::Frame::kJoin:
       clean(frame.mutable_join()->mutable_host());
       clean(frame.mutable_join()->mutable_address());
+      clean(frame.mutable_join()->mutable_contacted());
       clean(frame.mutable_join()->mutable_failure());
       for (wire::ConfigField& field : *frame.mutable_join()->mutable_config_fields()) {
         clean(field.mutable_name());

@@ -34,7 +34,7 @@ bool has_completed_run(const MemberTable& members, const wire::Join& join) {
 }  // namespace
 
 std::string endpoint_for(const ControlLink& client, const wire::Member& member) {
-  return format_host_port(address_for(client, member), member.control_port());
+  return format_host_port(address_for(client, member), member.control_port(), member.place().slot());
 }
 
 google::protobuf::RepeatedPtrField<std::string> fallbacks_for(const ControlLink& client,
@@ -42,7 +42,8 @@ google::protobuf::RepeatedPtrField<std::string> fallbacks_for(const ControlLink&
   google::protobuf::RepeatedPtrField<std::string> endpoints;
   for (std::size_t step = 1; step < members.size() && endpoints.size() < kMaxFallbacks; ++step) {
     const auto rank = static_cast<PeerId>((members.self() + step) % members.size());
-    if (members.alive(rank) && rank != primary) endpoints.Add(endpoint_for(client, members[rank]));
+    if (members.alive(rank) && rank != primary && !members[rank].outbound_only())
+      endpoints.Add(endpoint_for(client, members[rank]));
   }
   return endpoints;
 }
@@ -95,7 +96,7 @@ bool RejoinService::try_admit(const Request& request) {
       // This process is a member, but its roster was not delivered.
       if (connections_.inbound(rank)) return false;
       if (members_[rank].incarnation() > 1) {
-        send_roster(rank, request.link);
+        send_roster(rank, request);
         return true;
       }
       // The others await a first incarnation in the collectives of the start, which a joining peer skips.
@@ -115,7 +116,7 @@ bool RejoinService::try_admit(const Request& request) {
   if (const wire::Departure* previous = members_.log().departure(*vacant))
     *arrival.mutable_previous() = *previous;
   members_.add(arrival);
-  send_roster(*vacant, request.link);
+  send_roster(*vacant, request);
   return true;
 }
 
@@ -154,7 +155,8 @@ void RejoinService::send_waiting(const Request& request) {
 }
 
 // Completes an admission. The connection becomes the inbound connection from the new member.
-void RejoinService::send_roster(PeerId rank, const LinkPtr& link) {
+void RejoinService::send_roster(PeerId rank, const Request& request) {
+  const LinkPtr& link = request.link;
   wire::Frame frame;
   wire::Roster& roster = *frame.mutable_roster();
   roster.set_run(members_.run_id());
@@ -166,6 +168,11 @@ void RejoinService::send_roster(PeerId rank, const LinkPtr& link) {
     member = members_[other];
     member.set_address(address_for(*link, member));
   }
+  // This peer is not told when its own address changes.
+  if (const auto contacted = parse_host_port(request.join.contacted());
+      contacted && !is_loopback_literal(contacted->host) &&
+      contacted->port == members_.local().control_port())
+    roster.mutable_members(static_cast<int>(members_.self()))->set_address(contacted->host);
   members_.log().since(0, [&](const wire::MembershipChange& change) { *roster.add_changes() = change; });
   link->send(frame);
   connections_.adopt(rank, link);
@@ -179,6 +186,8 @@ void RejoinService::redirect_to_leader(const Request& request) {
   if (request.join.relay()) {
     wire::Join& join = *frame.mutable_join() = request.join;
     join.set_relay(false);
+    join.clear_contacted();
+    if (join.port_state() == wire::Join::UNCHECKED) join.set_port_state(wire::Join::OPEN);
     if (join.address().empty()) join.set_address(unmap_v4(link.remote().address()).to_string());
     return relay_.forward(link, *leader, std::move(frame));
   }

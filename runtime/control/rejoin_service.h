@@ -57,7 +57,7 @@ class RejoinService final : private ControlLink::Handler {
   Result<std::string> choose_address(const Request& request) const;
   std::string wait_reason(const wire::Join& join) const;
   void send_waiting(const Request& request);
-  void send_roster(PeerId rank, const LinkPtr& link);
+  void send_roster(PeerId rank, const Request& request);
   void redirect_to_leader(const Request& request);
 
   MemberTable& members_;

@@ -9,23 +9,8 @@ using boost::system::error_code;
 
 namespace {
 
-// Calls `done` with the connected socket, or with null after an error or the timeout.
-void dial(boost::asio::io_context& io, const wire::Member& member, Duration timeout,
-          std::function<void(Tcp::socket*)> done) {
-  error_code invalid;
-  const Tcp::endpoint endpoint(boost::asio::ip::make_address(member.address(), invalid),
-                               static_cast<std::uint16_t>(member.control_port()));
-  if (invalid) return done(nullptr);
-  const auto socket = std::make_shared<Tcp::socket>(io);
-  const auto timer = std::make_shared<Timer>(io, timeout);
-  timer->async_wait([socket](error_code error) {
-    if (!error) socket->close(error);
-  });
-  socket->async_connect(endpoint, [socket, timer, done = std::move(done)](error_code error) {
-    timer->cancel();
-    done(error ? nullptr : socket.get());
-  });
-}
+// A fixed run waits many minutes for a silent peer, but looks for a new path much earlier.
+constexpr Duration kFixedRunPathTimeout = std::chrono::seconds(50);
 
 }  // namespace
 
@@ -35,15 +20,17 @@ void Relay::forward(ControlLink& link, PeerId to, std::optional<wire::Frame> fir
   if (!members_.in_run() || to >= members_.size() || to == members_.self() || !members_.alive(to))
     return link.finish(kCloseTimeout);
   link.pause();
-  dial(io_, members_[to], timeout_, [this, client, first = std::move(first)](Tcp::socket* socket) {
-    if (!socket || !members_.in_run() || !links_.handler(client)) return client->finish(kCloseTimeout);
-    const LinkPtr server =
-        links_.add(std::move(*socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
-    other_end_[client.get()] = server;
-    other_end_[server.get()] = client;
-    if (first) server->send(*first);
-    client->resume();
-  });
+  dialer_.dial(to, timeout_,
+               [this, client, first = std::move(first)](error_code error, const SocketPtr& socket) {
+                 if (error || !members_.in_run() || !links_.handler(client))
+                   return client->finish(kCloseTimeout);
+                 const LinkPtr server =
+                     links_.add(std::move(*socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
+                 other_end_[client.get()] = server;
+                 other_end_[server.get()] = client;
+                 if (first) server->send(*first);
+                 client->resume();
+               });
 }
 
 // The flow control of the two peers bounds what is queued here.
@@ -62,12 +49,14 @@ void Relay::on_closed(ControlLink& link, ControlLink::CloseReason) {
   other.mapped()->finish(kCloseTimeout);
 }
 
-PathFinder::PathFinder(boost::asio::io_context& io, const ControlOptions& options, const MemberTable& members,
-                       PeerConnections& connections, const FailureDetector& detector,
+PathFinder::PathFinder(Dialer& dialer, const ControlOptions& options, const MemberTable& members,
+                       PeerConnections& connections, FailureDetector& detector,
                        const MessageChannel& messages, LinkPool& links, Log& log)
-    : io_(io),
+    : dialer_(dialer),
+      elastic_(options.elastic),
       interval_(options.heartbeat_interval),
-      timeout_(options.heartbeat_timeout),
+      timeout_(elastic_ ? options.heartbeat_timeout
+                        : std::min(options.heartbeat_timeout, kFixedRunPathTimeout)),
       members_(members),
       connections_(connections),
       detector_(detector),
@@ -85,16 +74,29 @@ void PathFinder::tick() {
   });
   for (PeerId rank = 0; members_.in_run() && rank < members_.size(); ++rank) {
     Path& path = paths_[rank];
-    if (!members_.alive(rank)) {
+    if (!members_.alive(rank) || (!elastic_ && members_.shares_machine(rank))) {
       path = {};
     } else if (is_silent(rank, now)) {
-      // There is time for three relays before the peer is declared dead.
-      if (now - path.probed < timeout_ / 5) continue;
-      if (const auto via = next_relay(rank)) probe(rank, *via);
-    } else if (path.relayed && now - path.probed >= timeout_) {
-      probe(rank, rank);
+      on_silence(rank, now);
+    } else {
+      path.silence = {};
+      if (path.relayed && now - path.probed >= timeout_) probe(rank, rank);
     }
   }
+}
+
+void PathFinder::on_silence(PeerId rank, Instant now) {
+  Path& path = paths_[rank];
+  // The peer's own heartbeats may still arrive, but no view can be agreed with a member that receives
+  // nothing.
+  path.silence += interval_;
+  if (elastic_ && members_.active() && path.silence > 3 * timeout_)
+    return detector_.declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
+  // There is time for three relays before the peer is declared dead.
+  if (now - path.probed < timeout_ / 5) return;
+  if (!connections_.connecting(rank) && !members_.shares_machine(rank)) probe(rank, rank);
+  if (!elastic_ && !members_.is_separated(rank)) return;
+  if (const auto via = next_relay(rank)) probe(rank, *via);
 }
 
 bool PathFinder::is_silent(PeerId rank, Instant now) {
@@ -117,7 +119,9 @@ bool PathFinder::is_silent(PeerId rank, Instant now) {
 std::optional<PeerId> PathFinder::next_relay(PeerId rank) {
   std::vector<PeerId> others;
   for (PeerId other = 0; other < members_.size(); ++other)
-    if (other != rank && other != members_.self() && members_.alive(other)) others.push_back(other);
+    if (other != rank && other != members_.self() && members_.alive(other) &&
+        !members_[other].outbound_only())
+      others.push_back(other);
   if (others.empty()) return std::nullopt;
   // Neighbouring ranks often fail together.
   const std::size_t stride = others.size() < 6 ? 1 : others.size() / 3;
@@ -127,8 +131,8 @@ std::optional<PeerId> PathFinder::next_relay(PeerId rank) {
 void PathFinder::probe(PeerId to, PeerId via) {
   const Probe attempt{to, via, members_[to].incarnation(), steady_now()};
   paths_[to].probed = attempt.started;
-  dial(io_, members_[via], timeout_, [this, attempt](Tcp::socket* socket) {
-    if (!socket || !members_.in_run()) return;
+  dialer_.dial(via, timeout_, [this, attempt](error_code error, const SocketPtr& socket) {
+    if (error || !members_.in_run()) return;
     const LinkPtr link = links_.add(std::move(*socket), ControlLink::Direction::outbound, this);
     probes_.emplace(link, attempt);
     wire::Frame frame;
@@ -149,7 +153,7 @@ void PathFinder::on_frame(ControlLink& link, wire::Frame& frame, std::string&) {
   const bool is_current =
       members_.in_run() && members_.alive(to) && members_[to].incarnation() == incarnation;
   // A peer that was only slow answers on both paths.
-  const bool is_better = via == to ? paths_[to].relayed : connections_.last_reply(to) < started;
+  const bool is_better = (via == to && paths_[to].relayed) || connections_.last_reply(to) < started;
   if (!frame.has_pong() || !is_current || !is_better || !connections_.replace_outbound(to, entry.key()))
     return link.finish(kCloseTimeout);
   paths_[to].relayed = via != to;

@@ -1,8 +1,9 @@
-// Keeps two live members of an elastic run in contact if the network between them is broken.
+// Keeps two live members in contact if the network between them is broken.
 //
-// If an outbound connection stops answering, a peer probes the other end through a third member, as in SWIM
-// (Das et al., 2002). If only the probe is answered, its connection replaces the direct one, and the third
-// member forwards the frames. The direct path is probed again after every heartbeat timeout.
+// If an outbound connection stops answering, a peer tries a new one, because an address may have changed. In
+// an elastic run, it also probes the other end through a third member, as in SWIM (Das et al., 2002). If only
+// the probe is answered, its connection replaces the direct one, and the third member forwards the frames.
+// The direct path is probed again after every heartbeat timeout.
 #pragma once
 
 #include <map>
@@ -17,8 +18,8 @@ namespace gossamer::control {
 // Forwards the frames of connections between other peers.
 class Relay final : private ControlLink::Handler {
  public:
-  Relay(boost::asio::io_context& io, Duration timeout, const MemberTable& members, LinkPool& links)
-      : io_(io), timeout_(timeout), members_(members), links_(links) {}
+  Relay(Dialer& dialer, Duration timeout, const MemberTable& members, LinkPool& links)
+      : dialer_(dialer), timeout_(timeout), members_(members), links_(links) {}
 
   // Connects `link` to a member, and sends it `first`, if any. Closes `link` if that fails.
   void forward(ControlLink& link, PeerId to, std::optional<wire::Frame> first = {});
@@ -28,7 +29,7 @@ class Relay final : private ControlLink::Handler {
   void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 
-  boost::asio::io_context& io_;
+  Dialer& dialer_;
   const Duration timeout_;
   const MemberTable& members_;
   LinkPool& links_;
@@ -38,8 +39,8 @@ class Relay final : private ControlLink::Handler {
 // Chooses between the direct path and a Relay for each outbound connection.
 class PathFinder final : private ControlLink::Handler {
  public:
-  PathFinder(boost::asio::io_context& io, const ControlOptions& options, const MemberTable& members,
-             PeerConnections& connections, const FailureDetector& detector, const MessageChannel& messages,
+  PathFinder(Dialer& dialer, const ControlOptions& options, const MemberTable& members,
+             PeerConnections& connections, FailureDetector& detector, const MessageChannel& messages,
              LinkPool& links, Log& log);
 
   // Call once per heartbeat interval.
@@ -51,6 +52,7 @@ class PathFinder final : private ControlLink::Handler {
     std::optional<Instant> expected_since = {};  // set while the connection should be receiving replies
     Instant probed = {};
     std::size_t probes = 0;
+    Duration silence{};  // counted in ticks, so that a suspension of this process does not add to it
   };
   struct Probe {
     PeerId to = 0, via = 0;  // equal for the direct path
@@ -62,15 +64,17 @@ class PathFinder final : private ControlLink::Handler {
   void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 
+  void on_silence(PeerId rank, Instant now);
   bool is_silent(PeerId rank, Instant now);
   std::optional<PeerId> next_relay(PeerId rank);
   void probe(PeerId to, PeerId via);
 
-  boost::asio::io_context& io_;
+  Dialer& dialer_;
+  const bool elastic_;
   const Duration interval_, timeout_;
   const MemberTable& members_;
   PeerConnections& connections_;
-  const FailureDetector& detector_;
+  FailureDetector& detector_;
   const MessageChannel& messages_;
   LinkPool& links_;
   Log& log_;

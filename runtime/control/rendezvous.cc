@@ -16,6 +16,10 @@ namespace {
 constexpr std::size_t kMaxConfigBytes = std::size_t{24} << 10;
 constexpr std::size_t kMaxFailureBytes = std::size_t{6} << 10;
 
+Result<HostPort> former_address(const ControlOptions& options) {
+  return parse_host_port(options.former_run ? options.former_run->address : "");
+}
+
 wire::Join make_request(const ControlOptions& options) {
   wire::Join join;
   join.set_protocol(kProtocolVersion);
@@ -30,6 +34,8 @@ wire::Join make_request(const ControlOptions& options) {
   join.set_launch(options.launch);
   join.set_rejoin(options.former_run.has_value());
   if (options.former_run) join.set_progress(options.former_run->progress);
+  if (const auto former = former_address(options); former && !options.former_run->outbound_only)
+    join.set_former_address(former->host);
   std::size_t bytes = 0;
   for (const ConfigField& field : options.config_fields) {
     bytes += field.name.size() + field.value.size() + 16;
@@ -51,31 +57,31 @@ Rendezvous::Rendezvous(boost::asio::io_context& io, const ControlOptions& option
       coordinator_(options, links, warnings, log, std::bind_front(&Rendezvous::finish, this)),
       client_(io, options, links, log, std::bind_front(&Rendezvous::finish, this),
               [this] { become_coordinator(); }),
+      scout_(io, options, links, std::bind_front(&Rendezvous::on_invitation, this)),
       request_(make_request(options)),
       timer_(io) {}
 
-// Binds `port`, or a free port if it is 0. A forwarded port takes precedence.
-Result<> Rendezvous::bind(std::uint16_t port) {
-  const std::uint16_t first = options_.first_port;
-  if (advertised_.port != 0) return bind_exactly(first != 0 ? first : advertised_.port);
-  if (port != 0 || first == 0) return bind_exactly(port);
-  const std::size_t last = std::min<std::size_t>(first + options_.peers - 1, 65535);
-  for (std::size_t next = first; next <= last; ++next) {
-    auto result = bind_exactly(static_cast<std::uint16_t>(next));
-    if (result || result.error().code != Errc::address_in_use) return result;
-  }
-  return fail(
-      Errc::address_in_use,
-      fmt::format("ports {} to {} are in use on this machine; choose another control.port", first, last));
+std::uint16_t Rendezvous::wanted_slot() const {
+  if (const auto former = former_address(options_); former && former->slot != 0) return former->slot;
+  const bool may_coordinate = options_.rank == PeerId{0} || options_.first_on_host;
+  return slot_or_first(may_coordinate ? target_.address.slot : options_.first_slot);
 }
 
-Result<> Rendezvous::bind_exactly(std::uint16_t port) {
+// Binds `port`, or the configured or a free port if it is 0. A forwarded port takes precedence.
+Result<> Rendezvous::bind(std::uint16_t port, bool shared) {
+  const std::uint16_t configured = options_.shared_port != 0 ? options_.shared_port : advertised_.port;
+  if (port == 0 || advertised_.port != 0) port = configured;
+  return bind_exactly(port, port != 0 && (shared || port == configured));
+}
+
+Result<> Rendezvous::bind_exactly(std::uint16_t port, bool shared) {
+  const std::uint16_t slot = shared ? wanted_slot() : std::uint16_t{0};
   if (options_.host.empty()) {
     // Prefer a dual-stack socket, and fall back to IPv4 if the host has no IPv6.
-    auto result = listener_.bind({boost::asio::ip::address_v6::any(), port}, true);
+    auto result = listener_.bind({boost::asio::ip::address_v6::any(), port}, true, slot);
     if (result || result.error().code == Errc::address_in_use) return result;
   }
-  return listener_.bind({listen_address_.bind, port}, false);
+  return listener_.bind({listen_address_.bind, port}, false, slot);
 }
 
 bool Rendezvous::bind_fallback_address() {
@@ -88,9 +94,65 @@ bool Rendezvous::bind_fallback_address() {
 }
 
 bool Rendezvous::bind_former_port() {
-  if (!options_.former_run) return false;
-  const auto address = parse_host_port(options_.former_run->address);
-  return address && bind(address->port);
+  const auto address = former_address(options_);
+  if (!address) return false;
+  const bool shared = address->slot != 0;
+  return bind(shared && options_.shared_port != 0 ? options_.shared_port : address->port, shared).has_value();
+}
+
+// Returns whether the rendezvous address belongs to this host.
+Result<bool> Rendezvous::resolve_target() {
+  if (options_.rendezvous.empty()) return true;
+  GOSSAMER_TRY_ASSIGN(target_.address, parse_host_port(options_.rendezvous));
+  const auto addresses = resolve(target_.address.host);
+  // Cluster DNS may register a host only after its first process starts, so an unknown name counts as local.
+  if (!addresses) return true;
+  target_addresses_ = *addresses;
+  if (slot_or_first(target_.address.slot) == 1)
+    configured_endpoint_.emplace(addresses->front(), target_.address.port);
+  target_.loopback = std::ranges::all_of(*addresses, is_loopback);
+  return std::ranges::any_of(*addresses, [&](const IpAddress& address) {
+    if (address.to_string() == advertised_.host) return true;
+    const IpAddress& bound = listen_address_.bind;
+    return bound.is_unspecified() ? is_local(address) : unmap_v4(address) == unmap_v4(bound);
+  });
+}
+
+Result<> Rendezvous::choose_port(bool is_local_target) {
+  const bool wants_target = options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
+  const bool claims_port = wants_target && is_local_target;
+  const std::uint16_t port = claims_port ? target_.address.port : options_.port;
+  if (port == 0 && bind_former_port()) return {};
+  if (port == 0 && options_.shared_port == 0) {
+    if (bind_fallback_address()) return {};
+    // The public address of a cloud VM is on none of its interfaces.
+    if (wants_target && !is_local_target && !target_.loopback && bind(target_.address.port, true)) return {};
+  }
+  const Result<> result = bind(port, claims_port && target_.address.slot != 0);
+  if (result)
+    start_as_coordinator_ = options_.rendezvous.empty() || (is_local_target && port == target_.address.port);
+  if (result || !claims_port || result.error().code != Errc::address_in_use) return result;
+  log_.debug("control: {} is in use; connecting to it as a client", options_.rendezvous);
+  target_.port_in_use = true;
+  return bind(0);
+}
+
+void Rendezvous::describe_port() {
+  const Tcp::endpoint& endpoint = listener_.endpoint();
+  request_.set_address(listen_address_.advertise);
+  request_.set_control_port(advertised_.port != 0 ? advertised_.port : endpoint.port());
+  request_.set_loopback_only(listen_address_.loopback_only);
+  wire::Place& place = *request_.mutable_place();
+  place.set_machine(options_.machine != 0 ? options_.machine : machine_id());
+  place.set_address(endpoint.address().is_unspecified() ? "127.0.0.1" : endpoint.address().to_string());
+  place.set_port(endpoint.port());
+  place.set_slot(listener_.slot());
+}
+
+// REQUIRES: the rendezvous address has resolved to this host.
+bool Rendezvous::listens_at_target() const {
+  const bool forwarded = target_addresses_.front().to_string() == advertised_.host;
+  return target_.address.port == (forwarded ? request_.control_port() : request_.place().port());
 }
 
 Result<> Rendezvous::listen() {
@@ -100,47 +162,19 @@ Result<> Rendezvous::listen() {
     listen_address_.advertise = advertised_.host;
     listen_address_.loopback_only = false;
   }
-  // Cluster DNS may register a host only after its first process starts, so an unknown name counts as local.
-  bool local = true;
-  if (!options_.rendezvous.empty()) {
-    GOSSAMER_TRY_ASSIGN(target_.address, parse_host_port(options_.rendezvous));
-    if (const auto addresses = resolve(target_.address.host)) {
-      configured_endpoint_.emplace(addresses->front(), target_.address.port);
-      target_.loopback = std::ranges::all_of(*addresses, is_loopback);
-      local = std::ranges::any_of(*addresses, [&](const IpAddress& address) {
-        if (address.to_string() == advertised_.host) return true;
-        const IpAddress& bound = listen_address_.bind;
-        return bound.is_unspecified() ? is_local(address) : unmap_v4(address) == unmap_v4(bound);
-      });
-    }
-  }
+  GOSSAMER_TRY_ASSIGN(const bool local, resolve_target());
+  GOSSAMER_TRY(choose_port(local));
+  describe_port();
 
-  const bool claim_port =
-      local && options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
-  const std::uint16_t port = claim_port ? target_.address.port : options_.port;
-  if (port == 0 && (bind_former_port() || (options_.first_port == 0 && bind_fallback_address()))) {
-    start_as_coordinator_ = false;
-  } else if (auto result = bind(port)) {
-    start_as_coordinator_ = options_.rendezvous.empty() || (local && port == target_.address.port);
-  } else if (claim_port && result.error().code == Errc::address_in_use) {
-    log_.debug("control: {} is in use; connecting to it as a client", options_.rendezvous);
-    target_.port_in_use = true;
-    GOSSAMER_TRY(bind(0));
-  } else {
-    return result;
-  }
-
-  const Tcp::endpoint& endpoint = listener_.endpoint();
-  request_.set_address(listen_address_.advertise);
-  request_.set_control_port(advertised_.port != 0 ? advertised_.port : endpoint.port());
   // With configured ports, whichever peer has the rendezvous address coordinates, regardless of its rank.
-  if (configured_endpoint_ && (options_.first_port != 0 || advertised_.port != 0)) {
-    const bool forwarded = configured_endpoint_->address().to_string() == advertised_.host;
-    start_as_coordinator_ =
-        local && target_.address.port == (forwarded ? request_.control_port() : endpoint.port());
-  }
-  if (request_.rejoin()) start_as_coordinator_ = target_.port_in_use = false;
-  request_.set_loopback_only(listen_address_.loopback_only);
+  if (!target_addresses_.empty() && (options_.shared_port != 0 || advertised_.port != 0))
+    start_as_coordinator_ = local && listens_at_target();
+  may_be_mapped_ = !local && (options_.rank == PeerId{0} || options_.fallback_addresses.empty());
+  const bool has_other_slot =
+      !options_.rendezvous.empty() && slot_or_first(listener_.slot()) != slot_or_first(target_.address.slot);
+  if (has_other_slot || request_.rejoin()) start_as_coordinator_ = may_be_mapped_ = false;
+  if (request_.rejoin()) target_.port_in_use = false;
+  const Tcp::endpoint& endpoint = listener_.endpoint();
   log_.debug("control: listening on {}, advertising {}",
              format_host_port(unmap_v4(endpoint.address()).to_string(), endpoint.port()), address());
   return {};
@@ -149,7 +183,22 @@ Result<> Rendezvous::listen() {
 std::string Rendezvous::address() const {
   std::string host = listen_address_.advertise;
   if (host.empty()) host = target_.loopback ? "127.0.0.1" : primary_address().to_string();
-  return format_host_port(host, request_.control_port());
+  return format_host_port(host, request_.control_port(), listener_.slot() > 1 ? listener_.slot() : 0);
+}
+
+void Rendezvous::recognize_own_address(const wire::Join& join) {
+  if (!may_be_mapped_ || state_ != State::client || client_.has_found_run() || join.rejoin()) return;
+  const auto own = std::ranges::find(target_addresses_, join.contacted(), [this](const IpAddress& address) {
+    return format_host_port(address.to_string(), target_.address.port);
+  });
+  if (own == target_addresses_.end()) return;
+  may_be_mapped_ = false;
+  if (options_.advertise.empty()) {
+    advertised_ = {own->to_string(), target_.address.port};
+    listen_address_.advertise = advertised_.host;
+    describe_port();
+  }
+  become_coordinator();
 }
 
 void Rendezvous::start(std::string transport_address, const std::string& failure, RendezvousCallback done) {
@@ -175,7 +224,7 @@ void Rendezvous::become_client() {
 
 void Rendezvous::form_run_alone() {
   wire::Join own = request_;
-  if (const auto former = parse_host_port(options_.former_run->address); former && own.address().empty())
+  if (const auto former = former_address(options_); former && own.address().empty())
     own.set_address(former->host);
   finish(RendezvousState(own).roster(random_id()).map([](const wire::Roster& roster) {
     return RendezvousResult{roster, roster.coordinator(), {}, nullptr};
@@ -192,6 +241,7 @@ void Rendezvous::become_coordinator() {
     log_.debug("control: rendezvous for {} peers at {}", options_.peers, address());
   else
     log_.info("control: rendezvous for {} peers at {}", options_.peers, address());
+  scout_.tick();
   listener_.replay_deferred();
   coordinator_.progress();
 }
@@ -238,7 +288,7 @@ bool Rendezvous::on_join(ControlLink& link, const wire::Frame& frame) {
     // A loopback target is on this host, which the client has just reached at the link's local address.
     const std::string host =
         target_.loopback ? unmap_v4(link.local().address()).to_string() : target_.address.host;
-    link.send(make_redirect(format_host_port(host, target_.address.port)));
+    link.send(make_redirect(format_host_port(host, target_.address.port, target_.address.slot)));
     link.finish(kCloseTimeout);
   }
   return true;
@@ -316,7 +366,10 @@ void Rendezvous::tick() {
     log_.info("control: waiting for {}", waiting_for());
     next_log_ = steady_now() + std::chrono::minutes(1);
   }
-  if (state_ == State::coordinator) coordinator_.tick();
+  if (state_ != State::coordinator) return;
+  scout_.tick();
+  if (scout_.is_searching()) coordinator_.postpone_start();
+  coordinator_.tick();
 }
 
 void Rendezvous::cancel() {

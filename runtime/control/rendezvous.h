@@ -8,6 +8,7 @@
 #include "runtime/control/listener.h"
 #include "runtime/control/rendezvous_client.h"
 #include "runtime/control/rendezvous_coordinator.h"
+#include "runtime/control/scout.h"
 
 namespace gossamer::control {
 
@@ -20,8 +21,9 @@ class Rendezvous {
   Result<> listen();
   // Returns the advertised host:port.
   std::string address() const;
-  // Returns ControlOptions::rendezvous, if it resolved at start-up.
+  // Returns ControlOptions::rendezvous, if it resolved at start-up and needs no knock.
   const std::optional<Tcp::endpoint>& configured_endpoint() const { return configured_endpoint_; }
+  bool is_coordinating() const { return state_ == State::coordinator; }
   // Returns this peer's Join.
   const wire::Join& request() const { return request_; }
 
@@ -32,6 +34,8 @@ class Rendezvous {
   // Reports progress to the log and to waiting peers. Call once per heartbeat interval.
   void tick();
 
+  // Makes this peer the coordinator if `join` was sent to its rendezvous address, which must then be its own.
+  void recognize_own_address(const wire::Join& join);
   // Handles the first frame of a connection. Returns false if it does not concern the rendezvous.
   bool handle(ControlLink& link, const wire::Frame& frame);
   void on_key_mismatch(const ControlLink& link);
@@ -39,13 +43,18 @@ class Rendezvous {
  private:
   enum class State : std::uint8_t { idle, client, coordinator, finished };
 
-  Result<> bind(std::uint16_t port);
+  Result<bool> resolve_target();
+  Result<> choose_port(bool is_local_target);
+  void describe_port();
+  bool listens_at_target() const;
+  std::uint16_t wanted_slot() const;
+  Result<> bind(std::uint16_t port, bool shared = false);
   bool bind_fallback_address();
   bool bind_former_port();
   void become_client();
   void become_coordinator();
   void form_run_alone();
-  Result<> bind_exactly(std::uint16_t port);
+  Result<> bind_exactly(std::uint16_t port, bool shared);
   bool on_join(ControlLink& link, const wire::Frame& frame);
   void answer_former_member(ControlLink& link, const wire::Join& join);
   void on_invitation(const wire::Invitation& invitation);
@@ -59,10 +68,13 @@ class Rendezvous {
   Log& log_;
   RendezvousCoordinator coordinator_;
   RendezvousClient client_;
+  Scout scout_;
 
   ListenAddress listen_address_;
   HostPort advertised_;  // ControlOptions::advertise
   std::optional<Tcp::endpoint> configured_endpoint_;
+  std::vector<IpAddress> target_addresses_;  // of ControlOptions::rendezvous
+  bool may_be_mapped_ = false;               // a gateway may map them to this peer
   RendezvousClient::Target target_;
   bool start_as_coordinator_ = false;
   wire::Join request_;

@@ -90,7 +90,7 @@ RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOpt
   if (!options.former_run) return;
   for (const std::string& text : options.former_run->addresses)
     if (auto address = parse_host_port(text)) {
-      former_[format_host_port(address->host, address->port)] = Presence::ahead;
+      former_[address->text()] = Presence::ahead;
       configured_.push_back(std::move(*address));
     }
 }
@@ -137,7 +137,8 @@ void RendezvousClient::contact(HostPort address, bool last_resort) {
   disconnect(link_);
   last_resort_ = last_resort;
   request_sent_ = false;
-  contacted_ = format_host_port(address.host, address.port);
+  contacted_ = address.text();
+  contacted_slot_ = address.slot;
   expect_reply(kReplyTimeout);
   error_code parse_error;
   const IpAddress literal = boost::asio::ip::make_address(address.host, parse_error);
@@ -152,19 +153,34 @@ void RendezvousClient::contact(HostPort address, bool last_resort) {
       });
 }
 
-void RendezvousClient::connect(const std::vector<Tcp::endpoint>& endpoints) {
-  auto socket = std::make_shared<Tcp::socket>(io_);
-  boost::asio::async_connect(
-      *socket, endpoints, [this, generation = generation_, socket](error_code error, const Tcp::endpoint&) {
-        if (generation != generation_) return;
-        if (error)
-          return retry("cannot connect to " + contacted_ + ": " + error.message(),
-                       error == boost::asio::error::connection_refused ? Presence::vacant : Presence::silent);
-        link_ = links_.add(std::move(*socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
-        ++generation_;  // disarms the timeout for connecting
-        if (!last_resort_) expect_reply(kReplyTimeout * (1 << std::min(abandoned_, 16)));
-        if (link_->open()) on_idle(*link_);
-      });
+void RendezvousClient::connect(std::vector<Tcp::endpoint> endpoints) {
+  // A gateway may not lead back to the port that this peer shares.
+  const wire::Place& place = request_.place();
+  for (Tcp::endpoint& endpoint : endpoints)
+    if (endpoint.address().to_string() == request_.address() && endpoint.port() == request_.control_port())
+      endpoint = {boost::asio::ip::make_address(place.address()), static_cast<std::uint16_t>(place.port())};
+  const auto socket = std::make_shared<Tcp::socket>(io_);
+  const auto done = [this, generation = generation_](error_code error, const SocketPtr& connected) {
+    if (generation == generation_) on_connected(error, *connected);
+  };
+  boost::asio::async_connect(*socket, endpoints,
+                             [socket, done, slot = contacted_slot_](error_code error, const Tcp::endpoint&) {
+                               if (error || slot == 0) return done(error, socket);
+                               challenge(socket, slot, std::nullopt, done);
+                             });
+}
+
+void RendezvousClient::on_connected(error_code error, Tcp::socket& socket) {
+  if (error)
+    return retry("cannot connect to " + contacted_ + ": " + error.message(),
+                 error == boost::asio::error::connection_refused ? Presence::vacant : Presence::silent);
+  link_ = links_.add(std::move(socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
+  request_.set_source(unmap_v4(link_->local().address()).to_string());
+  request_.set_contacted(
+      format_host_port(unmap_v4(link_->remote().address()).to_string(), link_->remote().port()));
+  ++generation_;  // disarms the timeout for connecting
+  if (!last_resort_) expect_reply(kReplyTimeout * (1 << std::min(abandoned_, 16)));
+  if (link_->open()) on_idle(*link_);
 }
 
 // The request follows the TLS handshake, so that waiting for a slow coordinator does not look like clock
@@ -220,7 +236,7 @@ bool RendezvousClient::run_is_gone() const {
 // Returns false if this peer should give up its place in the roster and join again. Only an elastic run would
 // admit it then, so others keep asking for as long as the coordinator may have the roster.
 bool RendezvousClient::retry_roster(const std::string& reason, Presence presence) {
-  const bool repeats = contacted_ == format_host_port(coordinator_.host, coordinator_.port);
+  const bool repeats = contacted_ == coordinator_.text();
   if (repeats && (options_.elastic || presence != Presence::silent)) return false;
   log_.debug("control: {}; requesting the roster from the coordinator", reason);
   disconnect(link_);
@@ -344,7 +360,8 @@ void RendezvousClient::on_roster_source(const wire::RosterSource& source) {
   accepted_ = true;
   status_ = "all peers have joined, but the roster has not arrived";
   run_ = source.run();
-  coordinator_ = HostPort{unmap_v4(link_->remote().address()).to_string(), link_->remote().port()};
+  coordinator_ =
+      HostPort{unmap_v4(link_->remote().address()).to_string(), link_->remote().port(), contacted_slot_};
   // Later frames from the coordinator are meant for a member of the run.
   coordinator_link_ = std::exchange(link_, nullptr);
   coordinator_link_->pause();

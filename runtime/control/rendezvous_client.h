@@ -23,6 +23,7 @@
 
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
+#include "runtime/control/knock.h"
 #include "runtime/control/link_pool.h"
 #include "runtime/control/rendezvous_result.h"
 
@@ -46,6 +47,8 @@ class RendezvousClient final : private ControlLink::Handler {
   void set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses);
   // Returns true if a coordinator has accepted this peer and is waiting for others.
   bool waiting_at_coordinator() const { return accepted_ && !rejoining_; }
+  // Whether a coordinator or a run in progress has replied.
+  bool has_found_run() const { return accepted_ || rejoining_ || !fallbacks_.empty(); }
   // The number of peers that the coordinator has last reported.
   std::size_t joined() const { return joined_; }
   // Completes the sentence "waiting for ...".
@@ -70,7 +73,8 @@ class RendezvousClient final : private ControlLink::Handler {
   // With `last_resort`, an established connection has no timeout.
   void contact(HostPort address, bool last_resort = false);
   void disconnect(LinkPtr& link);
-  void connect(const std::vector<Tcp::endpoint>& endpoints);
+  void connect(std::vector<Tcp::endpoint> endpoints);
+  void on_connected(boost::system::error_code error, Tcp::socket& socket);
   void expect_reply(Duration timeout);
   void begin_attempt_after(Duration delay);
   bool retry_roster(const std::string& reason, Presence presence);
@@ -106,6 +110,7 @@ class RendezvousClient final : private ControlLink::Handler {
   Timer timer_;                   // reply timeout or retry backoff
   std::uint64_t generation_ = 0;  // incremented to invalidate pending callbacks
   std::string contacted_;         // host:port
+  std::uint16_t contacted_slot_ = 0;
   LinkPtr link_;
   bool last_resort_ = false;
   bool request_sent_ = false;

@@ -147,12 +147,13 @@ void RendezvousCoordinator::complete() {
   for (const wire::Member& member : roster->members()) {
     const auto client = clients_.extract(member.instance());
     if (!client) continue;
-    if (tree.size() < kChildren) {
+    if (tree.size() < kChildren || tree[tree.size() / kChildren - 1]->outbound_only()) {
       client.mapped()->send(result.encoded);
     } else {
       const wire::Member& parent = *tree[tree.size() / kChildren - 1];
       frame.mutable_roster_source()->set_run(roster->run());
-      frame.mutable_roster_source()->set_address(format_host_port(parent.address(), parent.control_port()));
+      frame.mutable_roster_source()->set_address(
+          format_host_port(parent.address(), parent.control_port(), parent.place().slot()));
       client.mapped()->send(frame);
     }
     tree.push_back(&member);

@@ -141,6 +141,8 @@ wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarn
   member.set_transport_address(join.transport_address());
   member.set_instance(join.instance());
   member.set_loopback_only(join.loopback_only());
+  *member.mutable_place() = join.place();
+  member.set_outbound_only(join.port_state() == wire::Join::CLOSED);
   return member;
 }
 
@@ -293,6 +295,11 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
     const Entry& entry = *by_rank[rank];
     const bool own = entry.join.instance() == own_.instance();
     std::string address = entry.join.address();
+    // The coordinator may be the only process on its port that has learned the public address.
+    const wire::Place& place = entry.join.place();
+    const bool inherits = address.empty() && place.slot() != 0 && place.machine() == own_.place().machine() &&
+                          place.port() == own_.place().port();
+    if (inherits) address = own_.address();
     if (address.empty() && !own) address = unmap_v4(entry.endpoints.from).to_string();
     if (address.empty())
       address = local.empty()
@@ -303,7 +310,8 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
         return loopback_unreachable(describe(entry.join), address, describe(remote->join));
       address = local;
     }
-    *roster.add_members() = make_member(entry.join, rank, 1, address);
+    wire::Member& member = *roster.add_members() = make_member(entry.join, rank, 1, address);
+    if (inherits) member.set_control_port(own_.control_port());
     if (own) roster.set_coordinator(rank);
   }
   return roster;

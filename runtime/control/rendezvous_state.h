@@ -17,7 +17,7 @@
 
 namespace gossamer::control {
 
-inline constexpr std::uint32_t kProtocolVersion = 7;
+inline constexpr std::uint32_t kProtocolVersion = 8;
 // Transport addresses are opaque, but must fit in a frame.
 inline constexpr std::size_t kTransportAddressLimit = std::size_t{96} << 10;
 

@@ -13,16 +13,16 @@ namespace {
 
 constexpr std::string_view kSlicePortsTopic = "slices";
 
-// Returns the rendezvous ports of node 0 by local rank, separated by spaces.
-Result<std::string> share_slice_ports(Group& nodes, const std::vector<std::string>& own) {
+// Returns the rendezvous addresses of node 0 by local rank, separated by spaces.
+Result<std::string> share_slice_addresses(Group& nodes, const std::vector<std::string>& own_ports) {
   std::string all;
   if (nodes.rank() == 0) {
-    for (const std::string& port : own) all += port + " ";
+    for (const std::string& port : own_ports) all += sibling_address(nodes.address(0), port) + " ";
     for (PeerId node = 1; node < nodes.size(); ++node) GOSSAMER_TRY(nodes.send(node, kSlicePortsTopic, all));
     return all;
   }
   GOSSAMER_TRY(nodes.wait([&] {
-    for (auto& [node, ports] : nodes.receive(kSlicePortsTopic)) all = std::move(ports);
+    for (auto& [node, addresses] : nodes.receive(kSlicePortsTopic)) all = std::move(addresses);
     return !all.empty();
   }));
   return all;
@@ -90,15 +90,13 @@ Result<std::unique_ptr<ExchangeSession>> Node::connect(SessionOptions options, L
   GOSSAMER_TRY_ASSIGN(const auto own_ports, members_->all_gather(std::to_string(port.number)));
   if (rank() == 0) {
     GOSSAMER_TRY_ASSIGN(auto session, ExchangeSession::join(std::move(options), std::move(slice)));
-    GOSSAMER_TRY_ASSIGN(const std::string ports, share_slice_ports(session->group(), own_ports));
-    GOSSAMER_TRY(members_->all_gather(ports));
+    GOSSAMER_TRY_ASSIGN(const std::string addresses, share_slice_addresses(session->group(), own_ports));
+    GOSSAMER_TRY(members_->all_gather(addresses));
     return session;
   }
   GOSSAMER_TRY_ASSIGN(const auto gathered, members_->all_gather(""));
-  std::istringstream ports(gathered.front());
-  std::string number;
-  for (std::size_t i = 0; i <= rank(); ++i) ports >> number;
-  options.rendezvous = options.rendezvous.substr(0, options.rendezvous.rfind(':') + 1) + number;
+  std::istringstream addresses(gathered.front());
+  for (std::size_t i = 0; i <= rank(); ++i) addresses >> options.rendezvous;
   return ExchangeSession::join(std::move(options), std::move(slice));
 }
 

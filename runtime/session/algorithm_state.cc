@@ -49,6 +49,9 @@ std::vector<ConfigField> AlgorithmState::fingerprint(PeerId rank) const {
   std::vector<ConfigField> fields = algorithm_fields(options_, layout_);
   fields.push_back({"number of peers", std::to_string(data_.topology().peer_count())});
   fields.push_back({"rank", std::to_string(rank)});
+  if (find_algorithm(options_.algorithm)->graph_state_vectors)
+    for (const auto& [first, second] : data_.separated())
+      fields.push_back({fmt::format("the link between peers {} and {}", first, second), "blocked"});
   return fields;
 }
 

@@ -353,9 +353,14 @@ Result<> Collectives::begin_average(AverageTask task, Round number) {
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(wait_.for_rounds_before_call());
   LockedEngine engine = data_.lock();
-  for (const PeerId peer : Average::neighbours(peers_.rank(), peers_.size(), task.shares_hosts))
-    GOSSAMER_TRY(connect(peer));
-  engine->average(std::move(task), engine->view(), number);
+  View view = engine->view();
+  view.broken = data_.separated();
+  std::vector<PeerId> partners = Average::neighbours(peers_.rank(), peers_.size(), task.shares_hosts);
+  if (!view.broken.empty())  // a tree may replace the ring
+    for (PeerId peer = 0; peer < peers_.size(); ++peer) partners.push_back(peer);
+  for (const PeerId peer : partners)
+    if (view.reaches(peers_.rank(), peer)) GOSSAMER_TRY(connect(peer));
+  engine->average(std::move(task), view, number);
   const Result<> status = wait_.progress(std::move(engine));
   if (!status) data_.lock()->cancel();  // as in wait_for_average()
   return status;

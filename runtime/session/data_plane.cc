@@ -11,6 +11,8 @@
 #include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/handshake.h"
+#include "topologies/broken_links.h"
+#include "topologies/family.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -26,6 +28,16 @@ bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
   return find_algorithm(exchange.algorithm)->memory_bound && exchange.compression.codec == CodecId::none &&
          exchange.synchronization.average_every == 0 && exchange.transport.zero_copy &&
          !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
+}
+
+std::vector<std::pair<PeerId, PeerId>> separated_pairs(const Roster& roster) {
+  std::vector<std::pair<PeerId, PeerId>> pairs;
+  for (const Roster::Entry& first : roster.peers) {
+    if (!first.alive || !first.outbound_only) continue;
+    for (const Roster::Entry& second : std::span(roster.peers).subspan(first.rank + 1))
+      if (second.alive && are_separated(first, second)) pairs.emplace_back(first.rank, second.rank);
+  }
+  return pairs;
 }
 
 }  // namespace
@@ -46,12 +58,38 @@ Result<> DataPlane::configure() {
   return {};
 }
 
+// For fixed membership. An elastic run lists such links as broken in its views.
+Result<> DataPlane::avoid_separated_peers(const Roster& roster) {
+  const auto used = std::ranges::find_if(separated_, [this](const auto& pair) {
+    return std::ranges::count(potential_neighbours(*topology_, pair.first), pair.second) > 0;
+  });
+  if (used == separated_.end() || !find_algorithm(options_.exchange.algorithm)->uses_graph) return {};
+  const TopologySpec& spec = options_.exchange.topology;
+  const bool has_chosen_edges = std::ranges::any_of(spec.schedule, [](const GraphSpec& graph) {
+    return graph.family.empty() || graph.family == kFunctionFamily;
+  });
+  GOSSAMER_TRY_ASSIGN(const std::shared_ptr<const Topology> base, make_topology(spec));
+  std::unique_ptr<Topology> graph;
+  if (!has_chosen_edges) graph = remove_links(*base, std::vector<bool>(spec.peers), separated_);
+  if (!graph) return separated_peers(roster.peers[used->first], roster.peers[used->second]);
+  topology_->reset({graph.release(), [base](const Topology* refers_to_base) { delete refers_to_base; }});
+  if (options_.log && roster.self == 0)
+    options_.log->warn(
+        "the graph omits the links between peers that accept no connections, such as {} and {}, so models "
+        "mix more slowly; a VPN would restore them",
+        used->first, used->second);
+  return {};
+}
+
 Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   const ExchangeOptions& exchange = options_.exchange;
   const std::size_t peers = roster.peers.size();
   const bool elastic = exchange.membership.mode == MembershipMode::elastic;
   const bool background = is_free_running(exchange) || exchange.overlap != Overlap::none;
 
+  self_ = roster.peers[roster.self];
+  separated_ = separated_pairs(roster);
+  if (!elastic) GOSSAMER_TRY(avoid_separated_peers(roster));
   mixers_ = std::make_unique<BucketMixers>(exchange, world_, roster.self, *topology_, *compressor_, layout);
   GOSSAMER_TRY(mixers_->reset());
   std::size_t payload_size = std::max(Engine::kPayloadSizeMin, mixers_->payload_size_max());
@@ -124,6 +162,9 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   std::vector<PeerId> needed(roster.started ? 0 : peers);
   std::iota(needed.begin(), needed.end(), PeerId{0});
   if (engine_->traits().uses_graph && !elastic) needed = potential_neighbours(*topology_, roster.self);
+  if (exchange.overlap == Overlap::backward &&
+      !elastic)  // it uses only collectives, which find their own way
+    std::erase_if(needed, [&](PeerId peer) { return are_separated(self_, roster.peers[peer]); });
   for (const PeerId peer : needed)
     if (peer != roster.self && roster.peers[peer].alive)
       GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
@@ -146,6 +187,8 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
 }
 
 Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation) {
+  if (options_.exchange.membership.mode == MembershipMode::fixed && are_separated(self_, peer))
+    return separated_peers(self_, peer);
   GOSSAMER_TRY_ASSIGN(std::string address, fabric_address_of(peer, *world_.fabric));
   return transport_->set_peer(peer.rank, std::move(address), incarnation);
 }

@@ -70,6 +70,8 @@ class DataPlane {
   DynamicTopology& topology() const { return *topology_; }
   // These need no lock.
   const MixerTraits& traits() const { return engine_->traits(); }
+  // The sorted pairs of initial peers for which are_separated() is true.
+  const std::vector<std::pair<PeerId, PeerId>>& separated() const { return separated_; }
   bool shares_hosts() const { return options_.exchange.network.shares_hosts; }
   bool exchanges_gradients() const { return traits().exchanges == Exchanges::gradient; }
 
@@ -107,11 +109,14 @@ class DataPlane {
   void reset_traffic();
 
  private:
+  Result<> avoid_separated_peers(const Roster& roster);
   Result<> complete_update_check();
   Result<> complete_all_checks();
 
   const SessionOptions& options_;
   const SessionWorld& world_;
+  Roster::Entry self_;
+  std::vector<std::pair<PeerId, PeerId>> separated_;
   VectorView model_;
   double largest_correction_ = 0;
   std::unique_ptr<UpdateGuard> update_guard_;

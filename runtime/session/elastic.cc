@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "base/serial.h"
+#include "runtime/session/handshake.h"
 #include "runtime/session/state_transfer.h"
 #include "topologies/topology_spec.h"
 
@@ -85,7 +86,8 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   if (suggested && *suggested < peers_) peers.insert(peers.begin(), *suggested);
   if (slice_) peers = {slice_->donor()};
   const auto is_candidate = [&](PeerId peer) {
-    return peer != self_ && membership_.alive(peer) && !skipped_.contains(peer);
+    return peer != self_ && membership_.alive(peer) && !skipped_.contains(peer) &&
+           !are_separated(roster_.peers[self_], roster_.peers[peer]);
   };
   const auto found = std::find_if(peers.begin(), peers.end(), is_candidate);
   if (found == peers.end()) {
@@ -264,6 +266,9 @@ void Elastic::leave_if_unroutable() {
   if (std::ranges::max(candidates).second != self_) return;
   error_ = Error{Errc::timed_out, fmt::format("the link to peer {} is broken, and the run cannot avoid it",
                                               view.unreachable(self_).front())};
+  for (const PeerId peer : view.unreachable(self_))
+    if (are_separated(roster_.peers[self_], roster_.peers[peer]))  // rejoining would not help
+      error_ = separated_peers(roster_.peers[self_], roster_.peers[peer]).value();
 }
 
 // Applies the Membership's output after each event or message.

@@ -42,6 +42,11 @@ std::uint32_t Group::view() const { return peers_.known().view; }
 
 std::optional<PeerId> Group::aggregator() const { return peers_.known().aggregator; }
 
+std::string Group::address(PeerId peer) const {
+  const auto turn = peers_.exclude_background();
+  return peers_.roster().peers[peer].endpoint();
+}
+
 FormerRun Group::former_run() const {
   const auto turn = peers_.exclude_background();
   return peers_.former_run();

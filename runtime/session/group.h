@@ -48,7 +48,8 @@ class Group {
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before ExchangeSession::start().
   std::optional<PeerId> aggregator() const;
-  FormerRun former_run() const;  // call it before ExchangeSession::abort()
+  std::string address(PeerId peer) const;  // Roster::Entry::endpoint()
+  FormerRun former_run() const;            // call it before ExchangeSession::abort()
 
   // Collectives on host memory of any size, available until ExchangeSession::leave(). All peers must make the
   // same calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.

@@ -26,6 +26,9 @@ Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log);
 // Returns the peer's address on the selected fabric.
 Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& selected);
 
+// The error for a run that needs a link between two peers for which are_separated() is true.
+Failure separated_peers(const Roster::Entry& a, const Roster::Entry& b);
+
 // Checks that every other host is reachable on the data network. Only the first peer of each host probes.
 Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log* log);
 

@@ -74,6 +74,9 @@ void PeerTracker::start_elastic(ModelState& state) {
     else if (!roster_.started && peer.incarnation != initial_[peer.rank])
       elastic_->died(peer.rank, peer.incarnation - 1);
   }
+  for (const Roster::Entry& peer : roster_.peers)
+    if (is_alive(peer.rank) && are_separated(roster_.peers[rank()], peer))
+      elastic_->set_reachable(peer.rank, peer.incarnation, false);
   update_known();
 }
 
@@ -148,7 +151,7 @@ void PeerTracker::poll_in_background() {
 
 View PeerTracker::participants() const {
   if (elastic_ && elastic_->member()) return elastic_->participants();
-  View view{.incarnations = initial_};
+  View view{.incarnations = initial_, .broken = data_.separated()};
   for (PeerId peer = 0; peer < size(); ++peer)
     if (roster_.started && peer != rank()) view.incarnations[peer] = 0;
   return view;
@@ -185,14 +188,17 @@ FormerRun PeerTracker::former_run() const {
     const bool member = is_member(rank()) ? is_member(peer.rank) : initial_[peer.rank] != 0;
     if (member) run.members.push_back(peer.rank);
     if (peer.address.empty() || !(member || is_alive(peer.rank))) continue;
-    const bool ipv6 = peer.address.find(':') != std::string::npos;
-    (offset == 0 ? run.address : run.addresses.emplace_back()) =
-        fmt::format("{}:{}", ipv6 ? "[" + peer.address + "]" : peer.address, peer.control_port);
+    if (offset == 0)
+      run.address = peer.endpoint();
+    else if (!peer.outbound_only)
+      run.addresses.push_back(peer.endpoint());
   }
   std::ranges::sort(run.members);
   // Only the parameter server has the model of its run.
   if (has_started && !world_.control->run_ended() && data_.traits().server.value_or(rank()) == rank())
     run.progress = position_.step + 1;
+  run.outbound_only = roster_.peers[rank()].outbound_only;
+  if (run.outbound_only) run.progress = 0;  // nobody could join a run that it forms
   run.lost_quorum = elastic_ && elastic_->error() && elastic_->error()->code == Errc::evicted;
   return run;
 }
@@ -304,6 +310,8 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
                                  first_time ? "joining" : "back", peer.pid, peer.host, peer.incarnation),
                      peer.host});
   if (elastic_) elastic_->returned(peer.rank, peer.incarnation);
+  if (elastic_ && are_separated(roster_.peers[rank()], peer))
+    elastic_->set_reachable(peer.rank, peer.incarnation, false);
   for (const auto& [topic, bytes] : greetings_)
     if (!bytes.empty()) messenger_.send(peer.rank, topic, bytes);
 }
@@ -396,6 +404,7 @@ Result<> PeerTracker::handle_outages() {
     events_.push_back(
         {Event::Kind::reconnected, peer, fmt::format("restored the control connection to peer {}", peer)});
   for (const Outage& outage : data_.transport().take_outages()) {
+    if (are_separated(roster_.peers[rank()], roster_.peers[outage.peer])) continue;  // the views know that
     const std::string details =
         fmt::format("the data connection to peer {} after {:.2f} s{}", outage.peer, seconds(outage.duration),
                     outage.cause.empty() ? "" : " (" + outage.cause + ")");

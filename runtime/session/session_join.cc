@@ -75,6 +75,16 @@ std::string single_host_address(const SessionOptions& options) {
   return loopback_host(options.rendezvous);
 }
 
+// Returns the interface that DDP would use according to its variables, or an empty string.
+std::string interface_of_ddp(std::string_view preferred = {}) {
+  for (const auto& [variable, syntax] :
+       {std::pair("NCCL_SOCKET_IFNAME", ""), std::pair("GLOO_SOCKET_IFNAME", "=")})
+    if (const char* const list = std::getenv(variable))
+      if (std::string name = listed_interface(std::string(syntax) + list, preferred); !name.empty())
+        return name;
+  return {};
+}
+
 // Selects a single data interface, so that the connectivity check tests the one that is used.
 std::string fastest_interface_of(const SessionOptions& options) {
   if (has_rdma_adapter()) return {};
@@ -83,7 +93,9 @@ std::string fastest_interface_of(const SessionOptions& options) {
   std::string control = network.empty() ? source_address_for(at ? at->host : "") : host_of(network);
   // The local host name may resolve to a loopback address.
   const bool loopback = !loopback_host(control + ":1").empty();
-  return fastest_interface(advertised_address(loopback ? "" : control).value_or(""));
+  const std::string met_at = advertised_address(loopback ? "" : control).value_or("");
+  const std::string named = interface_of_ddp(met_at);
+  return named.empty() ? fastest_interface(met_at) : named;
 }
 
 // Peers on one host share the key file, and run without a key if it cannot be created. With several hosts,
@@ -111,9 +123,35 @@ std::uint16_t own_port(const SessionOptions& options) {
   return options.rank ? assigned_port(options.exchange.topology, *options.rank) : std::uint16_t{0};
 }
 
-// Returns the first port that the user has opened for this peer, or 0 if it may use any.
+// Returns the local port that the user has opened for this peer, or 0 if it may use any.
 std::uint16_t configured_port(const SessionOptions& options) {
-  return own_port(options) != 0 ? own_port(options) : options.exchange.control_port;
+  return options.exchange.control_port != 0 ? options.exchange.control_port : own_port(options);
+}
+
+// A peer that has a host and a port in the topology is dialled there.
+std::string address_to_advertise(const SessionOptions& options) {
+  const ExchangeOptions& exchange = options.exchange;
+  if (!exchange.control_advertise.empty() || !exchange.control_interface.empty() || own_port(options) == 0 ||
+      !single_host_address(options).empty())
+    return exchange.control_advertise;
+  // The host may be an alias of ssh, or resolve to a loopback address on the host itself.
+  const auto address =
+      control::resolve_advertised(without_user(exchange.topology.members[*options.rank].host));
+  if (!address || control::is_loopback_literal(address->host)) return {};
+  return control::format_host_port(address->host, own_port(options));
+}
+
+// Without a list of addresses, a replacement looks for the run at those of the topology.
+std::vector<std::string> fallback_addresses_of(const SessionOptions& options) {
+  std::vector<std::string> addresses = options.fallback_addresses;
+  if (!addresses.empty() || options.exchange.membership.mode != MembershipMode::elastic ||
+      !single_host_address(options).empty())
+    return addresses;
+  const std::vector<PeerSpec>& peers = options.exchange.topology.members;
+  for (PeerId rank = 0; rank < peers.size(); ++rank)
+    if (options.rank != rank && !peers[rank].host.empty() && peers[rank].port != 0)
+      addresses.push_back(control::format_host_port(without_user(peers[rank].host), peers[rank].port));
+  return addresses;
 }
 
 ControlOptions control_options(const SessionOptions& options, Key key) {
@@ -125,13 +163,13 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
       .first_on_host = options.first_on_host,
       .launch = options.launch,
       .host = single_host_address(options),
-      .port = own_port(options),
-      .first_port = configured_port(options),
-      .advertise = exchange.control_advertise,
+      .port = own_port(options) != 0 ? configured_port(options) : std::uint16_t{0},
+      .shared_port = configured_port(options),
+      .advertise = address_to_advertise(options),
       .key = std::move(key),
       .software_version = std::string(gossamer_version()),
       .elastic = exchange.membership.mode == MembershipMode::elastic,
-      .fallback_addresses = options.fallback_addresses,
+      .fallback_addresses = fallback_addresses_of(options),
       .former_run = options.former_run,
       .initial_peers = exchange.initial_peers(),
       .min_peers = exchange.membership.min_peers,
@@ -140,6 +178,8 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
       .heartbeat_interval = exchange.timeouts.heartbeat_interval,
       .heartbeat_timeout = exchange.timeouts.heartbeat};
   if (options.slice && !options.slice->leads) {
+    result.first_slot = 2;  // the job's addresses lead to the leaders
+    result.fallback_addresses.clear();
     result.former_run = options.slice->contacts;
     result.initial_peers = options.slice->initial_peers;
     result.min_peers = std::min(result.min_peers, result.initial_peers);
@@ -260,11 +300,13 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
 // control plane.
 Result<std::string> data_host(const SessionOptions& options, const std::string& interface) {
   const ExchangeOptions& exchange = options.exchange;
-  const bool firewalled = configured_port(options) != 0 && exchange.transport.interface.empty();
-  if (!single_host_address(options).empty() || !exchange.control_advertise.empty() || firewalled ||
-      host_of(interface).empty())
-    return std::string();
-  return advertised_address(host_of(interface));
+  if (!single_host_address(options).empty()) return std::string();
+  const bool is_named = !exchange.transport.interface.empty() || !interface_of_ddp().empty();
+  const bool firewalled = configured_port(options) != 0 && !is_named;
+  // A host with RDMA has selected no interface, but may fall back to tcp.
+  const std::string host = host_of(interface.empty() ? interface_of_ddp() : interface);
+  if (!exchange.control_advertise.empty() || firewalled || host.empty()) return std::string();
+  return advertised_address(host);
 }
 
 // The tcp backend shares the control plane's socket, unless that is bound to another network.
@@ -275,10 +317,14 @@ Result<TcpOptions> tcp_options(const ControlOptions& control, const std::string&
   // A connection that has silently broken is replaced long before a fixed run would give up on its peer.
   const Duration timeout =
       std::clamp<Duration>(control.heartbeat_timeout, TcpOptions{}.timeout, std::chrono::seconds(30));
+  // Without the control plane's socket, the processes of a host need consecutive ports.
+  const int port = bound.port + control::slot_or_first(bound.slot) - 1;
+  const bool has_port = !shared && control.shared_port != 0 && port <= 65535;
   return TcpOptions{.key = control.key.secret,
                     .host = host,
-                    .port = shared || control.first_port == 0 ? std::uint16_t{0} : bound.port,
+                    .port = static_cast<std::uint16_t>(has_port ? port : 0),
                     .shared_port = shared ? control.data_port : nullptr,
+                    .dialer = control.data_port,
                     .timeout = timeout};
 }
 
@@ -363,6 +409,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   GOSSAMER_TRY_ASSIGN(auto control, Control::start(control_plane, log));
   GOSSAMER_TRY_ASSIGN(const std::string host, data_host(options, interface));
   GOSSAMER_TRY_ASSIGN(fabric.tcp, tcp_options(control_plane, control->address(), host));
+  fabric.tcp.requires_host = !exchange.transport.interface.empty() || !fabric.tcp.shared_port;
   auto watchdog = std::make_shared<Watchdog>(options, *control, log);
   SessionWorld world{
       .clock = std::make_shared<SteadyClock>(),
@@ -374,7 +421,8 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   if (!single_host && options.rank.value_or(0) == 0) warn(check_ucx_over_tcp(*world.fabric));
   const bool uses_tcp = world.fabric->name() == "tcp";
   world.checks_connectivity = !single_host && (over_ip || uses_tcp);
-  if (uses_tcp || configured_port(options) == 0) world.host = host;
+  if (uses_tcp) world.dialer = control_plane.data_port;
+  if (uses_tcp ? fabric.tcp.requires_host : configured_port(options) == 0) world.host = host;
   // A backend that selects its own port needs all ports to be open.
   if (world.checks_connectivity && configured_port(options) == 0 && !(uses_tcp && fabric.tcp.shared_port)) {
     GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
@@ -396,8 +444,10 @@ Result<Roster> survey_processes(const SessionOptions& options, const Layout& lay
                                 const std::function<bool()>& interrupted) {
   constexpr std::string_view kTopic = "surveyed";
   GOSSAMER_TRY_ASSIGN(Key key, key_for(options));
-  GOSSAMER_TRY_ASSIGN(const auto control,
-                      Control::start(rendezvous_options(options, layout, std::move(key)), log_of(options)));
+  ControlOptions control_plane = rendezvous_options(options, layout, std::move(key));
+  // The first process of the host needs the first slot for the run, while the others may still be here.
+  control_plane.first_slot = static_cast<std::uint16_t>(1 + local_rank(process_environment()).value_or(0));
+  GOSSAMER_TRY_ASSIGN(const auto control, Control::start(std::move(control_plane), log_of(options)));
   GOSSAMER_TRY_ASSIGN(Roster roster, control->join(std::move(message), interrupted));
   std::size_t reports = 0;
   const auto wait_until = [&](const auto& done) -> Result<> {
@@ -449,7 +499,10 @@ void ExchangeSession::decline(const SessionOptions& options, const Error& error,
   if (!key) return;
   ControlOptions control_plane = control_options(options, std::move(*key));
   // The peer's own port may be the cause of the error. Rank 0 then still listens at the rendezvous address.
-  if (control_plane.port != 0) control_plane.port = control_plane.first_port = 0;
+  if (control_plane.port != 0) {
+    control_plane.port = control_plane.shared_port = 0;
+    control_plane.advertise = options.exchange.control_advertise;
+  }
   // Peers of one job start within seconds of each other.
   control_plane.join_timeout = std::min<Duration>(control_plane.join_timeout, std::chrono::seconds(15));
   const auto control = Control::start(std::move(control_plane), log);

@@ -28,6 +28,8 @@ struct SessionWorld {
   std::string host = {};              // defaults to the control plane's address
   ProbeListener probe_listener = {};  // defaults to the control plane's port
   bool checks_connectivity = false;
+  // Opens the connections of the tcp backend, and so those of the test. Null for other backends.
+  std::shared_ptr<SharedPort> dialer = {};
   // Replaces `fabric` if all peers have one; see select_fabric().
   std::unique_ptr<Fabric> preferred_fabric = {};
 

@@ -110,7 +110,7 @@ class Cluster:
         if self.node_size > 1:
             os.environ.update(self._torchrun_environment(local_rank))
             os.environ["GLOO_SOCKET_IFNAME"] = "lo"  # like NVLink, it is safe from faults of the network
-            del os.environ["GOSSAMER_CONTROL_PORT"]  # each process needs a port of its own
+            del os.environ["GOSSAMER_CONTROL_PORT"]  # as on a cluster without a firewall
         with open(self._directory / f"peer-{rank}.log", "a") as log:
             os.dup2(log.fileno(), 1)
             os.dup2(log.fileno(), 2)

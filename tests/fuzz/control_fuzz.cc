@@ -1,7 +1,7 @@
-// Fuzzes control-plane framing and the metrics messages.
+// Fuzzes control-plane knocks, framing and addresses, and the metrics messages.
 //
-// Input: one byte that selects frames, a record, a clock reading, a status report or a summary, followed by
-// the data. Accepted messages must survive a round trip.
+// Input: one byte that selects frames, an address, a record, a clock reading, a status report or a summary,
+// followed by the data. Accepted messages must survive a round trip.
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -13,7 +13,8 @@
 #include <vector>
 
 #include "monitoring/metrics/messages.h"
-#include "runtime/control/link.h"
+#include "runtime/control/addresses.h"
+#include "runtime/control/switchboard.h"
 
 using namespace gossamer;
 
@@ -46,7 +47,9 @@ void frames(const std::string& bytes) {
     socket.assign(boost::asio::ip::tcp::v4(), ends[0]);
     Owner owner;
     const auto link = std::make_shared<control::ControlLink>(std::move(socket), owner, control::kBodyLimit);
-    link->start();
+    control::Switchboard switchboard(context, nullptr);
+    switchboard.start({"key", 1}, {.called_back = [](std::uint64_t, control::Tcp::socket) {}});
+    link->start(&switchboard);
     // The input fits in the socket buffer, so it can be written before the reader runs.
     require(::send(ends[1], bytes.data(), bytes.size(), MSG_DONTWAIT | MSG_NOSIGNAL) ==
                 static_cast<ssize_t>(bytes.size()) ||
@@ -75,6 +78,11 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (data[0] == 5) {
     const auto reading = messages::unpack_clock_reading(bytes);
     require(reading ? messages::pack(*reading) == bytes : !reading.error().message.empty());
+    return 0;
+  }
+  if (data[0] == 6) {
+    const auto address = control::parse_host_port(bytes);
+    require(address ? address->port != 0 && !address->host.empty() : !address.error().message.empty());
     return 0;
   }
   switch (data[0] & 3) {

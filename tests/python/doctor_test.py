@@ -84,12 +84,12 @@ def test_accepts_variables_that_depend_on_the_script():
     assert entry["state"] == "found", entry
 
 
-def test_processes_of_a_host_check_their_own_ports():
+def test_processes_of_a_host_check_the_same_port():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         position = {"GOSSAMER_LOCAL_RANK": "1", "GOSSAMER_LOCAL_WORLD_SIZE": "2"}
-        entry = settings_entry(GOSSAMER_CONTROL_PORT=str(port - 1), **position)
-    assert entry["state"] == "problem" and f"{port} are in use" in entry["remedy"], entry
+        entry = settings_entry(GOSSAMER_CONTROL_PORT=str(port), **position)
+    assert entry["state"] == "problem" and f"{port} is in use" in entry["remedy"], entry
 
 
 def test_names_a_misspelled_variable():

@@ -504,8 +504,6 @@ def test_validation():
         ]:
             with raises("with nodes as peers", *fragments):
                 join(mlp(), node_group=node, **settings)
-        with raises("needs its own port", "remove control.port"):
-            join(mlp(), node_group=node, membership={"mode": "elastic"}, control={"port": 29000})
         partly_sharded = mlp()
         fully_shard(partly_sharded[0], mesh=DeviceMesh.from_group(node, "cpu"))
         uneven = dist.new_group([0, 1, 2]), dist.new_group([3])

@@ -27,17 +27,49 @@ bool Connection::failed(const error_code& error) {
   return closed_;
 }
 
-void Connection::connect(const asio::ip::tcp::endpoint& endpoint, std::uint64_t remote_nonce,
-                         std::uint64_t number, std::uint64_t lane) {
+void Connection::connect(const Remote& remote, std::uint64_t number, std::uint64_t lane) {
   schedule_tick();
-  header_.to = remote_nonce;
+  header_.to = remote.nonce;
   header_.sequence = number;
   send({.region = lane});  // the hello
-  stream_.socket().async_connect(endpoint, [this, self = shared_from_this()](error_code error) {
-    // The send buffer of a new socket is empty, so this does not block.
-    if (!error) stream_.socket().write_some(asio::buffer(&preamble_, 1), error);
-    if (!failed(error)) handshake(SocketStream::Encrypted::client);
-  });
+  if (remote.request) return dial(remote);
+  stream_.socket().async_connect(
+      remote.endpoint, [self = shared_from_this()](error_code error) { self->on_connected(error); });
+}
+
+void Connection::dial(const Remote& remote) {
+  if (closed_) return;
+  dialling_ = std::make_shared<Dialling>();
+  dialling_->connection = weak_from_this();
+  const auto done = [dialling = dialling_,
+                     expected = remote.endpoint.address()](Result<FileDescriptor> socket) {
+    const std::lock_guard lock(dialling->mutex);
+    if (const auto self = dialling->connection.lock())
+      asio::post(self->executor(), [self, expected, result = std::move(socket)]() mutable {
+        self->on_dialled(std::move(result), expected);
+      });
+  };
+  remote.dialer->dial(*remote.request, done);
+}
+
+void Connection::on_dialled(Result<FileDescriptor> socket, const asio::ip::address& expected) {
+  if (closed_) return;
+  if (!socket) return close(socket.error().message);
+  error_code error;
+  stream_.socket().assign(asio::ip::tcp::v6(), socket->number(), error);  // the family is irrelevant now
+  if (failed(error)) return;
+  socket->release();
+  asio::ip::address reached = stream_.socket().remote_endpoint(error).address();
+  if (reached.is_v6() && reached.to_v6().is_v4_mapped())
+    reached = asio::ip::make_address_v4(asio::ip::v4_mapped, reached.to_v6());
+  if (!error && reached != expected) state_.report_rerouted(header_.sequence, reached.to_string());
+  on_connected(error);
+}
+
+void Connection::on_connected(error_code error) {
+  // The send buffer of a new socket is empty, so this does not block.
+  if (!error) stream_.socket().write_some(asio::buffer(&preamble_, 1), error);
+  if (!failed(error)) handshake(SocketStream::Encrypted::client);
 }
 
 void Connection::accept() {
@@ -146,6 +178,10 @@ void Connection::finish() {
 void Connection::close(const std::string& reason) {
   if (std::exchange(closed_, true)) return;
   const auto self = shared_from_this();  // the callback may drop the last other reference
+  if (dialling_) {
+    const std::lock_guard lock(dialling_->mutex);
+    dialling_->connection.reset();
+  }
   stream_.close();
   timer_.cancel();
   callbacks_.closed(reason);

@@ -22,6 +22,13 @@ class Connection : public std::enable_shared_from_this<Connection> {
     std::function<void(const std::string& reason)> closed;
   };
 
+  struct Remote {
+    boost::asio::ip::tcp::endpoint endpoint;
+    std::uint64_t nonce = 0;
+    SharedPort* dialer = nullptr;  // opens the socket if there is a request
+    std::optional<SharedPort::Request> request;
+  };
+
   // `nonce` identifies the local fabric. The connection is unencrypted if `tls` is null. It closes after
   // `timeout` without input.
   Connection(SocketStream::Socket socket, Tls* tls, std::uint64_t nonce, Duration timeout, IoState& state,
@@ -31,8 +38,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   const SocketStream::executor_type& executor() const { return executor_; }
 
   // Call one of these first. `number` and `lane` are sent in the hello.
-  void connect(const boost::asio::ip::tcp::endpoint& endpoint, std::uint64_t remote_nonce,
-               std::uint64_t number, std::uint64_t lane);
+  void connect(const Remote& remote, std::uint64_t number, std::uint64_t lane);
   void accept();
 
   // Continues to receive after Callbacks::identified.
@@ -47,6 +53,15 @@ class Connection : public std::enable_shared_from_this<Connection> {
   static constexpr unsigned kTicksPerTimeout = 4;
   static constexpr std::size_t kUnsentBytesMin = 16 << 10;
 
+  // The dialer's thread may finish after the connection has closed and its executor has been destroyed.
+  struct Dialling {
+    std::mutex mutex;
+    std::weak_ptr<Connection> connection;  // reset by close()
+  };
+
+  void dial(const Remote& remote);
+  void on_dialled(Result<FileDescriptor> socket, const boost::asio::ip::address& expected);
+  void on_connected(boost::system::error_code error);
   // Sends keepalives, and closes the connection after kTicksPerTimeout ticks without input. Counting ticks
   // instead of time prevents a spurious timeout after this process was suspended.
   void schedule_tick();
@@ -64,6 +79,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   IoState& state_;
   const Callbacks callbacks_;
   std::shared_ptr<const void> admission_;
+  std::shared_ptr<Dialling> dialling_;
   FrameParser parser_;
   unsigned char preamble_ = SharedPort::kPreamble;
   unsigned silent_ticks_ = 0;

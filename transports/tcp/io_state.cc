@@ -94,6 +94,11 @@ void IoState::report_closed(std::uint64_t connection, std::string reason) {
   signal();
 }
 
+void IoState::report_rerouted(std::uint64_t connection, std::string host) {
+  const std::lock_guard lock(mutex_);
+  events_.rerouted.emplace_back(connection, std::move(host));
+}
+
 IoState::Events IoState::take_events() {
   const std::lock_guard lock(mutex_);
   if (eventfd_t count; signalled_.exchange(false)) ::eventfd_read(wake_.number(), &count);

@@ -23,6 +23,8 @@ class IoState {
     std::vector<Notification> notifications;
     std::vector<Completion> sent;  // the token is the message ID
     std::vector<Closed> closed;
+    // Connections that have reached their peer at another IP address than expected.
+    std::vector<std::pair<std::uint64_t, std::string>> rerouted;
     std::uint64_t bytes_received = 0;
     std::string device_error;
   };
@@ -40,6 +42,7 @@ class IoState {
                    const std::shared_ptr<std::byte[]>& body);
   void report_sent(Completion completion, bool wake);
   void report_closed(std::uint64_t connection, std::string reason);
+  void report_rerouted(std::uint64_t connection, std::string host);
 
   Events take_events();
   bool has_events() const { return signalled_; }

@@ -56,6 +56,7 @@ class AsioThreads final : public IoThreads {
       : nonce_(nonce),
         state_(state),
         shared_port_(options.shared_port),
+        dialer_(options.dialer),
         timeout_(options.timeout),
         tls_(options.key.empty() ? nullptr : std::make_unique<Tls>(options.key)),
         port_(options.port) {
@@ -90,13 +91,15 @@ class AsioThreads final : public IoThreads {
 
   std::uint16_t port() const override { return port_; }
 
-  void connect(std::uint64_t number, std::string host, std::uint16_t port, std::uint64_t nonce) override {
+  void connect(std::uint64_t number, std::string host, std::uint16_t port, std::uint64_t nonce,
+               std::optional<SharedPort::Request> request) override {
     std::string name = fmt::format("connection to {} port {}", host, port);
     error_code error;
     const auto address = boost::asio::ip::make_address(host, error);
     if (error) return state_.report_closed(number, name + ": invalid IP address");
     const std::lock_guard lock(mutex_);
-    outbound_[number] = {.name = std::move(name), .endpoint = {address, port}, .nonce = nonce};
+    outbound_[number] = {.name = std::move(name),
+                         .remote = {{address, port}, nonce, dialer_.get(), std::move(request)}};
     open_lane(number, 0);
   }
 
@@ -132,8 +135,7 @@ class AsioThreads final : public IoThreads {
 
   struct OutboundLink {
     std::string name;
-    Tcp::endpoint endpoint;
-    std::uint64_t nonce = 0;
+    Connection::Remote remote;
     std::array<ConnectionPtr, kLanes> lanes;  // null until the first use
     std::array<std::uint64_t, kLanes> bytes{};
     std::set<std::pair<std::uint64_t, std::uint64_t>> retransmitted;  // targets, as region and offset
@@ -208,9 +210,8 @@ class AsioThreads final : public IoThreads {
       return end_link(number, error.what());
     }
     ++link.open;
-    post_to(link.lanes[lane], [number, lane, endpoint = link.endpoint, nonce = link.nonce](Connection& it) {
-      it.connect(endpoint, nonce, number, lane);
-    });
+    post_to(link.lanes[lane],
+            [number, lane, remote = link.remote](Connection& it) { it.connect(remote, number, lane); });
   }
 
   void finish(OutboundLink& link) {
@@ -306,7 +307,7 @@ class AsioThreads final : public IoThreads {
 
   const std::uint64_t nonce_;
   IoState& state_;
-  const std::shared_ptr<SharedPort> shared_port_;
+  const std::shared_ptr<SharedPort> shared_port_, dialer_;
   const Duration timeout_;
   const std::unique_ptr<Tls> tls_;
   std::uint16_t port_;

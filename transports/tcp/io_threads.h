@@ -35,9 +35,9 @@ class IoThreads {
   virtual std::uint16_t port() const = 0;
 
   // Connects to fabric `nonce`. The caller numbers its connections in increasing order. All lanes of one
-  // share its number.
-  virtual void connect(std::uint64_t connection, std::string host, std::uint16_t port,
-                       std::uint64_t nonce) = 0;
+  // share its number. With a `request`, TcpOptions::dialer opens them.
+  virtual void connect(std::uint64_t connection, std::string host, std::uint16_t port, std::uint64_t nonce,
+                       std::optional<SharedPort::Request> request) = 0;
   // Every message completes exactly once, even if its connection has closed.
   virtual void send(std::uint64_t connection, const OutgoingMessage& message) = 0;
   // If `flush` is set, sends the queued messages first.

@@ -14,15 +14,22 @@ constexpr std::string_view kProtocolId = "tcp";
 struct SocketAddress {
   std::string host;
   std::uint16_t port = 0;
+  bool requires_host = true;
+  PeerId rank = kAllPeers;      // any other value lets TcpOptions::dialer find the fabric
+  std::string named_host = {};  // with a rank: `host` before it was completed
 
   static SocketAddress unpack(std::string_view bytes) {
     Reader reader(bytes);
-    return {reader.text(), reader.get<std::uint16_t>()};
+    return {reader.text(), reader.get<std::uint16_t>(), reader.get<std::uint8_t>() != 0, reader.get<PeerId>(),
+            reader.text()};
   }
   std::string pack() const {
     Writer writer;
     writer.text(host);
     writer.put(port);
+    writer.put<std::uint8_t>(requires_host);
+    writer.put(rank);
+    writer.text(named_host);
     return writer.string();
   }
 };
@@ -81,10 +88,11 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
     if (!endpoint) {
       endpoint = std::make_shared<Endpoint>(Endpoint{address.nonce, ++connections_});
       const SocketAddress remote = SocketAddress::unpack(address.endpoint);
-      io_->connect(endpoint->connection, remote.host, remote.port, address.nonce);
-      const std::optional<NetworkAddress> source = source_for(remote.host);
-      if (source) endpoint->adapters = {source->interface};
-      if (!source_ || source_->loopback) source_ = source;
+      std::optional<SharedPort::Request> request;
+      if (options_.dialer && remote.rank != kAllPeers)
+        request = SharedPort::Request{remote.rank, remote.named_host, remote.requires_host, options_.timeout};
+      io_->connect(endpoint->connection, remote.host, remote.port, address.nonce, std::move(request));
+      set_route(*endpoint, remote.host);
     }
     ++endpoint->links;
     return new_link(id, endpoint);
@@ -140,6 +148,9 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
     if (!taken.device_error.empty()) device_error_ = taken.device_error;
     pending_.notifications = std::move(taken.notifications);
     for (const Completion& sent : taken.sent) complete(sent);
+    for (const auto& [connection, host] : taken.rerouted)
+      for (const auto& [nonce, endpoint] : endpoints_)
+        if (endpoint->connection == connection) set_route(*endpoint, host);
     for (const auto& closed : taken.closed) {
       const auto found = std::ranges::find(endpoints_, closed.connection,
                                            [](const auto& entry) { return entry.second->connection; });
@@ -154,12 +165,13 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
 
   std::string_view protocol_id() const { return kProtocolId; }
   std::string address(std::string shm_address) const {
-    return wire::pack(wire::Address{.nonce = nonce_,
-                                    .machine = machine_,
-                                    .process = wire::this_process(),
-                                    .protocol_id = std::string(kProtocolId),
-                                    .endpoint = SocketAddress{options_.host, io_->port()}.pack(),
-                                    .shm_address = std::move(shm_address)});
+    return wire::pack(
+        wire::Address{.nonce = nonce_,
+                      .machine = machine_,
+                      .process = wire::this_process(),
+                      .protocol_id = std::string(kProtocolId),
+                      .endpoint = SocketAddress{options_.host, io_->port(), options_.requires_host}.pack(),
+                      .shm_address = std::move(shm_address)});
   }
   std::string description() const {
     return std::string(options_.key.empty() ? "no encryption" : "TLS 1.3") + " over tcp" +
@@ -182,6 +194,13 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
     for (const NetworkAddress& address : network_addresses())
       if (address.text == source) return address;
     return std::nullopt;
+  }
+
+  void set_route(Endpoint& endpoint, const std::string& host) {
+    const std::optional<NetworkAddress> source = source_for(host);
+    if (!source) return;
+    endpoint.adapters = {source->interface};
+    if (!source_ || !source->loopback) source_ = source;
   }
 
   void complete(Completion sent) {
@@ -217,10 +236,15 @@ Result<std::unique_ptr<Fabric>> make_tcp(const TcpOptions& options) {
   return CoreFabric<tcp::Core>::make(std::move(core));
 }
 
-std::string complete_tcp_address(const std::string& bytes, const std::string& host, std::uint16_t port) {
+std::string complete_tcp_address(const std::string& bytes, const std::string& host, std::uint16_t port,
+                                 std::optional<PeerId> rank) {
   auto address = wire::unpack(bytes);
   if (!address || address->protocol_id != tcp::kProtocolId) return bytes;
   auto socket = tcp::SocketAddress::unpack(address->endpoint);
+  if (rank && socket.port == 0) {
+    socket.rank = *rank;
+    socket.named_host = socket.host;
+  }
   if (socket.host.empty()) socket.host = host;
   if (socket.port == 0) socket.port = port;
   address->endpoint = socket.pack();

@@ -12,6 +12,7 @@
 #include <chrono>
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <string>
 
 #include "base/clock.h"
@@ -30,6 +31,9 @@ struct TcpOptions {
   // If set, the fabric opens no port. `host` and `port` are then only advertised, and may be left empty and
   // 0 for complete_tcp_address() to fill in.
   std::shared_ptr<SharedPort> shared_port;
+  // If set, opens the connections to the fabrics whose addresses complete_tcp_address() has given a rank.
+  std::shared_ptr<SharedPort> dialer;
+  bool requires_host = true;  // advertised for SharedPort::Request
   // A connection is closed after this long without incoming data. Idle connections exchange keepalives.
   Duration timeout = std::chrono::seconds(10);
   // Returned by Fabric::tcp_fallback_cause().
@@ -47,6 +51,8 @@ struct TcpOptions {
 Result<std::unique_ptr<Fabric>> make_tcp(const TcpOptions& options = {});
 
 // Fills in the host and port if a TCP fabric's address lacks them. Returns other addresses unchanged.
-std::string complete_tcp_address(const std::string& address, const std::string& host, std::uint16_t port);
+// `rank` is that of the fabric's peer, and matters only if the fabric has no port of its own.
+std::string complete_tcp_address(const std::string& address, const std::string& host, std::uint16_t port,
+                                 std::optional<PeerId> rank = {});
 
 }  // namespace gossamer

@@ -18,7 +18,7 @@ from torch import nn
 
 from .._core import Options, Worker
 from .local_group import NodeCollectives
-from .node import NodeAssignment, format_address, has_process_group
+from .node import NodeAssignment, has_process_group
 from .parameters import trainable_parameters
 
 _CONNECT_TIMEOUT = datetime.timedelta(minutes=5)
@@ -84,7 +84,7 @@ class HostGrouping:
             local_rank = ranks.index(survey.rank)
             store = _open_store(listener, processes[ranks[0]].store_port, local_rank)
         counterpart = processes[nodes[0][local_rank]]  # on the host of rank 0
-        rendezvous = format_address(survey.root_address, counterpart.rendezvous_port)
+        rendezvous = f"{survey.root_prefix}{counterpart.rendezvous_port}"
         self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
 
     def warn_about_cost(self, worker: Worker) -> None:

@@ -445,9 +445,9 @@ class Node:
 
         def meet_leaders() -> tuple[int, str, list[str]]:
             survey = options.survey_nodes(json.dumps(own_listeners))
-            return survey.rank, survey.root_address, survey.messages
+            return survey.rank, survey.root_prefix, survey.messages
 
-        node_rank, root_address, messages = self.group.run_on_leader(meet_leaders)
+        node_rank, root_prefix, messages = self.group.run_on_leader(meet_leaders)
         listeners_by_node = [json.loads(message) for message in messages]
         sizes = [len(listeners) for listeners in listeners_by_node]
         if len(set(sizes)) > 1:
@@ -457,7 +457,7 @@ class Node:
         root_host, _ = listeners_by_node[0][0]
         host, root_port = listeners_by_node[0][self.local_rank]
         if host == root_host:  # that address is known to be reachable, whereas a host name may not resolve
-            host = root_address
+            return f"{root_prefix}{root_port}"
         return format_address(host, root_port)
 
     def _number_processes(self, node_rank: int, num_nodes: int) -> None:

@@ -1,8 +1,11 @@
-// Connection resets, configured ports and advertised addresses.
+// Connection resets, shared ports, advertised addresses, and peers that accept no connections.
 #include <algorithm>
 
+#include "base/reserved_port.h"
+#include "runtime/control/knock.h"
 #include "tests/base/reset_connections.h"
 #include "tests/runtime/control/fixture.h"
+#include "tests/runtime/control/raw_client.h"
 
 namespace gossamer::network_test {
 namespace {
@@ -34,18 +37,124 @@ TEST(ControlNetwork, DeliversEachMessageOnceAcrossResets) {
   run.leave();
 }
 
-TEST(ControlNetwork, PeersOfOneHostUseConsecutivePorts) {
-  // The private loopback address and a port below the ephemeral range avoid conflicts with other processes.
-  const std::string host = fmt::format("127.77.{}.{}", ::getpid() / 256 % 256, ::getpid() % 256);
-  Peers run(3, [&](ControlOptions& options) {
-    options.host = host;
-    options.first_port = 21'700;
+TEST(ControlNetwork, PeersOfOneHostShareAPortThatNoneOwns) {
+  const ReservedPort port = reserve_port().value();
+  Peers run(4, [&](ControlOptions& options) {
+    options.elastic = true;
+    options.key.secret = std::string(32, 'k');
+    options.shared_port = port.number;
+    options.heartbeat_timeout = kNever;
   });
-  for (PeerId rank = 0; rank < 3; ++rank) EXPECT_EQ(run.rosters[0].peers[rank].control_port, 21'700 + rank);
-  const auto extra = run.restart(1, 0);
-  ASSERT_FALSE(extra);
-  EXPECT_EQ(extra.error().message,
-            "ports 21700 to 21702 are in use on this machine; choose another control.port");
+  for (PeerId rank = 0; rank < 4; ++rank)
+    EXPECT_EQ(run.rosters[0].peers[rank].endpoint(), fmt::format("127.0.0.1:{}/{}", port.number, rank + 1));
+  expect_all_connected(run);
+  run.kill(0);
+  for (PeerId rank = 1; rank < 4; ++rank) EXPECT_EQ(EventHistory(run[rank]).until("-0.1"), "-0.1");
+  ASSERT_TRUE(run.restart(0, 2));
+  expect_all_connected(run);
+  run.leave();
+}
+
+// Puts each peer on a machine of its own. Those in the bit mask advertise a port on which nothing listens.
+std::function<void(ControlOptions&)> close_ports(unsigned mask, bool is_elastic) {
+  const auto ports = std::make_shared<std::vector<ReservedPort>>();
+  return [=](ControlOptions& options) {
+    options.elastic = is_elastic;
+    options.key.secret = std::string(32, 'k');
+    options.machine = 1 + *options.rank;
+    options.shared_port = ports->emplace_back(reserve_port().value()).number;
+    const bool is_closed = (mask >> *options.rank & 1) != 0;
+    options.advertise = fmt::format("127.0.0.{}:{}", is_closed ? 2 : 1, options.shared_port);
+  };
+}
+
+TEST(ControlNetwork, ConnectsPeersWithAnyCombinationOfClosedPorts) {
+  for (unsigned mask = 0; mask < 16; mask += 2) {
+    SCOPED_TRACE(mask);
+    Peers run(4, close_ports(mask, false));
+    for (const Roster::Entry& peer : run.rosters[3].peers)
+      EXPECT_EQ(peer.outbound_only, (mask >> peer.rank & 1) != 0);
+    expect_all_connected(run);
+    in_parallel(3, [&](std::size_t i) { EXPECT_TRUE(run[i + 1].leave(kTestTimeout)); });
+    EXPECT_TRUE(run[0].deaths().empty());
+  }
+}
+
+TEST(ControlNetwork, PeerWithOpenPortAdmitsReplacements) {
+  Peers run(4, close_ports(0b1010, true));
+  for (const PeerId rank : {0, 3}) {
+    expect_all_connected(run);
+    ASSERT_TRUE(run[rank].abort(kTestTimeout));
+    const auto roster = run.restart(rank, 2);
+    ASSERT_TRUE(roster) << roster.error().message;
+    EXPECT_EQ(roster->peers[rank].outbound_only, rank == 3);
+  }
+  expect_all_connected(run);
+}
+
+TEST(ControlNetwork, NewRankZeroFindsLivePeers) {
+  Peers run(3, elastic);
+  const ReservedPort port = reserve_port().value();
+  ControlOptions options = test_options(3, 0, fmt::format("127.0.0.1:{}", port.number));
+  options.elastic = true;
+  options.min_peers = 1;
+  options.last_call = 0s;
+  options.fallback_addresses = {run[0].address(), run[2].address()};
+  run.kill(0);
+  const auto roster = Control::start(options, run.log).value()->join("");
+  ASSERT_TRUE(roster) << roster.error().message;
+  EXPECT_EQ(roster->id, run.rosters[1].id);
+}
+
+// The challenge decides whether a connection or an address belongs to a member.
+TEST(ControlNetwork, ChallengeRejectsForgedAndReplayedAnswers) {
+  using namespace control;
+  const Identity member{"key", 7};
+  std::uint64_t answer = 0;
+  const auto accepts = [&](const std::optional<Identity>& author) {
+    boost::asio::io_context io;
+    Tcp::acceptor acceptor(io, {boost::asio::ip::address_v4::loopback(), 0});
+    const auto socket = std::make_shared<Tcp::socket>(io);
+    socket->connect(acceptor.local_endpoint());
+    Tcp::socket other = acceptor.accept();
+    bool accepted = false;
+    challenge(socket, 1, member,
+              [&](boost::system::error_code error, const SocketPtr&) { accepted = !error; });
+    Knock::Bytes bytes{};
+    other.receive(boost::asio::buffer(bytes));
+    if (author) answer = author->proof(Knock::parse(bytes).value().number);
+    other.send(boost::asio::buffer(&answer, sizeof answer));
+    io.run();
+    return accepted;
+  };
+  EXPECT_TRUE(accepts(member));
+  EXPECT_FALSE(accepts(std::nullopt));  // repeats the previous answer
+  EXPECT_FALSE(accepts(Identity{"another key", 7}));
+  EXPECT_FALSE(accepts(Identity{"key", 8}));
+}
+
+TEST(ControlNetwork, KnockDoesNotReplaceTheKey) {
+  using namespace control;
+  Peers run(2, close_ports(0b10, true));
+  wire::Frame inquiry;
+  inquiry.mutable_inquiry()->set_run_hash(test_options(2, 0).run_hash);
+  const auto reply_to = [&](const Knock& knock) {
+    const Knock::Bytes bytes = knock.pack();
+    RawClient stranger(run[0].address());
+    stranger.send(std::string(bytes.begin(), bytes.end()) + encode(inquiry));
+    return stranger.read_all();
+  };
+  EXPECT_NE(reply_to({Knock::Kind::challenge, 1, 5}).find("requires a key"), std::string::npos);
+  EXPECT_EQ(reply_to({Knock::Kind::call_back, 1, 5}), "");
+  expect_all_connected(run);
+}
+
+TEST(ControlNetwork, DoesNotCheckThePortsOfALaunchersJob) {
+  const Peers run(2, [adjust = close_ports(0b10, false)](ControlOptions& options) {
+    adjust(options);
+    options.launch = "Slurm 1.0";
+  });
+  EXPECT_FALSE(run.rosters[0].peers[1].outbound_only);
 }
 
 TEST(ControlNetwork, RejectsInvalidAdvertisedAddress) {

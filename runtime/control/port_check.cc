@@ -1,0 +1,73 @@
+#include "runtime/control/port_check.h"
+
+#include "runtime/control/rendezvous_state.h"
+
+namespace gossamer::control {
+
+using boost::system::error_code;
+
+namespace {
+
+constexpr Duration kPortCheckTimeout = std::chrono::milliseconds(2500);  // allows for a lost packet
+
+std::string address_to_check(const ControlLink& link, const wire::Join& join) {
+  return join.address().empty() ? unmap_v4(link.remote().address()).to_string() : join.address();
+}
+
+}  // namespace
+
+bool PortCheck::is_needed(const ControlLink& link, const wire::Join& join, const wire::Join& own) {
+  if (join.port_state() != wire::Join::UNCHECKED || !join.has_place() || join.loopback_only() ||
+      join.place().machine() == own.place().machine())
+    return false;
+  if (!join.failure().empty() || check_compatibility(own, join, "")) return false;  // it will be rejected
+  if (address_to_check(link, join) == join.former_address()) return false;
+  // The hosts of a launcher's job are on one network, unless a gateway has translated the connection.
+  return join.launch().empty() || join.source() != unmap_v4(link.remote().address()).to_string();
+}
+
+void PortCheck::start(ControlLink& link, const wire::Frame& request, bool started) {
+  const LinkPtr client = link.shared_from_this();
+  links_.set_handler(client, this);
+  keep_waiting(client, started);
+  const wire::Join& join = request.join();
+  const Connector::Request route{.address = address_to_check(link, join),
+                                 .port = join.control_port(),
+                                 .slot = join.place().slot(),
+                                 .expected = Identity{options_.key.secret, join.instance()},
+                                 .timeout = kPortCheckTimeout,
+                                 .retry_for = kPortCheckTimeout};
+  Connector::start(
+      io_, route, [this, client, route, frame = request](error_code error, const SocketPtr&) mutable {
+        if (!is_waiting(client)) return;
+        if (error)
+          log_.info("control: {} accepts no connections at {} ({}), so it will open them all",
+                    describe(frame.join()), format_host_port(route.address, route.port), error.message());
+        frame.mutable_join()->set_port_state(error ? wire::Join::CLOSED : wire::Join::OPEN);
+        done_(*client, frame);
+      });
+}
+
+// The client would give up on a peer that does not reply.
+void PortCheck::keep_waiting(const LinkPtr& link, bool started) {
+  const auto timer =
+      std::make_shared<Timer>(io_, std::min<Duration>(options_.heartbeat_interval, std::chrono::seconds(1)));
+  timer->async_wait([this, timer, link, started](error_code) {
+    if (!is_waiting(link)) return;
+    wire::Frame frame;
+    frame.mutable_waiting()->set_status("checking whether this peer accepts connections");
+    frame.mutable_waiting()->set_started(started);
+    link->send(frame);
+    keep_waiting(link, started);
+  });
+}
+
+void PortCheck::on_frame(ControlLink& link, wire::Frame&, std::string&) {
+  on_malformed(link, "unexpected message after a join request");
+}
+
+void PortCheck::on_malformed(ControlLink& link, const std::string& reason) {
+  links_.reject(link, wire::Rejection::MALFORMED, reason);
+}
+
+}  // namespace gossamer::control

@@ -8,6 +8,7 @@
 #include "base/file.h"
 #include "gossip/algorithms.h"
 #include "peer/context.h"
+#include "peer/storage_check.h"
 #include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/order.h"
 #include "runtime/session/config_fields.h"
@@ -608,6 +609,8 @@ Result<> Checkpointer::claim(const std::string& directory) {
   save_dir_.clear();
   GOSSAMER_TRY_ASSIGN(auto lock, lock_directory(directory));
   if (lock) lock_.emplace(std::move(*lock));
+  if (!directory.empty() && peer_.config.checkpoint.enabled() && !peer_.config.simulated)
+    GOSSAMER_TRY(check_storage(directory));
   directory_ = directory;
   if (!tracks_directories() || peer_.session->joining() || peer_.has_stepped()) return {};
   return member_directories_.share(peer_.session->group(), directory, peer_.log);

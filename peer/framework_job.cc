@@ -14,6 +14,7 @@
 #include "base/file.h"
 #include "base/json.h"
 #include "peer/restartable_job.h"
+#include "peer/storage_check.h"
 
 namespace gossamer {
 namespace {
@@ -71,7 +72,8 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
        std::filesystem::directory_iterator(directory_ + "/" + kSurvivorsDirectory, absent))
     left_by_survivors_.push_back(entry.path());
   bool repeatable = journal_.number == 0;
-  const auto start_over = [&](std::string warning) {
+  const auto start_over = [&](std::string warning) -> Result<Start> {
+    GOSSAMER_TRY(check_storage(directory_));
     return write(journal_).map([&] { return Start{requested, false, std::move(warning), repeatable}; });
   };
   const bool known = path_exists(journal_path());
@@ -157,6 +159,7 @@ Result<FrameworkJob::Start> FrameworkJob::resume(const Journal& saved, const Ent
         "optimizer state; remove it to resume from the last common checkpoint";
   journal_.entries.assign(saved.entries.data(), &entry + 1);
   if (start.complete) return start;
+  GOSSAMER_TRY(check_storage(directory_));
   resumed_ = entry;
   return start;
 }

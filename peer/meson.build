@@ -4,7 +4,7 @@ worker_lib = static_library('gossamer_worker',
   'finalizer.cc', 'framework_job.cc', 'host_survey.cc', 'job_progress.cc', 'model_export.cc',
   'node_membership.cc', 'norm_exchange.cc', 'pruned_weights.cc', 'recovery.cc', 'restartable_job.cc',
   'sample_exchange.cc', 'script.cc', 'sketch_queue.cc', 'state_guard.cc', 'step_counts.cc',
-  'step_window.cc', 'training.cc', 'update_rule.cc', 'worker.cc',
+  'step_window.cc', 'storage_check.cc', 'training.cc', 'update_rule.cc', 'worker.cc',
   include_directories: root_inc, dependencies: [collector_dep, dashboard_dep, json_dep, xxhash_dep],
   override_options: unity + ['optimization=1'])
 worker_dep = declare_dependency(link_with: worker_lib, dependencies: [collector_dep, dashboard_dep])

@@ -169,13 +169,18 @@ Result<std::vector<std::string>> find_output_dirs(const std::string& directory) 
           directory));
 }
 
-Result<> make_output_directory(const std::string& directory) {
+Result<> reject_url(const std::string& directory) {
   // Not "://", because pathlib and abspath() turn "s3://bucket" into "s3:/bucket".
   if (directory.find(":/") != std::string::npos)
     return fail(Errc::invalid_argument,
                 fmt::format("{} is a URL, but results and checkpoints need a file system; use a local or "
                             "shared directory, and upload it afterwards",
                             directory));
+  return {};
+}
+
+Result<> make_output_directory(const std::string& directory) {
+  GOSSAMER_TRY(reject_url(directory));
   std::error_code error;
   if (std::filesystem::exists(directory, error) && !std::filesystem::is_directory(directory, error))
     return fail(Errc::invalid_argument,

@@ -72,6 +72,8 @@ bool is_in_use(const std::string& directory);
 
 // Creates the directory and its parents. Errors: io.
 Result<> make_output_directory(const std::string& directory);
+// Fails with invalid_argument for a path such as "s3://bucket".
+Result<> reject_url(const std::string& directory);
 
 // Fails if the directory is not empty, unless `force` is set, which removes the previous run's results.
 // `force_option` is how the user sets it, for the error message.

@@ -7,6 +7,7 @@
 #include <filesystem>
 
 #include "base/file.h"
+#include "base/nearest.h"
 #include "base/yaml.h"
 #include "simulator/routing.h"
 #include "simulator/slurm_topology.h"
@@ -75,11 +76,25 @@ double read_size(const YamlValue& value) {
   return number * factor;
 }
 
-// Parses ranks given as "0-7", "0-3, 8" or a YAML list.
-std::vector<PeerId> read_peers(const YamlValue& value) {
+// Parses a rank, or the name of one of `members`.
+PeerId read_peer(const YamlValue& value, const std::vector<PeerSpec>& members) {
+  if (members.empty() || !value.is_scalar() ||
+      value.text().find_first_not_of("0123456789") == std::string::npos)
+    return static_cast<PeerId>(value.count(kPeers));
+  std::vector<std::string> names;
+  for (const PeerSpec& member : members) names.push_back(member.name);
+  const auto named = std::ranges::find(names, value.text());
+  if (named == names.end())
+    value.fail(
+        fmt::format("{} is not listed under `peers`; {}", value.text(), suggestion(value.text(), names)));
+  return static_cast<PeerId>(named - names.begin());
+}
+
+// Parses ranks given as "0-7", "0-3, 8" or a YAML list, which may also name `members`.
+std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpec>& members = {}) {
   std::vector<PeerId> peers;
   if (value.is_list()) {
-    for (const YamlValue& item : value.items()) peers.push_back(static_cast<PeerId>(item.count(kPeers)));
+    for (const YamlValue& item : value.items()) peers.push_back(read_peer(item, members));
     return peers;
   }
   const std::string text = value.text();
@@ -211,6 +226,14 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(yaml, origin));
   const YamlMap top = document.root();
   NetworkOptions network;
+  if (const YamlValue peers = top.find("peers"); peers.is_list()) {
+    TopologySpec listed;
+    read_peer_list(peers, &listed);
+    network.peers = listed.peers;
+    network.members = std::move(listed.members);
+  } else {
+    network.peers = top.count("peers", network.peers, {.min = 1, .max = kPeers.max});
+  }
   network.latency = read_delay(top, "latency", network.latency);
   network.bandwidth = read_bandwidth(top, "bandwidth");
   network.nic_bandwidth = read_bandwidth(top, "nic_bandwidth");
@@ -228,13 +251,13 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   if (top.has("control")) network.control = read_delay(top, "control", {});
   for (const YamlMap& map : top.maps("stragglers"))
     network.stragglers.push_back(
-        {static_cast<PeerId>(map.require("peer").count(kPeers)), map.require("factor").number(kPositive)});
+        {read_peer(map.require("peer"), network.members), map.require("factor").number(kPositive)});
   const YamlMap clocks = top.map("clocks");
   network.clock_offset = clocks.duration("offset", network.clock_offset);
   network.clock_drift = clocks.number("drift", network.clock_drift, {.min = 0, .max = 0.1});
   for (const YamlMap& map : top.maps("racks")) {
     RackOptions rack;
-    rack.peers = read_peers(map.require("peers"));
+    rack.peers = read_peers(map.require("peers"), network.members);
     for (const PeerId peer : rack.peers)
       if (network.rack_of(peer) < network.racks.size())
         map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one", peer));
@@ -244,8 +267,8 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   }
   for (const YamlMap& map : top.maps("links")) {
     LinkOptions link;
-    link.from = static_cast<PeerId>(map.require("from").count(kPeers));
-    link.to = static_cast<PeerId>(map.require("to").count(kPeers));
+    link.from = read_peer(map.require("from"), network.members);
+    link.to = read_peer(map.require("to"), network.members);
     if (link.from == link.to) map.fail("connects a peer to itself, which has no effect; remove it");
     link.both_ways = map.boolean("both_ways", true);
     if (map.has("latency")) link.latency = read_delay(map, "latency", {});
@@ -257,14 +280,6 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
     if (top.has("racks")) top.find("racks").fail("conflicts with `slurm`; keep one of them");
     if (top.has("peers")) top.find("peers").fail("conflicts with `slurm`, which implies it; remove it");
     read_slurm(top.map("slurm"), directory, network);
-  }
-  if (const YamlValue peers = top.find("peers"); peers.is_list()) {
-    TopologySpec listed;
-    read_peer_list(peers, &listed);
-    network.peers = listed.peers;
-    network.members = std::move(listed.members);
-  } else {
-    network.peers = top.count("peers", network.peers, {.min = 1, .max = kPeers.max});
   }
   network.routed = top.boolean("routed", is_routed_by_default(top, network));
   if (network.routed && !network.racks.empty())

@@ -43,6 +43,22 @@ TEST(Files, NetworkRoundTrips) {
   EXPECT_EQ(to_yaml(parse_network("", "empty").value()), to_yaml(NetworkOptions{}));
 }
 
+TEST(Files, NetworkMayNameItsPeers) {
+  const std::string peers = "peers: [{name: vm}, {name: box}, {name: pc}]\n";
+  const auto network = parse_network(peers +
+                                         "links: [{from: pc, to: 1}]\nracks: [{peers: [box, vm]}]\n"
+                                         "stragglers: [{peer: pc, factor: 2}]",
+                                     "net");
+  ASSERT_TRUE(network) << network.error().message;
+  EXPECT_EQ(network->links.at(0).from, 2u);
+  EXPECT_EQ(network->links.at(0).to, 1u);
+  EXPECT_EQ(network->racks.at(0).peers, (std::vector<PeerId>{1, 0}));
+  EXPECT_EQ(network->stragglers.at(0).peer, 2u);
+  const auto misspelled = parse_network(peers + "links: [{from: vm, to: bux}]", "net");
+  ASSERT_FALSE(misspelled);
+  EXPECT_NE(misspelled.error().message.find("bux is not listed"), std::string::npos);
+}
+
 TEST(Files, FaultsRoundTrip) {
   constexpr std::string_view kText =
       "loss: 0.1\nduplicate: 0.2\nreorder: 0.3\nreorder_delay: 7 ms\nrefuse: 0.05\nrepair: false\n"

@@ -58,6 +58,18 @@ def clipped_step(model, optimizer, loss):
     optimizer.step()
 
 
+def test_machines_may_have_the_same_name(tmp_path, monkeypatch):
+    def count_peers():
+        boot_id = tmp_path / f"boot-{rank()}"
+        boot_id.write_text(socket.gethostname())
+        monkeypatch.setattr("gossamer._comm.local_group._BOOT_ID", boot_id)
+        socket.gethostname = lambda: "ubuntu"
+        with join(mlp()) as gossip:
+            return gossip.num_nodes
+
+    assert on_hosts("aabb", count_peers) == [2] * 4
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize("hosts", ["abab", *long("aaabbb", "abcabc")])
 def test_equals_ddp_and_then_one_peer_per_host(hosts, monkeypatch):

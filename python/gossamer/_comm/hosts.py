@@ -17,7 +17,7 @@ import torch.distributed as dist
 from torch import nn
 
 from .._core import Options, Worker
-from .local_group import NodeCollectives
+from .local_group import NodeCollectives, machine_identity
 from .node import NodeAssignment, has_process_group
 from .parameters import trainable_parameters
 
@@ -106,9 +106,14 @@ def shares_rank_with_siblings() -> bool:
     return "GOSSAMER_RANK" in os.environ and os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
 
 
+def is_invited_node() -> bool:
+    """Returns whether this is one of several processes of a machine that an invitation makes one peer."""
+    return "GOSSAMER_INVITED" in os.environ and (has_process_group() or shares_rank_with_siblings())
+
+
 def _host_identity() -> str:
     """Returns a value that is equal for processes that reach each other over the loopback interface."""
-    return f"{socket.gethostname()} {os.stat('/proc/self/ns/net').st_ino}"
+    return f"{machine_identity()} {os.stat('/proc/self/ns/net').st_ino}"
 
 
 def _layout_checksum(parameters: dict[str, nn.Parameter]) -> int:

@@ -29,6 +29,16 @@ _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
 _HEADER = struct.Struct("<BBq")  # of a process's row in a meeting: its call, its section and a value
 _INLINE_BYTES = 4096 - _HEADER.size  # of a message, which follows it
 _UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
+_BOOT_ID = "/proc/sys/kernel/random/boot_id"
+
+
+def machine_identity() -> str:
+    """Returns a value that differs between machines, even if they have the same host name."""
+    try:
+        with open(_BOOT_ID) as file:
+            return f"{socket.gethostname()} {file.read().strip()}"
+    except OSError:  # some sandboxes hide it
+        return socket.gethostname()
 
 
 class Call(enum.IntEnum):
@@ -105,7 +115,7 @@ class NodeCollectives:
         self._pids: dict[int, int] = {}
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
         # A process ID means nothing on another host or in another container.
-        namespace = socket.gethostname(), os.stat("/proc/self/ns/pid").st_ino
+        namespace = machine_identity(), os.stat("/proc/self/ns/pid").st_ino
         processes = zip(ranks, self.all_gather((os.getpid(), namespace)), strict=True)
         self._pids = {rank: pid for rank, (pid, theirs) in processes if theirs == namespace}
 

@@ -29,7 +29,7 @@ from .._core import Options, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
-from .local_group import NodeCollectives, SiblingWatch
+from .local_group import NodeCollectives, SiblingWatch, machine_identity
 from .parameters import trainable_parameters
 from .shards import ShardMap
 from .tensors import CHUNK_SIZE, is_sharded, slice_segments
@@ -67,7 +67,7 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
             nodes = _group_ranks([rank // local_world_size for rank in range(dist.get_world_size())])
         else:
             # GROUP_RANK tells apart several torchrun agents on one host.
-            nodes = _reduce(f"{socket.gethostname()} {os.environ.get('GROUP_RANK')}", _group_ranks)
+            nodes = _reduce(f"{machine_identity()} {os.environ.get('GROUP_RANK')}", _group_ranks)
         own_group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
     return cast(dist.ProcessGroup, own_group)
 

@@ -151,6 +151,40 @@ def test_survives_crash_and_preemption(train, tmp_path, monkeypatch):
         assert first == second
 
 
+@pytest.mark.parametrize(
+    "algorithm", ["auto", *(pytest.param(name, marks=pytest.mark.long) for name in ["ad-psgd", "choco-sgd"])]
+)
+@pytest.mark.parametrize("train", [with_trainer, with_accelerate, with_lightning])
+def test_fixed_members_may_be_separate_jobs(train, algorithm, tmp_path, monkeypatch):
+    """The job is stopped, continued, and started once more after its end."""
+
+    def train_and_save(model):
+        train(model, max_steps=12)
+        torch.save(model.linear.weight, f"weight-{model.owner.gossip.rank}")
+
+    def attempt(faults):
+        try:
+            run_member(train_and_save, faults)
+        except SystemExit as stop:
+            return stop.code
+        return 0
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delitem(SETTINGS, "membership")
+    monkeypatch.setitem(SETTINGS, "algorithm", algorithm)
+    assert gossamer.launch(attempt, 2, {3: signal.SIGTERM}) == [130, 130]
+    assert gossamer.launch(attempt, 2, {}) == [0, 0]
+    assert torch.load("weight-0") == torch.load("weight-1")
+    log = Path("log.jsonl").read_text()
+    steps = [record for record in map(json.loads, log.splitlines()) if "lr" in record]
+    assert all(record["lr"] == 0.1 * (1 - record["step"] / STEPS) for record in steps)
+    assert len({record["batch"] for record in steps}) == len(steps)
+    if algorithm != "ad-psgd":  # whose peers share the steps
+        assert sorted(record["step"] for record in steps) == sorted(2 * list(range(12)))
+    assert gossamer.launch(attempt, 2, {}) == [0, 0]
+    assert Path("log.jsonl").read_text().count('"lr"') == len(steps)
+
+
 @pytest.mark.parametrize("train", [with_trainer, with_lightning])
 def test_requires_max_steps(train, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -43,7 +43,7 @@ class FrameworkGossip(DdpGossip):
         model: The model, already on its device.
         settings: Arguments of ``Gossip`` and DDP. ``out`` defaults to None, because the framework writes the
             results. ``save_peer_state=False`` leaves the per-peer state out of the framework's checkpoints.
-            Elastic runs instead need ``checkpoint_dir``, and accept ``shard_data``.
+            Standalone members instead use ``checkpoint_dir``, and accept ``shard_data``.
         world_size: Number of processes over which the framework shards the data, or None if the integration
             divides it between the nodes.
         sharding_remedy: What to do if that is not the number of processes in the run.
@@ -52,7 +52,10 @@ class FrameworkGossip(DdpGossip):
         shards_model: Whether the framework has sharded the model.
 
     Attributes:
-        elastic: Whether each member is a separate framework job, whose checkpoints Gossamer manages.
+        elastic: Whether members may join and leave.
+        standalone: Whether each member is a separate framework job, whose checkpoints Gossamer manages. That
+            is so in an elastic run, and if no launcher spans the machines.
+        has_begun_loop: Whether ``steps()`` or ``epochs()`` has been called.
         shard_data: Whether such a member must skip the batches of the others.
         asynchronous: Whether the algorithm lets each peer train at its own pace.
     """
@@ -73,7 +76,7 @@ class FrameworkGossip(DdpGossip):
         if not shards_model:
             _require_whole_model(model)
         arguments: dict[str, Any] = {"out": None, **settings}
-        if world_size == 1 and not shares_rank_with_siblings():  # an elastic member is one framework job
+        if world_size == 1 and not shares_rank_with_siblings():  # a standalone member is one framework job
             arguments.setdefault("node_group", False)
         checkpoint_dir = arguments.pop("checkpoint_dir", None)
         self.shard_data = arguments.pop("shard_data", True)
@@ -84,6 +87,7 @@ class FrameworkGossip(DdpGossip):
         self._write_export: Callable[[], None] | None = None
         self._shared_step: Iterator[None] = iter(())
         self.checkpoint_dir = checkpoint_dir
+        self.has_begun_loop = False
         self.on_loop: Callable[[], None] = lambda: None
         self._loader_indices = itertools.count()
         self._collectives_remedy = collectives_remedy
@@ -96,8 +100,9 @@ class FrameworkGossip(DdpGossip):
             )
         with self._comm.worker(recoverable=False) as worker:
             self.elastic, self.asynchronous = worker.elastic, worker.asynchronous
-            if self.elastic:
-                self._start_elastic(world_size, checkpoint_dir)
+            self.standalone = self.elastic or self._was_started_separately(world_size)
+            if self.standalone:
+                self._start_standalone(world_size, checkpoint_dir)
             elif not has_loop and (checkpoint_dir or "checkpoint" in settings or worker.requests_checkpoints):
                 raise ConfigError(
                     "checkpoint_dir and the checkpoint settings are for elastic runs; use the framework's "
@@ -111,7 +116,13 @@ class FrameworkGossip(DdpGossip):
                     f"{world_size}; {sharding_remedy}"
                 )
 
-    def _start_elastic(self, world_size: int | None, checkpoint_dir: str | None) -> None:
+    def _was_started_separately(self, world_size: int | None) -> bool:
+        """Returns whether the framework spans this peer only, and has not just overlooked its launcher."""
+        if self.num_nodes == 1 or "GOSSAMER_RANK" not in os.environ:
+            return False
+        return world_size == self.world_size // self.num_nodes == int(os.environ.get("WORLD_SIZE", 1))
+
+    def _start_standalone(self, world_size: int | None, checkpoint_dir: str | None) -> None:
         if world_size not in (None, self.world_size // self.num_nodes):
             raise ConfigError(
                 "the framework's process group cannot survive a failure, so it must not span several elastic "
@@ -119,12 +130,11 @@ class FrameworkGossip(DdpGossip):
                 "setting and restart from a checkpoint after a failure"
             )
         if self._omits_peer_state:
-            raise ConfigError(
-                "an elastic run does not use the framework's checkpoints; remove save_peer_state"
-            )
-        if not checkpoint_dir:
-            raise ConfigError("an elastic run saves its own checkpoints; add the setting checkpoint_dir")
-        self.resume(checkpoint_dir)
+            raise ConfigError("this run does not use the framework's checkpoints; remove save_peer_state")
+        if checkpoint_dir:
+            self.resume(checkpoint_dir)
+        elif self.elastic or self.output_dir or self._peer.worker.requests_checkpoints:
+            raise ConfigError("this run saves its own checkpoints; add the setting checkpoint_dir")
         if self.step and not self.rejoined:  # the script did not ask to resume, so its setup assumes step 0
             self._state.guard_progress()
         rng.branch(self.data_seed())
@@ -136,6 +146,7 @@ class FrameworkGossip(DdpGossip):
         return super().steps(total)
 
     def _begin_loop(self) -> None:
+        self.has_begun_loop = True
         self.on_loop()
         if self.checkpoint_dir and not self._peer.worker.checkpoint_dir:
             self.resume(self.checkpoint_dir)
@@ -167,7 +178,7 @@ class FrameworkGossip(DdpGossip):
         self._loop.abort_framework_loop(error, save_if_finite)
 
     def next_step(self, total: int) -> None:
-        """Advances ``steps()`` for an elastic framework loop. Call it before the first step and after each.
+        """Advances ``steps()`` for a standalone member's loop. Call it before the first step and after each.
 
         Args:
             total: The step at which the framework ends the loop.
@@ -193,7 +204,7 @@ class FrameworkGossip(DdpGossip):
         return self._comm.count_collectives()
 
     def finish(self) -> None:
-        """Like ``Gossip.finish()``. An elastic run first saves the end of the framework's loop."""
+        """Like ``Gossip.finish()``. A standalone member first saves the end of the framework's loop."""
         if self.active and self._framework_loop is not None and self.step >= self._total:
             self._loop.end(self.step, self._total, "steps")
         super().finish()
@@ -235,8 +246,8 @@ class FrameworkGossip(DdpGossip):
                 has_written = True
 
     def epochs(self, *args: Any, **kwargs: Any) -> Any:
-        """Like ``Gossip.epochs()``, but only with fixed membership."""
-        self.require_for_elastic({"steps() instead of epochs()": not self.elastic})
+        """Like ``Gossip.epochs()``, but not for a standalone member."""
+        self.require_for_standalone({"steps() instead of epochs()": not self.standalone})
         self._begin_loop()
         return super().epochs(*args, **kwargs)
 
@@ -246,11 +257,11 @@ class FrameworkGossip(DdpGossip):
         return [RankFile(worker.checkpoint_dir, worker.run_id, rank) for rank in range(self.world_size)]
 
     def data_seed(self) -> int:
-        """Returns a seed offset that gives each elastic member a new data order whenever it starts."""
+        """Returns a seed offset that gives each standalone member a new data order whenever it starts."""
         return zlib.crc32(f"{self.node_rank} {self.step}".encode())
 
     def divide_data(self, loader: Any, batches_per_step: Callable[[], int]) -> Callable[[], Shard] | None:
-        """Gives this elastic member its own part of a data loader. Call it once per loader.
+        """Gives this standalone member its own part of a data loader. Call it once per loader.
 
         Args:
             loader: Any iterable of batches. If it samples at random, it is reseeded.
@@ -278,32 +289,32 @@ class FrameworkGossip(DdpGossip):
         return lambda: Shard(self.step * batches_per_step() * count + index, count)
 
     def warn_about_reshuffling(self) -> None:
-        """Call for an elastic member whose sampler gets a new seed whenever it starts."""
+        """Call for a standalone member whose sampler gets a new seed whenever it starts."""
         if self.step and (self.rejoined or self._initial_ranks[:1] == [self.rank]):
             warnings.warn(
-                f"an elastic member shuffles its data anew when it starts, so continuing at step {self.step} "
+                f"each member shuffles its data anew when it starts, so continuing at step {self.step} "
                 "repeats some samples of the epoch and misses others; to keep the position, shuffle the data "
                 "set once and read it in order, with shuffle=False or Trainer's "
                 "train_sampling_strategy='sequential'",
                 stacklevel=2,
             )
 
-    def require_for_elastic(self, settings: Mapping[str, object]) -> None:
+    def require_for_standalone(self, settings: Mapping[str, object]) -> None:
         """Raises ConfigError unless each of the named framework settings is in effect."""
         if missing := [name for name, in_effect in settings.items() if not in_effect]:
             raise ConfigError(
-                "the members of an elastic run share only their step count and Gossamer's checkpoints; use "
-                + " and ".join(missing)
+                "each member of this run is a separate framework job, so they share only their step count "
+                "and Gossamer's checkpoints (the setting checkpoint_dir); use " + " and ".join(missing)
             )
 
     def register_schedulers(self, schedulers: Sequence[Any]) -> None:
-        """Registers the schedulers of an elastic run. Raises ConfigError for ones that follow a metric."""
+        """Registers the schedulers of a standalone member. Raises ConfigError if one follows a metric."""
         # A joining member can miss an evaluation, and would keep a different learning rate from then on.
         adaptive = any(
             isinstance(item, ReduceLROnPlateau) or is_instance(item, "transformers.optimization.GreedyLR")
             for item in schedulers
         )
-        self.require_for_elastic({"a learning-rate schedule that depends only on the step": not adaptive})
+        self.require_for_standalone({"a learning-rate schedule that depends only on the step": not adaptive})
         self.register_state(**{f"scheduler_{index}": item for index, item in enumerate(schedulers)})
 
     @property
@@ -318,7 +329,7 @@ class FrameworkGossip(DdpGossip):
 
     def save_peer_state(self, directory: Path) -> None:
         """Collective: replaces ``directory`` with every peer's model, optimizer and algorithm state."""
-        if self.elastic:
+        if self.standalone:
             return
         if self.local_rank == 0:  # state from an earlier run would override the framework's new checkpoint
             shutil.rmtree(directory, ignore_errors=True)
@@ -338,7 +349,7 @@ class FrameworkGossip(DdpGossip):
                 has loaded.
             step: The number of steps that the framework's checkpoint has completed.
         """
-        self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
+        self.require_for_standalone({"checkpoint_dir to resume": not self.standalone})
         path = directory / _SHARDING
         saved = path.read_text() if path.exists() else ""
         if self.has_peer_state and any(self.all_gather(directory.exists() and saved != self._comm.sharding)):
@@ -352,7 +363,7 @@ class FrameworkGossip(DdpGossip):
 
     def load_peer_state(self, directory: Path) -> None:
         """Collective: restores ``save_peer_state()``, after the framework has loaded its own checkpoint."""
-        self.require_for_elastic({"checkpoint_dir to resume": not self.elastic})
+        self.require_for_standalone({"checkpoint_dir to resume": not self.standalone})
         missing = self.has_peer_state and self.step == 0
         if missing:  # the framework has chosen this checkpoint, so the output directory's do not apply
             # The hyperparameters were compared when the framework loaded its own copy of them.

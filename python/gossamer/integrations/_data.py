@@ -1,4 +1,4 @@
-"""Gives each member of an elastic run its own training data.
+"""Gives each member of an elastic run, or of one across sites, its own training data.
 
 Every member is a separate framework job, so the framework shards the data only within a member.
 """

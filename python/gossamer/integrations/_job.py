@@ -129,8 +129,8 @@ def _decide(function: Callable[[], Any]) -> Any:
     return outcome[0]
 
 
-def is_elastic(settings: dict[str, Any]) -> bool:
-    """Returns whether Gossamer's checkpoints replace the framework's, which elastic runs require."""
+def has_own_checkpoints(settings: dict[str, Any]) -> bool:
+    """Returns whether Gossamer's checkpoints replace the framework's, as in a standalone member."""
     return bool(settings.get("checkpoint_dir"))
 
 

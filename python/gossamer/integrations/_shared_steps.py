@@ -23,7 +23,7 @@ from ._common import FrameworkGossip
 
 def can_share_steps(trainer: Trainer, gossip: FrameworkGossip, loader: Any) -> bool:
     """Returns whether the batches are as good as each other, and the schedules can follow the job."""
-    if not gossip.asynchronous or gossip.elastic or not isinstance(trainer.lr_scheduler, LRScheduler):
+    if not gossip.asynchronous or gossip.standalone or not isinstance(trainer.lr_scheduler, LRScheduler):
         return False
     if has_length(loader):
         return any(isinstance(sampler, RandomSampler) for sampler in samplers_of(loader))

@@ -69,11 +69,11 @@ class GossipAccelerator(Accelerator):
         finally:
             self._preparing = False
         self._join()
-        self._prepare_elastic()
+        self._prepare_standalone()
         return prepared
 
     def prepare_training_data(self, loader: Any) -> Any:
-        """Prepares a data loader for training. In an elastic run, each member gets its own part of it.
+        """Prepares a data loader for training. If the members are separate jobs, each gets its own part.
 
         A loader that is only passed to ``prepare()`` yields all batches on every member, as evaluation needs.
 
@@ -86,7 +86,7 @@ class GossipAccelerator(Accelerator):
         prepared = loader if loader in self._dataloaders else self.prepare(loader)
         if prepared not in self._training_loaders:
             self._training_loaders.append(prepared)
-        self._prepare_elastic()
+        self._prepare_standalone()
         return prepared
 
     def prepare_model(
@@ -99,7 +99,7 @@ class GossipAccelerator(Accelerator):
             self._trained_models.append(prepared)
         if not self._preparing:
             self._join()
-            self._prepare_elastic()
+            self._prepare_standalone()
         return prepared
 
     def _join(self) -> None:
@@ -121,13 +121,13 @@ class GossipAccelerator(Accelerator):
         self.gossip.on_loop = self._register_for_loop
         self._joined_models = len(models)
 
-    def _prepare_elastic(self) -> None:
+    def _prepare_standalone(self) -> None:
         gossip = self.gossip
-        if not (gossip and gossip.active and gossip.elastic):
+        if not (gossip and gossip.active and gossip.standalone):
             return
         # Accelerate would step a scheduler once per process, which a joining node could not catch up with.
         repeats = self.num_processes > 1 and self.step_scheduler_with_optimizer and not self.split_batches
-        gossip.require_for_elastic(
+        gossip.require_for_standalone(
             {"step_scheduler_with_optimizer=False": not (repeats and self._schedulers)}
         )
         self._register_state(gossip)
@@ -138,14 +138,14 @@ class GossipAccelerator(Accelerator):
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
         schedulers = [wrapper.scheduler for wrapper in self._schedulers]
-        if gossip.elastic:
+        if gossip.standalone:
             gossip.register_schedulers(schedulers)
-        gossip.register_scaler(self.scaler, () if gossip.elastic else schedulers)
+        gossip.register_scaler(self.scaler, () if gossip.standalone else schedulers)
 
     def _register_for_loop(self) -> None:
         """Gives the checkpoints of ``steps()`` and ``epochs()`` everything that ``save_state()`` stores."""
         gossip = self.gossip
-        if not (gossip and gossip.active and not gossip.elastic):
+        if not (gossip and gossip.active and not gossip.standalone):
             return
         gossip.attach(*self._optimizers)
         # A loader broadcasts its generator whenever it begins an epoch, but asynchronous peers may resume in
@@ -165,7 +165,7 @@ class GossipAccelerator(Accelerator):
         is_new = directory not in self._saved_to
         self._saved_to.add(directory)
         gossip = self.gossip
-        if not (is_new and gossip) or self._has_loaded or gossip.elastic or gossip.has_resumed:
+        if not (is_new and gossip) or self._has_loaded or gossip.standalone or gossip.has_resumed:
             return
         # Each process looks for its own file, which no other process of this job writes.
         if not any(directory.glob("*/" * automatic + f"random_states_{self.process_index}.pkl")):
@@ -189,16 +189,18 @@ class GossipAccelerator(Accelerator):
         """Runs the backward pass and records the loss.
 
         Raises:
-            ConfigError: An elastic member has prepared data loaders, but none as its training data.
+            ConfigError: A standalone member has prepared data loaders, but none as its training data.
         """
         if (gossip := self.gossip) and gossip.active:
-            if gossip.elastic and gossip.shard_data and self._dataloaders and not self._training_loaders:
+            if gossip.standalone and gossip.shard_data and self._dataloaders and not self._training_loaders:
                 raise ConfigError(
-                    "all elastic members would train on the same batches; pass the training data to "
+                    "all members would train on the same batches; pass the training data to "
                     "accelerator.prepare_training_data(), or add the setting shard_data=False if each member "
                     "already has its own"
                 )
-            if gossip.checkpoint_dir and not (gossip.elastic or gossip.has_resumed):
+            if gossip.standalone and not gossip.elastic:  # an elastic peer checks its loop itself
+                gossip.require_for_standalone({"accelerator.gossip.steps()": gossip.has_begun_loop})
+            if gossip.checkpoint_dir and not (gossip.standalone or gossip.has_resumed):
                 raise ConfigError(
                     "checkpoint_dir has no effect in this training loop; iterate with "
                     "accelerator.gossip.steps() or accelerator.gossip.epochs()"
@@ -324,7 +326,7 @@ def divide_data(
     loader: Any,
     accumulation_steps: Callable[[], int],
 ) -> None:
-    """Gives an elastic member its own part of a data loader."""
+    """Gives a standalone member its own part of a data loader."""
     base = getattr(loader, "base_dataloader", loader)
     # A dispatcher fetches the batches of all processes from one loader.
     dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
@@ -333,7 +335,7 @@ def divide_data(
         return
     if not isinstance(base, DataLoader):
         raise ConfigError(
-            f"cannot shard a {type(base).__name__} between elastic members; use a DataLoader, or give each "
+            f"cannot shard a {type(base).__name__} between the members; use a DataLoader, or give each "
             "member its own data and add the setting shard_data=False"
         )
     shard_in_place(base, shard)

@@ -40,7 +40,7 @@ from ._common import (
     training_passes,
 )
 from ._data import ShardedBatches, shard_in_place
-from ._job import Job, continued, default_directory, is_elastic
+from ._job import Job, continued, default_directory, has_own_checkpoints
 
 __all__ = ["GossipStrategy"]
 
@@ -142,7 +142,7 @@ class GossipStrategy(DDPStrategy):
             self._override(
                 trainer._checkpoint_connector, "restore_optimizers_and_schedulers", self._restore_optimizers
             )
-        if trainer.state.fn != "fit" or not savers or tunes or is_elastic(self._settings):
+        if trainer.state.fn != "fit" or not savers or tunes or has_own_checkpoints(self._settings):
             return
         named = None if savers[0] in self._unnamed else savers[0].dirpath
         if not named and trainer.default_root_dir != os.getcwd():
@@ -359,13 +359,13 @@ class GossipStrategy(DDPStrategy):
         super().setup_optimizers(trainer)
         if gossip := self._running:
             gossip.attach(*(optimizer for optimizer in self.optimizers if optimizer.param_groups))
-            if gossip.elastic:
-                self._prepare_elastic(gossip, trainer)
+            if gossip.standalone:
+                self._prepare_standalone(gossip, trainer)
 
-    def _prepare_elastic(self, gossip: FrameworkGossip, trainer: Any) -> None:
+    def _prepare_standalone(self, gossip: FrameworkGossip, trainer: Any) -> None:
         by_time = getattr(trainer, "_val_check_time_interval", None)
         by_step = trainer.check_val_every_n_epoch is None and not by_time
-        gossip.require_for_elastic(
+        gossip.require_for_standalone(
             {
                 "max_steps without max_epochs": trainer.max_steps > 0 and trainer.max_epochs in (None, -1),
                 "enable_checkpointing=False": not trainer.checkpoint_callbacks,
@@ -383,17 +383,17 @@ class GossipStrategy(DDPStrategy):
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        """Arguments of the sampler. Elastic members each shuffle the whole data set differently."""
+        """Arguments of the sampler. Standalone members each shuffle the whole data set differently."""
         arguments = super().distributed_sampler_kwargs
-        if (gossip := self._running) and gossip.elastic:
+        if (gossip := self._running) and gossip.standalone:
             arguments["seed"] = int(os.environ.get("PL_GLOBAL_SEED", 0)) + gossip.data_seed()
         return arguments
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        """Gives an elastic member its own part of the training data."""
+        """Gives a standalone member its own part of the training data."""
         gossip = self._running
         trainer: Any = gossip and gossip.model.trainer
-        if not (gossip and gossip.elastic and trainer.training):
+        if not (gossip and gossip.standalone and trainer.training):
             return dataloader
         seed = self.distributed_sampler_kwargs["seed"]
         if any(
@@ -426,10 +426,10 @@ class GossipStrategy(DDPStrategy):
         return no_sync(self.gossip)
 
     def on_train_start(self) -> None:
-        """Starts an elastic loop, and prepares for the checkpoint that Lightning saves on Slurm's signal."""
+        """Starts a standalone loop, and prepares for the checkpoint that Slurm's signal triggers."""
         if not self._running:  # tuners run the training loop several times in one fit()
             self.configure_ddp()
-        if (gossip := self._running) and gossip.elastic:
+        if (gossip := self._running) and gossip.standalone:
             _next_step(gossip)
         slurm = self.cluster_environment
         if not (isinstance(slurm, SLURMEnvironment) and slurm.auto_requeue and slurm.requeue_signal):
@@ -553,7 +553,7 @@ class _RunCallback(Callback):
             return
         if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
             gossip.log_loss(outputs["loss"] * trainer.accumulate_grad_batches)
-        if gossip.elastic and not trainer.fit_loop._should_accumulate():
+        if gossip.standalone and not trainer.fit_loop._should_accumulate():
             _next_step(gossip)
         step, interval = trainer.global_step, trainer.log_every_n_steps
         if interval and step % interval == 0 and step != self._logged_step:
@@ -597,7 +597,7 @@ def _next_step(gossip: FrameworkGossip) -> None:
 
 
 def _set_global_step(trainer: Any, step: int) -> None:
-    """Aligns the counters that end training and trigger validation with an elastic run's step count."""
+    """Aligns the counters that end training and trigger validation with the run's step count."""
     loop = trainer.fit_loop.epoch_loop
     progress = loop.automatic_optimization.optim_progress.optimizer.step.total
     loop._batches_that_stepped += step - progress.completed
@@ -614,7 +614,7 @@ def _handle_sigterm_locally(trainer: Any) -> None:
     signals, launcher = trainer._signal_connector, trainer.strategy.launcher
 
     def notify(number: int, _: object) -> None:
-        if trainer.strategy.gossip.elastic or trainer.strategy._job:
+        if trainer.strategy.gossip.standalone or trainer.strategy._job:
             return trainer.strategy.gossip.request_stop()
         if launcher and not signals.received_sigterm:
             launcher.kill(number)

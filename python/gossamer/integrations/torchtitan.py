@@ -207,7 +207,7 @@ class GossipTrainer(Trainer):
         saving, steps = self.config.checkpointer, self.config.training.steps
         if saving:
             saves_early = saving.interval < steps or saving.enable_first_step_checkpoint
-            gossip.require_for_elastic(
+            gossip.require_for_standalone(
                 {"checkpointer.interval >= training.steps": saving.load_only or not saves_early}
             )
         gossip.register_schedulers(list(self.engine.optim.lr_schedulers))

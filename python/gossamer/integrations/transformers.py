@@ -29,7 +29,7 @@ from ._common import (
     training_passes,
 )
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
-from ._job import Job, continued, is_elastic
+from ._job import Job, continued, has_own_checkpoints
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss
 from .accelerate import clip_grad_norm, divide_data, settings_for
@@ -120,7 +120,11 @@ class GossipTrainer(Trainer):
         """
         self._job = self._shared = None
         self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
-        if self.args.save_strategy != "no" and trial is None and not is_elastic(self._gossip_settings):
+        if (
+            self.args.save_strategy != "no"
+            and trial is None
+            and not has_own_checkpoints(self._gossip_settings)
+        ):
             self._job = self._open_job(resume_from_checkpoint)
             resume_from_checkpoint = self._job.checkpoint or resume_from_checkpoint
         if resume_from_checkpoint is True:  # Trainer reports the error if there is none
@@ -172,7 +176,7 @@ class GossipTrainer(Trainer):
         That number comes from ``Gossip.estimate_mean()``, because gathering it would block in every step.
         """
         gossip = self.gossip
-        estimates = gossip and gossip.active and (gossip.has_peer_state or gossip.elastic)
+        estimates = gossip and gossip.active and (gossip.has_peer_state or gossip.standalone)
         if not (gossip and estimates and self.args.average_tokens_across_devices):
             return super().get_batch_samples(*args, **kwargs)
         self.args.average_tokens_across_devices = False
@@ -182,7 +186,7 @@ class GossipTrainer(Trainer):
             self.args.average_tokens_across_devices = True
         if count is None:
             return batches, None
-        # Trainer multiplies the loss by the size of its process group, which covers only one elastic member.
+        # Trainer multiplies the loss by the size of its process group, which covers only one member.
         count = torch.as_tensor(count)
         estimate = gossip.estimate_mean(count.sum(), "labels")
         return batches, self._token_loss.begin_step(count, estimate, self.accelerator.num_processes)
@@ -274,7 +278,7 @@ class GossipTrainer(Trainer):
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         # Trainer checks max_steps only after a step, but an elastic run may resume at its last step.
         job, state = self._job, self.state
-        at_end = self.gossip and self.gossip.elastic and state.global_step >= state.max_steps
+        at_end = self.gossip and self.gossip.standalone and state.global_step >= state.max_steps
         if at_end or (job and job.complete):
             self.control.should_training_stop = True
             return
@@ -423,8 +427,8 @@ class _RunCallback(TrainerCallback):
             trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
         if trainer._job and not trainer._job.complete:
             gossip.stop_if_requested(trainer._save_to_stop)
-        if gossip.elastic:
-            gossip.require_for_elastic(
+        if gossip.standalone:
+            gossip.require_for_standalone(
                 {
                     "max_steps": args.max_steps > 0,
                     "save_strategy='no'": args.save_strategy == "no",
@@ -439,7 +443,7 @@ class _RunCallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer
-        if trainer.gossip and trainer.gossip.elastic:
+        if trainer.gossip and trainer.gossip.standalone:
             trainer.gossip.next_step(state.max_steps)
             skipped = trainer.gossip.step - state.global_step  # the count jumps after resuming or rejoining
             state.global_step += skipped

@@ -71,6 +71,7 @@ void ControlAgent::schedule_tick() {
     warnings_.flush();
     rendezvous_.tick();
     rejoin_.tick();
+    offers_.tick();
     detector_.tick();
     paths_.tick();
     if (options_.elastic && rendezvous_.configured_endpoint())
@@ -133,6 +134,11 @@ void ControlAgent::answer_inquiry(ControlLink& link, const wire::Inquiry& inquir
 }
 
 void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
+  if (frame.has_rank_request()) return offers_.on_request(link);
+  if (frame.has_echo()) {
+    link.send(frame);
+    return link.finish(kCloseTimeout);
+  }
   if (frame.has_inquiry()) return answer_inquiry(link, frame.inquiry());
   if (frame.has_join()) {
     rendezvous_.recognize_own_address(frame.join());

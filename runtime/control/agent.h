@@ -14,6 +14,7 @@
 #include "runtime/control/inviter.h"
 #include "runtime/control/membership_reporter.h"
 #include "runtime/control/port_check.h"
+#include "runtime/control/rank_offers.h"
 #include "runtime/control/rejoin_service.h"
 #include "runtime/control/rendezvous.h"
 
@@ -99,6 +100,7 @@ class ControlAgent final : private Listener::Observer,
   RejoinService rejoin_;
   Inviter inviter_;
   GracefulShutdown shutdown_;
+  RankOffers offers_{options_, rendezvous_, members_, links_};
 };
 
 }  // namespace gossamer::control

@@ -15,12 +15,13 @@ control_lib = static_library('gossamer_control',
   'membership_log.cc', 'membership_reporter.cc', 'message_channel.cc', 'peer_connections.cc', 'preflight.cc',
   'printable.cc', 'rejoin_service.cc', 'relay.cc', 'rendezvous.cc', 'rendezvous_client.cc',
   'rendezvous_coordinator.cc', 'rendezvous_state.cc',
+  'inquiry.cc', 'invitation.cc', 'rank_offers.cc',
   'dialer.cc', 'knock.cc', 'port_check.cc', 'scout.cc', 'switchboard.cc',
   'send_window.cc', control_proto[1],
   cpp_args: asio_args,
   include_directories: root_inc, link_with: [control_proto_lib, tcp_lib],
   dependencies: [base_dep, protobuf_dep, boost_dep, openssl_dep, threads_dep],
-  override_options: unity + ['optimization=1'])
+  override_options: ['unity=on', 'unity_size=64', 'optimization=1'])
 control_dep = declare_dependency(link_with: [control_lib, control_proto_lib, tcp_lib],
   include_directories: root_inc,
   dependencies: [base_dep, protobuf_dep, openssl_dep])

@@ -34,6 +34,9 @@ class Rendezvous {
   // Reports progress to the log and to waiting peers. Call once per heartbeat interval.
   void tick();
 
+  // Whether this peer coordinates a rendezvous in which nobody has asked for `rank`.
+  bool awaits(PeerId rank) const { return state_ == State::coordinator && !coordinator_.is_taken(rank); }
+
   // Makes this peer the coordinator if `join` was sent to its rendezvous address, which must then be its own.
   void recognize_own_address(const wire::Join& join);
   // Handles the first frame of a connection. Returns false if it does not concern the rendezvous.

@@ -36,6 +36,7 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   void on_timeout();
   std::string status() const { return state_->status(); }
   std::size_t joined() const { return state_->joined(); }
+  bool is_taken(PeerId rank) const { return state_->is_taken(rank); }
   // Restarts the wait that precedes a start without some peers.
   void postpone_start() { min_peers_since_.reset(); }
   // Starts an elastic run without the missing peers if it is due, and otherwise updates the status.

@@ -205,6 +205,11 @@ bool RendezvousState::can_start_with(std::size_t count) const {
          std::ranges::any_of(entries_, [](const Entry& entry) { return entry.join.rank() == 0; });
 }
 
+bool RendezvousState::is_taken(PeerId rank) const {
+  return std::ranges::any_of(
+      entries_, [&](const Entry& entry) { return entry.join.has_rank() && entry.join.rank() == rank; });
+}
+
 std::string RendezvousState::missing() const {
   std::vector<bool> taken(own_.peers(), false);
   std::size_t ranked = 0;

@@ -1,7 +1,7 @@
 // Fuzzes control-plane knocks, framing and addresses, and the metrics messages.
 //
-// Input: one byte that selects frames, an address, a record, a clock reading, a status report or a summary,
-// followed by the data. Accepted messages must survive a round trip.
+// Input: one byte that selects frames, an address, an invitation, a record, a clock reading, a status report
+// or a summary, followed by the data. Accepted messages must survive a round trip.
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -14,6 +14,7 @@
 
 #include "monitoring/metrics/messages.h"
 #include "runtime/control/addresses.h"
+#include "runtime/control/invitation.h"
 #include "runtime/control/switchboard.h"
 
 using namespace gossamer;
@@ -69,6 +70,13 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (size < 1 || size > 64'000) return 0;
   // A separate copy, so that AddressSanitizer detects a read past its end.
   const std::string bytes(reinterpret_cast<const char*>(data) + 1, size - 1);
+  if (data[0] == 'i') {
+    const auto invitation = parse_invitation(bytes);
+    if (!invitation) return 0;
+    const auto again = parse_invitation(format_invitation(*invitation));
+    require(again && again->secret == invitation->secret && again->addresses == invitation->addresses);
+    return 0;
+  }
   if (data[0] == 4) {
     const auto status_report = messages::unpack_status_report(bytes);
     if (!status_report) require(!status_report.error().message.empty());

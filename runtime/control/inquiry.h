@@ -1,0 +1,37 @@
+// Questions to a peer's port from a process that has not joined the run. The calls block.
+#pragma once
+
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "base/ids.h"
+#include "base/result.h"
+#include "runtime/control/key.h"
+
+namespace gossamer {
+
+struct OfferedRank {
+  PeerId rank = 0;
+  std::size_t peers = 0;               // the number of ranks in the run
+  std::vector<std::string> addresses;  // host:port of other live peers
+  // Nobody else is offered the rank until this is destroyed, or a process has joined with the rank.
+  std::shared_ptr<void> reservation;
+};
+
+// Asks the peer at `address` (host:port) for a vacant rank.
+//
+// Errors that a later call may not have:
+// - not_found: the host name is unknown, or the port is closed or blocked.
+// - would_block: the peer has not replied, or has no rank to offer.
+// Others:
+// - invalid_argument: the address is malformed.
+// - version: the peer has another key, or does not understand the question.
+// - unsupported: the run has started and is not elastic.
+Result<OfferedRank> request_rank(const std::string& address, const Key& key);
+
+// Checks that short and long messages reach the peer at `address`, and return. Errors: unsupported if only
+// the short ones do, which means that the MTU is too large; otherwise as above.
+Result<> check_path(const std::string& address, const Key& key);
+
+}  // namespace gossamer

@@ -20,12 +20,16 @@ Environment process_environment();
 // Returns the value of `name`, or an empty string if it is unset.
 std::string_view value_of(const Environment& environment, std::string_view name);
 
+// Holds the invitation to a run across sites. `gossamer run` replaces it with the second variable, which says
+// that this machine is one peer, and that the key identifies the job, so that paths need not.
+inline constexpr char kJoinVariable[] = "GOSSAMER_JOIN", kInvitedVariable[] = "GOSSAMER_INVITED";
+
 // GOSSAMER_* variables that are not overrides of config keys.
 inline constexpr std::string_view kReservedVariables[] = {
     "GOSSAMER_RANK", "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
     "GOSSAMER_RUN",  "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
     "GOSSAMER_LOG",  "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE",
-    "GOSSAMER_HOST", "GOSSAMER_LAUNCHER"};
+    "GOSSAMER_HOST", "GOSSAMER_LAUNCHER",   kJoinVariable,    kInvitedVariable};
 
 // Builds the environment of a launcher's child processes as "NAME=value" entries. Config overrides are
 // removed: the launcher has already merged them into the resolved config file, and in a child they would take

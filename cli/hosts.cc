@@ -45,12 +45,6 @@ bool is_this_host(const std::string& name) {
   return addresses && std::ranges::all_of(*addresses, control::is_local);
 }
 
-std::string shell_quote(std::string_view word) {
-  std::string text = "'";
-  for (const char letter : word) text += letter == '\'' ? std::string("'\\''") : std::string(1, letter);
-  return text + "'";
-}
-
 std::string executable_path() {
   std::error_code error;
   return std::filesystem::read_symlink("/proc/self/exe", error).string();
@@ -157,6 +151,12 @@ Error connection_error(const std::string& host, const ExitStatus& end) {
 }
 
 }  // namespace
+
+std::string shell_quote(std::string_view word) {
+  std::string text = "'";
+  for (const char letter : word) text += letter == '\'' ? std::string("'\\''") : std::string(1, letter);
+  return text + "'";
+}
 
 Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std::size_t>* peers) {
   std::error_code error;
@@ -437,7 +437,8 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
       GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
     }
     // User programs get torchrun's default thread count; built-in trainers divide the cores evenly.
-    const auto cores = options.torchrun.enabled() ? std::nullopt : std::optional(usable_cores());
+    const auto cores =
+        options.torchrun.enabled() || options.whole_machine ? std::nullopt : std::optional(usable_cores());
     const auto all = child_environment(environment, cores, options.arguments.size());
     options.environment.insert(options.environment.begin(), all.begin(), all.end());
     return launch(options, clock);

@@ -11,6 +11,7 @@
 
 #include "base/file.h"
 #include "cli/hosts.h"
+#include "cli/site.h"
 #include "monitoring/collector/output_dir.h"
 #include "monitoring/dashboard/watch.h"
 #include "runtime/checkpoint/manifest.h"
@@ -105,6 +106,11 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   GOSSAMER_TRY_ASSIGN(const LogLevel log, log_level(arguments.quiet, arguments.verbose, environment));
   warn_about_misspelled_variables(environment);
   GOSSAMER_TRY(recognize_topology_file(&arguments.file, &arguments.overrides));
+  if (uses_invitation(arguments, environment) && !arguments.hosts.empty())
+    return fail(Errc::invalid_argument,
+                "with an invitation, each machine starts its own peer; remove --hosts");
+  if (uses_invitation(arguments, environment) && arguments.command.empty())
+    return fail(Errc::invalid_argument, "an invitation needs a command after --, such as `python train.py`");
   std::vector<Host> hosts;
   if (!arguments.hosts.empty()) {
     GOSSAMER_TRY_ASSIGN(hosts, parse_hosts(arguments.hosts, &arguments.overrides.peers));
@@ -454,6 +460,10 @@ Command run_subcommand(PeerMain peer_main) {
           {{"FILE", &flags->file, "Config file or topology file"},
            {"--hosts", &flags->hosts, "Start the peers over ssh: HOST:PEERS entries, or a hostfile",
             "N1:4,N2:4|FILE"},
+           {"--invite", &flags->invite,
+            "Start only the first peer, and let other machines join at this address", "HOST:PORT"},
+           {"--join", &flags->join, "Start one peer with the invitation in this file; default: GOSSAMER_JOIN",
+            "FILE"},
            {"--out", &flags->out, "Output directory; default out/<name>-<time>", "DIR"},
            {"--force", &flags->force, "Replace a finished run in the output directory"},
            {"--resume", &flags->resume, "Resume from the latest checkpoint in the output directory, if any"},

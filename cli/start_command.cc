@@ -9,6 +9,7 @@
 #include "base/yaml.h"
 #include "cli/hosts.h"
 #include "cli/run_command.h"
+#include "cli/site.h"
 #include "runtime/config/shorthands.h"
 
 namespace gossamer {
@@ -72,12 +73,14 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
   const auto needed_by_launcher = [&](std::string_view key) {
     return !arguments.file.empty() || key.starts_with("membership.") || key == "topology.peers" ||
            key == "topology.file" || key == "transport.backend" || key == "control.interface" ||
-           key == "control.port" || key == "timeouts.stop";
+           key == "control.port" || key == "control.advertise" || key == "timeouts.stop" ||
+           key == "timeouts.join";
   };
   for (const std::string& key : environment_keys())
     if (const auto found = environment.find(env_var_name(key));
         found != environment.end() && needed_by_launcher(expand_shorthand(key, found->second)))
       overrides.environment->insert(*found);
+  if (uses_invitation(arguments, environment)) overrides.environment->emplace(kInvitedVariable, "1");
   for (const auto& set : arguments.overrides.sets)
     if (needed_by_launcher(set.first)) overrides.sets.push_back(set);
   // The other membership keys require this mode. The program may select it, and rejects them if it does not.
@@ -91,6 +94,76 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
                                 : load_run_config(arguments.file, overrides);
 }
 
+bool sets_peer_count(const RunArguments& arguments, const Environment& environment) {
+  return !arguments.file.empty() || arguments.overrides.peers || !arguments.overrides.topology.empty() ||
+         expand_shorthand("topology", value_of(environment, env_var_name("topology"))) == "topology.file" ||
+         environment.contains(env_var_name("topology.peers")) ||
+         environment.contains(env_var_name("topology.file"));
+}
+
+// Returns the options for `copies` processes of the command, without their places in the run.
+Result<LaunchOptions> command_options(const RunArguments& arguments, const RunConfig& run,
+                                      const Environment& environment, std::size_t copies) {
+  LaunchOptions options;
+  options.name = arguments.command.front();
+  GOSSAMER_TRY_ASSIGN(options.executable, find_program(options.name, value_of(environment, "PATH")));
+  options.arguments.assign(copies, {arguments.command.begin() + 1, arguments.command.end()});
+  for (const auto& [name, value] : environment)
+    if (name.starts_with("GOSSAMER_") &&
+        std::ranges::find(kReservedVariables, name) == std::end(kReservedVariables))
+      options.environment.push_back(name + "=" + value);
+  if (!arguments.file.empty())
+    options.environment.push_back("GOSSAMER_RUN=" + std::filesystem::absolute(arguments.file).string());
+  if (!arguments.out.empty())
+    options.environment.push_back("GOSSAMER_OUT=" + std::filesystem::absolute(arguments.out).string());
+  if (arguments.force) options.environment.emplace_back("GOSSAMER_FORCE=1");
+  options.user_program = true;
+  options.elastic = run.membership.mode == MembershipMode::elastic;
+  options.restarts = run.membership.restarts;
+  options.restart_after = run.membership.restart_after;
+  options.stop_timeout = run.timeouts.stop;
+  return options;
+}
+
+Result<LaunchReport> launch_all_peers(const RunArguments& arguments, const RunConfig& run,
+                                      const Environment& environment, std::vector<Host> hosts) {
+  if (!sets_peer_count(arguments, environment))
+    return fail(
+        Errc::invalid_argument,
+        "the number of peers is not set; use --peers or --topology, or specify a config file before --");
+  const std::size_t peers = run.initial_peers();
+  GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, run, environment, peers));
+  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
+  if (!hosts.empty()) distribute_peers(hosts, peers);
+  std::vector<std::string> files = arguments.command;
+  files.insert(files.end(), {arguments.file, arguments.overrides.topology});
+  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point, choose_rendezvous(hosts, run, files));
+  if (const std::string placement = describe_placement(hosts, run.topology);
+      !placement.empty() && !arguments.quiet)
+    fmt::print(stderr, "gossamer: {} peer{}{}{}\n", peers, peers == 1 ? "" : "s", placement,
+               hosts.empty() ? "" : "; results on " + hosts.front().name);
+
+  GOSSAMER_TRY_ASSIGN(options.own_variables, variables_of_processes(run.topology, 1, peers, hosts));
+  options.environment.push_back(fmt::format("GOSSAMER_PEERS={}", peers));
+  options.environment.push_back("GOSSAMER_RENDEZVOUS=" + rendezvous_point.address());
+  options.torchrun = {
+      .world_size = peers, .master_addr = rendezvous_point.host, .master_port = rendezvous_point.master_port};
+  return launch_on(hosts, options, environment);
+}
+
+// torch.distributed cannot span sites, so the command gets none of torchrun's variables.
+Result<LaunchReport> launch_site(const RunArguments& arguments, const RunConfig& run,
+                                 const Environment& environment) {
+  GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, run, environment, 1));
+  std::optional<std::size_t> peers;
+  if (sets_peer_count(arguments, environment)) peers = run.initial_peers();
+  GOSSAMER_TRY_ASSIGN(const Site site, find_site(arguments, run, peers, environment));
+  options.whole_machine = true;
+  options.ranks = {site.rank};
+  options.own_variables = {site.variables};
+  return launch_on({}, options, environment);
+}
+
 }  // namespace
 
 Result<int> start_command(RunArguments arguments, Environment environment, std::vector<Host> hosts) {
@@ -101,6 +174,9 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
     return fail(Errc::invalid_argument,
                 "the loopback transport only works within one process, but a command runs one process per "
                 "peer; use --transport auto");
+  const bool across_sites = uses_invitation(arguments, environment);
+  if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
+  if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
   // Flags take precedence over the variables of the calling shell.
   if (!overrides.topology.empty()) {
     std::erase_if(environment, [&](const auto& variable) {
@@ -111,57 +187,9 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
     environment[env_var_name("topology")] =
         fmt::format("{{file: {}}}", yaml_text(std::filesystem::absolute(overrides.topology).string()));
   }
-  if (arguments.file.empty() && !overrides.peers && overrides.topology.empty() &&
-      expand_shorthand("topology", value_of(environment, env_var_name("topology"))) != "topology.file" &&
-      !environment.contains(env_var_name("topology.peers")) &&
-      !environment.contains(env_var_name("topology.file")))
-    return fail(
-        Errc::invalid_argument,
-        "the number of peers is not set; use --peers or --topology, or specify a config file before --");
-  const std::size_t peers = run.initial_peers();
-  GOSSAMER_TRY_ASSIGN(const std::string program,
-                      find_program(arguments.command.front(), value_of(environment, "PATH")));
-  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
-  if (!hosts.empty()) distribute_peers(hosts, peers);
-  std::vector<std::string> files = arguments.command;
-  files.insert(files.end(), {arguments.file, overrides.topology});
-  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point, choose_rendezvous(hosts, run, files));
-  if (const std::string placement = describe_placement(hosts, run.topology);
-      !placement.empty() && !arguments.quiet)
-    fmt::print(stderr, "gossamer: {} peer{}{}{}\n", peers, peers == 1 ? "" : "s", placement,
-               hosts.empty() ? "" : "; results on " + hosts.front().name);
-
-  if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
-  if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
-
-  LaunchOptions options;
-  GOSSAMER_TRY_ASSIGN(options.own_variables, variables_of_processes(run.topology, 1, peers, hosts));
-  options.executable = program;
-  options.name = arguments.command.front();
-  options.arguments.assign(peers, {arguments.command.begin() + 1, arguments.command.end()});
-  const auto export_variable = [&](std::string_view name, std::string_view value) {
-    options.environment.push_back(fmt::format("{}={}", name, value));
-  };
-  for (const auto& [name, value] : environment)
-    if (name.starts_with("GOSSAMER_") &&
-        std::ranges::find(kReservedVariables, name) == std::end(kReservedVariables))
-      export_variable(name, value);
-  export_variable("GOSSAMER_PEERS", std::to_string(peers));
-  export_variable("GOSSAMER_RENDEZVOUS", rendezvous_point.address());
-  if (!arguments.file.empty())
-    export_variable("GOSSAMER_RUN", std::filesystem::absolute(arguments.file).string());
-  if (!arguments.out.empty())
-    export_variable("GOSSAMER_OUT", std::filesystem::absolute(arguments.out).string());
-  if (arguments.force) export_variable("GOSSAMER_FORCE", "1");
-  options.user_program = true;
-  options.torchrun = {
-      .world_size = peers, .master_addr = rendezvous_point.host, .master_port = rendezvous_point.master_port};
-  options.elastic = run.membership.mode == MembershipMode::elastic;
-  options.restarts = run.membership.restarts;
-  options.restart_after = run.membership.restart_after;
-  options.stop_timeout = run.timeouts.stop;
-
-  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on(hosts, options, environment));
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report,
+                      across_sites ? launch_site(arguments, run, environment)
+                                   : launch_all_peers(arguments, run, environment, std::move(hosts)));
   if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
   return report.exit_code;
 }

@@ -73,7 +73,7 @@ bool shares_rank_with_siblings(const LaunchInfo& launch, const Environment& envi
 Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config, LaunchInfo& launch,
                            std::size_t parameters, std::string message, HostSurvey& survey) {
   const Environment environment = process_environment();
-  GOSSAMER_TRY(find_rendezvous(launch, environment, config.control_interface, config.timeouts.join,
+  GOSSAMER_TRY(find_rendezvous(launch, environment, config.control_interface, config.timeouts.rendezvous(),
                                options.interrupted));
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
   Log log("rank " + std::to_string(launch.rank), level);

@@ -129,6 +129,22 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
   return directory;
 }
 
+// Without an invitation, only the place of their results tells apart two jobs that run the same program. A
+// job that has been given a name may be in another working directory on each host.
+void identify_by_directory(const ScriptOptions& options, const std::string& output_dir,
+                           const Environment& environment, WorkerOptions& worker) {
+  const auto is_name = [](const auto& argument) { return argument.first == "name"; };
+  fs::path place = output_dir.empty() ? "." : output_dir;
+  std::error_code ignored;
+  if (std::ranges::any_of(options.arguments, is_name) || environment.contains("GOSSAMER_NAME"))
+    worker.reporter.own_out = output_dir;
+  else
+    place = fs::absolute(place, ignored);
+  worker.session.config_fields.push_back(
+      {"the job's directory (`out`; the working directory counts too, unless GOSSAMER_NAME names the job)",
+       (place / "").lexically_normal().string()});
+}
+
 // Returns the config file, which may be empty, and its overrides.
 std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
   Overrides overrides{.external_loop = true, .simulated = options.host != nullptr};
@@ -164,6 +180,8 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
                             script->launch.peers, options.node_size));
   GOSSAMER_TRY_ASSIGN(config, load_script_config(options, script->launch.peers / options.node_size));
   GOSSAMER_TRY(check_run(config));
+  // Fixed nodes have already met, so one that is missing now has failed.
+  if (options.node && config.membership.mode == MembershipMode::fixed) config.timeouts.start.reset();
   if (config.priority_scheduling)
     return fail(Errc::unsupported,
                 "priority_scheduling is not supported in training scripts, whose optimizers update all "
@@ -201,8 +219,8 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   }
   // The leader of an elastic node tells the other processes where to connect.
   if (!options.node || options.node->group.is_leader() || config.membership.mode != MembershipMode::elastic)
-    GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface, config.timeouts.join,
-                                 options.interrupted));
+    GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface,
+                                 config.timeouts.rendezvous(), options.interrupted));
 
   WorkerOptions worker{.session = session_options_for(script.launch),
                        .layout = std::move(layout),
@@ -228,17 +246,13 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   std::optional<std::string> output_dir = options.output_dir;
   if (const std::string assigned(value_of(environment, "GOSSAMER_OUT")); !assigned.empty())
     output_dir = number == 1 ? assigned : fmt::format("{}-{}", assigned, number);
-  // Only the place of their results tells apart two jobs that run the same program. A launcher identifies its
-  // processes, but those of an elastic job may be replaced by hand.
-  if (const auto launched = detect_launch_info({}, environment, {.alone = true});
-      !script.host &&
-      (config.membership.mode == MembershipMode::elastic || !launched || launched->launch.empty())) {
-    std::error_code ignored;
-    const bool named = output_dir && !output_dir->empty();
-    const fs::path place = fs::absolute(named ? *output_dir : ".", ignored) / "";
-    worker.session.config_fields.push_back(
-        {"the job's directory (`out`, or else the working directory)", place.lexically_normal().string()});
-  }
+  // A launcher identifies its processes, but those of an elastic job may be replaced by hand.
+  const auto launched = detect_launch_info({}, environment, {.alone = true});
+  if (environment.contains(kInvitedVariable))
+    worker.reporter.own_out = output_dir;
+  else if (!script.host &&
+           (config.membership.mode == MembershipMode::elastic || !launched || launched->launch.empty()))
+    identify_by_directory(options, output_dir.value_or(""), environment, worker);
   worker.overwrite = options.force || !value_of(environment, "GOSSAMER_FORCE").empty();
   worker.rehearses = !script.host;  // a simulated first step is no slower than the others
   if (worker.local_group.is_leader()) {

@@ -89,6 +89,11 @@ Result<> Reporter::share_directory(ExchangeSession& session,
                                              "within {:g} s (timeouts.join); increase that timeout or, with "
                                              "`gossamer peer`, pass it with --out",
                                              seconds(run_.timeouts.join)));
+  if (setup_.own_out) {
+    std::filesystem::path own = *setup_.own_out;
+    if (own.empty()) own = "out" / std::filesystem::path(setup_.out).filename();
+    setup_.out = std::filesystem::absolute(own).string();
+  }
   return make_output_directory(setup_.out);  // the file system may not be shared
 }
 

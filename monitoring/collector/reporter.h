@@ -50,6 +50,9 @@ struct ReporterSetup {
   std::function<bool()> interrupted;
   std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks
   MakeObservers observe = {};         // optional; called when this peer becomes the aggregator
+  // Set if the hosts have different paths: the directory to use instead of the one that share_directory()
+  // receives. An empty string stands for one of the same name in out/.
+  std::optional<std::string> own_out = {};
 };
 
 // Totals of the other processes of a multi-process peer.

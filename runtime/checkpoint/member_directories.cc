@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <filesystem>
 
+#include "base/environment.h"
 #include "base/text.h"
 #include "runtime/checkpoint/manifest.h"
 
@@ -17,6 +18,7 @@ constexpr std::string_view kDirectoryTopic = "checkpoint-directory";
 // empty, which would stand for an absent peer.
 std::string comparable_path(const std::string& directory) {
   if (directory.empty()) return "no directory";
+  if (process_environment().contains(kInvitedVariable)) return "a directory";
   std::error_code ignored;
   return (std::filesystem::absolute(directory, ignored) / "").lexically_normal().parent_path();
 }

@@ -433,6 +433,9 @@ LaunchDefaults launch_defaults(const ExchangeOptions& run) {
 
 Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environment& inherited,
                                       const LaunchDefaults& defaults) {
+  if (inherited.contains(kJoinVariable))
+    return fail(Errc::invalid_argument,
+                "only the launcher reads GOSSAMER_JOIN; put `gossamer run --` in front of the command");
   const Environment environment = without_outer_positions(inherited);
   if (!inherited.contains("GOSSAMER_RANK")) GOSSAMER_TRY(check_torchrun_spans_launch(environment));
   LaunchInfo info;

@@ -590,8 +590,8 @@ void add_process(RunConfig& run, Options& options) {
                                }}});
 
   options.add("timeouts.join", duration(timeouts.join, kTimeoutRange),
-              "how long to wait for the next peer to join; increase it if the scheduler starts them at "
-              "different times");
+              "how long to wait for the next peer to join. Unless it is set, the rendezvous of a script with "
+              "fixed membership or of invited machines waits 30 min");
   options.add("timeouts.heartbeat_interval", duration(timeouts.heartbeat_interval, kTimeoutRange),
               "time between heartbeats");
   options.add(

@@ -5,6 +5,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <string_view>
 
@@ -89,6 +90,10 @@ struct TimeoutOptions {
   Duration stop = std::chrono::seconds(30);       // time allowed to exit after a stop request
   Duration hang = std::chrono::minutes(10);  // a training thread that keeps others waiting this long is hung
   Duration rejoin = std::chrono::minutes(10);  // time allowed to regain the quorum
+  // Not a key: a longer default that replaces `join` while the processes first wait for each other.
+  std::optional<Duration> start = {};
+
+  Duration rendezvous() const { return start.value_or(join); }
 };
 
 enum class MembershipMode : std::uint8_t {

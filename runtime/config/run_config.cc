@@ -322,6 +322,13 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   if (run.membership.mode == MembershipMode::fixed && !top.map("timeouts").has("heartbeat") &&
       !overrides.either_loop)
     run.timeouts.heartbeat = std::chrono::minutes(10);
+  // A script may download its model first, for which DDP allows as long. An elastic peer that finds nobody
+  // has more likely missed the end of its run, unless people start the machines.
+  const bool is_fixed_script =
+      run.external_loop && !overrides.either_loop && run.membership.mode == MembershipMode::fixed;
+  const bool is_invited = overrides.environment.value_or(process_environment()).contains(kInvitedVariable);
+  if ((is_fixed_script || is_invited) && !top.map("timeouts").has("join"))
+    run.timeouts.start = std::chrono::minutes(30);
   check_constraints(top, run);
   if (!unused.empty())
     run.unused_warning = fmt::format("this {} does not use: {}; `gossamer keys` says where each key applies",

@@ -296,7 +296,7 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   const FileDescriptor output = child.lines.open();
   if (!output) return start_error(errno);
   // Programs write a line in several pieces, between which those of the other peers would land.
-  const bool owns_stdout = options_.rank_of(index) == 0;
+  const bool owns_stdout = options_.rank_of(index) == 0 || options_.whole_machine;
   const bool relayed =
       owns_stdout && options_.user_program && shares_file_with_stdout(options_.error_descriptor);
   const FileDescriptor relay = relayed ? child.own_output.open() : FileDescriptor();

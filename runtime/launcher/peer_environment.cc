@@ -18,8 +18,10 @@ Environment peer_environment(const LaunchOptions& options, std::size_t local_ran
   const auto set = [&](const char* name, const auto& value) { environment[name] = fmt::to_string(value); };
   const std::size_t rank = options.rank_of(local_rank), local_world_size = options.arguments.size();
   set("GOSSAMER_RANK", rank);
-  set("GOSSAMER_LOCAL_RANK", local_rank);
-  set("GOSSAMER_LOCAL_WORLD_SIZE", local_world_size);
+  if (!options.whole_machine) {
+    set("GOSSAMER_LOCAL_RANK", local_rank);
+    set("GOSSAMER_LOCAL_WORLD_SIZE", local_world_size);
+  }
   // Python block-buffers pipes. A terminal is line-buffered already, and unbuffered writes would let the
   // output of other peers split its lines.
   if (options.user_program && (rank > 0 || ::isatty(STDOUT_FILENO) == 0))

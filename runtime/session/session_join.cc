@@ -174,10 +174,11 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
       .initial_peers = exchange.initial_peers(),
       .min_peers = exchange.membership.min_peers,
       .last_call = exchange.membership.last_call,
-      .join_timeout = options.former_run ? exchange.timeouts.rejoin : exchange.timeouts.join,
+      .join_timeout = options.former_run ? exchange.timeouts.rejoin : exchange.timeouts.rendezvous(),
       .heartbeat_interval = exchange.timeouts.heartbeat_interval,
       .heartbeat_timeout = exchange.timeouts.heartbeat};
   if (options.slice && !options.slice->leads) {
+    if (!options.former_run) result.join_timeout = exchange.timeouts.join;  // the leaders have met
     result.first_slot = 2;  // the job's addresses lead to the leaders
     result.fallback_addresses.clear();
     result.former_run = options.slice->contacts;

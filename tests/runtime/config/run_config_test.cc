@@ -33,6 +33,18 @@ std::string rejection(std::string_view text, const Overrides& overrides = no_env
   return run.error().message;
 }
 
+TEST(RunConfig, ScriptsWaitLongerAtTheStartUnlessTheTimeoutIsSet) {
+  const auto minutes = [](const char* text, const Environment& environment = {}) {
+    const auto run =
+        parse_run_config(text, "run", {.peers = 2, .environment = environment, .external_loop = true});
+    return seconds(run.value().timeouts.rendezvous()) / 60;
+  };
+  EXPECT_EQ(minutes(""), 30);
+  EXPECT_EQ(minutes("timeouts: {join: 60 s}"), 1);
+  EXPECT_EQ(minutes("membership: {mode: elastic}"), 1);
+  EXPECT_EQ(minutes("membership: {mode: elastic}", {{kInvitedVariable, "1"}}), 30);
+}
+
 TEST(RunConfig, ParsesAllSections) {
   const RunConfig run = parsed(R"(
 algorithm: choco-sgd

@@ -1,0 +1,207 @@
+#include "cli/site.h"
+
+#include <fcntl.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <filesystem>
+#include <set>
+#include <thread>
+
+#include "base/file.h"
+#include "cli/hosts.h"
+#include "runtime/config/placement.h"
+#include "runtime/control/addresses.h"
+#include "runtime/control/inquiry.h"
+#include "runtime/control/invitation.h"
+
+namespace gossamer {
+namespace {
+
+// The same command in the same directory gives the same invitation, so that a job can be started again.
+Result<Invitation> create_invitation(const RunArguments& arguments) {
+  GOSSAMER_TRY_ASSIGN(const Key key, load_or_create_key());
+  std::error_code ignored;
+  const std::string job = fmt::format("{}\n{}\n{}", arguments.invite,
+                                      std::filesystem::current_path(ignored).string(), arguments.out);
+  auto invitation = parse_invitation(derive_job_key(key, job) + "@" + arguments.invite);
+  if (!invitation) return fail("--invite", invitation.error());
+  return invitation;
+}
+
+Result<Invitation> read_invitation(const std::string& file, const Environment& environment) {
+  std::string text(value_of(environment, kJoinVariable));
+  if (!file.empty()) {
+    const auto contents = read_file(file, 1 << 16);
+    if (!contents)  // its message would quote the argument, which may be the secret
+      return fail(contents.error().code,
+                  "cannot read the file of --join; check its path, or put the invitation itself in "
+                  "GOSSAMER_JOIN, where other users cannot see it");
+    text = *contents;
+  }
+  auto invitation = parse_invitation(text);
+  if (!invitation) return fail(file.empty() ? kJoinVariable : file, invitation.error());
+  return invitation;
+}
+
+// Returns the flags that the other machines must repeat, each after a space.
+std::string common_flags(const RunArguments& arguments) {
+  const Overrides& overrides = arguments.overrides;
+  std::string flags;
+  if (!arguments.file.empty()) flags += " " + shell_quote(arguments.file);
+  if (overrides.peers) flags += fmt::format(" --peers {}", *overrides.peers);
+  if (!overrides.topology.empty()) flags += " --topology " + shell_quote(overrides.topology);
+  if (!overrides.transport.empty()) flags += " --transport " + shell_quote(overrides.transport);
+  if (!arguments.out.empty()) flags += " --out " + shell_quote(arguments.out);
+  if (arguments.force) flags += " --force";
+  for (const auto& [key, value] : overrides.sets)
+    if (!key.starts_with("control.") && key != "transport.interface")
+      flags += " --set " + shell_quote(key + "=" + value);
+  return flags;
+}
+
+// Returns the path of a new file that only this user can read.
+Result<std::string> save_invitation(const std::string& text) {
+  std::error_code ignored;
+  std::string path = std::filesystem::temp_directory_path(ignored) / "gossamer-invitation-XXXXXX";
+  const FileDescriptor file(::mkostemp(path.data(), O_CLOEXEC));
+  if (!file) return system_failure("cannot write", path, errno);
+  GOSSAMER_TRY(write_all(file.number(), text + "\n", path));
+  return path;
+}
+
+// Output that does not go to a terminal is a log, which must not contain the key.
+Result<> show_invitation(const Invitation& invitation, const RunArguments& arguments, const RunConfig& run) {
+  const std::string text = format_invitation(invitation);
+  const char* const name = places_peers(run.topology) ? "GOSSAMER_RANK=NAME " : "";
+  if (::isatty(STDERR_FILENO) == 1) {
+    fmt::print(stderr,
+               "gossamer: on each other machine, put this secret line in front of the command:\n\n"
+               "  {}{}={} gossamer run{} --\n\n",
+               name, kJoinVariable, shell_quote(text), common_flags(arguments));
+    return {};
+  }
+  GOSSAMER_TRY_ASSIGN(const std::string path, save_invitation(text));
+  fmt::print(stderr,
+             "gossamer: copy the secret file {} to each other machine, and put this in front of the "
+             "command:\n\n  {}gossamer run --join {}{} --\n\n",
+             path, name, shell_quote(path), common_flags(arguments));
+  return {};
+}
+
+// The result lists all known addresses, beginning with the one that has replied.
+Result<OfferedRank> request_rank_at(const std::string& address, const Invitation& invitation) {
+  const Key key{.secret = invitation.secret};
+  GOSSAMER_TRY(check_path(address, key));
+  GOSSAMER_TRY_ASSIGN(OfferedRank offer, request_rank(address, key));
+  std::vector<std::string> all = {address};
+  for (const auto& list : {invitation.addresses, offer.addresses})
+    for (const std::string& other : list)
+      if (std::ranges::count(all, other) == 0) all.push_back(other);
+  offer.addresses = std::move(all);
+  return offer;
+}
+
+// The first machine listens only once its script has reached join(). The address of a lost machine may
+// belong to a stranger by now, so an error is final only if no address may still work.
+Result<OfferedRank> wait_for_rank(const Invitation& invitation, Duration timeout) {
+  const SteadyClock clock;
+  const Time deadline = clock.now() + timeout;
+  std::set<std::string> shown;
+  for (;;) {
+    Error last;
+    bool may_work = false;
+    for (const std::string& address : invitation.addresses) {
+      auto offer = request_rank_at(address, invitation);
+      if (offer || offer.error().code == Errc::unsupported) return offer;
+      last = offer.error();
+      may_work |= last.code == Errc::not_found || last.code == Errc::would_block;
+      if (may_work && shown.insert(last.message).second)
+        fmt::print(stderr, "gossamer: waiting for the run: {}\n", last.message);
+    }
+    if (!may_work) return Failure(last);
+    if (clock.now() >= deadline)
+      return fail(Errc::timed_out, fmt::format("got no rank within {:g} s (timeouts.join): {}",
+                                               seconds(timeout), last.message));
+    std::this_thread::sleep_for(std::chrono::seconds(1));
+  }
+}
+
+Result<OfferedRank> choose_rank(const Invitation& invitation, bool invites, const RunConfig& run,
+                                std::optional<std::size_t> peers, const Environment& environment) {
+  std::string name(value_of(environment, "GOSSAMER_RANK"));
+  if (name.empty() && invites) name = "0";
+  if (name.empty() && places_peers(run.topology))
+    return fail(Errc::invalid_argument,
+                fmt::format("the topology places its peers, so name this one, as in GOSSAMER_RANK={}",
+                            run.topology.members.back().name));
+  if (name.empty()) {
+    GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, run.timeouts.rendezvous()));
+    // The run has more ranks if its script sets membership.max_peers.
+    if (peers && *peers > offer.peers)
+      return fail(Errc::invalid_argument,
+                  fmt::format("the run has {} peers, but this command specifies {}; use the flags and the "
+                              "files of the first machine",
+                              offer.peers, *peers));
+    return offer;
+  }
+  GOSSAMER_TRY_ASSIGN(
+      const LaunchInfo launch,
+      detect_launch_info(
+          {.peers = peers, .rendezvous = invitation.addresses.front()},
+          {{"GOSSAMER_RANK", name}, {"GOSSAMER_PEERS", std::string(value_of(environment, "GOSSAMER_PEERS"))}},
+          launch_defaults(run)));
+  if (invites && launch.rank != 0)
+    return fail(Errc::invalid_argument, "--invite makes this machine the first peer; unset GOSSAMER_RANK");
+  return OfferedRank{.rank = launch.rank, .peers = launch.peers, .addresses = invitation.addresses};
+}
+
+// Unless the user says otherwise, all machines listen on the port of the first, so that one firewall rule
+// serves them all. A replacement of the first machine has its rank, but not its address.
+Environment port_variables(const Invitation& invitation, const OfferedRank& place, const RunConfig& run) {
+  if (!run.control_advertise.empty() || assigned_port(run.topology, place.rank) != 0) return {};
+  const std::string& first = invitation.addresses.front();
+  Environment variables;
+  if (run.control_port == 0)
+    variables[env_var_name("control.port")] = std::to_string(control::parse_host_port(first)->port);
+  if (place.rank == 0 && !place.reservation) variables[env_var_name("control.advertise")] = first;
+  return variables;
+}
+
+}  // namespace
+
+bool uses_invitation(const RunArguments& arguments, const Environment& environment) {
+  return !arguments.invite.empty() || !arguments.join.empty() || environment.contains(kJoinVariable);
+}
+
+Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std::optional<std::size_t> peers,
+                       const Environment& environment) {
+  const bool invites = !arguments.invite.empty();
+  if (invites && (!arguments.join.empty() || environment.contains(kJoinVariable)))
+    return fail(Errc::invalid_argument,
+                "--invite begins a run, whereas --join and GOSSAMER_JOIN enter one; remove one of them");
+  GOSSAMER_TRY_ASSIGN(const Invitation invitation,
+                      invites ? create_invitation(arguments) : read_invitation(arguments.join, environment));
+  GOSSAMER_TRY_ASSIGN(const OfferedRank place, choose_rank(invitation, invites, run, peers, environment));
+  if (invites) GOSSAMER_TRY(show_invitation(invitation, arguments, run));
+  if (!arguments.quiet)
+    fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, place.peers);
+
+  GOSSAMER_TRY_ASSIGN(FileInMemory key, FileInMemory::make(invitation.secret));
+  Environment variables = {{"GOSSAMER_PEERS", std::to_string(place.peers)},
+                           {"GOSSAMER_RENDEZVOUS", fmt::format("{}", fmt::join(place.addresses, ","))},
+                           {"GOSSAMER_KEY_FILE", key.path()},
+                           {kInvitedVariable, "1"}};
+  if (place.rank < run.topology.members.size()) {  // the user has said which peer this machine is
+    const PeerSpec& self = run.topology.members[place.rank];
+    variables.insert(self.env.begin(), self.env.end());
+    variables["GOSSAMER_HOST"] = self.host;
+    if (!self.gpus.empty()) variables["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(self.gpus, ","));
+  }
+  variables.merge(port_variables(invitation, place, run));
+  return Site{place.rank, std::move(variables), std::move(key), place.reservation};
+}
+
+}  // namespace gossamer

@@ -1,0 +1,85 @@
+"""Invitations on one host. tests/network/across_sites_test.py has separate machines."""
+
+import contextlib
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from gossamer._runtime.launch import reserve_port
+
+KEY = "5a" * 32
+WAITS = "python -c 'import gossamer, numpy; gossamer.Session(numpy.zeros(4, numpy.float32), out=None)'"
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+
+    def start(command):
+        process = subprocess.Popen(
+            ["env", *shlex.split(command)], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        stack.enter_context(process)
+        stack.callback(process.kill)
+        return process
+
+    with contextlib.ExitStack() as stack:
+        yield start
+
+
+def read_until(process, pattern):
+    output = ""
+    for line in process.stdout:
+        output += line
+        if re.search(pattern, line):
+            return output
+    pytest.fail(output)
+
+
+def test_rank_is_reserved_while_its_launcher_lives(start):
+    with reserve_port() as holder:
+        address = f"127.0.0.1:{holder.getsockname()[1]}"
+        first = start(f"gossamer run --peers 3 --invite {address} -- {WAITS}")
+        log = read_until(first, "peer 0 of 3")
+        line = re.search("gossamer run .* --", log)[0]
+        second = start(f"{line} sleep 600")
+        assert "peer 1 of 3" in read_until(second, "this machine")
+    [file] = Path().glob("gossamer-invitation-*")
+    invitation = file.read_text().strip()
+    assert invitation[:64] not in log and os.stat(file).st_mode & 0o077 == 0
+
+    stranger = start(f"GOSSAMER_JOIN={KEY}@{address} gossamer run -- true")
+    assert "has another key" in stranger.communicate()[0] and stranger.returncode == 9
+    assert "peer 2 of 3" in read_until(start(f"{line} sleep 600"), "this machine")
+    late = start(f"GOSSAMER_JOIN={invitation} gossamer run -- env")
+    read_until(late, "no rank is vacant")
+    second.kill()
+    variables = late.stdout.read()
+    assert "GOSSAMER_RANK=1\n" in variables and invitation[:64] not in variables
+
+
+@pytest.mark.parametrize(
+    ("command", "remedy"),
+    [
+        ("GOSSAMER_JOIN= gossamer run -- true", "copy the whole invitation"),
+        ("GOSSAMER_JOIN=KEY gossamer run -- true", "write HOST:PORT"),
+        ("GOSSAMER_JOIN=KEY@a:1,KEY@a:1 gossamer run -- true", "write HOST:PORT"),
+        ("GOSSAMER_JOIN=KEY@a:1 gossamer run --invite a:1 -- true", "remove one of them"),
+        ("GOSSAMER_JOIN=KEY@a:1 gossamer run --hosts a -- true", "remove --hosts"),
+        ("GOSSAMER_JOIN=KEY@127.0.0.1:1 gossamer run --set timeouts.join=1s -- true", "got no rank"),
+        (f"GOSSAMER_JOIN=KEY@a:1 {WAITS}", "put `gossamer run --` in front"),
+        ("gossamer run --join KEY@a:1 -- true", "put the invitation itself in GOSSAMER_JOIN"),
+        ("gossamer run --invite a:1 -- true", "use --peers"),
+        ("gossamer run --peers 2 --invite a -- true", "write HOST:PORT"),
+        ("gossamer run --peers 2 --invite a:1", "needs a command"),
+    ],
+)
+def test_errors_have_a_remedy_but_not_the_key(start, command, remedy):
+    process = start(command.replace("KEY", KEY))
+    output = process.communicate()[0]
+    assert process.returncode != 0 and remedy in output and KEY not in output

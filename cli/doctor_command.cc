@@ -44,6 +44,7 @@ Environment fabric_variables(const Environment& environment) {
     if (const auto found = environment.find(env_var_name(key));
         found != environment.end() && (affects_fabric(key) || key.starts_with("topology")))
       selected.insert(*found);
+  if (environment.contains(kInvitedVariable)) selected.emplace(kInvitedVariable, "1");
   return selected;
 }
 

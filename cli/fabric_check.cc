@@ -17,6 +17,7 @@
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/control/addresses.h"
+#include "runtime/control/inquiry.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/launch_request.h"
 #include "runtime/launcher/stop_signals.h"
@@ -118,6 +119,41 @@ Result<double> time_all_reduce(NodePosition position, int device, DeviceStream& 
   GOSSAMER_TRY(members->all_gather(""));  // no process leaves while another one still uses the group
   if (!correct) return fail(Errc::corrupt, "the result is wrong");
   return 2 * (size - 1) / size * sizeof(float) * kElements / seconds(shortest);
+}
+
+// Machines from one image may have the same name, and the links within a host are not tested.
+void number_equal_host_names(Roster& roster) {
+  std::map<std::string, std::map<std::uint64_t, std::size_t>> numbers;  // by name and machine
+  for (Roster::Entry& peer : roster.peers) {
+    auto& known = numbers[peer.host];
+    const std::size_t number = known.emplace(peer.machine, known.size() + 1).first->second;
+    if (number > 1) peer.host += fmt::format("#{}", number);
+  }
+}
+
+// Whether check_path() has found a closed or blocked port, or a broken MTU.
+bool is_path_fault(const Result<>& path) {
+  return !path && (path.error().code == Errc::not_found || path.error().code == Errc::unsupported);
+}
+
+// Joins the other ranks. If that takes long, one rank of each host looks for the cause.
+Result<Roster> join_or_explain(SessionWorld& world, const LaunchInfo& launch, const std::atomic<bool>& stop) {
+  constexpr Duration kPatience = std::chrono::seconds(5);
+  const bool examines = launch.rank != 0 && launch.local_rank == 0;
+  Result<> path = fail(Errc::would_block, "not examined");
+  Time next = world.clock->now() + kPatience;
+  const auto gives_up = [&] {
+    if (examines && !path && world.clock->now() >= next) {
+      path = check_path(launch.rendezvous, load_key().value_or(Key()));
+      next = world.clock->now() + kPatience;
+    }
+    return stop || (!path && path.error().code == Errc::unsupported);
+  };
+  Result<Roster> roster = world.control->join(make_session_handshake(world), gives_up);
+  if (roster || stop || !is_path_fault(path)) return roster;
+  if (roster.error().code == Errc::interrupted) return Failure(path.error());
+  if (roster.error().code == Errc::timed_out) roster.error().message += "; " + path.error().message;
+  return roster;
 }
 
 // Executes the commands of rank 0.
@@ -229,6 +265,7 @@ class FabricAgent {
     if (action == "summarize") return summarize();
     Result<double> value = 0;
     if (action == "latency" || action == "bandwidth") value = test_link(command);
+    if (action == "explain") return explain_link(command["to"]);
     if (action == "all-reduce")
       value = catch_out_of_memory([&] {
         return time_all_reduce({.name = command["name"],
@@ -266,6 +303,13 @@ class FabricAgent {
     cpu_wait_s_ += cpu_wait_seconds() - waited;
     sending_s_ += seconds(world_.clock->now() - start);
     return bandwidth;
+  }
+
+  Json explain_link(PeerId to) const {
+    const Roster::Entry& peer = roster_.peers.at(to);
+    const Result<> path =
+        check_path(control::format_host_port(peer.address, peer.control_port), load_key().value_or(Key()));
+    return is_path_fault(path) ? Json{{"cause", path.error().message}} : Json::object();
   }
 
   Json summarize() const {
@@ -317,8 +361,10 @@ class FabricSurvey {
   FabricResult run(const std::vector<std::pair<PeerId, PeerId>>& required) {
     details_.assign(report_.ranks.size(), Json::object());
     ask_all("describe");
+    note_blocked_ports();
     report_.links = plan_links(report_.ranks, required);
     test_links();
+    explain_broken_links();
     test_all_reduces();
     ask_all("summarize");
     for (PeerId i = 0; i < details_.size(); ++i) {
@@ -363,6 +409,27 @@ class FabricSurvey {
   // The ranks of a host often find the same problem.
   void add_problem(const std::string& problem) {
     if (known_problems_.insert(problem).second) report_.problems.push_back(problem);
+  }
+
+  // The link tests pass for such a host, because it opens the connections itself.
+  void note_blocked_ports() {
+    std::set<std::string> hosts;
+    for (const Roster::Entry& peer : agent_.roster().peers)
+      if (peer.outbound_only && hosts.insert(peer.host).second)
+        report_.notes.push_back(
+            fmt::format("port {} of {} ({}) is blocked, so that host reaches only those with an open port",
+                        peer.control_port, peer.address, peer.host));
+  }
+
+  // Each rank examines one of its broken links, which bounds the time.
+  void explain_broken_links() {
+    std::vector<Json> commands = to_all("nothing");
+    for (const LinkReport& link : report_.links)
+      if (!link.error.empty()) commands[link.from] = {{"do", "explain"}, {"to", link.to}};
+    const std::vector<Json> replies = agent_.run_step(commands);
+    for (PeerId rank = 0; rank < replies.size(); ++rank)
+      if (const std::string cause = replies[rank].value("cause", ""); !cause.empty())
+        report_.notes.push_back(fmt::format("from {}, {}", report_.ranks[rank].host, cause));
   }
 
   void ask_all(const char* action) {
@@ -525,11 +592,11 @@ Result<int> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchan
   patient.exchange.timeouts.heartbeat = std::chrono::hours(24);
 
   const auto join = [&]() -> Result<std::unique_ptr<FabricAgent>> {
-    exit_if_stuck_for(3 * exchange.timeouts.join + std::chrono::minutes(1));
+    exit_if_stuck_for(3 * exchange.timeouts.rendezvous() + std::chrono::minutes(1));
     GOSSAMER_TRY_ASSIGN(SessionWorld world, open_world(patient, Layout::flat(std::size_t{4} << 20)));
-    GOSSAMER_TRY_ASSIGN(Roster roster, world.control->join(make_session_handshake(world),
-                                                           [&] { return signals.stop().load(); }));
+    GOSSAMER_TRY_ASSIGN(Roster roster, join_or_explain(world, launch, signals.stop()));
     GOSSAMER_TRY(select_fabric(world, roster, &log));
+    number_equal_host_names(roster);
     return std::make_unique<FabricAgent>(options, std::move(world), std::move(roster), log_file.path(),
                                          signals.stop());
   };

@@ -239,6 +239,10 @@ std::string to_text(const FabricReport& report) {
   for (const std::string& note : report.notes) text += "note: " + note + "\n";
   for (const std::string& problem : report.problems) text += problem + "\n";
   const std::size_t count = report.problems.size();
+  if (const std::size_t size = report.ranks.size(); count == 0)
+    text += fmt::format(
+        "Tested {} of the {} directed links between these {} ranks, but no other ports, and no storage.\n",
+        report.links.size(), size * (size - 1), size);
   return text + (count == 0 ? "Ready: no problems found.\n"
                             : fmt::format("Not ready: {} problem{} found.\n", count, count == 1 ? "" : "s"));
 }

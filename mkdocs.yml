@@ -17,6 +17,7 @@ nav:
       - optimizers.md
       - update-rule.md
       - clusters.md
+      - sites.md
       - gpu.md
       - large-models.md
       - checkpoints.md

@@ -111,6 +111,8 @@ if build_binding
     'cluster-long': {'args': ['cluster/fabric_test.py', 'cluster/requeue_test.py', 'cluster/ssh_test.py',
         'cluster/topology_file_test.py', '-m', 'long'],
       'suite': ['long', 'cluster']},
+    'sites': {'args': ['network/across_sites_test.py'], 'suite': ['full', 'network']},
+    'sites-long': {'args': ['network/across_sites_test.py', '-m', 'long'], 'suite': ['long', 'network']},
     'network-flood': {'args': ['network/faults_test.py', 'network/reach_test.py', '-m', 'long'],
       'suite': ['long', 'network']},
     'cluster-traffic': {'args': ['cluster/traffic_test.py', '-m', 'long'], 'suite': ['long', 'cluster']},

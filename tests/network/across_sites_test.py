@@ -1,0 +1,152 @@
+"""Follows docs/sites.md on a VM behind 1:1 NAT, a container with one mapped port, and an outbound-only PC."""
+
+import re
+from pathlib import Path
+
+import numpy
+import pytest
+import sites
+import yaml
+from internet import Internet
+
+HERE = Path(__file__).resolve().parent
+GUIDE = re.findall(r"^```\w+\n(.*?)\n```", (HERE.parents[1] / "docs/sites.md").read_text(), re.M | re.S)
+SITES = ["vm", "container", "pc"]
+LINE, FILE = "--peers 3 --invite", "--topology sites.yaml"
+
+
+def from_guide(text):
+    return next(block for block in GUIDE if text in block)
+
+
+@pytest.fixture
+def internet(tmp_path):
+    if reason := sites.missing():
+        pytest.skip(reason)
+    with Internet(tmp_path) as internet:
+        internet.build()
+        internet.install(HERE / "sites_session.py")
+        for name in SITES:
+            (internet.disk(name) / "sites.yaml").write_text(from_guide("# sites.yaml"))
+        yield internet
+
+
+def start(internet, command, others=("container", "pc")):
+    """Runs `command` on the VM, and pastes the line that it prints on the other machines, in order."""
+    terminals = {"vm": internet.start("vm", command)}
+    terminals["vm"].expect("this machine is peer 0")
+    line = re.search(r"^  (GOSSAMER_.* --)$", terminals["vm"].output, re.M)[1]
+    for name in others:
+        pasted = f"{line.replace('=NAME', f'={name}')} {command.partition(' -- ')[2]}"
+        if name == "container":
+            pasted = f"{from_guide('GOSSAMER_CONTROL_PORT')}; {pasted}"
+        terminals[name] = internet.start(name, pasted)
+        terminals[name].expect("this machine is peer")
+    return terminals
+
+
+def key_of(terminals):
+    return re.search(r"([0-9a-f]{64})@", terminals["vm"].output)[1]
+
+
+def with_one_process(command):
+    return re.sub("torchrun.*", "python train.py", command)
+
+
+def finish(terminals):
+    assert {name: terminal.wait() for name, terminal in terminals.items()} == dict.fromkeys(terminals, 0)
+
+
+def check_trainer_results(internet, names):
+    """Checks that all processes have one trained model, and returns the samples that they have used."""
+    import torch
+
+    results = [torch.load(internet.disk(name) / f"result-{rank}.pt") for name in names for rank in range(2)]
+    assert all(torch.equal(weight, results[0][0]) for weight, _ in results)
+    assert results[0][0].diagonal().mean() > 0.25  # it starts at 0, and the optimum is 1
+    return sorted(sample for _, samples in results for sample in samples)
+
+
+def test_job_continues_with_other_ranks_and_keeps_its_key_secret(internet, monkeypatch):
+    command = with_one_process(from_guide(LINE))
+    finish(first := start(internet, command))
+    monkeypatch.setenv("STEPS", "15")
+    finish(second := start(internet, command, ("pc", "container")))
+
+    key = key_of(first)
+    assert [terminal.output.count(key) for terminal in second.values()] == [1, 0, 0]
+    for name, terminal in second.items():
+        disk = internet.disk(name)
+        assert re.findall(r"step (\d+)$", terminal.output, re.M)[-5:] == ["10", "11", "12", "13", "14"]
+        assert "step 9\n" not in terminal.output
+        assert (numpy.load(disk / "result.npy") == numpy.load(internet.disk("vm") / "result.npy")).all()
+        assert list(disk.parent.iterdir()) == [disk], "it has used the path of another machine"
+        assert not [path for path in disk.rglob("*") if path.is_file() and key.encode() in path.read_bytes()]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("way", [LINE, FILE], ids=["line", "file"])
+def test_trainer(internet, monkeypatch, way):
+    internet.install(HERE / "sites_trainer.py")
+    monkeypatch.setenv("STEPS", "30")
+    finish(terminals := start(internet, from_guide(way)))
+    assert all("step 30 gossips among 3 peers" in terminal.output for terminal in terminals.values())
+    assert check_trainer_results(internet, SITES) == list(range(30 * 6 * 8))
+
+
+@pytest.mark.long
+def test_elastic_trainer_survives_a_new_address_and_a_new_first_machine(internet, monkeypatch):
+    def wait_for_steps(name):
+        for _ in range(3):
+            terminals[name].expect("gossips among 3 peers", since=len(terminals[name].output))
+
+    internet.install(HERE / "sites_trainer.py")
+    monkeypatch.setenv("STEPS", "200")
+    (internet.disk("container") / "slow").touch()
+    terminals = start(internet, from_guide(LINE).replace(" -- ", " --set membership.mode=elastic -- "))
+    replacement = from_guide(":29700,").replace("KEY", key_of(terminals))
+    wait_for_steps("pc")
+    internet.move("pc")
+    wait_for_steps("pc")
+
+    internet.drop("vm", "")
+    terminals.pop("vm").kill()
+    terminals["spare"] = internet.start("spare", replacement)
+    terminals["spare"].expect("this machine is peer 0 of 3")
+    wait_for_steps("spare")
+    (internet.disk("container") / "slow").unlink()
+    finish(terminals)
+    check_trainer_results(internet, terminals)
+
+
+@pytest.mark.long
+def test_skypilot_task(internet):
+    script = yaml.safe_load(from_guide("# task.yaml"))["run"].strip()
+    variables = f"KEY={'5a' * 32} SKYPILOT_NUM_NODES=2 SKYPILOT_NODE_IPS='203.0.113.1\n203.0.113.4'"
+    terminals = {}
+    for rank, name in enumerate(["vm", "spare"]):
+        terminals[name] = internet.start(name, f"{variables} SKYPILOT_NODE_RANK={rank}; {script}")
+    finish(terminals)
+
+
+@pytest.mark.long
+def test_doctor_tests_the_links_between_machines_of_one_name(internet):
+    finish(terminals := start(internet, from_guide("doctor")))
+    report = terminals["vm"].output
+    assert "Tested 6 of the 6" in report and "port 29700 of 203.0.113.3 (ubuntu#3) is blocked" in report
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("rank", ["", "GOSSAMER_RANK=1"], ids=["launcher", "doctor"])
+@pytest.mark.parametrize(
+    ("packets", "cause"),
+    [("tcp dport 29700", "port 29700 of 203.0.113.1 is blocked"), ("meta length > 1280", "loses large ones")],
+    ids=["port", "mtu"],
+)
+def test_broken_path_is_named(internet, monkeypatch, rank, packets, cause):
+    monkeypatch.setenv("GOSSAMER_TIMEOUTS_JOIN", "30s")
+    internet.drop("vm", packets)
+    key = key_of(start(internet, from_guide("doctor"), others=()))
+    line = f"{rank} GOSSAMER_JOIN={key}@203.0.113.1:29700 gossamer run --peers 3 --"
+    pc = internet.start("pc", f"{line} gossamer doctor --fabric")
+    assert pc.wait() != 0 and cause in pc.output

@@ -1,0 +1,16 @@
+"""A script for across_sites_test.py that starts quickly, because it does not import PyTorch."""
+
+import os
+
+import numpy
+
+import gossamer
+
+model = numpy.zeros(4096, "float32")
+with gossamer.Session(model, exact_steps=0, out="out") as session:
+    for step in session.steps(int(os.environ.get("STEPS", 10))):
+        print(f"step {step}")
+        model -= 0.1 * (model - session.rank)
+        session.exchange(model, 0.1)
+    session.finish(model)
+numpy.save("result.npy", model)

@@ -93,10 +93,10 @@ def train_gossamer(training: Training, job: dict[str, Any]) -> None:
     settings = {"membership": {"mode": "elastic"}, "exact_steps": EXACT_STEPS, "out": "out"}
     with gossamer.join(training.model, training.optimizer, node_group=dist.group.WORLD, **settings) as gossip:
         gossip.resume("checkpoints")
-        for iteration, step in enumerate(gossip.steps(sys.maxsize)):
+        for step in gossip.steps(sys.maxsize):
             training.backward()
             training.optimizer.step()
-            if iteration > 0 or not gossip.rejoined:  # a rehearsed step does not reach the model
+            if not gossip.rehearsing:  # a rehearsed step does not reach the model
                 training.log(step)
 
 

@@ -111,7 +111,8 @@ def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
             loss = model(batch)
             loss.backward()
             gossip.log(loss)
-            log(step=step, lr=optimizer.param_groups[0]["lr"], batch=digest(batch))
+            if not gossip.rehearsing:
+                log(step=step, lr=optimizer.param_groups[0]["lr"], batch=digest(batch))
             time.sleep(max(0, ready - time.monotonic()))
             while HANG_SIGNAL in faults:
                 time.sleep(1)

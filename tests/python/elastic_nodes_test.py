@@ -267,6 +267,7 @@ def test_kill_during_a_recovery(nodes):
     nodes.wait_for_nodes(0, 1)
     nodes.start_node(2)
     nodes.fail("loading", 2, 1)
+    Path("origins-4").unlink(missing_ok=True)  # its sibling may have begun to rehearse
     nodes.wait_for_nodes(0, 1)
     Path("kill-saving-any.1").touch()
     nodes.start_node(2)

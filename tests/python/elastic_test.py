@@ -1,5 +1,6 @@
 """Elastic PyTorch jobs: collectives, joining peers, and checkpoints after signals and failures."""
 
+import functools
 import itertools
 import multiprocessing.connection
 import os
@@ -13,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
+from torchdata.stateful_dataloader import StatefulDataLoader
 from training import (
     adamw,
     assert_close,
@@ -129,6 +131,73 @@ def test_collectives_follow_failure_and_rejoin(recipe):
     sizes, models = zip(*launch(supervise, 3), strict=True)
     assert sizes == ([3, 2, 3], [1, 3], [3, 2, 3])  # the rehearsed step is alone
     assert_identical(models[1], models[0])
+
+
+@pytest.mark.parametrize("kills", [[10], [10, 0, 1]], ids=["once", "also in and after a rehearsal"])
+def test_rehearsal_leaves_no_trace_in_the_state_of_its_rank(kills):
+    """``kills`` has the iteration in which each process of rank 1 dies."""
+
+    def run(killed_in=None):
+        job, head, seen = Job(), torch.nn.BatchNorm1d(1), []
+        gossip, loader = job.gossip, StatefulDataLoader(range(10**6), batch_size=None)
+        gossip.register_state(loader=loader, head=head, owner="rank")
+        gossip.resume("checkpoints")
+        samples = iter(loader)
+        for iteration, step in enumerate(gossip.steps(sys.maxsize)):
+            seen.append((next(samples), head.num_batches_tracked.item()))
+            head(torch.rand(2, 1))
+            if iteration == killed_in:
+                signal.raise_signal(signal.SIGKILL)
+            train(job.model, job.optimizer, 1, step)
+            job.scheduler.step()
+            time.sleep(0.02)
+            if any(gossip.all_gather(gossip.rejoined and iteration == 2)):
+                break
+        gossip.finish()
+        return seen
+
+    def supervise():
+        if rank() == 1:
+            for iteration in kills:
+                assert exit_code_of(functools.partial(run, iteration)) == -signal.SIGKILL
+        return run()
+
+    assert launch(supervise, 2)[1] == [(9, 10), (10, 10), (11, 11)]
+
+
+def test_replacement_joins_a_loop_that_broadcasts_and_evaluates():
+    def run():
+        def evaluate():
+            assert not gossip.rehearsing
+            return 1.0
+
+        model, sources = mlp(), []
+        optimizer = sgd(model)
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+        gossip = join(model, optimizer, membership={"mode": "elastic"}, evaluate=evaluate, evaluate_every=1)
+        gossip.register_state(plateau=plateau)
+        if gossip.rejoined:
+            with pytest.raises(gossamer.SourceLostError):
+                gossip.broadcast("a seed")
+        for step in gossip.steps(sys.maxsize):
+            if (rank(), step, gossip.rejoined) == (1, 4, False):
+                signal.raise_signal(signal.SIGKILL)
+            if sources == [(True, 1)]:  # a framework's callbacks may follow the boundary
+                assert gossip.broadcast("own") == "own"
+            train(model, optimizer, 1, step)
+            sources.append((gossip.rehearsing, gossip.broadcast(rank())))
+            plateau.step(0.0 if gossip.rehearsing else 1.0)
+            time.sleep(0.02)
+            if gossip.broadcast(gossip.all_gather(gossip.rejoined) == [False, True]):
+                break
+        gossip.finish()
+        return sources, plateau.best
+
+    def supervise():
+        assert rank() == 0 or exit_code_of(run) == -signal.SIGKILL
+        return run()
+
+    assert launch(supervise, 2)[1] == ([(True, 1), (False, 0)], 1.0)
 
 
 def reinitialize(job):

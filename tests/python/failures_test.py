@@ -515,6 +515,31 @@ def test_members_train_while_a_newcomer_rehearses(algorithm, exact_steps, capfd)
     assert "rejoining" not in capfd.readouterr().err
 
 
+def test_pause_below_min_peers_ends_although_a_rehearsal_does_not(capfd):
+    training, blocked = FORK.Event(), FORK.Event()
+
+    def before_step(session, step):
+        if session.rank == 2:
+            blocked.set()
+            time.sleep(3600)
+        if step == 5:
+            training.set()
+        if blocked.is_set() and session.rank == 1:
+            signal.raise_signal(signal.SIGKILL)
+        time.sleep(0.005)
+
+    def run(rank):
+        if rank < 2:
+            os.environ["GOSSAMER_PEERS"] = "2"
+        else:
+            assert training.wait(TIMEOUT_S)
+        membership = {"mode": "elastic", "min_peers": 2, "max_peers": 3}
+        train(10**6, before_step, membership=membership, timeouts={"hang": "5 s", "rejoin": "2 s"})
+
+    assert run_peers(run, 3) == [LOST, -signal.SIGKILL, 6]  # the newcomer counts as hung
+    assert "start more peers" in capfd.readouterr().err
+
+
 def test_run_may_finish_while_a_newcomer_rehearses():
     training, compiling, finished = (FORK.Event() for _ in range(3))
 

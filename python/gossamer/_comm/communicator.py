@@ -15,7 +15,7 @@ from torch import Tensor
 from .._core import ErrorCode, Options, Worker, check_device
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
-from .._runtime.peer import WorkerHandle
+from .._runtime.peer import WorkerHandle, logger
 from .header import BufferPacking, GradientHeader, HeaderBuffers
 from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
@@ -297,6 +297,12 @@ class Communicator:
         _copy_segments(segments, staged.split(sizes))
         return [staged]
 
+    @property
+    def rehearsing(self) -> bool:
+        """Whether this process has started without being a member, which alone would know the aggregator."""
+        worker = self.peer.worker
+        return worker.rejoined and worker.aggregator is None
+
     def between_steps(self) -> bool:
         """Runs the step boundary. Returns False if the run has stopped on request."""
         with self.worker(recoverable=False) as worker:
@@ -365,6 +371,21 @@ class Communicator:
         data = bytearray(message) or bytearray(int(size))
         self.broadcast_tensor(torch.frombuffer(data, dtype=torch.uint8), src)
         return loads(bytes(data))
+
+    def substitute_broadcast(self, value: Any, src: int) -> Any:
+        """Returns the value of the process of this node that has the local rank of ``src``."""
+        logger.warning(
+            "rank %d has only rehearsed so far, so broadcast() returns its own value instead of that of "
+            "rank %d; pass a usable value on every rank",
+            self.rank,
+            src,
+        )
+        message = dumps(value)
+        if self.node:
+            local_rank = next(ranks.index(src) for ranks in self.ranks_by_node if src in ranks)
+            with self.worker():
+                message = self.node.all_gather(message)[local_rank]
+        return loads(message)
 
     def all_gather(self, value: Any, *, copies: bool = False) -> dict[int, Any]:
         """Returns every process's value, ordered by rank. Absent members of an elastic run are omitted.

@@ -1,5 +1,6 @@
 """Collects and restores a process's training state. The C++ worker owns the checkpoint files and protocol."""
 
+import copy
 import json
 import math
 import warnings
@@ -30,6 +31,7 @@ from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError
+from .._runtime.peer import logger
 from .epochs import Epochs
 from .optimizer_state import OptimizerStates, state_checksums
 from .rank_state import RankFile, is_loader
@@ -58,6 +60,7 @@ _MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
 }
 
 _EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
+_EARLIER = "one step earlier"  # its entry for the states from which a rehearsal begins
 
 # A tensor for the worker: its name, safetensors type, shape and bytes, and whether it belongs to the model.
 _Entry = tuple[str, str, list[int], Tensor, bool]
@@ -87,6 +90,7 @@ class TrainingState:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
         reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
         epochs: The position of the epoch loop.
+        rehearsed_last_step: Whether the only step of this process so far was a rehearsal.
     """
 
     def __init__(
@@ -103,6 +107,7 @@ class TrainingState:
             self._gpu = self._flat.device.index
         self.user_values: dict[str, Any] = {}
         self.reports_changes = True
+        self.rehearsed_last_step = False
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
         self._of_rank: set[str] = set()  # the names of the objects that belong to this rank
@@ -114,6 +119,10 @@ class TrainingState:
         self._steps_taken = 0  # by this process
         # The first boundary replaces the files, which may be from steps that a resumed job repeats.
         self._filed_at: int | None = None
+        self._boundary_states: dict[str, Any] = {}  # of the rank at the last boundary, without its weights
+        self._earlier_states: dict[str, Any] = {}  # the same at the boundary before
+        self._rehearsing = False  # as of the last catch_up(); the worker's callbacks cannot ask it
+        self._unrehearsed_weights: dict[str, Any] = {}  # the rank's own, during a rehearsal
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
@@ -150,6 +159,7 @@ class TrainingState:
 
         Call it between steps.
         """
+        self._rehearsing = self._comm.rehearsing
         if self._of_rank or (self._elastic and self.epochs.in_use):
             self._open_rank_files()
         if not self.epochs.is_leaving_epoch:
@@ -158,9 +168,24 @@ class TrainingState:
 
     def file_rank_state(self) -> None:
         """Lets the next process of this rank continue its data from here. Call it between steps."""
-        if self._elastic and self._filed_at != self._steps_taken:
-            self._filed_at = self._steps_taken
-            self._write_rank_files(with_weights=self._steps_taken % RankFile.WEIGHTS_INTERVAL == 0)
+        if not self._elastic or self._filed_at == self._steps_taken:
+            return
+        self._filed_at = self._steps_taken
+        self._earlier_states = self._boundary_states
+        self._boundary_states = copy.deepcopy(self._object_states(self._of_rank - self._rank_weights()))
+        self._write_rank_files(with_weights=self._steps_taken % RankFile.WEIGHTS_INTERVAL == 0)
+
+    def protect_rank_weights(self) -> None:
+        """Undoes the rehearsed update of the rank's own modules and optimizers. Call it between steps."""
+        if self._rehearsing and self._steps_taken == 0:
+            self._unrehearsed_weights = copy.deepcopy(self._object_states(self._rank_weights()))
+            return
+        for name, state in self._unrehearsed_weights.items():
+            self._objects[name].load_state_dict(state)
+        self._unrehearsed_weights = {}
+
+    def _rank_weights(self) -> set[str]:
+        return {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
 
     def _open_rank_files(self) -> None:
         """Locates the files, which the worker's callbacks cannot do, and takes the awaited states."""
@@ -180,6 +205,8 @@ class TrainingState:
         found = self._awaited & filed.keys()
         self._pending_objects.update({name: filed[name] for name in found})
         self._awaited -= found
+        if found and _EARLIER in filed:
+            self._take_earlier(found, filed[_EARLIER])
         if found and self._resumed_step not in (None, step):
             warnings.warn(
                 f"the job resumes from step {self._resumed_step}, but rank {self._comm.rank} has its state "
@@ -188,16 +215,29 @@ class TrainingState:
                 stacklevel=2,
             )
 
+    def _take_earlier(self, names: set[str], earlier: dict[str, Any]) -> None:
+        """Lets a rehearsal read a batch that is already used, because the script's iterator cannot rewind."""
+        if not self._rehearsing:
+            self._boundary_states = earlier  # the next process may need them
+            return
+        self._pending_objects.update({name: earlier[name] for name in names & earlier.keys()})
+        if missing := names - earlier.keys():
+            logger.warning(
+                "the previous process of rank %d completed no step, so the rehearsal uses up one step of %s",
+                self._comm.rank,
+                ", ".join(sorted(missing)),
+            )
+
     def _write_rank_files(self, with_weights: bool) -> None:
-        if not self._rank_files or self._awaited:
+        if not self._rank_files or self._awaited or self._rehearsing:
             return
         step, (data_file, weights_file) = self._schedulers.step, self._rank_files
-        large = {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
+        large = self._rank_weights()
         states = self._object_states(self._of_rank - large)
         if self._elastic and (position := self.epochs.position(step)):
             states[_EPOCHS] = position
         if states:
-            data_file.write(step, states)
+            data_file.write(step, {**states, _EARLIER: self._earlier_states})
         if large and with_weights:
             weights_file.write(step, self._object_states(large))
 
@@ -220,6 +260,7 @@ class TrainingState:
             self._awaited = set()
         self._has_rank_state = True
         self._steps_taken += 1
+        self.rehearsed_last_step = self._rehearsing
         self._optimizer_states.end_step()
         self.epochs.end_step()
         if self._comm.peer.worker.has_pending_state:
@@ -447,7 +488,7 @@ class TrainingState:
 
         # A run that resumes from the averaged model combines these tensors as averaged_model() would. They
         # include the optimizers' copies of the weights, which would otherwise undo the average.
-        copies = {local(copy).data_ptr() for _, copy in self._replica.copies.pairs()}
+        copies = {local(tensor).data_ptr() for _, tensor in self._replica.copies.pairs()}
         in_model = set(model)
         in_model.update(name for name, tensor in tensors.items() if local(tensor).data_ptr() in copies)
         copied = self._replica.copied_tensors(model)

@@ -31,7 +31,7 @@ from .._optim.estimators import Estimators
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import unwrap_optimizers
 from .._runtime import rng
-from .._runtime.errors import ConfigError, Error
+from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.loop import check_count
 from .._runtime.peer import Ending, StrPath, make_options
 from .._runtime.topology import Links, measure_links, to_native
@@ -318,6 +318,14 @@ class Gossip:
     def rejoined(self) -> bool:
         """Whether this process joined an elastic run in progress, and so missed the earlier collectives."""
         return self._peer.worker.rejoined
+
+    @property
+    def rehearsing(self) -> bool:
+        """Whether this new process of an elastic run is in the setup or the iteration that it runs alone.
+
+        That iteration's update is discarded, so skip whatever would last, such as writing the best model.
+        """
+        return self.active and self._comm.rehearsing
 
     @property
     def in_exact_start(self) -> bool:
@@ -651,7 +659,7 @@ class Gossip:
         Args:
             value: Tensors, NumPy arrays, numbers and strings, nested in any containers. Other ranks may pass
                 None.
-            src: The sending rank.
+            src: The sending rank. After a rehearsed step, this peer takes its place; see ``rehearsing``.
 
         Returns:
             A copy of the value. Tensors are on the CPU, unless ``value`` is itself a tensor on a device.
@@ -662,7 +670,14 @@ class Gossip:
         if not 0 <= src < self.world_size:
             raise ConfigError(f"src must be a rank from 0 to {self.world_size - 1}, got {src}")
         self._before_collective("broadcast()")
-        return _to_device_of(value, self._comm.broadcast(value, src))
+        try:
+            result = self._comm.broadcast(value, src)
+        except SourceLostError:
+            # Raising would end every replacement. A value of the setup would last, so that call does raise.
+            if not self._state.rehearsed_last_step:
+                raise
+            result = self._comm.substitute_broadcast(value, src)
+        return _to_device_of(value, result)
 
     def all_gather(self, value: Any) -> list[Any]:
         """Collective: returns every process's value in rank order. Accepts the types of ``broadcast()``."""

@@ -201,12 +201,13 @@ class StepBoundaries:
             self.guard.require_trainable("the training loop")
         self._state.release_progress()
         self._state.catch_up()
+        self._state.protect_rank_weights()
         self._state.file_rank_state()
         proceed = self.step.sync.node.between_steps(must_meet=self._evaluates)
         with self._peer.guard(recoverable=False):
             self._state.catch_up()
         self.step.begin_iteration()
-        if proceed:
+        if proceed and not self._comm.rehearsing:
             self.evaluations.between_steps()
         return proceed
 

@@ -34,10 +34,11 @@ struct ClosedOnFork {
   }
 };
 
+// The name omits the address, because a socket that is bound to one also receives the connections that are
+// meant for a socket on all interfaces.
 struct SlotName {
   SlotName(const Tcp::endpoint& port, std::uint16_t slot) {
-    const std::string text = fmt::format("gossamer {} {}", ::geteuid(),
-                                         format_host_port(port.address().to_string(), port.port(), slot));
+    const std::string text = fmt::format("gossamer {} {}/{}", ::geteuid(), port.port(), slot);
     name.sun_family = AF_UNIX;
     const std::size_t length = text.copy(name.sun_path + 1, sizeof name.sun_path - 1);
     size = static_cast<socklen_t>(offsetof(sockaddr_un, sun_path) + 1 + length);
@@ -212,7 +213,12 @@ void Switchboard::receive(FileDescriptor sender) {
   connection->async_wait(connection->wait_read, [this, connection](error_code error) {
     FileDescriptor passed = receive_descriptor(connection->native_handle());
     if (error || !passed || !inbox_.is_open()) return;
-    receivers_.passed(Tcp::socket(io_, port_.protocol(), passed.release()));
+    Tcp::endpoint local;
+    auto size = static_cast<socklen_t>(local.capacity());
+    if (::getsockname(passed.number(), local.data(), &size) != 0) return;
+    // Another job on this port must not expose a single-host run to the network.
+    if (is_loopback(port_.address()) && !is_loopback(unmap_v4(local.address()))) return;
+    receivers_.passed(Tcp::socket(io_, local.protocol(), passed.release()));
   });
 }
 

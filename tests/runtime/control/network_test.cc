@@ -157,6 +157,21 @@ TEST(ControlNetwork, DoesNotCheckThePortsOfALaunchersJob) {
   EXPECT_FALSE(run.rosters[0].peers[1].outbound_only);
 }
 
+TEST(ControlNetwork, JobOnLoopbackPassesOnTheConnectionsOfAnother) {
+  const ReservedPort port = reserve_port().value();
+  Peers run(2, [&](ControlOptions& options) {
+    options.elastic = true;
+    options.key.secret = std::string(32, 'k');
+    options.host.clear();
+    options.shared_port = port.number;
+    options.rendezvous = fmt::format("127.0.0.1:{}", port.number);
+  });
+  const Peers other(1, [&](ControlOptions& options) { options.shared_port = port.number; });
+  run.kill(1);
+  ASSERT_TRUE(run.restart(1, 0));
+  expect_all_connected(run);
+}
+
 TEST(ControlNetwork, RejectsInvalidAdvertisedAddress) {
   Log log = Log::silent();
   for (const char* address : {"0.0.0.0", "10.0.0.1:0", "10.0.0.1:http", "localhost"}) {

@@ -174,6 +174,8 @@ Result<> Rendezvous::listen() {
       !options_.rendezvous.empty() && slot_or_first(listener_.slot()) != slot_or_first(target_.address.slot);
   if (has_other_slot || request_.rejoin()) start_as_coordinator_ = may_be_mapped_ = false;
   if (request_.rejoin()) target_.port_in_use = false;
+  target_.slot_in_use = has_other_slot && local && options_.rank == PeerId{0} && !request_.rejoin() &&
+                        configured_endpoint_ && listens_at_target();
   const Tcp::endpoint& endpoint = listener_.endpoint();
   log_.debug("control: listening on {}, advertising {}",
              format_host_port(unmap_v4(endpoint.address()).to_string(), endpoint.port()), address());

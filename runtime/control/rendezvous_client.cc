@@ -41,6 +41,10 @@ Errc to_errc(wire::Rejection::Code code) {
   }
 }
 
+bool suggests_another_job(Errc code) {
+  return code == Errc::version || code == Errc::unsupported || code == Errc::corrupt;
+}
+
 // Returns the rank that the roster assigns to the sender of `request`.
 Result<PeerId> validate_roster(const wire::Roster& roster, const wire::Join& request) {
   const auto invalid = [](const std::string& reason) {
@@ -434,9 +438,13 @@ bool RendezvousClient::is_port_conflict(Errc code) const {
 
 void RendezvousClient::report_failure(Error error) {
   // A rejoining peer is compatible with its own run, so another program has taken over a dead member's port.
-  if (request_.rejoin() && !accepted_ &&
-      (error.code == Errc::version || error.code == Errc::unsupported || error.code == Errc::corrupt))
+  if (request_.rejoin() && !accepted_ && suggests_another_job(error.code))
     return retry(error.message, Presence::vacant);
+  if (target_.slot_in_use && !has_found_run() &&
+      (suggests_another_job(error.code) || error.code == Errc::invalid_argument))
+    error = {Errc::address_in_use, fmt::format("port {} of this host is in use by a job that this peer "
+                                               "cannot join; stop that job or choose another port ({})",
+                                               target_.address.port, error.message)};
   if (is_port_conflict(error.code)) {
     log_.debug("control: {}", error.message);
     error = {Errc::address_in_use,

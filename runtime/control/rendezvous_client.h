@@ -39,6 +39,7 @@ class RendezvousClient final : private ControlLink::Handler {
     HostPort address;
     bool loopback = false;
     bool port_in_use = false;  // this peer tried to bind the address, but another process holds it
+    bool slot_in_use = false;  // the same for a shared port, where that process may belong to this job
   };
   void start(wire::Join request, Target target);
   void stop();

@@ -172,6 +172,22 @@ TEST(ControlNetwork, JobOnLoopbackPassesOnTheConnectionsOfAnother) {
   expect_all_connected(run);
 }
 
+TEST(ControlNetwork, ReportsThatAnotherJobHasTheSharedPort) {
+  const ReservedPort port = reserve_port().value();
+  Peers run(2, [&](ControlOptions& options) {
+    options.key.secret = std::string(32, 'k');
+    options.shared_port = port.number;
+  });
+  for (const char key : {'k', 'x'}) {
+    ControlOptions options = test_options(2, 0, run[0].address());
+    options.key.secret = std::string(32, key);
+    options.shared_port = port.number;
+    const auto roster = Control::start(options, run.log).value()->join("");
+    ASSERT_FALSE(roster);
+    EXPECT_EQ(roster.error().code, Errc::address_in_use) << roster.error().message;
+  }
+}
+
 TEST(ControlNetwork, RejectsInvalidAdvertisedAddress) {
   Log log = Log::silent();
   for (const char* address : {"0.0.0.0", "10.0.0.1:0", "10.0.0.1:http", "localhost"}) {

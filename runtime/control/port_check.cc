@@ -8,10 +8,18 @@ using boost::system::error_code;
 
 namespace {
 
-constexpr Duration kPortCheckTimeout = std::chrono::milliseconds(2500);  // allows for a lost packet
+constexpr Duration kPortCheckTimeout = std::chrono::milliseconds(3500);  // allows for two lost SYNs
+// A starved process answers late, but a proxy may accept connections that lead nowhere.
+constexpr int kPortCheckAttempts = 3;
 
 std::string address_to_check(const ControlLink& link, const wire::Join& join) {
   return join.address().empty() ? unmap_v4(link.remote().address()).to_string() : join.address();
+}
+
+bool is_established(const Tcp::socket& socket) {
+  error_code error;
+  socket.remote_endpoint(error);
+  return !error;
 }
 
 }  // namespace
@@ -30,22 +38,36 @@ void PortCheck::start(ControlLink& link, const wire::Frame& request, bool starte
   const LinkPtr client = link.shared_from_this();
   links_.set_handler(client, this);
   keep_waiting(client, started);
+  check(client, request, 1);
+}
+
+void PortCheck::check(const LinkPtr& client, const wire::Frame& request, int attempt) {
   const wire::Join& join = request.join();
-  const Connector::Request route{.address = address_to_check(link, join),
+  const Connector::Request route{.address = address_to_check(*client, join),
                                  .port = join.control_port(),
                                  .slot = join.place().slot(),
                                  .expected = Identity{options_.key.secret, join.instance()},
                                  .timeout = kPortCheckTimeout,
                                  .retry_for = kPortCheckTimeout};
   Connector::start(
-      io_, route, [this, client, route, frame = request](error_code error, const SocketPtr&) mutable {
+      io_, route,
+      [this, client, route, attempt, frame = request](error_code error, const SocketPtr& socket) mutable {
         if (!is_waiting(client)) return;
-        if (error)
-          log_.info("control: {} accepts no connections at {} ({}), so it will open them all",
-                    describe(frame.join()), format_host_port(route.address, route.port), error.message());
+        if (error == boost::asio::error::timed_out && is_established(*socket) && attempt < kPortCheckAttempts)
+          return check(client, frame, attempt + 1);
+        if (error) report_closed(frame.join(), route, error.message());
         frame.mutable_join()->set_port_state(error ? wire::Join::CLOSED : wire::Join::OPEN);
         done_(*client, frame);
       });
+}
+
+void PortCheck::report_closed(const wire::Join& join, const Connector::Request& route,
+                              const std::string& cause) {
+  const std::string text =
+      fmt::format("control: {} accepts no connections at {} ({}), so it will open them all", describe(join),
+                  format_host_port(route.address, route.port), cause);
+  if (join.address().empty()) return log_.info("{}", text);
+  log_.warn("{}; open that port, or correct the address that is configured for the peer", text);
 }
 
 // The client would give up on a peer that does not reply.

@@ -28,6 +28,8 @@ class PortCheck final : private ControlLink::Handler {
   void on_closed(ControlLink&, ControlLink::CloseReason) override {}
 
   bool is_waiting(const LinkPtr& link) const { return links_.handler(link) == this && !link->finishing(); }
+  void check(const LinkPtr& client, const wire::Frame& request, int attempt);
+  void report_closed(const wire::Join& join, const Connector::Request& route, const std::string& cause);
   void keep_waiting(const LinkPtr& link, bool started);
 
   boost::asio::io_context& io_;

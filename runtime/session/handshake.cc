@@ -69,7 +69,14 @@ Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log) {
       return fail(Errc::version, fmt::format("peer {} on {} selected the {} backend, but this peer selected "
                                              "{}; set transport.backend to tcp if only some hosts have RDMA",
                                              peer.rank, peer.host, handshake.backend, world.fabric->name()));
-    if (peer.outbound_only) preferred.reset();  // it is outside the cluster
+    if (preferred && peer.outbound_only) {
+      if (log && roster.self == 0)
+        log->warn(
+            "not using {}, because peer {} on {} accepts no connections; open its port if it is in the same "
+            "cluster",
+            preferred->name(), peer.rank, peer.host);
+      preferred.reset();
+    }
     if (!preferred || !handshake.preferred_address.empty()) continue;
     if (log) log->debug("not using {}, which peer {} on {} lacks", preferred->name(), peer.rank, peer.host);
     preferred.reset();

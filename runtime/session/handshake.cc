@@ -103,10 +103,10 @@ Failure separated_peers(const Roster::Entry& a, const Roster::Entry& b) {
 Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log* log) {
   if (!world.checks_connectivity || roster.started) return {};
   const Roster::Entry& self = roster.peers[roster.self];
-  std::set<std::string> hosts;
-  std::vector<const Roster::Entry*> leaders;  // the first peer of each host
+  std::set<std::pair<std::string, std::uint64_t>> hosts;  // machines may have equal names
+  std::vector<const Roster::Entry*> leaders;              // the first peer of each host
   for (const Roster::Entry& peer : roster.peers)
-    if (peer.alive && hosts.insert(peer.host).second) leaders.push_back(&peer);
+    if (peer.alive && hosts.emplace(peer.host, peer.machine).second) leaders.push_back(&peer);
   const auto own = static_cast<std::size_t>(std::ranges::find(leaders, &self) - leaders.begin());
   if (own == leaders.size()) return {};
   // Probes the neighbours in an overlay of the hosts, because all pairs would take N^2 connections.

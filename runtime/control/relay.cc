@@ -1,6 +1,7 @@
 #include "runtime/control/relay.h"
 
 #include <algorithm>
+#include <set>
 #include <utility>
 
 namespace gossamer::control {
@@ -90,13 +91,29 @@ void PathFinder::on_silence(PeerId rank, Instant now) {
   // The peer's own heartbeats may still arrive, but no view can be agreed with a member that receives
   // nothing.
   path.silence += interval_;
-  if (elastic_ && members_.active() && path.silence > 3 * timeout_)
+  if (elastic_ && members_.active() && path.silence > 3 * timeout_) {
+    if (is_cut_off(now))
+      return members_.evict_self("no other machine answers this peer; check its firewall and network");
     return detector_.declare_dead(rank, wire::Departure::HEARTBEAT_TIMEOUT);
+  }
   // There is time for three relays before the peer is declared dead.
   if (now - path.probed < timeout_ / 5) return;
   if (!connections_.connecting(rank) && !members_.shares_machine(rank)) probe(rank, rank);
   if (!elastic_ && !members_.is_separated(rank)) return;
   if (const auto via = next_relay(rank)) probe(rank, *via);
+}
+
+// If several machines are silent and none replies, the fault is at this end.
+bool PathFinder::is_cut_off(Instant now) const {
+  std::set<std::uint64_t> silent;
+  for (PeerId rank = 0; rank < members_.size(); ++rank) {
+    if (!members_.alive(rank) || members_.shares_machine(rank)) continue;
+    if (paths_[rank].silence > timeout_)
+      silent.insert(members_[rank].place().machine());
+    else if (now - connections_.last_reply(rank) < 2 * timeout_)
+      return false;
+  }
+  return silent.size() > 1;
 }
 
 bool PathFinder::is_silent(PeerId rank, Instant now) {

@@ -65,6 +65,7 @@ class PathFinder final : private ControlLink::Handler {
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 
   void on_silence(PeerId rank, Instant now);
+  bool is_cut_off(Instant now) const;
   bool is_silent(PeerId rank, Instant now);
   std::optional<PeerId> next_relay(PeerId rank);
   void probe(PeerId to, PeerId via);

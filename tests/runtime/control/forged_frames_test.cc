@@ -14,7 +14,8 @@ using namespace control;
 // Rejoins as a vacant rank and then sends whatever frames the test specifies.
 class FakePeer {
  public:
-  FakePeer(const std::string& address, PeerId rank, std::size_t peers) : link(address) {
+  FakePeer(const std::string& address, PeerId rank, std::size_t peers, std::uint64_t machine = 0)
+      : link(address) {
     // Other peers can connect to this port but get no reply.
     sockaddr_in at{};
     at.sin_family = AF_INET;
@@ -34,7 +35,9 @@ class FakePeer {
     join.set_pid(1);
     join.set_host("fake");
     join.set_control_port(ntohs(at.sin_port));
-    join.set_instance(kInstance);
+    join.set_instance(kInstance + machine);
+    join.mutable_place()->set_machine(machine);
+    join.set_port_state(wire::Join::OPEN);
     join.set_elastic(true);
     link.send(frame);
     do {
@@ -78,6 +81,32 @@ class FakePeer {
  private:
   const int port_ = ::socket(AF_INET, SOCK_STREAM, 0);
 };
+
+// The fake peers send heartbeats, but answer nothing.
+TEST(OneWayLinks, PeerBlamesOneSilentMachineButNotSeveral) {
+  for (const PeerId peers : {2, 3}) {
+    ControlOptions options = test_options(peers, 0);
+    options.elastic = true;
+    options.heartbeat_timeout = 2s;
+    Log log = Log::silent();
+    const auto real = Control::start(options, log).value();
+    std::vector<std::optional<FakePeer>> fakes(peers);
+    in_parallel(peers, [&](std::size_t i) {
+      if (i > 0)
+        return static_cast<void>(fakes[i].emplace(real->address(), static_cast<PeerId>(i), peers, i));
+      EXPECT_TRUE(real->join(""));
+    });
+    wire::Frame ping;
+    ping.mutable_ping();
+    EXPECT_TRUE(eventually([&] {
+      std::this_thread::sleep_for(options.heartbeat_interval);
+      if (!real->deaths().empty() || !real->membership_status()) return true;
+      for (PeerId rank = 1; rank < peers; ++rank) fakes[rank]->link.send(ping);
+      return false;
+    }));
+    EXPECT_EQ(real->membership_status().has_value(), peers == 2);
+  }
+}
 
 // Rank 1 should pass the roster on to ranks 17 and 18, but never replies.
 TEST(RosterTree, FallsBackToCoordinator) {

@@ -46,8 +46,8 @@ void Dialer::dial(PeerId rank, Duration timeout, ConnectCallback done) {
   attempts_.emplace(
       number, Attempt{rank, members_[rank].instance(), steady_now() + timeout, std::move(done), Timer(io_)});
   if (!members_.can_dial(rank)) return call_after(number, {});
-  attempts_.at(number).direct =
-      Connector::start(io_, route_to(rank, timeout), std::bind_front(&Dialer::finish, this, number));
+  attempts_.at(number).direct = Connector::start(io_, route_to(rank, timeout),
+                                                 std::bind_front(&Dialer::on_direct_result, this, number));
   call_after(number, kHeadStart);
 }
 
@@ -77,15 +77,29 @@ void Dialer::dial(const SharedPort::Request& request, ConnectCallback done) {
   });
 }
 
+// A member that is still connected may have left its address to the machine that refuses.
+void Dialer::on_direct_result(std::uint64_t number, error_code error, SocketPtr socket) {
+  Attempt& attempt = attempts_.at(number);
+  if (error != boost::asio::error::connection_refused || !has_inbound_(attempt.rank))
+    return finish(number, error, std::move(socket));
+  attempt.refused = true;
+  attempt.deadline = std::min(attempt.deadline, steady_now() + 2 * kHeadStart);
+  call_after(number, {});
+}
+
 void Dialer::call_after(std::uint64_t number, Duration delay) {
   Timer& timer = attempts_.at(number).timer;
   timer.expires_after(delay);
-  timer.async_wait([this, number](error_code) {
+  timer.async_wait([this, number](error_code cancelled) {
+    if (cancelled) return;
     const auto found = attempts_.find(number);
     if (found == attempts_.end()) return;
     const Attempt& attempt = found->second;
-    if (steady_now() >= attempt.deadline || members_.phase() == MemberTable::Phase::stopped)
-      return finish(number, boost::asio::error::timed_out, nullptr);
+    const bool has_expired =
+        steady_now() >= attempt.deadline || members_.phase() == MemberTable::Phase::stopped;
+    if (attempt.refused && (has_expired || !has_inbound_(attempt.rank)))
+      return finish(number, boost::asio::error::connection_refused, nullptr);
+    if (has_expired) return finish(number, boost::asio::error::timed_out, nullptr);
     wire::Call call;
     call.set_from(members_.self());
     call.set_from_instance(members_.local().instance());

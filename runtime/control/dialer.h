@@ -17,15 +17,18 @@ namespace gossamer::control {
 class Dialer {
  public:
   using SendCall = std::function<void(const wire::Call&)>;
+  // Whether a connection from the member is open.
+  using HasInbound = std::function<bool(PeerId)>;
 
   Dialer(boost::asio::io_context& io, const Key& key, MemberTable& members, Listener& listener, Log& log,
-         SendCall send_call)
+         SendCall send_call, HasInbound has_inbound)
       : io_(io),
         key_(key),
         members_(members),
         listener_(listener),
         log_(log),
-        send_call_(std::move(send_call)) {}
+        send_call_(std::move(send_call)),
+        has_inbound_(std::move(has_inbound)) {}
 
   // Calls `done` once, and never from within this call. connection_refused means that the process is gone.
   void dial(PeerId rank, Duration timeout, ConnectCallback done);
@@ -44,10 +47,12 @@ class Dialer {
     ConnectCallback done;
     Timer timer;
     std::shared_ptr<Connector> direct = {};
+    bool refused = false;
   };
 
   Identity identity(PeerId rank) const { return {key_.secret, members_[rank].instance()}; }
   Connector::Request route_to(PeerId rank, Duration timeout) const;
+  void on_direct_result(std::uint64_t number, boost::system::error_code error, SocketPtr socket);
   void call_after(std::uint64_t number, Duration delay);
   void finish(std::uint64_t number, boost::system::error_code error, SocketPtr socket);
   void learn_address(PeerId rank, const Tcp::socket& from_member);
@@ -58,6 +63,7 @@ class Dialer {
   Listener& listener_;
   Log& log_;
   const SendCall send_call_;
+  const HasInbound has_inbound_;
   std::map<std::uint64_t, Attempt> attempts_;  // by the number of their call
   std::deque<std::uint64_t> answered_;         // the latest calls from other members
   std::map<PeerId, Instant> avoided_until_;    // the members whose network for models has failed

@@ -188,6 +188,15 @@ TEST(ControlNetwork, ReportsThatAnotherJobHasTheSharedPort) {
   }
 }
 
+TEST(ControlNetwork, CallsAConnectedPeerWhoseAddressRefuses) {
+  Peers run(2, [adjust = close_ports(0b10, false)](ControlOptions& options) {
+    adjust(options);
+    options.launch = "Slurm 1.0";  // the port counts as open
+  });
+  expect_all_connected(run);
+  run.log.wait_for("rank 1 has moved from 127.0.0.2 to 127.0.0.1");
+}
+
 TEST(ControlNetwork, RejectsInvalidAdvertisedAddress) {
   Log log = Log::silent();
   for (const char* address : {"0.0.0.0", "10.0.0.1:0", "10.0.0.1:http", "localhost"}) {

@@ -50,7 +50,7 @@ void Relay::on_closed(ControlLink& link, ControlLink::CloseReason) {
   other.mapped()->finish(kCloseTimeout);
 }
 
-PathFinder::PathFinder(Dialer& dialer, const ControlOptions& options, const MemberTable& members,
+PathFinder::PathFinder(Dialer& dialer, const ControlOptions& options, MemberTable& members,
                        PeerConnections& connections, FailureDetector& detector,
                        const MessageChannel& messages, LinkPool& links, Log& log)
     : dialer_(dialer),

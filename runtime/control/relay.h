@@ -39,7 +39,7 @@ class Relay final : private ControlLink::Handler {
 // Chooses between the direct path and a Relay for each outbound connection.
 class PathFinder final : private ControlLink::Handler {
  public:
-  PathFinder(Dialer& dialer, const ControlOptions& options, const MemberTable& members,
+  PathFinder(Dialer& dialer, const ControlOptions& options, MemberTable& members,
              PeerConnections& connections, FailureDetector& detector, const MessageChannel& messages,
              LinkPool& links, Log& log);
 
@@ -73,7 +73,7 @@ class PathFinder final : private ControlLink::Handler {
   Dialer& dialer_;
   const bool elastic_;
   const Duration interval_, timeout_;
-  const MemberTable& members_;
+  MemberTable& members_;
   PeerConnections& connections_;
   FailureDetector& detector_;
   const MessageChannel& messages_;

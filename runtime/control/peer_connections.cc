@@ -16,8 +16,9 @@ constexpr auto kReconnectDelay = std::chrono::milliseconds(50);
 // A peer that refuses connections is declared dead only after this delay, because its leave message may
 // still be in flight.
 constexpr Duration kRefusedTimeout = std::chrono::milliseconds(300);
-// A peer that accepts no connections cannot refuse one either. If its connection breaks, it has this long to
-// open another. This also limits each attempt to connect.
+// A peer that accepts no connections cannot refuse one either. If its host closes a connection, it has this
+// long to open another. A reset may come from a router instead, so the heartbeat timeout applies to that.
+// This also limits each attempt to connect.
 constexpr Duration kRedialTimeout = std::chrono::seconds(10);
 
 }  // namespace
@@ -28,6 +29,7 @@ PeerConnections::PeerConnections(boost::asio::io_context& io, const ControlOptio
     : io_(io),
       elastic_(options.elastic),
       encrypted_(!options.key.secret.empty()),
+      heartbeat_timeout_(options.heartbeat_timeout),
       members_(members),
       dialer_(dialer),
       links_(links),
@@ -102,8 +104,8 @@ void PeerConnections::retry(PeerId rank, const std::string& reason, bool refused
   const bool is_called = !members_.can_dial(rank);
   // While there is a relay, it is the better judge, and may itself be the cause.
   const bool is_relayed = members_.is_separated(rank) && relay();
-  if (is_called && !is_relayed && peer.suspect && !leave_ &&
-      steady_now() - peer.suspect_since >= kRedialTimeout)
+  const Duration patience = peer.hung_up ? kRedialTimeout : std::max(kRedialTimeout, heartbeat_timeout_);
+  if (is_called && !is_relayed && peer.suspect && !leave_ && steady_now() - peer.suspect_since >= patience)
     return observer_.on_peer_failure(rank, wire::Departure::RESET);
   // The peer has exited, or gets the leave message from others.
   if ((refused || is_called) && leave_) {
@@ -190,6 +192,7 @@ void PeerConnections::accept(ControlLink& link, const wire::Hello& hello) {
     return links_.reject(link, wire::Rejection::DUPLICATE, fmt::format("rank {} is already connected", rank));
   if (peer.inbound) links_.abort(peer.inbound);  // only the sender has noticed that it broke
   peer.inbound_attempt = hello.attempt();
+  peer.hung_up = false;
 
   attach(rank, link.shared_from_this());
   observer_.on_activity(rank);
@@ -285,7 +288,7 @@ Result<> PeerConnections::on_hello_ack(PeerId rank, const wire::HelloAck& ack) {
     return {};
   }
   if (std::exchange(peer.resuming, false)) GOSSAMER_TRY(observer_.on_reconnected(rank, ack.received()));
-  peer.suspect = false;
+  peer.suspect = peer.hung_up = false;
   peer.refused_since.reset();
   peer.state = State::ready;
   // This repeats a leave message that went out on the inbound connection. The peer might see this connection
@@ -322,6 +325,7 @@ void PeerConnections::on_malformed(ControlLink& link, const std::string& reason)
 void PeerConnections::on_closed(ControlLink& link, ControlLink::CloseReason reason) {
   const PeerId rank = *link.peer;
   Peer& peer = peers_[rank];
+  if (reason == ControlLink::CloseReason::end_of_stream) peer.hung_up = true;
   if (link.inbound()) {
     peer.inbound.reset();
   } else {

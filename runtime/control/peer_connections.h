@@ -83,7 +83,8 @@ class PeerConnections final : private ControlLink::Handler {
     LinkPtr inbound, outbound;
     State state = State::closed;  // state of the outbound connection
     bool suspect = false;         // a connection broke, and the outbound one has not been established since
-    bool resuming = false;        // the outbound connection broke, so messages may have been lost
+    bool hung_up = false;   // its host has closed a connection, as after a crash, and has opened none since
+    bool resuming = false;  // the outbound connection broke, so messages may have been lost
     std::uint64_t outbound_attempt = 0, inbound_attempt = 0;  // see Hello::attempt
     std::optional<Instant> refused_since;
     Instant suspect_since, last_reply;
@@ -114,6 +115,7 @@ class PeerConnections final : private ControlLink::Handler {
   boost::asio::io_context& io_;
   const bool elastic_;
   const bool encrypted_;
+  const Duration heartbeat_timeout_;
   MemberTable& members_;
   Dialer& dialer_;
   LinkPool& links_;

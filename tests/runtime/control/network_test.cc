@@ -197,6 +197,19 @@ TEST(ControlNetwork, CallsAConnectedPeerWhoseAddressRefuses) {
   run.log.wait_for("rank 1 has moved from 127.0.0.2 to 127.0.0.1");
 }
 
+TEST(ControlNetwork, DetectsTheCrashOfAPeerWithAClosedPort) {
+  Peers run(3, [adjust = close_ports(0b110, false)](ControlOptions& options) {
+    adjust(options);
+    options.heartbeat_timeout = 15s;  // applies if unread data turns the close into a reset
+  });
+  expect_all_connected(run);
+  run.kill(2);
+  for (const PeerId rank : {0, 1}) {
+    EventHistory history(run[rank]);
+    EXPECT_TRUE(eventually([&] { return history.current() == "-2.1"; }, 2 * kTestTimeout));
+  }
+}
+
 TEST(ControlNetwork, RejectsInvalidAdvertisedAddress) {
   Log log = Log::silent();
   for (const char* address : {"0.0.0.0", "10.0.0.1:0", "10.0.0.1:http", "localhost"}) {

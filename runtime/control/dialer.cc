@@ -15,6 +15,7 @@ constexpr Duration kHeadStart = std::chrono::milliseconds(1500);
 // A call may be sent on a connection that has silently broken, or before the receiver knows the caller.
 constexpr Duration kCallInterval = std::chrono::milliseconds(500);
 constexpr Duration kCallBackTimeout = std::chrono::seconds(10);
+constexpr Duration kFasterNetworkTimeout = std::chrono::milliseconds(3500);  // allows for two lost SYNs
 constexpr Duration kAvoidNetworkFor = std::chrono::minutes(1);
 constexpr std::size_t kRememberedCalls = 1024;
 
@@ -66,13 +67,15 @@ void Dialer::dial(const SharedPort::Request& request, ConnectCallback done) {
     return dial(rank, request.timeout, std::move(done));
 
   route.expected = identity(rank);  // at this site, a private address may belong to another machine
-  route.timeout = kHeadStart;
+  route.timeout = kFasterNetworkTimeout;
   route.retry_for = {};
   Connector::start(io_, std::move(route), [this, rank, request, done](error_code error, SocketPtr socket) {
     if (!error) return done(error, std::move(socket));
     if (avoided_until_.insert_or_assign(rank, steady_now() + kAvoidNetworkFor).second)
-      log_.info("control: rank {} does not answer at {} ({}), so models use the network of the rendezvous",
-                rank, request.host, error.message());
+      log_.warn(
+          "control: rank {} does not answer at {} ({}), so models use the network of the rendezvous; "
+          "transport.interface selects a network",
+          rank, request.host, error.message());
     dial(rank, request.timeout, done);
   });
 }

@@ -269,13 +269,21 @@ std::string backend_of(const SessionOptions& options) {
   return single_host_address(options).empty() ? rdma_backends().front() : "ucx";  // for CUDA IPC
 }
 
+// Peers that meet through a gateway or an invitation need not be on one RDMA network.
+bool spans_sites(const SessionOptions& options) {
+  if (!options.exchange.control_advertise.empty() || process_environment().contains("GOSSAMER_INVITED"))
+    return true;
+  const auto advertised = control::parse_host_port(address_to_advertise(options));
+  return advertised && !control::is_local_literal(advertised->host);
+}
+
 // Returns the backend that `auto` prefers to tcp, or an empty string. If RDMA is unusable, sets the reason in
 // `fabric.tcp`.
 std::string preferred_backend(const SessionOptions& options, FabricOptions& fabric) {
   if (options.exchange.transport.backend != "auto" || fabric.kind != "tcp") return {};
   if (!single_host_address(options).empty())
     return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
-  if (!has_rdma_adapter() || !options.exchange.control_advertise.empty()) return {};
+  if (!has_rdma_adapter() || spans_sites(options)) return {};
   std::string causes;
   for (const char* backend : rdma_backends()) {
     FabricOptions candidate = fabric;

@@ -412,7 +412,9 @@ Result<> PeerTracker::handle_outages() {
     if (!is_alive(outage.peer) || roster_.peers[outage.peer].incarnation != outage.incarnation) continue;
     if (elastic_) elastic_->set_reachable(outage.peer, outage.incarnation, outage.restored);
     if (outage.restored) continue;
-    const std::string problem = "cannot restore " + details + ", although the peer is running; ";
+    std::string problem = "cannot restore " + details + ", although the peer is running; ";
+    if (world_.fabric->name() == "ucx" || world_.fabric->name() == "libfabric")
+      problem += "set transport.backend to tcp if the hosts are in different clusters; ";
     if (!elastic_)
       return fail(is_elastic() ? Errc::evicted : Errc::peer_gone,
                   problem + "check the firewall and transport.interface");

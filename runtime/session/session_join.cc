@@ -271,7 +271,7 @@ std::string backend_of(const SessionOptions& options) {
 
 // Peers that meet through a gateway or an invitation need not be on one RDMA network.
 bool spans_sites(const SessionOptions& options) {
-  if (!options.exchange.control_advertise.empty() || process_environment().contains("GOSSAMER_INVITED"))
+  if (!options.exchange.control_advertise.empty() || process_environment().contains(kInvitedVariable))
     return true;
   const auto advertised = control::parse_host_port(address_to_advertise(options));
   return advertised && !control::is_local_literal(advertised->host);

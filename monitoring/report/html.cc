@@ -50,8 +50,7 @@ constexpr std::array<MetricStyle, 4> kMetricStyles = {
     {{ChartMetric::loss, "Training loss", "mean of each interval", Unit::number},
      {ChartMetric::accuracy, "Accuracy", "local models on the test set", Unit::fraction},
      {ChartMetric::averaged_accuracy, "Accuracy of the averaged model", "on the test set", Unit::fraction},
-     {ChartMetric::consensus, "Consensus distance", "RMS distance from the averaged model; logarithmic",
-      Unit::number}}};
+     {ChartMetric::consensus, "Consensus distance", "how far apart the local models are", Unit::number}}};
 
 std::string name_of(const std::string& name) { return escape_html(clip(name, kMaxNameLength)); }
 
@@ -66,8 +65,19 @@ TableCell text_cell(std::string_view heading, std::string_view text, std::size_t
   return {heading, escape_html(clip(text, max_length)), "t"};
 }
 
+void drop_empty_columns(std::vector<std::vector<TableCell>>& rows) {
+  for (std::size_t column = rows.front().size() - 1; column > 0; --column) {
+    const auto is_empty = [&](const auto& row) {
+      return row[column].html.empty() || row[column].html == "-";
+    };
+    if (!std::ranges::all_of(rows, is_empty)) continue;
+    for (auto& row : rows) row.erase(row.begin() + static_cast<std::ptrdiff_t>(column));
+  }
+}
+
 // REQUIRES: there is at least one row, and all have the same headings.
-std::string html_table(const std::vector<std::vector<TableCell>>& rows, std::string_view css_class = "") {
+std::string html_table(std::vector<std::vector<TableCell>> rows, std::string_view css_class = "") {
+  drop_empty_columns(rows);
   const auto attribute = [](std::string_view name) {
     return name.empty() ? "" : fmt::format(" class=\"{}\"", name);
   };
@@ -94,6 +104,14 @@ std::string meter(double first, double second = 0) {
 }
 
 std::string note(const std::string& html) { return "<p class=\"note\">" + html + "</p>\n"; }
+
+// A section that opens on a click. It is omitted if it has no content. All strings are HTML.
+std::string fold(std::string_view title, std::string_view hint, const std::string& content,
+                 bool open = false) {
+  if (content.empty()) return "";
+  return fmt::format("<details{}><summary>{} <span>{}</span></summary>{}</details>\n", open ? " open" : "",
+                     title, hint, content);
+}
 
 // Returns true if the loss should be plotted on a log scale.
 bool spans_decades(const std::vector<IntervalRecord>& records) {
@@ -141,7 +159,7 @@ std::string tiles(const ReportRun& run) {
       tile(std::to_string(count), name);
   const auto checkpoint = std::ranges::find(run.incidents.rbegin(), run.incidents.rend(),
                                             Incident::Kind::checkpoint, &Incident::kind);
-  if (checkpoint != run.incidents.rend())
+  if (checkpoint != run.incidents.rend() && (!s.ended || checkpoint->seconds < s.wall_s))
     tile(format_duration(std::max(0.0, s.wall_s - checkpoint->seconds)),
          fmt::format("since the checkpoint at step {}", checkpoint->step));
   return out + "</div>\n";
@@ -185,6 +203,14 @@ std::string loss_note(const std::vector<IntervalRecord>& records) {
   return fmt::format("{} of {} peers have no finite loss in their last interval.", non_finite, last.size());
 }
 
+std::string consensus_note(const std::vector<IntervalRecord>& records) {
+  const auto zeros = std::ranges::count_if(
+      records, [](const IntervalRecord& record) { return metric_of(record, ChartMetric::consensus) == 0; });
+  if (zeros == 0) return "";
+  return fmt::format("The models are identical in {} records, so their consensus distance is not drawn.",
+                     zeros);
+}
+
 std::string base64(std::string_view from) {
   std::string out((from.size() + 2) / 3 * 4, '\0');
   ::EVP_EncodeBlock(reinterpret_cast<unsigned char*>(out.data()),
@@ -194,10 +220,10 @@ std::string base64(std::string_view from) {
 
 // Embeds the SVG in an <img>, where browsers neither run scripts nor load external resources.
 std::string drawing(const std::string& svg, std::size_t size_max) {
+  if (svg.empty()) return "";
   if (svg.size() > size_max)
-    return fmt::format(
-        "<p class=\"none\">The image is too large to embed ({}). Open topology.svg instead.</p>",
-        format_bytes(static_cast<double>(svg.size())));
+    return note(fmt::format("The image is too large to embed ({}). Open topology.svg instead.",
+                            format_bytes(static_cast<double>(svg.size()))));
   return fmt::format(
       "<div class=\"drawing\"><img alt=\"Topology\" src=\"data:image/svg+xml;base64,{}\"></div>",
       base64(svg));
@@ -208,7 +234,7 @@ int peer_colour(PeerId peer) { return static_cast<int>(peer % (2 * kColours)); }
 
 // Renders the charts and legend of one run: the mean, plus one line per peer or a band over all peers.
 std::string run_charts(const ReportRun& run, const Detail& detail) {
-  std::string figures;
+  std::string figures, notes;
   bool banded = false, averaged = false;
   std::set<PeerId> peers;
   for (const MetricStyle& text : kMetricStyles) {
@@ -216,7 +242,7 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
     widen(chart, run.records);
     const bool consensus = text.metric == ChartMetric::consensus;
     chart.log = consensus || (text.metric == ChartMetric::loss && spans_decades(run.records));
-    if (chart.log && !consensus) chart.explanation += "; logarithmic";
+    if (chart.log) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i) {
       Plot& plot = chart.plots[i];
       const auto lines = peer_lines(run.records, text.metric, kXAxes[i], consensus, run.incidents);
@@ -236,26 +262,19 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
         averaged = true;
       }
     }
-    if (text.unit == Unit::fraction && chart.plots[0].lines.empty()) continue;
     if (text.metric == ChartMetric::loss) chart.note = loss_note(run.records);
-    if (consensus) {
-      const auto zeros = std::count_if(run.records.begin(), run.records.end(),
-                                       [](const IntervalRecord& r) { return r.consensus_distance == 0; });
-      if (zeros > 0)
-        chart.note =
-            fmt::format("{} records of exactly 0 (identical models) cannot be shown on a log scale.", zeros);
-    }
-    figures += chart_figure(chart, detail.points);
+    if (consensus) chart.note = consensus_note(run.records);
+    if (!chart.plots[0].lines.empty())
+      figures += chart_figure(chart, detail.points);
+    else if (!chart.note.empty())
+      notes += note(chart.note);
   }
+  if (figures.empty()) return notes;
   std::vector<LegendEntry> entries;
   if (averaged) entries.push_back({kMeanName, kMeanColour});
   for (const PeerId peer : peers) entries.push_back({peer_name(peer), peer_colour(peer)});
   if (banded) entries.push_back({kBandName, 0, true});
-  if (!run.topology_svg.empty())
-    figures += "<figure class=\"wide\"><figcaption><b>Topology</b> <span>" +
-               escape_html(clip(run.summary.topology, kMaxNameLength)) + "</span></figcaption>" +
-               drawing(run.topology_svg, detail.drawing_bytes) + "</figure>\n";
-  return "<section>" + axis_bar(entries) + "<div class=\"charts\">" + figures + "</div></section>\n";
+  return "<section>" + axis_bar(entries) + "<div class=\"charts\">" + figures + "</div></section>\n" + notes;
 }
 
 // If there are too many peers, selects the least accurate ones and those that waited longest.
@@ -277,7 +296,7 @@ std::vector<const PeerSummary*> chosen_peers(const std::vector<PeerSummary>& pee
 }
 
 std::string peer_table(const ReportRun& run, const Detail& detail) {
-  if (run.summary.peers.empty()) return "<p class=\"none\">The summary lists no peers.</p>";
+  if (run.summary.peers.empty()) return "";
   const auto peers = chosen_peers(run.summary.peers, detail.peer_rows);
   std::vector<std::vector<TableCell>> rows;
   for (const PeerSummary* p : peers)
@@ -306,7 +325,7 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   return out;
 }
 
-// Lists the most recent incidents, except routine checkpoints.
+// Lists the most recent incidents, except routine checkpoints. Faults are never folded away.
 std::string incident_table(std::vector<Incident> incidents, const Detail& detail) {
   constexpr std::size_t kMaxTextLength = 2000;
   std::erase_if(incidents,
@@ -319,20 +338,20 @@ std::string incident_table(std::vector<Incident> incidents, const Detail& detail
                     {"step", std::to_string(incident.step)},
                     text_cell("kind", incident.kind_name()),
                     text_cell("description", incident.text, kMaxTextLength)});
-  std::string out = "<h3>Incidents</h3>" + html_table(rows, "incidents");
+  std::string out = html_table(rows, "incidents");
   if (shown < incidents.size())
     out += note(fmt::format("Showing the last {} of {} incidents. See {} for all of them.", shown,
                             incidents.size(), kIncidentFile));
-  return out;
+  return fold("Incidents", std::to_string(incidents.size()), out,
+              std::ranges::any_of(incidents, &Incident::is_fault));
 }
 
 std::string run_config(const std::string& yaml, const Detail& detail) {
   if (yaml.empty()) return "";
   const bool truncated = yaml.size() > detail.text_bytes;
-  return fmt::format(
-      "<details><summary>Configuration <span>including defaults</span></summary><pre>{}{}</pre></details>\n",
-      escape_html(std::string_view(yaml).substr(0, detail.text_bytes)),
-      truncated ? "\n... truncated; see run.yaml" : "");
+  return fold("Configuration", "including defaults",
+              fmt::format("<pre>{}{}</pre>", escape_html(std::string_view(yaml).substr(0, detail.text_bytes)),
+                          truncated ? "\n... truncated; see run.yaml" : ""));
 }
 
 std::string verdict_line(const RunSummary& summary) {
@@ -343,7 +362,9 @@ std::string verdict_line(const RunSummary& summary) {
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
   return verdict_line(run.summary) + tiles(run) + run_charts(run, detail) +
-         incident_table(run.incidents, detail) + "<h3>Peers</h3>" + peer_table(run, detail) +
+         incident_table(run.incidents, detail) +
+         fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
+         fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +
          run_config(run.run_yaml, detail);
 }
 
@@ -374,25 +395,28 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
                     {"loss", format_number(s.mean_model_loss)},
                     {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
                      fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},
-                    {"all-reduce", baseline > 0 ? format_bytes(baseline) : "-"},
-                    {"ratio", format_percent(ratio) + meter(ratio)},
+                    {"vs all-reduce", baseline > 0 ? format_percent(ratio) + meter(ratio) : "-"},
                     {"wall time", format_duration(s.wall_s)},
                     {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
-                    {"consensus", format_number(s.consensus_distance, 3)},
-                    {"peers", std::to_string(s.peers.size())},
-                    text_cell("algorithm", s.algorithm),
-                    text_cell("topology", s.topology),
-                    text_cell("compression", s.codec)});
+                    {"consensus distance", format_number(s.consensus_distance, 3)}});
   }
-  std::string out =
-      html_table(rows) +
-      note(
-          "all-reduce: bytes per peer for one ring all-reduce of the float32 model per step, as "
-          "measured if such a run is listed. "
-          "ratio: actual bytes per peer relative to that baseline.");
+  std::string out = html_table(rows) + note(
+                                           "vs all-reduce: traffic relative to one ring all-reduce of the "
+                                           "float32 model per step, as measured if such a run is listed.");
   if (runs.size() > detail.rows)
     out += note(fmt::format("Showing the first {} of {} runs.", detail.rows, runs.size()));
   return out;
+}
+
+std::string settings_table(const std::vector<ReportRun>& runs, const Detail& detail) {
+  std::vector<std::vector<TableCell>> rows;
+  for (const ReportRun& run : std::span(runs).first(std::min(runs.size(), detail.rows)))
+    rows.push_back({{"run", name_of(run.name), "t name"},
+                    text_cell("algorithm", run.summary.algorithm),
+                    text_cell("topology", run.summary.topology),
+                    text_cell("compression", run.summary.codec),
+                    {"peers", std::to_string(run.summary.peers.size())}});
+  return html_table(rows);
 }
 
 // Charts that compare the runs, each represented by the mean of its peers.
@@ -401,13 +425,14 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
   std::vector<LegendEntry> entries;
   for (std::size_t r = 0; r < shown; ++r)
     entries.push_back({clip(runs[r].name, kMaxNameLength), static_cast<int>(r)});
+  const bool log_loss = std::ranges::all_of(std::span(runs).first(shown), spans_decades, &ReportRun::records);
   std::string figures;
   for (const MetricStyle& text : kMetricStyles) {
-    Chart chart{.title = text.title, .explanation = "mean of each run's peers", .unit = text.unit};
+    Chart chart{.title = text.title, .explanation = text.explanation, .unit = text.unit};
     for (std::size_t r = 0; r < shown; ++r) widen(chart, runs[r].records);
     const bool consensus = text.metric == ChartMetric::consensus;
-    chart.log = consensus;
-    if (consensus) chart.explanation += "; logarithmic";
+    chart.log = consensus || (text.metric == ChartMetric::loss && log_loss);
+    if (chart.log) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i)
       for (std::size_t r = 0; r < shown; ++r) {
         Line mean =
@@ -415,11 +440,12 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
         if (!mean.empty())
           chart.plots[i].lines.push_back({entries[r].name, entries[r].colour, std::move(mean)});
       }
-    if (text.metric == ChartMetric::averaged_accuracy && chart.plots[0].lines.empty()) continue;
-    figures += chart_figure(chart, detail.points);
+    if (!chart.plots[0].lines.empty()) figures += chart_figure(chart, detail.points);
   }
+  if (figures.empty()) return "";
   std::string out =
       "<section class=\"cmp\">" + axis_bar(entries) + "<div class=\"charts\">" + figures + "</div>";
+  out += note("Each line is the mean of a run's peers.");
   if (shown < runs.size()) out += note(fmt::format("The charts show the first {} runs.", shown));
   return out + "</section>\n";
 }
@@ -434,7 +460,8 @@ std::string page(const ReportInput& input, const Detail& detail) {
     out += run_body(input.runs[0], detail);
   } else {
     out += "<h2>Comparison</h2>" + comparison_table(input.runs, detail) +
-           comparison_charts(input.runs, detail) + "<h2>Individual runs</h2>";
+           comparison_charts(input.runs, detail) +
+           fold("Settings", "of all runs", settings_table(input.runs, detail)) + "<h2>Individual runs</h2>";
     for (std::size_t r = 0; r < std::min(input.runs.size(), detail.runs); ++r)
       out += fmt::format("<details class=\"run\"><summary>{}<span>{} on {}</span></summary>{}{}</details>\n",
                          name_of(input.runs[r].name), escape_html(clip(input.runs[r].summary.algorithm, 40)),

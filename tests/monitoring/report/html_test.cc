@@ -3,6 +3,7 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <bitset>
 #include <regex>
 
 #include "monitoring/report/series.h"
@@ -101,6 +102,37 @@ TEST(Report, ComparesRuns) {
   EXPECT_EQ(count(page, "<details class=\"run\">"), 2u);
 }
 
+TEST(Report, DrawsOnlyChartsWithDataAndFoldsTheRest) {
+  for (unsigned combination = 0; combination < 16; ++combination) {
+    const std::bitset<4> logged(combination);
+    SCOPED_TRACE(logged.to_string());
+    ReportRun run = sample_run("run", 2, 5);
+    run.topology_svg = "<svg/>";
+    for (IntervalRecord& record : run.records) {
+      if (!logged[0]) record.loss = kUnknown;
+      if (!logged[1]) record.accuracy = kUnknown;
+      if (!logged[2]) record.consensus_distance = record.step == 20 ? 1e-16 : 0;
+      if (logged[3]) record.scalars["averaged_accuracy"] = 0.5;
+    }
+    for (const std::size_t runs : {1u, 5u}) {
+      const std::string page = report_html({"", std::vector(runs, run)});
+      const std::string unfolded = page.substr(0, page.find("<details"));
+      EXPECT_EQ(count(unfolded, "<figure"), logged.count());
+      EXPECT_EQ(count(unfolded, "<img"), 0u);
+      EXPECT_EQ(count(page, "<details open"), 0u);
+      EXPECT_EQ(count(page, "class=\"none"), 0u);
+      EXPECT_EQ(count(page, "class=\"bar\"") > 0, logged.any());
+    }
+  }
+}
+
+TEST(Report, OmitsEmptyColumns) {
+  std::vector runs(2, sample_run("run", 2, 5));
+  EXPECT_EQ(count(report_html({"", runs}), "<th>samples/s"), 0u);
+  runs[1].summary.samples_per_s = 10;
+  EXPECT_EQ(count(report_html({"", runs}), "<th>samples/s"), 1u);
+}
+
 TEST(Report, EscapesAllStrings) {
   const std::string evil = "<script>alert(\"1\")</script>'&";
   ReportRun run = sample_run(evil, 2, 10);
@@ -142,10 +174,10 @@ TEST(Report, HandlesMissingData) {
   unknown.summary.all_reduce_bytes_per_peer = unknown.summary.wall_s = 0;
   const std::string page = report_html({"unknown", {unknown}});
   expect_valid_page(page);
-  EXPECT_THAT(page, HasSubstr("No data."));
+  EXPECT_THAT(page, Not(HasSubstr("No data.")));
   EXPECT_THAT(page, HasSubstr("No bytes were sent."));
   EXPECT_THAT(page, HasSubstr("3 of 3 peers have no finite loss in their last interval."));
-  EXPECT_THAT(page, HasSubstr("60 records of exactly 0"));
+  EXPECT_THAT(page, HasSubstr("identical in 60 records"));
   EXPECT_THAT(page, testing::Not(HasSubstr("<b>\u2013</b>")));
 }
 
@@ -184,6 +216,7 @@ TEST(Incidents, AppearInReport) {
   run.incidents = {{Incident::Kind::failure, 1, "lost <peer> 1", 30, 3},
                    {Incident::Kind::checkpoint, 0, "saved", 80, 70}};
   const std::string page = report_html({.runs = {run}});
+  EXPECT_THAT(page, HasSubstr("<details open><summary>Incidents"));
   EXPECT_THAT(page, HasSubstr("lost &lt;peer&gt; 1"));
   EXPECT_THAT(page, HasSubstr("<b>1</b><span>peer failures"));
   EXPECT_THAT(page, HasSubstr("<b>30.0 s</b><span>since the checkpoint at step 80"));

@@ -14,6 +14,7 @@
 #include <map>
 #include <optional>
 #include <set>
+#include <span>
 
 #include "base/text.h"
 #include "monitoring/report/chart.h"
@@ -354,10 +355,22 @@ std::string run_config(const std::string& yaml, const Detail& detail) {
                           truncated ? "\n... truncated; see run.yaml" : ""));
 }
 
-std::string verdict_line(const RunSummary& summary) {
+// Returns the final accuracy or test loss in words, or "" if the model was not evaluated.
+std::string quality_text(const RunSummary& s) {
+  if (std::isfinite(s.mean_model_accuracy)) return "an accuracy of " + format_percent(s.mean_model_accuracy);
+  if (std::isfinite(s.mean_model_loss)) return "a test loss of " + format_number(s.mean_model_loss);
+  return "";
+}
+
+// Runs that have no verdict, such as those of all-reduce, state their result instead.
+std::string verdict_line(const RunSummary& s) {
   constexpr std::size_t kMaxLength = 400;
-  if (summary.verdict.empty()) return "";
-  return "<p><b>Verdict:</b> " + escape_html(clip(summary.verdict, kMaxLength)) + ".</p>\n";
+  if (!s.verdict.empty()) return "<p><b>Verdict:</b> " + escape_html(clip(s.verdict, kMaxLength)) + ".</p>\n";
+  if (!s.ended) return "<p><b>Result:</b> the run has not finished. These are its latest metrics.</p>\n";
+  const std::string quality = quality_text(s);
+  return fmt::format("<p><b>Result:</b> the run ended after {}{}, and sent {} per peer.</p>\n",
+                     format_duration(s.wall_s), quality.empty() ? "" : " with " + quality,
+                     format_bytes(s.bytes_sent_per_peer));
 }
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
@@ -368,11 +381,130 @@ std::string run_body(const ReportRun& run, const Detail& detail) {
          run_config(run.run_yaml, detail);
 }
 
+using RunList = std::vector<const ReportRun*>;
+
+// A result by which runs are ranked.
+struct Ranking {
+  double RunSummary::*value;
+  bool higher_is_better;
+  const char* superlative;
+  std::string (*format)(double);
+};
+constexpr Ranking kByAccuracy = {&RunSummary::mean_model_accuracy, true, "the highest accuracy",
+                                 format_percent};
+constexpr Ranking kByLoss = {&RunSummary::mean_model_loss, false, "the lowest test loss",
+                             [](double loss) { return format_number(loss); }};
+constexpr Ranking kByTraffic = {&RunSummary::bytes_sent_per_peer, false, "the least traffic per peer",
+                                format_bytes};
+constexpr Ranking kByTime = {&RunSummary::wall_s, false, "the shortest time", format_duration};
+
+// Returns a sentence that names the best run, or "" if fewer than two runs have the result. Values that are
+// printed alike are a tie.
+std::string winner_sentence(RunList runs, const Ranking& ranking) {
+  const auto value = [&](const ReportRun* run) { return run->summary.*ranking.value; };
+  std::erase_if(runs, [&](const ReportRun* run) { return !std::isfinite(value(run)); });
+  if (runs.size() < 2) return "";
+  const ReportRun* best =
+      ranking.higher_is_better ? std::ranges::max(runs, {}, value) : std::ranges::min(runs, {}, value);
+  const std::string shown = ranking.format(value(best));
+  const auto ties =
+      std::ranges::count_if(runs, [&](const ReportRun* run) { return ranking.format(value(run)) == shown; });
+  if (ties > 1) return fmt::format(" {} runs share {} ({}).", ties, ranking.superlative, shown);
+  return fmt::format(" <b>{}</b> has {} ({}).", name_of(best->name), ranking.superlative, shown);
+}
+
+std::string quality_difference(const RunSummary& run, const RunSummary& reference) {
+  const double points = 100 * (run.mean_model_accuracy - reference.mean_model_accuracy);
+  if (std::abs(points) < 0.005) return "the same accuracy";
+  if (std::isfinite(points))
+    return fmt::format("{:.2f} points {} accuracy", std::abs(points), points < 0 ? "lower" : "higher");
+  if (std::isfinite(run.mean_model_loss) && std::isfinite(reference.mean_model_loss))
+    return fmt::format("a test loss of {} instead of {}", format_number(run.mean_model_loss),
+                       format_number(reference.mean_model_loss));
+  return "no test result to compare";
+}
+
+std::string cost_difference(double cost, double reference, std::string_view noun) {
+  const double percent = 100 * (cost / reference - 1);
+  if (cost == reference || std::abs(percent) < 0.05) return fmt::format("the same {}", noun);
+  if (!std::isfinite(percent)) return fmt::format("no {} to compare", noun);
+  return fmt::format("{:.1f} % {} {}", std::abs(percent), percent < 0 ? "less" : "more", noun);
+}
+
+// Compares the runs with an uncompressed all-reduce, which stands for DDP, or else with the first one.
+std::string difference_list(RunList runs) {
+  constexpr std::size_t kMaxItems = 8;
+  const auto all_reduce = std::ranges::find_if(runs, [](const ReportRun* run) {
+    return run->summary.algorithm == "all-reduce" && run->summary.codec == "none";
+  });
+  const bool like_ddp = all_reduce != runs.end();
+  const ReportRun* reference = like_ddp ? *all_reduce : runs.front();
+  std::erase(runs, reference);
+  std::string out =
+      fmt::format("<p>Compared with <b>{}</b>{}:</p><ul class=\"differences\">", name_of(reference->name),
+                  like_ddp ? ", which averages over all peers as DDP does" : "");
+  for (const ReportRun* run : std::span(runs).first(std::min(runs.size(), kMaxItems)))
+    out += fmt::format(
+        "<li><b>{}</b>: {}, {}, {}</li>", name_of(run->name),
+        quality_difference(run->summary, reference->summary),
+        cost_difference(run->summary.bytes_sent_per_peer, reference->summary.bytes_sent_per_peer, "traffic"),
+        cost_difference(run->summary.wall_s, reference->summary.wall_s, "time"));
+  if (runs.size() > kMaxItems) out += fmt::format("<li>and {} more</li>", runs.size() - kMaxItems);
+  return out + "</ul>\n";
+}
+
+bool did_same_work(const RunSummary& a, const RunSummary& b) {
+  constexpr double kStepTolerance = 0.05;  // asynchronous peers do not stop at an exact step
+  const auto steps = [](const RunSummary& s) {
+    double total = 0;
+    for (const PeerSummary& peer : s.peers) total += static_cast<double>(peer.steps);
+    return total;
+  };
+  return a.parameters == b.parameters && a.peers.size() == b.peers.size() &&
+         std::abs(steps(a) - steps(b)) <= kStepTolerance * steps(a);
+}
+
+// Names what makes a ranking of these runs unfair.
+std::string ranking_caveats(const RunList& runs) {
+  bool unequal = false, resumed = false, faulty = false;
+  for (const ReportRun* run : runs) {
+    if (!did_same_work(runs.front()->summary, run->summary)) unequal = true;
+    for (const Incident& incident : run->incidents) {
+      if (incident.kind == Incident::Kind::resume) resumed = true;
+      if (incident.is_fault()) faulty = true;
+    }
+  }
+  std::string out;
+  if (unequal) out += " The runs differ in model size, peers or steps.";
+  if (resumed) out += " The time and traffic of a resumed run may cover only its last job.";
+  if (faulty) out += " There were faults; see the incidents of the individual runs.";
+  return out;
+}
+
+std::string conclusion(const std::vector<ReportRun>& runs) {
+  RunList finished;
+  for (const ReportRun& run : runs)
+    if (run.summary.ended) finished.push_back(&run);
+  if (finished.size() < 2)
+    return "<p><b>Conclusion:</b> none yet, because fewer than two runs have finished.</p>\n";
+
+  std::string text = winner_sentence(finished, kByAccuracy);
+  if (text.empty()) text = winner_sentence(finished, kByLoss);
+  text +=
+      winner_sentence(finished, kByTraffic) + winner_sentence(finished, kByTime) + ranking_caveats(finished);
+  if (finished.size() < runs.size()) text += " Unfinished runs are not ranked.";
+  return "<p><b>Conclusion:</b>" + text + "</p>\n" + difference_list(finished) +
+         note(
+             "Each run is one measurement, so small differences may be chance. Times depend on the hardware "
+             "and network.");
+}
+
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {
   std::optional<double> best_accuracy, fewest_bytes;
   std::vector<const RunSummary*> compared;
   for (const ReportRun& run : runs) {
     compared.push_back(&run.summary);
+    if (!run.summary.ended) continue;
     const double accuracy = run.summary.mean_model_accuracy, bytes = run.summary.bytes_sent_per_peer;
     if (std::isfinite(accuracy)) best_accuracy = std::max(best_accuracy.value_or(accuracy), accuracy);
     if (std::isfinite(bytes)) fewest_bytes = std::min(fewest_bytes.value_or(bytes), bytes);
@@ -459,7 +591,7 @@ std::string page(const ReportInput& input, const Detail& detail) {
   } else if (single) {
     out += run_body(input.runs[0], detail);
   } else {
-    out += "<h2>Comparison</h2>" + comparison_table(input.runs, detail) +
+    out += conclusion(input.runs) + "<h2>Comparison</h2>" + comparison_table(input.runs, detail) +
            comparison_charts(input.runs, detail) +
            fold("Settings", "of all runs", settings_table(input.runs, detail)) + "<h2>Individual runs</h2>";
     for (std::size_t r = 0; r < std::min(input.runs.size(), detail.runs); ++r)
@@ -472,11 +604,10 @@ std::string page(const ReportInput& input, const Detail& detail) {
           "<p class=\"note\">Showing the first {} of {} runs. Select fewer runs to see all details.</p>",
           detail.runs, input.runs.size());
   }
-  return fmt::format(
-      fmt::runtime(assets::kReportHtml), fmt::arg("title", escape_html(title)),
-      fmt::arg("subtitle", single ? subtitle(input.runs[0].summary)
-                                  : fmt::format("<p class=\"sub\">{} runs</p>", input.runs.size())),
-      fmt::arg("main", out), fmt::arg("style", assets::kReportCss), fmt::arg("script", assets::kReportJs));
+  return fmt::format(fmt::runtime(assets::kReportHtml), fmt::arg("title", escape_html(title)),
+                     fmt::arg("subtitle", single ? subtitle(input.runs[0].summary) : ""),
+                     fmt::arg("main", out), fmt::arg("style", assets::kReportCss),
+                     fmt::arg("script", assets::kReportJs));
 }
 
 }  // namespace

@@ -133,6 +133,57 @@ TEST(Report, OmitsEmptyColumns) {
   EXPECT_EQ(count(report_html({"", runs}), "<th>samples/s"), 1u);
 }
 
+// Returns the text that precedes a comparison's table, without tags.
+std::string conclusion_of(const std::vector<ReportRun>& runs) {
+  const std::string page = report_html({"", runs});
+  const std::size_t start = page.find("<main>");
+  return std::regex_replace(page.substr(start, page.find("<h2>") - start), std::regex("<[^>]*>"), "");
+}
+
+TEST(Report, ComparisonStartsWithConclusion) {
+  std::vector runs = {sample_run("gossip", 2, 5, 0.1), sample_run("exact", 2, 5, 1.0)};
+  runs[1].summary.algorithm = "all-reduce";
+  runs[1].summary.mean_model_accuracy = 0.95;
+  runs[1].summary.wall_s = 50;
+  EXPECT_THAT(conclusion_of(runs),
+              testing::StartsWith(
+                  "Conclusion: exact has the highest accuracy (95.00 %). gossip has the least traffic per "
+                  "peer (100 kB). exact has the shortest time (50.0 s).\nCompared with exact, which"));
+  EXPECT_THAT(conclusion_of(runs),
+              HasSubstr("gossip: 1.25 points lower accuracy, 90.0 % less traffic, 100.0 % more time"));
+
+  runs[1].summary.mean_model_accuracy = kUnknown;
+  runs[1].summary.mean_model_loss = 0.5;
+  EXPECT_THAT(conclusion_of(runs), HasSubstr("gossip has the lowest test loss (0.25)"));
+  runs[1].summary.mean_model_loss = kUnknown;
+  EXPECT_THAT(conclusion_of(runs), HasSubstr("gossip: no test result to compare"));
+}
+
+TEST(Report, ConclusionNamesTiesAndUnfairComparisons) {
+  std::vector runs = {sample_run("a", 2, 5), sample_run("b", 2, 5), sample_run("partial", 2, 5, 0.01)};
+  runs[1].summary.peers[0].steps = 100;
+  runs[1].incidents = {{Incident::Kind::failure, 1, ""}, {Incident::Kind::resume, 0, ""}};
+  runs[2].summary.ended = false;
+  const std::string text = conclusion_of(runs);
+  for (const char* part : {"2 runs share the least traffic", "The runs differ", "resumed run", "faults",
+                           "Unfinished runs", "Compared with a:", "b: the same accuracy, the same traffic"})
+    EXPECT_THAT(text, HasSubstr(part));
+  EXPECT_THAT(text, Not(HasSubstr("partial")));
+  runs[1].summary.ended = false;
+  EXPECT_THAT(conclusion_of(runs), HasSubstr("none yet"));
+}
+
+TEST(Report, SingleRunStartsWithVerdictOrResult) {
+  ReportRun run = sample_run("run", 2, 5);
+  EXPECT_THAT(
+      report_html({"", {run}}),
+      HasSubstr("<main><p><b>Result:</b> the run ended after 1 min 40 s with an accuracy of 93.75 %"));
+  run.summary.ended = false;
+  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Result:</b> the run has not finished"));
+  run.summary.verdict = "keep DDP";
+  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Verdict:</b> keep DDP."));
+}
+
 TEST(Report, EscapesAllStrings) {
   const std::string evil = "<script>alert(\"1\")</script>'&";
   ReportRun run = sample_run(evil, 2, 10);

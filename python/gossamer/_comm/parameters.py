@@ -224,7 +224,9 @@ class FlatParameters:
             # The vector keeps what rounding to 16 bits has cut off. Chunks bound the temporary memory.
             rows = max(1, CHUNK_SIZE // max(1, view.shape[1:].numel()))
             for old, new in zip(*(torch.atleast_1d(t).split(rows) for t in (view, value)), strict=True):
-                old.sub_(old.to(new.dtype)).add_(new)
+                rounded = old.to(new.dtype)
+                is_pruned = (new == 0) & (rounded != 0)
+                old.sub_(rounded).add_(new).masked_fill_(is_pruned, 0)
 
     def write(self) -> None:
         """Updates the parameters that do not alias the vector."""

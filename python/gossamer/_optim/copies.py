@@ -63,14 +63,13 @@ class WeightCopies:
 
     def modes(self) -> list[Mode]:
         """Returns the optimizers' flags. A schedule-free one records there which point the weights hold."""
-        return [
-            (group, key, value)
-            for optimizer in self._optimizers.updaters
-            if weight_copies_of(optimizer)
-            for group in optimizer.param_groups
-            for key, value in group.items()
-            if isinstance(value, bool)
-        ]
+        modes: list[Mode] = []
+        for optimizer in self._optimizers.updaters:
+            if not weight_copies_of(optimizer):
+                continue
+            for group in optimizer.param_groups:
+                modes += [(group, key, value) for key, value in group.items() if isinstance(value, bool)]
+        return modes
 
     def select_result(self) -> None:
         """Moves the weights of schedule-free optimizers from the point of the gradients to their result."""

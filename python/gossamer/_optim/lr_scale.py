@@ -156,9 +156,12 @@ class LrScale(Estimator):
         parameters = self._comm.flat.parameters
         for index in update.keys or self._optimizers.indices(update.optimizer):
             gradient = parameters[index].grad
-            if gradient is not None:
-                kind = update.sparse if gradient.is_sparse else update.dense
-                kind[index] = gradient
+            if gradient is None:
+                continue
+            if gradient.is_sparse:
+                update.sparse[index] = gradient
+            else:
+                update.dense[index] = gradient
 
     def before_update(self, update: Update) -> None:
         """Scales the update, but not the weight decay."""

@@ -49,12 +49,11 @@ def average_moments(comm: Communicator, optimizers: OptimizerSet) -> None:
     """
     moments: dict[str, Tensor] = {}
     for name, optimizer in optimizers.updaters_by_name().items():
-        tensors = {
-            (index, key): value
-            for index, parameter in enumerate(parameters_of(optimizer))
-            for key, value in optimizer.state.get(parameter, {}).items()
-            if isinstance(value, Tensor)
-        }
+        tensors = {}
+        for index, parameter in enumerate(parameters_of(optimizer)):
+            for key, value in optimizer.state.get(parameter, {}).items():
+                if isinstance(value, Tensor):
+                    tensors[index, key] = value
         found = {
             f"{name}.{index}.{key}": value
             for (index, key), value in tensors.items()

@@ -205,7 +205,9 @@ def _entry_of(kind: Any, step: Any) -> Traits | None:
         traits = _registered.get(base) or _built_in(base)
         if traits:
             # PyTorch wraps step() in each class that it instantiates.
-            return traits if inspect.unwrap(step) is inspect.unwrap(base.step) else None
+            if inspect.unwrap(step) is inspect.unwrap(base.step):
+                return traits
+            return None
     return None
 
 
@@ -322,7 +324,12 @@ def _built_in(kind: type) -> Traits | None:
 
 
 def _decoupled_if(flag: str, otherwise: WeightDecay = "coupled") -> Callable[[Group], WeightDecay]:
-    return lambda group: _timm_decoupled(group) if group.get(flag) else otherwise
+    def decay_of(group: Group) -> WeightDecay:
+        if group.get(flag):
+            return _timm_decoupled(group)
+        return otherwise
+
+    return decay_of
 
 
 def _timm_decoupled(group: Group) -> WeightDecay:

@@ -35,8 +35,10 @@ class _Table:
 
 def _sample_rows(numbers: Tensor, values: Tensor, size: int) -> Tensor:
     """Starts copying a ``RowOverlap::Sample`` (trainer/row_overlap.h) of a coalesced gradient to the host."""
-    hashes, chosen = (numbers * 1327217885 % 2**31).topk(min(size, len(numbers)), largest=False)  # Fibonacci
-    bits, rows = torch.arange(32, device=numbers.device), values[chosen].unsqueeze(-1).flatten(1)
+    hashes = numbers * 1327217885 % 2**31  # Fibonacci hashing
+    hashes, chosen = hashes.topk(min(size, len(numbers)), largest=False)
+    rows = values[chosen].unsqueeze(-1).flatten(1)
+    bits = torch.arange(32, device=numbers.device)
     signs = (rows[:, bits * rows.shape[1] // 32] < 0).long() << bits
     return (hashes << 32 | signs.sum(1)).to("cpu", non_blocking=numbers.is_cuda)
 
@@ -106,7 +108,9 @@ class SparseRowScale(Estimator):
 
         # With several sparse dimensions, each of their elements counts as a row.
         shape = weights.shape[: gradient.sparse_dim()]
-        numbers = sum((row * shape[i + 1 :].numel() for i, row in enumerate(rows[:-1])), rows[-1])
+        numbers = rows[-1]
+        for dimension, row in enumerate(rows[:-1]):
+            numbers = numbers + row * shape[dimension + 1 :].numel()
         if key not in self._tables or len(self._tables[key].last_use) != shape.numel():
             self._tables[key] = _Table(numbers.new_zeros(shape.numel(), dtype=torch.int32))
         table = self._tables[key]
@@ -135,7 +139,8 @@ class SparseRowScale(Estimator):
         power = (1 + others * correlation) / (peers * updates)
         # A row's first use may be DDP's first, too.
         first, second = traits.first_moment_of(group), traits.second_moment_of(group)
-        power = power * (1 + (last_use == 0) * (updates - 1) * _first_use_slope(first, round(peers)))
+        further_updates = (updates - 1).masked_fill_(last_use != 0, 0)
+        power = power * (1 + further_updates * _first_use_slope(first, round(peers)))
 
         # The moments are prepared so that the optimizer's one update of them has the effect of all.
         state = update.optimizer.state[parameter]

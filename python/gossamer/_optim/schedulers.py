@@ -131,7 +131,9 @@ class SchedulerSync:
 
     def catch_up(self, objects: Mapping[str, object], step: int) -> None:
         """Brings restored schedulers, or all if steps are shared, to ``step``. Call it between steps."""
-        jump = step - self.step if self._shares_steps and (step < self.step or not self._restored) else 0
+        jump = 0
+        if self._shares_steps and (step < self.step or not self._restored):
+            jump = step - self.step
         if step > self.step:
             for name in self._restored:
                 self._missed[name] = self._missed.get(name, 0) + step - self.step

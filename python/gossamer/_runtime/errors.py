@@ -48,7 +48,9 @@ _TYPES: dict[ErrorCode, type[Error]] = {
 def from_core(code: ErrorCode, message: bytes) -> Error:
     """Creates the exception for an error of the C++ runtime. Called by the binding."""
     text = message.decode(errors="replace")
-    error = _TYPES.get(code, Error)(f"training diverged: {text}" if code == ErrorCode.DIVERGED else text)
+    if code == ErrorCode.DIVERGED:
+        text = f"training diverged: {text}"
+    error = _TYPES.get(code, Error)(text)
     error.code = code
     return error
 

@@ -72,8 +72,11 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
         raise ConfigError(f"peers must be at least 1, got {peers}")
     prepare_to_fork()
     task: Callable[[], Any] = functools.partial(function, *args, **kwargs)
-    if not (forks := forks_suffice()):
+    serialize: Callable[[Any], bytes] = pickle.dumps
+    forks = forks_suffice()
+    if not forks:
         task = functools.partial(_call_pickled, by_value(task))
+        serialize = by_value
 
     pids: list[int] = []
     outcomes: dict[int, _Outcome] = {}
@@ -88,11 +91,12 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
         try:
             for rank in range(peers):
                 output, result = os.pipe(), os.pipe()
-                serialize: Callable[[Any], bytes] = pickle.dumps if forks else by_value
                 child: Callable[[], NoReturn] = functools.partial(
                     _run_child, task, serialize, rank, output[1], result[1]
                 )
-                pids.append(_fork(child if forks else in_new_interpreter(child), rank, environment))
+                if not forks:
+                    child = in_new_interpreter(child)
+                pids.append(_fork(child, rank, environment))
                 for pipe in output, result:
                     os.close(pipe[1])
                     pipes.register(pipe[0], selectors.EVENT_READ, (rank, pipe is output, bytearray()))
@@ -109,14 +113,21 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
             for key in pipes.get_map().values():
                 os.close(key.fd)
             exit_codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
+    _raise_unless_finished(outcomes, exit_codes)
+    return [outcomes[rank].value for rank in range(peers)]
+
+
+def _raise_unless_finished(outcomes: dict[int, _Outcome], exit_codes: list[int]) -> None:
+    """Raises the root cause of a failure, or SystemExit if all peers have stopped on request."""
     for rank, outcome in sorted(outcomes.items(), key=lambda item: item[1].lost_peer):
         if outcome.traceback:
             raise Error(f"peer {rank} failed:\n{outcome.traceback}")
         if outcome.failed:
             raise Error(f"peer {rank} exited without a result (exit code {exit_codes[rank]})")
     if all(outcome.stopped for outcome in outcomes.values()):
-        raise SystemExit(_SAVED if any(outcome.saved for outcome in outcomes.values()) else _UNSAVED)
-    return [outcomes[rank].value for rank in range(peers)]
+        if any(outcome.saved for outcome in outcomes.values()):
+            raise SystemExit(_SAVED)
+        raise SystemExit(_UNSAVED)
 
 
 def prepare_to_fork() -> None:
@@ -147,28 +158,43 @@ def _collect(
     """
     outcomes: dict[int, _Outcome] = {}
     while pipes.get_map() and (deadline is None or time.monotonic() < deadline):
-        for key, _ in pipes.select(None if deadline is None else deadline - time.monotonic()):
+        timeout = None if deadline is None else deadline - time.monotonic()
+        for key, _ in pipes.select(timeout):
             rank, is_output, buffer = key.data
             data = os.read(key.fd, 1 << 16)
             buffer += data
             if is_output:
-                end = buffer.rfind(b"\n") + 1 if data else len(buffer)
-                sys.stdout.write(buffer[:end].decode(errors="replace"))
-                del buffer[:end]
+                _forward_output(buffer, is_complete=not data)
             if data:
                 continue
             pipes.unregister(key.fd)
             os.close(key.fd)
             if not is_output:
-                # Unpickling is safe here: the pipe's only writer is a child of this process.
-                outcome = outcomes[rank] = pickle.loads(buffer) if buffer else _Outcome(failed=True)
+                outcome = outcomes[rank] = _read_outcome(buffer)
                 if stopping:
-                    deadline = deadline if len(outcomes) < stopping else time.monotonic()
+                    if len(outcomes) >= stopping:
+                        deadline = time.monotonic()
                 elif outcome.lost_peer:
                     deadline = deadline or time.monotonic() + _ROOT_CAUSE_TIMEOUT_S
                 elif outcome.failed:
                     deadline = time.monotonic()
     return outcomes
+
+
+def _forward_output(buffer: bytearray, is_complete: bool) -> None:
+    """Writes and removes whole lines, so that those of different children do not mix."""
+    end = len(buffer)
+    if not is_complete:
+        end = buffer.rfind(b"\n") + 1
+    sys.stdout.write(buffer[:end].decode(errors="replace"))
+    del buffer[:end]
+
+
+def _read_outcome(buffer: bytearray) -> _Outcome:
+    if not buffer:
+        return _Outcome(failed=True)
+    # Unpickling is safe here: the pipe's only writer is a child of this process.
+    return pickle.loads(buffer)
 
 
 def _fork(child: Callable[[], NoReturn], rank: int, environment: dict[str, str]) -> int:

@@ -133,7 +133,9 @@ class ExplicitLoop:
 
     def set_total(self, total: int | None) -> None:
         """Lets asynchronous peers share the steps up to ``total``. With None, each takes all of its own."""
-        self._peer.worker.set_total(None if total is None else min(total, sys.maxsize))
+        if total is not None:
+            total = min(total, sys.maxsize)
+        self._peer.worker.set_total(total)
 
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""

@@ -79,9 +79,9 @@ def partition(
 
 
 def _number_classes(labels: Any, samples: int) -> list[int]:
-    labels = numpy.asarray(
-        labels.tolist() if hasattr(labels, "tolist") else labels
-    )  # tensors may be on a GPU
+    if hasattr(labels, "tolist"):  # tensors may be on a GPU
+        labels = labels.tolist()
+    labels = numpy.asarray(labels)
     if labels.shape != (samples,):
         raise ConfigError(
             f"labels has shape {labels.shape}, but the dataset has {samples} samples; pass one class per "

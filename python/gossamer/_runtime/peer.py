@@ -236,7 +236,9 @@ class WorkerHandle:
     @classmethod
     def current(cls) -> WorkerHandle | None:
         """Returns this process's active peer. A peer inherited through fork() does not count."""
-        return cls._current if cls._current and cls._current._pid == os.getpid() else None
+        if cls._current and cls._current._pid == os.getpid():
+            return cls._current
+        return None
 
     @property
     def active(self) -> bool:
@@ -290,7 +292,9 @@ class WorkerHandle:
     def extend_timeout(self, seconds: float) -> Iterator[None]:
         if not seconds >= 0:
             raise ConfigError(f"seconds must not be negative, got {seconds}")
-        previous = self.worker.extend_hang_timeout(min(seconds, _MAX_TIMEOUT_S)) if self.active else 0
+        previous = 0.0
+        if self.active:
+            previous = self.worker.extend_hang_timeout(min(seconds, _MAX_TIMEOUT_S))
         try:
             yield
         finally:
@@ -304,7 +308,8 @@ class WorkerHandle:
                 f"{self._closed_message}, so log() cannot add to its report; log before finish(), or pass "
                 "`evaluate` to join() to test the final model"
             )
-        name = AVERAGED_PREFIX * averaged + name
+        if averaged:
+            name = AVERAGED_PREFIX + name
         if WorkerHandle.simulated and self.earlier_step is not None:
             WorkerHandle.simulated.log_late(self.earlier_step, name, value)
         else:
@@ -428,7 +433,8 @@ class WorkerHandle:
                 self.worker.check_peers()
                 time.sleep(0.01)
         except Error as found:
-            return found if isinstance(found, PeerLostError) else None
+            if isinstance(found, PeerLostError):
+                return found
         return None
 
     def _begin_leaving(self) -> None:

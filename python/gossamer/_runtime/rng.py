@@ -16,15 +16,18 @@ def get_state(gpu: int | None = None, *, with_gpu: bool = True) -> dict[str, Any
     """
     import numpy
 
-    torch = sys.modules.get("torch")
-    uses_gpu = with_gpu and torch is not None and torch.cuda.is_initialized()
     kind, keys, *rest = numpy.random.get_state()
-    return {
+    state: dict[str, Any] = {
         "python": random.getstate(),
         "numpy": (kind, numpy.asarray(keys).tolist(), *rest),
-        "torch": torch.get_rng_state() if torch else None,
-        "cuda": torch.cuda.get_rng_state("cuda" if gpu is None else gpu) if torch and uses_gpu else None,
+        "torch": None,
+        "cuda": None,
     }
+    if torch := sys.modules.get("torch"):
+        state["torch"] = torch.get_rng_state()
+        if with_gpu and torch.cuda.is_initialized():
+            state["cuda"] = torch.cuda.get_rng_state("cuda" if gpu is None else gpu)
+    return state
 
 
 def set_state(state: dict[str, Any], gpu: int | None = None) -> None:

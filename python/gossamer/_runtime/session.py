@@ -328,12 +328,15 @@ class _State:
     def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
         """Restores all arrays, because only the program knows which of them is a momentum."""
         saved = json.loads(metadata) if metadata.startswith(b"{") else {}
-        targets = (
-            {"model": self.model} if source == StateSource.WEIGHTS else {"model": self.model, **self._arrays}
-        )
-        expected = {name: text for name, text in self._describe().items() if name in targets}
         found = saved.get("arrays", {})
-        if ({"model": found.get("model")} if source == StateSource.WEIGHTS else found) != expected:
+        if source == StateSource.WEIGHTS:
+            targets = {"model": self.model}
+            offered = {"model": found.get("model")}
+        else:
+            targets = {"model": self.model, **self._arrays}
+            offered = found
+        expected = {name: text for name, text in self._describe().items() if name in targets}
+        if offered != expected:
             raise ConfigError(
                 f"the saved state has the arrays {found}, but this session has {expected}; use the same "
                 "model and state, or another directory"

@@ -72,10 +72,13 @@ class Topology:
             requests = {key: options[key] for key in ("weights", "allow_disconnected") if key in options}
             section = _section_of(NativeTopology(_to_json(section | requests)))
         size = section.get("peers", peers)
-        size = len(size) if isinstance(size, list) else size
-        if peers is not None and size != peers:
-            raise ConfigError(f"the topology has {size} nodes, not {peers}; use one node per peer")
-        self._section = _to_json({**({} if peers is None else {"peers": peers}), **section, **options})
+        if isinstance(size, list):
+            size = len(size)
+        if peers is not None:
+            if size != peers:
+                raise ConfigError(f"the topology has {size} nodes, not {peers}; use one node per peer")
+            section = {"peers": peers, **section}
+        self._section = _to_json(section | options)
         self._is_sized = size is not None
         if self._is_sized:
             _ = self._native  # validates it
@@ -120,9 +123,11 @@ class Topology:
         Args:
             rounds: The number of rounds. The default is one period; a random schedule has no default.
         """
-        if rounds is None and self.period == 0:
-            raise ConfigError(f"{self} never repeats; pass the number of rounds")
-        matrices = numpy.zeros((self.period if rounds is None else rounds, self.peers, self.peers))
+        if rounds is None:
+            if self.period == 0:
+                raise ConfigError(f"{self} never repeats; pass the number of rounds")
+            rounds = self.period
+        matrices = numpy.zeros((rounds, self.peers, self.peers))
         for index, matrix in enumerate(matrices):
             senders, receivers, weights = zip(*self._native.edges(index))
             matrix[receivers, senders] = weights
@@ -168,9 +173,13 @@ class Topology:
         edges = {(u, v): weight for u, v, weight in self._native.edges(round)}
         directed = any(edges.get((v, u)) != weight for (u, v), weight in edges.items())
         row_sums = numpy.bincount([v for _, v in edges], list(edges.values()))
-        graph = (networkx.DiGraph if directed else networkx.Graph)(name=str(self))
+        graph_type = networkx.DiGraph if directed else networkx.Graph
+        graph = graph_type(name=str(self))
         listed = self.to_config()["peers"]
-        graph.add_nodes_from(enumerate(listed) if isinstance(listed, list) else range(self.peers))
+        if isinstance(listed, list):
+            graph.add_nodes_from(enumerate(listed))
+        else:
+            graph.add_nodes_from(range(self.peers))
         # Importers infer a missing self weight from the row sum, which is wrong for a push-sum matrix.
         graph.add_weighted_edges_from(
             (u, v, weight) for (u, v), weight in edges.items() if u != v or abs(row_sums[v] - 1) > 1e-9
@@ -225,10 +234,14 @@ class Topology:
             return f"graph({sum(len(g.get('edges', ())) for g in graphs)} edges, {self._digest()})"
         family = keys.pop("family")
         options = [f"{k}={v}" for k, v in sorted(keys.items()) if k != "peers" and (k, v) != ("seed", 1)]
-        return f"{family}({', '.join(options)})" if options else family
+        if not options:
+            return family
+        return f"{family}({', '.join(options)})"
 
     def __repr__(self) -> str:
-        return f"<Topology {self}{f', {self.peers} peers' if self._is_sized else ''}>"
+        if not self._is_sized:
+            return f"<Topology {self}>"
+        return f"<Topology {self}, {self.peers} peers>"
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Topology) and self._config == other._config
@@ -270,8 +283,12 @@ def size_of(topology: Any) -> int | None:
     if topology is None or callable(topology):
         return None
     section = _to_section(topology)
-    size = Topology(section).peers if "file" in section else section.get("peers")
-    return len(size) if isinstance(size, list) else size and int(size)
+    if "file" in section:
+        return Topology(section).peers
+    size = section.get("peers")
+    if isinstance(size, list):
+        return len(size)
+    return size and int(size)
 
 
 def to_config(topology: Any) -> Any:
@@ -328,16 +345,28 @@ def _to_section(source: Any, weights: str | None = None) -> dict[str, Any]:
         raise ConfigError(
             "all rounds of a topology must have the same peers; add idle peers as isolated nodes"
         )
-    schedule = []
-    for item in rounds:
-        edges, directed = _graph_edges(item, ranks) if _is_graph(item) else _matrix_edges(item)
-        is_adjacency = all(w in (None, 1) or (u == v and w == 0) for u, v, w in edges)
-        if weights not in _RULES_THAT_KEEP_WEIGHTS or (is_adjacency and weights != "explicit"):
-            edges = list({(u, v, None) for u, v, _ in edges if u != v})
-        # Sorting makes the config identical on peers that inserted the edges in different orders.
-        entries = sorted([u, v] if w is None else [u, v, float(w)] for u, v, w in edges)
-        schedule.append({"edges": entries, "directed": directed})
-    return {"peers": _list_peers(list(filter(_is_graph, rounds)), ranks) or len(ranks), "schedule": schedule}
+    schedule = [_round_section(item, ranks, weights) for item in rounds]
+    graphs = [item for item in rounds if _is_graph(item)]
+    return {"peers": _list_peers(graphs, ranks) or len(ranks), "schedule": schedule}
+
+
+def _round_section(item: Any, ranks: dict[Any, int], weights: str | None) -> dict[str, Any]:
+    """Returns the entry of ``schedule`` for a graph or matrix."""
+    if _is_graph(item):
+        edges, directed = _graph_edges(item, ranks)
+    else:
+        edges, directed = _matrix_edges(item)
+    is_adjacency = all(w in (None, 1) or (u == v and w == 0) for u, v, w in edges)
+    if weights not in _RULES_THAT_KEEP_WEIGHTS or (is_adjacency and weights != "explicit"):
+        edges = list({(u, v, None) for u, v, _ in edges if u != v})
+    entries: list[list[float]] = []
+    for sender, receiver, weight in edges:
+        if weight is None:
+            entries.append([sender, receiver])
+        else:
+            entries.append([sender, receiver, float(weight)])
+    # Sorting makes the config identical on peers that inserted the edges in different orders.
+    return {"edges": sorted(entries), "directed": directed}
 
 
 def _list_peers(graphs: list[Any], ranks: dict[Any, int]) -> list[dict[str, Any]]:
@@ -346,7 +375,8 @@ def _list_peers(graphs: list[Any], ranks: dict[Any, int]) -> list[dict[str, Any]
     for graph in graphs:
         for node, attributes in graph.nodes(data=True):
             for key in attributes.keys() & PLACEMENT_KEYS:
-                if placements[node].setdefault(key, value := to_plain(attributes[key])) != value:
+                value = to_plain(attributes[key])
+                if placements[node].setdefault(key, value) != value:
                     raise ConfigError(f"the rounds differ in the `{key}` of node {node}; set it only once")
     if not any(isinstance(node, str) or placement for node, placement in placements.items()):
         return []
@@ -381,7 +411,9 @@ def _split_rounds(source: Any) -> list[Any]:
             f"a topology matrix must be square, but has shape {array.shape}; pass an edge list as "
             "{'peers': n, 'edges': [...]}"
         )
-    return [array] if array.ndim == 2 else list(array)
+    if array.ndim == 2:
+        return [array]
+    return list(array)
 
 
 def _to_array(value: Any) -> NDArray[Any]:
@@ -389,14 +421,18 @@ def _to_array(value: Any) -> NDArray[Any]:
     if hasattr(value, "toarray"):
         return value.toarray()
     try:
-        return numpy.asarray(value.to_dense().tolist() if hasattr(value, "to_dense") else value)
+        if hasattr(value, "to_dense"):
+            value = value.to_dense().tolist()
+        return numpy.asarray(value)
     except ValueError:
         raise ConfigError("the rows of a topology matrix must have the same length") from None
 
 
 def _assign_ranks(item: Any) -> dict[Any, int]:
     """Uses node ids 0 to n - 1 as ranks, as topology files do. Other nodes are ranked in insertion order."""
-    nodes = list(item if _is_graph(item) else range(len(item)))
+    if not _is_graph(item):
+        return {rank: rank for rank in range(len(item))}
+    nodes = list(item)
     if {str(node) for node in nodes} == {str(rank) for rank in range(len(nodes))}:
         return {node: int(node) for node in nodes}
     return {node: rank for rank, node in enumerate(nodes)}
@@ -414,6 +450,8 @@ def _matrix_edges(matrix: NDArray[Any]) -> tuple[list[tuple[int, int, Any]], boo
     directed = bool((matrix != matrix.T).any())
     # Zeros on the diagonal are kept, because the runtime would fill in a missing self weight.
     used = (matrix != 0) | numpy.eye(len(matrix), dtype=bool)
-    receivers, senders = numpy.nonzero(used if directed else numpy.tril(used))
+    if not directed:
+        used = numpy.tril(used)
+    receivers, senders = numpy.nonzero(used)
     weights = matrix[receivers, senders]
     return list(zip(senders.tolist(), receivers.tolist(), weights.tolist(), strict=True)), directed

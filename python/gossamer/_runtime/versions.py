@@ -20,8 +20,10 @@ TESTED: dict[str, tuple[str, str | None]] = {
 def requirement(name: str) -> str:
     """Returns the tested range in pip's syntax."""
     oldest, newest = TESTED[name]
-    major, minor = _release(newest or oldest)[:2]
-    return f"{name}>={oldest}" + (f",<{major}.{minor + 1}" if newest else "")
+    if not newest:
+        return f"{name}>={oldest}"
+    major, minor = _release(newest)[:2]
+    return f"{name}>={oldest},<{major}.{minor + 1}"
 
 
 def check_version(package: ModuleType) -> None:

@@ -433,7 +433,9 @@ def reporting_replaced_settings(
 
 def averaged(gossip: Gossip | None) -> contextlib.AbstractContextManager[Any]:
     """Returns ``gossip.averaged_model()`` during training, and a no-op before and after it."""
-    return gossip.averaged_model() if gossip and gossip.active else contextlib.nullcontext()
+    if gossip and gossip.active:
+        return gossip.averaged_model()
+    return contextlib.nullcontext()
 
 
 def training_passes(gossip: DdpGossip | None) -> contextlib.AbstractContextManager[None]:
@@ -445,4 +447,6 @@ def training_passes(gossip: DdpGossip | None) -> contextlib.AbstractContextManag
 
 def no_sync(gossip: Gossip | None) -> contextlib.AbstractContextManager[None]:
     """Returns ``gossip.no_sync()`` during training, and a no-op before and after it."""
-    return gossip.no_sync() if gossip and gossip.active else contextlib.nullcontext()
+    if gossip and gossip.active:
+        return gossip.no_sync()
+    return contextlib.nullcontext()

@@ -101,7 +101,9 @@ class Job:
             logger.warning("gossamer: stopped after saving step %d; %s", self.saved_step, advice)
 
     def _advice(self, path: str) -> str:
-        return "the same command continues" if self.repeatable else f"to continue, resume from {path}"
+        if self.repeatable:
+            return "the same command continues"
+        return f"to continue, resume from {path}"
 
 
 def default_directory(fresh: StrPath, earlier: Iterable[StrPath]) -> str:
@@ -119,14 +121,18 @@ def _decide(function: Callable[[], Any]) -> Any:
     outcome: list[Any] = [None, None]
     if _is_root():
         try:
-            outcome[0] = function()
+            outcome = [function(), None]
         except Error as error:
-            outcome[1] = isinstance(error, ConfigError), str(error)
+            outcome = [None, (isinstance(error, ConfigError), str(error))]
     if dist.is_initialized():
         dist.broadcast_object_list(outcome)
-    if outcome[1]:
-        raise (ConfigError if outcome[1][0] else Error)(outcome[1][1])
-    return outcome[0]
+    result, failure = outcome
+    if failure is None:
+        return result
+    is_config_error, message = failure
+    if is_config_error:
+        raise ConfigError(message)
+    raise Error(message)
 
 
 def has_own_checkpoints(settings: dict[str, Any]) -> bool:

@@ -146,8 +146,11 @@ class Checkpoints:
         positions, files = {}, gossip.rank_files()
         if not manager.last_save_model_only:
             positions = dict(gossip.all_gather((gossip.rank, self._loader.state_dict())))
-        is_due = self._engine.num_completed_steps == self._engine.config.training.steps != self._saved_step
-        gossip.finish_and_export(functools.partial(self._save_last, positions, files) if is_due else None)
+        total = self._engine.config.training.steps
+        write = None
+        if self._engine.num_completed_steps == total and self._saved_step != total:
+            write = functools.partial(self._save_last, positions, files)
+        gossip.finish_and_export(write)
 
     def _with_absent_nodes(self, positions: dict[int, Any], files: list[RankFile]) -> list[Any]:
         """Takes the members' data positions by rank, and adds those from which the others would continue."""

@@ -140,7 +140,9 @@ class GossipAccelerator(Accelerator):
         schedulers = [wrapper.scheduler for wrapper in self._schedulers]
         if gossip.standalone:
             gossip.register_schedulers(schedulers)
-        gossip.register_scaler(self.scaler, () if gossip.standalone else schedulers)
+            gossip.register_scaler(self.scaler)
+        else:
+            gossip.register_scaler(self.scaler, schedulers)
 
     def _register_for_loop(self) -> None:
         """Gives the checkpoints of ``steps()`` and ``epochs()`` everything that ``save_state()`` stores."""
@@ -156,19 +158,25 @@ class GossipAccelerator(Accelerator):
                 loader.rng_types = None
         objects = {f"scheduler_{index}": item.scheduler for index, item in enumerate(self._schedulers)}
         objects |= {f"custom_{index}": item for index, item in enumerate(self._custom_objects)}
-        gossip.register_state(**objects, **({"scaler": self.scaler} if self.scaler else {}))
+        if self.scaler:
+            objects["scaler"] = self.scaler
+        gossip.register_state(**objects)
 
     def _protect_checkpoints(self, output_dir: str | None) -> None:
         """Raises ConfigError if a job that began at step 0 would replace the state of an earlier one."""
-        automatic = self.project_configuration.automatic_checkpoint_naming
-        directory = (Path(self.project_dir, "checkpoints") if automatic else Path(output_dir or "")).resolve()
+        # Each process looks for its own file, which no other process of this job writes.
+        pattern = f"random_states_{self.process_index}.pkl"
+        if self.project_configuration.automatic_checkpoint_naming:
+            directory = Path(self.project_dir, "checkpoints").resolve()
+            pattern = f"*/{pattern}"
+        else:
+            directory = Path(output_dir or "").resolve()
         is_new = directory not in self._saved_to
         self._saved_to.add(directory)
         gossip = self.gossip
         if not (is_new and gossip) or self._has_loaded or gossip.standalone or gossip.has_resumed:
             return
-        # Each process looks for its own file, which no other process of this job writes.
-        if not any(directory.glob("*/" * automatic + f"random_states_{self.process_index}.pkl")):
+        if not any(directory.glob(pattern)):
             return
         if not (self._gossip_settings.get("force") or os.environ.get("GOSSAMER_FORCE")):
             raise ConfigError(
@@ -220,7 +228,9 @@ class GossipAccelerator(Accelerator):
 
     def log(self, values: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Sends the values and the ``gossip/*`` metrics to all trackers."""
-        metrics = self.gossip.logger_metrics() if self.gossip and self.gossip.active else {}
+        metrics = {}
+        if self.gossip and self.gossip.active:
+            metrics = self.gossip.logger_metrics()
         super().log({**metrics, **values}, *args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
@@ -244,7 +254,9 @@ class GossipAccelerator(Accelerator):
     def _saving(self, method: str) -> Iterator[None]:
         # Under plain all-reduce the main process may save alone, as with DDP.
         try:
-            with averaged(self.gossip if self.gossip and self.gossip.has_peer_state else None):
+            with contextlib.ExitStack() as stack:
+                if self.gossip and self.gossip.has_peer_state:
+                    stack.enter_context(averaged(self.gossip))
                 yield
         except PeerLostError as error:
             error.args = (f"{error}; check that all processes call {method}, not only the main process",)
@@ -301,9 +313,12 @@ def settings_for(
             "with GossipTrainer, or call gossamer.join(node_group=...) in a plain PyTorch loop"
         )
     ddp = accelerator.ddp_handler
-    if ddp and ddp.comm_hook != DDPCommunicationHookType.NO:
+    settings = dict(settings or {})
+    if not ddp:
+        return settings
+    if ddp.comm_hook != DDPCommunicationHookType.NO:
         raise ConfigError("comm_hook requires DDP; use Gossamer's 'compression' setting instead")
-    return {**(ddp.to_kwargs() if ddp else {}), **(settings or {})}
+    return ddp.to_kwargs() | settings
 
 
 def clip_grad_norm(

@@ -121,7 +121,9 @@ class GossipStrategy(DDPStrategy):
     @property
     def _running(self) -> FrameworkGossip | None:
         """The handle, if it can take part in collectives now."""
-        return self.gossip if self.gossip and self.gossip.active and not self._in_signal_handler else None
+        if self.gossip and self.gossip.active and not self._in_signal_handler:
+            return self.gossip
+        return None
 
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
@@ -241,7 +243,9 @@ class GossipStrategy(DDPStrategy):
             epochs: The script's ``max_epochs``, to which a callback may have added a pass of its own.
         """
         module, loop = trainer.lightning_module, trainer.fit_loop
-        saved = self.checkpoint_io.load_checkpoint(result) if job.complete and result.exists() else {}
+        saved = {}
+        if job.complete and result.exists():
+            saved = self.checkpoint_io.load_checkpoint(result)
         if self.reduce_boolean_decision(saved.get("global_step") == trainer.global_step):
             self._finish()
             return self.load_model_state_dict(saved, strict=module.strict_loading)
@@ -584,10 +588,11 @@ def _shuffles_anew(loader: Any) -> bool:
 
 def _epochs_done(trainer: Any) -> float:
     epochs, batches = trainer.fit_loop.epoch_progress.current, trainer.fit_loop.epoch_loop.batch_progress
-    share = 0.0
-    if epochs.started > epochs.processed:
-        share = 1.0 if batches.is_last_batch else batches.current.processed / trainer.num_training_batches
-    return epochs.processed + share
+    if epochs.started <= epochs.processed:
+        return float(epochs.processed)
+    if batches.is_last_batch:
+        return epochs.processed + 1.0
+    return epochs.processed + batches.current.processed / trainer.num_training_batches
 
 
 def _next_step(gossip: FrameworkGossip) -> None:

@@ -144,8 +144,9 @@ class GossipTrainer(Trainer):
     def _start(self) -> FrameworkGossip:
         # A node that returns to an elastic run receives newer weights when it joins, so it must load first.
         engine = self.engine
-        checkpoints = Checkpoints(engine) if self.config.checkpointer else None
-        if checkpoints:
+        checkpoints = None
+        if self.config.checkpointer:
+            checkpoints = Checkpoints(engine)
             checkpoints.load_without_data()
         gossip = self._join()
         self._divide_data(gossip)

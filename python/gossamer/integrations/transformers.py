@@ -195,7 +195,8 @@ class GossipTrainer(Trainer):
         """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""
         if self.gossip:
             self.gossip.before_training_forward()
-        with no_sync(None if self.accelerator.sync_gradients else self.gossip), self._metric_scope():
+        accumulating = None if self.accelerator.sync_gradients else self.gossip
+        with no_sync(accumulating), self._metric_scope():
             with training_passes(self.gossip):
                 loss = super().training_step(*args, **kwargs)
         loss = self._token_loss.measure(loss, self._backward_scale(loss))
@@ -260,7 +261,9 @@ class GossipTrainer(Trainer):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Saves the averaged model. During training, all processes must call it."""
-        with averaged(self.gossip if self.gossip and self.gossip.mixes_models else None):
+        with contextlib.ExitStack() as stack:
+            if self.gossip and self.gossip.mixes_models:
+                stack.enter_context(averaged(self.gossip))
             super().save_model(*args, **kwargs)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
@@ -307,7 +310,10 @@ class GossipTrainer(Trainer):
             gossip.average_module(reference)  # the update is linear, so this equals one towards the average
 
     def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> None:
-        for _ in self._shared.events() if self._shared else [None]:
+        if not self._shared:
+            self._log_save_evaluate(*args, **kwargs)
+            return
+        for _ in self._shared.events():
             self._log_save_evaluate(*args, **kwargs)
 
     def _average_shared_loss(self, tr_loss: Tensor) -> None:
@@ -317,7 +323,9 @@ class GossipTrainer(Trainer):
 
     def _log_save_evaluate(self, tr_loss: Tensor, *args: Any, **kwargs: Any) -> None:
         self._average_reference_model()  # the callbacks have ended the step by now
-        gossip = self.gossip if self._job and self.gossip and self.gossip.active else None
+        gossip = None
+        if self._job and self.gossip and self.gossip.active:
+            gossip = self.gossip
         if gossip and self.control.should_log:  # unlike Trainer's collective, this one answers a stop request
             gossip.barrier()
         if self.control.should_log:
@@ -325,7 +333,8 @@ class GossipTrainer(Trainer):
             self._average_shared_loss(tr_loss)
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
         # The last step of an epoch is followed by its evaluation, which a resumed job would not repeat.
-        if gossip and (self.state.epoch or 0) % 1 and not self.control.should_training_stop:
+        is_within_epoch = (self.state.epoch or 0) % 1 != 0
+        if gossip and is_within_epoch and not self.control.should_training_stop:
             gossip.stop_if_requested(self._save_to_stop)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
@@ -477,4 +486,6 @@ def _gather_alone(input_data: Any, use_gather_object: bool = False) -> Any:
 
 def _steps_per_epoch(args: Any, loader: Any) -> int:
     """Follows the Trainer, which counts a stream without a length as a single epoch."""
-    return math.ceil(len(loader) / args.gradient_accumulation_steps) if has_length(loader) else args.max_steps
+    if not has_length(loader):
+        return args.max_steps
+    return math.ceil(len(loader) / args.gradient_accumulation_steps)

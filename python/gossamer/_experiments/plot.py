@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -69,12 +70,14 @@ def lines(
     y, line = y or runs.main_metric(curve=not swept), runs.axis(line, swept)
     groups = _group(runs, runs.other_axes([line, *swept]))
     panels = [(title, name) for title in groups for name in xs]
-    figure, grid = _panels(
-        y, [title for title, _ in panels], len(xs) if len(xs) > 1 else _columns(runs, [line, *swept])
-    )
+    columns = len(xs)
+    if columns <= 1:
+        columns = _columns(runs, [line, *swept])
+    figure, grid = _panels(y, [title for title, _ in panels], columns)
     shown = runs.shown(line)
     for axes, (title, name) in zip(grid, panels):
-        x_metric, y_metric = Metric(name) if swept else runs.metric(name), runs.metric(y)
+        x_metric = Metric(name) if swept else runs.metric(name)
+        y_metric = runs.metric(y)
         if swept:
             positions = _positions(runs.shown(name))
             curves = _final_results(groups[title], line, name, positions, y)
@@ -85,29 +88,16 @@ def lines(
         axes.set_xscale(_scale(x_scale, _spans_decade(ends)))
         axes.set_yscale(_scale(y_scale, y == "consensus_distance" and runs.rows[y].max() > 0))
         for value, (at, seeds) in curves.items():
-            if smooth > 1:
-                seeds = pandas.DataFrame(seeds.T).rolling(smooth, 1, center=True).mean().to_numpy().T
-            visible = ((at > 0) | (axes.get_xscale() != "log")) & (
-                (seeds.mean(axis=0) > 0) | (axes.get_yscale() != "log")
-            )
-            at, seeds = at[visible], seeds[:, visible]
+            at, seeds = _visible_points(axes, at, _smoothed(seeds, smooth))
             if not len(at):
                 continue
-            mean, low, high = seeds.mean(axis=0), seeds.min(axis=0), seeds.max(axis=0)
+            if swept:
+                marks = numpy.arange(len(at))
+            else:
+                marks = _staggered_marks(len(at), shown.index(value), len(shown))
             look = style(runs.axes[line].index(value))
-            # Each line has its marks at other points, so that they do not hide each other.
-            shift = (shown.index(value) + 1) / len(shown)
-            marks = numpy.unique(
-                ((numpy.arange(_MARKS_PER_LINE) + shift) / _MARKS_PER_LINE * (len(at) - 1))
-                .round()
-                .astype(int)
-            )
-            marks = numpy.arange(len(at)) if swept else marks
-            axes.plot(at, mean, markevery=list(marks), label=value, **look)
-            if spread == "band" and len(seeds) > 1:
-                axes.fill_between(at, low, high, color=look["color"], alpha=0.15, linewidth=0)
-            elif spread == "bars" and len(seeds) > 1:
-                axes.vlines(at[marks], low[marks], high[marks], color=look["color"], linewidth=0.8, alpha=0.7)
+            axes.plot(at, seeds.mean(axis=0), markevery=list(marks), label=value, **look)
+            _draw_spread(axes, spread, at, seeds, marks, look["color"])
         format_axis(axes.xaxis, x_metric)
         if swept:
             axes.set_xticks(list(positions.values()), list(map(literal, positions)))
@@ -146,7 +136,8 @@ def dots(
     runs = Runs(results, only)
     x, row = x or runs.main_metric(), runs.axis(row)
     line, metric, names = runs.axis(line or row), runs.metric(x), runs.shown(row)
-    groups, colours = _group(runs, runs.other_axes([row, line])), runs.shown(line) if line != row else []
+    groups = _group(runs, runs.other_axes([row, line]))
+    colours = runs.shown(line) if line != row else []
     height = 0.9 + len(names) * max(0.22, 0.12 * len(colours))
     figure, grid = _panels(x, list(groups), _columns(runs, [row, line]), height, share_x=True)
     figure.set_figwidth(figure.get_figwidth() + 0.06 * max(map(len, names)))
@@ -157,9 +148,9 @@ def dots(
         )
         for each in combinations:
             mean, width = interval(each.values(x), confidence)
-            ends = numpy.array([mean - width, mean + width]).clip(
-                *((0, 1) if metric.unit == "%" else (-numpy.inf, None))
-            )
+            ends = numpy.array([mean - width, mean + width])
+            if metric.unit == "%":
+                ends = ends.clip(0, 1)
             position: float = names.index(each.labels[row])
             if colours:
                 position += 0.7 * ((colours.index(each.labels[line]) + 0.5) / len(colours) - 0.5)
@@ -201,7 +192,9 @@ def scatter(
     from .figure import format_axis, literal, style
 
     runs = Runs(results, only)
-    y, line, panels = y or runs.main_metric(), runs.axis(line), [runs.axis(panel)] if panel else []
+    y = y or runs.main_metric()
+    line = runs.axis(line)
+    panels = [runs.axis(panel)] if panel else []
     x_metric, y_metric = runs.metric(x), runs.metric(y)
     groups, others = _group(runs, panels), runs.other_axes([line, *panels])
     figure, grid = _panels(f"{y} by {x}", list(groups), 3, share_x=True)
@@ -224,10 +217,49 @@ def scatter(
     return figure
 
 
+def _smoothed(seeds: numpy.ndarray, window: int) -> numpy.ndarray:
+    if window == 1:
+        return seeds
+    return pandas.DataFrame(seeds.T).rolling(window, 1, center=True).mean().to_numpy().T
+
+
+def _visible_points(
+    axes: Any, at: numpy.ndarray, seeds: numpy.ndarray
+) -> tuple[numpy.ndarray, numpy.ndarray]:
+    """Drops the points that a logarithmic axis cannot show."""
+    visible = numpy.ones(len(at), dtype=bool)
+    if axes.get_xscale() == "log":
+        visible &= at > 0
+    if axes.get_yscale() == "log":
+        visible &= seeds.mean(axis=0) > 0
+    return at[visible], seeds[:, visible]
+
+
+def _staggered_marks(points: int, line: int, line_count: int) -> numpy.ndarray:
+    """Returns the points to mark. Each line has other ones, so that the marks do not hide each other."""
+    shift = (line + 1) / line_count
+    fractions = (numpy.arange(_MARKS_PER_LINE) + shift) / _MARKS_PER_LINE
+    return numpy.unique((fractions * (points - 1)).round().astype(int))
+
+
+def _draw_spread(
+    axes: Any, spread: str, at: numpy.ndarray, seeds: numpy.ndarray, marks: numpy.ndarray, colour: Any
+) -> None:
+    if len(seeds) < 2:
+        return
+    low, high = seeds.min(axis=0), seeds.max(axis=0)
+    if spread == "band":
+        axes.fill_between(at, low, high, color=colour, alpha=0.15, linewidth=0)
+    elif spread == "bars":
+        axes.vlines(at[marks], low[marks], high[marks], color=colour, linewidth=0.8, alpha=0.7)
+
+
 def _positions(values: Sequence[str]) -> dict[str, float]:
     """Places the values of a setting on an axis: numbers by their size, and anything else in order."""
     numbers = pandas.to_numeric(pandas.Series(values), errors="coerce")
-    return dict(zip(values, numbers if numpy.isfinite(numbers).all() else range(len(values))))
+    if numpy.isfinite(numbers).all():
+        return dict(zip(values, numbers))
+    return {value: index for index, value in enumerate(values)}
 
 
 def _final_results(
@@ -256,8 +288,15 @@ def _group(runs: Runs, axes: Sequence[str]) -> dict[str, list[Combination]]:
 
 def _columns(runs: Runs, used: Sequence[str]) -> int:
     """Returns a number of panels per row with which no row spans two values of an outer axis."""
-    count = len(runs.shown(others[-1])) if (others := runs.other_axes(used)) else 1
-    return count if count <= 3 else 2 if count % 3 and count % 2 == 0 else 3
+    others = runs.other_axes(used)
+    if not others:
+        return 1
+    count = len(runs.shown(others[-1]))
+    if count <= 3:
+        return count
+    if count % 2 == 0 and count % 3 != 0:
+        return 2
+    return 3
 
 
 def _panels(
@@ -266,7 +305,7 @@ def _panels(
     from .figure import Figure, decorate
 
     columns = min(columns, len(titles))
-    rows = -(-len(titles) // columns)
+    rows = math.ceil(len(titles) / columns)
     figure = Figure(name, max(_PANEL_WIDTH * columns, 4.6), height * rows)
     grid = list(figure.subplots(rows, columns, sharex=share_x, sharey=True, squeeze=False).flat)
     for axes in grid[len(titles) :]:
@@ -278,15 +317,16 @@ def _panels(
 
 
 def _add_legend(figure: Any, runs: Runs, axis: str, lines: bool) -> None:
-    if len(runs.axes[axis]) > 1:
-        failed = {each.labels[axis] for each in runs.combinations} - {
-            each.labels[axis] for each in runs.combinations if not each.error
-        }
-        names = {
-            runs.heading(axis, value) + " (no result)" * (value in failed): runs.axes[axis].index(value)
-            for value in runs.shown(axis)
-        }
-        figure.add_legend(names, lines)
+    if len(runs.axes[axis]) < 2:
+        return
+    succeeded = {each.labels[axis] for each in runs.combinations if not each.error}
+    styles = {}
+    for value in runs.shown(axis):
+        name = runs.heading(axis, value)
+        if value not in succeeded:
+            name += " (no result)"
+        styles[name] = runs.axes[axis].index(value)
+    figure.add_legend(styles, lines)
 
 
 def _spans_decade(values: Sequence[float]) -> bool:
@@ -296,7 +336,11 @@ def _spans_decade(values: Sequence[float]) -> bool:
 
 def _scale(scale: str, prefers_log: bool) -> str:
     check_names([scale], ("auto", "linear", "log"), "scale")
-    return scale if scale != "auto" else "log" if prefers_log else "linear"
+    if scale != "auto":
+        return scale
+    if prefers_log:
+        return "log"
+    return "linear"
 
 
 def _limits(limits: Sequence[float | str], name: str, unit: str) -> list[float]:

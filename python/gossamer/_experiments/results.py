@@ -7,7 +7,7 @@ import importlib.util
 import itertools
 import json
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -101,7 +101,7 @@ class Results:
         """Returns a copy with further or changed labels, such as ``method="ours"``. Values are scalars."""
         frames = self.runs, self.peers, self.metrics
         measured = {name for frame in frames for name in frame.columns} - set(self.labels)
-        labels = {f"{name}_setting" if name in measured else name: value for name, value in labels.items()}
+        labels = {unique_name(name, measured, "_setting"): value for name, value in labels.items()}
         runs, peers, metrics = (frame.assign(**labels) for frame in frames)
         return Results(runs, peers, metrics, (*self.labels, *labels))._with_labels_first()
 
@@ -125,7 +125,9 @@ class Results:
         # Peers that finish early keep mixing, so their final results belong to the run's last step.
         is_early = (totals.steps < self.runs.steps) & ~self.runs.config.map(_is_asynchronous)
         totals = totals.mask(is_early, self.runs[totals.columns].assign(bytes_sent=totals.bytes_sent), axis=0)
-        metrics = self.metrics[self.metrics.peer.isin(selected)] if len(self.metrics) else self.metrics
+        metrics = self.metrics
+        if len(metrics):
+            metrics = metrics[metrics.peer.isin(selected)]
 
         def without(frame: pandas.DataFrame, *names: str) -> pandas.DataFrame:
             measured = frame.columns.drop(list(self.labels))
@@ -186,10 +188,13 @@ def results(directory: StrPath) -> Results:
             read_run(root / row["directory"], row["directory"]).assign(**row.loc[:"seed"])
             for _, row in finished.iterrows()
         )
-    runs = [
-        read_run(run, root.resolve().name if run == root else run.relative_to(root).as_posix())
-        for run in _find_runs(root)
-    ]
+    runs = []
+    for run in _find_runs(root):
+        if run == root:
+            name = root.resolve().name
+        else:
+            name = run.relative_to(root).as_posix()
+        runs.append(read_run(run, name))
     if not runs:
         raise FileNotFoundError(f"no peer-*.jsonl in or below {root}; pass the output directory of a run")
     return Results.concat(runs)
@@ -217,8 +222,7 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     config = dict(_flatten(yaml.safe_load(_read_text(directory / "run.yaml")) or {}))
     finished = summary.get("ended", True)
     by_rank = {peer["peer"]: peer for peer in summary["peers"]}
-    size = config.get("topology.peers")
-    size = len(size) if isinstance(size, list) else size or max(by_rank, default=-1) + 1
+    size = _count_peers(config, by_rank)
     labels = {
         "run": name,
         "algorithm": summary["algorithm"],
@@ -258,10 +262,24 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
         peers[name] = peers.peer.map(totals).fillna(0.0)
     taken = {*reserved, *peers.columns, *COLUMNS, *_COUNTERS}
     finals = pandas.DataFrame([by_rank.get(rank, {}).get("scalars", {}) for rank in range(size)])
-    peers = peers.join(finals.rename(columns=lambda name: f"{name}_logged" if name in taken else name))
+    peers = peers.join(finals.rename(columns=lambda name: unique_name(name, taken, "_logged")))
     run |= {name: finals[name].mean() for name in finals if name.startswith(AVERAGED_PREFIX)}
     labels |= json.loads(_read_text(directory / LABELS_FILE) or "{}")
     return Results(pandas.DataFrame([run]), peers, metrics).assign(**labels)
+
+
+def unique_name(name: str, taken: Container[str], suffix: str) -> str:
+    """Returns the name of a column, with ``suffix`` if another column has that name."""
+    if name in taken:
+        return f"{name}{suffix}"
+    return name
+
+
+def _count_peers(config: dict[str, Any], ranks: Iterable[int]) -> int:
+    peers = config.get("topology.peers")
+    if isinstance(peers, list):
+        return len(peers)
+    return peers or max(ranks, default=-1) + 1
 
 
 def _find_runs(directory: Path) -> Iterator[Path]:
@@ -284,7 +302,8 @@ def _read_rows(file: Path, reserved: set[str]) -> Iterator[dict[str, Any]]:
         row = json.loads(line, object_hook=_decode_numbers)
         row.pop("logged_only", None)
         scalars, earlier = row.pop("scalars", {}), row.pop("earlier", {})
-        columns = {name: f"{name}_logged" if name in row or name in reserved else name for name in scalars}
+        taken = reserved.union(row)
+        columns = {name: unique_name(name, taken, "_logged") for name in scalars}
         counters = {key: row[key] for key in ("peer", *PROGRESS, *_COUNTERS) if key in row}
         for values in itertools.zip_longest(*earlier.values(), fillvalue=math.nan):
             yield counters | {columns.get(name, name): float(value) for name, value in zip(earlier, values)}
@@ -292,10 +311,13 @@ def _read_rows(file: Path, reserved: set[str]) -> Iterator[dict[str, Any]]:
 
 
 def _decode_numbers(row: dict[str, Any]) -> dict[str, Any]:
-    return {
-        key: math.nan if value is None else float(value) if value in ("Infinity", "-Infinity") else value
-        for key, value in row.items()
-    }
+    decoded = dict(row)
+    for key, value in row.items():
+        if value is None:
+            decoded[key] = math.nan
+        elif value in ("Infinity", "-Infinity"):
+            decoded[key] = float(value)
+    return decoded
 
 
 def _is_asynchronous(config: dict[str, Any]) -> bool:
@@ -331,39 +353,72 @@ def curves(results: Results) -> pandas.DataFrame:
         names.insert(0, "run")
     parts = []
     for key, run in zip(peers, results.runs.to_dict("records")):
-        rows = pandas.DataFrame({"step": []})
-        is_async = _is_asynchronous(run["config"])
-        final = {
-            name: run[name]
-            for name in ("seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance")
-        }
-        final |= peers[key][list(_LOCAL)].mean().rename(_LOCAL).to_dict()
-        final["step"] = peers[key].steps.mean() if is_async else run["steps"]
-        if is_async and key in records:  # the job's step, which the peers' own counts only approximate
-            last_steps = records[key].groupby("peer").step.max()
-            stayed = last_steps.index.isin(peers[key].query("finished").peer)
-            final["step"] = (last_steps[stayed] if stayed.any() else last_steps).mean()
-        others = peers[key].drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
-        final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict() | final
-        last = pandas.DataFrame([final])
-        if key in records:
-            metrics = records[key].select_dtypes("number").drop(columns=_EVALUATION_COSTS, errors="ignore")
-            metrics = metrics.rename(columns=_LOCAL).rename(columns=_AVERAGED)
-            finished = peers[key].query("finished").set_index("peer")
-            rows = (
-                _mean_by_time(metrics, set(finished.index))
-                if is_async
-                else _mean_by_step(metrics, finished, run["steps"])
-            )
-        if len(rows) and (
-            rows.step.iloc[-1] == final["step"] or (is_async and rows.seconds.iloc[-1] >= final["seconds"])
-        ):
-            rows, last = rows.iloc[:-1], last.combine_first(rows.tail(1).reset_index(drop=True))
-        rows = pandas.concat([rows.assign(final=False), last.assign(final=True)], ignore_index=True)
+        rows = _curve_of_run(run, peers[key], records.get(key))
         parts.append(rows.assign(**{name: run[name] for name in [*names, "seed"]}))
     table = pandas.concat(parts, ignore_index=True)
     first = [*names, "seed", *PROGRESS, *METRICS]
     return table.reindex(columns=[*first, *table.columns.drop([*first, "final"], errors="ignore"), "final"])
+
+
+def _curve_of_run(
+    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
+) -> pandas.DataFrame:
+    """Returns the means of the peers' records, followed by the final results."""
+    import pandas
+
+    final = _final_results(run, peers, records)
+    last = pandas.DataFrame([final])
+    rows = pandas.DataFrame({"step": []})
+    if records is not None:
+        rows = _mean_records(run, peers, records)
+    if _reaches_end(rows, final, _is_asynchronous(run["config"])):
+        last = last.combine_first(rows.tail(1).reset_index(drop=True))
+        rows = rows.iloc[:-1]
+    return pandas.concat([rows.assign(final=False), last.assign(final=True)], ignore_index=True)
+
+
+def _reaches_end(rows: pandas.DataFrame, final: dict[str, Any], is_async: bool) -> bool:
+    if not len(rows):
+        return False
+    if rows.step.iloc[-1] == final["step"]:
+        return True
+    return is_async and rows.seconds.iloc[-1] >= final["seconds"]
+
+
+def _final_results(
+    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
+) -> dict[str, Any]:
+    others = peers.drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
+    final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
+    for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
+        final[name] = run[name]
+    final |= peers[list(_LOCAL)].mean().rename(_LOCAL).to_dict()
+    final["step"] = _final_step(run, peers, records)
+    return final
+
+
+def _final_step(run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None) -> float:
+    if not _is_asynchronous(run["config"]):
+        return run["steps"]
+    if records is None:
+        return peers.steps.mean()
+    # The records have the job's step, which the peers' own counts only approximate.
+    last_steps = records.groupby("peer").step.max()
+    stayed = last_steps.index.isin(peers.query("finished").peer)
+    if stayed.any():
+        last_steps = last_steps[stayed]
+    return last_steps.mean()
+
+
+def _mean_records(
+    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame
+) -> pandas.DataFrame:
+    metrics = records.select_dtypes("number").drop(columns=_EVALUATION_COSTS, errors="ignore")
+    metrics = metrics.rename(columns=_LOCAL).rename(columns=_AVERAGED)
+    finished = peers.query("finished").set_index("peer")
+    if _is_asynchronous(run["config"]):
+        return _mean_by_time(metrics, set(finished.index))
+    return _mean_by_step(metrics, finished, run["steps"])
 
 
 def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:

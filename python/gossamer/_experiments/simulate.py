@@ -91,10 +91,8 @@ def simulate(
         Error: A peer failed, in which case its exception is the cause, or the peers are deadlocked.
         ImportError: pandas or PyYAML is not installed.
     """
-    from .._runtime.topology import (
-        size_of,
-        topology_label,
-    )  # imports NumPy, which the `gossamer` command does not need
+    # This imports NumPy, which the `gossamer` command does not need.
+    from .._runtime.topology import size_of, topology_label
 
     reject_in_simulation("simulate()", "start one simulation after the other")
     require_pandas("simulate()")
@@ -117,7 +115,7 @@ def simulate(
     if progress is None:
         progress = sys.stderr.isatty() or "ipykernel" in sys.modules
     with (
-        tempfile.TemporaryDirectory() if out is None else contextlib.nullcontext(out) as path,
+        directory_or_temporary(out) as path,
         contextlib.closing(PrivateCall(function, params)) as call,
     ):
         directory = Path(path).absolute()
@@ -138,6 +136,13 @@ def simulate(
     return results
 
 
+def directory_or_temporary(out: StrPath | None) -> contextlib.AbstractContextManager[StrPath]:
+    """Provides ``out``, or else a directory that is removed afterwards."""
+    if out is None:
+        return tempfile.TemporaryDirectory()
+    return contextlib.nullcontext(out)
+
+
 def _has_interruptions(results: Results) -> bool:
     """Returns whether an evaluation took virtual time before the last step."""
     rows = results.metrics
@@ -148,7 +153,8 @@ def _has_interruptions(results: Results) -> bool:
 
 def _count_peers(peers: int | None, size: int | None) -> int:
     """``size`` is the number that the topology states."""
-    peers = (size or _DEFAULT_PEERS) if peers is None else peers
+    if peers is None:
+        peers = size or _DEFAULT_PEERS
     if not isinstance(peers, numbers.Integral) or peers < 1:
         raise ConfigError(f"peers must be a positive integer, got {peers!r}")
     if size not in (None, peers):
@@ -345,12 +351,10 @@ class _Simulation:
     def _raise_failure(self) -> None:
         processes = [process for process in self._processes.values() if not process.core.crashed]
         failures = [(process.core.rank, process.error) for process in processes if process.error]
-        for rank, error in sorted(failures, key=lambda failure: isinstance(failure[1], PeerLostError)):
-            kind = type(error) if isinstance(error, Error) else Error
-            message = str(error) if isinstance(error, Error) else to_core(error)[1].decode()
-            failure = kind(f"peer {rank} failed: {message}{self._misplaced_parameters(error)}")
-            failure.code = error.code if isinstance(error, Error) else failure.code
-            raise failure from error
+        if failures:
+            # The loss of a peer is only the effect of another failure, if there is one.
+            rank, error = min(failures, key=lambda failure: isinstance(failure[1], PeerLostError))
+            raise self._failure_of(rank, error) from error
         if isinstance(self._error, PeerLostError):  # no peer failed, so the run timed out as a whole
             ranks = collections.defaultdict(list)
             for process in processes:
@@ -361,6 +365,15 @@ class _Simulation:
             )
         if self._error:
             raise self._error
+
+    def _failure_of(self, rank: int, error: BaseException) -> Error:
+        remedy = self._misplaced_parameters(error)
+        if not isinstance(error, Error):
+            _, message = to_core(error)
+            return Error(f"peer {rank} failed: {message.decode()}{remedy}")
+        failure = type(error)(f"peer {rank} failed: {error}{remedy}")
+        failure.code = error.code
+        return failure
 
     def _misplaced_parameters(self, error: BaseException) -> str:
         """Returns a remedy if a setting that may have caused ``error`` is a parameter of the function."""
@@ -391,7 +404,10 @@ class _StatusLine:
 
     def _write(self, text: str) -> None:
         if self._stream:
-            self._stream.write(f"\r{text:{self._width}}" + ("" if text else "\r"))
+            line = "\r" + text.ljust(self._width)
+            if not text:
+                line += "\r"
+            self._stream.write(line)
             self._stream.flush()
             self._width = len(text)
 
@@ -513,8 +529,10 @@ def _labels(arguments: dict[str, Any]) -> dict[str, Any]:
     for name, value in arguments.items():
         if isinstance(value, str | bool):
             labels[name] = value
+        elif isinstance(value, numbers.Integral):
+            labels[name] = int(value)
         elif isinstance(value, numbers.Real):
-            labels[name] = int(value) if isinstance(value, numbers.Integral) else float(value)
+            labels[name] = float(value)
         elif value is not None and name not in ("topology", "compression"):
             text = str(getattr(value, "__name__", value))
             is_readable = isinstance(value, os.PathLike | Mapping) or len(text) <= _MAX_LABEL_LENGTH

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import os
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias
 
@@ -47,23 +47,32 @@ _METRICS = {
 
 def label(value: Any) -> str:
     """Returns the text for a value of an axis, which is the same for 1 and 1.0."""
+    if value is None or (isinstance(value, float) and math.isnan(value)):
+        return "none"
     if isinstance(value, float):
-        return "none" if math.isnan(value) else f"{value:.12g}"
-    return (
-        "none"
-        if value is None
-        else str(value).lower()
-        if isinstance(value, bool | numpy.bool_)
-        else str(value)
-    )
+        return f"{value:.12g}"
+    if isinstance(value, bool | numpy.bool_):
+        return str(value).lower()
+    return str(value)
+
+
+def one_or_more(values: Any) -> list[Any]:
+    """Accepts a list or a single value."""
+    if isinstance(values, list):
+        return values
+    return [values]
 
 
 def read_number(value: Any, name: str) -> float:
     """Accepts a number, or a string with a unit such as ``"90 %"``, ``"8 MB"`` or ``"10 min"``."""
-    if isinstance(value, str) and name in ("bytes_sent", "seconds"):
-        return (parse_bytes if name == "bytes_sent" else parse_seconds)(value, name)
+    if isinstance(value, str) and name == "bytes_sent":
+        return parse_bytes(value, name)
+    if isinstance(value, str) and name == "seconds":
+        return parse_seconds(value, name)
     try:
-        return float(value[:-1]) / 100 if str(value).endswith("%") else float(value)
+        if str(value).endswith("%"):
+            return float(value[:-1]) / 100
+        return float(value)
     except (TypeError, ValueError):
         raise ConfigError(f"{name}: expected a number or a percentage, got {value!r}") from None
 
@@ -94,9 +103,9 @@ class Combination:
 
     def values(self, name: str, at: tuple[str, float] | None = None) -> pandas.Series:
         """Returns each seed's last measurement, or its value when a column reaches a target."""
-        return pandas.Series(
-            {seed: math.nan if self.error else _value(run, name, at) for seed, run in self.runs.items()}
-        )
+        if self.error:
+            return pandas.Series(dict.fromkeys(self.runs, math.nan))
+        return pandas.Series({seed: _value(run, name, at) for seed, run in self.runs.items()})
 
     def curves(self, x: str, y: str) -> tuple[numpy.ndarray, numpy.ndarray]:
         """Returns values of x that all seeds cover, and an array of shape (seeds, points) with y at these."""
@@ -121,9 +130,7 @@ class Runs:
     """
 
     def __init__(self, source: Source, only: Mapping[str, Any] | None = None) -> None:
-        if isinstance(source, str | os.PathLike):
-            source = read_sweep(Path(source)) if Path(source, "trials").is_dir() else results(source)
-        rows = source.curves if isinstance(source, Results) else source
+        rows = _read_curves(source)
         if not {"seed", "step"} <= set(rows.columns) or "peer" in rows or rows.empty:
             raise ConfigError(
                 "expected the result of sweep(), simulate() or results(), with at least one row"
@@ -135,16 +142,12 @@ class Runs:
         self.axes = {name: list(rows[name].unique()) for name in names}
         check_names(only or {}, names, "only")
         for name, values in to_plain(only or {}).items():
-            labels = [label(value) for value in (values if isinstance(values, list) else [values])]
+            labels = [label(value) for value in one_or_more(values)]
             check_names(labels, self.axes[name], f"only.{name}")
             rows = rows[rows[name].isin(labels)]
         self.rows = rows
         self.combinations = [
-            Combination(
-                dict(zip(names, key)),
-                dict(list(part.groupby("seed"))),
-                next(iter(part["error"].dropna()), "") if "error" in part else "",
-            )
+            Combination(dict(zip(names, key)), dict(list(part.groupby("seed"))), first_text(part, "error"))
             for key, part in rows.groupby(names, sort=False)
         ]
 
@@ -153,32 +156,34 @@ class Runs:
 
     def axis(self, name: str | None, used: Collection[str] = ()) -> str:
         """Checks the name of an axis. The default is the axis with the most values that is not ``used``."""
-        check_names([name] if name else [], self.axes, "axis")
-        return name or max(self.axes, key=lambda axis: (axis not in used, len(self.shown(axis))))
+        if name:
+            check_names([name], self.axes, "axis")
+            return name
+        return max(self.axes, key=lambda axis: (axis not in used, len(self.shown(axis))))
 
     def other_axes(self, used: Iterable[str]) -> list[str]:
         """Returns the further axes that are needed to tell the combinations apart."""
-        axes = list(used := list(dict.fromkeys(used)))
+        axes = list(dict.fromkeys(used))
+        used_count = len(axes)
         for axis in self.axes:
             if len(self.rows.drop_duplicates([*axes, axis])) > len(self.rows.drop_duplicates(axes)):
                 axes.append(axis)
-        return axes[len(used) :]
+        return axes[used_count:]
 
     def heading(self, axis: str, value: str) -> str:
         """Omits the name of the axis if its values are words: "IID", but "peers 8"."""
-        needs_name = any(
-            each in ("none", "auto", "true", "false") or not any(map(str.isalpha, each.replace("e", "")))
-            for each in self.axes[axis]
-        )
-        return f"{axis} {value}" if needs_name else value
+        if all(map(_is_descriptive, self.axes[axis])):
+            return value
+        return f"{axis} {value}"
 
     def metric(self, name: str) -> Metric:
         measured = self.rows.loc[:, "seed":].select_dtypes("number").dropna(axis=1, how="all").columns[1:]
         if name not in measured:
             raise ConfigError(f"no run has measured `{name}`; the metrics are {', '.join(measured)}")
         metric = _METRICS.get(name, Metric(name))
-        # Scripts may log accuracies in percent.
-        return metric._replace(unit="") if metric.unit == "%" and self.rows[name].max() > 1 else metric
+        if metric.unit == "%" and self.rows[name].max() > 1:  # scripts may log accuracies in percent
+            return metric._replace(unit="")
+        return metric
 
     def main_metric(self, curve: bool = False) -> str:
         """Returns the first measure of quality that the runs have.
@@ -186,10 +191,46 @@ class Runs:
         A ``curve`` needs more than final values.
         """
         names = ["accuracy", "local_accuracy", "test_loss", "local_test_loss", "loss", "consensus_distance"]
-        tables: Sequence[pandas.DataFrame] = (
-            [self.rows[~self.rows.final], self.rows] if curve else [self.rows]
-        )
-        return next((name for rows in tables for name in names if rows[name].notna().any()), "bytes_sent")
+        tables = [self.rows]
+        if curve:
+            tables.insert(0, self.rows[~self.rows.final])
+        for rows in tables:
+            for name in names:
+                if rows[name].notna().any():
+                    return name
+        return "bytes_sent"
+
+
+def first_text(rows: pandas.DataFrame, column: str) -> str:
+    """Returns the first value in an optional column, or an empty string."""
+    if column not in rows:
+        return ""
+    return next(iter(rows[column].dropna()), "")
+
+
+def _read_curves(source: Source) -> pandas.DataFrame:
+    if isinstance(source, Results):
+        return source.curves
+    if not isinstance(source, str | os.PathLike):
+        return source
+    if Path(source, "trials").is_dir():
+        return read_sweep(Path(source))
+    return results(source).curves
+
+
+def _is_descriptive(value: str) -> bool:
+    if value in ("none", "auto", "true", "false"):
+        return False
+    return any(character.isalpha() and character != "e" for character in value)  # 1e-3 is not a word
+
+
+def _direction(column: str, first: float, target: float) -> float:
+    """Returns 1 if a column reaches its target from below, and -1 if it does from above."""
+    if column in PROGRESS:
+        return 1
+    if column in _METRICS:
+        return _METRICS[column].sign
+    return numpy.sign(target - first)
 
 
 def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> float:
@@ -209,18 +250,17 @@ def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> fl
     target_steps, reached = measured(column)
     if not len(reached):
         return math.nan
-    sign = (
-        1
-        if column in PROGRESS
-        else _METRICS[column].sign
-        if column in _METRICS
-        else numpy.sign(target - reached[0])
-    )
-    if not (after := numpy.flatnonzero(sign * reached >= sign * target)).size:
-        return float(values[-1]) if column in PROGRESS else math.nan
+    sign = _direction(column, reached[0], target)
+    after = numpy.flatnonzero(sign * reached >= sign * target)
+    if not after.size:
+        if column in PROGRESS:  # the run ended earlier
+            return float(values[-1])
+        return math.nan
     pair = slice(max(after[0] - 1, 0), after[0] + 1)
     step = numpy.interp(sign * target, sign * reached[pair], target_steps[pair])
     # Models improve fastest at first, so interpolating from step 0 would underestimate them.
     if column in PROGRESS and name not in PROGRESS and step > 0:
         steps, values = steps[steps > 0], values[steps > 0]
-    return float(numpy.interp(step, steps, values, left=math.nan)) if len(steps) else math.nan
+    if not len(steps):
+        return math.nan
+    return float(numpy.interp(step, steps, values, left=math.nan))

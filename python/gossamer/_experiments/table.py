@@ -15,7 +15,7 @@ from .._core import format_bytes, format_duration
 from .._runtime.errors import ConfigError
 from .._runtime.validate import check_names
 from .results import METRICS, PROGRESS
-from .statistics import Combination, Metric, Runs, Source, interval, label, read_target
+from .statistics import Combination, Metric, Runs, Source, first_text, interval, label, read_target
 
 _MIN_RELATIVE_INTERVAL = 0.005  # simulated times and bytes barely vary between seeds
 _ENDED_EARLY = 0.98  # budgets of bytes and time are rounded to whole steps
@@ -42,16 +42,16 @@ class Table:
     _best: set[tuple[int, int]] = dataclasses.field(default_factory=set)
 
     def __repr__(self) -> str:
-        head = [[text * (i == 0) for text, count in spans for i in range(count)] for spans in self._spans()]
+        head = []
+        for spans in self._spans():
+            cells = []
+            for text, count in spans:
+                cells += [text] + [""] * (count - 1)
+            head.append(cells)
         widths = [max(map(len, column)) for column in zip(*head, *self._body)]
-        lines = [
-            "  ".join(
-                text.rjust(width) if i else text.ljust(width)
-                for i, (text, width) in enumerate(zip(row, widths))
-            )
-            for row in [*head, ["-" * width for width in widths], *self._body]
-        ]
-        return "\n".join([*(line.rstrip() for line in lines), "", *self._notes])
+        rule = ["-" * width for width in widths]
+        lines = [_align(row, widths) for row in [*head, rule, *self._body]]
+        return "\n".join([*lines, "", *self._notes])
 
     def _repr_html_(self) -> str:
         rows = [
@@ -69,7 +69,9 @@ class Table:
         """Returns a ``tabular`` for the booktabs package, in which the best value of each column is bold."""
 
         def escape(text: str) -> str:
-            return "--" if text == "-" else "".join(_LATEX.get(character, character) for character in text)
+            if text == "-":
+                return "--"
+            return "".join(_LATEX.get(character, character) for character in text)
 
         lines = [f"% {escape(note)}" for note in self._notes]
         lines += [rf"\begin{{tabular}}{{l{'r' * (len(self._head[0]) - 1)}}}", r"\toprule"]
@@ -84,10 +86,10 @@ class Table:
             )
         lines += [" & ".join(map(escape, self._head[-1])) + r" \\", r"\midrule"]
         for r, row in enumerate(self._body):
-            cells = (
-                rf"\textbf{{{escape(text)}}}" if (r, c) in self._best else escape(text)
-                for c, text in enumerate(row)
-            )
+            cells = [escape(text) for text in row]
+            for c, text in enumerate(cells):
+                if (r, c) in self._best:
+                    cells[c] = rf"\textbf{{{text}}}"
             lines.append(" & ".join(cells) + r" \\")
         return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
 
@@ -96,10 +98,12 @@ class Table:
 
         Columns share a heading if they share those above it.
         """
-        return [
-            [(key[-1], len(list(group))) for key, group in itertools.groupby(zip(*self._head[: depth + 1]))]
-            for depth in range(len(self._head) - 1)
-        ] + [[(text, 1) for text in self._head[-1]]]
+        spans = []
+        for depth in range(1, len(self._head)):
+            columns = zip(*self._head[:depth])
+            spans.append([(key[-1], len(list(group))) for key, group in itertools.groupby(columns)])
+        spans.append([(text, 1) for text in self._head[-1]])
+        return spans
 
 
 def table(
@@ -132,26 +136,26 @@ def table(
     runs = Runs(results, only)
     value = value or runs.main_metric()
     metric, rows = runs.metric(value), runs.axis(rows)
-    axes = [runs.axis(name) for name in ([columns] if isinstance(columns, str) else columns or [])]
-    if rows in axes:
-        raise ConfigError(f"columns: `{rows}` is already used for the rows; choose another axis")
-    axes += runs.other_axes([rows, *axes])
-    target = read_target(at) if at else None
-    if target:
+    axes = _column_axes(runs, rows, columns)
+    target = None
+    if at:
+        target = read_target(at)
         runs.metric(target[0])
     when = "".join(f" at {name} {amount}" for name, amount in (at or {}).items())
-    name = f"{value}{' difference' * bool(baseline)}{when}"
+    name = f"{value}{when}"
+    if baseline:
+        name = f"{value} difference{when}"
     cells = {
         (each.labels[rows], tuple(each.labels[axis] for axis in axes)): each for each in runs.combinations
     }
     keys = sorted(
         {key for _, key in cells}, key=lambda key: [runs.axes[a].index(v) for a, v in zip(axes, key)]
     )
-    head = [["", *(runs.heading(axis, key[depth]) for key in keys)] for depth, axis in enumerate(axes)] or [
-        ["", name]
-    ]
-    head[-1][0] = rows
-    notes = [_caption(runs, f"{metric.title}{' in %' * (metric.unit == '%')}{when}", baseline, confidence)]
+    head = _headings(runs, rows, axes, keys, name)
+    title = metric.title
+    if metric.unit == "%":
+        title += " in %"
+    notes = [_caption(runs, f"{title}{when}", baseline, confidence)]
     everything = Runs(results) if baseline else runs
     body, means = [], {}
     numbers: list[dict[str, Any]] = []
@@ -159,26 +163,22 @@ def table(
         body.append([row])
         numbers.append({rows: row})
         for c, key in enumerate(keys, 1):
-            cell, mean, width = cells.get((row, key)), math.nan, math.nan
-            if cell:
+            mean, width = math.nan, math.nan
+            markers = {}
+            if cell := cells.get((row, key)):
                 mean, width = interval(_values(everything, cell, value, target, baseline), confidence)
-            markers = _markers(runs, cell, rows, value, target) if cell and not math.isnan(mean) else {}
-            if cell and math.isnan(mean) and not _is_baseline(cell, baseline):
-                notes.append(
-                    f"- {', '.join([row, *key])}: {cell.error or f'not every seed has a value{when}'}"
-                )
+                if not math.isnan(mean):
+                    markers = _markers(runs, cell, rows, value, target)
+                elif not _is_baseline(cell, baseline):
+                    reason = cell.error or f"not every seed has a value{when}"
+                    notes.append(f"- {', '.join([row, *key])}: {reason}")
             notes += [f"{sign} {text}" for sign, text in markers.items()]
             body[-1].append(_format(mean, width, metric, bool(baseline)) + "".join(markers))
             column = ", ".join(line[c] for line in head)
             numbers[-1] |= {column: mean, f"{column} interval": width}
             if metric.sign and not math.isnan(mean) and (not baseline or metric.sign * mean > 0):
                 means[r, c] = metric.sign * mean
-    best = {
-        (r, c)
-        for (r, c), mean in means.items()
-        if all(mean >= other for (_, d), other in means.items() if d == c)
-    }
-    return Table(name, pandas.DataFrame(numbers), head, body, list(dict.fromkeys(notes)), best)
+    return Table(name, pandas.DataFrame(numbers), head, body, list(dict.fromkeys(notes)), _best_cells(means))
 
 
 def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[str, Any] | None) -> Table:
@@ -188,11 +188,8 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
     axes = [axis for axis in runs.axes if len(runs.axes[axis]) > 1] or list(runs.axes)[:1]
     measured = runs.rows.loc[:, "step":].select_dtypes("number").dropna(axis=1, how="all").columns
     columns: dict[str, tuple[str, Any, Any]] = {name: (name, None, None) for name in measured}
-    shown = [
-        name
-        for name in dict.fromkeys([main, "local_accuracy", METRICS[-1], *PROGRESS[:0:-1]])
-        if name in measured
-    ]
+    preferred = [main, "local_accuracy", "consensus_distance", "bytes_sent", "seconds"]
+    shown = [name for name in dict.fromkeys(preferred) if name in measured]
     for column, amount in (until or {}).items():
         runs.metric(column)
         columns |= {f"{name} to {column} {amount}": (name, read_target(until), None) for name in PROGRESS[1:]}
@@ -204,32 +201,64 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
     body, numbers, notes = [], [], [_caption(runs, "final results, with accuracies in %", None, 0.95)]
     for each in runs.combinations:
         found = {title: interval(_values(runs, each, *column), 0.95) for title, column in columns.items()}
-        tuned = (
-            [next(iter(pandas.concat(each.runs.values())["tuned"].dropna()), "")] * has_tuned
-            if has_tuned
-            else []
-        )
         names = [each.labels[axis] for axis in axes]
-        body.append(
-            [
-                *names,
-                *(_format(*found[title], metrics[title], bool(columns[title][2])) for title in shown),
-                *tuned,
-            ]
-        )
+        texts = [_format(*found[title], metrics[title], bool(columns[title][2])) for title in shown]
         row: dict[str, Any] = each.labels | {"seeds": len(each.runs)}
         for title, (mean, width) in found.items():
             row |= {title: mean, f"{title}_interval": width}
-        numbers.append(row | dict(zip(["tuned"], tuned)) | {"error": each.error})
+        if has_tuned:
+            row["tuned"] = first_text(pandas.concat(each.runs.values()), "tuned")
+            texts.append(row["tuned"])
+        body.append([*names, *texts])
+        numbers.append(row | {"error": each.error})
         if each.error:
             notes.append(f"- {', '.join(names)}: {each.error}")
-    return Table("summary", pandas.DataFrame(numbers), [[*axes, *shown, *["tuned"] * has_tuned]], body, notes)
+    head = [*axes, *shown]
+    if has_tuned:
+        head.append("tuned")
+    return Table("summary", pandas.DataFrame(numbers), [head], body, notes)
+
+
+def _align(row: Sequence[str], widths: Sequence[int]) -> str:
+    name = row[0].ljust(widths[0])
+    values = [text.rjust(width) for text, width in zip(row[1:], widths[1:])]
+    return "  ".join([name, *values]).rstrip()
+
+
+def _column_axes(runs: Runs, rows: str, columns: str | Sequence[str] | None) -> list[str]:
+    if isinstance(columns, str):
+        columns = [columns]
+    axes = [runs.axis(name) for name in columns or []]
+    if rows in axes:
+        raise ConfigError(f"columns: `{rows}` is already used for the rows; choose another axis")
+    return axes + runs.other_axes([rows, *axes])
+
+
+def _headings(
+    runs: Runs, rows: str, axes: Sequence[str], keys: Sequence[tuple[str, ...]], name: str
+) -> list[list[str]]:
+    """Returns one row of headings per axis. ``keys`` has each column's values of the axes."""
+    if not axes:
+        return [[rows, name]]
+    head = []
+    for depth, axis in enumerate(axes):
+        head.append(["", *(runs.heading(axis, key[depth]) for key in keys)])
+    head[-1][0] = rows
+    return head
+
+
+def _best_cells(scores: Mapping[tuple[int, int], float]) -> set[tuple[int, int]]:
+    """Returns the row and column of each cell that has the highest score of its column."""
+    highest: dict[int, float] = {}
+    for (_, column), score in scores.items():
+        highest[column] = max(score, highest.get(column, score))
+    return {(row, column) for (row, column), score in scores.items() if score == highest[column]}
 
 
 def _is_baseline(cell: Combination, baseline: Mapping[str, Any] | None) -> bool:
-    return bool(baseline) and all(
-        cell.labels[axis] == label(value) for axis, value in (baseline or {}).items()
-    )
+    if not baseline:
+        return False
+    return all(cell.labels[axis] == label(value) for axis, value in baseline.items())
 
 
 def _values(
@@ -284,13 +313,23 @@ def _caption(runs: Runs, what: str, baseline: Mapping[str, Any] | None, confiden
 def _format(mean: float, width: float, metric: Metric, signed: bool) -> str:
     if math.isnan(mean):
         return "-"
-    sign = "+" if signed and mean >= 0 else "-" if mean < 0 else ""
-    formats: dict[str, Any] = {
-        "B": format_bytes,
-        "s": format_duration,
-        "%": lambda x: f"{100 * x:.1f}",
-    }
-    if metric.unit in ("B", "s") and not width >= _MIN_RELATIVE_INTERVAL * abs(mean):
-        width = math.nan
-    text = sign + formats.get(metric.unit, lambda x: f"{x:.4g}")(abs(mean))
-    return text if math.isnan(width) else f"{text} ± {formats.get(metric.unit, lambda x: f'{x:.2g}')(width)}"
+    text = _format_amount(abs(mean), metric.unit, digits=4)
+    if mean < 0:
+        text = f"-{text}"
+    elif signed:
+        text = f"+{text}"
+    is_negligible = metric.unit in ("B", "s") and width < _MIN_RELATIVE_INTERVAL * abs(mean)
+    if math.isnan(width) or is_negligible:
+        return text
+    return f"{text} ± {_format_amount(width, metric.unit, digits=2)}"
+
+
+def _format_amount(amount: float, unit: str, digits: int) -> str:
+    """``digits`` is the precision of a number without a unit."""
+    if unit == "B":
+        return format_bytes(amount)
+    if unit == "s":
+        return format_duration(amount)
+    if unit == "%":
+        return f"{100 * amount:.1f}"
+    return f"{amount:.{digits}g}"

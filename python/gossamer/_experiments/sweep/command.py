@@ -20,7 +20,7 @@ from ..._runtime.errors import ConfigError, Error
 from ..._runtime.validate import check_names, typed
 from .. import plot
 from ..results import PROGRESS
-from ..statistics import Runs, label, read_target
+from ..statistics import Runs, label, one_or_more, read_target
 from ..table import Table, summary
 from .driver import Sweep, log
 from .grid import read_yaml
@@ -150,9 +150,7 @@ class _Report:
                 raise ConfigError(f"{origin} must map an axis to a value, as in {{method: D-PSGD}}")
             check_names(selection, axes, origin)
             for axis, values in selection.items():
-                check_names(
-                    map(label, values if isinstance(values, list) else [values]), labels[axis], origin
-                )
+                check_names(map(label, one_or_more(values)), labels[axis], origin)
 
         check_selection(self._baseline or {}, "compare")
         if self._until:
@@ -161,19 +159,16 @@ class _Report:
             if not isinstance(specs, list) or not all(isinstance(spec, dict) for spec in specs):
                 raise ConfigError(f"{origin} must be a list of mappings")
             for spec in specs:
-                check_names([kind := spec.get("kind", "lines")], _FIGURES, f"{origin}.kind")
-                function = plot.table if origin == "tables" else _FIGURES[kind]
-                check_names(
-                    spec,
-                    [*list(inspect.signature(function).parameters)[1:], *["kind"] * (origin == "figures")],
-                    origin,
-                )
+                kind = spec.get("kind", "lines")
+                check_names([kind], _FIGURES, f"{origin}.kind")
+                if origin == "tables":
+                    check_names(spec, _options_of(plot.table), origin)
+                else:
+                    check_names(spec, [*_options_of(_FIGURES[kind]), "kind"], origin)
                 for key in {"only", "baseline"} & set(spec):
                     check_selection(spec[key], f"{origin}.{key}")
                 for key in {"line", "row", "panel", "rows", "columns"} & set(spec):
-                    check_names(
-                        spec[key] if isinstance(spec[key], list) else [spec[key]], axes, f"{origin}.{key}"
-                    )
+                    check_names(one_or_more(spec[key]), axes, f"{origin}.{key}")
 
     def write(self, rows: pandas.DataFrame, out: Path, title: str, warnings: list[str]) -> str:
         """Writes everything but the results themselves, and returns the summary."""
@@ -206,15 +201,20 @@ class _Report:
             specs.append({"kind": "dots"})
         images = []
         for number, spec in enumerate(specs, 1):
-            figure = _FIGURES[spec.get("kind", "lines")](
-                rows, **{key: spec[key] for key in spec if key != "kind"}
-            )
+            options = dict(spec)
+            draw = _FIGURES[options.pop("kind", "lines")]
+            figure = draw(rows, **options)
             stem = directory / _file_name(number, figure.get_label())
             for suffix in "pdf", "png", "svg":
                 figure.savefig(f"{stem}.{suffix}")
             svg = Path(f"{stem}.svg").read_text()
             images.append(svg[svg.index("<svg") :])
         return images
+
+
+def _options_of(function: Callable[..., Any]) -> list[str]:
+    """Returns the parameters that follow the results."""
+    return list(inspect.signature(function).parameters)[1:]
 
 
 def _file_name(number: int, name: str) -> str:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 import statistics
 import sys
-import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
 from pathlib import Path
@@ -19,7 +17,8 @@ from ..._core import format_duration, parse_bytes, parse_seconds
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
-from ..results import METRICS, PROGRESS
+from ..results import METRICS, PROGRESS, unique_name
+from ..simulate import directory_or_temporary
 from .grid import PARAMETER, Cell, Keys, as_list, expand, read_axis
 from .runner import Outcome, Runner, Trial, claim_directory
 from .tuning import Tuning, describe
@@ -89,7 +88,7 @@ def sweep(
     if out is None and (depends is not None or force):
         raise ConfigError("`depends` and `force` apply to the cache; pass out=DIRECTORY, or remove them")
     plan = Sweep(function, grid=grid, seeds=seeds, tune=tune, depends=depends, **settings)
-    with tempfile.TemporaryDirectory() if out is None else contextlib.nullcontext(out) as directory:
+    with directory_or_temporary(out) as directory:
         plan.start(Path(directory).absolute(), jobs, force, log if progress else lambda line: None)
         rows = plan.run()
         if out is not None:
@@ -99,7 +98,9 @@ def sweep(
     for warning in plan.warnings():
         log(f"warning: {warning}")
     plan.check_any_succeeded(rows)
-    return rows if out is not None else rows.drop(columns="directory")
+    if out is None:
+        return rows.drop(columns="directory")
+    return rows
 
 
 def log(line: str) -> None:
@@ -136,37 +137,38 @@ class Sweep:
         fixed = keys.settings(settings, "sweep")
         self.axes = {name: read_axis(keys, name, values) for name, values in grid.items()}
         self.cells = expand(fixed, self.axes.values(), numbers)
-        self.errors: dict[Cell, str] = {}
-        for index, cell in enumerate(self.cells):
-            if cell.seed == numbers[0]:
-                self._check(cell)
-            error = (
-                self.workload.rejection(cell)
-                if cell.seed == numbers[0]
-                else self.errors.get(self.cells[index - 1])
-            )
-            if error:
-                self.errors[cell] = error
+        self.errors = self._find_rejections(numbers[0])
         if len(self.errors) == len(self.cells):
             raise ConfigError(f"every combination is rejected; {self.cells[0]}: {self.errors[self.cells[0]]}")
         self.tuning = Tuning(tune or {}, keys, self._accepted(), self.workload)
-        self._early_warnings = list(dict.fromkeys(text for cell in self.cells for text in cell.overrides()))
-        self._early_warnings = [
-            f"{text}, so its results do not depend on that axis" for text in self._early_warnings
-        ]
-        self._early_warnings += [
-            f"the shared setting {key.removeprefix(PARAMETER)} has no effect, because every run replaces it"
-            for key in fixed
-            if all(cell.replaces(key) for cell in self.cells)
-        ]
-        self._early_warnings += self.tuning.warnings(ranked=False)
+        self._early_warnings = self._replaced_settings(fixed) + self.tuning.warnings(ranked=False)
         self._ranked = False
+
+    def _find_rejections(self, first_seed: int) -> dict[Cell, str]:
+        errors = {}
+        error = ""
+        for cell in self.cells:
+            if cell.seed == first_seed:  # the cells of the other seeds follow, and share the result
+                self._check(cell)
+                error = self.workload.rejection(cell)
+            if error:
+                errors[cell] = error
+        return errors
+
+    def _replaced_settings(self, fixed: Mapping[str, Any]) -> list[str]:
+        """Returns a warning for each axis or shared setting that another one replaces."""
+        overrides = dict.fromkeys(text for cell in self.cells for text in cell.overrides())
+        warnings = [f"{text}, so its results do not depend on that axis" for text in overrides]
+        for key in fixed:
+            if all(cell.replaces(key) for cell in self.cells):
+                name = key.removeprefix(PARAMETER)
+                warnings.append(f"the shared setting {name} has no effect, because every run replaces it")
+        return warnings
 
     def _check(self, cell: Cell) -> None:
         settings = cell.settings()
-        if self.workload.options.budget != Budget() and (
-            keys := [key for key in _LENGTH_KEYS if key in settings]
-        ):
+        keys = [key for key in _LENGTH_KEYS if key in settings]
+        if keys and self.workload.options.budget != Budget():
             raise ConfigError(
                 f"budget conflicts with {keys[0]}, which also sets the length; remove one of them"
             )
@@ -187,20 +189,22 @@ class Sweep:
                 "shards share their results through the cache; add `depends`, which may be empty"
             )
         numbers: dict[Any, int] = {}
-        self.cells = [
-            cell
-            for cell in self._accepted()
-            if numbers.setdefault(self.tuning.shard_key(cell), len(numbers)) % count == index
-        ]
+        kept = []
+        for cell in self._accepted():
+            number = numbers.setdefault(self.tuning.shard_key(cell), len(numbers))
+            if number % count == index:
+                kept.append(cell)
+        self.cells = kept
         self.errors = {}
         self.tuning.restrict(self.cells)
 
     def start(self, out: Path, jobs: int | None, force: bool, log: Callable[[str], None]) -> None:
         """Opens the cache. Call this before the methods below."""
         processes = max(map(self.workload.processes, self._accepted()), default=1)
-        jobs = (
-            max(1, len(os.sched_getaffinity(0)) // processes) if jobs is None else check_count(jobs, "jobs")
-        )
+        if jobs is None:
+            jobs = max(1, len(os.sched_getaffinity(0)) // processes)
+        else:
+            jobs = check_count(jobs, "jobs")
         self._out, self._log = out, log
         self._runner = Runner(claim_directory(out, force), jobs, log)
 
@@ -212,7 +216,8 @@ class Sweep:
         trials = self._trials(cells)
         runs = self._runner.missing(trials)
         text = f"{len(self.cells)} cells, {len(self.errors)} rejected; "
-        text += f"{len(tuning)} tuning trials and " if tuning else ""
+        if tuning:
+            text += f"{len(tuning)} tuning trials and "
         text += f"{len(runs)} runs to do, {self._runner.jobs} at a time"
         if estimate and runs and self.workload.built_in:
             count = len(tuning) + len(runs)
@@ -240,29 +245,44 @@ class Sweep:
         self._log(self.plan())
         self.tuning.run(self._runner)
         self._ranked = True
-        cells = [
-            (cell, self.errors[cell]) if cell in self.errors else self.tuning.apply(cell)
-            for cell in self.cells
-        ]
+        cells = [self._tuned(cell) for cell in self.cells]
         accepted = [cell for cell, error in cells if not error]
         trials = dict(zip(accepted, self._trials(accepted)))
         self._runner.run(trials.values())
         rows = []
         for cell, error in cells:
-            outcome = Outcome(error=error) if error else self._runner[trials[cell]]
-            # A failed run ends with an empty row, so that its last values are not mistaken for its result.
-            measured = [*outcome.rows, {}] if outcome.error else outcome.rows
-            notes = {"tuned": describe(cell.tuned) or None, "error": outcome.error or None}
-            notes["directory"] = None if outcome.error else f"trials/{trials[cell].key}/run"
-            taken = {*self.axes, "seed", "final", *notes}
-            for row in measured:
-                values = {f"{name}_logged" if name in taken else name: value for name, value in row.items()}
-                rows.append(
-                    cell.labels | {"seed": cell.seed} | values | {"final": row is measured[-1]} | notes
-                )
+            if error:
+                rows += self._rows_of(cell, Outcome(error=error), None)
+            else:
+                trial = trials[cell]
+                rows += self._rows_of(cell, self._runner[trial], f"trials/{trial.key}/run")
         table = pandas.DataFrame(rows)
         first, last = [*self.axes, "seed", *PROGRESS, *METRICS], ["final", "tuned", "error", "directory"]
         return table.reindex(columns=[*first, *table.columns.drop([*first, *last], errors="ignore"), *last])
+
+    def _tuned(self, cell: Cell) -> tuple[Cell, str]:
+        """Returns the cell with its best values, and an error if it cannot run."""
+        if cell in self.errors:
+            return cell, self.errors[cell]
+        return self.tuning.apply(cell)
+
+    def _rows_of(self, cell: Cell, outcome: Outcome, directory: str | None) -> list[dict[str, Any]]:
+        measured = outcome.rows
+        if outcome.error:
+            # A failed run ends with an empty row, so that its last values are not mistaken for its result.
+            measured = [*measured, {}]
+            directory = None
+        notes = {
+            "tuned": describe(cell.tuned) or None,
+            "error": outcome.error or None,
+            "directory": directory,
+        }
+        taken = {*self.axes, "seed", "final", *notes}
+        rows = []
+        for row in measured:
+            values = {unique_name(name, taken, "_logged"): value for name, value in row.items()}
+            rows.append({**cell.labels, "seed": cell.seed, **values, "final": row is measured[-1], **notes})
+        return rows
 
     def save(self, rows: pandas.DataFrame) -> None:
         (self._out / "tuning.csv").unlink(missing_ok=True)
@@ -272,7 +292,9 @@ class Sweep:
                 (self._out / f"{name}.tmp").replace(self._out / name)
 
     def warnings(self) -> list[str]:
-        late = [*self._runner.warnings(), *self.tuning.warnings(ranked=True)] if self._ranked else []
+        late = []
+        if self._ranked:
+            late = self._runner.warnings() + self.tuning.warnings(ranked=True)
         return list(dict.fromkeys([*self._early_warnings, *late, *self.workload.warnings]))
 
     def check_any_succeeded(self, rows: pandas.DataFrame) -> None:
@@ -281,8 +303,12 @@ class Sweep:
 
 
 def _read_seeds(seeds: int | Mapping[str, Any], can_choose: bool) -> tuple[range, list[str]]:
-    seeds = seeds if isinstance(seeds, Mapping) else {"count": seeds}
-    check_names(seeds, ("count", "first", *(["vary"] if can_choose else [])), "seeds")
+    if not isinstance(seeds, Mapping):
+        seeds = {"count": seeds}
+    known = ["count", "first"]
+    if can_choose:
+        known.append("vary")
+    check_names(seeds, known, "seeds")
     first = check_count(seeds.get("first", 1), "seeds.first", minimum=0)
     vary = as_list(seeds.get("vary", [name for name in STREAMS if name != "split"]), "seeds.vary")
     check_names(vary, STREAMS, "seeds.vary")
@@ -291,13 +317,14 @@ def _read_seeds(seeds: int | Mapping[str, Any], can_choose: bool) -> tuple[range
 
 def _read_budget(budget: Mapping[str, Any]) -> Budget:
     check_names(budget, ("steps", "bytes", "time"), "budget")
-    return Budget(
-        check_count(budget["steps"], "budget.steps") if "steps" in budget else 0,
-        check_count(parse_bytes(str(budget["bytes"]), "budget.bytes"), "budget.bytes")
-        if "bytes" in budget
-        else 0,
-        parse_seconds(str(budget["time"]), "budget.time") if "time" in budget else 0,
-    )
+    limits: dict[str, Any] = {}
+    if "steps" in budget:
+        limits["steps"] = check_count(budget["steps"], "budget.steps")
+    if "bytes" in budget:
+        limits["bytes"] = check_count(parse_bytes(str(budget["bytes"]), "budget.bytes"), "budget.bytes")
+    if "time" in budget:
+        limits["seconds"] = parse_seconds(str(budget["time"]), "budget.time")
+    return Budget(**limits)
 
 
 def _choose_workload(
@@ -317,7 +344,9 @@ def _choose_workload(
         if options.depends:
             raise ConfigError("`depends` applies only to a `function` or `command`; remove it")
         if engine == "simulate":
-            return SimulatedTrainer(options, check_count(20 if points is None else points, "points"))
+            if points is None:
+                points = 20
+            return SimulatedTrainer(options, check_count(points, "points"))
     if points is not None or options.budget.bytes or options.budget.seconds:
         raise ConfigError(
             "`points` and budgets of bytes or time apply only to the simulated built-in trainer; remove "

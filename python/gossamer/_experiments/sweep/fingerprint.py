@@ -43,9 +43,10 @@ def runtime() -> str:
 
 def named_files(value: Any, directory: Path = Path(), seen: frozenset[Path] = frozenset()) -> list[Path]:
     """Returns the existing files that the strings in a value name, also through YAML files."""
-    if isinstance(value, Mapping | list | tuple):
-        items = value.values() if isinstance(value, Mapping) else value
-        return [file for item in items for file in named_files(item, directory, seen)]
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        return [file for item in value for file in named_files(item, directory, seen)]
     if not isinstance(value, str | os.PathLike) or not os.path.isfile(directory / value):
         return []
     file = (directory / value).resolve()

@@ -87,27 +87,30 @@ class Keys:
             return PARAMETER + name
         if name in SIMULATOR_KEYS:
             return name
-        if any(f"{key}.".startswith(f"{name}.") for key in self._keys):
+        if any(_is_within(key, name) for key in self._keys):
             return name
         sections = {key.split(f".{name}.")[0] + f".{name}" for key in self._keys if f".{name}." in key}
         if section and len(sections) == 1:
             return sections.pop()
         matches = self._matches(name)
         # Nobody means outer.lr or trainer.schedule.kind by these.
-        unique = len(matches) == 1 and not sections and name not in ("lr", "kind")
-        return matches[0] if unique else None
+        if len(matches) == 1 and not sections and name not in ("lr", "kind"):
+            return matches[0]
+        return None
 
     def require(self, name: str, origin: str, section: bool = False) -> str:
         if name == "seed":
             raise ConfigError(f"{origin}: a sweep sets the seed itself; use `seeds`")
         if key := self.find(name, section):
             return key
-        matches = ", ".join(f"`{key}`" for key in self._matches(name))
-        hint = suggest(name, [*self._parameters, *self._keys]) or "run `gossamer keys` to list the keys"
-        what = "a config key or a parameter" if self._parameters else "a config key"
-        raise ConfigError(
-            f"{origin}: `{name}` is not {what}; {f'specify one of {matches}' if matches else hint}"
-        )
+        if matches := self._matches(name):
+            hint = "specify one of " + ", ".join(f"`{key}`" for key in matches)
+        else:
+            hint = suggest(name, [*self._parameters, *self._keys]) or "run `gossamer keys` to list the keys"
+        what = "a config key"
+        if self._parameters:
+            what += " or a parameter"
+        raise ConfigError(f"{origin}: `{name}` is not {what}; {hint}")
 
     def _matches(self, name: str) -> list[str]:
         return [key for key in self._keys if key.endswith(f".{name}")]
@@ -184,28 +187,16 @@ class Cell:
             *((str(each), each.settings) for each in variants),
             ("tune", self.tuned),
         ]
-        return [
-            (
-                origin,
-                {
-                    key: value if key.startswith(PARAMETER) else self._expand(value)
-                    for key, value in items.items()
-                },
-            )
-            for origin, items in layers
-        ]
+        return [(origin, self._expand_layer(layer)) for origin, layer in layers]
 
     def settings(self) -> Settings:
         """Merges the layers. A section replaces its keys, except for the number of peers."""
         merged: Settings = {}
         for _, layer in self.layers():
             for key, value in layer.items():
-                merged = {
-                    old: item
-                    for old, item in merged.items()
-                    if not f"{old}.".startswith(f"{key}.")
-                    or (old == "topology.peers" and not has_peers(value))
-                }
+                for old in list(merged):
+                    if _is_within(old, key) and (old != "topology.peers" or has_peers(value)):
+                        del merged[old]
                 merged[key] = value
         return merged
 
@@ -216,18 +207,33 @@ class Cell:
     def overrides(self) -> list[str]:
         """Describes the axes whose value another axis replaces."""
         merged = self.settings()
-        return [
-            f"{winner} has its own {loser.axis}"
-            for loser, winner in itertools.permutations(self.variants, 2)
-            for key, value in loser.settings.items()
-            if any(f"{key}.".startswith(f"{own}.") for own in winner.settings)
-            and (key not in merged or repr(merged[key]) not in (repr(value), repr(self._expand(value))))
-        ]
+        found = []
+        for loser, winner in itertools.permutations(self.variants, 2):
+            for key, value in loser.settings.items():
+                if not any(_is_within(key, own) for own in winner.settings):
+                    continue
+                if key not in merged or repr(merged[key]) not in (repr(value), repr(self._expand(value))):
+                    found.append(f"{winner} has its own {loser.axis}")
+        return found
+
+    def _expand_layer(self, layer: Settings) -> Settings:
+        expanded = dict(layer)
+        for key, value in layer.items():
+            if not key.startswith(PARAMETER):
+                expanded[key] = self._expand(value)
+        return expanded
 
     def _expand(self, value: Any) -> Any:
         if isinstance(value, Mapping):
             return {key: self._expand(item) for key, item in value.items()}
-        return substitute(value, self.labels) if isinstance(value, str) else value
+        if isinstance(value, str):
+            return substitute(value, self.labels)
+        return value
+
+
+def _is_within(key: str, section: str) -> bool:
+    """Whether ``key`` is ``section`` itself or one of its keys."""
+    return f"{key}.".startswith(f"{section}.")
 
 
 def has_peers(topology: Any) -> bool:

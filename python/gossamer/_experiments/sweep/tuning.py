@@ -105,10 +105,11 @@ class Tuning:
         self._seeds = range(first, first + check_count(options.get("seeds", 1), "tune.seeds"))
         if reported_seeds.intersection(self._seeds):
             raise ConfigError("tune: shares seeds with the reported runs; change tune.seed")
-        self._steps = check_count(options["steps"], "tune.steps") if "steps" in options else 0
-        self._halving = (
-            check_count(options["halving"], "tune.halving", minimum=2) if "halving" in options else 0
-        )
+        self._steps = self._halving = 0
+        if "steps" in options:
+            self._steps = check_count(options["steps"], "tune.steps")
+        if "halving" in options:
+            self._halving = check_count(options["halving"], "tune.halving", minimum=2)
         if self._steps or self._halving:
             self._workload.check_shortening()
         self._validation = options.get("validation", 0.2)
@@ -153,7 +154,9 @@ class Tuning:
         Returns:
             The missing trials.
         """
-        for stage in range(self._stages if self._groups else 0):
+        if not self._groups:
+            return []
+        for stage in range(self._stages):
             count = max(1, self._trials // (self._halving or 1) ** stage)
             entries = []
             for group in self._groups.values():
@@ -228,21 +231,27 @@ class Tuning:
                 found += filter(None, (_boundary_problem(group, name) for name in group.space))
             for problem in found:
                 problems.setdefault(problem, []).append(", ".join(map(str, key)))
-        return [
-            f"tuning: {problem}" + ("" if len(where) == len(self._groups) else f" ({'; '.join(where)})")
-            for problem, where in problems.items()
-        ]
+        warnings = []
+        for problem, where in problems.items():
+            text = f"tuning: {problem}"
+            if len(where) != len(self._groups):
+                text += f" ({'; '.join(where)})"
+            warnings.append(text)
+        return warnings
 
     def rows(self) -> list[dict[str, Any]]:
         """Returns one row per candidate."""
-        return [
-            {axis: group.cell.labels[axis] for axis in self._per}
-            | {key: label_of(value, "tune") for key, value in candidate.values.items()}
-            | {"steps": candidate.steps, "score": math.nan if candidate.error else candidate.score}
-            | {"chosen": candidate is group.candidates[0] and not candidate.error, "error": candidate.error}
-            for group in self._groups.values()
-            for candidate in group.candidates
-        ]
+        rows = []
+        for group in self._groups.values():
+            for candidate in group.candidates:
+                row = {axis: group.cell.labels[axis] for axis in self._per}
+                row |= {key: label_of(value, "tune") for key, value in candidate.values.items()}
+                row["steps"] = candidate.steps
+                row["score"] = math.nan if candidate.error else candidate.score
+                row["chosen"] = candidate is group.candidates[0] and not candidate.error
+                row["error"] = candidate.error
+                rows.append(row)
+        return rows
 
 
 def _boundary_problem(group: _Group, key: str) -> str:

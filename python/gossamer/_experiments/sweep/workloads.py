@@ -145,10 +145,8 @@ class Workload:
             if self.options.depends is not None:
                 return key, True
         except UnknownCodeError as error:
-            key, reason = (
-                fingerprint([self._unique, _label(cell), repr(cell.tuned), repr(shortening)]),
-                str(error),
-            )
+            key = fingerprint([self._unique, _label(cell), repr(cell.tuned), repr(shortening)])
+            reason = str(error)
         if (warning := f"results of earlier sweeps are not reused, because {reason}") not in self.warnings:
             self.warnings.append(warning)
         return key, False
@@ -166,10 +164,11 @@ class SimulatedTrainer(Workload):
     def trials(self, cells: Sequence[tuple[Cell, Shortening | None]], runner: Runner) -> list[Trial]:
         probes = [self._probe(cell) for cell, _ in cells]
         runner.run(probe for probe in probes if probe)
-        return [
-            self._measured_trial(*each, runner[probe] if probe else None)
-            for each, probe in zip(cells, probes)
-        ]
+        trials = []
+        for (cell, shortening), probe in zip(cells, probes):
+            outcome = runner[probe] if probe else None
+            trials.append(self._measured_trial(cell, shortening, outcome))
+        return trials
 
     def _measured_trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
         config, settings = self._config(cell), cell.settings()
@@ -199,7 +198,9 @@ class SimulatedTrainer(Workload):
             for stream in ("network", "graph"):
                 config.set_seed(stream, cell.seed if stream in self.options.vary else 1)
         varies = is_random or config.local_steps > 1 or config.average_every or config.ratio_warmup
-        config.steps = max(_VARIABLE_PROBE_STEPS if varies else 0, 3 * _PROBE_ROUNDS * config.local_steps)
+        config.steps = 3 * _PROBE_ROUNDS * config.local_steps
+        if varies:
+            config.steps = max(config.steps, _VARIABLE_PROBE_STEPS)
         exact_steps = _exact_steps(config)
         config.steps += exact_steps
         points = config.steps if varies or exact_steps else 3
@@ -220,10 +221,12 @@ class SimulatedTrainer(Workload):
         load = functools.partial(config.with_data, fingerprint(files))
 
         def run(out: Path) -> Outcome:
+            directory = ""
             if keep:
                 out.mkdir()
                 (out / "run.yaml").write_text(text)
-            return Outcome(*load().simulate(network, points, evaluate, str(out) if keep else ""))
+                directory = str(out)
+            return Outcome(*load().simulate(network, points, evaluate, directory))
 
         return Trial(label, key, run, before_fork=load, keep_failure=True)
 
@@ -239,9 +242,8 @@ class Processes(Workload):
         super().__init__(options)
         self.built_in = not command
         self._command, self._executable = command, executable
-        self._placeholders = {name for word in command for name in re.findall(r"\{([\w.-]+)\}", word)} - {
-            "seed"
-        }
+        self._placeholders = {name for word in command for name in re.findall(r"\{([\w.-]+)\}", word)}
+        self._placeholders.discard("seed")
         # A placeholder for a config key or for named variants only receives the label.
         keys = Keys((), built_in=False)
         named = {name for name, values in grid.items() if isinstance(values, Mapping) and "key" not in values}
@@ -290,15 +292,9 @@ class Processes(Workload):
         file.write_text(config.to_yaml())
         for name in _config_variables():  # the file contains their values, unless the grid overrides them
             del os.environ[name]
-        command = [
-            self._executable,
-            "run",
-            str(file),
-            "--out",
-            str(out),
-            "--quiet",
-            *(["--", *words] if words else []),
-        ]
+        command = [self._executable, "run", str(file), "--out", str(out), "--quiet"]
+        if words:
+            command += ["--", *words]
 
         def prepare() -> None:
             die_with_parent(signal.SIGTERM)
@@ -447,7 +443,10 @@ def _shorten(config: TrialConfig, shortening: Shortening) -> None:
     config.hold_out(shortening.validation)
     config.steps = shortening.apply(config.steps)
     config.epochs /= shortening.divisor
-    config.seconds = 0 if shortening.steps else config.seconds / shortening.divisor
+    if shortening.steps:
+        config.seconds = 0
+    else:
+        config.seconds /= shortening.divisor
 
 
 def _exact_steps(config: TrialConfig) -> int:
@@ -491,7 +490,9 @@ def _mean_values(values: Sequence[Any]) -> dict[str, float]:
     """Averages the numbers that the peers returned, alone or in dicts."""
     columns: dict[str, list[float]] = {}
     for value in values:
-        for name, number in value.items() if isinstance(value, Mapping) else [("value", value)]:
+        if not isinstance(value, Mapping):
+            value = {"value": value}
+        for name, number in value.items():
             if isinstance(number, numbers.Real) or getattr(number, "ndim", None) == 0:
                 columns.setdefault(str(name), []).append(float(number))
     return {name: float(numpy.mean(column)) for name, column in columns.items()}

@@ -14,35 +14,61 @@ namespace {
 
 constexpr std::int64_t kNever = std::numeric_limits<std::int64_t>::max();
 
+// The best way to send the buckets from some index to the last one in a given number of exchanges.
+struct SuffixPlan {
+  std::int64_t idle_ns = kNever;  // when the network is idle again, or kNever if there is no way
+  std::size_t group_end = 0;      // the end of the group that begins at that index, which is sent last
+};
+using SuffixPlans = std::vector<SuffixPlan>;  // by index, including the empty suffix
+
+// Returns the best plan for the buckets from `first` that adds one exchange to a plan in `shorter`.
+SuffixPlan best_suffix_plan(std::size_t first, const SuffixPlans& shorter, std::int64_t deadline,
+                            std::span<const BucketCost> buckets, const ExchangeCost& cost,
+                            const FusionLimits& limits) {
+  SuffixPlan best;
+  std::size_t bytes = 0;
+  std::int64_t ready = 0;
+  for (std::size_t end = first + 1; end <= buckets.size(); ++end) {
+    bytes += buckets[end - 1].bytes;
+    ready = std::max(ready, buckets[end - 1].ready_ns);
+    const bool is_single_bucket = end == first + 1;
+    if (bytes > limits.bytes && !is_single_bucket) break;
+    if (shorter[end].idle_ns == kNever) continue;
+
+    const std::int64_t start = std::max(shorter[end].idle_ns, ready);
+    const std::int64_t idle = start + cost.busy.of(bytes);
+    const std::int64_t complete = std::max(idle, start + cost.total.of(bytes));
+    if (complete <= deadline && idle < best.idle_ns) best = {.idle_ns = idle, .group_end = end};
+  }
+  return best;
+}
+
+// Returns the first bucket of each group, for the plan that sends all buckets in `exchanges` exchanges.
+std::vector<std::size_t> group_starts_of(const std::vector<SuffixPlans>& plans, std::size_t exchanges) {
+  std::vector<std::size_t> firsts;
+  std::size_t first = 0;
+  for (std::size_t left = exchanges; left > 0; --left) {
+    firsts.push_back(first);
+    first = plans[left][first].group_end;
+  }
+  return firsts;
+}
+
 // Returns the grouping with the fewest exchanges that all complete by `deadline`, or an empty vector if none
 // exists.
 //
-// Dynamic program: free[k][i] is the earliest time at which the network is idle after sending buckets i..n-1
-// in k exchanges. An earlier time never delays a later exchange, so the substructure is optimal.
+// Dynamic program: plans[k] holds the plans with k exchanges. An earlier idle time never delays a later
+// exchange, so the substructure is optimal.
 std::vector<std::size_t> merge_by(std::int64_t deadline, std::span<const BucketCost> buckets,
                                   const ExchangeCost& cost, const FusionLimits& limits) {
-  const std::size_t n = buckets.size(), max_exchanges = std::min(limits.exchanges, n);
-  std::vector<std::vector<std::int64_t>> free(max_exchanges + 1, std::vector<std::int64_t>(n + 1, kNever));
-  std::vector<std::vector<std::size_t>> next(max_exchanges + 1, std::vector<std::size_t>(n + 1, n));
-  free[0][n] = 0;
-  for (std::size_t k = 1; k <= max_exchanges; ++k) {
-    for (std::size_t i = 0; i < n; ++i) {
-      std::size_t bytes = 0;
-      std::int64_t ready = 0;
-      for (std::size_t end = i + 1; end <= n; ++end) {  // one exchange for buckets [i, end)
-        bytes += buckets[end - 1].bytes;
-        ready = std::max(ready, buckets[end - 1].ready_ns);
-        if (bytes > limits.bytes && end > i + 1) break;
-        if (free[k - 1][end] == kNever) continue;
-        const std::int64_t begun = std::max(free[k - 1][end], ready), done = begun + cost.busy.of(bytes);
-        if (std::max(done, begun + cost.total.of(bytes)) <= deadline && done < free[k][i])
-          free[k][i] = done, next[k][i] = end;
-      }
-    }
-    if (free[k][0] == kNever) continue;
-    std::vector<std::size_t> firsts;
-    for (std::size_t i = 0, left = k; i < n; i = next[left--][i]) firsts.push_back(i);
-    return firsts;
+  const std::size_t max_exchanges = std::min(limits.exchanges, buckets.size());
+  std::vector<SuffixPlans> plans(max_exchanges + 1, SuffixPlans(buckets.size() + 1));
+  plans[0][buckets.size()].idle_ns = 0;
+  for (std::size_t exchanges = 1; exchanges <= max_exchanges; ++exchanges) {
+    for (std::size_t first = 0; first < buckets.size(); ++first)
+      plans[exchanges][first] =
+          best_suffix_plan(first, plans[exchanges - 1], deadline, buckets, cost, limits);
+    if (plans[exchanges][0].idle_ns != kNever) return group_starts_of(plans, exchanges);
   }
   return {};
 }
@@ -54,12 +80,14 @@ std::vector<std::size_t> merge_buckets(std::span<const BucketCost> buckets, cons
   std::vector<std::size_t> best = merge_by(kNever - 1, buckets, cost, limits);
   GOSSAMER_CHECK(!best.empty(), "the buckets do not fit within the fusion limits");
   // Binary search for the earliest feasible deadline.
-  std::int64_t early = 0, late = 0;
+  std::int64_t early = 0;
+  std::int64_t late = 0;
   for (const BucketCost& bucket : buckets) late = std::max(late, bucket.ready_ns);
   for (const BucketCost& bucket : buckets) late += cost.busy.of(bucket.bytes) + cost.total.of(bucket.bytes);
   while (early < late) {
     const std::int64_t middle = early + (late - early) / 2;
-    if (auto found = merge_by(middle, buckets, cost, limits); found.empty()) {
+    std::vector<std::size_t> found = merge_by(middle, buckets, cost, limits);
+    if (found.empty()) {
       early = middle + 1;
     } else {
       best = std::move(found);
@@ -152,8 +180,8 @@ class FusedMixer final : public Mixer {
     Affine all{.squared_norm = 0};
     for (const Member& bucket : buckets_) {
       const auto one = bucket.mixer->result(stream, info, bucket.of(add));
-      GOSSAMER_CHECK(one && (&bucket == &buckets_.front() || one->a == all.a),
-                     "fused buckets must use the same algorithm");
+      const bool is_first = &bucket == &buckets_.front();
+      GOSSAMER_CHECK(one && (is_first || one->a == all.a), "fused buckets must use the same algorithm");
       all.a = one->a;
       all.norm_accumulated = one->norm_accumulated;
       if (all.squared_norm && one->squared_norm)
@@ -180,24 +208,24 @@ class FusedMixer final : public Mixer {
     Outgoing what;
   };
 
+  // Returns the id of the fused payload that has the receivers and the phase of `what`.
+  std::uint32_t find_or_add_payload(const Outgoing& what, std::vector<Outgoing>* payloads) {
+    for (const Outgoing& payload : *payloads)
+      if (payload.phase == what.phase && payload.to == what.to) return payload.id;
+    const auto id = static_cast<std::uint32_t>(pieces_.size());
+    payloads->push_back({.id = id, .phase = what.phase, .kind = 0, .to = what.to});
+    pieces_.emplace_back();
+    return id;
+  }
+
   // Merges payloads with the same receivers and phase.
   Plan join(std::vector<Plan> plans) {
     Plan all;
     pieces_.clear();
     for (std::size_t i = 0; i < buckets_.size(); ++i) {
       for (Outgoing& what : plans[i].send) {
-        auto payload = std::ranges::find_if(all.send, [&](const Outgoing& other) {
-          return other.phase == what.phase && other.to == what.to;
-        });
-        if (payload == all.send.end()) {
-          all.send.push_back({.id = static_cast<std::uint32_t>(pieces_.size()),
-                              .phase = what.phase,
-                              .kind = 0,
-                              .to = what.to});
-          pieces_.emplace_back();
-          payload = all.send.end() - 1;
-        }
-        pieces_[payload->id].push_back({i, std::move(what)});
+        const std::uint32_t id = find_or_add_payload(what, &all.send);
+        pieces_[id].push_back({i, std::move(what)});
       }
       for (const Await& await : plans[i].await)
         if (std::ranges::find(all.await, await) == all.await.end()) all.await.push_back(await);
@@ -222,9 +250,8 @@ class FusedMixer final : public Mixer {
       piece.header.kind = reader.get<std::uint16_t>();
       piece.header.count = reader.get<std::uint64_t>();
       piece.header.used = reader.get<std::uint64_t>();
-      if (bucket >= buckets_.size() || at > arrival.bytes.size() ||
-          piece.header.used > arrival.bytes.size() - at)
-        return malformed();
+      const bool fits = at <= arrival.bytes.size() && piece.header.used <= arrival.bytes.size() - at;
+      if (bucket >= buckets_.size() || !fits) return malformed();
       piece.bytes = arrival.bytes.subspan(at, piece.header.used);
       at += aligned(piece.header.used);
       (*pieces)[bucket].push_back(std::move(piece));

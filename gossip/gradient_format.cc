@@ -5,6 +5,12 @@
 #include "kernels/convert.h"
 
 namespace gossamer {
+namespace {
+
+constexpr std::size_t kFp32GradientBytes = 4;
+constexpr std::size_t kBf16GradientBytes = 2;
+
+}  // namespace
 
 GradientFormat::GradientFormat(const Layout& layout) {
   for (const Tensor& tensor : layout.tensors())
@@ -18,10 +24,12 @@ GradientFormat::GradientFormat(VectorView gradient) {
 }
 
 GradientFormat::GradientFormat(Reader& from) {
-  for (auto left = from.get<std::uint32_t>(); left > 0 && from.ok(); --left) {
-    const Run run{from.get<std::uint64_t>(), from.get<std::uint64_t>()};
-    if (!runs_.empty() && run.begin < runs_.back().end) from.fail();
-    add(run.begin, run.end);
+  const auto run_count = from.get<std::uint32_t>();
+  for (std::uint32_t i = 0; i < run_count && from.ok(); ++i) {
+    const auto begin = from.get<std::uint64_t>();
+    const auto end = from.get<std::uint64_t>();
+    if (!runs_.empty() && begin < runs_.back().end) from.fail();
+    add(begin, end);
   }
 }
 
@@ -42,11 +50,14 @@ void GradientFormat::add(std::uint64_t begin, std::uint64_t end) {
 }
 
 GradientFormat GradientFormat::slice(std::size_t begin, std::size_t count) const {
-  const auto clip = [&](std::uint64_t at) { return std::clamp<std::uint64_t>(at, begin, begin + count); };
+  const std::uint64_t end = begin + count;
+  const auto first_overlap = std::ranges::upper_bound(runs_, begin, {}, &Run::end);
   GradientFormat part;
-  for (auto run = std::ranges::upper_bound(runs_, begin, {}, &Run::end);
-       run != runs_.end() && run->begin < begin + count; ++run)
-    part.add(clip(run->begin) - begin, clip(run->end) - begin);
+  for (auto run = first_overlap; run != runs_.end() && run->begin < end; ++run) {
+    const auto overlap_begin = std::max<std::uint64_t>(run->begin, begin);
+    const auto overlap_end = std::min(run->end, end);
+    part.add(overlap_begin - begin, overlap_end - begin);
+  }
   return part;
 }
 
@@ -56,22 +67,27 @@ std::size_t GradientFormat::bf16_count() const {
   return count;
 }
 
-std::size_t GradientFormat::payload_size(std::size_t count) const { return 4 * count - 2 * bf16_count(); }
+std::size_t GradientFormat::payload_size(std::size_t count) const {
+  const std::size_t bf16 = bf16_count();
+  return kFp32GradientBytes * (count - bf16) + kBf16GradientBytes * bf16;
+}
 
 std::vector<VectorSegment> GradientFormat::segments(std::byte* payload, std::size_t count) const {
   GOSSAMER_CHECK(runs_.empty() || runs_.back().end <= count, "the format describes a longer vector");
-  std::byte *fp32 = payload, *bf16 = payload + 4 * (count - bf16_count());
+  std::byte* next_fp32 = payload;
+  std::byte* next_bf16 = payload + kFp32GradientBytes * (count - bf16_count());
   std::vector<VectorSegment> all;
   std::size_t at = 0;
-  const auto extend = [&](std::size_t end, std::byte*& data, FloatType type) {
-    if (end > at) data += all.emplace_back(VectorSegment{data, at, end - at, type}).bytes().size();
-    at = end;
-  };
   for (const Run& run : runs_) {
-    extend(run.begin, fp32, FloatType::fp32);
-    extend(run.end, bf16, FloatType::bf16);
+    if (run.begin > at) {
+      all.push_back({next_fp32, at, run.begin - at, FloatType::fp32});
+      next_fp32 += all.back().bytes().size();
+    }
+    all.push_back({next_bf16, run.begin, run.end - run.begin, FloatType::bf16});
+    next_bf16 += all.back().bytes().size();
+    at = run.end;
   }
-  extend(count, fp32, FloatType::fp32);
+  if (count > at) all.push_back({next_fp32, at, count - at, FloatType::fp32});
   return all;
 }
 

@@ -44,6 +44,7 @@ class Script:
     loader: str = "sampled"
     evaluates: bool = False
     barrier: object = None  # unlike a collective, it cannot fail when a rank exits
+    saves_metrics: bool = False
 
     def stops(self, step):
         return self.event == ("early", step)
@@ -115,7 +116,7 @@ def with_trainer(script, model, settings):
         accelerator_config={"dispatch_batches": False},
         eval_strategy="epoch" if script.evaluates else "no",
     )
-    GossipTrainer(
+    trainer = GossipTrainer(
         model,
         arguments,
         train_dataset=Stream(DATA) if script.loader == "stream" else DATA,
@@ -123,7 +124,11 @@ def with_trainer(script, model, settings):
         optimizers=(model.configure_optimizers(), None),
         callbacks=[Stopper],
         gossip=settings,
-    ).train()
+    )
+    metrics = trainer.train().metrics
+    if script.saves_metrics:
+        trainer.save_metrics("train", metrics)
+        trainer.save_state()
 
 
 def make_loader(script):
@@ -249,6 +254,31 @@ def test_interrupted_job_continues(case):
         assert step - (case.moment == "evaluation") <= first <= step + 1
     assert rest == [own[first:] for own in batches]
     assert torch.equal(resumed, weights) or (case.event in ("kill", "exception") and case.moment != "after")
+
+
+@pytest.mark.parametrize(
+    ("front_end", "from_launcher"),
+    [(with_trainer, False), pytest.param(with_lightning, True, marks=pytest.mark.long)],
+)
+def test_finished_job_keeps_its_results(front_end, from_launcher, monkeypatch):
+    def results():
+        return {path: path.read_bytes() for path in [*Path("report").iterdir(), *Path("job").glob("*.json")]}
+
+    script = Script(1, saves_metrics=True)
+    if from_launcher:
+        monkeypatch.setenv("GOSSAMER_OUT", "report")
+    else:
+        script.settings["out"] = "report"
+    run(front_end, script)
+    first = results()
+    assert run(front_end, script)[0] == [[], []]
+    assert results() == first
+
+    # A job that was killed after its last checkpoint has yet to export its model.
+    os.remove("report/summary.json")
+    os.remove("report/model.safetensors")
+    run(front_end, script)
+    assert Path("report/model.safetensors").exists()
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)

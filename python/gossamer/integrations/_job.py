@@ -1,7 +1,8 @@
 """Continues a job from a framework's own checkpoints. ``_core.FrameworkJob`` owns the policy."""
 
+import contextlib
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import torch.distributed as dist
@@ -140,6 +141,29 @@ def has_own_checkpoints(settings: dict[str, Any]) -> bool:
     return bool(settings.get("checkpoint_dir"))
 
 
-def continued(settings: dict[str, Any], job: Job | None) -> dict[str, Any]:
-    """Returns settings that let a resumed job replace the report of its earlier attempt in ``out``."""
-    return {**settings, "force": True} if job and job.resumes else settings
+@contextlib.contextmanager
+def continued(settings: dict[str, Any], job: Job | None) -> Iterator[dict[str, Any]]:
+    """Collective: yields the settings with which the block must join the run.
+
+    A resumed job replaces the report of its earlier attempt in ``out``. A complete job trains nothing, so it
+    leaves that directory alone, unless the earlier attempt ended before it had written its results.
+    """
+    if job and job.complete and not _decide(lambda: _lacks_results(settings)):
+        assigned = os.environ.pop("GOSSAMER_OUT", None)  # it would override the setting
+        try:
+            yield {**settings, "out": None}
+        finally:
+            if assigned is not None:
+                os.environ["GOSSAMER_OUT"] = assigned
+    elif job and job.resumes:
+        yield {**settings, "force": True}
+    else:
+        yield settings
+
+
+def _lacks_results(settings: dict[str, Any]) -> bool:
+    """Returns whether the job names an output directory that has no finished run."""
+    directory = os.environ.get("GOSSAMER_OUT") or settings.get("out")
+    if not directory:
+        return False
+    return not os.path.exists(os.path.join(directory, "summary.json"))

@@ -334,14 +334,15 @@ class GossipStrategy(DDPStrategy):
         """Joins the run instead of wrapping the model."""
         assert self.lightning_module is not None
         trainer: Any = self.lightning_module.trainer
-        self.gossip = FrameworkGossip(
-            self.lightning_module,
-            continued(self._settings, self._job),
-            self.world_size,
-            "set Trainer(devices=..., num_nodes=...) to match the launcher",
-            "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
-            "train_time_interval with numbers of steps",
-        )
+        with continued(self._settings, self._job) as settings:
+            self.gossip = FrameworkGossip(
+                self.lightning_module,
+                settings,
+                self.world_size,
+                "set Trainer(devices=..., num_nodes=...) to match the launcher",
+                "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
+                "train_time_interval with numbers of steps",
+            )
         self.gossip.sync_requests.only_marked = True  # a callback may run a pass before the first step
         self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
         plugin: Any = self.precision_plugin

@@ -266,6 +266,20 @@ class GossipTrainer(Trainer):
                 stack.enter_context(averaged(self.gossip))
             super().save_model(*args, **kwargs)
 
+    def save_metrics(self, split: str, *args: Any, **kwargs: Any) -> None:
+        """Saves metrics. A finished job that runs again keeps those of its training."""
+        if split != "train" or not self._has_earlier_result("train_results.json"):
+            super().save_metrics(split, *args, **kwargs)
+
+    def save_state(self) -> None:
+        """Saves the trainer's state. A finished job that runs again keeps that of its training."""
+        if not self._has_earlier_result(TRAINER_STATE_NAME):
+            super().save_state()
+
+    def _has_earlier_result(self, name: str) -> bool:
+        """Without a step, Trainer reports a loss of 0, which must not replace the real one in this file."""
+        return bool(self._job and self._job.complete) and Path(self.args.output_dir or "", name).exists()
+
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Logs the values, adding the ``gossip/*`` metrics to each training loss."""
         if self.gossip and self.gossip.active:
@@ -416,14 +430,15 @@ class _RunCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer
-        trainer.gossip = gossip = FrameworkGossip(
-            objects["model"],
-            continued(trainer._gossip_settings, trainer._job),
-            args.world_size,
-            "pass use_cpu=True to TrainingArguments when training without GPUs",
-            trainer._collectives_remedy(),
-            shards_model=trainer.is_fsdp_enabled,
-        )
+        with continued(trainer._gossip_settings, trainer._job) as settings:
+            trainer.gossip = gossip = FrameworkGossip(
+                objects["model"],
+                settings,
+                args.world_size,
+                "pass use_cpu=True to TrainingArguments when training without GPUs",
+                trainer._collectives_remedy(),
+                shards_model=trainer.is_fsdp_enabled,
+            )
         gossip.attach(objects["optimizer"])
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
         shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])

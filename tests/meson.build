@@ -127,6 +127,8 @@ if build_binding
   if has_fake_gpus
     pytest_suites += {'cluster-fine-tuning-device': on_fake_gpus + {'suite': ['long', 'cluster'],
       'args': ['cluster/fine_tuning_test.py', '-m', 'long', '-k', 'on_gpus']}}
+    pytest_suites += {'gpu-cluster-device': on_fake_gpus + {'suite': ['long', 'cluster'],
+      'args': ['cluster/gpu_cluster_test.py', '-m', 'long']}}
   endif
 endif
 foreach name, entry : pytest_suites

@@ -1,0 +1,130 @@
+"""Times an NCCL all-reduce, or the steps of a GPT with DDP or the default, with one process per GPU.
+
+Start it with torchrun or through tests/gpu/cluster. The model has the size of GPT-2 medium, 355M parameters,
+and trains under bf16 autocast. DDP uses its bf16 hook. The second half of the steps is timed.
+"""
+
+import argparse
+import functools
+import math
+import os
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+
+import gossamer
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "examples" / "torch"))
+import gpt  # noqa: E402
+
+
+def mean_seconds(step: Callable[[int], object], indices: range) -> float:
+    """Waits for the GPU only at both ends, so that the host can run ahead as in a real loop."""
+    torch.cuda.synchronize()
+    start = time.monotonic()
+    for index in indices:
+        step(index)
+        if index % 10 == 0:  # shows how far a run got before its time limit
+            print(f"step {index} was enqueued after {time.monotonic() - start:.2f} s")
+    torch.cuda.synchronize()
+    return (time.monotonic() - start) / len(indices)
+
+
+def time_all_reduce(args: argparse.Namespace, rank: int, ranks: int) -> str:
+    pattern = (torch.arange(args.vocab * args.width) % 251).float().cuda()  # as large as the embedding
+    values = pattern + rank
+    dist.all_reduce(values)
+    if not torch.equal(values, ranks * pattern + sum(range(ranks))):
+        sys.exit("NCCL's all-reduce returned a wrong sum; check the cluster with nccl-tests")
+    seconds = mean_seconds(lambda _: dist.all_reduce(values), range(10))
+    gigabits = 2 * (ranks - 1) / ranks * values.nbytes * 8 / 1e9
+    return f"bus bandwidth {gigabits / seconds:.4g} Gbit/s for {values.nbytes / 1e6:.3g} MB"
+
+
+def time_training(args: argparse.Namespace, rank: int) -> str:
+    gpt.CONTEXT, gpt.HEADS = args.context, max(1, args.width // 64)
+    training, validation, _ = gpt.read(None)
+    torch.manual_seed(0)
+    with torch.device("cuda"):
+        model = module = gpt.GPT(args.vocab, args.width, args.layers)
+    optimizer = torch.optim.AdamW(module.parameters(), 3e-4, betas=(0.9, 0.95), fused=True)
+    schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 0.05, total_iters=20)
+    gossip = None
+    if args.method == "ddp":
+        model = nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
+        model.register_comm_hook(None, bf16_compress_hook)
+        clip = functools.partial(nn.utils.clip_grad_norm_, list(module.parameters()))
+    else:
+        gossip = gossamer.join(module, optimizer, out=None)
+        clip = gossip.clip_grad_norm_
+
+    generator = torch.Generator().manual_seed(rank)
+
+    def sample(tokens: Tensor) -> list[Tensor]:
+        starts = torch.randint(len(tokens) - args.context, (args.batch,), generator=generator)
+        return [part.cuda() for part in gpt.windows(tokens, starts)]
+
+    batches = [sample(training) for _ in range(args.steps)]
+
+    def step(index: int) -> None:
+        optimizer.zero_grad()
+        with torch.autocast("cuda", torch.bfloat16):
+            loss = model(*batches[index])
+        loss.backward()
+        clip(1.0)
+        optimizer.step()
+        schedule.step()
+
+    mean_seconds(step, range(args.steps // 2))
+    if gossip and gossip.stats()["rounds"] == 0:
+        sys.exit("the timed steps would include the exact start; increase --steps")
+    seconds = mean_seconds(step, range(args.steps // 2, args.steps))
+    memory = torch.cuda.max_memory_allocated()
+    if gossip:
+        print(gossip.stats())
+        gossip.finish()
+
+    with torch.no_grad():
+        loss = module(*sample(validation)).item()
+    if not loss < math.log(args.vocab):
+        sys.exit(f"the validation loss is {loss}, which is no better than guessing")
+    parameters = sum(parameter.numel() for parameter in module.parameters())
+    return (
+        f"{1000 * seconds:.1f} ms per step, validation loss {loss:.3f}, {memory / 1e9:.1f} GB of tensors, "
+        f"{parameters:,} parameters, {args.batch * args.context} tokens per GPU"
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("method", choices=["nccl", "ddp", "default"])
+    parser.add_argument("--width", type=int, default=1024)
+    parser.add_argument("--layers", type=int, default=24)
+    parser.add_argument("--vocab", type=int, default=50304)
+    parser.add_argument("--context", type=int, default=1024)
+    parser.add_argument("--batch", type=int, default=8, help="sequences per GPU and step")
+    parser.add_argument("--steps", type=int, default=80)
+    args = parser.parse_args()
+    rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    print(f"PyTorch {torch.__version__} on {torch.cuda.get_device_name()}")
+
+    if args.method == "nccl":
+        os.environ["NCCL_DEBUG"] = "INFO"  # names the network that NCCL has chosen
+    if args.method != "default":
+        dist.init_process_group("nccl")
+    result = time_all_reduce(args, rank, ranks) if args.method == "nccl" else time_training(args, rank)
+    if rank == 0:
+        print(f"result: {result}, {ranks} GPUs")
+    if dist.is_initialized():
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -4,53 +4,59 @@ strict: true
 
 nav:
   - Home: index.md
-  - Installation: installation.md
-  - Tutorials:
-      - Train a PyTorch model: tutorial-pytorch.md
-      - Compare algorithms: tutorial-comparison.md
-      - Compare topologies in a notebook: examples/torch/topologies.md
-  - How-to guides:
-      - python.md
+  - when-to-use.md
+  - installation.md
+  - Guides:
+      - tutorial-pytorch.md
       - migrating-from-ddp.md
       - frameworks.md
-      - differences-from-ddp.md
-      - optimizers.md
-      - update-rule.md
-      - clusters.md
+      - topology-file.md
+      - infiniband.md
       - sites.md
-      - gpu.md
       - large-models.md
-      - checkpoints.md
-      - fault-tolerance.md
-      - stragglers.md
-      - monitoring.md
-      - sweep.md
-      - simulator.md
+      - unreliable-machines.md
+      - experiments.md
       - cpp.md
-      - extending.md
-  - Concepts:
-      - when-to-use.md
-      - algorithms.md
-      - topologies.md
-      - compression.md
-      - memory.md
-      - security.md
-      - architecture.md
-      - transports.md
-  - Reference:
+  - API reference:
       - api.md
       - C++ API: cpp-api/index.html
       - commands.md
       - configuration.md
+  - Training reference:
+      - python.md
+      - differences-from-ddp.md
+      - optimizers.md
+      - update-rule.md
+      - integrations.md
+      - sharding.md
+      - checkpoints.md
+      - fault-tolerance.md
+      - stragglers.md
+      - monitoring.md
+  - Cluster reference:
+      - clusters.md
+      - gpu.md
+      - memory.md
+      - transports.md
+      - security.md
+  - Research reference:
+      - algorithms.md
+      - topologies.md
+      - compression.md
+      - simulator.md
+      - sweep.md
+      - extending.md
       - tasks-and-data.md
-      - Wire protocol: gossip/PROTOCOL.md
+      - Topology notebook: examples/torch/topologies.md
       - benchmark.md
       - survey.md
   - Development:
       - CONTRIBUTING.md
+      - architecture.md
       - testing.md
       - control-plane.md
       - kernels.md
+      - Wire protocol: gossip/PROTOCOL.md
       - CHANGELOG.md
 
 theme:

@@ -1,4 +1,4 @@
-"""Runs the commands in docs/clusters.md, and the multi-host example in docs/gpu.md, on emulated hosts.
+"""Runs the commands of the documentation that need several hosts, on emulated ones.
 
 Commands run on n1 unless they end with a comment such as `# on n2`, in which case the lines of the block
 run concurrently. The ordinary documentation tests skip these blocks.
@@ -37,7 +37,8 @@ session.finish(model)
 assert session.world_size in (4, 8) and abs(model[0] - (session.world_size - 1) / 2) < .01, model
 """
 WITHOUT_RDMA = {"GOSSAMER_TRANSPORT_UCX_TLS": "tcp,sm,self"}
-PAGE = (ROOT / "docs" / "clusters.md").read_text()
+PAGE_NAMES = ["topology-file.md", "infiniband.md", "clusters.md"]
+PAGE = "\n".join((ROOT / "docs" / name).read_text() for name in PAGE_NAMES)
 GPU_PAGE = (ROOT / "docs" / "gpu.md").read_text()
 
 
@@ -100,7 +101,7 @@ def test_cluster_check():
 
 
 def test_topology_file():
-    run("Start from a topology file", **slurm().env)
+    run("Place the peers on hosts", **slurm().env)
 
 
 def test_measure_design_and_run(build_dir):
@@ -228,7 +229,7 @@ def assert_requires_rdma(command):
 
 
 def test_infiniband_example():
-    [[_, command, _]] = blocks("Slurm with InfiniBand")
+    [[_, command, _]] = blocks("Submit a job")
     command = command.replace("'n[1-8]'", "'n[1-2]' --nodes=2 --ntasks-per-node=4 --parsable")
     job, log = submit(command, **WITHOUT_RDMA)
     assert "JobState=COMPLETED" in log, log
@@ -271,7 +272,7 @@ def test_fsdp_example():
     (directory / "pair.yaml").write_text("peers: 2\nedges: [[0, 1]]\n")
     script = at_any_speed((ROOT / "examples/slurm/fsdp.sbatch").read_text())
     (directory / "fsdp.sbatch").write_text(script.replace("#SBATCH --gpus-per-node=8\n", ""))
-    [[_, command, _]] = blocks("Slurm with eight GPUs per node")
+    [[_, command, _]] = blocks("Shard the model")
     command = command.replace(
         "'n[1-8]' examples/slurm/", "'n[1-2]' --nodes=2 --ntasks-per-node=2 --parsable "
     )

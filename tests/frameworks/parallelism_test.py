@@ -1,4 +1,4 @@
-"""The errors in the columns of Trainer and Accelerate of the table in docs/large-models.md."""
+"""The kinds of parallelism that Trainer and Accelerate reject, according to docs/sharding.md."""
 
 import os
 from types import SimpleNamespace

@@ -19,7 +19,7 @@ if [ $# -eq 0 ]; then set -- gossamer peer examples/slurm/config.yaml; fi
 srun --distribution=block "$@"
 status=$?
 case $status in
-  130 | 138 | 143) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
+  130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
   5 | 6 | 137 | 143)                              # a peer or node failed
     if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
 esac

@@ -300,6 +300,11 @@ class StartPlanner {
       const Manifest& saved = group.front();  // only independent checkpoints form groups of several
       if (saved.independent_since || !same_members(saved)) return;
       const std::map<PeerId, SavedReplica> replicas = replicas_of(saved);
+      if (&group == &groups.front() && ranks_have_moved(group, replicas))
+        return warn(
+            "the files of step {} are on other hosts than their ranks, so the job continues from the average "
+            "of the models; for an exact resume, give each host its former rank, as with GOSSAMER_RANK",
+            saved.step);
       ResumePlan resume{.manifest = saved, .same_config = true, .exact = true};
       for (const PeerId rank : living_) {
         if (!replicas.contains(rank))
@@ -310,10 +315,17 @@ class StartPlanner {
           resume.ranks[rank] = {.source = replicas.at(rank), .step = saved.step, .epoch = saved.epoch};
       }
       if (resume.ranks.size() < job_.peers) continue;
-      // The newest one is not damaged if its files are only on other hosts than their ranks.
-      if (&group == &groups.front() || locate(groups.front()).size() < job_.peers) plan_.resume = resume;
+      plan_.resume = resume;
       return;
     }
+  }
+
+  // Whether all files are intact, but some only on other hosts than their ranks.
+  bool ranks_have_moved(const CheckpointGroup& group, const std::map<PeerId, SavedReplica>& replicas) {
+    bool has_gap = false;
+    for (const PeerId rank : living_)
+      if (replicas.contains(rank) && !can_read(rank, replicas.at(rank))) has_gap = true;
+    return has_gap && locate(group).size() == job_.peers;
   }
 
   void choose_average(CheckpointGroups groups, const CheckpointGroup& group) {

@@ -81,11 +81,14 @@ def test_rejects_the_parallelism_of_the_script(tmp_path):
     gossamer.launch(run, 2)
 
 
-def test_fixed_run_rejects_one_world_per_peer():
+def test_fixed_run_rejects_a_framework_that_has_overlooked_its_launcher():
     def run():
+        launched = dict(os.environ)
         os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1", LOCAL_WORLD_SIZE="1")
         os.environ["MASTER_PORT"] = "0"  # each peer's store takes a free port
-        GossipAccelerator(cpu=True).prepare(torch.nn.Linear(4, 4))
+        accelerator = GossipAccelerator(cpu=True)
+        os.environ.update(launched)
+        accelerator.prepare(torch.nn.Linear(4, 4))
 
     with pytest.raises(gossamer.Error, match=r"ConfigError: the run has 2 processes, but the framework"):
         gossamer.launch(run, 2)

@@ -41,6 +41,39 @@ std::set<PeerId> peers_of(std::span<const Manifest> manifests, std::uint64_t fro
   return peers;
 }
 
+// Who the peers of a job were in an earlier attempt.
+struct Returners {
+  std::set<PeerId> former_ranks;
+  std::vector<PeerId> replacements;  // the present ranks of peers whose disks have no list of that attempt
+};
+
+// Launchers assign the ranks anew, so a peer is known by the member lists on its disk. Only their ranks tell
+// apart the peers that share a disk.
+Returners identify_returners(const StartAnswers& answers, std::uint64_t attempt) {
+  Returners returners;
+  std::map<std::pair<std::uint64_t, std::set<PeerId>>, std::vector<PeerId>> disks;  // by attempt and writers
+  for (const auto& [rank, answer] : answers) {
+    if (answer.inventory) {
+      const MemberRecord& record = answer.inventory->members;
+      const std::set<PeerId> writers(record.writers.begin(), record.writers.end());
+      disks[{record.last.attempt, writers}].push_back(rank);
+    } else {
+      returners.former_ranks.insert(rank);  // left to check_lost_disks()
+    }
+  }
+  for (const auto& [disk, ranks] : disks) {
+    const auto& [written_in, writers] = disk;
+    const bool keeps_ranks = std::ranges::find_first_of(ranks, writers) != ranks.end();
+    if (writers.empty() || (keeps_ranks && written_in != attempt))
+      returners.replacements.insert(returners.replacements.end(), ranks.begin(), ranks.end());
+    else if (keeps_ranks)
+      returners.former_ranks.insert(ranks.begin(), ranks.end());
+    else if (written_in == attempt && ranks.size() >= writers.size())
+      returners.former_ranks.insert(writers.begin(), writers.end());
+  }
+  return returners;
+}
+
 class StartPlanner {
  public:
   StartPlanner(const StartRequest& request, const StartAnswers& answers)
@@ -124,13 +157,21 @@ class StartPlanner {
     for (const auto& [rank, disk] : disks_)
       if (!disk.members.writers.empty()) known.add(rank, disk.members.last);
     if (!known.writers.empty()) plan_.attempt = std::max(plan_.attempt, known.last.attempt + 1);
+    const Returners back = identify_returners(answers_, known.last.attempt);
     // Ranks beyond the new maximum were removed on purpose.
     std::vector<PeerId> missing = known.last.ranks;
-    std::erase_if(missing, [&](PeerId rank) { return rank >= job_.peers || answers_.contains(rank); });
+    std::erase_if(missing,
+                  [&](PeerId rank) { return rank >= job_.peers || back.former_ranks.contains(rank); });
     if (missing.empty()) return {};
+    // A replacement has the rank of a missing member, or the one that a returning peer has vacated.
+    const auto replaced = static_cast<std::size_t>(std::ranges::count_if(back.replacements, [&](PeerId rank) {
+      return std::ranges::count(missing, rank) > 0 || back.former_ranks.contains(rank);
+    }));
+    const bool may_train = missing.size() >= replaced + std::max<std::size_t>(request_.min_peers, 1);
+    const bool has_vacancy = answers_.size() < job_.peers;
     const std::string problem = fmt::format("the job is restarting without its former member{} {}",
                                             missing.size() == 1 ? "" : "s", fmt::join(missing, ", "));
-    if (missing.size() >= request_.min_peers && !request_.force_restart)
+    if (may_train && has_vacancy && !request_.force_restart)
       return fail(Errc::peer_gone,
                   problem +
                       ", which may still be training behind a network partition; restore the network or "

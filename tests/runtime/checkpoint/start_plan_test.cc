@@ -149,5 +149,31 @@ TEST(CheckpointStart, DeadPeerDoesNotAgreeThatTheRunHasFinished) {
   EXPECT_EQ(settle(job).refusal.value().code, Errc::peer_gone);
 }
 
+TEST(CheckpointStart, FormerMembersAreKnownByTheirDisks) {
+  const auto restart = [](std::vector<PeerId> members, std::vector<std::vector<PeerId>> writers_by_rank) {
+    Job job{{.job = {.peers = 4, .elastic = true}, .min_peers = 1}};
+    for (const auto& writers : writers_by_rank) {
+      MemberRecord& record = job.disks.emplace_back().inventory.members;
+      for (const PeerId writer : writers) record.add(writer, {1, 1, members});
+    }
+    const StartPlan plan = settle(job);
+    if (plan.refusal) return "refuses";
+    return plan.warnings.empty() ? "starts" : "warns";
+  };
+  // Other ranks.
+  EXPECT_STREQ(restart({1}, {{0}, {2}}), "refuses");
+  EXPECT_STREQ(restart({0, 2}, {{0}, {2}}), "starts");
+  EXPECT_STREQ(restart({0, 1}, {{2, 3}, {3, 2}}), "refuses");
+  EXPECT_STREQ(restart({2, 3}, {{2, 3}, {3, 2}}), "starts");
+  // A shared disk.
+  EXPECT_STREQ(restart({0, 2}, {{0, 1, 2}, {0, 1, 2}}), "refuses");
+  EXPECT_STREQ(restart({0, 1}, {{0, 1, 2}, {0, 1, 2}}), "starts");
+  EXPECT_STREQ(restart({0, 1}, {{0}, {0}}), "starts");
+  // A blank replacement.
+  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {}, {2}}), "warns");
+  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {2}, {}}), "warns");
+  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {}}), "refuses");
+}
+
 }  // namespace
 }  // namespace gossamer::start_plan_test

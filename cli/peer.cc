@@ -158,9 +158,9 @@ Result<std::vector<CudaDevice>> training_gpus() {
 Result<> run_peer(const PeerProcess& process) {
   Log log(fmt::format("peer {}", process.launch.rank), process.log);
   const MembershipOptions& membership = process.run.membership;
-  report_to_launcher({membership.mode == MembershipMode::elastic, membership.restarts,
-                      membership.restart_after, process.run.timeouts.stop, process.run.timeouts.heartbeat},
-                     process_environment());
+  report_to_launcher(PeerState::starting,
+                     {membership.mode == MembershipMode::elastic, membership.restarts,
+                      membership.restart_after, process.run.timeouts.stop, process.run.timeouts.heartbeat});
   return train(process, log);
 }
 

@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <cmath>
 
-#include "base/environment.h"
 #include "gossip/algorithms.h"
 #include "peer/combine_models.h"
 #include "peer/model_export.h"
@@ -44,7 +43,7 @@ Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Ev
   if (!options.combines) return FinalModel();
   local = evaluate(options, ModelKind::local);
   GOSSAMER_TRY(save_local_model(options));
-  if (!peer_.output_dir().empty()) report_to_launcher({.exporting = true}, process_environment());
+  if (!peer_.output_dir().empty()) report_to_launcher(PeerState::exporting);
   return combine(options.result ? *options.result : peer_.state->model());
 }
 
@@ -248,11 +247,13 @@ Result<> Finalizer::leave_stopped() {
   } else {
     GOSSAMER_TRY(leave_session());
   }
+  if (checkpoints_.saved_for_exit_ && checkpoints_.enabled() && peer_.options.local_group.is_leader())
+    report_to_launcher(PeerState::saved);
   return saved;
 }
 
 void Finalizer::abort(const Error& error) {
-  if (error.code == Errc::finished) report_to_launcher({.missed_run = true}, process_environment());
+  if (error.code == Errc::finished) report_to_launcher(PeerState::missed_run);
   // The session still works after an application error, so a checkpoint in progress can be committed.
   // A local group would need a blocking collective.
   if (checkpoints_.attached() && error.code == Errc::internal && peer_.options.local_group.size == 1)
@@ -269,6 +270,9 @@ void Finalizer::abort(const Error& error) {
       (peer_.finished() || after_loop || is_secondary_failure(error.code) || error.code == Errc::evicted ||
        (error.code == Errc::interrupted && peer_.stop_requested && !coordinator.should_stop())))
     checkpoints_.save_emergency();
+  // A process of a node does not know whether the others have saved too.
+  if (error.code == Errc::interrupted && checkpoints_.saved_for_exit_ && peer_.options.local_group.size == 1)
+    report_to_launcher(PeerState::saved);
   // The members count the failures of their program, which those of another job's must not add to.
   const bool foreign = error.code == Errc::internal && checkpoints_.may_be_foreign();
   peer_.session->abort(foreign ? Error{Errc::version, error.message} : error);

@@ -7,6 +7,7 @@
 
 #include "peer/context.h"
 #include "runtime/checkpoint/resume.h"
+#include "runtime/launcher/restart_policy.h"
 
 namespace gossamer {
 namespace {
@@ -22,6 +23,7 @@ void Recovery::disconnect(const Error& cause) {
   checkpoints_.detach();
   peer_.session.reset();
   peer_.samples.reset();
+  if (rehearses()) report_to_launcher(PeerState::joining);
   peer_.rehearses_for = 0;
   is_training_ = false;
 }
@@ -180,6 +182,7 @@ Result<> Recovery::end_rehearsal() {
   if (!rehearses()) return {};
   const Result<> goes_on = peer_.stop_requested ? fail(Errc::interrupted, "asked to stop") : Result<>();
   GOSSAMER_TRY(peer_.options.local_group.agree(goes_on));
+  report_to_launcher(PeerState::joining);
   ++peer_.rejoins;
   return hooks_.start();
 }

@@ -190,7 +190,8 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   if (options.node) GOSSAMER_TRY(check_slices(config));
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
   if (const MembershipOptions& membership = config.membership; !options.host)
-    report_to_launcher({membership.mode == MembershipMode::elastic, membership.restarts,
+    report_to_launcher(PeerState::starting,
+                       {membership.mode == MembershipMode::elastic, membership.restarts,
                         membership.restart_after, config.timeouts.stop, config.timeouts.heartbeat},
                        environment);
 

@@ -15,6 +15,7 @@
 #include "peer/recovery.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
+#include "runtime/launcher/restart_policy.h"
 #include "runtime/node/node.h"
 #include "runtime/session/update_guard.h"
 #include "topologies/topology_spec.h"
@@ -183,6 +184,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
     started = checkpoints_->begin_attempt();
   started = peer.options.local_group.agree(std::move(started));
   if (!started) return repair(started.error());
+  if (recovery_->rehearses()) report_to_launcher(PeerState::rehearsing);
   if (!resume_from.empty() && session().joining())
     GOSSAMER_TRY(checkpoints_->check_joiner_directory(resume_from));
   if (point) {

@@ -34,7 +34,7 @@ constexpr int kSshFailed = 255;  // ssh's exit code for a failed or lost connect
 constexpr std::size_t kMaxLineBytes = std::size_t{1} << 16;
 // How long to wait for remaining output after the children have exited.
 constexpr Duration kDrainTimeout = std::chrono::seconds(2);
-// Elastic runs: how long the other built-in peers may keep running after one has succeeded.
+// Elastic runs: how long built-in or rehearsing peers may keep running after one has succeeded.
 constexpr Duration kExitGracePeriod = std::chrono::seconds(2);
 // After a secondary failure: how long the peer with the root cause has to print its error and exit.
 constexpr Duration kRootCauseGracePeriod = std::chrono::seconds(5);
@@ -87,10 +87,10 @@ struct Child {
   bool alive = false;
   bool kill_sent = false;
   bool stop_requested = false;
-  bool paused = false;      // suspended at the time of the stop request
-  Time last_ack;            // last acknowledgement from a remote launcher
-  bool abandoned = false;   // an unresponsive remote launcher
-  bool missed_run = false;  // see RestartPolicy::missed_run
+  bool paused = false;     // suspended at the time of the stop request
+  Time last_ack;           // last acknowledgement from a remote launcher
+  bool abandoned = false;  // an unresponsive remote launcher
+  PeerState state = PeerState::starting;
   std::optional<Time> restart_at;
   ExitStatus status;
 };
@@ -156,7 +156,7 @@ class Launcher {
   Result<> start(std::size_t index, Child& child);
   Result<> send_request(std::size_t index, Child& child) const;
   Result<> open_policy_pipe();
-  void read_policies();
+  void read_reports();
   void poll_once(Duration timeout);
   void handle_signal(int signal);
   void send_heartbeats();
@@ -189,6 +189,7 @@ class Launcher {
   static void finish(Child& child);
   void reap(std::size_t index, Child& child);
   void restart_due();
+  void cut_rehearsals_short();
   void stop_all(int signal = SIGTERM);
   void kill_all();
   static void signal(Child& child, int signal);
@@ -215,7 +216,8 @@ class Launcher {
   std::optional<Time> stop_at_;
   std::optional<Time> interrupted_at_;  // time of the first stop signal
   bool interrupted_twice_ = false;
-  bool finished_ = false;  // a child of an elastic run has succeeded
+  bool exporting_ = false;  // a peer has reported PeerState::exporting
+  bool finished_ = false;   // a child of an elastic run has succeeded
   const std::uint64_t initial_oom_kills_ = oom_kill_count();
   std::set<std::string> reasons_;              // error messages that were already forwarded
   bool has_parent_ = options_.parent_fd >= 0;  // connected to a main launcher
@@ -241,20 +243,20 @@ Result<> Launcher::open_policy_pipe() {
   return {};
 }
 
-void Launcher::read_policies() {
+void Launcher::read_reports() {
   const RestartPolicy before = policy_;
-  for (RestartPolicy policy; ::read(policies_.number(), &policy, sizeof policy) == sizeof policy;) {
-    if (policy.missed_run) {
-      if (policy.child < children_.size()) children_[policy.child].missed_run = true;
-      continue;
-    }
-    if (!policy.exporting) policy_ = policy;
-    policy_.exporting = policy.exporting;
+  const bool was_exporting = exporting_;
+  for (PeerReport report; ::read(policies_.number(), &report, sizeof report) == sizeof report;) {
+    if (report.child < children_.size()) children_[report.child].state = report.state;
+    if (report.state == PeerState::exporting) exporting_ = true;
+    if (report.state != PeerState::starting) continue;
+    policy_ = report.policy;
+    exporting_ = false;
   }
   if (has_parent_ &&
-      (policy_.elastic != before.elastic || policy_.exporting != before.exporting ||
+      (policy_.elastic != before.elastic || exporting_ != was_exporting ||
        policy_.stop_timeout != before.stop_timeout || policy_.heartbeat_timeout != before.heartbeat_timeout))
-    print(fmt::format("{0}{0}{1:d}{2:d} {3} {4}\n", kReportMark, policy_.exporting, policy_.elastic,
+    print(fmt::format("{0}{0}{1:d}{2:d} {3} {4}\n", kReportMark, exporting_, policy_.elastic,
                       seconds(policy_.stop_timeout), seconds(policy_.heartbeat_timeout)));
 }
 
@@ -358,6 +360,7 @@ void Launcher::wait() {
     }
     poll_once(next - clock_.now());
     restart_due();
+    cut_rehearsals_short();
   }
   // Do not lose a signal that arrived after the last reply, because the caller continues afterwards.
   if (options_.independent && signals_.take() > 0) handle_signal(signals_.last());
@@ -388,7 +391,7 @@ void Launcher::poll_once(Duration timeout) {
     handle_parent_loss();
   }
   if (ready <= 0) return;
-  if (policies_) read_policies();
+  if (policies_) read_reports();
   // Read output first, because the exit report includes a child's last line.
   for (std::size_t i = 0; i < children_.size(); ++i)
     if (watched[3 * i + 2].revents != 0 || watched[3 * i + 3].revents != 0) read_lines(i, children_[i]);
@@ -472,7 +475,7 @@ void Launcher::forward_line(std::size_t index, std::string_view line) {
     double stop_seconds = 0, heartbeat_seconds = 0;
     std::istringstream(std::string(line.substr(2))) >> flags >> stop_seconds >> heartbeat_seconds;
     policy_.heartbeat_timeout = from_seconds(heartbeat_seconds);
-    policy_.exporting = flags.starts_with('1');
+    exporting_ = flags.starts_with('1');
     policy_.elastic = flags.ends_with('1');
     policy_.stop_timeout = std::max(policy_.stop_timeout, from_seconds(stop_seconds) + kRemoteStopMargin);
     return;
@@ -508,6 +511,8 @@ std::string Launcher::describe(std::size_t index, const ExitStatus& status) cons
   if (is_lost(index))
     return fmt::format("lost the connection to {}{}", name_of(index),
                        children_[index].abandoned ? "; its peers may still be running" : "");
+  if (status.killed && children_[index].state == PeerState::rehearsing)
+    return name_with_host(index) + " was stopped before it had joined the run";
   if (status.signal != 0) {
     const std::string memory = fmt::format(
         "; possibly out of memory: the OOM killer has killed {} process{} on its host since the run started",
@@ -570,13 +575,14 @@ void Launcher::reap(std::size_t index, Child& child) {
       stop_at_ = clock_.now() + std::min(options_.stop_timeout, kExitGracePeriod);
   }
   const bool program_error = options_.user_program && !is_lost(index) && is_program_error(child.status);
-  if (child.status.succeeded() ? !child.missed_run : program_error && !child.stop_requested)
+  if (child.status.succeeded() ? child.state != PeerState::missed_run
+                               : program_error && !child.stop_requested)
     std::erase_if(program_errors_, [&](const auto& error) { return error.first == index; });
   if (child.status.succeeded()) return;
   if (program_error && policy_.elastic && !child.stop_requested)
     program_errors_.emplace_back(index, child.status);
   // After the last step, a restarted program would find nothing to do, and so hide its error.
-  if (policy_.elastic && (kill_at_ || stop_at_ || finished_ || (program_error && policy_.exporting))) return;
+  if (policy_.elastic && (kill_at_ || stop_at_ || finished_ || (program_error && exporting_))) return;
   if (policy_.elastic && !is_fatal(child.status)) {
     const bool restart = child.status.restarts < policy_.restarts;
     if (restart) child.restart_at = clock_.now() + policy_.restart_after;
@@ -589,7 +595,7 @@ void Launcher::reap(std::size_t index, Child& child) {
                   : fmt::format("not restarting it (membership.restarts: {})", policy_.restarts)));
     return;
   }
-  if (policy_.exporting && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
+  if (exporting_ && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
     lost_in_export_.push_back(index);
     return print(fmt::format("gossamer: {} after the last step; waiting for the other peers' results\n",
                              describe(index, child.status)));
@@ -616,6 +622,20 @@ void Launcher::restart_due() {
       child.status.code = exit_code(started.error().code);
     }
   }
+}
+
+// A rehearsal may take minutes, and notices a stop request only at its end. The request still precedes the
+// kill, so that a wrapper such as torchrun can pass it on.
+void Launcher::cut_rehearsals_short() {
+  const auto is_needed = [](const Child& child) {
+    return child.alive && child.state != PeerState::rehearsing;
+  };
+  if (!any_active() || std::ranges::any_of(children_, is_needed)) return;
+  const Time soon = clock_.now() + kExitGracePeriod;
+  if (kill_at_)
+    kill_at_ = std::min(*kill_at_, soon);
+  else if (finished_ && !stop_at_)
+    stop_at_ = soon;
 }
 
 void Launcher::stop_all(int signal) {
@@ -697,16 +717,24 @@ LaunchReport Launcher::report() const {
   }
   std::size_t killed = 0;
   for (const Child& child : children_)
-    killed += child.status.killed && !child.paused && !child.abandoned ? 1 : 0;
-  if (interrupted_at_) {
+    if (child.status.killed && !child.paused && !child.abandoned && child.state != PeerState::rehearsing)
+      ++killed;
+  if (options_.whole_machine && children_[0].state == PeerState::saved &&
+      (interrupted_at_ || report.failed)) {
+    // The request may have come from another site, and a wrapper such as torchrun hides the peer's exit code.
+    report.exit_code = kSavedExitCode;
+    report.message = "stopped; the checkpoint is saved, and the same command continues from it";
+  } else if (interrupted_at_) {
     // A member of an elastic run may have saved and left long ago.
     const bool saved = std::ranges::any_of(children_, [this](const Child& child) {
-      return child.status.code == kSavedExitCode && (child.stop_requested || !policy_.elastic);
+      return (child.status.code == kSavedExitCode || child.state == PeerState::saved) &&
+             (child.stop_requested || !policy_.elastic);
     });
     report.exit_code = exit_code(Errc::interrupted, saved);
     report.message = "stopped by a signal";
     // The checkpoint may lack a peer that was killed, or could not write.
     for (std::size_t i = 0; i < children_.size(); ++i) {
+      if (children_[i].state == PeerState::saved || children_[i].state == PeerState::rehearsing) continue;
       const ExitStatus& status = children_[i].status;
       const bool unsaved = status.signal == SIGKILL || status.code == exit_code(Errc::io);
       if (!unsaved || !children_[i].stop_requested || children_[i].paused || children_[i].abandoned) continue;

@@ -13,6 +13,7 @@
 // - An elastic run succeeds although children were killed or cut off. It fails, once the others have ended,
 // if
 //   the last attempt of a user program has crashed or exited with an error of its own.
+// - A job that has stopped or finished does not wait for a child that is still rehearsing.
 // - When a child exits, the rest of its process group is killed.
 //
 // Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as
@@ -45,8 +46,8 @@ struct HostLink {
 // A remote launcher exits with the code of the first failed peer, or with kSignalCode plus the signal that
 // killed it. Its last line is kReportMark followed by the failure message. It acknowledges each signal or
 // heartbeat with a line that contains only kReportMark. Two marks, followed by two binary digits and two
-// numbers of seconds, report `exporting`, `elastic`, `stop_timeout` and `heartbeat_timeout` of its
-// RestartPolicy.
+// numbers of seconds, report PeerState::exporting, and `elastic`, `stop_timeout` and `heartbeat_timeout` of
+// its RestartPolicy.
 inline constexpr int kSignalCode = 128;
 inline constexpr char kReportMark = '\x1e';
 // How much longer than its own stop timeout a remote launcher has to kill its peers and report.

@@ -89,6 +89,14 @@ class Launch : public testing::Test {
     return static_cast<int>(std::count(std::istreambuf_iterator<char>(file), {}, '\n'));
   }
 
+  // Returns a shell command that does what report_to_launcher() does.
+  std::string reports(PeerState state, std::uint32_t child) const {
+    const PeerReport report{.state = state, .child = child};
+    const std::string path = directory_ + "/report-" + std::to_string(child);
+    std::ofstream(path).write(reinterpret_cast<const char*>(&report), sizeof report);
+    return "cat " + path + " > ${GOSSAMER_LAUNCHER%% *}; ";
+  }
+
   std::string lines() const {
     std::ifstream file(lines_path_);
     return {std::istreambuf_iterator<char>(file), {}};
@@ -526,10 +534,8 @@ TEST_F(Launch, RestartRepairsProgramError) {
 }
 
 TEST_F(Launch, ReplacementThatFailsOrMissesTheRunRepairsNothing) {
-  const RestartPolicy missed{.missed_run = true, .child = 1};
-  std::ofstream(directory_ + "/missed").write(reinterpret_cast<const char*>(&missed), sizeof missed);
-  for (const std::string ending :
-       {"exit 5", "exit 6", "kill -9 $$", "cat $TEST_DIR/missed > ${GOSSAMER_LAUNCHER%% *}"}) {
+  for (const std::string& ending :
+       std::vector<std::string>{"exit 5", "exit 6", "kill -9 $$", reports(PeerState::missed_run, 1)}) {
     std::filesystem::remove(directory_ + "/starts");
     LaunchOptions options = shells(
         {until("starts", 2) + "exit 0",
@@ -539,6 +545,32 @@ TEST_F(Launch, ReplacementThatFailsOrMissesTheRunRepairsNothing) {
     options.restart_after = {};
     EXPECT_EQ(launch(options, clock_).value().exit_code, 1) << ending;
   }
+}
+
+TEST_F(Launch, FinishedJobDoesNotWaitForRehearsal) {
+  LaunchOptions options =
+      shells({"exit 0", "trap '' TERM; " + reports(PeerState::rehearsing, 1) + "sleep 60"});
+  options.elastic = options.user_program = true;
+  options.stop_timeout = std::chrono::hours(1);
+  const LaunchReport report = launch(options, clock_).value();
+  EXPECT_EQ(report.exit_code, 0);
+  EXPECT_EQ(report.message, "peer 1 was stopped before it had joined the run (restarted 0 times)");
+}
+
+TEST_F(Launch, KilledPeerFailsAStopOnlyIfItHadSomethingToSave) {
+  for (const auto& [state, code] :
+       {std::pair(PeerState::saved, 130), {PeerState::rehearsing, 143}, {PeerState::joining, 5}}) {
+    const auto script = "trap '' TERM; " + reports(state, 0) + "kill $PPID; sleep 60";
+    EXPECT_EQ(run({script}, std::chrono::milliseconds(10)).exit_code, code);
+  }
+}
+
+TEST_F(Launch, SiteReportsCheckpointDespiteTheExitCodeOfAWrapper) {
+  LaunchOptions options = shells({reports(PeerState::saved, 0) + "exit 1"});
+  options.whole_machine = options.user_program = true;
+  const LaunchReport report = launch(options, clock_).value();
+  EXPECT_EQ(report.exit_code, 130);
+  EXPECT_NE(report.message.find("the checkpoint is saved"), std::string::npos);
 }
 
 TEST_F(Launch, ElasticUserProgramOutlivesFirstSuccess) {

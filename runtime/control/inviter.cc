@@ -41,7 +41,7 @@ void Inviter::invite(ControlLink& link) const {
   wire::Invitation& invitation = *frame.mutable_invitation();
   invitation.set_protocol(kProtocolVersion);
   invitation.set_run_hash(run_hash_);
-  invitation.set_address(endpoint_for(link, members_.local()));
+  if (!members_.local().outbound_only()) invitation.set_address(endpoint_for(link, members_.local()));
   *invitation.mutable_fallback_addresses() = fallbacks_for(link, members_, members_.self());
   link.send(frame);
   link.finish(kCloseTimeout);

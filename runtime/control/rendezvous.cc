@@ -318,6 +318,13 @@ void Rendezvous::on_invitation(const wire::Invitation& invitation) {
       invitation.protocol() == kProtocolVersion && invitation.run_hash() == options_.run_hash;
   const bool coordinating =
       state_ == State::idle ? start_as_coordinator_ : state_ == State::coordinator && !coordinator_.failed();
+  if (options_.elastic && same_run && coordinating && invitation.address().empty()) {
+    if (!std::exchange(knows_closed_run_, true))
+      log_.warn(
+          "control: the run still has members, but none accepts connections; waiting until they give up, or "
+          "until you stop and restart them");
+    return coordinator_.postpone_start();
+  }
   if (!options_.elastic || !address || !same_run || !coordinating)
     return log_.debug("control: ignoring an invitation from {}", invitation.address());
 

@@ -78,6 +78,7 @@ class Rendezvous {
   std::optional<Tcp::endpoint> configured_endpoint_;
   std::vector<IpAddress> target_addresses_;  // of ControlOptions::rendezvous
   bool may_be_mapped_ = false;               // a gateway may map them to this peer
+  bool knows_closed_run_ = false;            // an invitation without an address has arrived
   RendezvousClient::Target target_;
   bool start_as_coordinator_ = false;
   wire::Join request_;

@@ -92,6 +92,18 @@ TEST(ControlNetwork, PeerWithOpenPortAdmitsReplacements) {
   expect_all_connected(run);
 }
 
+TEST(ControlNetwork, PeerWithClosedPortDoesNotOfferItsAddress) {
+  Peers run(2, close_ports(0b10, true));
+  ControlOptions options = test_options(2, 0, run[0].address());
+  options.elastic = true;
+  options.key.secret = std::string(32, 'k');
+  options.join_timeout = 1s;
+  run.kill(0);
+  const auto roster = Control::start(options, run.log).value()->join("");
+  ASSERT_FALSE(roster);
+  EXPECT_TRUE(roster.error().message.starts_with("rendezvous timed out")) << roster.error().message;
+}
+
 TEST(ControlNetwork, NewRankZeroFindsLivePeers) {
   Peers run(3, elastic);
   const ReservedPort port = reserve_port().value();

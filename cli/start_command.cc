@@ -157,11 +157,19 @@ Result<LaunchReport> launch_site(const RunArguments& arguments, const RunConfig&
   GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, run, environment, 1));
   std::optional<std::size_t> peers;
   if (sets_peer_count(arguments, environment)) peers = run.initial_peers();
-  GOSSAMER_TRY_ASSIGN(const Site site, find_site(arguments, run, peers, environment));
   options.whole_machine = true;
-  options.ranks = {site.rank};
-  options.own_variables = {site.variables};
-  return launch_on({}, options, environment);
+  for (;;) {
+    GOSSAMER_TRY_ASSIGN(const Site site, find_site(arguments, run, peers, environment));
+    options.ranks = {site.rank};
+    options.own_variables = {site.variables};
+    GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment));
+    // Only a new process can take part in the start of a job. The first machine would begin one unasked.
+    const bool is_first = site.rank == 0 && !site.reservation;
+    if (!report.stranded || is_first) return report;
+    fmt::print(stderr,
+               "gossamer: the run has no members left; this machine joins again when the first one restarts "
+               "the job\n");
+  }
 }
 
 }  // namespace

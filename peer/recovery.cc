@@ -55,6 +55,9 @@ Result<> Recovery::rejoin(Error cause) {
   peer_.log.warn("{}; rejoining the run", bad_update ? "discarding the local model" : cause.message);
   peer_.options.session.rank = peer_.session->group().rank();
   FormerRun& former = peer_.options.session.former_run.emplace(peer_.session->group().former_run());
+  const bool is_newcomer =
+      former.progress == 0 && !peer_.session->group().member(*peer_.options.session.rank);
+  const bool needs_restart = is_newcomer || (former.outbound_only && former.lost_quorum);
   former.delay = bad_update ? Duration() : next_rejoin_delay();
   peer_.steps += std::exchange(exchange_failed_, false);
   Writer algorithm;  // needed if this peer forms the run again
@@ -80,6 +83,7 @@ Result<> Recovery::rejoin(Error cause) {
   peer_.options.session.former_run.reset();
   if (!bad_update) rejoined_at_ = peer_.clock.now();
   if (status) return {};
+  if (needs_restart && status.error().code == Errc::peer_gone) report_to_launcher(PeerState::stranded);
   // Whether the last attempt was rejected or unanswered depends only on when the other peers gave up.
   const bool lost = status.error().code == Errc::evicted || status.error().code == Errc::timed_out;
   const Errc code = lost ? Errc::peer_gone : status.error().code;

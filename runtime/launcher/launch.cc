@@ -581,6 +581,7 @@ void Launcher::reap(std::size_t index, Child& child) {
   if (child.status.succeeded()) return;
   if (program_error && policy_.elastic && !child.stop_requested)
     program_errors_.emplace_back(index, child.status);
+  if (options_.whole_machine && child.state == PeerState::stranded) return;  // its rank is no longer reserved
   // After the last step, a restarted program would find nothing to do, and so hide its error.
   if (policy_.elastic && (kill_at_ || stop_at_ || finished_ || (program_error && exporting_))) return;
   if (policy_.elastic && !is_fatal(child.status)) {
@@ -746,6 +747,7 @@ LaunchReport Launcher::report() const {
     const bool gone = status.signal != 0 || is_lost(*report.failed);
     report.exit_code = gone ? exit_code(Errc::peer_gone) : status.code;
     report.message = describe_with_last_line(*report.failed, status);
+    report.stranded = children_[*report.failed].state == PeerState::stranded;
   }
   for (std::size_t i = 0; policy_.elastic && !report.failed && !interrupted_at_ && i < children_.size(); ++i)
     if (const ExitStatus& status = report.statuses[i]; !status.succeeded() && !children_[i].abandoned)

@@ -106,8 +106,9 @@ struct LaunchReport {
   // The first child that failed. Root causes take precedence over secondary failures (peer lost, evicted
   // or aborted). Empty if the run succeeded, even if an elastic run lost peers.
   std::optional<std::size_t> failed;
-  int exit_code = 0;    // the launcher's exit code
-  std::string message;  // which peer failed and why; empty if all succeeded
+  int exit_code = 0;      // the launcher's exit code
+  std::string message;    // which peer failed and why; empty if all succeeded
+  bool stranded = false;  // the child in `failed` has reported PeerState::stranded, and no signal has arrived
 };
 
 // Blocks until all children have exited. The kernel kills them if the calling thread exits. Fails with io or

@@ -32,6 +32,7 @@ enum class PeerState : std::uint8_t {
   exporting,   // training is over, and the peers can write the final model without each other
   missed_run,  // the run has finished without it, so its success repairs no error of its predecessor
   saved,       // it has stopped on request, and its checkpoint is committed
+  stranded,    // no member is left, and it cannot form the run again, but a restarted job will need it
 };
 
 struct PeerReport {

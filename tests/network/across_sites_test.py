@@ -120,6 +120,17 @@ def test_elastic_trainer_survives_a_new_address_and_a_new_first_machine(internet
 
 
 @pytest.mark.long
+def test_elastic_job_resumes_after_its_only_open_port_restarts(internet, monkeypatch):
+    monkeypatch.setenv("STEPS", "1000000")
+    command = with_one_process(from_guide(LINE))
+    command = command.replace("--peers 3", "--peers 2 --set membership.mode=elastic")
+    terminals = start(internet, command, ["pc"])
+    terminals["pc"].expect("step 20")
+    terminals["vm"].kill()
+    internet.start("vm", command).expect("resuming from step")
+
+
+@pytest.mark.long
 def test_skypilot_task(internet):
     script = yaml.safe_load(from_guide("# task.yaml"))["run"].strip()
     variables = f"KEY={'5a' * 32} SKYPILOT_NUM_NODES=2 SKYPILOT_NODE_IPS='203.0.113.1\n203.0.113.4'"

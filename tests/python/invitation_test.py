@@ -41,6 +41,38 @@ def read_until(process, pattern):
     pytest.fail(output)
 
 
+def test_newcomer_outlives_the_members_and_joins_their_restart(start):
+    Path("train.py").write_text("""
+import os, time, numpy, gossamer
+model = numpy.zeros(4, "float32")
+with gossamer.Session(model, exact_steps=0, out=None, timeouts={"heartbeat": "4 s"}) as session:
+    for step in session.steps(3 if os.path.exists("restarted") else 10**6):
+        if step == 2 or session.rank == 1:
+            print("training", flush=True)
+        while session.rank == 1 and not os.path.exists("restarted"):
+            time.sleep(0.01)
+        time.sleep(0.01)
+        session.exchange(model, 0.1)
+    session.finish(model)
+""")
+    with reserve_port() as holder:
+        address = f"127.0.0.1:{holder.getsockname()[1]}"
+        run = f"GOSSAMER_JOIN={KEY}@{address} gossamer run --set membership.mode=elastic"
+        run += " --set membership.max_peers=2"
+        first = start(f"GOSSAMER_RANK=0 {run} --peers 1 -- python train.py")
+        read_until(first, "training")
+        newcomer = start(f"{run} -- python train.py")
+        read_until(newcomer, "training")
+        first.kill()
+        first.wait()
+        Path("restarted").touch()
+        read_until(newcomer, "this machine joins again")
+        first = start(f"GOSSAMER_RANK=0 {run} --peers 2 -- python train.py")
+        for process in newcomer, first:
+            output = process.communicate(timeout=120)[0]
+            assert process.returncode == 0, output
+
+
 def test_rank_is_reserved_while_its_launcher_lives(start):
     with reserve_port() as holder:
         address = f"127.0.0.1:{holder.getsockname()[1]}"

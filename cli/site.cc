@@ -72,8 +72,10 @@ Result<std::string> save_invitation(const std::string& text) {
   return path;
 }
 
-// Output that does not go to a terminal is a log, which must not contain the key.
-Result<> show_invitation(const Invitation& invitation, const RunArguments& arguments, const RunConfig& run) {
+// Output that does not go to a terminal is a log, which must not contain the key. Returns
+// Site::invitation_file.
+Result<std::shared_ptr<void>> show_invitation(const Invitation& invitation, const RunArguments& arguments,
+                                              const RunConfig& run) {
   const std::string text = format_invitation(invitation);
   const char* const name = places_peers(run.topology) ? "GOSSAMER_RANK=NAME " : "";
   if (::isatty(STDERR_FILENO) == 1) {
@@ -81,14 +83,14 @@ Result<> show_invitation(const Invitation& invitation, const RunArguments& argum
                "gossamer: on each other machine, put this secret line in front of the command:\n\n"
                "  {}{}={} gossamer run{} --\n\n",
                name, kJoinVariable, shell_quote(text), common_flags(arguments));
-    return {};
+    return std::shared_ptr<void>();
   }
   GOSSAMER_TRY_ASSIGN(const std::string path, save_invitation(text));
   fmt::print(stderr,
              "gossamer: copy the secret file {} to each other machine, and put this in front of the "
              "command:\n\n  {}gossamer run --join {}{} --\n\n",
              path, name, shell_quote(path), common_flags(arguments));
-  return {};
+  return std::shared_ptr<void>(nullptr, [file = path](void*) { ::unlink(file.c_str()); });
 }
 
 // The result lists all known addresses, beginning with the one that has replied.
@@ -185,7 +187,10 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
   GOSSAMER_TRY_ASSIGN(const Invitation invitation,
                       invites ? create_invitation(arguments) : read_invitation(arguments.join, environment));
   GOSSAMER_TRY_ASSIGN(const OfferedRank place, choose_rank(invitation, invites, run, peers, environment));
-  if (invites) GOSSAMER_TRY(show_invitation(invitation, arguments, run));
+  std::shared_ptr<void> file;
+  if (invites) {
+    GOSSAMER_TRY_ASSIGN(file, show_invitation(invitation, arguments, run));
+  }
   if (!arguments.quiet)
     fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, place.peers);
 
@@ -201,7 +206,7 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
     if (!self.gpus.empty()) variables["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(self.gpus, ","));
   }
   variables.merge(port_variables(invitation, place, run));
-  return Site{place.rank, std::move(variables), std::move(key), place.reservation};
+  return Site{place.rank, std::move(variables), std::move(key), place.reservation, std::move(file)};
 }
 
 }  // namespace gossamer

@@ -18,7 +18,8 @@ struct Site {
   PeerId rank = 0;
   Environment variables;  // for the command; they contain no secret
   FileInMemory key;
-  std::shared_ptr<void> reservation;  // see OfferedRank
+  std::shared_ptr<void> reservation;      // see OfferedRank
+  std::shared_ptr<void> invitation_file;  // removes the file when it is destroyed
 };
 
 // Whether the flags or the variables ask for a run across sites.

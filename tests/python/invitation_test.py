@@ -95,6 +95,12 @@ def test_rank_is_reserved_while_its_launcher_lives(start):
     assert "GOSSAMER_RANK=1\n" in variables and invitation[:64] not in variables
 
 
+def test_launcher_removes_its_invitation_file(start):
+    output = start("gossamer run --peers 2 --invite 127.0.0.1:1 -- ls").communicate()[0]
+    assert re.search("^gossamer-invitation-", output, re.M)
+    assert not list(Path().glob("gossamer-invitation-*"))
+
+
 @pytest.mark.parametrize(
     ("command", "remedy"),
     [

@@ -425,5 +425,15 @@ TEST(BrokenLinks, PreserveStochasticityAndConnectivity) {
   EXPECT_FALSE(remove_links(*pair, {false, false}, {{0, 1}}));
 }
 
+// The error about peers that accept no connections recommends this graph.
+TEST(BrokenLinks, CompleteGraphNeedsOnlyOneReachablePeer) {
+  std::vector<std::pair<PeerId, PeerId>> broken;
+  for (PeerId last = 2; last < 8; ++last) {
+    for (PeerId other = 1; other < last; ++other) broken.emplace_back(other, last);
+    const auto base = make_topology(family_spec("complete", last + 1)).value();
+    EXPECT_TRUE(remove_links(*base, std::vector<bool>(last + 1), broken));
+  }
+}
+
 }  // namespace
 }  // namespace gossamer::repair_test

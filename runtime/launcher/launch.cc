@@ -733,8 +733,8 @@ LaunchReport Launcher::report() const {
     });
     report.exit_code = exit_code(Errc::interrupted, saved);
     report.message = "stopped by a signal";
-    // The checkpoint may lack a peer that was killed, or could not write.
-    for (std::size_t i = 0; i < children_.size(); ++i) {
+    // The checkpoint may lack a peer that was killed, or could not write. Probes of hosts have none.
+    for (std::size_t i = 0; !options_.independent && i < children_.size(); ++i) {
       if (children_[i].state == PeerState::saved || children_[i].state == PeerState::rehearsing) continue;
       const ExitStatus& status = children_[i].status;
       const bool unsaved = status.signal == SIGKILL || status.code == exit_code(Errc::io);

@@ -657,7 +657,8 @@ def test_process_with_another_checkpoint_directory_is_not_admitted(own, other, r
                 stages[1 if role == rank else 2].set()
 
     *members, rejected, replacement = run_peers(run, len(roles))
-    assert (set(members), rejected, replacement) == ({STOPPED}, MISMATCH, STOPPED)
+    stopped = STOPPED if own else 143  # a job without a directory saves nothing
+    assert (set(members), rejected, replacement) == ({stopped}, MISMATCH, stopped)
     assert "belongs to another job" in capfd.readouterr().err
     assert not glob.glob("b*")
 

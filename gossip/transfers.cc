@@ -16,6 +16,8 @@ constexpr std::size_t kTransferSliceMax = std::size_t{4} << 20;
 constexpr Duration kFirstRequestInterval = std::chrono::milliseconds(10);
 constexpr Duration kLastRequestInterval = std::chrono::seconds(1);
 constexpr Duration kDetachedTurn = std::chrono::seconds(1), kDetachedPeriod = 4 * kDetachedTurn;
+// A smaller message is limited by its round trips, and takes no noticeable share of the link.
+constexpr std::size_t kYieldingSizeMin = std::size_t{256} << 10;
 
 std::size_t total_size(const Transfers::Buffers& buffers) {
   std::size_t size = 0;
@@ -154,7 +156,7 @@ Result<> Transfers::advance() {
   for (auto& [to, message] : sends_) {
     GOSSAMER_TRY(open(to, message, false));
     message.yields = false;
-    if (message.detached && !message.status) {
+    if (message.detached && !message.status && message.size >= kYieldingSizeMin) {
       const Time turn = next_turn(message);
       message.yields = turn > clock_.now();
     }

@@ -37,7 +37,7 @@ TEST(RunConfig, ScriptsWaitLongerAtTheStartUnlessTheTimeoutIsSet) {
   const auto minutes = [](const char* text, const Environment& environment = {}) {
     const auto run =
         parse_run_config(text, "run", {.peers = 2, .environment = environment, .external_loop = true});
-    return seconds(run.value().timeouts.rendezvous()) / 60;
+    return run.value().timeouts.rendezvous() / std::chrono::minutes(1);
   };
   EXPECT_EQ(minutes(""), 30);
   EXPECT_EQ(minutes("timeouts: {join: 60 s}"), 1);

@@ -3,7 +3,9 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <array>
 #include <cmath>
+#include <cstring>
 #include <numbers>
 #include <numeric>
 #include <utility>
@@ -38,9 +40,24 @@ constexpr std::size_t kMinOvershootSize = 128;  // parameters
 float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
 
 // Samples travel as bfloat16, which has the range of any gradient.
-void put_bf16(float value, Writer& to) { to.put(static_cast<std::uint16_t>(to_bf16(value))); }
-float get_bf16(Reader& from) {
-  return finite_or_zero(float_of(std::uint32_t{from.get<std::uint16_t>()} << 16));
+constexpr std::size_t kBf16Block = 64;  // values per call of the Writer, which costs more than a value
+
+void put_bf16(std::span<const float> values, Writer& to) {
+  std::array<std::uint16_t, kBf16Block> codes;
+  for (std::size_t first = 0; first < values.size(); first += kBf16Block) {
+    const std::size_t count = std::min(kBf16Block, values.size() - first);
+    for (std::size_t i = 0; i < count; ++i) codes[i] = static_cast<std::uint16_t>(to_bf16(values[first + i]));
+    to.bytes(std::as_bytes(std::span(codes).first(count)));
+  }
+}
+
+void get_bf16(Reader& from, std::span<float> values) {
+  const std::span<const std::byte> bytes = from.bytes(values.size() * sizeof(std::uint16_t));
+  for (std::size_t i = 0; i < bytes.size() / sizeof(std::uint16_t); ++i) {
+    std::uint16_t code = 0;
+    std::memcpy(&code, bytes.data() + i * sizeof code, sizeof code);
+    values[i] = finite_or_zero(float_of(std::uint32_t{code} << 16));
+  }
 }
 
 double bias_correction(double decay, std::uint64_t steps) {
@@ -122,7 +139,13 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
                                          const Normalization& normalization, std::size_t peers,
                                          std::uint64_t unobserved, double spike_share) const {
   const auto n = static_cast<double>(peers);
-  const double beta2 = normalization.second_moment, usual_ratio = mean_ratio(n);
+  const double beta2 = normalization.second_moment;
+  // The mean covers the tensors of all groups, and only a spike or a tensor without a ratio needs it.
+  const auto is_unmeasured = [this](std::uint32_t key) {
+    const auto found = tensors_.find(key);
+    return found != tensors_.end() && !(found->second.ratio > 0);
+  };
+  const double usual_ratio = spike_share > 0 || std::ranges::any_of(keys, is_unmeasured) ? mean_ratio(n) : 1;
   const double usual_beta2 = normalization.adam && !is_stale(keys) ? 1 - (1 - beta2) / n : beta2;
   Multipliers result{.second_moment = usual_beta2};
   if (normalization.adam && spike_share > 0) {
@@ -137,8 +160,9 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
   double weighted = 0, size = 0;
   for (const std::uint32_t key : keys) {
     double& scale = result.residuals.emplace_back(0);
-    if (!tensors_.contains(key)) continue;
-    const Tensor& tensor = tensors_.at(key);
+    const auto found = tensors_.find(key);
+    if (found == tensors_.end()) continue;
+    const Tensor& tensor = found->second;
     // A sample may miss all weights that have gradients, as in a table of which few rows are used.
     scale = tensor.limit(tensor.ratio > 0 ? tensor.ratio : usual_ratio, n);
     if (normalization.adam) {
@@ -184,10 +208,10 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   double epsilon = used.lr_scale * normalization.epsilon;
   if (normalization.adam)
     epsilon *= std::sqrt(bias_correction(used.second_moment, tensor.steps) / tensor.local.weight);
-  Sum& own = latest_.sums[sample.key] = {tensor.sample, {}};
+  Sum& own = latest_.sums[sample.key] = {tensor.sample, std::vector<float>(tensor.sample.size())};
   for (std::size_t i = 0; i < tensor.sample.size(); ++i) {
-    own.normalized.push_back(static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon)));
-    own.power += own.normalized.back() * own.normalized.back();
+    own.normalized[i] = static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon));
+    own.power += own.normalized[i] * own.normalized[i];
   }
 }
 
@@ -211,9 +235,9 @@ std::string ShadowOptimizer::Message::encode() const {
   for (const auto& [key, sum] : sums) {
     to.put(key);
     to.put(static_cast<std::uint16_t>(sum.gradient.size()));
-    put_bf16(sum.power, to);
-    for (const float value : sum.gradient) put_bf16(value, to);
-    for (const float value : sum.normalized) put_bf16(value, to);
+    put_bf16({&sum.power, 1}, to);
+    put_bf16(sum.gradient, to);
+    put_bf16(sum.normalized, to);
   }
   return to.string();
 }
@@ -224,9 +248,10 @@ ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes
   while (from.left() > 0) {
     Sum& sum = message.sums[from.get<std::uint32_t>()];
     const std::size_t count = from.get<std::uint16_t>();
-    sum = {std::vector<float>(count), std::vector<float>(count), get_bf16(from)};
-    for (float& value : sum.gradient) value = get_bf16(from);
-    for (float& value : sum.normalized) value = get_bf16(from);
+    sum = {std::vector<float>(count), std::vector<float>(count)};
+    get_bf16(from, {&sum.power, 1});
+    get_bf16(from, sum.gradient);
+    get_bf16(from, sum.normalized);
   }
   if (!from.ok()) return {};
   return message;

@@ -13,7 +13,7 @@
 #include <nanobind/stl/string_view.h>
 #include <nanobind/stl/tuple.h>
 #include <nanobind/stl/vector.h>
-#include <unistd.h>
+#include <pthread.h>
 
 #include <algorithm>
 #include <chrono>
@@ -252,6 +252,14 @@ struct Options : ScriptOptions {
   }
 };
 
+// The number of forks that have led to this process since the first call. A step asks a hundred times, and
+// getpid() would be a system call.
+inline unsigned fork_depth() {
+  static unsigned depth = 0;
+  [[maybe_unused]] static const int registered = ::pthread_atfork(nullptr, nullptr, [] { ++depth; });
+  return depth;
+}
+
 // Owns a Worker and rejects calls that would corrupt it: concurrent ones, and any after close() or fork().
 class PythonWorker {
  public:
@@ -278,11 +286,11 @@ class PythonWorker {
 
   ~PythonWorker() {
     // A forked child shares the parent's sockets and lacks its threads, so it must not shut them down.
-    if (::getpid() != pid_) static_cast<void>(script_.release());
+    if (fork_depth() != fork_depth_) static_cast<void>(script_.release());
   }
 
   ScriptWorker& script() const {
-    if (::getpid() != pid_)
+    if (fork_depth() != fork_depth_)
       raise_error(
           {Errc::invalid_argument, "a forked process cannot use its parent's peer; join after forking"});
     if (!script_) raise_error({Errc::internal, "this peer has left the run"});
@@ -359,7 +367,7 @@ class PythonWorker {
     return monitor_.is_valid() && busy_ && !call_back([&] { monitor_(); });
   }
 
-  const pid_t pid_ = ::getpid();
+  const unsigned fork_depth_ = fork_depth();
   bool busy_ = false;  // protected by the GIL
   nb::object local_all_gather_;
   nb::object monitor_;

@@ -169,13 +169,12 @@ bool LinkTester::poll() {
 
 bool LinkTester::serve(const std::function<bool()>& done, Time deadline, int wake_fd) {
   constexpr Duration kLongestSleep = std::chrono::milliseconds(100);
-  for (Time active = world_.clock->now();;) {
+  for (;;) {
     const bool progress = poll();
     if (done()) return true;
     const Time now = world_.clock->now();
     if (now >= deadline) return false;
-    if (progress) active = now;
-    if (progress || now - active < options_.transport.spin || !world_.fabric->arm()) continue;
+    if (progress || !world_.fabric->arm()) continue;
     const Duration left = std::min(transport_.next_deadline(), now + kLongestSleep) - now;
     const auto milliseconds = std::chrono::ceil<std::chrono::milliseconds>(left).count();
     pollfd descriptors[] = {{world_.fabric->wait_fd(), POLLIN, 0}, {wake_fd, POLLIN, 0}};

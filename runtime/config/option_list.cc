@@ -544,11 +544,6 @@ void add_process(RunConfig& run, Options& options) {
               "`direct` transfers payloads straight from GPU memory; `staged` copies them through host "
               "memory; `auto` uses `direct` if supported (see [GPUs](gpu.md))",
               {real, on_gpu(run)});
-  options.add(
-      "transport.spin", duration(transport.spin, {.min = 0, .max = 60}),
-      "time that a waiting peer polls after the last message before it sleeps. Try `50us` with dedicated "
-      "cores and short rounds; on shared cores, polling delays other peers",
-      {real, when("overlap", "none"), when("synchronization.mode", "sync")});
 
   options.add("control.interface", text(run.control_interface, "interface, subnet or address"),
               "network for the [control plane](control-plane.md)", {real}, "the rendezvous network");

@@ -77,7 +77,6 @@ struct TransportOptions {
   std::string provider;             // libfabric provider; empty lets libfabric choose
   std::string gpu_memory = "auto";  // auto | direct | staged (through host memory)
   bool checksum = false;            // for tests, without a config key: verify each payload
-  Duration spin{0};                 // how long a waiting peer polls before it sleeps
   // Peers on the same host read large payloads in place (transports/channel.h). Only tests disable it.
   bool zero_copy = true;
 };

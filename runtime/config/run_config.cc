@@ -254,10 +254,9 @@ void apply_default_hops(const YamlMap& top, RunConfig& run) {
 }
 
 // With more peers, halving and doubling sends fewer bytes than the tree of an overlapped all-reduce.
-// Polling applies only to a peer that waits.
-bool prefers_backward_overlap(const YamlMap& top, const RunConfig& run) {
+bool prefers_backward_overlap(const RunConfig& run) {
   return run.external_loop && supports_backward_overlap(run) && run.topology.peers > 1 &&
-         run.topology.peers <= kMaxRingPeers && !value_at(top, "transport.spin").present();
+         run.topology.peers <= kMaxRingPeers;
 }
 
 // Errors are recorded in `document`.
@@ -309,7 +308,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
     if (option == transport && is_default) apply_default_hops(top, run);
     if (option == transport && !top.map("mixing").has("lookahead"))
       run.mixing.lookahead = run.tuned && supports_lookahead(run);
-    if (option == transport && !top.has("overlap") && prefers_backward_overlap(top, run))
+    if (option == transport && !top.has("overlap") && prefers_backward_overlap(run))
       run.overlap = Overlap::backward;
     if (option->key != "algorithm" && !option->key.starts_with("trainer."))
       read_option(top, paths, *option, options, unused);

@@ -181,7 +181,6 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                           .clock = *world_.clock,
                           .wake_fd = world_.control->wake_fd(),
                           .background = background,
-                          .spin = exchange.transport.spin,
                           .await_stream = awaits_stream ? dynamic_cast<DeviceStream*>(&stream()) : nullptr});
   return {};
 }

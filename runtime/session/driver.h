@@ -47,7 +47,6 @@ struct DriverSetup {
   const Clock& clock;
   int wake_fd = -1;         // readable while the control plane has events
   bool background = false;  // run the engine concurrently with the caller, even without a detached transfer
-  Duration spin{};
   // Optional. The background thread does not drive the engine while this stream waits for the caller's.
   DeviceStream* await_stream = nullptr;
 };

@@ -8,7 +8,6 @@
 #include <array>
 
 #include "base/check.h"
-#include "base/relax.h"
 #include "gossip/transfers.h"
 #include "kernels/cuda/nvtx.h"
 #include "kernels/device/stream.h"
@@ -27,7 +26,6 @@ EngineDriver::EngineDriver(const DriverSetup& setup)
       fabric_(setup.fabric),
       clock_(setup.clock),
       wake_fd_(setup.wake_fd),
-      spin_(setup.spin),
       await_stream_(setup.await_stream),
       background_(setup.background) {
   if (background_) start_thread();
@@ -72,11 +70,6 @@ Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
   const Progress progress(engine_);
   GOSSAMER_TRY(engine_.step());
   if (progress || engine_.waits_for_device()) return {};
-  if (spin_ > Duration::zero()) {
-    const Time last = clock_.now() + kSleepMax;
-    GOSSAMER_TRY(spin(progress, last));
-    if (progress || engine_.waits_for_device() || clock_.now() >= last) return {};
-  }
   if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
   return engine_.step();
 }
@@ -92,21 +85,6 @@ void EngineDriver::wait_for_background(std::unique_lock<std::mutex>& guard) {
   caller_waits_ = false;
   eventfd_t count;
   eventfd_read(wake_caller_fd_, &count);
-}
-
-Result<> EngineDriver::spin(const Progress& progress, Time last) {
-  std::uint64_t received = fabric_.traffic().bytes_received;
-  for (Time end = clock_.now() + spin_; !progress;) {
-    const Time now = clock_.now();
-    if (const std::uint64_t more = fabric_.traffic().bytes_received; more != received) {
-      received = more;
-      end = now + spin_;
-    }
-    if (now >= std::min(end, last)) break;
-    cpu_relax();
-    GOSSAMER_TRY(engine_.step());
-  }
-  return {};
 }
 
 Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) {

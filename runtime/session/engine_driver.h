@@ -3,9 +3,6 @@
 // By default the engine runs on the caller's thread, which sleeps on the fabric's descriptor while it waits.
 // When communication overlaps computation, a background thread runs the engine and wakes the caller when a
 // round completes. It also does so for the duration of a detached transfer (gossip/transfers.h).
-//
-// With `spin`, a waiting peer busy-polls for that long after the last arrival, which avoids the wake-up
-// latency. This helps only if every peer has its own core.
 #pragma once
 
 #include <atomic>
@@ -30,7 +27,6 @@ class EngineDriver final : public Driver {
   void sleep(Duration length) override { std::this_thread::sleep_for(length); }
 
  private:
-  Result<> spin(const Progress& progress, Time last);
   void sleep(Time deadline, int wake_fd);
   void wait_for_background(std::unique_lock<std::mutex>& guard);
   void start_thread();
@@ -40,7 +36,6 @@ class EngineDriver final : public Driver {
   Fabric& fabric_;
   const Clock& clock_;
   int wake_fd_;
-  Duration spin_;
   DeviceStream* await_stream_;
   bool background_;
   std::mutex mutex_;

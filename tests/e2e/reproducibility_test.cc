@@ -43,8 +43,6 @@ TEST_P(Reproducibility, HoldsAcrossTransportsAndRepeats) {
   EXPECT_TRUE(models("copied", {"transport={backend: ucx, ucx_tls: \"sm,self\"}", "internal.no_zero_copy"}) ==
               loopback)
       << "without zero-copy";
-  EXPECT_TRUE(models("spinning", {"transport={backend: ucx, ucx_tls: \"sm,self\", spin: 50 us}"}) == loopback)
-      << "with peers that spin before they sleep";
   EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback)
       << "two runs with the same seed differ";
   EXPECT_FALSE(models("other", {"transport={backend: loopback}", "seed=2"}) == loopback)

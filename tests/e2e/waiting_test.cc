@@ -69,7 +69,6 @@ TEST_P(Waiting, UsesUnderTenPercentCpu) {
 INSTANTIATE_TEST_SUITE_P(, Waiting,
                          testing::Values(Variant{"shared_memory", {}},
                                          Variant{"tcp", {"transport.ucx_tls=tcp,self"}},
-                                         Variant{"spinning_first", {"transport.spin=50 us"}},
                                          Variant{"delayed", {"overlap=delayed"}},
                                          Variant{"stale", {"synchronization={mode: stale, stale: 2}"}}),
                          [](const auto& info) { return info.param.label; });

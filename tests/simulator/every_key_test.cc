@@ -126,14 +126,21 @@ const std::map<std::string, std::vector<std::string>> kValues = {
 };
 
 // Keys that concern real hosts, with a valid value. A simulation must reject them.
-const Sets kRealOnly = {{"trainer.device", "cuda"},      {"trainer.start_from", "other"},
-                        {"node.local_world_size", "2"},  {"transport.backend", "tcp"},
-                        {"transport.interface", "lo"},   {"transport.ucx_tls", "tcp"},
-                        {"transport.provider", "tcp"},   {"transport.gpu_memory", "staged"},
-                        {"transport.spin", "1 ms"},      {"control.interface", "lo"},
-                        {"control.port", "7000"},        {"control.advertise", "host"},
-                        {"membership.restarts", "1"},    {"membership.restart_after", "1 s"},
-                        {"checkpoint.every", "5 steps"}, {"checkpoint.keep", "3"},
+const Sets kRealOnly = {{"trainer.device", "cuda"},
+                        {"trainer.start_from", "other"},
+                        {"node.local_world_size", "2"},
+                        {"transport.backend", "tcp"},
+                        {"transport.interface", "lo"},
+                        {"transport.ucx_tls", "tcp"},
+                        {"transport.provider", "tcp"},
+                        {"transport.gpu_memory", "staged"},
+                        {"control.interface", "lo"},
+                        {"control.port", "7000"},
+                        {"control.advertise", "host"},
+                        {"membership.restarts", "1"},
+                        {"membership.restart_after", "1 s"},
+                        {"checkpoint.every", "5 steps"},
+                        {"checkpoint.keep", "3"},
                         {"report.watch", "off"}};
 
 // Keys whose effect a fault-free simulation cannot show, by the file in tests/ that covers them.
@@ -161,7 +168,6 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"python/numpy_session_test.py", {"report.save_models"}},
     {"runtime/config/base_test.cc", {"base"}},
     {"runtime/control/network_test.cc", {"control.advertise"}},
-    {"runtime/session/engine_driver_test.cc", {"transport.spin"}},
     {"runtime/session/memory_test.cc", {"check_memory"}},
     {"runtime/session/session_test.cc", {"timeouts.join", "timeouts.stall"}},
     {"topologies/file_test.cc",

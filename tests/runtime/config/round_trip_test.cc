@@ -139,8 +139,6 @@ RunConfig random_run(std::uint64_t seed) {
   if (run.transport.backend != "loopback") run.transport.interface = run.control_interface;
   if (run.transport.backend == "ucx") run.transport.ucx_tls = pick("", "tcp,self", "^ib");
   if (run.transport.backend == "libfabric") run.transport.provider = pick("", "tcp", "verbs;ofi_rxm");
-  if (run.overlap == Overlap::none && run.synchronization.mode == Synchronization::sync)
-    run.transport.spin = std::chrono::microseconds(random.below(1000));
   run.timeouts.join = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000'000)));
   run.timeouts.heartbeat_interval = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000)));
   run.timeouts.heartbeat =
@@ -229,7 +227,6 @@ void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(a.transport.interface + a.control_interface, b.transport.interface + b.control_interface);
   EXPECT_EQ(a.transport.ucx_tls, b.transport.ucx_tls);
   EXPECT_EQ(a.transport.provider, b.transport.provider);
-  EXPECT_EQ(a.transport.spin, b.transport.spin);
   EXPECT_EQ(a.timeouts.join, b.timeouts.join);
   EXPECT_EQ(a.timeouts.heartbeat_interval, b.timeouts.heartbeat_interval);
   EXPECT_EQ(a.timeouts.heartbeat, b.timeouts.heartbeat);

@@ -366,9 +366,6 @@ INSTANTIATE_TEST_SUITE_P(
             "algorithm: clipped-gossip"},
         Bad{QUADRATIC "outer: {warmup: 5}",
             "run.yaml:2:17: outer.warmup: applies only with `outer.momentum`; remove it"},
-        Bad{QUADRATIC "transport: {spin: 1 ms}",
-            "run.yaml:2:19: transport.spin: does not apply to overlap: delayed; remove it, or set overlap: "
-            "none"},
         Bad{QUADRATIC "mixing: {step_size: 0.5}\nalgorithm: diloco",
             "run.yaml:2:21: mixing.step_size: applies only to diloco with fp8, int8 or int4 on a graph that "
             "is "

@@ -101,31 +101,5 @@ TEST(EngineDriver, ControlEventEndsWaitForBackgroundThread) {
   ::close(pending_event);
 }
 
-// Advances by a millisecond whenever it is read.
-class TickingClock final : public Clock {
- public:
-  Time now() const override { return now_ = now_ + std::chrono::milliseconds(1); }
-
- private:
-  mutable Time now_;
-};
-
-TEST(EngineDriver, SpinningIsBounded) {
-  const auto topology = make_topology(family_spec("complete", 2)).value();
-  Network network(*topology, {.dimension = 4});
-  const TickingClock clock;
-  EngineDriver driver({.engine = network.engine(0),
-                       .fabric = network.fabric(0),
-                       .clock = clock,
-                       .spin = std::chrono::seconds(10)});
-  network.engine(0).publish(network.model(0), 0.1);  // the neighbour never replies
-  auto guard = driver.lock();
-  ASSERT_TRUE(driver.wait(guard));
-  const double spun = seconds(clock.now() - Time());
-  EXPECT_GT(spun, 0.01);
-  EXPECT_LT(spun, 1) << "the caller could not handle control events";
-  EXPECT_EQ(network.engine(0).open_rounds(), 1u);
-}
-
 }  // namespace
 }  // namespace gossamer::engine_driver_test

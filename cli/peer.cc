@@ -7,7 +7,6 @@
 #include "monitoring/dashboard/watch.h"
 #include "peer/training.h"
 #include "runtime/launcher/restart_policy.h"
-#include "runtime/node/node.h"
 #include "trainer/partition.h"
 
 namespace gossamer {
@@ -110,27 +109,7 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .observe = dashboard_observers(run.report.watch, log)};
   SessionOptions options = session_options_for(process.launch);
   options.hub = process.hub;
-  // Consecutive ranks form a node group.
-  const std::size_t processes = run.local_world_size;
-  std::unique_ptr<Node> node;
-  if (processes > 1) {
-    options.rank = static_cast<PeerId>(process.launch.rank / processes);
-    if (process.launch.rank % processes > 0) {
-      setup.out.clear();
-      setup.prepare_out = {};
-      setup.choose_out = {};
-      setup.show_progress = false;
-      setup.observe = {};
-    }
-  }
-  const auto loaded = with_memory_remedy([&]() -> Result<> {
-    GOSSAMER_TRY(load_task(run, process.launch, &setup, log));
-    if (processes == 1) return {};
-    GOSSAMER_TRY_ASSIGN(
-        node, Node::join(process.launch, processes, setup.device, run.timeouts.join, setup.interrupted));
-    setup.node = node.get();
-    return {};
-  });
+  const auto loaded = with_memory_remedy([&] { return load_task(run, process.launch, &setup, log); });
   if (!loaded) {
     options.exchange = run;
     options.log = &log;

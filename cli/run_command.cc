@@ -133,34 +133,21 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   if (same_hosts) {
     GOSSAMER_TRY_ASSIGN(hosts, load_hosts(arguments.out, &arguments.overrides.peers));
   }
-  GOSSAMER_TRY_ASSIGN(RunConfig run, load_trainer_config(arguments.file, arguments.overrides));
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_trainer_config(arguments.file, arguments.overrides));
   const bool placed = places_peers(run.topology);
   if (placed && std::exchange(same_hosts, false)) hosts.clear();
-  const std::uint32_t per_node = run.local_world_size;
-  if (!hosts.empty() && hosts.front().peers > 0 && per_node > 1) {  // --hosts counts processes
-    for (const Host& host : hosts)
-      if (host.peers % per_node != 0)
-        return fail(Errc::invalid_argument, fmt::format("--hosts assigns {} processes to {}; the count must "
-                                                        "be a multiple of node.local_world_size ({})",
-                                                        host.peers, host.name, per_node));
-    arguments.overrides.peers = *arguments.overrides.peers / per_node;
-    GOSSAMER_TRY_ASSIGN(run, load_trainer_config(arguments.file, arguments.overrides));
-  }
   if (arguments.resume && arguments.out.empty())
     return fail(Errc::invalid_argument,
                 "--resume needs an output directory; pass it with --out or instead of the config file");
   GOSSAMER_TRY(check_run(run));
   warn_about_unused_keys(run);
-  GOSSAMER_TRY(take_hosts_from_topology(run, per_node, environment, &hosts));
+  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
   if (in_directory) warn_about_retained_codec(run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
-  const std::size_t peers = run.initial_peers(), processes = peers * run.local_world_size;
+  const std::size_t peers = run.initial_peers();
   if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
   if (!hosts.empty()) {
-    if (hosts.front().peers == 0) {
-      distribute_peers(hosts, peers);
-      for (Host& host : hosts) host.peers *= per_node;  // a node group cannot span hosts
-    }
+    if (hosts.front().peers == 0) distribute_peers(hosts, peers);
     if (run.transport.backend == "loopback")
       return fail(
           Errc::invalid_argument,
@@ -172,7 +159,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
         "\n          These hosts come from the saved run; to use others, pass e.g. --hosts n1:4,n2:4";
   if (!rendezvous_point) return Failure(rendezvous_point.error());
   const std::string rendezvous = rendezvous_point->address();
-  GOSSAMER_TRY_ASSIGN(auto own_variables, variables_of_processes(run.topology, per_node, processes, hosts));
+  GOSSAMER_TRY_ASSIGN(auto own_variables, variables_of_processes(run.topology, 1, peers, hosts));
   const std::string on_first_host = hosts.empty() ? "" : " on " + hosts.front().name;
 
   std::string out = arguments.out;
@@ -190,10 +177,8 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
   }
 
   if (!arguments.quiet)
-    fmt::print(stderr, "gossamer: {} peer{}{}{}{}, {}, transport {}; output in {}{}\n", peers,
-               peers == 1 ? "" : "s",
-               processes == peers ? "" : fmt::format(" of {} processes", run.local_world_size),
-               describe_placement(hosts, run.topology),
+    fmt::print(stderr, "gossamer: {} peer{}{}{}, {}, transport {}; output in {}{}\n", peers,
+               peers == 1 ? "" : "s", describe_placement(hosts, run.topology),
                same_hosts && !hosts.empty() ? " as before (override with --hosts)" : "", run.algorithm,
                run.transport.backend, out, on_first_host);
   if (!arguments.quiet && arguments.file.empty())
@@ -214,7 +199,7 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
 
   LaunchOptions options;
   options.own_variables = std::move(own_variables);
-  for (std::size_t rank = 0; rank < processes; ++rank) {
+  for (std::size_t rank = 0; rank < peers; ++rank) {
     auto& args = options.arguments.emplace_back(
         std::vector<std::string>{"peer", "--rank", std::to_string(rank), "--peers", std::to_string(peers),
                                  "--rendezvous", rendezvous, "--out", out});
@@ -236,13 +221,10 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
 // `run` is default-constructed if the config failed to load.
 Result<LaunchInfo> detect_peer_launch(const PeerArguments& arguments, const RunConfig& run,
                                       const Environment& environment) {
-  const std::size_t per_node = run.local_world_size;  // launchers count processes, topologies count nodes
-  LaunchFlags flags{
+  const LaunchFlags flags{
       .peers = arguments.overrides.peers, .rendezvous = arguments.rendezvous, .name = arguments.rank};
-  if (flags.peers) *flags.peers *= per_node;
   LaunchDefaults defaults = launch_defaults(run);
-  defaults.processes_per_peer = per_node;
-  if (!run.name.empty()) defaults.peers = run.topology.peers * per_node;
+  if (!run.name.empty()) defaults.peers = run.topology.peers;
   return detect_launch_info(flags, environment, defaults);
 }
 
@@ -255,7 +237,7 @@ std::optional<std::size_t> peers_from_launcher(const PeerArguments& arguments,
   if (!settings || settings->topology.peers > 0) return {};
   const auto launch = detect_peer_launch(arguments, *settings, environment);
   if (!launch) return {};
-  return std::max<std::size_t>(launch->peers / settings->local_world_size, 1);
+  return launch->peers;
 }
 
 Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess& process) {
@@ -268,7 +250,6 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   Overrides overrides = arguments.overrides;
   if (!overrides.peers) overrides.peers = peers_from_launcher(arguments, environment);
   GOSSAMER_TRY_ASSIGN(process.run, load_trainer_config(arguments.file, overrides));
-  const std::size_t per_node = process.run.local_world_size;
   GOSSAMER_TRY_ASSIGN(process.launch, detect_peer_launch(arguments, process.run, environment));
   GOSSAMER_TRY(check_run(process.run));
   if (process.launch.rank == 0) warn_about_unused_keys(process.run);
@@ -278,9 +259,8 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
                                process.run.timeouts.join, {}));
   if (process.launch.peers < process.run.membership.max_peers)
     process.run.membership.initial_peers = std::exchange(process.launch.peers, process.run.topology.peers);
-  if (process.run.topology.peers * per_node != process.launch.peers)
-    return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source,
-                            per_node);
+  if (process.run.topology.peers != process.launch.peers)
+    return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source);
   process.resume = arguments.resume || process.launch.requeued ||
                    (!arguments.force && has_checkpoints_of(arguments.out, process.run));
   const std::string previous_out =
@@ -325,8 +305,6 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
 void report_startup_failure(const PeerArguments& arguments, const PeerProcess& process, const Error& error) {
   const Environment environment = process_environment();
   LaunchInfo info = process.launch;
-  const std::size_t per_node =
-      process.run.local_world_size;  // launchers count processes, sessions count nodes
   if (info.rendezvous.empty()) {
     auto found = detect_peer_launch(arguments, process.run, environment);
     if (!found) return;
@@ -338,8 +316,7 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
   SessionOptions options = session_options_for(info);
   options.log = &log;
   options.exchange = process.run;
-  options.rank = static_cast<PeerId>(info.rank / per_node);
-  options.exchange.topology.peers = std::max(info.peers / per_node, process.run.membership.max_peers);
+  options.exchange.topology.peers = std::max(info.peers, process.run.membership.max_peers);
   ExchangeSession::decline(options, error);
 }
 

@@ -11,7 +11,6 @@
 #include "peer/checkpointer.h"
 #include "peer/job_progress.h"
 #include "runtime/config/composition.h"
-#include "runtime/node/node.h"
 #include "runtime/session/config_fields.h"
 #include "runtime/session/update_guard.h"
 #include "topologies/topology_spec.h"
@@ -119,7 +118,6 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                        .synchronous_checkpoints = setup_.synchronous_checkpoints,
                        .data_fingerprint = data,
                        .caller_rejoins = true};
-  if (setup_.node) GOSSAMER_TRY(use_node(*setup_.node, worker));
   worker_ = std::make_unique<Worker>(run_, std::move(worker), clock_, log_);
 
   Result<> status = worker_->join();
@@ -145,17 +143,13 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
 
 bool TrainingPeer::saved_for_exit() const { return worker_ && worker_->checkpoints().saved_for_exit(); }
 
-LocalGroup TrainingPeer::local_group() const {
-  return setup_.node ? setup_.node->local_group() : LocalGroup();
-}
-
 Result<> TrainingPeer::build_trainer() {
   const TrainerOptions& training = run_.trainer;
   Task& task = *setup_.task;
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run_.topology));
-  const std::size_t peers = topology->peer_count(), processes = peers * local_group().size;
-  length_ = run_length(training, processes, setup_.samples, task.steps_per_epoch());
-  gradient_scale_ = gradient_scale(run_, task.samples(), setup_.samples, processes);
+  const std::size_t peers = topology->peer_count();
+  length_ = run_length(training, peers, setup_.samples, task.steps_per_epoch());
+  gradient_scale_ = gradient_scale(run_, task.samples(), setup_.samples, peers);
   initial_model_ = Buffer<float>(&stream_, task.layout().size());
   AlignedBuffer<float> initial(task.layout().size());
   task.initialize(run_.seeds.model, initial.span());
@@ -180,12 +174,11 @@ bool TrainingPeer::interrupted() {
 }
 
 Result<> TrainingPeer::begin() {
-  GOSSAMER_TRY_ASSIGN(const std::string output_dir, local_group().from_leader(worker_->output_dir()));
+  const std::string output_dir = worker_->output_dir();
   const std::string directory = output_dir.empty() ? "" : checkpoint_root(output_dir);
   bool resume = setup_.resume;
   if (setup_.checkpoints) {  // without a shared file system, only some hosts may know of the earlier job
-    GOSSAMER_TRY_ASSIGN(const auto local, local_group().all_gather(resume ? "resume" : ""));
-    const auto all = worker_->session().group().all_gather(std::ranges::max(local));
+    const auto all = worker_->session().group().all_gather(resume ? "resume" : "");
     if (!all && all.error().code != Errc::evicted) return Failure(all.error());  // or else start() rejoins
     if (all) resume = !std::ranges::max(*all).empty();
   }
@@ -262,7 +255,7 @@ Result<> TrainingPeer::between_steps() {
 }
 
 Result<> TrainingPeer::train() {
-  rule_.emplace(*worker_, lr_scale_, task().layout(), local_group(), run_.trainer.optimizer.lr_scale, log_);
+  rule_.emplace(*worker_, lr_scale_, task().layout(), LocalGroup(), run_.trainer.optimizer.lr_scale, log_);
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
   while (!is_done()) {
@@ -320,16 +313,8 @@ bool TrainingPeer::is_lagging() {
   return catching_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
 }
 
-Result<> TrainingPeer::reduce_gradient(double lr) {
-  ExchangeSession& session = worker_->session();
-  const Vector gradient = vector(trainer_->gradient());
-  return setup_.node ? setup_.node->gradient(session, gradient, lr) : session.gradient(gradient, lr);
-}
-
 Result<> TrainingPeer::average(std::span<float> values) {
-  ExchangeSession& session = worker_->session();
-  return setup_.node ? setup_.node->average(session, vector(values))
-                     : session.average(vector(values), vector(values));
+  return worker_->session().average(vector(values), vector(values));
 }
 
 Result<> TrainingPeer::average_optimizer_state() {
@@ -403,18 +388,16 @@ Result<> TrainingPeer::finish() {
   const auto model_of = [this](ModelKind kind) {
     return kind == ModelKind::local ? trainer_->model() : trainer_->gradient();
   };
-  FinishOptions options{
-      .lr = trainer_->learning_rate(),
-      .result = vector(trainer_->gradient()),
-      .combines = !worker_->output_dir().empty() || setup_.show_progress || local_group().size > 1,
-      .evaluates_everywhere = false,
-      .saves_replicas = true};
+  FinishOptions options{.lr = trainer_->learning_rate(),
+                        .result = vector(trainer_->gradient()),
+                        .combines = !worker_->output_dir().empty() || setup_.show_progress,
+                        .evaluates_everywhere = false,
+                        .saves_replicas = true};
   options.after_rounds = [this] {
     if (run_.report.evaluate_every_epochs > 0) log_evaluation();
     return Result<>();
   };
-  if (local_group().is_leader())
-    options.evaluate = [&](ModelKind kind) -> Result<Evaluation> { return evaluate(model_of(kind)); };
+  options.evaluate = [&](ModelKind kind) -> Result<Evaluation> { return evaluate(model_of(kind)); };
   options.tensors = [&](ModelKind kind) { return tensors(model_of(kind), kind); };
   GOSSAMER_TRY(worker_->finish(options));
   return {};
@@ -547,7 +530,7 @@ Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
   if (!moved) {
     const bool clips_first = clips_before_reduction();
     if (clips_first) GOSSAMER_TRY(clip_gradient());
-    GOSSAMER_TRY(reduce_gradient(lr));
+    GOSSAMER_TRY(worker_->session().gradient(vector(trainer_->gradient()), lr));
     if (!clips_first) GOSSAMER_TRY(clip_gradient());
     GOSSAMER_TRY(rule_->begin(describe_update(lr)));
     pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();

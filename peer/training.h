@@ -49,7 +49,6 @@ struct TrainingSetup {
   std::unique_ptr<Task> task;
   std::uint64_t samples = 0;             // size of the full training set
   std::uint64_t data = 0;                // hash of the training and test sets; must be equal on all peers
-  Node* node = nullptr;                  // for a multi-process peer; only local rank 0 has `out`
   bool checkpoints = false;              // save checkpoints in `out` as configured
   bool resume = false;                   // resume from the newest checkpoint in `out`, if any
   bool synchronous_checkpoints = false;  // as in WorkerOptions
@@ -113,7 +112,6 @@ class TrainingPeer final : private TrainingState {
   Result<> train();
   bool is_done();
   Result<> between_steps();
-  LocalGroup local_group() const;
   bool interrupted();
   void scale_optimizer(double spike_share = 0);
   TensorUpdate describe_update(double lr) const;
@@ -126,7 +124,6 @@ class TrainingPeer final : private TrainingState {
   Result<> wait_pending_buckets();
   bool is_lagging();
   Result<> update_and_exchange(Duration compute_time);
-  Result<> reduce_gradient(double lr);
   Result<> average(std::span<float> values);
   Result<> adapt_local_steps();
   Result<> average_optimizer_state();

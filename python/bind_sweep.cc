@@ -206,8 +206,7 @@ void bind_trial_config(nb::module_& module) {
     return options.mode != Synchronization::sync || options.backup_workers > 0 || !is_static(self.run);
   });
   type.def_prop_ro("supports_time_limit", [is_static](const Config& self) {
-    return self.run.synchronization.mode == Synchronization::async && self.run.local_world_size == 1 &&
-           is_static(self.run);
+    return self.run.synchronization.mode == Synchronization::async && is_static(self.run);
   });
 }
 

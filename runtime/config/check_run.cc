@@ -217,10 +217,6 @@ Result<> check_adaptation(const RunConfig& run) {
     return reject("there are no local steps to adapt; use synchronization.local_steps > 1");
   if (run.membership.mode == MembershipMode::elastic)
     return reject("joining peers need a constant number of local steps; use membership.mode: fixed");
-  if (run.local_world_size > 1)
-    return reject(
-        "not supported with node groups, whose processes do not share their losses; use node: "
-        "{local_world_size: 1}");
   return {};
 }
 
@@ -238,9 +234,6 @@ Result<> check_time(const RunConfig& run) {
         "trainer.adapt_every requires all peers to take the same number of steps; use trainer.steps");
   if (run.membership.mode == MembershipMode::elastic)
     return reject("joining peers do not know the start time of the run; use membership.mode: fixed");
-  if (run.local_world_size > 1)
-    return reject(
-        "the processes of a node group must stop at the same step; use node: {local_world_size: 1}");
   return {};
 }
 
@@ -251,10 +244,6 @@ Result<> check_catching_up(const RunConfig& run) {
   if (!run.trainer.catch_up) return {};
   if (run.synchronization.backup_workers == 0)
     return reject("a peer can only fall behind with backup workers; use synchronization.backup_workers > 0");
-  if (run.local_world_size > 1)
-    return reject(
-        "the processes of a node group must compute every gradient together; use node: {local_world_size: "
-        "1}");
   return {};
 }
 
@@ -298,13 +287,6 @@ Result<> check_compatibility(const RunConfig& run) {
   GOSSAMER_TRY(check_adaptation(run));
   GOSSAMER_TRY(check_time(run));
   GOSSAMER_TRY(check_catching_up(run));
-  if (run.local_world_size > 1) {
-    GOSSAMER_TRY(check_native_node(run));
-    if (run.transport.backend == "loopback")
-      return fail(Errc::invalid_argument,
-                  "node.local_world_size > 1 needs separate processes, but the loopback transport only works "
-                  "within one; use transport: {backend: auto}");
-  }
   return check_exchange(run);
 }
 

@@ -517,10 +517,6 @@ void add_trainer(RunConfig& run, Options& options) {
 
 void add_process(RunConfig& run, Options& options) {
   const Condition real = in_real_runs(run);
-  options.add("node.local_world_size", count(run.local_world_size, {.min = 1, .max = 64}),
-              "number of processes on a host that act as one peer. They average among themselves, and each "
-              "exchanges one slice with other nodes (see [GPUs](gpu.md)). `topology.peers` then counts nodes",
-              {built_in_trainer(run), real});
   TransportOptions& transport = run.transport;
   TimeoutOptions& timeouts = run.timeouts;
   MembershipOptions& membership = run.membership;

@@ -556,7 +556,7 @@ Result<RunConfig> load_launch_settings(const std::string& path, const Overrides&
   RunConfig run;
   run.topology = read_topology_peers(topology, paths.directory_of(topology.find("file")));
   const std::vector<Option> options = options_of(run);
-  for (const char* key : {"membership.mode", "membership.max_peers", "control.port", "node.local_world_size"})
+  for (const char* key : {"membership.mode", "membership.max_peers", "control.port"})
     if (const YamlValue value = value_at(top, key); value.present())
       option_for(key, options).value.set(value, paths);
   accept(document.top());

@@ -67,11 +67,10 @@ struct CheckpointOptions {
 };
 
 struct RunConfig : ExchangeOptions {
-  std::string name;                  // defaults to the config file's stem
-  std::size_t local_world_size = 1;  // processes that act as one peer (runtime/node)
-  bool external_loop = false;        // a user's program trains instead of `trainer`
-  bool simulated = false;            // the simulator replaces the hosts and the network
-  std::string unused_warning;        // names the keys that overrides have made ineffective, if any
+  std::string name;            // defaults to the config file's stem
+  bool external_loop = false;  // a user's program trains instead of `trainer`
+  bool simulated = false;      // the simulator replaces the hosts and the network
+  std::string unused_warning;  // names the keys that overrides have made ineffective, if any
   TrainerOptions trainer;
   CheckpointOptions checkpoint;
   ReportOptions report;
@@ -110,7 +109,7 @@ Result<RunConfig> parse_run_config(std::string_view text, const std::string& ori
                                    const Overrides& overrides = {});
 
 // Reads only the settings that help to determine this process's rank and the number of peers: the topology's
-// peers, the membership mode and limit, control.port and node.local_world_size. Everything else depends on
+// peers, the membership mode and limit, and control.port. Everything else depends on
 // that number, and keeps its default. topology.peers is 0 if no source sets it. `path` may be empty.
 Result<RunConfig> load_launch_settings(const std::string& path, const Overrides& overrides);
 

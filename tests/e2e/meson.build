@@ -1,7 +1,7 @@
 # End-to-end tests that run the CLI with real processes.
 e2e_test = executable('e2e_test',
   'accuracy_test.cc', 'any_command_test.cc', 'chaos_test.cc', 'device_training_test.cc', 'elastic_test.cc',
-  'every_algorithm_test.cc', 'joining_test.cc', 'listening_test.cc', 'modes_test.cc', 'nodes_test.cc',
+  'every_algorithm_test.cc', 'joining_test.cc', 'listening_test.cc', 'modes_test.cc',
   'output_files_test.cc', 'reproducibility_test.cc', 'resume_test.cc', 'termination_test.cc',
   'validation_test.cc', 'waiting_test.cc', 'hostile_test.cc', 'command.cc', 'synthetic.cc',
   cpp_args: [asio_args, libfabric_dep.found() ? '-DGOSSAMER_HAVE_LIBFABRIC' : []],
@@ -38,7 +38,6 @@ gtests += {'program': e2e_test, 'common': e2e_options, 'except': device_training
   'e2e-joining': ['Joining.*'],
   'e2e-listening': ['*Listening.*:Processes.*', e2e_full],
   'e2e-modes': ['*Modes.*:*Tasks.*', e2e_full],
-  'e2e-nodes': ['*Nodes.*'],
   'e2e-output-files': ['Bytes.*:MetricsRecords.*:OutputFiles.*'],
   'e2e-reproducibility': ['*Reproducibility.*', e2e_full],
   'e2e-resume': ['Resuming.*:*/Signals.*', e2e_full],

@@ -754,19 +754,6 @@ def test_launcher_starts_fewer_than_max_peers():
     assert sorted(path.stem for path in Path("out").glob("model-*")) == ["model-0", "model-1"]
 
 
-def test_startup_failure_of_node_process_is_reported(job):
-    def run():
-        out = "/proc/unwritable" if rank() == 3 else "out"
-        os.execlp("gossamer", "gossamer", "peer", "run.yaml", "--peers", "2", "--out", out)
-
-    Path("run.yaml").write_text(
-        "{algorithm: d-psgd, node: {local_world_size: 2}, trainer: {task: quadratic}}"
-    )
-    job.function = run
-    job.start(0, 1, 3, peers=4)
-    assert job.exit_codes()[0] == 11
-
-
 @pytest.mark.parametrize("fate", ["fails", "restarts", "is late"])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_membership_changes_between_rendezvous_and_training(algorithm, fate, tmp_path):

@@ -128,7 +128,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
 // Keys that concern real hosts, with a valid value. A simulation must reject them.
 const Sets kRealOnly = {{"trainer.device", "cuda"},
                         {"trainer.start_from", "other"},
-                        {"node.local_world_size", "2"},
+
                         {"transport.backend", "tcp"},
                         {"transport.interface", "lo"},
                         {"transport.ucx_tls", "tcp"},
@@ -153,7 +153,6 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"e2e/device_training_test.cc", {"trainer.device"}},
     {"e2e/elastic_test.cc",
      {"membership.mode", "timeouts.rejoin", "trainer.data.test_images", "trainer.data.test_labels"}},
-    {"e2e/nodes_test.cc", {"node.local_world_size"}},
     {"e2e/output_files_test.cc", {"report.interval_steps"}},
     {"e2e/reproducibility_test.cc", {"transport.backend", "transport.provider", "transport.ucx_tls"}},
     {"e2e/resume_test.cc", {"checkpoint.every", "trainer.start_from"}},

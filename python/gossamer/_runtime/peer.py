@@ -134,8 +134,6 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
         sys.excepthook = _ExceptHook()
     if "trainer" in settings:
         raise ConfigError("the 'trainer' section only applies to the built-in trainer; remove it")
-    if "node" in settings:
-        raise ConfigError("the 'node' section only applies to the built-in trainer; pass node_group=True")
     topology = settings["topology"]
     settings["topology"] = to_config(topology)
     if settings["compression"] is None:

@@ -292,8 +292,12 @@ TEST_F(PeerTest, RejectsUnusableNodes) {
   expect_error(ErrorCode::invalid_argument, "a node requires float32", [&] {
     Peer(options).join({.parameters = {{"weight", weights.data(), {8}, DataType::bfloat16}}});
   });
-  options.settings = {{"membership", "elastic"}};
-  expect_error(ErrorCode::invalid_argument, "with nodes as peers", [&] { Peer peer(options); });
+  for (const Settings& settings :
+       {Settings{{"membership", "elastic"}}, Settings{{"algorithm", "clipped-gossip"}},
+        Settings{{"algorithm", "d-psgd"}, {"overlap", "layerwise"}}}) {
+    options.settings = settings;
+    expect_error(ErrorCode::invalid_argument, "with nodes as peers", [&] { Peer peer(options); });
+  }
 }
 
 TEST_F(PeerTest, AverageFollowsGradientDescent) {

@@ -149,7 +149,6 @@ Result<> TrainingPeer::build_trainer() {
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run_.topology));
   const std::size_t peers = topology->peer_count();
   length_ = run_length(training, peers, setup_.samples, task.steps_per_epoch());
-  gradient_scale_ = gradient_scale(run_, task.samples(), setup_.samples, peers);
   initial_model_ = Buffer<float>(&stream_, task.layout().size());
   AlignedBuffer<float> initial(task.layout().size());
   task.initialize(run_.seeds.model, initial.span());
@@ -264,32 +263,24 @@ Result<> TrainingPeer::train() {
     if (setup_.throttle) setup_.throttle->begin();
     bucket_wait_ = {};
     scale_optimizer();
-    catching_up_ = run_.trainer.catch_up && is_lagging();
-    if (catching_up_ || !worker_->session().layerwise().active()) GOSSAMER_TRY(wait_pending_buckets());
+    if (!worker_->session().layerwise().active()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
-    if (catching_up_)
-      trainer_->zero_gradient();
-    else if (worker_->session().layerwise().active())
+    if (worker_->session().layerwise().active())
       GOSSAMER_TRY(compute_bucketed());
     else
-      compute_gradient();
+      last_loss_ = trainer_->compute_gradient();
     if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // report a device error first
     if (!std::isfinite(last_loss_))
       return fail(Errc::diverged,
                   fmt::format("the loss of step {} is {}; use a smaller trainer.optimizer.learning_rate or a "
                               "smaller mixing.step_size",
                               trainer_->steps(), last_loss_));
-    if (setup_.throttle && !catching_up_) setup_.throttle->reach(1);
-    skipped_steps_ += catching_up_;
+    if (setup_.throttle) setup_.throttle->reach(1);
     GOSSAMER_TRY(update_and_exchange(clock_.now() - start - bucket_wait_));
     GOSSAMER_TRY(between_steps());
   }
   record_deferred_ = false;  // the final record follows
   GOSSAMER_TRY(wait_pending_buckets());
-  if (skipped_steps_ > 0)
-    log_.info("skipped the gradients of {} of {} steps to catch up with its neighbours", skipped_steps_,
-              trainer_->steps());
-
   if (setup_.throttle) setup_.throttle->end();
   return worker_->checkpoints().end_loop(steps(), steps(), "steps");
 }
@@ -304,13 +295,6 @@ bool TrainingPeer::is_done() {
                                                : std::numeric_limits<double>::infinity();
   trainer_->set_epochs(length_.steps > 0 ? std::min(length_.epochs, epochs) : epochs);
   return passed >= time;
-}
-
-// Neighbours block once a peer is `max_lag` rounds behind, so it starts catching up at half that lag. It
-// continues until its model arrives in time for a round, because late payloads are dropped.
-bool TrainingPeer::is_lagging() {
-  const Round before = std::exchange(behind_, worker_->session().stats().behind);
-  return catching_up_ ? before > 0 : behind_ > std::max(1u, run_.synchronization.max_lag / 2);
 }
 
 Result<> TrainingPeer::average(std::span<float> values) {
@@ -454,17 +438,12 @@ Result<double> TrainingPeer::combined_squared_norm(double own) {
 
 Result<> TrainingPeer::clip_gradient() {
   const double max_norm = run_.trainer.optimizer.clip;
-  if (max_norm == 0 || catching_up_) return {};
+  if (max_norm == 0) return {};
   GOSSAMER_TRY_ASSIGN(const double squared,
                       combined_squared_norm(squared_norm(stream_, trainer_->gradient())));
   const double norm = std::sqrt(squared);
   if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
   return {};
-}
-
-void TrainingPeer::compute_gradient() {
-  last_loss_ = trainer_->compute_gradient();
-  if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), trainer_->gradient());
 }
 
 // With priority_scheduling, waits for the exchange of the next pending bucket.
@@ -509,7 +488,6 @@ Result<> TrainingPeer::compute_bucketed() {
     ready += count;
     if (setup_.throttle) setup_.throttle->reach(backward_share(ready, trainer_->model().size()));
     const std::span<float> gradient = trainer_->gradient().subspan(offset, count);
-    if (gradient_scale_ != 1) scale(stream_, static_cast<float>(gradient_scale_), gradient);
     GOSSAMER_TRY(worker_->session().layerwise().gradient(bucket, vector(gradient), lr));
     if (worker_->session().exchanges_gradients()) return {};
     trainer_->apply_gradient(offset, count);
@@ -523,7 +501,7 @@ Result<> TrainingPeer::compute_bucketed() {
 // Runs the optimizer and exchanges the result with the neighbours.
 Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
   const double lr = trainer_->learning_rate();
-  const bool bucketed = !catching_up_ && worker_->session().layerwise().active();
+  const bool bucketed = worker_->session().layerwise().active();
   const bool moved = bucketed && !worker_->session().exchanges_gradients();
   if (bucketed && run_.priority_scheduling)
     pending_buckets_ = worker_->session().layerwise().buckets().size();
@@ -536,7 +514,7 @@ Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
     pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
     GOSSAMER_TRY(rule_->end());
   }
-  if (run_.trainer.optimizer.name == "adamw" && !catching_up_) rule_->observe(stream_, trainer_->gradient());
+  if (run_.trainer.optimizer.name == "adamw") rule_->observe(stream_, trainer_->gradient());
   StepOptions options{.compute_time = compute_time, .record = [this] { return record_or_defer(); }};
   options.after_exchange = [&]() -> Result<> {
     if (trainer_->model().data() != initial_model_.span().data())

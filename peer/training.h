@@ -115,14 +115,12 @@ class TrainingPeer final : private TrainingState {
   bool interrupted();
   void scale_optimizer(double spike_share = 0);
   TensorUpdate describe_update(double lr) const;
-  void compute_gradient();
   bool clips_before_reduction() const;
   Result<> clip_gradient();
   Result<double> combined_squared_norm(double own);
   Result<> compute_bucketed();
   Result<> wait_next_bucket();
   Result<> wait_pending_buckets();
-  bool is_lagging();
   Result<> update_and_exchange(Duration compute_time);
   Result<> average(std::span<float> values);
   Result<> adapt_local_steps();
@@ -144,7 +142,6 @@ class TrainingPeer final : private TrainingState {
   void* cuda_stream_ = nullptr;  // native handle of `stream_`; null on the host
 
   RunLength length_;
-  double gradient_scale_ = 1;
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
   LrScaleEstimator lr_scale_;
@@ -159,9 +156,6 @@ class TrainingPeer final : private TrainingState {
   std::size_t pending_buckets_ = 0;  // unfinished buckets of the last step; see BucketExchange::wait_bucket()
   Duration bucket_wait_{};           // time spent in wait_bucket() during this step
   bool record_deferred_ = false;     // record once the pending buckets are complete
-  bool catching_up_ = false;         // skipping gradients to catch up
-  Round behind_ = 0;                 // lag behind the neighbours before this step
-  std::uint64_t skipped_steps_ = 0;
   double first_loss_ = 0, losses_ = 0;  // AdaComm: first interval's mean and current interval's sum
 };
 

@@ -26,11 +26,6 @@ double Trainer::compute_gradient(StepObserver* observer) {
   return task_.loss_and_gradient(stream_, model_, step_, gradient_.span(), observer);
 }
 
-void Trainer::zero_gradient() {
-  pending_ = true;
-  clear(stream_, gradient_.span());
-}
-
 void Trainer::apply_gradient() {
   apply_gradient(0, model_.size());
   finish_step();

@@ -26,11 +26,9 @@ class Trainer {
 
   // Runs the forward and backward passes. Returns the loss and stores the gradient in gradient().
   double compute_gradient(StepObserver* observer = nullptr);
-  // Alternative to compute_gradient() that starts a step with a zero gradient.
-  void zero_gradient();
   // May be modified before apply_gradient(), for example to average it across peers.
   std::span<float> gradient() { return gradient_.span(); }
-  // Runs the optimizer and finishes the step. REQUIRES: compute_gradient() or zero_gradient() was called.
+  // Runs the optimizer and finishes the step. REQUIRES: compute_gradient() was called.
   void apply_gradient();
   // Runs the optimizer on one range as soon as its gradient is final (StepObserver::ready). Call
   // finish_step() after the last range.

@@ -237,16 +237,6 @@ Result<> check_time(const RunConfig& run) {
   return {};
 }
 
-Result<> check_catching_up(const RunConfig& run) {
-  const auto reject = [](std::string_view reason) {
-    return fail(Errc::invalid_argument, fmt::format("trainer.catch_up: {}", reason));
-  };
-  if (!run.trainer.catch_up) return {};
-  if (run.synchronization.backup_workers == 0)
-    return reject("a peer can only fall behind with backup workers; use synchronization.backup_workers > 0");
-  return {};
-}
-
 // Rejects options of other algorithms, and a codec for which an automatic option has no valid value.
 Result<> check_algorithm_options(const ExchangeOptions& run, const Algorithm& algorithm,
                                  const MixerSetup& setup) {
@@ -286,7 +276,6 @@ Result<> check_compatibility(const RunConfig& run) {
   GOSSAMER_TRY(check_optimizer(run));
   GOSSAMER_TRY(check_adaptation(run));
   GOSSAMER_TRY(check_time(run));
-  GOSSAMER_TRY(check_catching_up(run));
   return check_exchange(run);
 }
 

@@ -174,10 +174,4 @@ bool supports_segments(const ExchangeOptions& options) {
   return !options.outer.active() && !(late && replaces);
 }
 
-double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,
-                      std::size_t peers) {
-  if (!options.mixing.weight_by_samples || all_samples == 0) return 1;
-  return static_cast<double>(own_samples * peers) / static_cast<double>(all_samples);
-}
-
 }  // namespace gossamer

@@ -61,10 +61,6 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
 // gradients, or if an outer optimizer determines the size of the averaged update.
 double max_lr_scale(const ExchangeOptions& options, std::size_t peers);
 
-// The gradient multiplier under `mixing.weight_by_samples` for a peer with `own_samples` of `all_samples`.
-double gradient_scale(const ExchangeOptions& options, std::uint64_t own_samples, std::uint64_t all_samples,
-                      std::size_t peers);
-
 // Whether ExchangeSession::gradient() returns the mean of the current gradients, keeps no state and tolerates
 // overflow.
 bool averages_gradients(const ExchangeOptions& options);

@@ -315,8 +315,6 @@ void add_exchange(RunConfig& run, Options& options) {
               "average the optimizer's moments over all peers every N steps; 0 keeps them local "
               "([details](optimizers.md#optimizer-state))",
               {has_moments(run)});
-  options.add("mixing.weight_by_samples", flag(mixing.weight_by_samples),
-              "weight each peer's gradient by its share of the samples", {with_dataset()});
   add_algorithm_options(run, options);
   options.add("mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
               "how many of `mixing.hops` a step waits for; the others overlap with the next step",
@@ -405,11 +403,6 @@ void add_trainer(RunConfig& run, Options& options) {
               "AdaComm: every N steps, set `synchronization.local_steps` to its initial value times "
               "sqrt(loss / initial loss), using the mean loss of all peers in that interval; 0 disables it",
               built_in);
-  options.add(
-      "trainer.catch_up", flag(trainer.catch_up),
-      "with `synchronization.backup_workers`: a peer that lags by half of `max_lag` skips gradient "
-      "computation until it catches up (as in Hop), so persistent stragglers do not delay other peers",
-      built_in);
   options.add("trainer.device", choice(trainer.device, {"cpu", "cuda"}),
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
               "data](tasks-and-data.md))",

@@ -56,7 +56,6 @@ struct MixingOptions {
   MixingOrder order = MixingOrder::adapt_then_combine;
   std::uint32_t blocking_hops = 0;  // Overlap::delayed: the first hops of a round, which its step waits for
   bool lookahead = false;  // Overlap::delayed: send the model that the momentum predicts (gossip/lookahead.h)
-  bool weight_by_samples = false;           // weight gradients by each peer's share of the samples
   std::uint32_t optimizer_state_every = 0;  // steps between averages of the optimizer state; 0 disables them
   AlgorithmSettings options;                // the algorithm's own keys, e.g. options["step_size"] = 0.5
   // For tests, without a config key: keep replicas per edge, send their hashes and fail on a mismatch.

@@ -37,7 +37,6 @@ struct TrainerOptions {
   std::uint64_t steps = 0;        // overrides `epochs` if non-zero
   Duration time{};                // async mode: time limit that overrides `epochs` if non-zero
   std::uint64_t adapt_every = 0;  // AdaComm: steps between updates of local_steps; 0 disables it
-  bool catch_up = false;          // a lagging peer skips gradient computation until it catches up
   std::string device = "cpu";     // cpu | cuda
   std::string start_from;         // checkpoint directory of another run
   // For straggler experiments: every step takes at least `min_step_time`, and one peer is `factor` times

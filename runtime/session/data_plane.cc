@@ -300,10 +300,8 @@ SessionStats DataPlane::stats() const {
                      .correction_norm = exchanges_gradients() ? std::nan("") : engine.correction_norm,
                      .sent_to = transport_->sent_to(),
                      .waiting_for = engine_->waiting_for()};
-  for (const auto& [peer, round] : engine.last_from) {
+  for (const auto& [peer, round] : engine.last_from)
     stats.staleness[peer] = next - 1 - std::min(round, next - 1);
-    stats.behind = std::max(stats.behind, std::max(round + 1, next) - next);
-  }
   return stats;
 }
 

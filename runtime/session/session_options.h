@@ -155,7 +155,6 @@ struct SessionStats {
   std::uint64_t bytes_sent = 0, bytes_received = 0;
   double correction_norm = 0;                 // 2-norm of the last mixing correction; NaN for gradients
   std::map<PeerId, std::uint64_t> staleness;  // rounds since the last payload of each neighbour
-  Round behind = 0;                           // lag behind the fastest neighbour, in rounds
   std::map<PeerId, std::uint64_t> sent_to;    // payload bytes by neighbour, excluding headers
   Duration waited{};                          // total time blocked
   Duration waiting{};                         // duration of the current wait; included in `waited`

@@ -74,7 +74,6 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"mixing.blocking_hops", {"1"}},
     {"mixing.lookahead", {"false"}},
     {"mixing.optimizer_state_every", {"2"}},
-    {"mixing.weight_by_samples", {"true"}},
     {"outer.lr", {"0.5"}},
     {"outer.momentum", {"0.3"}},
     {"outer.nesterov", {"true", "false"}},
@@ -95,7 +94,6 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.time", {"30 ms"}},
     {"trainer.epochs", {"0.5"}},
     {"trainer.adapt_every", {"2"}},
-    {"trainer.catch_up", {"true"}},
     {"trainer.min_step_time", {"1 s"}},
     {"trainer.data.test_fraction", {"0.5"}},
     {"trainer.data.validation_fraction", {"0.3"}},
@@ -256,10 +254,9 @@ class EveryKey : public testing::Test {
     add({"synchronization.", "outer.", "trainer.adapt"},
         {{"algorithm", "d-psgd"}, {"synchronization.local_steps", "2"}, {"outer.momentum", "0.5"}});
     add({"synchronization."}, {{"algorithm", "d-psgd"}, {"synchronization.mode", "stale"}});
-    add({"synchronization.max_lag", "trainer.catch_up", "trainer.straggler."},
-        {{"algorithm", "d-psgd"},
-         {"synchronization.backup_workers", "1"},
-         {"trainer.straggler", "{peer: 1, factor: 20}"}});
+    add({"synchronization.max_lag", "trainer.straggler."}, {{"algorithm", "d-psgd"},
+                                                            {"synchronization.backup_workers", "1"},
+                                                            {"trainer.straggler", "{peer: 1, factor: 20}"}});
     add({"mixing.blocking_hops"}, {{"overlap", "delayed"}});
     add({"mixing.lookahead"}, {{"trainer.optimizer.momentum", "0.5"}});
     add({"trainer.time"}, {{"algorithm", "ad-psgd"}});
@@ -271,7 +268,7 @@ class EveryKey : public testing::Test {
     add({"trainer.schedule."}, {{"trainer.schedule.kind", "cosine"}});
     add({"trainer.partition."}, {{"trainer.partition", "{scheme: dirichlet, alpha: 0.1}"}});
     add({"trainer.partition."}, {{"trainer.partition.scheme", "by-label"}});
-    add({"trainer.", "seeds.", "mixing.weight"},
+    add({"trainer.", "seeds."},
         {{"trainer", "{task: quadratic, dimension: 8, noise: 0.1, steps_per_epoch: 4, epochs: 2}"},
          {"compression.codec", "fp16"}});
     return all;

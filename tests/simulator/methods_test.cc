@@ -378,35 +378,6 @@ TEST(Methods, HopDropsNothingAtEqualSpeed) {
   for (const auto& peer : outcome.peers) EXPECT_EQ(peer.dropped, 0u);
 }
 
-// Hop's iteration skipping: a persistent straggler skips steps to catch up.
-TEST(Methods, HopStragglerCatchesUp) {
-  for (const char* algorithm : {"d-psgd", "qg-dsgdm"})
-    for (const Overlap overlap : {Overlap::none, Overlap::layerwise}) {
-      SCOPED_TRACE(std::string(algorithm) + ", overlap: " + std::string(name(overlap)));
-      RunConfig run = run_of("torus");
-      run.algorithm = algorithm;
-      run.overlap = overlap;
-      run.trainer.task.tensors = 3;
-      run.bucket_mib = 1e-6;
-      run.synchronization.backup_workers = 1;
-      const auto trained_with = [&](bool catch_up, double factor) {
-        run.trainer.catch_up = catch_up;
-        sim::SimulationSetup setup{.run = run};
-        setup.network.compute = {.base = std::chrono::milliseconds(10)};
-        setup.network.stragglers = {{.peer = 3, .factor = factor}};
-        auto outcome = must_simulate(setup);
-        EXPECT_TRUE(outcome.good()) << describe(outcome);
-        for (const auto& peer : outcome.peers) EXPECT_EQ(peer.steps, kSteps);
-        return outcome;
-      };
-      const auto even = trained_with(true, 1), waits = trained_with(false, 5), skips = trained_with(true, 5);
-      EXPECT_NEAR(even.peers[3].compute_s, 0.6, 1e-6) << "no step may be skipped unnecessarily";
-      EXPECT_GT(waits.seconds, 4.9 * 0.6);
-      EXPECT_LT(skips.seconds, 1.7 * 0.6);
-      EXPECT_GT(skips.peers[3].compute_s, 0.3) << "it trains as much as it can";
-    }
-}
-
 // Chen et al. 2016: the server averages the gradients that arrive in time, and all models stay identical.
 TEST(Methods, ParameterServerBackupWorkers) {
   RunConfig run = run_of("star");
@@ -501,7 +472,6 @@ TEST(Methods, OptionsRoundTrip) {
   run.compression = {.codec = CodecId::top_k, .ratio = 0.1};
   run.ratio_warmup = 90;
   run.trainer.adapt_every = 13;
-  run.trainer.catch_up = true;
   run.trainer.time = std::chrono::minutes(90);
   run.trainer.optimizer.clip = 2.5;
   const auto back = parse_run_config(to_yaml(run), "run.yaml", {.environment = Environment{}});
@@ -518,7 +488,6 @@ TEST(Methods, OptionsRoundTrip) {
   EXPECT_EQ(back->outer.pull, 0.3);
   EXPECT_EQ(back->ratio_warmup, 90u);
   EXPECT_EQ(back->trainer.adapt_every, 13u);
-  EXPECT_TRUE(back->trainer.catch_up);
   EXPECT_EQ(back->trainer.time, std::chrono::minutes(90));
   EXPECT_EQ(back->trainer.optimizer.clip, 2.5);
 }

@@ -341,7 +341,6 @@ std::optional<sim::SimulationSetup> draw_setup(std::uint64_t seed) {
       RunConfig run = setup.run;
       run.synchronization.backup_workers = static_cast<std::uint32_t>(backup.between(1, 3));
       run.synchronization.max_lag = static_cast<std::uint32_t>(backup.between(1, 6));
-      run.trainer.catch_up = backup.chance(0.5);
       if (check_run(run)) setup.run = std::move(run);
     }
     if (Draw hops(mix_seed(seed, 30)); hops.chance(0.6)) {

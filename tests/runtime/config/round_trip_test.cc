@@ -94,7 +94,6 @@ RunConfig random_run(std::uint64_t seed) {
     if (t.data.format == "libsvm") t.data.features = random.below(1000);
     if (t.data.test_file.empty()) t.data.test_fraction = 0.01 + real(0.9), run.seeds.split = random.bits64();
     run.seeds.partition = random.bits64();
-    run.mixing.weight_by_samples = random.below(2) == 0;
     t.partition.scheme = pick("iid", "by-label", "dirichlet");
     if (t.partition.scheme == "dirichlet") t.partition.alpha = real(10);
     if (t.partition.scheme == "by-label") t.partition.shards = 1 + random.below(9);
@@ -171,7 +170,6 @@ void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(a.compression.unbiased, b.compression.unbiased);
   EXPECT_EQ(a.mixing.options, b.mixing.options);
   EXPECT_EQ(a.mixing.order, b.mixing.order);
-  EXPECT_EQ(a.mixing.weight_by_samples, b.mixing.weight_by_samples);
   EXPECT_EQ(a.overlap, b.overlap);
   EXPECT_EQ(a.bucket_mib, b.bucket_mib);
   EXPECT_EQ(a.priority_scheduling, b.priority_scheduling);

@@ -233,9 +233,8 @@ TEST(RunConfig, OneFileServesRealAndSimulatedRuns) {
 
 TEST(RunConfig, ExternalLoopRejectsKeysOfBuiltInTrainer) {
   const Overrides external{.environment = Environment{}, .external_loop = true};
-  for (const char* yaml :
-       {"trainer: {steps: 3}", "trainer: {hidden: [3]}", "mixing: {weight_by_samples: true}",
-        "seeds: {batches: 2}", "report: {evaluate_every_epochs: 2}"})
+  for (const char* yaml : {"trainer: {steps: 3}", "trainer: {hidden: [3]}", "seeds: {batches: 2}",
+                           "report: {evaluate_every_epochs: 2}"})
     EXPECT_TRUE(rejection(yaml, external).ends_with("applies only with the built-in trainer; remove it"))
         << yaml;
   const std::string written = to_yaml(parsed("algorithm: choco-sgd", external));

@@ -39,7 +39,7 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
   const std::size_t n = vectors.x.size();
   const auto layout = std::make_shared<Layout>(Layout::flat(n));
   // Each low-rank matrix product reads the matrix once, or twice when encoding a difference.
-  const double passes = factors ? 2 + 2 * options.power_iterations : 1;
+  const double passes = factors ? kLowRankProducts : 1;
   if (factors) {  // one matrix, as square as the vector allows
     const auto side = std::max<std::size_t>(1, static_cast<std::size_t>(std::sqrt(static_cast<double>(n))));
     *layout = {};

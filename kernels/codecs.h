@@ -12,7 +12,7 @@ std::unique_ptr<Compressor> make_tile_codec(const CompressionOptions& options, c
 // Sparse codecs: top-k, threshold and random-k.
 std::unique_ptr<Compressor> make_sparse_codec(const CompressionOptions& options, const Kernels& kernels);
 
-inline constexpr std::uint32_t kRankMax = 4, kPowerIterationsMax = 8;
+inline constexpr std::uint32_t kRankMax = 4;
 std::unique_ptr<Compressor> make_low_rank_codec(const CompressionOptions& options, const Kernels& kernels);
 
 // Returns k for top-k and random-k: max(1, floor(ratio * count)), computed in fp64. REQUIRES: count > 0.

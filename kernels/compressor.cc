@@ -98,7 +98,7 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
                 fmt::format("compression.ratio is {}; it must be above 0 and at most 1", options.ratio));
   if (codec == CodecId::qsgd && (options.levels < 1 || options.levels > 127))
     return fail(Errc::invalid_argument,
-                fmt::format("compression.levels is {}; it must be in [1, 127]", options.levels));
+                fmt::format("the number of levels is {}; it must be in [1, 127]", options.levels));
   const bool can_be_unbiased = codec == CodecId::none || codec == CodecId::random_k ||
                                codec == CodecId::qsgd || codec == CodecId::terngrad;
   if (options.unbiased && !can_be_unbiased)
@@ -137,10 +137,6 @@ Result<std::unique_ptr<Compressor>> make_compressor(const CompressionOptions& op
     if (options.rank < 1 || options.rank > kRankMax)
       return fail(Errc::invalid_argument,
                   fmt::format("compression.rank is {}; it must be in [1, {}]", options.rank, kRankMax));
-    if (options.power_iterations > kPowerIterationsMax)
-      return fail(Errc::invalid_argument,
-                  fmt::format("compression.power_iterations is {}; it must be in [0, {}]",
-                              options.power_iterations, kPowerIterationsMax));
   }
 
   switch (codec) {

@@ -183,15 +183,14 @@ class Compressor {
 struct CompressionOptions {
   CodecId codec = CodecId::none;
   Scope scope = Scope::tensor;
-  double ratio = 0.01;                 // top-k, random-k: fraction of elements to keep (at least one)
-  double threshold = 1e-3;             // threshold: minimum magnitude to keep
-  CodecId values = CodecId::none;      // top-k, threshold, random-k: codec for the kept values
-  std::uint32_t levels = 7;            // qsgd: in [1, 127]; 2 bits for 1 level, 4 for up to 7, else 8
-  Norm norm = Norm::max;               // qsgd: norm used for normalization
-  bool one_scale = false;              // qsgd, sign: one scale per chunk instead of per tile
-  std::uint32_t rank = 2;              // low-rank: approximation rank in [1, 4]
-  std::uint32_t power_iterations = 1;  // low-rank: in [0, 8]; each iteration reads the matrix twice
-  bool unbiased = false;               // random-k, qsgd, terngrad: unbiased instead of contractive
+  double ratio = 0.01;             // top-k, random-k: fraction of elements to keep (at least one)
+  double threshold = 1e-3;         // threshold: minimum magnitude to keep
+  CodecId values = CodecId::none;  // top-k, threshold, random-k: codec for the kept values
+  std::uint32_t levels = 7;        // qsgd: in [1, 127]; 2 bits for 1 level, 4 for up to 7, else 8
+  Norm norm = Norm::max;           // qsgd: norm used for normalization
+  bool one_scale = false;          // qsgd, sign: one scale per chunk instead of per tile
+  std::uint32_t rank = 2;          // low-rank: approximation rank in [1, 4]
+  bool unbiased = false;           // random-k, qsgd, terngrad: unbiased instead of contractive
 };
 
 // Returns the first position >= `from` at which a vector can be split, or layout.size() if there is none.

@@ -2,7 +2,7 @@
 // Karimireddy, Jaggi, NeurIPS 2019, arXiv 1905.13727).
 //
 // PowerSGD warm-starts from the previous step's factors. A Compressor is stateless, so this codec starts from
-// a seeded random factor and runs `power_iterations` iterations instead. The payload then depends only on the
+// a seeded random factor and refines it by one iteration instead. The payload then depends only on the
 // vector and the seed: one instance can serve any number of edges, checkpoints and joining peers need no
 // codec state, and the contraction bound holds regardless of earlier payloads (docs/compression.md).
 #include <fmt/format.h>
@@ -108,13 +108,13 @@ bool LowRankCodec::factor(Stream& stream, const MatrixOf& m, const LowRankChunk&
     if (e % 8 == 0) words = initial_words(draws, chunk.number, e);
     guess[e] = initial_value(words, e);
   }
-  for (std::uint32_t step = 0, last = 2 * format_.power_iterations + 1;; ++step) {
+  for (std::uint32_t step = 0;; ++step) {
     const bool to_left = (step % 2 == 0) == chunk.tall();
     if (to_left)
       multiply(stream, kernels_, m, right, format_.rank, left);
     else
       multiply_transposed(stream, kernels_, m, left, format_.rank, right);
-    if (step == last) return true;
+    if (step + 1 == kLowRankProducts) return true;
     if (!orthonormalize(stream, kernels_, to_left ? left : right, format_.rank)) return false;
   }
 }

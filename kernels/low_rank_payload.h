@@ -40,15 +40,16 @@ class LowRankTable {
 inline constexpr float kOrthonormalMax = 2.0f;
 inline constexpr float kFactorMax = 0x1p120f;
 
+// Matrix products per encoding: two for the factors, and two that refine them. More rarely help.
+inline constexpr std::uint32_t kLowRankProducts = 4;
+
 // Returns a chunk's ranges in the payload: either two factors or its raw elements.
 std::vector<LowRankPart> parts_of(const LowRankChunk& chunk, std::size_t rank);
 
 struct LowRankPayload {
-  explicit LowRankPayload(const CompressionOptions& from)
-      : rank(from.rank), power_iterations(from.power_iterations) {}
+  explicit LowRankPayload(const CompressionOptions& from) : rank(from.rank) {}
 
   std::size_t rank;
-  std::uint32_t power_iterations;
 
   LowRankTable table(const Layout& layout) const { return LowRankTable(layout, rank); }
   std::size_t size_of(const LowRankTable& table) const {

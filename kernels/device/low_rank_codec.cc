@@ -84,13 +84,13 @@ void LowRankCodec::factor(DeviceStream& stream, const Vector& v, const Factoring
                           const Bodies& body, std::uint64_t seed) const {
   if (workspace.longer.count == 0) return;
   stream.launch(InitFactors{workspace.shorter, rank_, draw_key(seed), body.floats});
-  for (std::uint32_t step = 0, last = 2 * format_.power_iterations + 1;; ++step) {
+  for (std::uint32_t step = 0;; ++step) {
     const bool makes_longer = step % 2 == 0;
     const Matrices& to_left = makes_longer ? workspace.tall : workspace.wide;
     const Matrices& to_right = makes_longer ? workspace.wide : workspace.tall;
     if (to_left.count > 0) stream.launch(MatMul{to_left, rank_, v, body.floats});
     if (to_right.count > 0) multiply_transposed(stream, to_right, rank_, v, body.floats, workspace.sums);
-    if (step == last) return;
+    if (step + 1 == kLowRankProducts) return;
     orthonormalize(stream, makes_longer ? workspace.longer : workspace.shorter, rank_, body.floats,
                    workspace.grams, workspace.inverses, body.status);
   }

@@ -284,15 +284,8 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add("compression.rank", count(codec.rank, {.min = 1, .max = 4}),
               "rank of the approximation; the payload size is proportional to it",
               {when("compression.codec", "low-rank")});
-  options.add("compression.power_iterations", count(codec.power_iterations, {.min = 0, .max = 8}),
-              "number of refinement iterations; each reads the vector twice, and more than 1 rarely helps",
-              {when("compression.codec", "low-rank")});
-  options.add("compression.bits", bits(codec.levels),
-              "bits per element, including the sign; levels = 2^(bits-1) - 1",
+  options.add("compression.bits", bits(codec.levels), "bits per element, including the sign",
               {when("compression.codec", "qsgd")});
-  options.add("compression.levels", levels(codec.levels),
-              "number of quantization levels, as an alternative to `bits`; stored in 2, 4 or 8 bits",
-              {when("compression.codec", "qsgd")}, "7");
   options.add("compression.norm", choice(codec.norm),
               "normalize by the largest magnitude or, as in the QSGD paper, by the 2-norm",
               {when("compression.codec", "qsgd")});

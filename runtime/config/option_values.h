@@ -158,25 +158,15 @@ inline OptionValue algorithm_option(ExchangeOptions& run, const AlgorithmOption&
   return {fallback.valid_values(), set, text};
 }
 
-// Level counts that exactly fill 2, 4 or 8 bits are written as `bits`, others as `levels`.
-inline bool fills_bits(std::uint32_t levels) { return levels == 1 || levels == 7 || levels == 127; }
-
 inline OptionValue bits(std::uint32_t& levels) {
   return {"2, 4, 8",
           [&levels](const YamlValue& value, const Paths&) {
             // count() returns 0 for an invalid value.
             const std::uint64_t bits = std::max<std::uint64_t>(value.count({.min = 2, .max = 8}), 2);
-            if (!std::has_single_bit(bits))
-              value.fail("must be 2, 4 or 8; use `levels` for other precisions up to 8 bits");
+            if (!std::has_single_bit(bits)) value.fail("must be 2, 4 or 8");
             levels = (std::uint32_t{1} << (bits - 1)) - 1;
           },
-          [&levels] { return fills_bits(levels) ? fmt::format("{}", std::bit_width(levels) + 1) : ""; }};
-}
-
-inline OptionValue levels(std::uint32_t& field) {
-  OptionValue value = count(field, {.min = 1, .max = 127});
-  value.text = [&field] { return fills_bits(field) ? "" : fmt::format("{}", field); };
-  return value;
+          [&levels] { return fmt::format("{}", std::bit_width(levels) + 1); }};
 }
 
 // A seed option. It is omitted from the YAML output if it equals the top-level seed `all`.

@@ -140,15 +140,6 @@ void drop_unused_weights(TopologySpec& topology, std::set<std::string>& unused) 
   if (weighted) unused.insert("the weights of the topology");
 }
 
-// `bits` and `levels` set the same field; the higher layer wins.
-void read_precision(const YamlMap& compression, const Paths& paths, const Option& bits_option) {
-  const YamlValue bits = compression.find("bits"), levels = compression.find("levels");
-  if (!bits.present() || !levels.present() || bits.layer() < levels.layer()) return;
-  if (bits.layer() == levels.layer())
-    bits.fail("conflicts with levels (levels = 2^(bits-1) - 1); set only one of them");
-  bits_option.value.set(bits, paths);
-}
-
 // Validation beyond the type and range of individual options.
 void check_constraints(const YamlMap& top, const RunConfig& run) {
   if (top.has("name") && (run.name.empty() || run.name.find('/') != std::string::npos))
@@ -314,8 +305,6 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
       read_option(top, paths, *option, options, unused);
   }
   run.membership.initial_peers = initial_peers;
-  if (run.compression.codec == CodecId::qsgd)
-    read_precision(top.map("compression"), paths, option_for("compression.bits", options));
   // Nobody can take the place of a fixed member, so training waits for it as long as NCCL does. Tools that
   // only inspect a config do not train.
   if (run.membership.mode == MembershipMode::fixed && !top.map("timeouts").has("heartbeat") &&

@@ -50,9 +50,7 @@ std::vector<Case> cases_with(bool (*property)(const CompressionOptions&, const C
       {"terngrad_unbiased", {.codec = CodecId::terngrad, .unbiased = true}},
       {"natural", {.codec = CodecId::natural}},
       {"low_rank_1", {.codec = CodecId::low_rank, .rank = 1}},
-      {"low_rank_1_unrefined", {.codec = CodecId::low_rank, .rank = 1, .power_iterations = 0}},
       {"low_rank_2", {.codec = CodecId::low_rank, .rank = 2}},
-      {"low_rank_2_refined", {.codec = CodecId::low_rank, .rank = 2, .power_iterations = 3}},
   };
   std::vector<Case> cases;
   for (const Case& codec : codecs)

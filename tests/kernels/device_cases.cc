@@ -424,8 +424,8 @@ std::vector<Named> codecs() {
           {"random-k most unbiased", {.codec = CodecId::random_k, .ratio = 0.7, .unbiased = true}},
           {"random-k natural", {.codec = CodecId::random_k, .ratio = 0.3, .values = CodecId::natural}},
           {"low-rank 1", {.codec = CodecId::low_rank, .rank = 1}},
-          {"low-rank 2 unrefined", {.codec = CodecId::low_rank, .rank = 2, .power_iterations = 0}},
-          {"low-rank 3 refined", {.codec = CodecId::low_rank, .rank = 3, .power_iterations = 3}},
+          {"low-rank 2", {.codec = CodecId::low_rank, .rank = 2}},
+          {"low-rank 3", {.codec = CodecId::low_rank, .rank = 3}},
           {"low-rank 4", {.codec = CodecId::low_rank, .rank = 4}}};
 }
 

@@ -166,22 +166,16 @@ TEST(LowRank, ReconstructsLowRankMatricesExactly) {
 
 // The error is |M - P P^T M|^2 = |M|^2 - |P^T M|^2. By the Eckart-Young theorem, it is at least the sum of
 // the squared singular values after the r-th.
-TEST(LowRank, PowerIterationImprovesProjection) {
+TEST(LowRank, ProjectsCloseToTheOptimum) {
   constexpr std::size_t kRows = 80, kColumns = 50;
   const Layout layout = layout_of({{kRows, kColumns}});
   const auto x = matrix_of_rank(kRows, kColumns, 20, 0.6, 5);
-  double before = 1;
-  for (const std::uint32_t iterations : {0u, 1u, 2u, 8u}) {
-    const CompressionOptions options{.codec = CodecId::low_rank, .rank = 3, .power_iterations = iterations};
-    double mean = 0;
-    for (std::uint64_t seed = 0; seed < 20; ++seed) {
-      const auto q = round_trip(*compressor(options), x, layout, seed);
-      const double error = squared_error(x, q) / squared(x);
-      EXPECT_NEAR(error, 1 - squared(q) / squared(x), 1e-6);
-      mean += error / 20;
-    }
-    EXPECT_LT(mean, before) << iterations;
-    before = mean;
+  double mean = 0;
+  for (std::uint64_t seed = 0; seed < 20; ++seed) {
+    const auto q = round_trip(*compressor({.codec = CodecId::low_rank, .rank = 3}), x, layout, seed);
+    const double error = squared_error(x, q) / squared(x);
+    EXPECT_NEAR(error, 1 - squared(q) / squared(x), 1e-6);
+    mean += error / 20;
   }
   // Compute the optimal approximation as a reference, using many power iterations at a higher rank.
   Stream stream;
@@ -197,8 +191,8 @@ TEST(LowRank, PowerIterationImprovesProjection) {
   }
   double kept = 0;
   for (std::size_t k = 0; k < 3; ++k) kept += squared(std::span(right).subspan(k * kColumns, kColumns));
-  EXPECT_NEAR(before, 1 - kept / squared(x), 2e-3);
-  EXPECT_GE(before, 1 - kept / squared(x) - 1e-5);
+  EXPECT_LT(mean, 1.5 * (1 - kept / squared(x)));
+  EXPECT_GE(mean, 1 - kept / squared(x) - 1e-5);
 }
 
 // A matrix with equal singular values attains the contraction bound.
@@ -236,11 +230,10 @@ TEST(LowRank, RejectsInvalidOptions) {
   };
   for (const std::uint32_t rank : {0u, 5u})
     EXPECT_NE(rejection({.rank = rank}).find("compression.rank"), std::string::npos);
-  EXPECT_NE(rejection({.power_iterations = 9}).find("compression.power_iterations"), std::string::npos);
   EXPECT_NE(rejection({.scope = Scope::model}).find("compression.scope"), std::string::npos);
   EXPECT_NE(rejection({.unbiased = true}).find("compression.unbiased"), std::string::npos);
   EXPECT_NE(rejection({.values = CodecId::int8}).find("compression.values"), std::string::npos);
-  EXPECT_EQ(rejection({.rank = 4, .power_iterations = 8}), "accepted");
+  EXPECT_EQ(rejection({.rank = 4}), "accepted");
 }
 
 TEST(LowRank, RejectsInvalidPayloads) {

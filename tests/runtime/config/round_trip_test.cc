@@ -45,14 +45,11 @@ RunConfig random_run(std::uint64_t seed) {
     c.scope = pick(Scope::tensor, Scope::model);
   if (c.codec == CodecId::top_k || c.codec == CodecId::random_k) c.ratio = real(0.9);
   if (c.codec == CodecId::threshold) c.threshold = real(0.9);
-  if (c.codec == CodecId::low_rank) {
-    c.rank = static_cast<std::uint32_t>(1 + random.below(4));
-    c.power_iterations = static_cast<std::uint32_t>(random.below(9));
-  }
+  if (c.codec == CodecId::low_rank) c.rank = static_cast<std::uint32_t>(1 + random.below(4));
   if (c.codec == CodecId::top_k || c.codec == CodecId::random_k || c.codec == CodecId::threshold)
     c.values = pick(CodecId::none, CodecId::int8, CodecId::fp16);
   if (c.codec == CodecId::qsgd) {
-    c.levels = random.below(2) == 0 ? static_cast<std::uint32_t>(1 + random.below(127)) : pick(1u, 7u, 127u);
+    c.levels = pick(1u, 7u, 127u);
     c.norm = pick(Norm::max, Norm::two);
   }
   if (c.codec == CodecId::qsgd || c.codec == CodecId::sign) c.one_scale = random.below(2) == 0;

@@ -337,16 +337,12 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 17}",
             "run.yaml:2:34: compression.bits: 17 is out of range; it must be in [2, 8]"},
         Bad{QUADRATIC "compression: {codec: qsgd, bits: 5}",
-            "run.yaml:2:34: compression.bits: must be 2, 4 or 8; use `levels` for other precisions up to 8 "
-            "bits"},
+            "run.yaml:2:34: compression.bits: must be 2, 4 or 8"},
         Bad{QUADRATIC "compression: {codec: int8, scales: single}",
             "run.yaml:2:36: compression.scales: does not apply to codec: int8; remove it, or set codec: "
             "qsgd or sign"},
         Bad{QUADRATIC "compression: {codec: sign, norm: two}",
             "run.yaml:2:34: compression.norm: does not apply to codec: sign; remove it, or set codec: qsgd"},
-        Bad{QUADRATIC "compression: {codec: qsgd, bits: 4, levels: 15}",
-            "run.yaml:2:34: compression.bits: conflicts with levels (levels = 2^(bits-1) - 1); set only one "
-            "of them"},
         Bad{QUADRATIC "compression: {codec: top-k, bits: 4}",
             "run.yaml:2:35: compression.bits: does not apply to codec: top-k; remove it, or set codec: "
             "qsgd"},

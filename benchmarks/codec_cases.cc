@@ -6,6 +6,7 @@
 
 #include "kernels/convert.h"
 #include "kernels/edge_reference.h"
+#include "kernels/low_rank_payload.h"
 
 namespace gossamer {
 

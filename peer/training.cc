@@ -390,10 +390,9 @@ Result<> TrainingPeer::finish() {
 const std::string& TrainingPeer::verdict() const { return worker_->reporter().final_verdict(); }
 
 void TrainingPeer::scale_optimizer(double spike_share) {
-  const OptimizerOptions& options = run_.trainer.optimizer;
-  if (options.name != "adamw") return;
-  const Multipliers& used = rule_->multipliers(
-      {.second_moment = options.beta2, .epsilon = options.epsilon, .adam = true}, spike_share);
+  if (run_.trainer.optimizer.name != "adamw") return;
+  const Multipliers& used =
+      rule_->multipliers({.second_moment = kAdamBeta2, .epsilon = kAdamEpsilon, .adam = true}, spike_share);
   optimizer_->set_lr_scale(used.lr_scale, used.second_moment);
 }
 
@@ -401,8 +400,7 @@ TensorUpdate TrainingPeer::describe_update(double lr) const {
   const OptimizerOptions& options = run_.trainer.optimizer;
   if (options.name != "adamw")
     return {.momentum = static_cast<float>(options.momentum), .nesterov = options.nesterov};
-  return {.momentum = static_cast<float>(options.beta1),
-          .decay = static_cast<float>(lr * options.weight_decay)};
+  return {.momentum = static_cast<float>(kAdamBeta1), .decay = static_cast<float>(lr * options.weight_decay)};
 }
 
 // An algorithm that keeps state about gradients must see the clipped ones.

@@ -86,13 +86,13 @@ Cublas::~Cublas() {
 
 // cuBLAS is column-major, so compute c^T = b^T a^T.
 void Cublas::multiply(std::size_t rows, std::size_t columns, std::size_t depth, StridedMatrix a,
-                      StridedMatrix b, float beta, float* c) {
+                      StridedMatrix b, float* c) {
   const ColumnMajor left = column_major(b, depth, columns), right = column_major(a, rows, depth);
   stream_.call([&](void*) {
-    const float one = 1;
+    const float one = 1, zero = 0;
     return check(functions_->sgemm(handle_, left.transposed, right.transposed, static_cast<int>(columns),
                                    static_cast<int>(rows), static_cast<int>(depth), &one, b.data, left.column,
-                                   a.data, right.column, &beta, c, static_cast<int>(columns)),
+                                   a.data, right.column, &zero, c, static_cast<int>(columns)),
                  "multiplying matrices");
   });
 }

@@ -25,11 +25,11 @@ class Cublas {
   Cublas(const Cublas&) = delete;
   Cublas& operator=(const Cublas&) = delete;
 
-  // c = a b + beta c in float32, with shapes a [rows, depth] and b [depth, columns]. If beta is 0, c may be
+  // c = a b in float32, with shapes a [rows, depth] and b [depth, columns]. c may be
   // uninitialized. Errors are reported by the stream's finish().
   // REQUIRES: a and b each have one unit stride, and c is contiguous and row-major.
   void multiply(std::size_t rows, std::size_t columns, std::size_t depth, StridedMatrix a, StridedMatrix b,
-                float beta, float* c);
+                float* c);
 
  private:
   struct Functions;

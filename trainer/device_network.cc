@@ -85,7 +85,7 @@ class DeviceNetwork final : public Network {
     Layer& layer = layers_[l];
     float* const output = layer.output.span().data();
     cublas_->multiply(rows, layer.out, layer.in, {input_of(l), layer.in, 1},
-                      {&model[layer.weight], 1, layer.in}, 0, output);
+                      {&model[layer.weight], 1, layer.in}, output);
     each(rows * layer.out,
          device::AddBias{
              .bias = &model[layer.bias], .width = layer.out, .relu = &layer != &layers_.back(), .y = output});
@@ -120,26 +120,19 @@ class DeviceNetwork final : public Network {
     return total;
   }
 
-  // Synchronizes the stream.
-  double penalty_of(std::span<const float> weight) override {
-    return 0.5 * l2_ * squared_norm(static_cast<Stream&>(stream_), weight);
-  }
-
   void backward(std::size_t l, std::size_t rows, std::span<const float> model,
                 std::span<float> gradient) override {
     const Layer& layer = layers_[l];
     const float* const grad = layer.grad.span().data();
     const std::span<const float> weight = weight_of(layer, model);
     const std::span<float> to = gradient.subspan(layer.weight, weight.size());
-    if (l2_ != 0) copy(stream_, weight, to);
-    cublas_->multiply(layer.out, layer.in, rows, {grad, 1, layer.out}, {input_of(l), layer.in, 1},
-                      static_cast<float>(l2_), to.data());
-    cublas_->multiply(layer.out, 1, rows, {grad, 1, layer.out}, {ones_.span().data(), 1, 1}, 0,
+    cublas_->multiply(layer.out, layer.in, rows, {grad, 1, layer.out}, {input_of(l), layer.in, 1}, to.data());
+    cublas_->multiply(layer.out, 1, rows, {grad, 1, layer.out}, {ones_.span().data(), 1, 1},
                       &gradient[layer.bias]);
     if (l == 0) return;
     Layer& below = layers_[l - 1];
     float* const down = below.grad.span().data();
-    cublas_->multiply(rows, layer.in, layer.out, {grad, layer.out, 1}, {weight.data(), layer.in, 1}, 0, down);
+    cublas_->multiply(rows, layer.in, layer.out, {grad, layer.out, 1}, {weight.data(), layer.in, 1}, down);
     each(rows * below.out, device::ReluBackward{.output = below.output.span().data(), .grad = down});
   }
 

@@ -41,11 +41,4 @@ BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targe
   });
 }
 
-double penalty(double l2, std::span<const float> weights) {
-  if (l2 == 0) return 0;
-  double sum = 0;
-  for (const float w : weights) sum += static_cast<double>(w) * static_cast<double>(w);
-  return 0.5 * l2 * sum;
-}
-
 }  // namespace gossamer

@@ -32,9 +32,6 @@ BatchLoss logistic_loss(std::size_t rows, const float* scores, const std::int32_
 // Half the squared error, with one score per row. `correct` is always 0.
 BatchLoss squared_loss(std::size_t rows, const float* scores, const float* targets, float scale, float* grad);
 
-// Returns the L2 regularization term, l2/2 * |weights|^2.
-double penalty(double l2, std::span<const float> weights);
-
 // The validated arguments of make_task().
 struct TaskArguments {
   TaskOptions options;

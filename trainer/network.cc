@@ -19,8 +19,6 @@ constexpr std::size_t kEvaluationRows = 256;  // evaluation batch size
 Network::Network(TaskArguments arguments, MemoryKind memory)
     : name_(arguments.options.kind),
       mlp_(arguments.options.kind == "mlp"),
-      torch_(arguments.options.init == "torch"),
-      l2_(arguments.options.l2),
       data_(std::move(arguments.data)),
       memory_(memory),
       batches_(std::move(arguments.shard), arguments.batch_size, arguments.peer, arguments.seed) {
@@ -42,16 +40,11 @@ Network::Network(TaskArguments arguments, MemoryKind memory)
 void Network::initialize(std::uint64_t seed, std::span<float> model) const {
   GOSSAMER_CHECK(model.size() == layout_.size(), "the model size must match the layout");
   std::fill(model.begin(), model.end(), 0.0f);
+  if (!mlp_) return;
+  // Normal weights with variance 2 / fan_in (He et al. 2015).
   for (std::size_t l = 0; l < shapes_.size(); ++l) {
     const Shape& layer = shapes_[l];
     Random random(seed, Purpose::initial_model, l);
-    if (torch_) {
-      const double bound = 1 / std::sqrt(static_cast<double>(layer.in));
-      // The bias directly follows the weight, so one loop initializes both.
-      for (float& w : model.subspan(layer.weight, (layer.in + 1) * layer.out))
-        w = static_cast<float>(bound * (2 * random.uniform() - 1));
-    }
-    if (torch_ || !mlp_) continue;
     const double deviation = std::sqrt(2.0 / static_cast<double>(layer.in));
     for (float& w : model.subspan(layer.weight, layer.out * layer.in))
       w = static_cast<float>(deviation * random.normal());
@@ -76,17 +69,15 @@ double Network::loss_and_gradient(Stream& stream, std::span<const float> model, 
     forward(l, *data_.train, model, rows);
   }
   compute_loss(*data_.train, rows, 1.0f / static_cast<float>(rows));
-  double penalties = 0;
   for (std::size_t l = shapes_.size(); l-- > 0;) {
     const Shape& layer = shapes_[l];
-    if (l2_ != 0) penalties += penalty_of(weight_of(layer, model));
     backward(l, rows, model, gradient);
     if (observer == nullptr) continue;
     observer->ready(layer.bias, layer.out);
     observer->ready(layer.weight, layer.out * layer.in);
   }
   // Read the loss last, because doing so synchronizes with the GPU.
-  return read_loss(rows).loss / static_cast<double>(rows) + penalties;
+  return read_loss(rows).loss / static_cast<double>(rows);
 }
 
 Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::uint64_t max_samples) {
@@ -197,7 +188,6 @@ class HostNetwork final : public Network {
                                        : softmax_loss(rows, last.out, scores, labels_.data(), scale, grad);
   }
   BatchLoss read_loss(std::size_t) override { return loss_; }
-  double penalty_of(std::span<const float> weight) override { return penalty(l2_, weight); }
 
   void backward(std::size_t l, std::size_t rows, std::span<const float> model,
                 std::span<float> gradient) override {
@@ -206,11 +196,7 @@ class HostNetwork final : public Network {
     const auto weight = weight_of(layer, model);
 
     float* to = gradient.data() + layer.weight;
-    const float decay = static_cast<float>(l2_);
-    if (l2_ == 0)
-      std::fill_n(to, weight.size(), 0.0f);
-    else
-      for (std::size_t i = 0; i < weight.size(); ++i) to[i] = decay * weight[i];
+    std::fill_n(to, weight.size(), 0.0f);
     if (stays_sparse(*data_.train))
       for (std::size_t o = 0; o < layer.out; ++o)
         for_entries(*data_.train, rows, [&](std::size_t r, std::size_t column, float value) {

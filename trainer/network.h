@@ -47,7 +47,6 @@ class Network : public Task {
                         std::span<float> gradient) = 0;
   // Returns the result of compute_loss().
   virtual BatchLoss read_loss(std::size_t rows) = 0;
-  virtual double penalty_of(std::span<const float> weight) = 0;
 
   static std::span<const float> weight_of(const Shape& layer, std::span<const float> model) {
     return model.subspan(layer.weight, layer.out * layer.in);
@@ -55,8 +54,6 @@ class Network : public Task {
 
   const std::string name_;
   const bool mlp_;
-  const bool torch_;  // use the initialization of torch.nn.Linear
-  const double l2_;
   const Split data_;
   std::vector<Shape> shapes_;
   std::size_t max_rows_ = 0;            // maximum batch size of forward()

@@ -124,7 +124,7 @@ class AdamW final : public OptimizerBase {
   AdamW(const OptimizerOptions& options, std::size_t count, Stream* stream)
       : OptimizerBase(StateKind::adamw, count, stream),
         options_(options),
-        step_{.beta1 = static_cast<float>(options.beta1), .beta2 = static_cast<float>(options.beta2)} {
+        step_{.beta1 = static_cast<float>(kAdamBeta1), .beta2 = static_cast<float>(kAdamBeta2)} {
     add_buffer(count);
     add_buffer(count);
   }
@@ -133,9 +133,9 @@ class AdamW final : public OptimizerBase {
     ++steps_;
     const double t = static_cast<double>(steps_);
     step_.decay_factor = static_cast<float>(1 - learning_rate * options_.weight_decay);
-    step_.epsilon = static_cast<float>(lr_scale_ * options_.epsilon);
-    step_.lr = static_cast<float>(lr_scale_ * learning_rate / (1 - std::pow(options_.beta1, t)));
-    step_.bias_correction = static_cast<float>(1 / std::sqrt(1 - std::pow(options_.beta2, t)));
+    step_.epsilon = static_cast<float>(lr_scale_ * kAdamEpsilon);
+    step_.lr = static_cast<float>(lr_scale_ * learning_rate / (1 - std::pow(kAdamBeta1, t)));
+    step_.bias_correction = static_cast<float>(1 / std::sqrt(1 - std::pow(beta2_, t)));
   }
 
   void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
@@ -150,7 +150,7 @@ class AdamW final : public OptimizerBase {
 
   void set_lr_scale(double scale, double beta2) override {
     lr_scale_ = scale;
-    options_.beta2 = beta2;
+    beta2_ = beta2;
     step_.beta2 = static_cast<float>(beta2);
   }
 
@@ -158,6 +158,7 @@ class AdamW final : public OptimizerBase {
   OptimizerOptions options_;
   device::AdamwStep step_;
   double lr_scale_ = 1;
+  double beta2_ = kAdamBeta2;
 };
 
 Failure out_of_range(std::string_view option, double value, std::string_view range) {
@@ -184,12 +185,9 @@ Result<> validate(const OptimizerOptions& o) {
     return {};
   }
   if (o.momentum != 0 || o.nesterov)
-    return fail(Errc::invalid_argument, "momentum and nesterov apply only to sgd; use beta1 for adamw");
-  if (!(o.beta1 >= 0 && o.beta1 < 1)) return out_of_range("beta1", o.beta1, "in [0, 1)");
-  if (!(o.beta2 >= 0 && o.beta2 < 1)) return out_of_range("beta2", o.beta2, "in [0, 1)");
+    return fail(Errc::invalid_argument, "momentum and nesterov apply only to sgd; remove them for adamw");
   if (!(o.lr_scale >= 0) || std::isinf(o.lr_scale))
     return out_of_range("lr_scale", o.lr_scale, "finite and at least 0");
-  if (!(o.epsilon > 0)) return out_of_range("epsilon", o.epsilon, "above 0");
   return {};
 }
 
@@ -197,13 +195,7 @@ Result<> validate(const ScheduleOptions& s) {
   if (s.kind != "constant" && s.kind != "step" && s.kind != "cosine")
     return fail(Errc::invalid_argument,
                 fmt::format("unknown schedule '{}'; choose one of: constant, step, cosine", s.kind));
-  if (!(s.warmup_epochs >= 0) || std::isinf(s.warmup_epochs))
-    return out_of_range("warmup_epochs", s.warmup_epochs, "finite and at least 0");
-  if (!(s.warmup_start >= 0 && s.warmup_start <= 1))
-    return out_of_range("warmup_start", s.warmup_start, "in [0, 1]");
   if (!(s.factor > 0 && s.factor <= 1)) return out_of_range("factor", s.factor, "in (0, 1]");
-  if (!(s.final_fraction >= 0 && s.final_fraction <= 1))
-    return out_of_range("final_fraction", s.final_fraction, "in [0, 1]");
   if (s.kind == "step" && s.milestones.empty())
     return fail(Errc::invalid_argument,
                 "schedule 'step' requires milestones, the epochs at which the learning rate decays");
@@ -228,11 +220,9 @@ double learning_rate_at(const ScheduleOptions& s, double peak, double epoch, dou
     lr *= std::pow(s.factor,
                    std::upper_bound(s.milestones.begin(), s.milestones.end(), epoch) - s.milestones.begin());
   } else if (s.kind == "cosine") {
-    const double length = epochs - s.warmup_epochs;
-    const double done = length > 0 ? std::clamp((epoch - s.warmup_epochs) / length, 0.0, 1.0) : 1.0;
-    lr *= s.final_fraction + (1 - s.final_fraction) * 0.5 * (1 + std::cos(std::numbers::pi * done));
+    const double done = epochs > 0 ? std::clamp(epoch / epochs, 0.0, 1.0) : 1.0;
+    lr *= 0.5 * (1 + std::cos(std::numbers::pi * done));
   }
-  if (epoch < s.warmup_epochs) lr *= s.warmup_start + (1 - s.warmup_start) * epoch / s.warmup_epochs;
   return lr;
 }
 

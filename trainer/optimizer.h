@@ -36,6 +36,9 @@ class Optimizer {
   virtual Result<> load(Reader& reader) = 0;
 };
 
+// The defaults of torch.optim.AdamW.
+inline constexpr double kAdamBeta1 = 0.9, kAdamBeta2 = 0.999, kAdamEpsilon = 1e-8;
+
 struct OptimizerOptions {
   std::string name = "sgd";    // sgd | adamw
   double learning_rate = 0.1;  // the peak of the schedule
@@ -43,7 +46,6 @@ struct OptimizerOptions {
   bool nesterov = false;
   double clip = 0;          // maximum gradient norm, enforced by the caller; 0 disables clipping
   double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
-  double beta1 = 0.9, beta2 = 0.999, epsilon = 1e-8;  // adamw
   // adamw: multiplies the learning rate and epsilon to compensate for small local batches. 0 means automatic.
   // The caller applies it with Optimizer::set_lr_scale().
   double lr_scale = 0;
@@ -53,14 +55,11 @@ struct OptimizerOptions {
 Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
                                                   std::size_t parameter_count, Stream* stream = nullptr);
 
-// Learning rate as a function of the step: linear warm-up, then constant, step decay or cosine.
+// Learning rate as a function of the step: constant, step decay, or a cosine that ends at zero.
 struct ScheduleOptions {
-  std::string kind = "constant";  // constant | step | cosine
-  double warmup_epochs = 0;       // linear from warmup_start * peak to the peak
-  double warmup_start = 0.1;
+  std::string kind = "constant";   // constant | step | cosine
   std::vector<double> milestones;  // step: epochs at which the learning rate is multiplied by `factor`
   double factor = 0.1;
-  double final_fraction = 0;  // cosine: final learning rate as a fraction of the peak
 };
 
 // Validate the options. make_optimizer() does this automatically for OptimizerOptions.

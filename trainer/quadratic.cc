@@ -15,6 +15,8 @@
 namespace gossamer {
 namespace {
 
+constexpr std::uint64_t kStepsPerEpoch = 100;  // nominal, because the task has no data
+
 // Selects an independent random stream.
 enum class Draw : std::uint64_t { reflection = 1, shared_centre = 2, local_centre = 3, noise = 4 };
 
@@ -27,7 +29,6 @@ class Quadratic final : public QuadraticTask {
   Quadratic(const TaskOptions& options, std::size_t batch_size, PeerId peer, std::size_t peers,
             std::uint64_t seed)
       : batch_size_(batch_size),
-        steps_per_epoch_(options.steps_per_epoch),
         noise_(options.noise / std::sqrt(static_cast<double>(batch_size))),
         peer_(peer),
         seed_(seed),
@@ -66,8 +67,8 @@ class Quadratic final : public QuadraticTask {
   std::string_view name() const override { return "quadratic"; }
   const Layout& layout() const override { return layout_; }
   std::size_t batch_size() const override { return batch_size_; }
-  std::uint64_t steps_per_epoch() const override { return steps_per_epoch_; }
-  std::uint64_t samples() const override { return batch_size_ * steps_per_epoch_; }
+  std::uint64_t steps_per_epoch() const override { return kStepsPerEpoch; }
+  std::uint64_t samples() const override { return batch_size_ * kStepsPerEpoch; }
   std::span<const float> optimum() const override { return mean_rounded_; }
   std::span<const float> local_optimum() const override { return local_rounded_; }
 
@@ -132,7 +133,6 @@ class Quadratic final : public QuadraticTask {
   }
 
   std::size_t batch_size_;
-  std::uint64_t steps_per_epoch_;
   double noise_;  // standard deviation per batch
   PeerId peer_;
   std::uint64_t seed_;

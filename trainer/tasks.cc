@@ -41,15 +41,11 @@ Result<> validate(const TaskOptions& o) {
   if (o.kind != "quadratic" && o.kind != "linear" && o.kind != "logistic" && o.kind != "mlp")
     return invalid_task(
         fmt::format("unknown task '{}'; choose one of: quadratic, linear, logistic, mlp", o.kind));
-  if (!(o.l2 >= 0) || std::isinf(o.l2))
-    return invalid_task(fmt::format("l2 is {}; it must be finite and at least 0", o.l2));
   constexpr std::size_t kWidthMax = 1 << 20;  // sanity limit
   for (const std::size_t width : o.hidden)
     if (width == 0 || width > kWidthMax)
       return invalid_task(
           fmt::format("invalid hidden layer width {}; it must be in [1, {}]", width, kWidthMax));
-  if (o.init != "he" && o.init != "torch")
-    return invalid_task(fmt::format("unknown init '{}'; choose one of: he, torch", o.init));
   if (o.dimension == 0) return invalid_task("dimension is 0; it must be at least 1");
   if (o.tensors == 0 || o.tensors > o.dimension)
     return invalid_task(
@@ -61,7 +57,6 @@ Result<> validate(const TaskOptions& o) {
         fmt::format("heterogeneity is {}; it must be finite and at least 0", o.heterogeneity));
   if (!(o.noise >= 0) || std::isinf(o.noise))
     return invalid_task(fmt::format("noise is {}; it must be finite and at least 0", o.noise));
-  if (o.steps_per_epoch == 0) return invalid_task("steps_per_epoch is 0; it must be at least 1");
   return {};
 }
 

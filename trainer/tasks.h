@@ -26,21 +26,13 @@ struct TaskOptions {
   // mlp        dense layers with ReLU, softmax cross-entropy
   std::string kind = "mlp";
 
-  double l2 = 0;  // linear, logistic, mlp: adds l2/2 * |weights|^2 to the training loss; not for biases
-
   std::vector<std::size_t> hidden = {128, 64};  // mlp: widths of the hidden layers
-
-  // Weight initialization for linear, logistic and mlp:
-  //   he     mlp: normal weights with variance 2 / fan_in (He et al. 2015) and zero biases; others: zeros
-  //   torch  weights and biases uniform in +-1 / sqrt(fan_in), as in torch.nn.Linear
-  std::string init = "he";
 
   std::size_t dimension = 100;  // quadratic: length of x
   std::size_t tensors = 1;      // quadratic: number of roughly equal tensors that x is split into
   double condition = 10;        // quadratic: A's eigenvalues are log-spaced in [1/condition, 1]
   double heterogeneity = 1;     // quadratic: standard deviation of c_i between peers; 0 for IID data
   double noise = 0;             // quadratic: standard deviation of one sample's gradient, per coordinate
-  std::uint64_t steps_per_epoch = 100;  // quadratic: nominal epoch length
 };
 
 // Validates the options that do not depend on the data.

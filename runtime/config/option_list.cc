@@ -20,7 +20,6 @@ using namespace option_values;
 constexpr CountRange kAtLeastOne{.min = 1};
 constexpr CountRange kUpToMillion{.min = 1, .max = 1'000'000};
 constexpr std::uint64_t kStepsMax = 1'000'000'000'000;
-constexpr NumberRange kFraction{.min = 0, .max = 1};
 constexpr NumberRange kPositiveFraction{.min = 0, .max = 1, .exclusive_min = true};
 constexpr NumberRange kDecay{.min = 0, .max = 1, .exclusive_max = true};
 // At most one year, so that sums of timeouts cannot overflow.
@@ -144,10 +143,7 @@ void add_run(RunConfig& run, Options& options) {
              "if samples are held out",
              [&trainer] { return !has_test_file(trainer.data) || trainer.data.validation_fraction > 0; }}});
   add_seed("seeds.partition", seeds.partition, "assignment of samples to peers", {with_dataset()});
-  add_seed("seeds.model", seeds.model, "model initialization",
-           {with_dataset(), {{"trainer.task", "trainer.init"}, "with random initial weights", [&trainer] {
-                               return trainer.task.kind == "mlp" || trainer.task.init == "torch";
-                             }}});
+  add_seed("seeds.model", seeds.model, "model initialization", {when("trainer.task", "mlp")});
   add_seed("seeds.batches", seeds.batches, "sample order, or the quadratic problem and its noise",
            {built_in_trainer(run)});
   add_seed("seeds.exchange", seeds.exchange, "stochastic rounding and partner selection");
@@ -356,18 +352,11 @@ void add_trainer(RunConfig& run, Options& options) {
   const std::vector<Condition> built_in{built_in_trainer(run)}, with_data{with_dataset()},
       quadratic{when("trainer.task", "quadratic")}, idx{when("trainer.data.format", "idx")},
       csv{when("trainer.data.format", "csv")}, table{when("trainer.data.format", "csv, libsvm")},
-      sgd{when("trainer.optimizer.name", "sgd")}, adamw{when("trainer.optimizer.name", "adamw")},
-      step{when("trainer.schedule.kind", "step")};
+      sgd{when("trainer.optimizer.name", "sgd")}, step{when("trainer.schedule.kind", "step")};
   options.add("trainer.task", choice(task.kind, {"quadratic", "linear", "logistic", "mlp"}), "model and loss",
               built_in);
   options.add("trainer.hidden", list(task.hidden, "list of widths"), "hidden layer sizes",
               {when("trainer.task", "mlp")});
-  options.add("trainer.init", choice(task.init, {"he", "torch"}),
-              "weight initialization. `he`: normal with variance 2 / fan_in for mlp, zero otherwise; "
-              "`torch`: uniform in +-1 / sqrt(fan_in), like torch.nn.Linear",
-              with_data);
-  options.add("trainer.l2", number(task.l2, kNonNegative),
-              "L2 regularization; adds l2/2 times the squared weight norm to the loss", with_data);
   options.add("trainer.dimension", count(task.dimension, {.min = 1, .max = 1'000'000'000}),
               "number of parameters", quadratic);
   options.add("trainer.tensors", count(task.tensors, {.min = 1, .max = 10'000}),
@@ -377,8 +366,6 @@ void add_trainer(RunConfig& run, Options& options) {
               "spread of the peers' local optima", quadratic);
   options.add("trainer.noise", number(task.noise, kNonNegative),
               "standard deviation of the per-sample gradient noise", quadratic);
-  options.add("trainer.steps_per_epoch", count(task.steps_per_epoch, kAtLeastOne),
-              "number of steps that count as one epoch", quadratic);
   options.add("trainer.batch_size", count(trainer.batch_size, {.min = 1, .max = 1'000'000'000}),
               "batch size per peer", built_in);
   options.add("trainer.steps", count(trainer.steps), "number of steps per peer; 0 uses `trainer.epochs`",
@@ -453,8 +440,6 @@ void add_trainer(RunConfig& run, Options& options) {
               {when("trainer.partition.scheme", "dirichlet, equal-dirichlet")});
   options.add("trainer.partition.shards", count(partition.shards, kAtLeastOne),
               "number of label-sorted shards per peer", {when("trainer.partition.scheme", "by-label")});
-  options.add("trainer.partition.min_samples", count(partition.min_samples, kAtLeastOne),
-              "minimum number of samples per peer", with_data);
 
   options.add("trainer.optimizer.name", choice(optimizer.name, {"sgd", "adamw"}), "local optimizer",
               built_in);
@@ -469,28 +454,13 @@ void add_trainer(RunConfig& run, Options& options) {
   options.add("trainer.optimizer.momentum", number(optimizer.momentum, kDecay), "heavy-ball momentum", sgd);
   options.add("trainer.optimizer.nesterov", flag(optimizer.nesterov),
               "use Nesterov momentum; requires `momentum`", sgd);
-  options.add("trainer.optimizer.beta1", number(optimizer.beta1, kDecay), "decay of the first moment", adamw);
-  options.add("trainer.optimizer.beta2", number(optimizer.beta2, kDecay), "decay of the second moment",
-              adamw);
-  options.add("trainer.optimizer.epsilon", number(optimizer.epsilon, kPositive),
-              "added to the denominator for numerical stability", adamw);
 
   options.add("trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "cosine"}),
               "learning-rate schedule", built_in);
-  options.add("trainer.schedule.warmup_epochs", number(schedule.warmup_epochs, kNonNegative),
-              "length of the linear warm-up", built_in);
-  options.add(
-      "trainer.schedule.warmup_start", number(schedule.warmup_start, kFraction),
-      "initial learning rate of the warm-up, as a fraction of the peak",
-      {built_in_trainer(run), {{"trainer.schedule.warmup_epochs"}, "with `warmup_epochs`", [&schedule] {
-                                 return schedule.warmup_epochs > 0;
-                               }}});
   options.add("trainer.schedule.milestones", list(schedule.milestones, "ascending epochs"),
               "epochs at which the learning rate is multiplied by `factor`", step, "required");
   options.add("trainer.schedule.factor", number(schedule.factor, kPositiveFraction),
               "learning-rate multiplier at each milestone", step);
-  options.add("trainer.schedule.final_fraction", number(schedule.final_fraction, kFraction),
-              "final learning rate, as a fraction of the peak", {when("trainer.schedule.kind", "cosine")});
 
   options.add(
       "trainer.straggler.peer",

@@ -67,7 +67,7 @@ INSTANTIATE_TEST_SUITE_P(
     Every, DeviceConfigs,
     testing::Values(
         Training{"mlp_sgd", {"trainer.optimizer={learning_rate: 0.1, weight_decay: 0.01}"}},
-        Training{"mlp_momentum", {"trainer.l2=0.001"}},
+        Training{"mlp_momentum", {}},
         Training{"mlp_nesterov", {"trainer.optimizer={learning_rate: 0.05, momentum: 0.9, nesterov: true}"}},
         Training{
             "mlp_adamw",

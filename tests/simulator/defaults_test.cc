@@ -189,8 +189,7 @@ TEST(ExactStart, EqualsAllReduce) {
 TEST(ExactStart, GossipStartsFromTheCommonModel) {
   for (RunConfig run : runs_with_exact_start(4)) {
     SCOPED_TRACE(run.algorithm);
-    run.trainer.task.steps_per_epoch = 4;
-    run.trainer.schedule = {.kind = "step", .milestones = {1}, .factor = 1e-20};
+    run.trainer.schedule = {.kind = "step", .milestones = {0.035}, .factor = 1e-20};  // after 4 steps
     run.trainer.steps = 30;
     // Algorithms that compress whole models move even a common one.
     if (run.algorithm == "deep-squeeze" || run.algorithm == "ecd-psgd") continue;

@@ -79,14 +79,11 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"outer.pull", {"0.5"}},
     {"trainer.task", {"quadratic", "logistic", "mlp"}},
     {"trainer.hidden", {"[3]"}},
-    {"trainer.init", {"torch"}},
-    {"trainer.l2", {"0.1"}},
     {"trainer.dimension", {"9"}},
     {"trainer.tensors", {"4"}},
     {"trainer.condition", {"2"}},
     {"trainer.heterogeneity", {"0.5"}},
     {"trainer.noise", {"0.5"}},
-    {"trainer.steps_per_epoch", {"3"}},
     {"trainer.batch_size", {"3"}},
     {"trainer.steps", {"5"}},
     {"trainer.time", {"30 ms"}},
@@ -100,23 +97,16 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.partition.scheme", {"by-label", "iid"}},
     {"trainer.partition.alpha", {"50"}},
     {"trainer.partition.shards", {"1"}},
-    {"trainer.partition.min_samples", {"11", "1000"}},
     {"trainer.optimizer.name", {"adamw", "sgd"}},
     {"trainer.optimizer.learning_rate", {"0.01"}},
     {"trainer.optimizer.weight_decay", {"0.1"}},
     {"trainer.optimizer.clip", {"0.01"}},
     {"trainer.optimizer.momentum", {"0.3"}},
     {"trainer.optimizer.nesterov", {"true"}},
-    {"trainer.optimizer.beta1", {"0.5"}},
-    {"trainer.optimizer.beta2", {"0.5"}},
-    {"trainer.optimizer.epsilon", {"0.1"}},
     {"lr_scale", {"2"}},
     {"trainer.schedule.kind", {"cosine", "constant"}},
-    {"trainer.schedule.warmup_epochs", {"3"}},
-    {"trainer.schedule.warmup_start", {"0.5"}},
     {"trainer.schedule.milestones", {"[0.1]"}},
     {"trainer.schedule.factor", {"0.5"}},
-    {"trainer.schedule.final_fraction", {"0.5"}},
     {"trainer.straggler.peer", {"2"}},
     {"trainer.straggler.factor", {"3"}},
 };
@@ -262,13 +252,11 @@ class EveryKey : public testing::Test {
     add({"priority_scheduling"}, {{"overlap", "layerwise"}, {"bucket_mib", "1e-6"}});
     add({"trainer.optimizer.", "mixing.optimizer", "lr_scale"}, {{"trainer.optimizer.name", "adamw"}});
     add({"trainer.optimizer.", "mixing.optimizer"}, {{"trainer.optimizer.momentum", "0.5"}});
-    add({"trainer.schedule."}, {{"trainer.schedule", "{kind: step, milestones: [1], warmup_epochs: 1}"}});
-    add({"trainer.schedule."}, {{"trainer.schedule.kind", "cosine"}});
+    add({"trainer.schedule."}, {{"trainer.schedule", "{kind: step, milestones: [1]}"}});
     add({"trainer.partition."}, {{"trainer.partition", "{scheme: dirichlet, alpha: 0.1}"}});
     add({"trainer.partition."}, {{"trainer.partition.scheme", "by-label"}});
-    add({"trainer.", "seeds."},
-        {{"trainer", "{task: quadratic, dimension: 8, noise: 0.1, steps_per_epoch: 4, epochs: 2}"},
-         {"compression.codec", "fp16"}});
+    add({"trainer.", "seeds."}, {{"trainer", "{task: quadratic, dimension: 8, noise: 0.1, epochs: 0.08}"},
+                                 {"compression.codec", "fp16"}});
     return all;
   }
 

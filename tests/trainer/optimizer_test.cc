@@ -169,20 +169,11 @@ TEST(Optimizer, BadOptionsAreRejected) {
   expect_failure(with([](auto& o) { o.nesterov = true; }), Errc::invalid_argument, {"requires momentum"});
   expect_failure(with([](auto& o) { o.weight_decay = -1; }), Errc::invalid_argument, {"weight_decay is -1"});
   expect_failure(with([](auto& o) { o.name = "adamw", o.momentum = 0.9; }), Errc::invalid_argument,
-                 {"beta1"});
+                 {"only to sgd"});
 }
 
 TEST(Schedule, ConstantIsThePeak) {
   for (const double epoch : {0.0, 1.5, 10.0}) EXPECT_EQ(learning_rate_at({}, 0.4, epoch, 10), 0.4);
-}
-
-TEST(Schedule, WarmUpIsLinear) {
-  ScheduleOptions schedule;
-  schedule.warmup_epochs = 2;
-  schedule.warmup_start = 0.25;
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 0, 10), 0.25);
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 1, 10), 0.625);
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 2, 10), 1);
 }
 
 TEST(Schedule, DecaysAtMilestones) {
@@ -195,17 +186,13 @@ TEST(Schedule, DecaysAtMilestones) {
   EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 9, 10), 0.25);
 }
 
-TEST(Schedule, CosineDecaysToFinalFraction) {
-  ScheduleOptions schedule;
-  schedule.kind = "cosine";
-  schedule.warmup_epochs = 2;
-  schedule.final_fraction = 0.2;
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 2, 10), 1);
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 6, 10), 0.6);
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 10, 10), 0.2);
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 11, 10), 0.2) << "must stay constant after the last epoch";
-  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 4, 10),
-                   0.2 + 0.8 * 0.5 * (1 + std::cos(3.14159265358979 / 4)));
+TEST(Schedule, CosineDecaysToZero) {
+  const ScheduleOptions schedule{.kind = "cosine"};
+  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 0, 8), 1);
+  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 2, 8), 0.5 * (1 + std::sqrt(0.5)));
+  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 4, 8), 0.5);
+  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 8, 8), 0);
+  EXPECT_DOUBLE_EQ(learning_rate_at(schedule, 1, 9, 8), 0) << "must stay constant after the last epoch";
 }
 
 TEST(Schedule, BadOptionsAreRejected) {
@@ -221,8 +208,6 @@ TEST(Schedule, BadOptionsAreRejected) {
                    s.milestones = {3, 3};
                  }),
                  Errc::invalid_argument, {"milestone 2 is 3", "increasing"});
-  expect_failure(with([](auto& s) { s.warmup_epochs = -1; }), Errc::invalid_argument,
-                 {"warmup_epochs is -1"});
   expect_failure(with([](auto& s) { s.factor = 2; }), Errc::invalid_argument, {"factor is 2"});
 }
 

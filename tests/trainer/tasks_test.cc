@@ -20,22 +20,20 @@ void PrintTo(const Case& which, std::ostream* out) { *out << which.name; }
 
 std::vector<Case> cases() {
   std::vector<Case> all;
-  const auto add = [&](std::string name, std::string kind, std::uint32_t classes, double l2) -> TaskOptions& {
+  const auto add = [&](std::string name, std::string kind, std::uint32_t classes) -> TaskOptions& {
     all.push_back({std::move(name), {}, classes});
     all.back().options.kind = std::move(kind);
-    all.back().options.l2 = l2;
     return all.back().options;
   };
-  add("quadratic", "quadratic", 0, 0).dimension = 20;
-  TaskOptions& noisy = add("noisy_quadratic", "quadratic", 0, 0);
+  add("quadratic", "quadratic", 0).dimension = 20;
+  TaskOptions& noisy = add("noisy_quadratic", "quadratic", 0);
   noisy.dimension = 20;
   noisy.noise = 0.5;
-  add("linear", "linear", 0, 0.1);
-  add("logistic_binary", "logistic", 2, 0.1);
-  add("logistic_multinomial", "logistic", 4, 0.1);
-  add("mlp_one_layer", "mlp", 3, 0).hidden = {};
-  add("mlp", "mlp", 3, 0).hidden = {9, 5};
-  add("mlp_l2", "mlp", 3, 0.1).hidden = {9, 5};
+  add("linear", "linear", 0);
+  add("logistic_binary", "logistic", 2);
+  add("logistic_multinomial", "logistic", 4);
+  add("mlp_one_layer", "mlp", 3).hidden = {};
+  add("mlp", "mlp", 3).hidden = {9, 5};
   return all;
 }
 
@@ -151,24 +149,6 @@ TEST_P(EveryTask, InitializationDependsOnlyOnSeed) {
   one->initialize(11, a);
   two->initialize(11, b);
   EXPECT_EQ(a, b);
-}
-
-TEST(Network, SupportsTorchInitialization) {
-  TaskOptions options{.kind = "mlp", .hidden = {400}, .init = "torch"};
-  const auto task = make({.options = options, .classes = 10}, 1, 0);
-  std::vector<float> model(task->layout().size());
-  task->initialize(3, model);
-  for (const Tensor& tensor : task->layout().tensors()) {
-    const bool first = tensor.name.starts_with("layers.0");
-    const double bound =
-        1 / std::sqrt(first ? static_cast<double>(task->layout().tensors()[0].shape[1]) : 400.);
-    const auto values = std::span(model).subspan(tensor.offset, tensor.count);
-    const auto [smallest, largest] = std::minmax_element(values.begin(), values.end());
-    EXPECT_GE(*smallest, -bound) << tensor.name;
-    EXPECT_LE(*largest, bound) << tensor.name;
-    EXPECT_LT(*smallest, -0.5 * bound) << tensor.name;
-    EXPECT_GT(*largest, 0.5 * bound) << tensor.name;
-  }
 }
 
 TEST_P(EveryTask, GradientDescentLowersTheLoss) {
@@ -340,7 +320,6 @@ TEST(Logistic, SparseMatchesDenseBitwise) {
       TaskOptions options;
       options.kind = kind;
       options.hidden = {5};
-      options.l2 = 0.01;
       auto from_dense = make_task(options, {a, a}, all_indices(*a), 8, 0, 1, 1);
       auto from_sparse = make_task(options, {b, b}, all_indices(*b), 8, 0, 1, 1);
       ASSERT_TRUE(from_dense && from_sparse);
@@ -432,7 +411,6 @@ TEST(TaskOptions, RejectsInvalidValues) {
     return validate(options);
   };
   expect_failure(with([](auto& o) { o.hidden = {8, 0}; }), Errc::invalid_argument, {"width 0"});
-  expect_failure(with([](auto& o) { o.l2 = -1; }), Errc::invalid_argument, {"l2 is -1"});
   expect_failure(with([](auto& o) { o.condition = 0.5; }), Errc::invalid_argument, {"condition is 0.5"});
   expect_failure(with([](auto& o) { o.noise = NAN; }), Errc::invalid_argument, {"noise is nan"});
   expect_failure(with([](auto& o) { o.dimension = 0; }), Errc::invalid_argument, {"dimension is 0"});

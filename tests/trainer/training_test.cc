@@ -85,7 +85,6 @@ TEST(Digits, SoftmaxRegressionAndAdamWConverge) {
   adamw.weight_decay = 0.01;
   ScheduleOptions cosine;
   cosine.kind = "cosine";
-  cosine.warmup_epochs = 1;
   Training adam({}, *data, all_indices(*data->train), 32, adamw, cosine, 10, 1);
   adam.run(10 * adam.task->steps_per_epoch());
   EXPECT_GE(adam.evaluate().accuracy, 0.965);
@@ -151,12 +150,10 @@ TEST(Trainer, UsesModifiedModel) {
 
 TEST(Trainer, FollowsScheduleWithinEpoch) {
   const Split data = synthetic_split(40, 6, 3);  // 5 batches of 8 per epoch
-  ScheduleOptions schedule;
-  schedule.warmup_epochs = 2;
-  schedule.warmup_start = 0;
+  const ScheduleOptions schedule{.kind = "step", .milestones = {1.5}, .factor = 0.25};
   Training training({}, data, all_indices(*data.train), 8, momentum(1), schedule, 10, 1);
   for (int step = 0; step < 12; ++step) {
-    EXPECT_DOUBLE_EQ(training.trainer->learning_rate(), std::min(1.0, step / 10.0));
+    EXPECT_DOUBLE_EQ(training.trainer->learning_rate(), step < 8 ? 1 : 0.25);
     training.run(1);
   }
 }
@@ -183,7 +180,6 @@ TEST(HeartScale, LogisticRegressionConverges) {
   EXPECT_EQ(data->train->label_values, (std::vector<double>{-1, 1}));
   TaskOptions logistic;
   logistic.kind = "logistic";
-  logistic.l2 = 1e-3;
   OptimizerOptions plain;
   plain.learning_rate = 0.1;
   Training training(logistic, *data, all_indices(*data->train), 16, plain, {}, 50, 1);

@@ -72,9 +72,7 @@ RunConfig random_run(std::uint64_t seed) {
     t.task.condition = 1 + real(1e6);
     t.task.noise = real(3);
     t.task.heterogeneity = real(3);
-    t.task.steps_per_epoch = 1 + random.below(1000);
   } else {
-    t.task.l2 = real(1e-3);
     t.data.format = pick("idx", "csv", "libsvm");
     if (t.data.format == "idx") {
       t.data.images = "/data/a b: #.gz";
@@ -94,7 +92,6 @@ RunConfig random_run(std::uint64_t seed) {
     t.partition.scheme = pick("iid", "by-label", "dirichlet");
     if (t.partition.scheme == "dirichlet") t.partition.alpha = real(10);
     if (t.partition.scheme == "by-label") t.partition.shards = 1 + random.below(9);
-    t.partition.min_samples = 1 + random.below(50);
     t.data.scale = real(2);
     t.data.regression = random.below(2) == 0;
   }
@@ -109,19 +106,12 @@ RunConfig random_run(std::uint64_t seed) {
   if (t.optimizer.name == "sgd") {
     t.optimizer.momentum = real(0.9);
     t.optimizer.nesterov = random.below(2) == 0;
-  } else {
-    t.optimizer.beta1 = real(0.99);
-    t.optimizer.beta2 = real(0.99);
-    t.optimizer.epsilon = real(1e-6);
   }
   t.schedule.kind = pick("constant", "step", "cosine");
-  t.schedule.warmup_epochs = real(5);
-  t.schedule.warmup_start = real(0.9);
   if (t.schedule.kind == "step") {
     t.schedule.milestones = {real(1), 1 + real(3), 5 + real(1)};
     t.schedule.factor = real(0.9);
   }
-  if (t.schedule.kind == "cosine") t.schedule.final_fraction = real(0.9);
   t.batch_size = 1 + random.below(500);
   if (random.below(2) == 0) t.steps = 1 + random.below(1000);
   if (t.steps == 0) t.epochs = real(100);
@@ -172,14 +162,12 @@ void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(a.priority_scheduling, b.priority_scheduling);
   const TrainerOptions &s = a.trainer, &t = b.trainer;
   EXPECT_EQ(s.task.kind, t.task.kind);
-  EXPECT_EQ(s.task.l2, t.task.l2);
   EXPECT_EQ(s.task.hidden, t.task.hidden);
   EXPECT_EQ(s.task.dimension, t.task.dimension);
   EXPECT_EQ(s.task.tensors, t.task.tensors);
   EXPECT_EQ(s.task.condition, t.task.condition);
   EXPECT_EQ(s.task.heterogeneity, t.task.heterogeneity);
   EXPECT_EQ(s.task.noise, t.task.noise);
-  EXPECT_EQ(s.task.steps_per_epoch, t.task.steps_per_epoch);
   EXPECT_EQ(s.data.format, t.data.format);
   EXPECT_EQ(s.data.images, t.data.images);
   EXPECT_EQ(s.data.labels, t.data.labels);
@@ -195,21 +183,14 @@ void expect_same(const RunConfig& a, const RunConfig& b) {
   EXPECT_EQ(s.partition.scheme, t.partition.scheme);
   EXPECT_EQ(s.partition.alpha, t.partition.alpha);
   EXPECT_EQ(s.partition.shards, t.partition.shards);
-  EXPECT_EQ(s.partition.min_samples, t.partition.min_samples);
   EXPECT_EQ(s.optimizer.name, t.optimizer.name);
   EXPECT_EQ(s.optimizer.learning_rate, t.optimizer.learning_rate);
   EXPECT_EQ(s.optimizer.momentum, t.optimizer.momentum);
   EXPECT_EQ(s.optimizer.nesterov, t.optimizer.nesterov);
   EXPECT_EQ(s.optimizer.weight_decay, t.optimizer.weight_decay);
-  EXPECT_EQ(s.optimizer.beta1, t.optimizer.beta1);
-  EXPECT_EQ(s.optimizer.beta2, t.optimizer.beta2);
-  EXPECT_EQ(s.optimizer.epsilon, t.optimizer.epsilon);
   EXPECT_EQ(s.schedule.kind, t.schedule.kind);
-  EXPECT_EQ(s.schedule.warmup_epochs, t.schedule.warmup_epochs);
-  EXPECT_EQ(s.schedule.warmup_start, t.schedule.warmup_start);
   EXPECT_EQ(s.schedule.milestones, t.schedule.milestones);
   EXPECT_EQ(s.schedule.factor, t.schedule.factor);
-  EXPECT_EQ(s.schedule.final_fraction, t.schedule.final_fraction);
   EXPECT_EQ(s.batch_size, t.batch_size);
   EXPECT_EQ(s.epochs, t.epochs);
   EXPECT_EQ(s.steps, t.steps);

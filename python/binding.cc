@@ -542,9 +542,6 @@ void bind_training(nb::class_<PythonWorker>& type) {
       return worker.step(lr, loss);
     });
   });
-  type.def("set_local_steps", [](Self self, std::uint32_t steps) {
-    self.call([&](Worker& worker) { return worker.session().set_local_steps(steps); });
-  });
   type.def("extend_hang_timeout", [](Self self, double extension_s) {
     return seconds(self.extend_hang_timeout(from_seconds(extension_s)));
   });

@@ -150,13 +150,6 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   }
 
   // A peer whose evaluation throws would skip the call, and the others could no longer save the final model.
-  ExchangeSession& collective(std::string_view name) {
-    require(stage != Stage::evaluating,
-            "{}() cannot be called from `evaluate`; test each model on its own, or call it before finish()",
-            name);
-    return worker().session();
-  }
-
   // Copies what must stay available after leaving.
   void update_status() {
     const Worker* const worker = script->worker.get();
@@ -392,7 +385,10 @@ void Peer::save_checkpoint(const std::string& directory) {
 }
 
 void Peer::average(float* values, std::size_t count) {
-  ExchangeSession& session = impl_->collective("average");
+  require(
+      impl_->stage != Impl::Stage::evaluating,
+      "average() cannot be called from `evaluate`; test each model on its own, or call it before finish()");
+  ExchangeSession& session = impl_->worker().session();
   if (count == 0) return;
   const TensorMemory& memory = impl_->model->memory();
   const auto average = [&](Vector vector) {
@@ -405,24 +401,6 @@ void Peer::average(float* values, std::size_t count) {
     GOSSAMER_TRY(average(memory.vector(copy.span())));
     return memory.download(std::as_bytes(copy.span()), values);
   });
-}
-
-void Peer::broadcast(void* data, std::size_t size, std::size_t root) {
-  ExchangeSession& session = impl_->collective("broadcast");
-  require(root < world_size(), "root {} is out of range for {} peers", root, world_size());
-  Result<> status;
-  impl_->call([&] {
-    const std::span bytes(static_cast<std::byte*>(data), size);
-    status = impl_->node() ? impl_->node()->broadcast(session, bytes, root)
-                           : session.group().broadcast(bytes, static_cast<PeerId>(root));
-    return status || status.error().code == Errc::not_found ? Result<>() : status;
-  });
-  value_or_throw(status);
-}
-
-void Peer::barrier() {
-  ExchangeSession& session = impl_->collective("barrier");
-  impl_->call([&] { return impl_->node() ? impl_->node()->barrier(session) : session.group().barrier(); });
 }
 
 void Peer::log(std::string_view name, double value) { impl_->worker().log(name, value); }

@@ -133,10 +133,4 @@ Result<> Node::broadcast(ExchangeSession& session, std::span<std::byte> bytes, s
   return {};
 }
 
-Result<> Node::barrier(ExchangeSession& session) {
-  GOSSAMER_TRY(session.group().barrier());
-  GOSSAMER_TRY(members_->all_gather(""));
-  return {};
-}
-
 }  // namespace gossamer

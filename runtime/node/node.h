@@ -52,7 +52,6 @@ class Node {
   Result<> gradient(ExchangeSession& session, Vector whole, double lr);
   Result<> average(ExchangeSession& session, Vector whole);
   Result<> broadcast(ExchangeSession& session, std::span<std::byte> bytes, std::size_t root);
-  Result<> barrier(ExchangeSession& session);
 
  private:
   Node() = default;

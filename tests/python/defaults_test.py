@@ -584,10 +584,9 @@ def test_more_local_steps_are_not_reported_as_drift(capfd):
         torch.manual_seed(rank())
         model = nn.ParameterList([torch.ones(1024)])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.02)
-        with join(model, optimizer, overlap="none", report={"interval_steps": 5}) as gossip:
-            for step in range(400):
-                if step == 200:
-                    gossip.set_local_steps(400)
+        schedule = {"local_steps": 400, "local_sgd_start_step": 200}
+        with join(model, optimizer, overlap="none", synchronization=schedule, report={"interval_steps": 5}):
+            for _ in range(400):
                 model[0].grad = torch.randn(1024)
                 optimizer.step()
 

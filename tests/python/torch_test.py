@@ -160,21 +160,19 @@ def test_optimizer_without_lr():
 
 
 @pytest.mark.any_device
-def test_outer_optimizer_and_set_local_steps():
+def test_outer_optimizer_with_local_steps():
     """The gradients are constant at 1, 2 and 3, so two local steps move the mean by 4."""
 
     def run():
         model = scalar_model()
         optimizer, weights = sgd(model, lr=1), []
         settings = {"synchronization": {"local_steps": 2}, "outer": {"lr": 0.5, "momentum": 0.5}}
-        with join(model, optimizer, "d-psgd", "complete", **settings) as gossip:
-            for step in range(5):
-                if step == 4:
-                    gossip.set_local_steps(1)
+        with join(model, optimizer, "d-psgd", "complete", **settings):
+            for _ in range(4):
                 model.weight.grad = torch.tensor([[1.0 + rank()]], device=DEVICE)
                 optimizer.step()
                 weights.append(model.weight.item())
-        assert_close(weights, [-1.0 - rank(), -2.0, -3.0 - rank(), -5.0, -7.5], 1e-5)
+        assert_close(weights, [-1.0 - rank(), -2.0, -3.0 - rank(), -5.0], 1e-5)
 
     launch(run, 3)
 

@@ -13,7 +13,7 @@ inline namespace v0 {
 /// The cause of an Exception. Later releases may add values.
 enum class ErrorCode {
   invalid_argument,  ///< A setting, an argument or the order of calls is wrong.
-  not_found,         ///< A file does not exist, or the root of a broadcast is not a member.
+  not_found,         ///< A file does not exist.
   io,                ///< The operating system reported an error, such as a full disk.
   corrupt,           ///< A file or a message is malformed.
   unsupported,       ///< This build or host lacks a feature, or has too little memory.

@@ -72,8 +72,8 @@ struct AdamSettings {
 /// steps. In an elastic run, these methods cover the current members.
 ///
 /// Methods report errors by throwing Exception. If a method rejects its arguments or is called in the wrong
-/// order, or the root of a broadcast is missing, the peer remains usable. Any other error aborts the run: the
-/// other peers receive the reason, and this peer leaves.
+/// order, the peer remains usable. Any other error aborts the run: the other peers receive the reason, and
+/// this peer leaves.
 ///
 /// A peer is not thread-safe, except for request_stop(), and cannot be used in a forked child.
 class GOSSAMER_EXPORT Peer {
@@ -233,17 +233,11 @@ class GOSSAMER_EXPORT Peer {
 
   /// @}
   /// @name Collectives
-  /// These operate on host memory, even if the model is on a GPU.
   /// @{
 
-  /// Collective: replaces `count` values with their means over all peers, which are bitwise identical.
+  /// Collective: replaces `count` values with their means over all peers, which are bitwise identical. They
+  /// are in host memory, even if the model is on a GPU.
   void average(float* values, std::size_t count);
-
-  /// Collective: copies `size` bytes from the peer with rank `root` to all other peers.
-  void broadcast(void* data, std::size_t size, std::size_t root = 0);
-
-  /// Collective: blocks until all peers have called it.
-  void barrier();
 
   /// @}
   /// @name Metrics

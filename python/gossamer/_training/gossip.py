@@ -576,12 +576,6 @@ class Gossip:
         """
         return self._peer.extend_timeout(seconds)
 
-    def set_local_steps(self, steps: int) -> None:
-        """Collective: sets the number of optimizer steps between exchanges."""
-        check_count("steps", steps)
-        self._before_collective("set_local_steps()")
-        self._peer.worker.set_local_steps(min(steps, 2**31))
-
     @_collective
     def reset_algorithm(self) -> None:
         """Collective: resets the algorithm's state after the script has overwritten the weights.

@@ -236,7 +236,7 @@ TEST_P(PeerInANode, AveragesWithinTheNodeInLocalSteps) {
   });
 }
 
-TEST_P(PeerInANode, CollectivesCountProcesses) {
+TEST_P(PeerInANode, AverageCountsProcesses) {
   run_nodes({{"algorithm", "d-psgd"}}, [](Program& program) {
     Peer& peer = program.peer;
     peer.join(program.model);
@@ -244,10 +244,6 @@ TEST_P(PeerInANode, CollectivesCountProcesses) {
     float value = static_cast<float>(peer.rank());
     peer.average(&value, 1);
     EXPECT_EQ(value, 1.5f);
-    Floats values(100, static_cast<float>(peer.rank()));
-    peer.broadcast(values.data(), values.size() * sizeof(float), 3);
-    EXPECT_EQ(values, Floats(100, 3));
-    peer.barrier();
     peer.finish();
   });
 }
@@ -631,16 +627,10 @@ TEST_F(PeerTest, CollectivesMetricsAndResults) {
     float value = static_cast<float>(peer.rank());
     peer.average(&value, 1);
     EXPECT_EQ(value, 0.5f);
-    std::size_t sender = peer.rank();
-    peer.broadcast(&sender, sizeof sender, 1);
-    EXPECT_EQ(sender, 1u);
-    peer.barrier();
 
     Floats evaluated;
     peer.finish([&] {
       EXPECT_THROW(peer.average(&value, 1), Exception);
-      EXPECT_THROW(peer.broadcast(&sender, sizeof sender, 1), Exception);
-      EXPECT_THROW(peer.barrier(), Exception);
       return TestResult{.loss = evaluated.emplace_back(program.statistic())};
     });
     EXPECT_EQ(evaluated, (Floats{static_cast<float>(peer.rank()), 0.5f}));
@@ -733,7 +723,7 @@ TEST_F(PeerTest, RemainsUsableAfterCallsInTheWrongOrder) {
     }
     peer.finish();
     EXPECT_THAT(program.parameters(), is_gradient_descent(2, 2));
-    expect_error(kInvalid, "has left", [&] { peer.barrier(); });
+    expect_error(kInvalid, "has left", [&] { peer.reset_algorithm(); });
   });
 }
 

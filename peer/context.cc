@@ -48,7 +48,7 @@ PeerContext::PeerContext(const RunConfig& run, WorkerOptions worker, const Clock
 }
 
 std::size_t PeerContext::member_count() const {
-  if (rehearses_for > 0) return rehearses_for + 1;
+  if (rehearsing()) return training_members + 1;
   return node_membership ? node_membership->member_count() : session->group().member_count();
 }
 

@@ -40,6 +40,7 @@ class PeerContext {
   bool is_root() const { return session->group().rank() == 0 && options.local_group.is_leader(); }
   bool has_stepped() const { return stage != PeerStage::ready; }
   bool finished() const { return stage == PeerStage::finished || stage == PeerStage::saved; }
+  bool rehearsing() const { return session && session->rehearsing(); }
   std::size_t member_count() const;
   // Whether to act on a stop request. The processes of an elastic node do so at the same step boundary.
   bool stops() const { return node_membership ? node_membership->stops() : stop_requested.load(); }
@@ -91,7 +92,7 @@ class PeerContext {
   PeerStage stage = PeerStage::ready;
   std::uint64_t steps = 0;  // this peer's own count
   std::uint64_t rejoins = 0;
-  std::size_t rehearses_for = 0;  // during a rehearsal, the number of members that train meanwhile
+  std::size_t training_members = 0;  // as the last received state has told; 0 if they were not training
   JobProgress progress{*this, clock};
   std::optional<double> last_lr;  // of the last step of this process
   Time step_started;

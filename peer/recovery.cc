@@ -18,13 +18,13 @@ constexpr Duration kMembersInterval = std::chrono::milliseconds(100);
 
 void Recovery::disconnect(const Error& cause) {
   if (!peer_.session) return;  // only the leader of its node had connected
+  if (peer_.rehearsing()) report_to_launcher(PeerState::joining);
   peer_.session->abort(cause);
   peer_.reporter->detach();
   checkpoints_.detach();
   peer_.session.reset();
   peer_.samples.reset();
-  if (rehearses()) report_to_launcher(PeerState::joining);
-  peer_.rehearses_for = 0;
+  peer_.training_members = 0;
   is_training_ = false;
 }
 
@@ -179,11 +179,12 @@ Result<> Recovery::load_received_state() {
   return peer_.state->load(state, StateSource::peer);
 }
 
-bool Recovery::rehearses() const { return peer_.rehearses_for > 0; }
+// Members that are not training yet, or have paused, lose nothing by waiting for this peer.
+bool Recovery::wants_rehearsal() const { return peer_.options.rehearses && peer_.training_members > 0; }
 
 Result<> Recovery::end_rehearsal() {
   peer_.options.rehearses = is_training_ = false;
-  if (!rehearses()) return {};
+  if (!peer_.rehearsing()) return {};
   const Result<> goes_on = peer_.stop_requested ? fail(Errc::interrupted, "asked to stop") : Result<>();
   GOSSAMER_TRY(peer_.options.local_group.agree(goes_on));
   report_to_launcher(PeerState::joining);
@@ -246,8 +247,7 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   peer_.reporter->set_counted_from(from.get<std::uint64_t>());
   GOSSAMER_TRY(peer_.progress.load(from));
   const bool is_local = from.get<std::uint64_t>() != 0;
-  const auto training_members = from.get<std::uint64_t>();
-  peer_.rehearses_for = peer_.options.rehearses ? training_members : 0;
+  peer_.training_members = from.get<std::uint64_t>();
   peer_.received_state = ReceivedState{from.bytes(from.left()), buffer, is_local};
   return defers_state_ ? Result<>() : load_received_state();
 }

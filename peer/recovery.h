@@ -50,7 +50,7 @@ class Recovery final : public ModelState {
   void set_step(std::uint64_t step) override;
   Result<> save(Writer& to) override;
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
-  bool rehearses() const override;
+  bool wants_rehearsal() const override;
 
   // Leaves the run, and frees the port and buffers that the next session needs.
   void disconnect(const Error& cause);

@@ -288,6 +288,7 @@ class Worker:
     local_world_size: int
     standalone: bool
     rejoined: bool
+    rehearsing: bool
     server: int | None
     aggregator: int | None
     algorithm: str

@@ -186,7 +186,7 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
     return (elastic && elastic->view().number != view) ||
            !std::ranges::all_of(chain, [&](PeerId peer) { return is_present(participants, peer); });
   }));
-  if (position_.stage == SessionStage::joined) {  // statistics cover only the traffic of training
+  if (!position_.has_started()) {  // statistics cover only the traffic of training
     GOSSAMER_TRY(wait_.for_delivery());
     data_.reset_traffic();
   }

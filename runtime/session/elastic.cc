@@ -158,7 +158,7 @@ Result<> Elastic::load_state() {
   has_state_ = true;
   source_.reset();
   data_.transport().reset_traffic();
-  if (!slice_ && !rehearses()) apply({});
+  if (!slice_ && !defers_admission()) apply({});
   return {};
 }
 

@@ -180,8 +180,7 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
 }
 
 bool Group::is_isolated_by(const Error& error) {
-  const bool has_started = position_.stage == SessionStage::training || position_.rehearses;
-  if (error.code != Errc::evicted || !has_started) return false;
+  if (error.code != Errc::evicted || !position_.require(SessionStage::training, "a collective")) return false;
   isolation_ = error;
   return true;
 }

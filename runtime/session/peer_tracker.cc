@@ -174,8 +174,7 @@ void PeerTracker::flush_agreement() {
 }
 
 FormerRun PeerTracker::former_run() const {
-  const bool has_started = position_.stage != SessionStage::joined;
-  if (!has_started && options_.former_run) {
+  if (!position_.has_started() && options_.former_run) {
     FormerRun run = *options_.former_run;
     if (elastic_ && elastic_->overwrote_model()) run.progress = 0;
     return run;
@@ -195,7 +194,8 @@ FormerRun PeerTracker::former_run() const {
   }
   std::ranges::sort(run.members);
   // Only the parameter server has the model of its run.
-  if (has_started && !world_.control->run_ended() && data_.traits().server.value_or(rank()) == rank())
+  if (position_.has_started() && !world_.control->run_ended() &&
+      data_.traits().server.value_or(rank()) == rank())
     run.progress = position_.step + 1;
   run.outbound_only = roster_.peers[rank()].outbound_only;
   if (run.outbound_only) run.progress = 0;  // nobody could join a run that it forms
@@ -205,11 +205,11 @@ FormerRun PeerTracker::former_run() const {
 
 // Even an elastic run needs rank 0 until it has broadcast the initial model.
 bool PeerTracker::is_required(PeerId peer) const {
-  return !is_elastic() || (peer == root() && position_.stage == SessionStage::joined && !roster_.started);
+  return !is_elastic() || (peer == root() && !position_.has_started() && !roster_.started);
 }
 
 bool PeerTracker::missed_run() const {
-  return position_.stage == SessionStage::joined && roster_.started && world_.control->run_ended();
+  return !position_.has_started() && roster_.started && world_.control->run_ended();
 }
 
 Result<> PeerTracker::check_interrupted() const {
@@ -327,7 +327,7 @@ void PeerTracker::set_greeting(const std::string& topic, std::string bytes) {
 
 Result<> PeerTracker::handle_hangs() {
   // Members that evaluate together are not hung just because this peer waits for their state.
-  const bool is_joining = roster_.started && position_.stage == SessionStage::joined;
+  const bool is_joining = roster_.started && !position_.has_started();
   for (const auto& [peer, bytes] : messenger_.take(Watchdog::kProbe))
     if (!is_joining) messenger_.send(peer, Watchdog::kReply, "");
   messenger_.take(Watchdog::kReply);  // obsolete, because this thread is running again
@@ -467,7 +467,7 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
 }
 
 Result<> PeerTracker::advance_barrier() {
-  if (position_.stage != SessionStage::joined)
+  if (position_.has_started())
     barrier_.set_members(aggregator_, elastic_ ? elastic_->view().incarnations : initial_);
   for (const std::string_view topic : {Barrier::kReached, Barrier::kReleased})
     for (const auto& [peer, bytes] : messenger_.take(topic))

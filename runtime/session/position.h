@@ -11,24 +11,28 @@
 
 namespace gossamer {
 
-enum class SessionStage : std::uint8_t { joined, training, finishing, finished, leaving, left };
+// Only a joining peer may be `rehearsing`; see ModelState::wants_rehearsal().
+enum class SessionStage : std::uint8_t { joined, rehearsing, training, finishing, finished, leaving, left };
 
 struct SessionPosition {
   SessionStage stage = SessionStage::joined;
   std::uint64_t step = 0;
   bool has_gradient = false;     // the caller has passed a gradient in the current step
   std::int64_t step_offset = 0;  // see Group::set_step_offset()
-  bool rehearses = false;        // see ModelState::rehearses(); the stage is still `joined`
 
+  // Whether start() has made this peer a member that may take steps.
+  bool has_started() const { return stage >= SessionStage::training; }
   // The step that the peers have in common.
   std::uint64_t job_step() const { return step + static_cast<std::uint64_t>(step_offset); }
 
   // Fails with invalid_argument unless the loop is in the `expected` stage. `call` names the caller.
+  // A rehearsal allows the calls of training, and ends with another start().
   Result<> require(SessionStage expected, std::string_view call) const {
-    if (stage == expected || (rehearses && expected == SessionStage::training)) return {};
-    constexpr const char* kStages[] = {"before start()",  "between start() and finish()",
-                                       "during finish()", "after finish()",
-                                       "during leave()",  "after leave() or abort()"};
+    if (stage == expected || (stage == SessionStage::rehearsing && expected <= SessionStage::training))
+      return {};
+    constexpr const char* kStages[] = {
+        "before start()", "during a rehearsal", "between start() and finish()", "during finish()",
+        "after finish()", "during leave()",     "after leave() or abort()"};
     return fail(Errc::invalid_argument, std::string(call) + " must be called " +
                                             kStages[static_cast<int>(expected)] + ", not " +
                                             kStages[static_cast<int>(stage)]);

@@ -299,9 +299,8 @@ class Communicator:
 
     @property
     def rehearsing(self) -> bool:
-        """Whether this process has started without being a member, which alone would know the aggregator."""
-        worker = self.peer.worker
-        return worker.rejoined and worker.aggregator is None
+        """Whether this process takes its first step alone, before it becomes a member."""
+        return self.peer.worker.rehearsing
 
     def between_steps(self) -> bool:
         """Runs the step boundary. Returns False if the run has stopped on request."""

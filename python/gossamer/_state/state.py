@@ -172,8 +172,10 @@ class TrainingState:
             return
         self._filed_at = self._steps_taken
         self._earlier_states = self._boundary_states
-        self._boundary_states = copy.deepcopy(self._object_states(self._of_rank - self._rank_weights()))
-        self._write_rank_files(with_weights=self._steps_taken % RankFile.WEIGHTS_INTERVAL == 0)
+        # The next boundary files them again, when the objects may have changed them in place.
+        self._boundary_states = copy.deepcopy(self._data_states())
+        with_weights = self._steps_taken % RankFile.WEIGHTS_INTERVAL == 0
+        self._write_rank_files(self._boundary_states, with_weights)
 
     def protect_rank_weights(self) -> None:
         """Undoes the rehearsed update of the rank's own modules and optimizers. Call it between steps."""
@@ -186,6 +188,9 @@ class TrainingState:
 
     def _rank_weights(self) -> set[str]:
         return {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
+
+    def _data_states(self) -> dict[str, Any]:
+        return self._object_states(self._of_rank - self._rank_weights())
 
     def _open_rank_files(self) -> None:
         """Locates the files, which the worker's callbacks cannot do, and takes the awaited states."""
@@ -228,12 +233,12 @@ class TrainingState:
                 ", ".join(sorted(missing)),
             )
 
-    def _write_rank_files(self, with_weights: bool) -> None:
+    def _write_rank_files(self, data_states: Mapping[str, Any], with_weights: bool) -> None:
         if not self._rank_files or self._awaited or self._rehearsing:
             return
         step, (data_file, weights_file) = self._schedulers.step, self._rank_files
         large = self._rank_weights()
-        states = self._object_states(self._of_rank - large)
+        states = dict(data_states)
         if self._elastic and (position := self.epochs.position(step)):
             states[_EPOCHS] = position
         if states:
@@ -476,7 +481,7 @@ class TrainingState:
             # Completing the exchanges in flight may have changed it. An elastic run does not do that, and the
             # processes of its nodes may save without each other.
             self._comm.pull_model(gathers=not self._elastic)
-            self._write_rank_files(with_weights=True)
+            self._write_rank_files(self._data_states(), with_weights=True)
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}

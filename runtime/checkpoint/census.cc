@@ -290,7 +290,7 @@ void Census::adapt_timeout(const BoundaryPlan& plan) {
   if (plan.decision) needed_wait_ = std::exchange(longest_wait_, {});
   const Duration step = shortest_step_.value_or(Duration());
   const Duration limit = kMaxGrowth * (std::max(stall_, kLeast) + step);
-  timeout_ = step + (plan.stops() ? stall_ : std::max(kLeast, 2 * needed_wait_));
+  timeout_ = std::min(step + (plan.stops() ? stall_ : std::max(kLeast, 2 * needed_wait_)), limit);
   for (std::uint64_t left = plan.failures / 2; left > 0; --left) timeout_ = std::min(2 * timeout_, limit);
 }
 

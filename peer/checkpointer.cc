@@ -31,10 +31,12 @@ void Checkpointer::attach() {
   coordinator_->on_complete([this](const CheckpointStatus& status) {
     peer_.reporter->checkpoint_completed(status.step, status.error);
   });
+  if (peer_.has_stepped()) record_process(directory_);
 }
 
 void Checkpointer::detach() {
   counted_until_.reset();
+  process_dir_.clear();
   coordinator_.reset();
 }
 
@@ -43,8 +45,7 @@ Result<> Checkpointer::create_run_id() {
   const Group& group = peer_.session->group();
   Writer own;
   own.put(group.rendezvous_id());
-  for (PeerId peer = 0; peer < group.size(); ++peer)
-    if (group.member(peer)) own.put(peer);
+  for (const PeerId peer : group.members()) own.put(peer);
   GOSSAMER_TRY_ASSIGN(const std::string roster, peer_.options.local_group.from_leader(own.string()));
   Reader reader(roster);
   run_ = job_ = fmt::format("{:016x}", reader.get<std::uint64_t>());
@@ -93,7 +94,18 @@ bool Checkpointer::tracks_directories() const { return peer_.elastic() && !peer_
 bool Checkpointer::may_be_foreign() const { return !peer_.has_stepped() && !member_directories_.checked(); }
 
 Result<> Checkpointer::check_job() {
-  return member_directories_.check_joiner(peer_.session->group(), directory_, run_);
+  GOSSAMER_TRY(member_directories_.check_joiner(peer_.session->group(), directory_, run_));
+  record_process(directory_);
+  return {};
+}
+
+// The file should precede the lists that name this process, or a restart would miss a disk that it has.
+void Checkpointer::record_process(const std::string& directory) {
+  if (!peer_.elastic() || directory.empty() || !peer_.options.local_group.is_leader()) return;
+  if (std::exchange(process_dir_, directory) == directory) return;
+  const Group& group = peer_.session->group();
+  if (const auto written = write_process_file(directory, process_name(group, group.rank())); !written)
+    peer_.log.warn("a restart may not recognize this disk: {}", written.error().message);
 }
 
 Result<> Checkpointer::waiting() {
@@ -110,10 +122,11 @@ void Checkpointer::record_membership() {
     coordinator_->record_members(directory_, attempt_);
 }
 
-// Without this record, a restart only waits.
-void Checkpointer::record_no_members(std::uint32_t view) const {
+// The members may have trained on before they exited, so a restart still needs their disks.
+void Checkpointer::record_no_members(MemberList last) const {
+  last.ranks.clear();
   if (peer_.has_stepped() && !directory_.empty() && peer_.options.local_group.is_leader())
-    (void)write_member_list(directory_, *peer_.options.session.rank, {attempt_, view, {}}).has_value();
+    (void)write_member_list(directory_, *peer_.options.session.rank, last).has_value();
 }
 
 void Checkpointer::record_finished() {
@@ -376,7 +389,10 @@ Result<std::optional<ResumePoint>> Checkpointer::load_checkpoint(const std::stri
                                                                  StartMode mode) {
   GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(directory, mode));
   if (start.point) GOSSAMER_TRY(load_state(directory, *start.point));
-  if (mode != StartMode::reads) GOSSAMER_TRY(commit_start(directory, start.plan));
+  if (mode != StartMode::reads) {
+    GOSSAMER_TRY(commit_start(directory, start.plan));
+    record_process(directory);
+  }
   if (!start.point && peer_.is_root()) peer_.log.info("no checkpoint in {}; starting from step 0", directory);
   return std::move(start.point);
 }

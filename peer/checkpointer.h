@@ -37,7 +37,8 @@ class Checkpointer {
   // modified. Fails if checkpoints exist but none is usable. A rejoining peer returns `peer` immediately.
   // If it has claimed `directory`, it fails with Errc::version unless the running job uses it for that rank.
   // An elastic run fails with peer_gone if a peer fails that may have the only copy of the newest checkpoint,
-  // or if it has claimed `directory` and its previous attempt may be running. An evicted peer rejoins.
+  // or if it has claimed `directory` and its previous attempt may be running, or the disk of a member is
+  // missing. An evicted peer rejoins.
   //
   // If `directory` is claimed, this job continues the run that saved there. Otherwise it remains a new run.
   // Fails with invalid_argument if the hosts have checkpoints of different runs
@@ -139,7 +140,7 @@ class Checkpointer {
   void save_uneven_end();
 
   // These tell a restart that it need not wait for the former members, or that the run has ended.
-  void record_no_members(std::uint32_t view) const;
+  void record_no_members(MemberList last) const;
   void record_finished();
 
   bool holds_other_run(const std::string& directory) const;
@@ -149,6 +150,7 @@ class Checkpointer {
   Result<> try_to_save_cut(std::uint32_t keep);
   Manifest describe_run() const;
   void record_run_id();
+  void record_process(const std::string& directory);
   void write_history(Writer& to) const;
   SavedPosition read_history(Reader& from);
   void count_collectives();
@@ -175,6 +177,7 @@ class Checkpointer {
   std::string run_;                   // see Manifest::run
   std::string job_;                   // see Manifest::job
   std::string recorded_dir_;          // where record_run_id() has written it
+  std::string process_dir_;           // where record_process() has written in this session
   std::vector<PeerId> launched_;      // the ranks at the rendezvous, even if the run has formed again
   bool saves_between_steps_ = false;  // the loop uses automatic checkpoints
   bool saved_for_exit_ = false;

@@ -64,12 +64,12 @@ Result<> Recovery::rejoin(Error cause) {
   if (bad_update || (former.progress > 0 &&
                      !(peer_.check_weights_and_state() && checkpoints_.save_algorithm_state(algorithm))))
     former.progress = 0;
-  const std::uint32_t view = peer_.session->group().view();
+  const MemberList members = list_members(peer_.session->group(), checkpoints_.attempt_);
   peer_.stage = std::min(peer_.stage, PeerStage::training);
   disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = peer_.clock.now() + peer_.config.timeouts.rejoin;
   Result<> status;
-  while (!(status = peer_.options.local_group.agree(reconnect(Reader(algorithm.view()), view)))) {
+  while (!(status = peer_.options.local_group.agree(reconnect(Reader(algorithm.view()), members)))) {
     if (peer_.session) {
       former = peer_.session->group().former_run();
       disconnect(status.error());
@@ -101,12 +101,12 @@ Duration Recovery::next_rejoin_delay() {
   return rejoin_delay_;
 }
 
-// `algorithm` and `view` are those of the session that has failed.
-Result<> Recovery::reconnect(Reader algorithm, std::uint32_t view) {
+// `algorithm` and `members` are those of the session that has failed.
+Result<> Recovery::reconnect(Reader algorithm, const MemberList& members) {
   const Result<> connected = hooks_.connect();
   const bool no_member_left =
       connected ? !peer_.session->joining() : connected.error().code == Errc::peer_gone;
-  if (no_member_left) checkpoints_.record_no_members(view);
+  if (no_member_left) checkpoints_.record_no_members(members);
   GOSSAMER_TRY(connected);
   if (peer_.session->joining()) return hooks_.start();
 

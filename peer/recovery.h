@@ -56,7 +56,7 @@ class Recovery final : public ModelState {
   void disconnect(const Error& cause);
 
  private:
-  Result<> reconnect(Reader algorithm, std::uint32_t view);
+  Result<> reconnect(Reader algorithm, const MemberList& members);
   Result<> report_bad_update(const Error& cause);
   Duration next_rejoin_delay();
   Result<bool> decide_for_node(bool own) const;

@@ -227,8 +227,8 @@ Result<> CheckpointCoordinator::wait_for_release() {
     return peer == session_.group().rank() || (other.wants & kStop) != 0 ||
            other.place == Standing::Place::finished || other.next_boundary >= census_.own().next_boundary;
   };
-  const Result<> status =
-      session_.group().wait([&] { return std::ranges::all_of(members(), is_done); }, deadline);
+  const Result<> status = session_.group().wait(
+      [&] { return std::ranges::all_of(session_.group().members(), is_done); }, deadline);
   return !status && status.error().code == Errc::evicted ? Result<>() : status;
 }
 
@@ -236,17 +236,19 @@ void CheckpointCoordinator::record_members(const std::string& root, std::uint64_
   if (root == member_list_root_ && session_.group().view() == member_list_.view) return;
   forget_former_members();
   member_list_root_ = root;
-  member_list_ = {attempt, session_.group().view(), members()};
+  member_list_ = list_members(session_.group(), attempt);
   write_members();
 }
 
 void CheckpointCoordinator::record_exit(bool run_finished) {
   if (member_list_root_.empty()) return;
   forget_former_members();
-  member_list_ = {member_list_.attempt, session_.group().view(), members()};
-  std::erase_if(member_list_.ranks, [&](PeerId peer) {
+  member_list_ = list_members(session_.group(), member_list_.attempt);
+  const auto exits = [&](PeerId peer) {
     return run_finished || peer == session_.group().rank() || (heard_from(peer).wants & kStop) != 0;
-  });
+  };
+  std::erase_if(member_list_.ranks, exits);
+  std::erase_if(member_list_.processes, [&](const auto& entry) { return exits(entry.first); });
   write_members();
   writing_members_.wait();
 }
@@ -254,10 +256,15 @@ void CheckpointCoordinator::record_exit(bool run_finished) {
 // Syncing even a small file can take seconds while a checkpoint is flushed to the same disk.
 void CheckpointCoordinator::write_members() {
   auto write = [previous = std::move(writing_members_), root = member_list_root_,
-                rank = session_.group().rank(), list = member_list_, &log = log_]() mutable {
-    if (previous.valid()) previous.get();
+                rank = session_.group().rank(),
+                name = process_name(session_.group(), session_.group().rank()), list = member_list_,
+                &log = log_]() mutable {
+    const bool is_first = !previous.valid();
+    if (!is_first) previous.get();
     if (const auto written = write_member_list(root, rank, list); !written)
       log.warn("a restart may not know the current members: {}", written.error().message);
+    else if (is_first)
+      remove_earlier_process_files(root, name);  // this list supersedes all that name them
   };
   writing_members_ = std::async(std::launch::async, std::move(write));
 }
@@ -301,17 +308,10 @@ void CheckpointCoordinator::drain(Duration timeout) {
 
 Result<> CheckpointCoordinator::poll_group() { return committer_.poll_group(); }
 
-std::vector<PeerId> CheckpointCoordinator::members() const {
-  std::vector<PeerId> members;
-  for (PeerId peer = 0; peer < session_.group().size(); ++peer)
-    if (session_.group().member(peer)) members.push_back(peer);
-  return members;
-}
-
 void CheckpointCoordinator::list_training_members(Manifest& manifest) {
   if (!elastic_ || !asynchronous_) return;
   forget_former_members();
-  for (const PeerId peer : members())
+  for (const PeerId peer : session_.group().members())
     if (heard_from(peer).place != Standing::Place::finished) manifest.training.insert(peer);
 }
 
@@ -528,11 +528,11 @@ Result<> CheckpointCoordinator::submit(const std::string& root, std::uint32_t ke
   } else if (cut_step) {
     step = *cut_step;
     job.manifest.sequence = sequence_;
-    job.writers = members();
+    job.writers = session_.group().members();
   } else if (!elastic_) {
     GOSSAMER_TRY_ASSIGN(step, agree_on_checkpoint(root, step));
     job.manifest.sequence = sequence_;
-    job.writers = members();
+    job.writers = session_.group().members();
   } else {
     job.leader = session_.group().rank();
     job.writers = {job.leader};

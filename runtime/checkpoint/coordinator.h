@@ -124,7 +124,6 @@ class CheckpointCoordinator {
   Result<std::optional<std::uint64_t>> pass(Standing::Place place, bool ready, std::uint64_t proposal);
   void set_saving(bool saving);
   Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
-  std::vector<PeerId> members() const;
   Result<> wait_for_release();
   Result<CheckpointStatus> wait_alone();
   Result<CheckpointStatus> wait_within_node();

@@ -10,6 +10,10 @@ struct InventoryWriter : Writer {
   void field(std::unsigned_integral auto number) { put(number); }
   void field(const std::string& value) { text(value); }
   void field(const std::vector<PeerId>& ranks) { array<PeerId>(ranks); }
+  void field(const std::vector<std::string>& names) {
+    put<std::uint64_t>(names.size());
+    for (const std::string& name : names) text(name);
+  }
   void field(const SavedPosition& position) { position.save(*this); }
   template <class Key, class Value>
   void field(const std::map<Key, Value>& entries) {
@@ -25,6 +29,9 @@ struct InventoryReader : Reader {
   void field(std::unsigned_integral auto& number) { number = get<std::decay_t<decltype(number)>>(); }
   void field(std::string& value) { value = text(); }
   void field(std::vector<PeerId>& ranks) { ranks = vector<PeerId>(); }
+  void field(std::vector<std::string>& names) {
+    for (auto count = get<std::uint64_t>(); count > 0 && ok(); --count) names.push_back(text());
+  }
   void field(SavedPosition& position) { position = SavedPosition::load(*this); }
   template <class Key, class Value>
   void field(std::map<Key, Value>& entries) {
@@ -42,7 +49,8 @@ void visit_inventory(auto& message, auto& inventory) {
   auto& members = inventory.members;
   visit(inventory.time, inventory.unfinished_run, inventory.saved_steps, inventory.partial_steps,
         inventory.early_ends, inventory.error, inventory.intact, inventory.unreadable);
-  visit(members.last.attempt, members.last.view, members.last.ranks, members.writers);
+  visit(members.last.attempt, members.last.view, members.last.ranks, members.writers, members.last.processes,
+        inventory.processes);
 }
 
 }  // namespace
@@ -62,7 +70,8 @@ Inventory read_inventory(const std::string& root, Log& log) {
   Inventory inventory{.unfinished_run = read_run_id(root),
                       .manifests = listing.manifests,
                       .error = listing.errors.empty() ? "" : listing.errors.front(),
-                      .members = read_member_lists(root, log)};
+                      .members = read_member_lists(root, log),
+                      .processes = read_process_files(root)};
   for (const Manifest& saved : listing.manifests) {
     inventory.saved_steps.emplace(saved.run, saved.step);
     if (const auto record = read_file(checkpoint_path(root, saved.step, kEarlyEndFile)))

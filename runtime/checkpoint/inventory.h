@@ -31,6 +31,7 @@ struct Inventory {
   std::vector<Manifest> manifests;                     // may omit those that another peer has reported
   std::string error;                                   // the first of CheckpointListing::errors
   MemberRecord members;
+  std::vector<std::string> processes;  // see read_process_files()
   // The replicas that the peer has verified, by SavedReplica::id. An empty error means that a file is absent.
   std::map<std::uint64_t, SavedPosition> intact;
   std::map<std::uint64_t, std::string> unreadable;

@@ -6,6 +6,7 @@
 //   ROOT/500/peer-3.incomplete           exists until then, which tells a crash from a lost manifest
 //   ROOT/507/manifest-3.json             commits a checkpoint that peer 3 of an elastic run saved alone
 //   ROOT/members/3.json                  the members of an elastic run, as peer 3 last saw them
+//   ROOT/members/NAME.process            a member that has used this disk (member_list.h)
 //   ROOT/run-id                          the unfinished run that saves here (identity.h)
 //
 // Files that no manifest lists are ignored. Without a shared file system, each host has its own peers' files

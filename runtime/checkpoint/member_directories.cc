@@ -26,8 +26,7 @@ std::string comparable_path(const std::string& directory) {
 }  // namespace
 
 void MemberDirectories::begin(const Group& group) {
-  for (PeerId peer = 0; peer < group.size(); ++peer)
-    if (group.member(peer)) paths_[peer] = comparable_path("");
+  for (const PeerId peer : group.members()) paths_[peer] = comparable_path("");
 }
 
 Result<> MemberDirectories::share(Group& group, const std::string& directory, Log& log) {

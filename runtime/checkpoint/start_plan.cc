@@ -41,39 +41,6 @@ std::set<PeerId> peers_of(std::span<const Manifest> manifests, std::uint64_t fro
   return peers;
 }
 
-// Who the peers of a job were in an earlier attempt.
-struct Returners {
-  std::set<PeerId> former_ranks;
-  std::vector<PeerId> replacements;  // the present ranks of peers whose disks have no list of that attempt
-};
-
-// Launchers assign the ranks anew, so a peer is known by the member lists on its disk. Only their ranks tell
-// apart the peers that share a disk.
-Returners identify_returners(const StartAnswers& answers, std::uint64_t attempt) {
-  Returners returners;
-  std::map<std::pair<std::uint64_t, std::set<PeerId>>, std::vector<PeerId>> disks;  // by attempt and writers
-  for (const auto& [rank, answer] : answers) {
-    if (answer.inventory) {
-      const MemberRecord& record = answer.inventory->members;
-      const std::set<PeerId> writers(record.writers.begin(), record.writers.end());
-      disks[{record.last.attempt, writers}].push_back(rank);
-    } else {
-      returners.former_ranks.insert(rank);  // left to check_lost_disks()
-    }
-  }
-  for (const auto& [disk, ranks] : disks) {
-    const auto& [written_in, writers] = disk;
-    const bool keeps_ranks = std::ranges::find_first_of(ranks, writers) != ranks.end();
-    if (writers.empty() || (keeps_ranks && written_in != attempt))
-      returners.replacements.insert(returners.replacements.end(), ranks.begin(), ranks.end());
-    else if (keeps_ranks)
-      returners.former_ranks.insert(ranks.begin(), ranks.end());
-    else if (written_in == attempt && ranks.size() >= writers.size())
-      returners.former_ranks.insert(writers.begin(), writers.end());
-  }
-  return returners;
-}
-
 class StartPlanner {
  public:
   StartPlanner(const StartRequest& request, const StartAnswers& answers)
@@ -82,6 +49,8 @@ class StartPlanner {
       if (answer.inventory) disks_.emplace(rank, *answer.inventory);
       if (answer.alive) living_.push_back(rank);
     }
+    for (const auto& [rank, disk] : disks_)
+      if (!disk.members.writers.empty()) former_.add(rank, disk.members.last);
   }
 
   StartPlan plan() {
@@ -101,6 +70,7 @@ class StartPlanner {
     const std::vector<CheckpointGroup> groups = collect_checkpoints();
     GOSSAMER_TRY(choose_newest(groups));
     GOSSAMER_TRY(check_lost_disks(lost_disks(misses_newest(groups))));
+    if (request_.continues()) GOSSAMER_TRY(check_former_disks());
     if (groups.empty() && first_error_.empty()) return {};
     if (!plan_.resume)
       return fail(Errc::corrupt,
@@ -150,24 +120,35 @@ class StartPlanner {
                             root_, fmt::join(runs, ", and ")));
   }
 
+  // Returns the peers that have the disk of a former member.
+  std::vector<PeerId> holders_of(PeerId member) const {
+    std::vector<PeerId> holders;
+    const auto process = former_.last.processes.find(member);
+    if (process == former_.last.processes.end()) return holders;
+    for (const auto& [rank, disk] : disks_)
+      if (std::ranges::binary_search(disk.processes, process->second)) holders.push_back(rank);
+    return holders;
+  }
+
+  // Only their ranks tell apart the peers that share a disk. If none has kept its rank, all must be back.
+  bool has_returned(PeerId member) const {
+    if (answers_.contains(member) && !disks_.contains(member)) return true;  // left to check_lost_disks()
+    const std::vector<PeerId> holders = holders_of(member);
+    if (holders.empty()) return false;
+    const std::vector<PeerId>& writers = disks_.at(holders.front()).members.writers;
+    if (std::ranges::count(holders, member) > 0) return true;
+    return std::ranges::find_first_of(holders, writers) == holders.end() && holders.size() >= writers.size();
+  }
+
   // A majority of the former members would not be enough: a run can shrink to any size, one member at a time,
   // and its former members cannot know that. It does stop training below membership.min_peers.
   Result<> check_former_members() {
-    MemberRecord known;
-    for (const auto& [rank, disk] : disks_)
-      if (!disk.members.writers.empty()) known.add(rank, disk.members.last);
-    if (!known.writers.empty()) plan_.attempt = std::max(plan_.attempt, known.last.attempt + 1);
-    const Returners back = identify_returners(answers_, known.last.attempt);
+    if (!former_.writers.empty()) plan_.attempt = std::max(plan_.attempt, former_.last.attempt + 1);
     // Ranks beyond the new maximum were removed on purpose.
-    std::vector<PeerId> missing = known.last.ranks;
-    std::erase_if(missing,
-                  [&](PeerId rank) { return rank >= job_.peers || back.former_ranks.contains(rank); });
+    std::vector<PeerId> missing = former_.last.ranks;
+    std::erase_if(missing, [&](PeerId rank) { return rank >= job_.peers || has_returned(rank); });
     if (missing.empty()) return {};
-    // A replacement has the rank of a missing member, or the one that a returning peer has vacated.
-    const auto replaced = static_cast<std::size_t>(std::ranges::count_if(back.replacements, [&](PeerId rank) {
-      return std::ranges::count(missing, rank) > 0 || back.former_ranks.contains(rank);
-    }));
-    const bool may_train = missing.size() >= replaced + std::max<std::size_t>(request_.min_peers, 1);
+    const bool may_train = missing.size() >= request_.min_peers;
     const bool has_vacancy = answers_.size() < job_.peers;
     const std::string problem = fmt::format("the job is restarting without its former member{} {}",
                                             missing.size() == 1 ? "" : "s", fmt::join(missing, ", "));
@@ -176,9 +157,30 @@ class StartPlanner {
                   problem +
                       ", which may still be training behind a network partition; restore the network or "
                       "start more of them, or set membership.force_restart if they are gone for good");
-    warn("{}, whose checkpoints may be newer", problem);
+    warn("{}", problem);
     return {};
   }
+
+  // Any member may have saved after the others, whether its disk is absent, blank or outdated now.
+  Result<> check_former_disks() {
+    std::vector<PeerId> missing;
+    for (const auto& [rank, process] : former_.last.processes)
+      if (holders_of(rank).empty()) missing.push_back(rank);
+    if (missing.empty()) return {};
+    const std::string problem = fmt::format(
+        "no peer has the files of the former member{} {} in {}, which may include a checkpoint after step {}",
+        missing.size() == 1 ? "" : "s", fmt::join(missing, ", "), root_, first_step());
+    if (request_.force_restart) {
+      warn("{}", problem);
+      return {};
+    }
+    const char* const remedy =
+        job_.elastic ? "set membership.force_restart" : "remove its folder 'members' on all hosts";
+    return fail(Errc::peer_gone,
+                fmt::format("{}; restart with those files, or {} to do without them", problem, remedy));
+  }
+
+  std::uint64_t first_step() const { return plan_.resume ? plan_.resume->ranks.begin()->second.step : 0; }
 
   // Returns the dead peers whose disk no living one shares. Those whose inventory has arrived count only
   // `with_known`.
@@ -210,8 +212,7 @@ class StartPlanner {
     const std::string problem = fmt::format(
         "peer{} {} failed before the search for checkpoints had ended, and may have one after step {}; "
         "restart the job to use it",
-        lost.size() == 1 ? "" : "s", fmt::join(lost, ", "),
-        plan_.resume ? plan_.resume->ranks.begin()->second.step : 0);
+        lost.size() == 1 ? "" : "s", fmt::join(lost, ", "), first_step());
     const bool has_history = any_disk(is_unfinished) || (request_.continues() && any_disk(has_files));
     const bool has_answered =
         std::ranges::any_of(lost, [this](PeerId rank) { return disks_.contains(rank); });
@@ -355,10 +356,18 @@ class StartPlanner {
         else
           resume.ranks[rank] = {.source = replicas.at(rank), .step = saved.step, .epoch = saved.epoch};
       }
-      if (resume.ranks.size() < job_.peers) continue;
-      plan_.resume = resume;
-      return;
+      if (resume.ranks.size() == job_.peers) plan_.resume = resume;
+      // An outdated disk is no damage, and must not take the others back to its own checkpoint.
+      const auto has_missed_it = [&](PeerId rank) {
+        return !resume.ranks.contains(rank) && !is_newest_on(disks_.at(rank), saved);
+      };
+      if (plan_.resume || (&group == &groups.front() && std::ranges::any_of(living_, has_missed_it))) return;
     }
+  }
+
+  static bool is_newest_on(const Inventory& disk, const Manifest& saved) {
+    const auto newest = disk.saved_steps.find(saved.run);
+    return newest != disk.saved_steps.end() && newest->second == saved.step;
   }
 
   // Whether all files are intact, but some only on other hosts than their ranks.
@@ -562,7 +571,7 @@ class StartPlanner {
 
   // Peers that had left an elastic run do not hold back its `members`.
   void warn_about_former_members(CheckpointGroups groups, std::set<PeerId> members) {
-    const std::uint64_t step = plan_.resume->ranks.begin()->second.step;
+    const std::uint64_t step = first_step();
     for (const Manifest& saved : comparable_checkpoints(groups))
       if (const PeerId peer = saved.files.front().peer; members.insert(peer).second && saved.step < step)
         warn(
@@ -577,6 +586,7 @@ class StartPlanner {
   const StartAnswers& answers_;
   std::map<PeerId, const Inventory&> disks_;  // also of dead peers, whose files nobody may be able to read
   std::vector<PeerId> living_;
+  MemberRecord former_;  // what all disks say together
   std::string first_error_;
   StartPlan plan_;
 };

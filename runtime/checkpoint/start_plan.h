@@ -5,6 +5,9 @@
 // checkpoint. Files need to be readable on only one host. Asynchronous peers then continue at their own steps
 // if they can. Otherwise, all continue at the newest step if they have shared their steps, or else at that of
 // the slowest.
+//
+// Only damaged files make a job pass over a checkpoint that it has found. An elastic run may have newer ones
+// elsewhere, so it also needs the disks of all its last members (member_list.h).
 #pragma once
 
 #include "runtime/checkpoint/inventory.h"
@@ -71,7 +74,8 @@ struct StartPlan {
   // final: the ranks must verify them, and answer again.
   std::map<PeerId, std::map<std::uint64_t, SavedReplica>> unverified;
   // invalid_argument if there are several runs, or the data or the sharding differs; corrupt if no checkpoint
-  // is usable; peer_gone if an absent peer may still be training, or a dead one may have newer state.
+  // is usable; peer_gone if an absent peer may still be training, or a dead peer or a missing disk may have
+  // newer state.
   std::optional<Error> refusal;
   std::vector<std::string> warnings, notes;
   std::string run;                                    // that the directory belongs to, if any

@@ -525,7 +525,7 @@ void add_process(RunConfig& run, Options& options) {
                            return membership.min_peers > 0;
                          }}});
   options.add("membership.force_restart", flag(membership.force_restart),
-              "resume even if enough former members are missing that they could still be training "
+              "resume even if missing former members could still be training or have newer state "
               "([details](fault-tolerance.md#restarts-with-missing-members))",
               {elastic});
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),

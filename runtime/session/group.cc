@@ -29,11 +29,23 @@ std::string_view Group::backend() const { return world_.fabric->name(); }
 
 std::uint64_t Group::rendezvous_id() const { return peers_.roster().id; }
 
-bool Group::member(PeerId peer) const { return peer < size() && peers_.known().peers[peer].member; }
+bool Group::member(PeerId peer) const { return peer < size() && peers_.known().peers[peer].admitted != 0; }
+
+std::vector<PeerId> Group::members() const {
+  std::vector<PeerId> ranks;
+  for (PeerId peer = 0; peer < size(); ++peer)
+    if (member(peer)) ranks.push_back(peer);
+  return ranks;
+}
 
 std::size_t Group::member_count() const {
-  return static_cast<std::size_t>(
-      std::ranges::count(peers_.known().peers, true, &PeerTracker::Known::Peer::member));
+  const auto absent = std::ranges::count(peers_.known().peers, 0u, &PeerTracker::Known::Peer::admitted);
+  return peers_.known().peers.size() - static_cast<std::size_t>(absent);
+}
+
+Incarnation Group::incarnation(PeerId peer) const {
+  const PeerTracker::Known::Peer& known = peers_.known().peers[peer];
+  return member(peer) ? known.admitted : known.incarnation;
 }
 
 bool Group::alive(PeerId peer) const { return peers_.known().peers[peer].alive; }
@@ -180,7 +192,9 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
 }
 
 bool Group::is_isolated_by(const Error& error) {
-  if (error.code != Errc::evicted || !position_.require(SessionStage::training, "a collective")) return false;
+  const bool trains =
+      position_.stage == SessionStage::training || position_.stage == SessionStage::rehearsing;
+  if (error.code != Errc::evicted || !trains) return false;
   isolation_ = error;
   return true;
 }

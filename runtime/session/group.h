@@ -41,7 +41,11 @@ class Group {
   std::uint64_t rendezvous_id() const;
 
   bool member(PeerId peer) const;  // whether the peer is currently a member
+  std::vector<PeerId> members() const;
   std::size_t member_count() const;
+  // Tells apart the processes that have had a rank since the rendezvous. A member's successor counts once it
+  // has taken that member's place.
+  Incarnation incarnation(PeerId peer) const;
   bool alive(PeerId peer) const;  // also true for a peer that is joining
   // The sequence number of the latest view. It increases whenever the membership changes.
   std::uint32_t view() const;

@@ -84,7 +84,9 @@ void PeerTracker::update_known() {
   known_.peers.resize(size());
   for (PeerId rank = 0; rank < size(); ++rank) {
     const Roster::Entry& peer = roster_.peers[rank];
-    known_.peers[rank] = {peer.host, peer.incarnation, is_member(rank), is_alive(rank)};
+    Incarnation admitted = 0;
+    if (is_member(rank)) admitted = elastic_ ? elastic_->view().incarnations[rank] : initial_[rank];
+    known_.peers[rank] = {peer.host, peer.incarnation, admitted, is_alive(rank)};
   }
   known_.view = view();
   known_.aggregator = aggregator_;

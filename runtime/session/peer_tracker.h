@@ -58,7 +58,8 @@ class PeerTracker {
     struct Peer {
       std::string host;
       Incarnation incarnation = 0;
-      bool member = false, alive = false;
+      Incarnation admitted = 0;  // the one that is a member, which may be an earlier one; 0 if none is
+      bool alive = false;
     };
     std::vector<Peer> peers;
     std::uint32_t view = 0;

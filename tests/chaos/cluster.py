@@ -166,6 +166,15 @@ class Cluster:
             process.join()
         shutil.rmtree(self._directory / f"disk-{rank}", ignore_errors=True)
 
+    def _wait_until_forgotten(self, rank: int) -> None:
+        """A restart would be refused without the disk of a peer that still counted as a member."""
+        paths = [self._directory / f"disk-{other}/members/{other}.json" for other in self.training()]
+        deadline = time.monotonic() + OUTAGE_S
+        while time.monotonic() < deadline:
+            if all(rank not in json.loads(path.read_text())["ranks"] for path in paths if path.exists()):
+                return
+            time.sleep(0.05)
+
     def inject(self, fault: str, rank: int, local_rank: int | None = None) -> None:
         """With ``local_rank``, one of ``PROCESS_FAULTS`` hits only that process of the node."""
         targets = self.nodes[rank] if local_rank is None else [self.nodes[rank][local_rank]]
@@ -202,6 +211,7 @@ class Cluster:
                 send_signal(signal.SIGKILL, self._processes(*self.nodes.keys() - {rank}))
             case "lose-disk":  # the others restart too, because a rejoining peer would not read its disk
                 self._erase_disk(rank)
+                self._wait_until_forgotten(rank)
                 send_signal(signal.SIGTERM, self._processes(*self.nodes))
             case _:
                 raise ValueError(f"unknown fault {fault!r}")

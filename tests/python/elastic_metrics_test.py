@@ -170,3 +170,37 @@ def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path,
             step = first_step(directory, 10, crashes, force=True)
         outcomes.add((step, "failed before the search for checkpoints" in "".join(capfd.readouterr())))
     assert {(4, True), (8, False)} <= outcomes and (4, False) not in outcomes
+
+
+@pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd", "choco-sgd")])
+def test_restart_needs_the_disk_that_a_rank_had_last(algorithm, tmp_path):
+    """Rank 2 moves from disk "old" to "new" during a job whose peers are all killed later."""
+
+    def first_steps(disks, total, crashes=(), force=False):
+        def run():
+            optimizer = sgd(model := mlp())
+            with gossamer.join(model, optimizer, algorithm, exact_steps=2) as gossip:
+                gossip.resume(tmp_path / ("new" if gossip.rejoined else disks[gossip.rank]))
+                first.append(gossip.step)
+                for step in gossip.steps(total):
+                    optimizer.zero_grad()
+                    loss_of(model, step).backward()
+                    optimizer.step()
+
+        first = []
+        membership = {"mode": "elastic", "force_restart": force}
+        settings = {"membership": membership, "checkpoint": {"every": "5 steps"}}
+        gossamer.simulate(run, 3, network={"compute": "1 s"}, faults={"crashes": list(crashes)}, **settings)
+        return first
+
+    replacement = {"peer": 2, "at": "7.5 s", "restart_after": "1 s"}
+    end = [{"peer": peer, "at": "18.5 s"} for peer in range(3)]
+    with contextlib.suppress(gossamer.Error):
+        first_steps(["a", "b", "old"], 100, [replacement, *end])
+    for disk in "old", "blank":
+        with pytest.raises(gossamer.Error, match="no peer has the files of the former member 2 .*force_restart"):
+            first_steps(["a", "b", disk], 20)
+    for disk in "a", "b":
+        shutil.copytree(tmp_path / disk, tmp_path / f"copy-{disk}")
+    assert min(first_steps(["copy-a", "copy-b", "blank"], 20, force=True)) >= 10
+    assert min(first_steps(["new", "a", "b"], 20)) >= 10

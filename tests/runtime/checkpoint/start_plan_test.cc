@@ -4,6 +4,7 @@
 #include <gmock/gmock.h>
 
 #include <algorithm>
+#include <numeric>
 #include <utility>
 
 #include "base/random.h"
@@ -151,10 +152,15 @@ TEST(CheckpointStart, DeadPeerDoesNotAgreeThatTheRunHasFinished) {
 
 TEST(CheckpointStart, FormerMembersAreKnownByTheirDisks) {
   const auto restart = [](std::vector<PeerId> members, std::vector<std::vector<PeerId>> writers_by_rank) {
-    Job job{{.job = {.peers = 4, .elastic = true}, .min_peers = 1}};
+    Job job{{.job = {.peers = 4, .elastic = true}, .min_peers = 2}};
+    MemberList list{1, 1, members};
+    for (const PeerId member : members) list.processes[member] = std::to_string(member);
     for (const auto& writers : writers_by_rank) {
-      MemberRecord& record = job.disks.emplace_back().inventory.members;
-      for (const PeerId writer : writers) record.add(writer, {1, 1, members});
+      Inventory& disk = job.disks.emplace_back().inventory;
+      for (const PeerId writer : writers) {
+        disk.members.add(writer, list);
+        disk.processes.push_back(std::to_string(writer));
+      }
     }
     const StartPlan plan = settle(job);
     if (plan.refusal) return "refuses";
@@ -163,16 +169,123 @@ TEST(CheckpointStart, FormerMembersAreKnownByTheirDisks) {
   // Other ranks.
   EXPECT_STREQ(restart({1}, {{0}, {2}}), "refuses");
   EXPECT_STREQ(restart({0, 2}, {{0}, {2}}), "starts");
-  EXPECT_STREQ(restart({0, 1}, {{2, 3}, {3, 2}}), "refuses");
-  EXPECT_STREQ(restart({2, 3}, {{2, 3}, {3, 2}}), "starts");
+  EXPECT_STREQ(restart({0, 1}, {{2, 3}, {2, 3}}), "refuses");
+  EXPECT_STREQ(restart({2, 3}, {{2, 3}, {2, 3}}), "starts");
   // A shared disk.
-  EXPECT_STREQ(restart({0, 2}, {{0, 1, 2}, {0, 1, 2}}), "refuses");
+  EXPECT_STREQ(restart({0, 2, 3}, {{0, 1, 2, 3}, {0, 1, 2, 3}}), "refuses");
+  EXPECT_STREQ(restart({0, 2}, {{0, 1, 2}, {0, 1, 2}}), "warns");
   EXPECT_STREQ(restart({0, 1}, {{0, 1, 2}, {0, 1, 2}}), "starts");
-  EXPECT_STREQ(restart({0, 1}, {{0}, {0}}), "starts");
   // A blank replacement.
-  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {}, {2}}), "warns");
-  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {2}, {}}), "warns");
+  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {}, {2}}), "refuses");
+  EXPECT_STREQ(restart({0, 1, 2}, {{0}, {2}, {}}), "refuses");
   EXPECT_STREQ(restart({0, 1, 2}, {{0}, {}}), "refuses");
+}
+
+TEST(CheckpointStart, MemberNeedsNoListOfItsOwnToBeRecognized) {
+  Job job{{.job = {.peers = 2, .elastic = true}}, {2, Disk{{.processes = {"first", "second"}}}}};
+  for (Disk& disk : job.disks) disk.inventory.members.add(0, {1, 1, {0, 1}, {{0, "first"}, {1, "second"}}});
+  EXPECT_EQ(describe(settle(job)), "step 0");
+}
+
+// A run in which blank hosts take over the ranks of others. Only some peers save its last step.
+struct History {
+  History(const Manifest& job, bool shares_disk, Random& random) : hosts(job.peers), disks(job.peers) {
+    std::iota(hosts.begin(), hosts.end(), 0);
+    if (shares_disk) std::ranges::fill(hosts, 0);
+    MemberList list{1};
+    for (PeerId rank = 0; rank < job.peers; ++rank) list.ranks.push_back(rank);
+    for (std::uint64_t step = 10; step <= 40; step += 10) {
+      const auto replaced = static_cast<PeerId>(random() % (2 * job.peers));
+      if (replaced < job.peers && !shares_disk) {
+        hosts[replaced] = disks.size();
+        disks.emplace_back();
+      }
+      for (PeerId rank = 0; rank < job.peers; ++rank)
+        if (step == 10 || rank == replaced) {
+          std::vector<std::string>& names = disks[hosts[rank]].inventory.processes;
+          names.push_back(list.processes[rank] = fmt::format("{}-{}", step, rank));
+        }
+      ++list.view;
+      for (PeerId rank = 0; rank < job.peers && job.elastic; ++rank) {
+        MemberRecord& record = disks[hosts[rank]].inventory.members;
+        std::erase(record.writers, rank);
+        record.add(rank, list);
+      }
+      save(job, step, random);
+    }
+  }
+
+  void save(Manifest saved, std::uint64_t step, Random& random) {
+    saved.step = step;
+    saved.sequence = saved.elastic ? 1 : step;
+    const bool may_skip = step == 40 && random() % 2 == 0;
+    if (saved.elastic || may_skip) saved.independent_since = step - 1;
+    for (PeerId peer = 0; peer < saved.peers; ++peer) saved.files.push_back({peer, 0, std::to_string(peer)});
+    for (PeerId peer = 0; peer < saved.peers; ++peer) {
+      if (may_skip && random() % 2 == 0) continue;
+      Disk& disk = disks[hosts[peer]];
+      Manifest& own = disk.inventory.manifests.emplace_back(saved);
+      if (own.independent_since) own.files = {saved.files[peer]};
+      disk.inventory.unfinished_run = saved.run;
+      disk.inventory.saved_steps[saved.run] = step;
+      disk.files.emplace(step, peer);
+    }
+  }
+
+  std::vector<std::size_t> hosts;  // the index of each rank's disk at the end
+  std::vector<Disk> disks;
+};
+
+std::uint64_t newest_step(const std::vector<Disk>& disks) {
+  std::uint64_t newest = 0;
+  for (const Disk& disk : disks)
+    for (const auto& [step, peer] : disk.files) newest = std::max(newest, step);
+  return newest;
+}
+
+// Launches the last hosts, of which some may be blank or replaced by earlier ones. Returns whether all are
+// back.
+bool launch(const History& history, Random& random, Job& job) {
+  std::vector<std::size_t> hosts = history.hosts;
+  for (std::size_t& host : hosts) {
+    const std::size_t other = random() % (history.disks.size() + 1);
+    if (random() % 3 == 0 && std::ranges::count(hosts, other) == 0) host = other;
+  }
+  if (random() % 2 == 0) std::shuffle(hosts.begin(), hosts.end(), random);
+  for (const std::size_t host : hosts)
+    job.disks.push_back(host < history.disks.size() ? history.disks[host] : Disk());
+  return std::ranges::all_of(history.hosts,
+                             [&](std::size_t host) { return std::ranges::count(hosts, host) > 0; });
+}
+
+TEST(CheckpointStart, ResumesFromTheNewestCheckpointOrNamesAMissingDisk) {
+  std::size_t refusals = 0;
+  for (std::uint64_t seed = 0; seed < 5 * kCases; ++seed) {
+    SCOPED_TRACE(seed);
+    Random random(seed, Purpose::test);
+    const char* const algorithms[] = {"choco-sgd", "ad-psgd", "all-reduce"};
+    const bool elastic = seed % 2 == 0;
+    const std::uint32_t peers = 2 + random() % 4;
+    Job job{{.job = {.run = "a", .algorithm = algorithms[seed % 3], .peers = peers, .elastic = elastic}}};
+    const History history(job.request.job, random() % 4 == 0, random);
+    const bool has_all_disks = launch(history, random, job);
+    StartPlan plan = settle(job);
+    if (plan.refusal) {
+      ++refusals;
+      ASSERT_TRUE(elastic && !has_all_disks) << plan.refusal->message;
+      ASSERT_THAT(plan.refusal->message, testing::ContainsRegex("former members? [0-9].*force_restart"));
+      job.request.force_restart = true;
+      plan = settle(job);
+      ASSERT_THAT(plan.warnings, testing::Contains(testing::HasSubstr("no peer has the files")));
+    } else if (elastic && plan.resume) {
+      // Nobody can know of the later steps only if the run has since replaced all of the launched hosts.
+      const auto is_current = [](const Disk& disk) { return disk.inventory.members.last.view == 4; };
+      ASSERT_TRUE(plan.resume->manifest.step == newest_step(history.disks) ||
+                  std::ranges::none_of(job.disks, is_current));
+    }
+    ASSERT_EQ(plan.resume ? plan.resume->manifest.step : 0, newest_step(job.disks)) << describe(plan);
+  }
+  EXPECT_GT(refusals, 0u);
 }
 
 }  // namespace

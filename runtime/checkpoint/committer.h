@@ -40,6 +40,16 @@ class CheckpointCommitter {
     std::vector<PeerId> writers;  // peers that must report a file; used by the leader only
   };
 
+  // The files of a process, a peer or the whole checkpoint, or the reason why they are missing.
+  struct Report {
+    Manifest manifest;
+    std::string error;
+
+    void merge(const Report& other);
+    std::string pack() const;
+    static Result<Report> unpack(std::string_view bytes);
+  };
+
   // The references must outlive this object.
   CheckpointCommitter(Group& peers, const LocalGroup& group, Log& log)
       : peers_(peers), group_(group), log_(log) {}
@@ -87,16 +97,6 @@ class CheckpointCommitter {
   const CheckpointStatus& status() const { return status_; }
 
  private:
-  // The files of a process, a peer or the whole checkpoint, or the reason why they are missing.
-  struct Report {
-    Manifest manifest;
-    std::string error;
-
-    void merge(const Report& other);
-    std::string pack() const;
-    static Result<Report> unpack(std::string_view bytes);
-  };
-
   Result<> report_files();
   Result<> handle_messages();
   void apply_outcome();

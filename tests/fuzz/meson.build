@@ -7,6 +7,7 @@ fuzz_deps = {
   'inventory': [checkpoint_dep],
   'membership': [gossip_dep],
   'notification': [transports_dep],
+  'progress': [checkpoint_dep],
   'ring': [transports_dep],
   'statistics': [trainer_dep],
   'tcp': [transports_dep],
@@ -16,6 +17,7 @@ fuzz_deps = {
 }
 fuzz_sources = {'census': files('../../runtime/checkpoint/census.cc'),
   'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
+  'progress': files('../../peer/step_counts.cc', '../../peer/step_window.cc'),
   'control': [files('../../monitoring/metrics/messages.cc'), control_proto[1]]}
 fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unoptimized,
   dependencies: base_dep)

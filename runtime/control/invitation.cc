@@ -2,24 +2,15 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <openssl/hmac.h>
 
 #include <algorithm>
-#include <array>
 #include <cctype>
 #include <sstream>
 
-#include "base/check.h"
 #include "runtime/control/addresses.h"
 
 namespace gossamer {
 namespace {
-
-constexpr std::size_t kJobKeyBytes = 32;
-
-bool is_job_key(std::string_view text) {
-  return text.size() == 2 * kJobKeyBytes && text.find_first_not_of("0123456789abcdefABCDEF") == text.npos;
-}
 
 // Addresses appear in messages, so a second invitation that was pasted by mistake must not pass for one.
 bool is_invitation_address(const std::string& text) {
@@ -38,7 +29,7 @@ Result<Invitation> parse_invitation(std::string_view text) {
   Invitation invitation;
   std::getline(fields >> std::ws, invitation.secret, '@');
   for (std::string address; std::getline(fields, address, ',');) invitation.addresses.push_back(address);
-  if (!is_job_key(invitation.secret))
+  if (!is_key(invitation.secret))
     return fail(Errc::invalid_argument,
                 "expected KEY@HOST:PORT with a key of 64 hexadecimal digits; copy the whole invitation");
   if (invitation.addresses.empty() || !std::ranges::all_of(invitation.addresses, is_invitation_address))
@@ -52,12 +43,7 @@ std::string format_invitation(const Invitation& invitation) {
 }
 
 std::string derive_job_key(const Key& user_key, std::string_view job) {
-  const std::string message = fmt::format("gossamer invitation {}", job);
-  std::array<unsigned char, kJobKeyBytes> digest{};
-  const unsigned char* const done =
-      ::HMAC(::EVP_sha256(), user_key.secret.data(), static_cast<int>(user_key.secret.size()),
-             reinterpret_cast<const unsigned char*>(message.data()), message.size(), digest.data(), nullptr);
-  GOSSAMER_CHECK(done != nullptr, "OpenSSL must support SHA-256");
+  const auto digest = hmac(user_key.secret, fmt::format("gossamer invitation {}", job));
   return fmt::format("{:02x}", fmt::join(digest, ""));
 }
 

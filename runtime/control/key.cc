@@ -1,6 +1,9 @@
 #include "runtime/control/key.h"
 
 #include <fcntl.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+#include <openssl/hmac.h>
 #include <sys/stat.h>
 #include <sys/statvfs.h>
 #include <unistd.h>
@@ -9,6 +12,7 @@
 #include <cstdlib>
 #include <filesystem>
 
+#include "base/check.h"
 #include "base/file.h"
 #include "base/file_descriptor.h"
 
@@ -45,7 +49,7 @@ Result<Key> read_key(const std::string& file) {
                                             "`, or delete it to generate a new key if it may have leaked");
   GOSSAMER_TRY_ASSIGN(std::string text, read_file(file, 4096));
   text.erase(text.find_last_not_of(" \t\r\n") + 1);
-  if (text.size() != 2 * kKeyBytes || text.find_first_not_of("0123456789abcdefABCDEF") != std::string::npos)
+  if (!is_key(text))
     return fail(Errc::invalid_argument,
                 file + " is not a valid key file (expected " + std::to_string(2 * kKeyBytes) +
                     " hexadecimal digits): create one with `openssl rand -hex 32 > " + file + "`");
@@ -62,9 +66,7 @@ Result<> create_key(const std::string& file) {
 
   unsigned char bytes[kKeyBytes];
   if (::getentropy(bytes, sizeof bytes) != 0) return system_failure("cannot create key file", file, errno);
-  std::string text;
-  for (const unsigned char byte : bytes)
-    for (const int digit : {byte >> 4, byte & 15}) text += "0123456789abcdef"[digit];
+  const std::string text = fmt::format("{:02x}", fmt::join(bytes, ""));
 
   std::string temporary = file + ".XXXXXX";
   FileDescriptor fd(::mkostemp(temporary.data(), O_CLOEXEC));  // mode 0600
@@ -84,6 +86,19 @@ Failure no_key_location(const std::string& reason) {
 }
 
 }  // namespace
+
+bool is_key(std::string_view text) {
+  return text.size() == 2 * kKeyBytes && text.find_first_not_of("0123456789abcdefABCDEF") == text.npos;
+}
+
+std::array<unsigned char, 32> hmac(std::string_view secret, std::string_view message) {
+  std::array<unsigned char, 32> digest{};
+  const unsigned char* const computed =
+      ::HMAC(::EVP_sha256(), secret.data(), static_cast<int>(secret.size()),
+             reinterpret_cast<const unsigned char*>(message.data()), message.size(), digest.data(), nullptr);
+  GOSSAMER_CHECK(computed != nullptr, "OpenSSL must support SHA-256");
+  return digest;
+}
 
 Result<Key> load_key() {
   const std::string configured = get_env("GOSSAMER_KEY_FILE"),

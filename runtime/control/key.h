@@ -4,7 +4,9 @@
 // need the same key, for example through a shared home directory.
 #pragma once
 
+#include <array>
 #include <string>
+#include <string_view>
 
 #include "base/result.h"
 
@@ -14,6 +16,12 @@ struct Key {
   std::string secret;  // if empty, connections are plain TCP
   std::string file;    // path of the key file, for error messages
 };
+
+// Whether `text` has the form of a key.
+bool is_key(std::string_view text);
+
+// Returns HMAC-SHA256, which only a holder of `secret` can compute.
+std::array<unsigned char, 32> hmac(std::string_view secret, std::string_view message);
 
 // Reads $GOSSAMER_KEY_FILE or, if that is unset, gossamer/key under $XDG_CONFIG_HOME or ~/.config.
 //

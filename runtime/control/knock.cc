@@ -1,13 +1,11 @@
 #include "runtime/control/knock.h"
 
 #include <fmt/format.h>
-#include <openssl/hmac.h>
 
 #include <boost/asio/read.hpp>
 #include <cstring>
 #include <utility>
 
-#include "base/check.h"
 #include "runtime/control/rendezvous_state.h"
 
 namespace gossamer::control {
@@ -52,12 +50,7 @@ std::optional<Knock> Knock::parse(std::span<const unsigned char> bytes) {
 }
 
 std::uint64_t Identity::proof(std::uint64_t challenge) const {
-  const std::string text = fmt::format("gossamer knock {} {}", instance, challenge);
-  std::array<unsigned char, EVP_MAX_MD_SIZE> digest{};
-  const unsigned char* const computed =
-      ::HMAC(::EVP_sha256(), key.data(), static_cast<int>(key.size()),
-             reinterpret_cast<const unsigned char*>(text.data()), text.size(), digest.data(), nullptr);
-  GOSSAMER_CHECK(computed != nullptr, "OpenSSL cannot compute HMAC-SHA256");
+  const auto digest = hmac(key, fmt::format("gossamer knock {} {}", instance, challenge));
   std::uint64_t value = 0;
   std::memcpy(&value, digest.data(), sizeof value);
   return value | 1;

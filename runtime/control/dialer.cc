@@ -15,7 +15,6 @@ constexpr Duration kHeadStart = std::chrono::milliseconds(1500);
 // A call may be sent on a connection that has silently broken, or before the receiver knows the caller.
 constexpr Duration kCallInterval = std::chrono::milliseconds(500);
 constexpr Duration kCallBackTimeout = std::chrono::seconds(10);
-constexpr Duration kFasterNetworkTimeout = std::chrono::milliseconds(3500);  // allows for two lost SYNs
 constexpr Duration kAvoidNetworkFor = std::chrono::minutes(1);
 constexpr std::size_t kRememberedCalls = 1024;
 
@@ -67,7 +66,7 @@ void Dialer::dial(const SharedPort::Request& request, ConnectCallback done) {
     return dial(rank, request.timeout, std::move(done));
 
   route.expected = identity(rank);  // at this site, a private address may belong to another machine
-  route.timeout = kFasterNetworkTimeout;
+  route.timeout = kHandshakeTimeout;
   route.retry_for = {};
   Connector::start(io_, std::move(route), [this, rank, request, done](error_code error, SocketPtr socket) {
     if (!error) return done(error, std::move(socket));
@@ -131,8 +130,9 @@ void Dialer::on_call(const wire::Call& call) {
   if (answered_.size() > kRememberedCalls) answered_.pop_front();
 
   Connector::Request route = route_to(caller, kCallBackTimeout);
-  route.expected.reset();
   const Knock knock{Knock::Kind::call_back, static_cast<std::uint16_t>(route.slot), call.number()};
+  route.slot = 0;  // this knock replaces the challenge
+  route.expected.reset();
   Connector::start(io_, std::move(route), [this, knock](error_code error, const SocketPtr& socket) {
     if (!error && members_.in_run() && send_at_once(*socket, boost::asio::buffer(knock.pack())))
       return listener_.add(std::move(*socket));

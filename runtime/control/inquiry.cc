@@ -1,15 +1,25 @@
 #include "runtime/control/inquiry.h"
 
-#include <fcntl.h>
 #include <fmt/format.h>
 
-#include "runtime/control/addresses.h"
-#include "runtime/control/link_pool.h"
+#include "runtime/control/knock.h"
 #include "runtime/control/printable.h"
 
 namespace gossamer {
 namespace control {
 namespace {
+
+std::string describe_connect_error(const HostPort& address, boost::system::error_code error) {
+  if (is_unknown_host(error))
+    return fmt::format("host name '{}' does not resolve: {}", address.host, error.message());
+  if (error == boost::asio::error::connection_refused)
+    return fmt::format("port {} of {} is closed, so no peer listens there yet, or it is not forwarded",
+                       address.port, address.host);
+  return fmt::format(
+      "port {} of {} is blocked, or the host is down ({}); allow that TCP port in its firewall or security "
+      "group",
+      address.port, address.host, error.message());
+}
 
 // One question on a connection of its own, which stays open as long as this object exists.
 class Inquiry final : private ControlLink::Handler {
@@ -22,49 +32,26 @@ class Inquiry final : private ControlLink::Handler {
   }
 
   Result<wire::Frame> ask(const wire::Frame& question) {
-    GOSSAMER_TRY_ASSIGN(Tcp::socket socket, connect());
-    ::fcntl(socket.native_handle(), F_SETFD, FD_CLOEXEC);
-    ControlLink::Handler& handler = *this;
-    link_ = std::make_shared<ControlLink>(std::move(socket), handler, kBodyLimit, tls_.get(),
-                                          ControlLink::Direction::outbound);
+    GOSSAMER_TRY_ASSIGN(const HostPort target, parse_host_port(address_));
+    Connector::start(io_, {.address = target.host, .port = target.port, .slot = target.slot},
+                     [&](boost::system::error_code error, const SocketPtr& socket) {
+                       if (error) return end(fail(Errc::not_found, describe_connect_error(target, error)));
+                       ControlLink::Handler& handler = *this;
+                       link_ = std::make_shared<ControlLink>(std::move(*socket), handler, kBodyLimit,
+                                                             tls_.get(), ControlLink::Direction::outbound);
+                       io_.stop();
+                     });
+    io_.run();
+    if (!link_) return reply_;
     link_->start();
     link_->send(question);
-    run();
+    io_.restart();
+    io_.run_for(kTimeout);
     return reply_;
   }
 
  private:
   static constexpr std::chrono::seconds kTimeout{5};
-
-  void run() {
-    io_.restart();
-    io_.run_for(kTimeout);
-  }
-
-  Result<Tcp::socket> connect() {
-    GOSSAMER_TRY_ASSIGN(const HostPort target, parse_host_port(address_));
-    GOSSAMER_TRY_ASSIGN(const std::vector<IpAddress> candidates, resolve(target.host));
-    boost::system::error_code error;
-    for (const IpAddress& candidate : candidates) {
-      Tcp::socket socket(io_);
-      error = boost::asio::error::timed_out;
-      socket.async_connect({candidate, target.port}, [&error](boost::system::error_code result) {
-        if (result != boost::asio::error::operation_aborted) error = result;
-      });
-      run();
-      if (!error) return socket;
-      boost::system::error_code ignored;
-      socket.close(ignored);
-      run();  // completes the cancelled attempt
-    }
-    if (error == boost::asio::error::connection_refused)
-      return fail(Errc::not_found,
-                  fmt::format("port {} of {} is closed, so no peer listens there yet, or it is not forwarded",
-                              target.port, target.host));
-    return fail(Errc::not_found, fmt::format("port {} of {} is blocked, or the host is down ({}); allow that "
-                                             "TCP port in its firewall or security group",
-                                             target.port, target.host, error.message()));
-  }
 
   void end(Result<wire::Frame> reply) {
     reply_ = std::move(reply);

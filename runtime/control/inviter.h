@@ -5,7 +5,7 @@
 // therefore connects to it periodically and sends an Invitation to the run in progress.
 #pragma once
 
-#include "runtime/control/link_pool.h"
+#include "runtime/control/knock.h"
 #include "runtime/control/member_table.h"
 
 namespace gossamer::control {
@@ -13,7 +13,7 @@ namespace gossamer::control {
 class Inviter {
  public:
   Inviter(boost::asio::io_context& io, std::uint64_t run_hash, const MemberTable& members, LinkPool& links)
-      : run_hash_(run_hash), members_(members), links_(links), socket_(io) {}
+      : io_(io), run_hash_(run_hash), members_(members), links_(links) {}
 
   // Call once per heartbeat interval in an elastic run.
   void tick(const Tcp::endpoint& rendezvous);
@@ -21,13 +21,11 @@ class Inviter {
   void invite(ControlLink& link) const;
 
  private:
-  void send_invitation(Tcp::socket socket);
-
+  boost::asio::io_context& io_;
   const std::uint64_t run_hash_;
   const MemberTable& members_;
   LinkPool& links_;
-  Tcp::socket socket_;
-  std::optional<Instant> connecting_since_;
+  bool is_connecting_ = false;
 };
 
 }  // namespace gossamer::control

@@ -1,5 +1,6 @@
 #include "runtime/control/knock.h"
 
+#include <fcntl.h>
 #include <fmt/format.h>
 
 #include <boost/asio/read.hpp>
@@ -79,12 +80,16 @@ void challenge(SocketPtr socket, std::uint16_t slot, const std::optional<Identit
 }
 
 Connector::Connector(boost::asio::io_context& io, Request request, ConnectCallback done)
-    : request_(std::move(request)), done_(std::move(done)), timer_(io) {}
+    : request_(std::move(request)),
+      done_(std::move(done)),
+      resolver_(io),
+      timer_(io),
+      socket_(std::make_shared<Tcp::socket>(io)) {}
 
 std::shared_ptr<Connector> Connector::start(boost::asio::io_context& io, Request request,
                                             ConnectCallback done) {
   const std::shared_ptr<Connector> connector(new Connector(io, std::move(request), std::move(done)));
-  connector->connect();
+  connector->resolve();
   return connector;
 }
 
@@ -92,20 +97,49 @@ void Connector::cancel() {
   if (!std::exchange(done_, nullptr)) return;
   error_code ignored;
   socket_->close(ignored);
+  resolver_.cancel();
+}
+
+void Connector::resolve() {
+  const auto self = shared_from_this();
+  error_code is_name;
+  const IpAddress literal = boost::asio::ip::make_address(request_.address, is_name);
+  if (!is_name) {
+    endpoints_.emplace_back(literal, static_cast<std::uint16_t>(request_.port));
+    return connect();
+  }
+  if (request_.address.empty())  // the resolver would return this host
+    return boost::asio::post(timer_.get_executor(), [self, is_name] { self->on_result(is_name); });
+  resolver_.async_resolve(request_.address, std::to_string(request_.port), Tcp::resolver::numeric_service,
+                          [this, self](error_code error, const Tcp::resolver::results_type& found) {
+                            if (error || !done_) return on_result(error);
+                            endpoints_.assign(found.begin(), found.end());
+                            started_ = steady_now();
+                            connect();
+                          });
 }
 
 void Connector::connect() {
   const auto self = shared_from_this();
+  const Tcp::endpoint endpoint =
+      request_.translate ? request_.translate(endpoints_.front()) : endpoints_.front();
   socket_ = std::make_shared<Tcp::socket>(timer_.get_executor());
-  error_code invalid;
-  const Tcp::endpoint endpoint(boost::asio::ip::make_address(request_.address, invalid),
-                               static_cast<std::uint16_t>(request_.port));
-  if (invalid) return boost::asio::post(timer_.get_executor(), [self, invalid] { self->on_result(invalid); });
+  error_code failed;
+  socket_->open(endpoint.protocol(), failed);
+  if (!failed) ::fcntl(socket_->native_handle(), F_SETFD, FD_CLOEXEC);
+  if (!failed && !request_.source.empty()) {
+    const IpAddress source = boost::asio::ip::make_address(request_.source, failed);
+    if (!failed) socket_->bind({source, 0}, failed);
+  }
+  if (failed) return boost::asio::post(timer_.get_executor(), [self, failed] { self->on_result(failed); });
   timer_.expires_at(started_ + request_.timeout);
   arm(timer_, self, socket_);
-  socket_->async_connect(endpoint, [this, self](error_code error) {
+  socket_->async_connect(endpoint, [this, self, endpoint](error_code error) {
     error = disarm(timer_, error);
-    if (error || !done_ || !request_.expected) return on_result(error);
+    // TCP can connect a socket to itself if nothing listens on a local port.
+    if (error_code ignored; !error && socket_->local_endpoint(ignored) == endpoint)
+      error = boost::asio::error::connection_refused;
+    if (error || !done_ || (request_.slot == 0 && !request_.expected)) return on_result(error);
     challenge(socket_, static_cast<std::uint16_t>(request_.slot), request_.expected,
               [self](error_code outcome, const SocketPtr&) { self->on_result(outcome); });
   });
@@ -113,9 +147,15 @@ void Connector::connect() {
 
 void Connector::on_result(error_code error) {
   if (!done_) return;
+  if (error && endpoints_.size() > 1) {
+    endpoints_.erase(endpoints_.begin());
+    started_ = steady_now();
+    return connect();
+  }
   const bool has_time =
       steady_now() + kConnectorRetryDelay < started_ + std::min(request_.retry_for, request_.timeout);
-  if (!error || error == boost::asio::error::connection_refused || !has_time)
+  const bool is_final = (error == boost::asio::error::connection_refused) != request_.retries_refusal;
+  if (!error || is_final || !has_time || endpoints_.empty())
     return std::exchange(done_, nullptr)(error, socket_);
   timer_.expires_after(kConnectorRetryDelay);
   timer_.async_wait([self = shared_from_this()](error_code) {

@@ -12,7 +12,9 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <vector>
 
+#include "runtime/control/addresses.h"
 #include "runtime/control/link_pool.h"
 
 namespace gossamer::control {
@@ -56,16 +58,24 @@ bool send_at_once(Tcp::socket& socket, boost::asio::const_buffer bytes);
 void challenge(SocketPtr socket, std::uint16_t slot, const std::optional<Identity>& expected,
                ConnectCallback done);
 
-// Opens one connection to a known address.
+// How long a TCP handshake may take on a working path, if two SYNs are lost.
+inline constexpr Duration kHandshakeTimeout = std::chrono::milliseconds(3500);
+
+// Opens one connection. The addresses of a host name are tried in turn.
 class Connector : public std::enable_shared_from_this<Connector> {
  public:
   struct Request {
-    std::string address;  // an IP address
+    std::string address;  // an IP address or a host name
     std::uint32_t port = 0;
+    // With either of these, the connection starts with challenge().
     std::uint32_t slot = 0;
-    std::optional<Identity> expected = {};  // if set, the connection starts with challenge()
-    Duration timeout{};                     // for the TCP handshake
-    Duration retry_for{};                   // after errors other than a refusal
+    std::optional<Identity> expected = {};
+    Duration timeout = kHandshakeTimeout;  // for the TCP handshake with each address
+    Duration retry_for{};                  // after errors other than a refusal
+    bool retries_refusal = false;          // reverses that, for a port that may not be open yet
+    std::string source = {};               // if set, the local IP address
+    // Replaces an endpoint of `address`, if set.
+    std::function<Tcp::endpoint(const Tcp::endpoint&)> translate = {};
   };
 
   // Calls `done` once, and never from within this call.
@@ -76,14 +86,22 @@ class Connector : public std::enable_shared_from_this<Connector> {
  private:
   Connector(boost::asio::io_context& io, Request request, ConnectCallback done);
 
+  void resolve();
   void connect();
   void on_result(boost::system::error_code error);
 
   const Request request_;
   ConnectCallback done_;
-  const Instant started_ = steady_now();
+  Tcp::resolver resolver_;
+  std::vector<Tcp::endpoint> endpoints_;  // those that have not failed
+  Instant started_ = steady_now();        // with the first of them
   Timer timer_;
   SocketPtr socket_;
 };
+
+// Whether a Connector has failed because the host name is unknown.
+inline bool is_unknown_host(boost::system::error_code error) {
+  return error.category() == boost::asio::error::get_netdb_category();
+}
 
 }  // namespace gossamer::control

@@ -8,7 +8,6 @@ using boost::system::error_code;
 
 namespace {
 
-constexpr Duration kPortCheckTimeout = std::chrono::milliseconds(3500);  // allows for two lost SYNs
 // A starved process answers late, but a proxy may accept connections that lead nowhere.
 constexpr int kPortCheckAttempts = 3;
 
@@ -47,8 +46,7 @@ void PortCheck::check(const LinkPtr& client, const wire::Frame& request, int att
                                  .port = join.control_port(),
                                  .slot = join.place().slot(),
                                  .expected = Identity{options_.key.secret, join.instance()},
-                                 .timeout = kPortCheckTimeout,
-                                 .retry_for = kPortCheckTimeout};
+                                 .retry_for = kHandshakeTimeout};
   Connector::start(
       io_, route,
       [this, client, route, attempt, frame = request](error_code error, const SocketPtr& socket) mutable {

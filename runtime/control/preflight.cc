@@ -1,7 +1,6 @@
 #include "runtime/control/preflight.h"
 
 #include <fmt/format.h>
-#include <poll.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
 
@@ -11,9 +10,8 @@
 #include <chrono>
 #include <cstring>
 #include <filesystem>
-#include <thread>
 
-#include "runtime/control/addresses.h"
+#include "runtime/control/knock.h"
 
 namespace gossamer {
 namespace {
@@ -29,51 +27,27 @@ FileDescriptor new_socket(const Endpoint& endpoint) {
       ::socket(endpoint.protocol().family(), SOCK_STREAM | SOCK_CLOEXEC | SOCK_NONBLOCK, IPPROTO_TCP));
 }
 
-// Returns EINPROGRESS if the connection is established or in progress, and another errno on failure.
-int connect_from(int socket, const std::string& from, const Endpoint& to) {
-  boost::system::error_code parse_error;
-  const Endpoint source(boost::asio::ip::make_address(from, parse_error), 0);
-  if (!parse_error && ::bind(socket, source.data(), source.size()) != 0) return errno;
-  return ::connect(socket, to.data(), to.size()) == 0 ? EINPROGRESS : errno;
-}
-
-std::vector<std::string> probe_batch(const Destination* first, std::size_t count, const std::string& from,
+std::vector<std::string> probe_batch(std::span<const Destination> batch, const std::string& from,
                                      Duration timeout) {
-  constexpr int kRetryMs = 50;  // delay before retrying a refused connection
-  std::vector<FileDescriptor> sockets(count);
-  std::vector<pollfd> polled(count, {-1, POLLOUT, 0});
-  std::vector<int> errors(count, ECONNREFUSED);  // 0: connected; EINPROGRESS: no response yet
-  const auto until = std::chrono::steady_clock::now() + timeout;
-  for (bool open = true; open && std::chrono::steady_clock::now() < until;) {
-    for (std::size_t i = 0; i < count; ++i) {
-      if (errors[i] != ECONNREFUSED) continue;
-      boost::system::error_code parse_error;
-      const Endpoint to(boost::asio::ip::make_address(first[i].address, parse_error), first[i].port);
-      sockets[i] = new_socket(to);
-      errors[i] = parse_error ? EINVAL : connect_from(sockets[i].number(), from, to);
-      polled[i].fd = errors[i] == EINPROGRESS ? sockets[i].number() : -1;
-    }
-    ::poll(polled.data(), polled.size(), kRetryMs);
-    open = false;
-    bool rejected = false;
-    for (std::size_t i = 0; i < count; ++i) {
-      if (polled[i].fd >= 0 && polled[i].revents != 0) {
-        socklen_t size = sizeof errors[i];
-        ::getsockopt(polled[i].fd, SOL_SOCKET, SO_ERROR, &errors[i], &size);
-        polled[i].fd = -1;
-      }
-      rejected |= errors[i] == ECONNREFUSED;
-      open |= errors[i] == EINPROGRESS || errors[i] == ECONNREFUSED;
-    }
-    if (rejected) std::this_thread::sleep_for(std::chrono::milliseconds(kRetryMs));
+  boost::asio::io_context io;
+  std::vector<boost::system::error_code> errors(batch.size());
+  for (std::size_t i = 0; i < batch.size(); ++i) {
+    const control::Connector::Request request{.address = batch[i].address,
+                                              .port = batch[i].port,
+                                              .timeout = timeout,
+                                              .retry_for = timeout,
+                                              .retries_refusal = true,
+                                              .source = from};
+    control::Connector::start(io, request, [&errors, i](auto error, const auto&) { errors[i] = error; });
   }
+  io.run();
   std::vector<std::string> problems;
-  for (std::size_t i = 0; i < count; ++i) {
-    if (errors[i] == 0) continue;
-    const std::string reason = errors[i] == EINPROGRESS
+  for (std::size_t i = 0; i < batch.size(); ++i) {
+    if (!errors[i]) continue;
+    const std::string reason = errors[i] == boost::asio::error::timed_out
                                    ? fmt::format("no response within {:g} s", seconds(timeout))
-                                   : std::strerror(errors[i]);
-    problems.push_back(fmt::format("cannot reach {} at {}: {}", first[i].name, first[i].address, reason));
+                                   : errors[i].message();
+    problems.push_back(fmt::format("cannot reach {} at {}: {}", batch[i].name, batch[i].address, reason));
   }
   return problems;
 }
@@ -122,8 +96,8 @@ std::vector<std::string> unreachable(const std::vector<Destination>& destination
                                      Duration timeout) {
   std::vector<std::string> problems;
   for (std::size_t i = 0; i < destinations.size() && problems.empty(); i += kMaxConcurrentProbes)
-    problems =
-        probe_batch(&destinations[i], std::min(kMaxConcurrentProbes, destinations.size() - i), from, timeout);
+    problems = probe_batch({&destinations[i], std::min(kMaxConcurrentProbes, destinations.size() - i)}, from,
+                           timeout);
   if (!problems.empty()) problems.front() += kReachRemedy;
   return problems;
 }

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <boost/asio/connect.hpp>
 #include <utility>
 
 #include "runtime/control/member_table.h"
@@ -87,7 +86,6 @@ RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOpt
       log_(log),
       done_(std::move(done)),
       elected_(std::move(elected)),
-      resolver_(io),
       timer_(io) {
   for (const std::string& text : options.fallback_addresses)
     if (auto address = parse_host_port(text)) configured_.push_back(std::move(*address));
@@ -114,7 +112,7 @@ void RendezvousClient::stop() {
 void RendezvousClient::disconnect(LinkPtr& link) {
   ++generation_;
   timer_.cancel();
-  resolver_.cancel();
+  if (connector_) connector_->cancel();
   if (!link) return;
   links_.set_handler(link, nullptr);
   std::exchange(link, nullptr)->finish(kCloseTimeout);
@@ -144,41 +142,29 @@ void RendezvousClient::contact(HostPort address, bool last_resort) {
   contacted_ = address.text();
   contacted_slot_ = address.slot;
   expect_reply(kReplyTimeout);
-  error_code parse_error;
-  const IpAddress literal = boost::asio::ip::make_address(address.host, parse_error);
-  if (!parse_error) return connect({Tcp::endpoint(literal, address.port)});
-  resolver_.async_resolve(
-      address.host, std::to_string(address.port),
-      [this, generation = generation_, address](error_code error,
-                                                const Tcp::resolver::results_type& results) {
-        if (generation != generation_) return;
-        if (error) return retry("host name '" + address.host + "' does not resolve: " + error.message());
-        connect(std::vector<Tcp::endpoint>(results.begin(), results.end()));
-      });
+  const Connector::Request request{.address = address.host,
+                                   .port = address.port,
+                                   .slot = address.slot,
+                                   .translate = std::bind_front(&RendezvousClient::avoid_gateway, this)};
+  connector_ =
+      Connector::start(io_, request, std::bind_front(&RendezvousClient::on_connected, this, address));
 }
 
-void RendezvousClient::connect(std::vector<Tcp::endpoint> endpoints) {
-  // A gateway may not lead back to the port that this peer shares.
+// A gateway may not lead back to the port that this peer shares.
+Tcp::endpoint RendezvousClient::avoid_gateway(const Tcp::endpoint& endpoint) const {
+  if (endpoint.address().to_string() != request_.address() || endpoint.port() != request_.control_port())
+    return endpoint;
   const wire::Place& place = request_.place();
-  for (Tcp::endpoint& endpoint : endpoints)
-    if (endpoint.address().to_string() == request_.address() && endpoint.port() == request_.control_port())
-      endpoint = {boost::asio::ip::make_address(place.address()), static_cast<std::uint16_t>(place.port())};
-  const auto socket = std::make_shared<Tcp::socket>(io_);
-  const auto done = [this, generation = generation_](error_code error, const SocketPtr& connected) {
-    if (generation == generation_) on_connected(error, *connected);
-  };
-  boost::asio::async_connect(*socket, endpoints,
-                             [socket, done, slot = contacted_slot_](error_code error, const Tcp::endpoint&) {
-                               if (error || slot == 0) return done(error, socket);
-                               challenge(socket, slot, std::nullopt, done);
-                             });
+  return {boost::asio::ip::make_address(place.address()), static_cast<std::uint16_t>(place.port())};
 }
 
-void RendezvousClient::on_connected(error_code error, Tcp::socket& socket) {
+void RendezvousClient::on_connected(const HostPort& address, error_code error, const SocketPtr& socket) {
+  if (is_unknown_host(error))
+    return retry("host name '" + address.host + "' does not resolve: " + error.message());
   if (error)
     return retry("cannot connect to " + contacted_ + ": " + error.message(),
                  error == boost::asio::error::connection_refused ? Presence::vacant : Presence::silent);
-  link_ = links_.add(std::move(socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
+  link_ = links_.add(std::move(*socket), ControlLink::Direction::outbound, this, kRosterBodyLimit);
   request_.set_source(unmap_v4(link_->local().address()).to_string());
   request_.set_contacted(
       format_host_port(unmap_v4(link_->remote().address()).to_string(), link_->remote().port()));

@@ -74,8 +74,8 @@ class RendezvousClient final : private ControlLink::Handler {
   // With `last_resort`, an established connection has no timeout.
   void contact(HostPort address, bool last_resort = false);
   void disconnect(LinkPtr& link);
-  void connect(std::vector<Tcp::endpoint> endpoints);
-  void on_connected(boost::system::error_code error, Tcp::socket& socket);
+  Tcp::endpoint avoid_gateway(const Tcp::endpoint& endpoint) const;
+  void on_connected(const HostPort& address, boost::system::error_code error, const SocketPtr& socket);
   void expect_reply(Duration timeout);
   void begin_attempt_after(Duration delay);
   bool retry_roster(const std::string& reason, Presence presence);
@@ -107,7 +107,7 @@ class RendezvousClient final : private ControlLink::Handler {
   std::set<std::string> confirmed_;         // the addresses that were contacted since
 
   // The current connection.
-  Tcp::resolver resolver_;
+  std::shared_ptr<Connector> connector_;
   Timer timer_;                   // reply timeout or retry backoff
   std::uint64_t generation_ = 0;  // incremented to invalidate pending callbacks
   std::string contacted_;         // host:port

@@ -5,7 +5,6 @@
 
 #include <vector>
 
-#include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/knock.h"
 
@@ -26,7 +25,7 @@ class Scout final : private ControlLink::Handler {
   struct Contact {
     HostPort address;
     std::optional<Instant> asked_at = {};  // set during an attempt
-    SocketPtr socket = {};
+    std::shared_ptr<Connector> connector = {};
     LinkPtr link = {};
     bool tried = false, replied = false;
   };
@@ -36,13 +35,12 @@ class Scout final : private ControlLink::Handler {
   void on_closed(ControlLink&, ControlLink::CloseReason) override {}
 
   void ask(Contact& contact);
-  void send_inquiry(Contact& contact);
   void end_attempt(Contact& contact);
 
+  boost::asio::io_context& io_;
   const std::uint64_t run_hash_;
   LinkPool& links_;
   const Callback found_;
-  Tcp::resolver resolver_;
   std::vector<Contact> contacts_;
 };
 

@@ -35,8 +35,8 @@ TEST(Preflight, DetectsClosedPorts) {
               testing::ElementsAre(
                   testing::StartsWith("cannot reach peer 3 at 127.0.0.1: Connection refused; open the"),
                   "cannot reach peer 5 at 127.0.0.1: Connection refused"));
-  EXPECT_THAT(unreachable({{"a name", "n3", 1}}, ""),
-              testing::ElementsAre(testing::StartsWith("cannot reach a name at n3: Invalid argument")));
+  EXPECT_THAT(unreachable({{"an absent peer", "", 1}}, ""),
+              testing::ElementsAre(testing::StartsWith("cannot reach an absent peer at : Invalid argument")));
 }
 
 TEST(Preflight, RetriesUntilPortOpens) {

@@ -174,6 +174,13 @@ class Control::Impl {
                       [this, kind, timeout](auto done) { agent_.leave(kind, timeout, std::move(done)); });
   }
 
+  std::vector<Message> receive(std::optional<std::string_view> topic, Duration timeout) {
+    bool drained = false;
+    auto messages = mailbox_.receive(topic, bounded(timeout), drained);
+    if (drained) boost::asio::post(io_, [this] { agent_.messages().resume_receiving(); });
+    return messages;
+  }
+
   const Duration join_timeout_;
   Log& log_;
   control::Mailbox mailbox_;
@@ -274,20 +281,10 @@ Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
   return {};
 }
 
-std::vector<Message> Control::receive(Duration timeout) {
-  bool drained = false;
-  auto messages = impl_->mailbox_.receive(std::nullopt, bounded(timeout), drained);
-  if (drained)
-    boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messages().resume_receiving(); });
-  return messages;
-}
+std::vector<Message> Control::receive(Duration timeout) { return impl_->receive(std::nullopt, timeout); }
 
 std::vector<Message> Control::receive(std::string_view topic, Duration timeout) {
-  bool drained = false;
-  auto messages = impl_->mailbox_.receive(topic, bounded(timeout), drained);
-  if (drained)
-    boost::asio::post(impl_->io_, [&agent = impl_->agent_] { agent.messages().resume_receiving(); });
-  return messages;
+  return impl_->receive(topic, timeout);
 }
 
 std::vector<Death> Control::deaths() { return impl_->mailbox_.deaths(); }

@@ -37,6 +37,10 @@ inline constexpr std::size_t kBodyLimit = std::size_t{128} << 10;
 inline constexpr std::size_t kRosterBodyLimit = std::size_t{256} << 20;
 inline constexpr std::size_t kChunkSize = std::size_t{256} << 10;
 
+// How long the remote side has to read the remaining frames after a normal close and after a rejection.
+inline constexpr Duration kCloseTimeout = std::chrono::seconds(2);
+inline constexpr Duration kRejectionTimeout = std::chrono::seconds(1);
+
 // Serializes the header and body of a frame.
 std::string encode(const wire::Frame& frame, std::size_t payload_size = 0);
 
@@ -52,9 +56,13 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
 
   class Handler {
    public:
-    virtual void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) = 0;
-    virtual void on_malformed(ControlLink& link, const std::string& reason) = 0;
-    virtual void on_closed(ControlLink& link, CloseReason reason) = 0;
+    // By default, the remote side only waits, so any frame is malformed.
+    virtual void on_frame(ControlLink& link, wire::Frame&, std::string&) {
+      on_malformed(link, "unexpected message");
+    }
+    // By default, closes the connection.
+    virtual void on_malformed(ControlLink& link, const std::string&) { link.finish(kCloseTimeout); }
+    virtual void on_closed(ControlLink&, CloseReason) {}
     // The write queue became empty, or is empty after the TLS handshake.
     virtual void on_idle(ControlLink&) {}
 

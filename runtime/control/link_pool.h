@@ -21,10 +21,6 @@ using Instant = Timer::time_point;
 
 inline Instant steady_now() { return Timer::clock_type::now(); }
 
-// How long the remote side has to read the remaining frames after a normal close and after a rejection.
-inline constexpr Duration kCloseTimeout = std::chrono::seconds(2);
-inline constexpr Duration kRejectionTimeout = std::chrono::seconds(1);
-
 // Sends a Rejection and closes the connection, without logging.
 void send_rejection(ControlLink& link, wire::Rejection::Code code, const std::string& reason);
 

@@ -82,10 +82,6 @@ void PortCheck::keep_waiting(const LinkPtr& link, bool started) {
   });
 }
 
-void PortCheck::on_frame(ControlLink& link, wire::Frame&, std::string&) {
-  on_malformed(link, "unexpected message after a join request");
-}
-
 void PortCheck::on_malformed(ControlLink& link, const std::string& reason) {
   links_.reject(link, wire::Rejection::MALFORMED, reason);
 }

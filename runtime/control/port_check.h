@@ -23,9 +23,7 @@ class PortCheck final : private ControlLink::Handler {
   void start(ControlLink& link, const wire::Frame& request, bool started);
 
  private:
-  void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
   void on_malformed(ControlLink& link, const std::string& reason) override;
-  void on_closed(ControlLink&, ControlLink::CloseReason) override {}
 
   bool is_waiting(const LinkPtr& link) const { return links_.handler(link) == this && !link->finishing(); }
   void check(const LinkPtr& client, const wire::Frame& request, int attempt);

@@ -25,8 +25,6 @@ class RankOffers final : private ControlLink::Handler {
  private:
   bool is_vacant(PeerId rank) const;
 
-  void on_frame(ControlLink& link, wire::Frame&, std::string&) override { link.finish(kCloseTimeout); }
-  void on_malformed(ControlLink& link, const std::string&) override { link.finish(kCloseTimeout); }
   void on_closed(ControlLink& link, ControlLink::CloseReason) override;
 
   const ControlOptions& options_;

@@ -213,10 +213,6 @@ void RejoinService::close_all() {
   for (const Request& request : std::exchange(waiting_, {})) request.link->finish(kCloseTimeout);
 }
 
-void RejoinService::on_frame(ControlLink& link, wire::Frame&, std::string&) {
-  on_malformed(link, "unexpected message while waiting to rejoin");
-}
-
 void RejoinService::on_malformed(ControlLink& link, const std::string& reason) {
   links_.reject(link, wire::Rejection::MALFORMED, reason);
 }

@@ -49,7 +49,6 @@ class RejoinService final : private ControlLink::Handler {
     wire::Join join;
   };
 
-  void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
   void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 

@@ -41,8 +41,6 @@ void Relay::on_frame(ControlLink& link, wire::Frame& frame, std::string& payload
   other->second->send(frame, std::make_shared<const std::string>(payload), 0, payload.size());
 }
 
-void Relay::on_malformed(ControlLink& link, const std::string&) { link.finish(kCloseTimeout); }
-
 void Relay::on_closed(ControlLink& link, ControlLink::CloseReason) {
   const auto other = other_end_.extract(&link);
   if (!other) return;
@@ -179,8 +177,6 @@ void PathFinder::on_frame(ControlLink& link, wire::Frame& frame, std::string&) {
   else
     log_.warn("control: rank {} does not answer directly; reaching it through rank {}", to, via);
 }
-
-void PathFinder::on_malformed(ControlLink& link, const std::string&) { link.finish(kCloseTimeout); }
 
 void PathFinder::on_closed(ControlLink& link, ControlLink::CloseReason) {
   probes_.erase(link.shared_from_this());

@@ -26,7 +26,6 @@ class Relay final : private ControlLink::Handler {
 
  private:
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
-  void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 
   Dialer& dialer_;
@@ -61,7 +60,6 @@ class PathFinder final : private ControlLink::Handler {
   };
 
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
-  void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 
   void on_silence(PeerId rank, Instant now);

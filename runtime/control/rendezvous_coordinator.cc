@@ -180,10 +180,6 @@ void RendezvousCoordinator::on_timeout() {
                                          options_.elastic ? kRejoinHint : "")});
 }
 
-void RendezvousCoordinator::on_frame(ControlLink& link, wire::Frame&, std::string&) {
-  on_malformed(link, "unexpected message while waiting for the roster");
-}
-
 void RendezvousCoordinator::on_malformed(ControlLink& link, const std::string& reason) {
   links_.reject(link, wire::Rejection::MALFORMED, reason);
 }

@@ -51,7 +51,6 @@ class RendezvousCoordinator final : private ControlLink::Handler {
     std::set<std::uint64_t> notified;  // instance IDs
   };
 
-  void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
   void on_malformed(ControlLink& link, const std::string& reason) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason reason) override;
 

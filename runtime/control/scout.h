@@ -31,8 +31,6 @@ class Scout final : private ControlLink::Handler {
   };
 
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
-  void on_malformed(ControlLink&, const std::string&) override {}
-  void on_closed(ControlLink&, ControlLink::CloseReason) override {}
 
   void ask(Contact& contact);
   void end_attempt(Contact& contact);

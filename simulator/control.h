@@ -164,7 +164,7 @@ class SimControl final : public ControlPlane {
   // Uses the rank, the join timeout and the elastic settings of `options`. Its run_hash becomes Roster::id.
   SimControl(SimControlBus& bus, ControlOptions options, Wait wait, std::function<void()> on_abort)
       : bus_(bus),
-        self_(*options.rank),
+        self_(options.rank),
         options_(std::move(options)),
         wait_(std::move(wait)),
         on_abort_(std::move(on_abort)) {}

@@ -67,8 +67,8 @@ Result<> check(const ControlOptions& options) {
   if (options.peers == 0) return invalid("a run needs at least one peer");
   if (options.peers > 100'000)
     return invalid("cannot start " + std::to_string(options.peers) + " peers; at most 100000 are supported");
-  if (options.rank && *options.rank >= options.peers)
-    return invalid("rank " + std::to_string(*options.rank) + " does not exist in a run of " +
+  if (options.rank >= options.peers)
+    return invalid("rank " + std::to_string(options.rank) + " does not exist in a run of " +
                    std::to_string(options.peers) + " peers: valid ranks are 0 to " +
                    std::to_string(options.peers - 1));
   if (options.heartbeat_interval <= Duration::zero())

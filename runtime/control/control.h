@@ -54,8 +54,8 @@ struct FormerRun {
 };
 
 struct ControlOptions {
-  std::optional<PeerId> rank;  // nullopt: join() assigns a free rank
-  std::size_t peers = 1;       // world size
+  PeerId rank = 0;
+  std::size_t peers = 1;  // world size
 
   // The host:port of any other peer. If it is empty or this peer's own address, this peer is the rendezvous
   // coordinator. Rank 0 also becomes the coordinator, and binds the rendezvous port, if the host is local and
@@ -230,8 +230,7 @@ class Control final : public ControlPlane {
   std::string address() const;
 
   // Blocks until all peers have joined. When rejoining an elastic run, blocks until the previous incarnation
-  // of this rank (or of any rank, if none was requested) has died or left. `transport_address` is an opaque
-  // byte string. Call at most once.
+  // of this rank has died or left. `transport_address` is an opaque byte string. Call at most once.
   //
   // Errors:
   // - timed_out: the message lists the missing ranks and rejected peers, or the previous incarnation.

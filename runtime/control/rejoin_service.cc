@@ -24,11 +24,8 @@ std::string address_for(const ControlLink& client, const wire::Member& member) {
 
 // A process that has left at the end of this run asks for its script's next one, whatever the settings are.
 bool has_completed_run(const MemberTable& members, const wire::Join& join) {
-  for (PeerId rank = 0; rank < members.size(); ++rank)
-    if (members.ends_run(rank) && members[rank].pid() == join.pid() && members[rank].host() == join.host() &&
-        (!join.has_rank() || join.rank() == rank))
-      return true;
-  return false;
+  if (join.rank() >= members.size() || !members.ends_run(join.rank())) return false;
+  return members[join.rank()].pid() == join.pid() && members[join.rank()].host() == join.host();
 }
 
 }  // namespace
@@ -88,23 +85,18 @@ void RejoinService::process_waiting() {
 // Returns true if the request was admitted or rejected, and false if it must wait.
 bool RejoinService::try_admit(const Request& request) {
   const wire::Join& join = request.join;
-  std::optional<PeerId> vacant;
-  for (PeerId rank = 0; rank < members_.size() && !vacant; ++rank) {
-    if (!members_.alive(rank)) {
-      if (!join.has_rank() || join.rank() == rank) vacant = rank;
-    } else if (members_[rank].instance() == join.instance() && rank != members_.self()) {
-      // This process is a member, but its roster was not delivered.
-      if (connections_.inbound(rank)) return false;
-      if (members_[rank].incarnation() > 1) {
-        send_roster(rank, request);
-        return true;
-      }
-      // The others await a first incarnation in the collectives of the start, which a joining peer skips.
-      members_.declare_dead(rank, wire::Departure::RESET);
-      vacant = rank;
+  const PeerId rank = join.rank();
+  if (members_.alive(rank)) {
+    if (members_[rank].instance() != join.instance() || rank == members_.self() || connections_.inbound(rank))
+      return false;
+    // This process is a member, but its roster was not delivered.
+    if (members_[rank].incarnation() > 1) {
+      send_roster(rank, request);
+      return true;
     }
+    // The others await a first incarnation in the collectives of the start, which a joining peer skips.
+    members_.declare_dead(rank, wire::Departure::RESET);
   }
-  if (!vacant) return false;
 
   const auto address = choose_address(request);
   if (!address) {
@@ -112,11 +104,11 @@ bool RejoinService::try_admit(const Request& request) {
     return true;
   }
   wire::Arrival arrival;
-  *arrival.mutable_member() = make_member(join, *vacant, members_[*vacant].incarnation() + 1, *address);
-  if (const wire::Departure* previous = members_.log().departure(*vacant))
+  *arrival.mutable_member() = make_member(join, rank, members_[rank].incarnation() + 1, *address);
+  if (const wire::Departure* previous = members_.log().departure(rank))
     *arrival.mutable_previous() = *previous;
   members_.add(arrival);
-  send_roster(*vacant, request);
+  send_roster(rank, request);
   return true;
 }
 
@@ -141,7 +133,6 @@ Result<std::string> RejoinService::choose_address(const Request& request) const 
 }
 
 std::string RejoinService::wait_reason(const wire::Join& join) const {
-  if (!join.has_rank()) return "no rank is vacant";
   return "the previous " + describe_member(members_[join.rank()]) + " has not been declared dead";
 }
 

@@ -26,7 +26,7 @@ wire::Join make_request(const ControlOptions& options) {
   join.set_software_version(options.software_version);
   join.set_run_hash(options.run_hash);
   join.set_peers(static_cast<std::uint32_t>(options.peers));
-  if (options.rank) join.set_rank(*options.rank);
+  join.set_rank(options.rank);
   join.set_pid(::getpid());
   join.set_host(machine_name());
   join.set_instance(random_id());
@@ -63,7 +63,7 @@ Rendezvous::Rendezvous(boost::asio::io_context& io, const ControlOptions& option
 
 std::uint16_t Rendezvous::wanted_slot() const {
   if (const auto former = former_address(options_); former && former->slot != 0) return former->slot;
-  const bool may_coordinate = options_.rank == PeerId{0} || options_.first_on_host;
+  const bool may_coordinate = options_.rank == 0 || options_.first_on_host;
   return slot_or_first(may_coordinate ? target_.address.slot : options_.first_slot);
 }
 
@@ -119,7 +119,7 @@ Result<bool> Rendezvous::resolve_target() {
 }
 
 Result<> Rendezvous::choose_port(bool is_local_target) {
-  const bool wants_target = options_.port == 0 && (options_.rank == PeerId{0} || options_.first_on_host);
+  const bool wants_target = options_.port == 0 && (options_.rank == 0 || options_.first_on_host);
   const bool claims_port = wants_target && is_local_target;
   const std::uint16_t port = claims_port ? target_.address.port : options_.port;
   if (port == 0 && bind_former_port()) return {};
@@ -169,12 +169,12 @@ Result<> Rendezvous::listen() {
   // With configured ports, whichever peer has the rendezvous address coordinates, regardless of its rank.
   if (!target_addresses_.empty() && (options_.shared_port != 0 || advertised_.port != 0))
     start_as_coordinator_ = local && listens_at_target();
-  may_be_mapped_ = !local && (options_.rank == PeerId{0} || options_.fallback_addresses.empty());
+  may_be_mapped_ = !local && (options_.rank == 0 || options_.fallback_addresses.empty());
   const bool has_other_slot =
       !options_.rendezvous.empty() && slot_or_first(listener_.slot()) != slot_or_first(target_.address.slot);
   if (has_other_slot || request_.rejoin()) start_as_coordinator_ = may_be_mapped_ = false;
   if (request_.rejoin()) target_.port_in_use = false;
-  target_.slot_in_use = has_other_slot && local && options_.rank == PeerId{0} && !request_.rejoin() &&
+  target_.slot_in_use = has_other_slot && local && options_.rank == 0 && !request_.rejoin() &&
                         configured_endpoint_ && listens_at_target();
   const Tcp::endpoint& endpoint = listener_.endpoint();
   log_.debug("control: listening on {}, advertising {}",

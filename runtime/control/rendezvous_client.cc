@@ -44,8 +44,7 @@ bool suggests_another_job(Errc code) {
   return code == Errc::version || code == Errc::unsupported || code == Errc::corrupt;
 }
 
-// Returns the rank that the roster assigns to the sender of `request`.
-Result<PeerId> validate_roster(const wire::Roster& roster, const wire::Join& request) {
+Result<> validate_roster(const wire::Roster& roster, const wire::Join& request) {
   const auto invalid = [](const std::string& reason) {
     return fail(Errc::corrupt, "the coordinator sent an invalid roster: " + reason);
   };
@@ -55,24 +54,21 @@ Result<PeerId> validate_roster(const wire::Roster& roster, const wire::Join& req
   std::set<PeerId> departed;  // ranks that never joined have no address
   for (const wire::MembershipChange& change : roster.changes())
     if (change.has_departure() && request.elastic()) departed.insert(change.departure().rank());
-  std::optional<PeerId> self;
+  const PeerId self = request.rank();
   for (PeerId rank = 0; rank < peers; ++rank) {
     const wire::Member& member = roster.members(static_cast<int>(rank));
     if (member.rank() != rank || !(is_valid(member, peers) || departed.contains(rank)))
       return invalid("malformed member");
-    if (member.instance() != request.instance()) continue;
-    if (self || (request.has_rank() && request.rank() != rank)) return invalid("wrong rank for this peer");
-    self = rank;
+    if ((member.instance() == request.instance()) != (rank == self))
+      return invalid("wrong rank for this peer");
   }
-  if (!self) return invalid("this peer is not listed");
-  if (roster.coordinator() >= peers || roster.coordinator() == *self)
-    return invalid("wrong coordinator rank");
+  if (roster.coordinator() >= peers || roster.coordinator() == self) return invalid("wrong coordinator rank");
   for (const wire::MembershipChange& change : roster.changes()) {
     const PeerId rank = change.has_departure() ? change.departure().rank() : change.arrival().member().rank();
-    if (rank >= peers || (rank == *self && change.has_departure()))
+    if (rank >= peers || (rank == self && change.has_departure()))
       return invalid("malformed membership change");
   }
-  return *self;
+  return {};
 }
 
 }  // namespace
@@ -296,8 +292,7 @@ void RendezvousClient::on_redirect(const wire::Redirect& redirect) {
   if (redirect.instance() == request_.instance()) {
     // A run in progress redirected this peer to its own previous incarnation.
     if (!fallbacks_.empty()) return retry("redirected to a peer that has exited");
-    if (!configured_.empty() && options_.rank != PeerId{0})
-      return retry(contacted_ + " is this peer's own address");
+    if (!configured_.empty() && options_.rank != 0) return retry(contacted_ + " is this peer's own address");
     if (redirected_by_.empty() || request_.instance() < *redirected_by_.begin()) return elected_();
     return retry("the rendezvous addresses form a cycle; another peer will become the coordinator");
   }
@@ -361,11 +356,10 @@ void RendezvousClient::on_roster_source(const wire::RosterSource& source) {
 
 void RendezvousClient::on_roster(const wire::Frame& frame) {
   const wire::Roster& roster = frame.roster();
-  const auto self = validate_roster(roster, request_);
-  if (!self) return report_failure(self.error());
+  if (const auto valid = validate_roster(roster, request_); !valid) return report_failure(valid.error());
   const LinkPtr link = std::exchange(coordinator_link_ ? coordinator_link_ : link_, nullptr);
   done_(RendezvousResult{roster,
-                         *self,
+                         request_.rank(),
                          {{roster.coordinator(), link}},
                          roster.started() ? nullptr : std::make_shared<const std::string>(encode(frame))});
 }

@@ -78,8 +78,7 @@ void RendezvousCoordinator::on_startup_failure(ControlLink& link, const wire::Jo
     add_client(link, join);
     return fail_all(wire::Rejection::FAILED, {Errc::aborted, describe_failure(join)});
   }
-  state_->record_rejection(join.has_rank() ? std::optional(join.rank()) : std::nullopt, describe(join),
-                           "failed before it joined: " + join.failure());
+  state_->record_rejection(join.rank(), describe(join), "failed before it joined: " + join.failure());
   send_rejection(link, wire::Rejection::FAILED, "the other peers are waiting for a replacement");
 }
 

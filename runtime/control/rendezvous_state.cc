@@ -75,13 +75,12 @@ std::string list_ranks(const std::vector<PeerId>& ranks) {
 }
 
 std::string describe(const wire::Join& join) {
-  return (join.has_rank() ? "rank " + std::to_string(join.rank()) : std::string("a peer without a rank")) +
-         " (host " + join.host() + ", pid " + std::to_string(join.pid()) + ")";
+  return fmt::format("rank {} (host {}, pid {})", join.rank(), join.host(), join.pid());
 }
 
 std::string describe_failure(const wire::Join& join) {
-  return (join.has_rank() ? "peer " + std::to_string(join.rank()) : std::string("a peer")) + " (host " +
-         join.host() + ") failed before it joined: " + join.failure();
+  return fmt::format("peer {} (host {}) failed before it joined: {}", join.rank(), join.host(),
+                     join.failure());
 }
 
 std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join,
@@ -96,7 +95,7 @@ std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const 
                      describe_mismatch("the Gossamer version", quoted(join.software_version()),
                                        quoted(own.software_version()), other) +
                          "; install the same version on every host");
-  if (join.has_rank() && join.rank() >= own.peers())
+  if (join.rank() >= own.peers())
     return rejection(wire::Rejection::RANK, "rank " + std::to_string(join.rank()) +
                                                 " does not exist in a run of " + std::to_string(own.peers()) +
                                                 " peers");
@@ -157,7 +156,7 @@ RendezvousState::RendezvousState(wire::Join own) : own_(std::move(own)) { entrie
 
 std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, const Endpoints& endpoints) {
   const auto reject = [&](wire::Rejection::Code code, const std::string& reason) {
-    const bool known = join.has_rank() && join.rank() < own_.peers() && code != wire::Rejection::DUPLICATE;
+    const bool known = join.rank() < own_.peers() && code != wire::Rejection::DUPLICATE;
     record_rejection(known ? std::optional(join.rank()) : std::nullopt, describe(join), reason);
     return rejection(code, reason);
   };
@@ -166,15 +165,14 @@ std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, cons
   for (const Entry& entry : entries_) {
     if (entry.join.instance() == join.instance())
       return reject(wire::Rejection::DUPLICATE, "the process has already joined");
-    if (join.has_rank() && entry.join.has_rank() && entry.join.rank() == join.rank())
+    if (entry.join.rank() == join.rank())
       return reject(wire::Rejection::DUPLICATE, "rank " + std::to_string(join.rank()) + " is taken by pid " +
                                                     std::to_string(entry.join.pid()) + " on host " +
                                                     entry.join.host() + "; each peer needs a unique rank");
   }
-  if (complete()) return reject(wire::Rejection::STARTED, "all peers have already joined");
   if (!join.failure().empty()) return std::nullopt;
   entries_.push_back({join, endpoints});
-  if (join.has_rank()) std::erase_if(rejected_, [&](const Rejected& r) { return r.rank == join.rank(); });
+  std::erase_if(rejected_, [&](const Rejected& r) { return r.rank == join.rank(); });
   return std::nullopt;
 }
 
@@ -195,44 +193,27 @@ void RendezvousState::remove(std::uint64_t instance) {
   const auto found = std::find_if(entries_.begin() + 1, entries_.end(),
                                   [&](const Entry& e) { return e.join.instance() == instance; });
   if (found == entries_.end()) return;
-  if (found->join.has_rank()) rejected_.push_back({found->join.rank(), describe(found->join), true});
+  rejected_.push_back({found->join.rank(), describe(found->join), true});
   entries_.erase(found);
 }
 
 bool RendezvousState::can_start_with(std::size_t count) const {
-  // rank() is also 0 for a peer that requested no rank.
-  return entries_.size() >= count &&
-         std::ranges::any_of(entries_, [](const Entry& entry) { return entry.join.rank() == 0; });
+  return entries_.size() >= count && is_taken(0);
 }
 
 bool RendezvousState::is_taken(PeerId rank) const {
-  return std::ranges::any_of(
-      entries_, [&](const Entry& entry) { return entry.join.has_rank() && entry.join.rank() == rank; });
+  return std::ranges::any_of(entries_, [&](const Entry& entry) { return entry.join.rank() == rank; });
 }
 
 std::string RendezvousState::missing() const {
   std::vector<bool> taken(own_.peers(), false);
-  std::size_t ranked = 0;
-  for (const Entry& entry : entries_) {
-    if (!entry.join.has_rank()) continue;
-    taken[entry.join.rank()] = true;
-    ++ranked;
-  }
-  std::size_t absent = own_.peers() - entries_.size();
-  for (const Rejected& rejected : rejected_) {
-    if (!rejected.rank || taken[*rejected.rank] || absent == 0) continue;
-    taken[*rejected.rank] = true;
-    --absent;
-  }
-  if (absent == 0) return {};
+  for (const Entry& entry : entries_) taken[entry.join.rank()] = true;
+  for (const Rejected& rejected : rejected_)
+    if (rejected.rank) taken[*rejected.rank] = true;
   std::vector<PeerId> ranks;
   for (PeerId rank = 0; rank < own_.peers(); ++rank)
     if (!taken[rank]) ranks.push_back(rank);
-  // Peers that requested no rank will fill some of the free ranks, but those are not assigned yet.
-  if (ranked == 0 || ranks.size() != absent) {
-    std::string text = std::to_string(absent) + (absent == 1 ? " peer" : " peers");
-    return ranked == 0 ? text + " of any rank" : text + " among ranks " + list_ranks(ranks);
-  }
+  if (ranks.empty()) return {};
   return (ranks.size() == 1 ? "rank " : "ranks ") + list_ranks(ranks);
 }
 
@@ -273,14 +254,7 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
   roster.mutable_network()->set_round_trip_us(static_cast<std::uint32_t>(round_trip.count()));
 
   std::vector<const Entry*> by_rank(own_.peers(), nullptr);
-  for (const Entry& entry : entries_)
-    if (entry.join.has_rank()) by_rank[entry.join.rank()] = &entry;
-  std::size_t free = 0;
-  for (const Entry& entry : entries_) {
-    if (entry.join.has_rank()) continue;
-    while (by_rank[free] != nullptr) ++free;
-    by_rank[free] = &entry;
-  }
+  for (const Entry& entry : entries_) by_rank[entry.join.rank()] = &entry;
 
   // If any peer is remote, advertise this host by the address that the remote peer connected to.
   const Entry* remote = nullptr;

@@ -63,15 +63,14 @@ class RendezvousState {
   // Records a rejected process for status(), because it may explain why a rank is missing.
   void record_rejection(std::optional<PeerId> rank, const std::string& process, const std::string& reason);
 
-  // Describes the peers that never connected: "rank 2", "ranks 2 and 5" or "2 peers of any rank".
+  // Describes the peers that never connected: "rank 2" or "ranks 2 and 5".
   std::string missing() const;
   // Describes all absent peers: "missing: rank 2; rejected: rank 3 (...): ...; disconnected: rank 4 (...)".
   std::string status() const;
   // Extends status() with the peers that have joined.
   std::string timeout_report() const;
 
-  // Assigns free ranks in arrival order and selects the advertised address of each peer.
-  // Missing ranks are listed as departed.
+  // Selects the advertised address of each peer. Missing ranks are listed as departed.
   // Errors: unsupported if a peer listens only on loopback and another is remote.
   Result<wire::Roster> roster(std::uint64_t run) const;
 

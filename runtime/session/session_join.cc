@@ -157,7 +157,7 @@ std::vector<std::string> fallback_addresses_of(const SessionOptions& options) {
 ControlOptions control_options(const SessionOptions& options, Key key) {
   const ExchangeOptions& exchange = options.exchange;
   ControlOptions result{
-      .rank = options.rank,
+      .rank = options.rank.value_or(0),
       .peers = exchange.topology.peers,
       .rendezvous = options.rendezvous,
       .first_on_host = options.first_on_host,

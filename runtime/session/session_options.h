@@ -113,7 +113,7 @@ struct SessionOptions {
   ExchangeOptions exchange;                // must be equal on all peers
   std::vector<ConfigField> config_fields;  // further values that must be equal on all peers
   std::string name;                        // of the job; a process with another name is not admitted
-  std::optional<PeerId> rank;              // default: any free rank
+  std::optional<PeerId> rank;              // default: 0
   // host:port of any peer. Rank 0 listens there if the address is its own.
   std::string rendezvous;
   bool first_on_host = false;                   // as in ControlOptions

@@ -45,12 +45,12 @@ TEST(Ranks, FormatsRanges) {
   EXPECT_EQ(list_ranks(odd), "1, 3, 5, 7, 9, 11, 13, 15, 17, 19, 21, 23 and 38 more");
 }
 
-wire::Join join_of(std::optional<PeerId> rank, std::uint64_t instance, std::uint32_t peers,
+wire::Join join_of(PeerId rank, std::uint64_t instance, std::uint32_t peers,
                    const std::string& address = {}) {
   wire::Join join;
   join.set_protocol(kProtocolVersion);
   join.set_peers(peers);
-  if (rank) join.set_rank(*rank);
+  join.set_rank(rank);
   join.set_instance(instance);
   join.set_host("h" + std::to_string(instance));
   join.set_control_port(5000);
@@ -119,10 +119,10 @@ TEST(RendezvousState, ListsMissingAndRejectedPeers) {
   EXPECT_EQ(rejection->code(), wire::Rejection::DUPLICATE);
   EXPECT_NE(state.timeout_report().find("rejected: rank 2 (host h3"), std::string::npos)
       << state.timeout_report();
-  ASSERT_FALSE(state.add(join_of(std::nullopt, 4, 6), kLocal));
-  EXPECT_EQ(state.missing(), "3 peers among ranks 0 and 3-5");
+  ASSERT_FALSE(state.add(join_of(4, 4, 6), kLocal));
+  EXPECT_EQ(state.missing(), "ranks 0, 3 and 5");
   state.remove(2);
-  EXPECT_EQ(state.status().find("missing: 3 peers among ranks 0 and 3-5; rejected: rank 2 (host h3"), 0u);
+  EXPECT_EQ(state.status().find("missing: ranks 0, 3 and 5; rejected: rank 2 (host h3"), 0u);
   EXPECT_TRUE(state.status().ends_with("; disconnected: rank 2 (host h2, pid 0)")) << state.status();
   ASSERT_FALSE(state.add(join_of(2, 5, 6), kLocal)) << "the rank must be free again";
 }

@@ -107,29 +107,6 @@ TEST(Join, RankZeroBindsSharedAddress) {
   for (const auto& roster : rosters) EXPECT_TRUE(roster) << error_of(roster);
 }
 
-TEST(Join, AssignsFreeRanks) {
-  TestLog log;
-  auto first = Control::start(test_options(4, std::nullopt), log);
-  ASSERT_TRUE(first);
-  std::vector<std::unique_ptr<Control>> controls;
-  controls.push_back(std::move(*first));
-  for (const std::optional<PeerId> rank :
-       {std::optional<PeerId>(2), std::optional<PeerId>(), std::optional<PeerId>()}) {
-    auto control = Control::start(test_options(4, rank, controls[0]->address()), log);
-    ASSERT_TRUE(control);
-    controls.push_back(std::move(*control));
-  }
-  std::vector<PeerId> ranks(4);
-  in_parallel(4, [&](std::size_t i) {
-    const auto roster = controls[i]->join("");
-    ASSERT_TRUE(roster) << roster.error().message;
-    ranks[i] = roster->self;
-  });
-  EXPECT_EQ(ranks[0], 0u);
-  EXPECT_EQ(ranks[1], 2u);
-  EXPECT_EQ(std::set<PeerId>(ranks.begin(), ranks.end()).size(), 4u);
-}
-
 TEST(Join, TimeoutListsMissingRanks) {
   TestLog log;
   std::vector<std::unique_ptr<Control>> controls;

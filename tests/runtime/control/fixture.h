@@ -30,8 +30,7 @@ inline const Duration kTestTimeout = 20s * kTimeoutScale;
 // The timeout for calls that must return for another reason. If they do not, the test itself times out.
 inline constexpr Duration kNever = 1h;
 
-inline ControlOptions test_options(std::size_t peers, std::optional<PeerId> rank,
-                                   std::string rendezvous = {}) {
+inline ControlOptions test_options(std::size_t peers, PeerId rank, std::string rendezvous = {}) {
   ControlOptions options;
   options.rank = rank;
   options.peers = peers;

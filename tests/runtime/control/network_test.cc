@@ -61,9 +61,9 @@ std::function<void(ControlOptions&)> close_ports(unsigned mask, bool is_elastic)
   return [=](ControlOptions& options) {
     options.elastic = is_elastic;
     options.key.secret = std::string(32, 'k');
-    options.machine = 1 + *options.rank;
+    options.machine = 1 + options.rank;
     options.shared_port = ports->emplace_back(reserve_port().value()).number;
-    const bool is_closed = (mask >> *options.rank & 1) != 0;
+    const bool is_closed = (mask >> options.rank & 1) != 0;
     options.advertise = fmt::format("127.0.0.{}:{}", is_closed ? 2 : 1, options.shared_port);
   };
 }

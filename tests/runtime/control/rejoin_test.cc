@@ -127,19 +127,6 @@ TEST(Rejoin, WorksWithSingleSurvivor) {
   expect_all_connected(run);
 }
 
-TEST(Rejoin, AssignsVacantRank) {
-  Peers run(4, elastic);
-  run.kill(2);
-  ControlOptions options = test_options(4, std::nullopt, run[3].address());
-  options.elastic = true;
-  auto control = Control::start(options, run.log);
-  ASSERT_TRUE(control);
-  const auto roster = (*control)->join("");
-  ASSERT_TRUE(roster) << error_of(roster);
-  EXPECT_EQ(roster->self, 2u);
-  EXPECT_EQ(roster->peers[2].incarnation, 2u);
-}
-
 // A plain join of a process that has left would be for its next run.
 Result<Roster> rejoin_after_leave(Peers& run, PeerId rank, PeerId via) {
   ControlOptions options = test_options(run.controls.size(), rank, run[via].address());

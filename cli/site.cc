@@ -8,10 +8,12 @@
 #include <algorithm>
 #include <filesystem>
 #include <set>
+#include <sstream>
 #include <thread>
 
 #include "base/file.h"
 #include "cli/hosts.h"
+#include "monitoring/collector/output_dir.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/inquiry.h"
@@ -93,11 +95,34 @@ Result<std::shared_ptr<void>> show_invitation(const Invitation& invitation, cons
   return std::shared_ptr<void>(nullptr, [file = path](void*) { ::unlink(file.c_str()); });
 }
 
+// A machine resumes exactly only as the rank whose files are on its disk. The note of its latest rank is
+// therefore kept with them, and not in the home directory, which a container may lose.
+std::filesystem::path rank_file(const RunArguments& arguments) {
+  return std::filesystem::path(arguments.out) / ".gossamer-rank";
+}
+
+std::optional<PeerId> former_rank(const RunArguments& arguments) {
+  std::istringstream note(read_file(rank_file(arguments), 64).value_or(""));
+  if (PeerId rank = 0; note >> rank) return rank;
+  return std::nullopt;
+}
+
+void remember_rank(const RunArguments& arguments, PeerId rank) {
+  const std::string note = fmt::format("{}\n", rank);
+  Result<> saved;
+  if (!arguments.out.empty()) saved = make_output_directory(arguments.out);
+  if (saved) saved = write_file_atomically(rank_file(arguments), std::string_view(note));
+  if (!saved)
+    fmt::print(stderr, "gossamer: this machine may get another rank when the job resumes: {}\n",
+               saved.error().message);
+}
+
 // The result lists all known addresses, beginning with the one that has replied.
-Result<OfferedRank> request_rank_at(const std::string& address, const Invitation& invitation) {
+Result<OfferedRank> request_rank_at(const std::string& address, const Invitation& invitation,
+                                    std::optional<PeerId> preferred) {
   const Key key{.secret = invitation.secret};
   GOSSAMER_TRY(check_path(address, key));
-  GOSSAMER_TRY_ASSIGN(OfferedRank offer, request_rank(address, key));
+  GOSSAMER_TRY_ASSIGN(OfferedRank offer, request_rank(address, key, preferred));
   std::vector<std::string> all = {address};
   for (const auto& list : {invitation.addresses, offer.addresses})
     for (const std::string& other : list)
@@ -108,7 +133,8 @@ Result<OfferedRank> request_rank_at(const std::string& address, const Invitation
 
 // The first machine listens only once its script has reached join(). The address of a lost machine may
 // belong to a stranger by now, so an error is final only if no address may still work.
-Result<OfferedRank> wait_for_rank(const Invitation& invitation, Duration timeout) {
+Result<OfferedRank> wait_for_rank(const Invitation& invitation, std::optional<PeerId> preferred,
+                                  Duration timeout) {
   const SteadyClock clock;
   const Time deadline = clock.now() + timeout;
   std::set<std::string> shown;
@@ -116,7 +142,7 @@ Result<OfferedRank> wait_for_rank(const Invitation& invitation, Duration timeout
     Error last;
     bool may_work = false;
     for (const std::string& address : invitation.addresses) {
-      auto offer = request_rank_at(address, invitation);
+      auto offer = request_rank_at(address, invitation, preferred);
       if (offer || offer.error().code == Errc::unsupported) return offer;
       last = offer.error();
       may_work |= last.code == Errc::not_found || last.code == Errc::would_block;
@@ -131,8 +157,10 @@ Result<OfferedRank> wait_for_rank(const Invitation& invitation, Duration timeout
   }
 }
 
-Result<OfferedRank> choose_rank(const Invitation& invitation, bool invites, const RunConfig& run,
-                                std::optional<std::size_t> peers, const Environment& environment) {
+Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments& arguments,
+                                const RunConfig& run, std::optional<std::size_t> peers,
+                                const Environment& environment) {
+  const bool invites = !arguments.invite.empty();
   std::string name(value_of(environment, "GOSSAMER_RANK"));
   if (name.empty() && invites) name = "0";
   if (name.empty() && places_peers(run.topology))
@@ -140,7 +168,8 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, bool invites, cons
                 fmt::format("the topology places its peers, so name this one, as in GOSSAMER_RANK={}",
                             run.topology.members.back().name));
   if (name.empty()) {
-    GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, run.timeouts.rendezvous()));
+    GOSSAMER_TRY_ASSIGN(OfferedRank offer,
+                        wait_for_rank(invitation, former_rank(arguments), run.timeouts.rendezvous()));
     // The run has more ranks if its script sets membership.max_peers.
     if (peers && *peers > offer.peers)
       return fail(Errc::invalid_argument,
@@ -186,10 +215,12 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
                 "--invite begins a run, whereas --join and GOSSAMER_JOIN enter one; remove one of them");
   GOSSAMER_TRY_ASSIGN(const Invitation invitation,
                       invites ? create_invitation(arguments) : read_invitation(arguments.join, environment));
-  GOSSAMER_TRY_ASSIGN(const OfferedRank place, choose_rank(invitation, invites, run, peers, environment));
+  GOSSAMER_TRY_ASSIGN(const OfferedRank place, choose_rank(invitation, arguments, run, peers, environment));
   std::shared_ptr<void> file;
   if (invites) {
     GOSSAMER_TRY_ASSIGN(file, show_invitation(invitation, arguments, run));
+  } else {
+    remember_rank(arguments, place.rank);
   }
   if (!arguments.quiet)
     fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, place.peers);

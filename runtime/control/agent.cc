@@ -136,7 +136,7 @@ void ControlAgent::answer_inquiry(ControlLink& link, const wire::Inquiry& inquir
 }
 
 void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
-  if (frame.has_rank_request()) return offers_.on_request(link);
+  if (frame.has_rank_request()) return offers_.on_request(link, frame.rank_request());
   if (frame.has_echo()) {
     link.send(frame);
     return link.finish(kCloseTimeout);

@@ -96,10 +96,12 @@ Result<> ask_for_echo(const std::string& address, const Key& key, std::size_t by
 }  // namespace
 }  // namespace control
 
-Result<OfferedRank> request_rank(const std::string& address, const Key& key) {
+Result<OfferedRank> request_rank(const std::string& address, const Key& key,
+                                 std::optional<PeerId> preferred) {
   const auto inquiry = std::make_shared<control::Inquiry>(address, key);
   control::wire::Frame question;
-  question.mutable_rank_request();
+  control::wire::RankRequest& request = *question.mutable_rank_request();
+  if (preferred) request.set_preferred(*preferred);
   GOSSAMER_TRY_ASSIGN(const control::wire::Frame reply, inquiry->ask(question));
   const control::wire::RankOffer& offer = reply.rank_offer();
   if (offer.rank() >= offer.peers()) return control::inquiry_failure(address, reply);

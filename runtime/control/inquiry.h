@@ -2,6 +2,7 @@
 #pragma once
 
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -19,7 +20,7 @@ struct OfferedRank {
   std::shared_ptr<void> reservation;
 };
 
-// Asks the peer at `address` (host:port) for a vacant rank.
+// Asks the peer at `address` (host:port) for a vacant rank: `preferred` if possible, or else the lowest.
 //
 // Errors that a later call may not have:
 // - not_found: the host name is unknown, or the port is closed or blocked.
@@ -28,7 +29,7 @@ struct OfferedRank {
 // - invalid_argument: the address is malformed.
 // - version: the peer has another key, or does not understand the question.
 // - unsupported: the run has started and is not elastic.
-Result<OfferedRank> request_rank(const std::string& address, const Key& key);
+Result<OfferedRank> request_rank(const std::string& address, const Key& key, std::optional<PeerId> preferred);
 
 // Checks that short and long messages reach the peer at `address`, and return. Errors: unsupported if only
 // the short ones do, which means that the MTU is too large; otherwise as above.

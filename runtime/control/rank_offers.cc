@@ -5,15 +5,16 @@
 namespace gossamer::control {
 
 bool RankOffers::is_vacant(PeerId rank) const {
-  if (reserved_.contains(rank)) return false;
+  if (rank >= options_.peers || reserved_.contains(rank)) return false;
   return members_.active() ? !members_.alive(rank) : rendezvous_.awaits(rank);
 }
 
-void RankOffers::on_request(ControlLink& link) {
+void RankOffers::on_request(ControlLink& link, const wire::RankRequest& request) {
   if (members_.active() && !options_.elastic)
     return send_rejection(link, wire::Rejection::STARTED,
                           "the run has already started; to add machines later, use membership.mode=elastic");
   PeerId rank = 0;
+  if (request.has_preferred() && is_vacant(request.preferred())) rank = request.preferred();
   while (rank < options_.peers && !is_vacant(rank)) ++rank;
   if (rank == options_.peers) return send_rejection(link, wire::Rejection::NOT_IN_RUN, "no rank is vacant");
 

@@ -17,8 +17,7 @@ class RankOffers final : private ControlLink::Handler {
              LinkPool& links)
       : options_(options), rendezvous_(rendezvous), members_(members), links_(links) {}
 
-  // Replies to a RankRequest.
-  void on_request(ControlLink& link);
+  void on_request(ControlLink& link, const wire::RankRequest& request);
   // Ends the reservations of the ranks that have become members. Call once per heartbeat interval.
   void tick();
 

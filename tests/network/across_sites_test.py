@@ -67,11 +67,12 @@ def check_trainer_results(internet, names):
     return sorted(sample for _, samples in results for sample in samples)
 
 
-def test_job_continues_with_other_ranks_and_keeps_its_key_secret(internet, monkeypatch):
+def test_job_resumes_exactly_in_another_order_and_keeps_its_key_secret(internet, monkeypatch):
     command = with_one_process(from_guide(LINE))
     finish(first := start(internet, command))
     monkeypatch.setenv("STEPS", "15")
     finish(second := start(internet, command, ("pc", "container")))
+    assert all(f"this machine is peer {SITES.index(name)} " in second[name].output for name in SITES)
 
     key = key_of(first)
     assert [terminal.output.count(key) for terminal in second.values()] == [1, 0, 0]

@@ -5,6 +5,7 @@
 #include <map>
 #include <optional>
 #include <set>
+#include <utility>
 
 namespace gossamer {
 namespace {
@@ -52,12 +53,39 @@ class MatrixEdit {
   std::map<PeerId, Neighbourhood> peers_;
 };
 
+// Replaces each round's W by (W + W^T) / 2.
+class SymmetrizedTopology final : public Topology {
+ public:
+  explicit SymmetrizedTopology(const Topology& base) : base_(base) {}
+
+  std::string_view name() const override { return base_.name(); }
+  std::size_t peer_count() const override { return base_.peer_count(); }
+  std::size_t period() const override { return base_.period(); }
+  Neighbourhood at(Round round, PeerId self) const override {
+    Neighbourhood local = base_.at(round, self);
+    std::map<PeerId, double> weights;
+    for (const auto* edges : {&local.in, &local.out})
+      for (const Edge& edge : *edges) weights[edge.peer] += edge.weight / 2;
+    local.in.clear();
+    for (const auto& [peer, weight] : weights) local.in.push_back({peer, weight});
+    local.out = local.in;
+    return local;
+  }
+
+ private:
+  const Topology& base_;
+};
+
 class ReroutedTopology final : public Topology {
  public:
   using Pair = std::pair<PeerId, PeerId>;
 
-  ReroutedTopology(const Topology& base, std::vector<bool> absent, const std::vector<Pair>& broken)
-      : base_(base), absent_(std::move(absent)) {
+  ReroutedTopology(const Topology& base, std::vector<bool> absent, const std::vector<Pair>& broken,
+                   bool symmetrizes)
+      : symmetrized_(base),
+        base_(symmetrizes ? static_cast<const Topology&>(symmetrized_) : base),
+        absent_(std::move(absent)),
+        new_edges_(base.peer_count()) {
     for (const auto& [a, b] : broken) broken_[std::minmax(a, b)];
   }
 
@@ -82,18 +110,14 @@ class ReroutedTopology final : public Topology {
         for (const auto& [from, to] : {link, Pair(link.second, link.first)})
           if (before.remove(from, to) != 0) used.emplace(from, to);
       reroute(after);
-      for (PeerId peer = 0; peer < peer_count(); ++peer)
+      for (PeerId peer = 0; peer < peer_count(); ++peer) {
+        if (&base_ == &symmetrized_ && !after.sums_to_one(peer, &Neighbourhood::in)) return false;
         for (const Edge& edge : after[peer].out) successors[peer].insert(edge.peer);
+      }
     }
-    for (const auto& [from, to] : used) {
-      const std::vector<PeerId> reached = reachable(successors, from);
-      if (std::ranges::count(reached, to) > 0) continue;
-      const auto near = std::ranges::find_if(reached, [&, to = to](PeerId peer) { return usable(peer, to); });
-      if (near == reached.end()) continue;  // the opposite direction may have a replacement
-      broken_[std::minmax(from, to)].emplace_back(*near, to);
-      successors[*near].insert(to);
-      successors[to].insert(*near);
-    }
+    // A link may find a third peer only through the replacement of another.
+    for (bool has_grown = true; std::exchange(has_grown, false);)
+      for (const auto& [from, to] : used) has_grown |= replace(from, to, successors);
     for (const auto& [from, to] : used)
       if (std::ranges::count(reachable(successors, from), to) == 0) return false;
     for (Round round = 0; round < rounds; ++round)
@@ -110,6 +134,20 @@ class ReroutedTopology final : public Topology {
       for (const PeerId next : successors[order[i]])
         if (seen.insert(next).second) order.push_back(next);
     return order;
+  }
+
+  // Adds an edge to `to` from a peer near `from`. Returns false if none is needed or possible.
+  bool replace(PeerId from, PeerId to, std::vector<std::set<PeerId>>& successors) {
+    const std::vector<PeerId> reached = reachable(successors, from);
+    if (std::ranges::count(reached, to) > 0) return false;
+    const auto near = std::ranges::find_if(reached, [&](PeerId peer) { return usable(peer, to); });
+    if (near == reached.end()) return false;
+    broken_[std::minmax(from, to)].emplace_back(*near, to);
+    for (const auto& [peer, other] : {Pair(*near, to), Pair(to, *near)}) {
+      successors[peer].insert(other);
+      ++new_edges_[peer];
+    }
+    return true;
   }
 
   bool usable(PeerId a, PeerId b) const {
@@ -133,7 +171,9 @@ class ReroutedTopology final : public Topology {
         complete &= forward > backward ? detour(matrix, a, b, forward - backward)
                                        : detour(matrix, b, a, backward - forward);
       for (const auto& [p, q] : replacements) {
-        const double weight = std::min(matrix[p].self_weight, matrix[q].self_weight) / 2;
+        // If each new edge of a peer took half of its self weight, the last would get almost none.
+        const double weight = std::min(matrix[p].self_weight / (new_edges_[p] + 1),
+                                       matrix[q].self_weight / (new_edges_[q] + 1));
         complete &= weight > 0;
         if (weight <= 0) continue;
         for (const auto& [from, to] : {Pair(p, q), Pair(q, p)}) {
@@ -162,8 +202,10 @@ class ReroutedTopology final : public Topology {
     return weight <= kWeightTolerance;
   }
 
+  const SymmetrizedTopology symmetrized_;
   const Topology& base_;
   std::vector<bool> absent_;
+  std::vector<int> new_edges_;                // the number of replacements at each peer
   std::map<Pair, std::vector<Pair>> broken_;  // each link, lower rank first, with the edges that replace it
 };
 
@@ -171,8 +213,11 @@ class ReroutedTopology final : public Topology {
 
 std::unique_ptr<Topology> remove_links(const Topology& base, std::vector<bool> absent,
                                        const std::vector<std::pair<PeerId, PeerId>>& broken) {
-  auto graph = std::make_unique<ReroutedTopology>(base, std::move(absent), broken);
-  return graph->plan() ? std::move(graph) : nullptr;
+  for (const bool symmetrizes : {false, true}) {
+    auto graph = std::make_unique<ReroutedTopology>(base, absent, broken, symmetrizes);
+    if (graph->plan()) return graph;
+  }
+  return nullptr;
 }
 
 }  // namespace gossamer

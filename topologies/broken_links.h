@@ -4,7 +4,8 @@
 // third peer:
 //
 // - In a doubly stochastic W, the part of i -> j that j -> i does not cancel takes the detour i -> k -> j, at
-//   the expense of k's self weight.
+//   the expense of k's self weight. If the other peers have too little of it, (W + W^T) / 2 replaces W, and
+//   needs no detours.
 // - If the endpoints are no longer connected, an undirected edge from a peer near one of them to the other
 //   replaces the removed one. A tree thus remains a tree.
 //

@@ -93,13 +93,11 @@ Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& s
 }
 
 Failure separated_peers(const Roster::Entry& a, const Roster::Entry& b) {
-  return fail(
-      Errc::unsupported,
-      fmt::format(
-          "the run needs a link between peer {} ({}) and peer {} ({}), but neither accepts "
-          "connections; connect the machines with a VPN such as Tailscale or WireGuard, or "
-          "open control.port on one of them; gossip can also avoid the link if you set topology to complete",
-          a.rank, a.host, b.rank, b.host));
+  return fail(Errc::unsupported,
+              fmt::format("the run needs a link between peer {} ({}) and peer {} ({}), but neither accepts "
+                          "connections; connect the machines with a VPN such as Tailscale or WireGuard, or "
+                          "open control.port on one of them",
+                          a.rank, a.host, b.rank, b.host));
 }
 
 Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log* log) {

@@ -77,7 +77,15 @@ def final_mean(peers):
 
 
 @pytest.mark.parametrize(
-    "settings", [FIXED, ELASTIC, long({"algorithm": "choco-sgd"}), long({"algorithm": "ad-psgd"})], ids=str
+    "settings",
+    [
+        FIXED,
+        ELASTIC,
+        *(long({"algorithm": name}) for name in ("choco-sgd", "ad-psgd")),
+        long(FIXED | {"algorithm": "choco-sgd", "preset": "tuned"}),
+        *(long(mode | {"algorithm": "ad-psgd", "preset": "tuned"}) for mode in (FIXED, ELASTIC)),
+    ],
+    ids=str,
 )
 def test_two_hosts_accept_no_connections(sites, start, settings):
     close_ports(sites, 1, "drop")

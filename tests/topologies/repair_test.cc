@@ -425,14 +425,44 @@ TEST(BrokenLinks, PreserveStochasticityAndConnectivity) {
   EXPECT_FALSE(remove_links(*pair, {false, false}, {{0, 1}}));
 }
 
-// The error about peers that accept no connections recommends this graph.
-TEST(BrokenLinks, CompleteGraphNeedsOnlyOneReachablePeer) {
+// Checks the graph without the links among the peers in the bit mask `closed`.
+void expect_mixing_without_closed_links(const Topology& base, std::uint64_t closed) {
+  const std::size_t peers = base.peer_count();
+  SCOPED_TRACE(std::string(base.name()) + " with the closed peers " + std::to_string(closed));
   std::vector<std::pair<PeerId, PeerId>> broken;
-  for (PeerId last = 2; last < 8; ++last) {
-    for (PeerId other = 1; other < last; ++other) broken.emplace_back(other, last);
-    const auto base = make_topology(family_spec("complete", last + 1)).value();
-    EXPECT_TRUE(remove_links(*base, std::vector<bool>(last + 1), broken));
+  for (PeerId a = 0; a < peers; ++a)
+    for (PeerId b = a + 1; b < peers; ++b)
+      if ((closed >> a & closed >> b & 1) != 0) broken.emplace_back(a, b);
+  const std::vector<bool> absent(peers);
+  const auto graph = remove_links(base, absent, broken);
+  ASSERT_TRUE(graph);
+  std::set<std::pair<PeerId, PeerId>> edges;
+  for (Round round = 0; round < base.period(); ++round) {
+    const Matrix w = matrix(*graph, round);
+    const Shape after = shape(w, peers);
+    EXPECT_LE(std::max(after.row, after.column), 1e-12);
+    EXPECT_GE(after.symmetric, shape(matrix(base, round), peers).symmetric);
+    for (const auto& [a, b] : broken) EXPECT_FALSE(w.contains({a, b}) || w.contains({b, a}));
+    for (PeerId peer = 0; peer < peers; ++peer) EXPECT_GT(w.at({peer, peer}), 0);
+    // A star has weights of 1 / peers. Much weaker edges would connect the graph only in name.
+    for (const auto& [edge, weight] : w)
+      if (weight * static_cast<double>(peers) > 0.1) edges.insert(edge);
   }
+  EXPECT_TRUE(is_connected(edges, absent));
+}
+
+// These include the graphs of the default, and of AD-PSGD and CHOCO-SGD with and without tuning.
+TEST(BrokenLinks, OneReachablePeerIsEnough) {
+  for (const char* family : {"matchings", "one-peer-exponential", "ring", "complete"})
+    for (const std::size_t peers : {3, 4, 5, 6, 9, 16}) {
+      const auto base = make_topology(family_spec(family, peers)).value();
+      const std::uint64_t all = (std::uint64_t{1} << peers) - 1;
+      // Small runs get every set. The others get a sample, and the largest sets.
+      for (std::uint64_t closed = 0; closed < all; closed += all < 64 ? 1 : all / 7)
+        expect_mixing_without_closed_links(*base, closed);
+      for (const std::size_t open : {std::size_t{0}, peers - 1})
+        expect_mixing_without_closed_links(*base, all ^ std::uint64_t{1} << open);
+    }
 }
 
 }  // namespace

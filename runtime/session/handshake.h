@@ -4,6 +4,7 @@
 #include <string>
 
 #include "base/log.h"
+#include "runtime/session/messenger.h"
 #include "runtime/session/world.h"
 
 namespace gossamer {
@@ -14,15 +15,18 @@ struct SessionHandshake {
   std::string preferred_address;  // of SessionWorld::preferred_fabric; may be empty
   std::string host;               // address on the data network; empty if it equals the control plane's
   std::uint16_t probe_port = 0;
+  bool is_launched = false;
   std::vector<std::uint64_t> memory_limits = {};  // values of MemoryLimit::id
 };
 
 std::string make_session_handshake(const SessionWorld& world);
 Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer);
 
-// Switches to the preferred fabric if all peers have one, and otherwise discards it.
-// Errors: version if the peers have different backends.
-Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log);
+// Switches to the preferred fabric if all peers have one, and otherwise discards it. With a `messenger`,
+// peers that were started by hand must also show within `timeout` that it connects their hosts.
+// Errors: version if the peers have different backends; timed_out.
+Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log, Messenger* messenger = nullptr,
+                       Duration timeout = 2 * kReachTimeout);
 // Returns the peer's address on the selected fabric.
 Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& selected);
 

@@ -100,7 +100,7 @@ Result<> ExchangeSession::connect() {
   network.shares_hosts |= peers_->roster().shares_hosts;
   network.window_scale =
       window_scale(options_.exchange, layout_.size() * sizeof(float), peers_->roster().round_trip);
-  auto status = select_fabric(*world_, peers_->roster(), options_.log);
+  auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
   if (status) status = check_connectivity(*world_, peers_->roster(), options_.log);
   if (status) status = allocate();
   if (!status) abort(status.error());  // the other peers are already waiting for this one

@@ -292,7 +292,8 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
     const std::string cause = made ? (*made)->tcp_fallback_cause() : made.error().message;
     if (cause.empty()) {
       fabric.tcp.fallback_cause =
-          "another host has no usable RDMA device; run `gossamer doctor` on every host";
+          "another host has no usable RDMA device, or is on another RDMA network; run `gossamer doctor` on "
+          "every host";
       return backend;
     }
     causes += (causes.empty() ? "" : "; ") + cause;
@@ -426,6 +427,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
       .make_driver = [](const DriverSetup& setup) { return std::make_unique<EngineDriver>(setup); },
       .stream = std::move(stream),
       .watchdog = std::move(watchdog)};
+  world.is_launched = !options.launch.empty();
   GOSSAMER_TRY(add_fabrics(options, fabric, device, world));
   if (!single_host && options.rank.value_or(0) == 0) warn(check_ucx_over_tcp(*world.fabric));
   const bool uses_tcp = world.fabric->name() == "tcp";

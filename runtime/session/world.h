@@ -32,6 +32,7 @@ struct SessionWorld {
   std::shared_ptr<SharedPort> dialer = {};
   // Replaces `fabric` if all peers have one; see select_fabric().
   std::unique_ptr<Fabric> preferred_fabric = {};
+  bool is_launched = false;  // the hosts of a launcher's job are on one network
 
   Duration resend_after = TransportSetup{}.resend_after;
   // Payload buffers are enlarged until this many bytes can be in flight to one peer, so that the speed of a

@@ -20,7 +20,7 @@ session_test = executable('session_test',
   override_options: unoptimized, dependencies: [runtime_dep, cuda_dep, gtest_dep, gmock_dep])
 gtests += {'program': session_test, 'except': ['*SessionOnADevice.*', '*OnAGpu.*'], 'tests': {
   'engine-driver': ['EngineDriver.*'],
-  'handshake': ['FabricSelection.*'],
+  'handshake': ['FabricSelection.*:FabricTrial.*'],
   'jitter': ['Jitter*'],
   'jitter-long': ['LongJitter.*', {'suite': 'long', 'timeout': 900}],
   'session': ['*'],

@@ -3,6 +3,7 @@
 
 #include <gtest/gtest.h>
 
+#include "tests/runtime/control/fixture.h"
 #include "transports/loopback.h"
 #include "transports/tcp/tcp.h"
 
@@ -44,6 +45,33 @@ TEST_F(FabricSelection, FallsBackToTcpIfOnePeerLacksRdma) {
   add_peer(nullptr);
   add_peer(rdma());
   expect_selected("tcp");
+}
+
+// Peers 2 and 3 share a host. Each hub is a separate network.
+TEST(FabricTrial, PeersStartedByHandUseRdmaOnlyIfItConnectsAllHosts) {
+  for (const std::string networks : {"aaaa", "aabb", "abaa", "abbb"})
+    for (const bool is_launched : {false, true}) {
+      const bool connects = networks == "aaaa";
+      const std::shared_ptr<LoopbackHub> hubs[] = {std::make_shared<LoopbackHub>(),
+                                                   std::make_shared<LoopbackHub>()};
+      std::vector<SessionWorld> worlds(4);
+      Peers run(4);
+      for (PeerId rank = 0; rank < 4; ++rank) {
+        worlds[rank].fabric = make_tcp().value();
+        worlds[rank].preferred_fabric = make_loopback(hubs[networks[rank] - 'a']).value();
+        worlds[rank].is_launched = is_launched;
+        for (Roster& roster : run.rosters) {
+          roster.peers[rank].machine = std::min<PeerId>(rank, 2);
+          roster.peers[rank].transport_address = make_session_handshake(worlds[rank]);
+        }
+      }
+      in_parallel(4, [&](std::size_t rank) {
+        Messenger messenger(run[rank]);
+        ASSERT_TRUE(select_fabric(worlds[rank], run.rosters[rank], nullptr, &messenger,
+                                  connects ? kTestTimeout : 100ms));
+        EXPECT_EQ(worlds[rank].fabric->name(), connects || is_launched ? "loopback" : "tcp") << networks;
+      });
+    }
 }
 
 TEST_F(FabricSelection, RejectsDifferentBackends) {

@@ -37,9 +37,8 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
       shutdown_(io, members_, connections_, messages_, log) {}
 
 void ControlAgent::start() {
-  switchboard_.start(
-      {options_.key.secret, rendezvous_.request().instance()},
-      {std::bind_front(&Listener::add, &listener_), std::bind_front(&Dialer::on_called_back, &dialer_)});
+  switchboard_.start({options_.key.secret, instance()}, {std::bind_front(&Listener::add, &listener_),
+                                                         std::bind_front(&Dialer::on_called_back, &dialer_)});
   if (options_.data_port) options_.data_port->set_dialer(std::bind_front(&ControlAgent::dial_for_data, this));
   listener_.start();
   schedule_tick();
@@ -150,7 +149,7 @@ void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
   if (rendezvous_.handle(link, frame)) return;
   if (frame.has_hello()) {
     if (members_.in_run()) return connections_.accept(link, frame.hello());
-    if (frame.hello().to_instance() != rendezvous_.request().instance())
+    if (frame.hello().to_instance() != instance())
       return send_rejection(link, wire::Rejection::MOVED, "another process now listens on this port");
   } else if (frame.has_join()) {
     // A script may start its next run while this peer is still leaving, so the client must retry. In an

@@ -31,6 +31,7 @@ class ControlAgent final : private Listener::Observer,
 
   Result<> listen() { return rendezvous_.listen(); }
   std::string address() const { return rendezvous_.address(); }
+  std::uint64_t instance() const { return rendezvous_.request().instance(); }
 
   // Starts accepting connections and the heartbeat timer.
   void start();

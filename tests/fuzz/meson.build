@@ -1,5 +1,6 @@
 # Each target replays its corpus as a test. tests/fuzz/run builds the libFuzzer programs with clang.
 fuzz_deps = {
+  'agent': [control_dep, boost_dep, protobuf_dep],
   'census': [],
   'checkpoint': [json_dep],
   'control': [control_dep, boost_dep, protobuf_dep],
@@ -15,7 +16,8 @@ fuzz_deps = {
   'topology': [topologies_dep],
   'wire': [transports_dep, xxhash_dep],
 }
-fuzz_sources = {'census': files('../../runtime/checkpoint/census.cc'),
+fuzz_sources = {'agent': control_proto[1],
+  'census': files('../../runtime/checkpoint/census.cc'),
   'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
   'progress': files('../../peer/step_counts.cc', '../../peer/step_window.cc'),
   'control': [files('../../monitoring/metrics/messages.cc'), control_proto[1]]}
@@ -24,7 +26,7 @@ fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unopt
 foreach name, deps : fuzz_deps
   target = {
     'sources': [name + '_fuzz.cc', fuzz_sources.get(name, [])],
-    'cpp_args': name == 'control' ? asio_args : [],
+    'cpp_args': name in ['agent', 'control'] ? asio_args : [],
     'dependencies': [deps, base_dep],
   }
   replay = executable(name + '_replay', link_whole: fuzz_replay, override_options: 'optimization=0',

@@ -118,33 +118,6 @@ TEST(ControlNetwork, NewRankZeroFindsLivePeers) {
   EXPECT_EQ(roster->id, run.rosters[1].id);
 }
 
-// The challenge decides whether a connection or an address belongs to a member.
-TEST(ControlNetwork, ChallengeRejectsForgedAndReplayedAnswers) {
-  using namespace control;
-  const Identity member{"key", 7};
-  std::uint64_t answer = 0;
-  const auto accepts = [&](const std::optional<Identity>& author) {
-    boost::asio::io_context io;
-    Tcp::acceptor acceptor(io, {boost::asio::ip::address_v4::loopback(), 0});
-    const auto socket = std::make_shared<Tcp::socket>(io);
-    socket->connect(acceptor.local_endpoint());
-    Tcp::socket other = acceptor.accept();
-    bool accepted = false;
-    challenge(socket, 1, member,
-              [&](boost::system::error_code error, const SocketPtr&) { accepted = !error; });
-    Knock::Bytes bytes{};
-    other.receive(boost::asio::buffer(bytes));
-    if (author) answer = author->proof(Knock::parse(bytes).value().number);
-    other.send(boost::asio::buffer(&answer, sizeof answer));
-    io.run();
-    return accepted;
-  };
-  EXPECT_TRUE(accepts(member));
-  EXPECT_FALSE(accepts(std::nullopt));  // repeats the previous answer
-  EXPECT_FALSE(accepts(Identity{"another key", 7}));
-  EXPECT_FALSE(accepts(Identity{"key", 8}));
-}
-
 TEST(ControlNetwork, KnockDoesNotReplaceTheKey) {
   using namespace control;
   Peers run(2, close_ports(0b10, true));

@@ -72,7 +72,7 @@ std::string CallChecker::describe_conflict(const Call& other) const {
       (other.name != latest_.name || (compare_steps && other.position.step != latest_.position.job_step())))
     return fmt::format("called {} at step {}", latest_.label, latest_.position.job_step());
   if (other.id <= previous_ || other.id == latest_.id) return {};
-  if (position_.stage > other.position.stage) return "has finished";
+  if (position_.has_started() && position_.stage > other.position.stage) return "has finished";
   if (compare_steps && other.position.step < position_.job_step())
     return fmt::format("is already at step {}", position_.job_step());
   return {};

@@ -103,6 +103,27 @@ def test_returning_peer_continues_its_shuffled_epoch_and_its_own_module(event, t
     assert set(uses.values()) == {1} and len(uses) > 55 * PEERS
 
 
+def test_elastic_step_takes_the_state_of_a_rank_once(tmp_path):
+    class Counted(Values):
+        calls = 0
+
+        def state_dict(self):
+            self.calls += 1
+            return super().state_dict()
+
+    def run():
+        optimizer, own, calls = sgd(model := scalar_model()), Counted(), []
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            gossip.register_state(own=own, owner="rank")
+            gossip.resume(tmp_path)
+            for _ in gossip.steps(6):
+                calls.append(own.calls)
+                take_step(model, optimizer)
+        return calls[-1] - calls[0]
+
+    assert gossamer.simulate(run, 2, **ELASTIC).values == [5, 5]
+
+
 def test_peer_that_has_lost_its_disk_says_so(tmp_path):
     def empty_disk(rank):
         shutil.rmtree(tmp_path / str(rank), ignore_errors=True)

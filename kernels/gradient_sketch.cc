@@ -20,26 +20,6 @@ const float* gradient_signs() {
   return signs.data();
 }
 
-// Adds the signed values to `buckets`, and returns the sum of their squares.
-float add_signed(const float* __restrict x, const float* __restrict signs, float* __restrict buckets,
-                 std::size_t count) {
-  constexpr std::size_t kWidth = 32;  // independent sums, which the compiler can vectorize
-  float squares[kWidth] = {};
-  std::size_t i = 0;
-  for (; i + kWidth <= count; i += kWidth)
-    for (std::size_t k = 0; k < kWidth; ++k) {
-      buckets[i + k] += x[i + k] * signs[i + k];
-      squares[k] += x[i + k] * x[i + k];
-    }
-  float total = 0;
-  for (; i < count; ++i) {
-    buckets[i] += x[i] * signs[i];
-    total += x[i] * x[i];
-  }
-  for (const float square : squares) total += square;
-  return total;
-}
-
 // Returns `count` elements from `at` on: in place if they are fp32, and otherwise in `buffer`.
 const float* floats_of(const device::GradientPart& part, std::size_t at, std::size_t count, float* buffer) {
   const auto type = static_cast<FloatType>(part.type);
@@ -53,14 +33,15 @@ void sketch_on_host(std::span<const device::GradientPart> parts, std::uint32_t s
   alignas(64) float buffer[kGradientBuckets];
   alignas(64) float shifted[2 * kGradientBuckets] = {};  // the second half wraps around
   const float* const signs = gradient_signs();
+  const Kernels& kernels = best_kernels();
   double squares = 0;
   for (const device::GradientPart& part : parts)
     for (std::size_t done = 0; done < part.count;) {
       const std::size_t position = part.offset + done, column = position % kGradientBuckets;
       const std::size_t count = std::min<std::size_t>(kGradientBuckets - column, part.count - done);
       const auto row = device::GradientRow::at(position / kGradientBuckets, seed);
-      squares += add_signed(floats_of(part, done, count, buffer), signs + row.first_sign + column,
-                            shifted + row.shift + column, count);
+      squares += kernels.sketch_row(floats_of(part, done, count, buffer), signs + row.first_sign + column,
+                                    shifted + row.shift + column, count);
       done += count;
     }
   std::ranges::fill(sums, 0.0f);

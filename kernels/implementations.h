@@ -105,6 +105,10 @@ struct Kernels {
   // kernels/reduce.h.
   float (*project_row)(const DampedRow& row) = nullptr;
   void (*adjust_row)(const DampedRow& row) = nullptr;
+
+  // Adds x times `signs` to `buckets` (kernels/gradient_sketch.h). Returns the sum of the squares of x, which
+  // is taken like a projection.
+  float (*sketch_row)(const float* x, const float* signs, float* buckets, std::size_t count) = nullptr;
 };
 
 // The scalar reference, which defines all results.

@@ -278,6 +278,15 @@ std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_
   return found;
 }
 
+float sketch_row(const float* x, const float* signs, float* buckets, std::size_t count) {
+  float squares[kSumLanes] = {};
+  for (std::size_t i = 0; i < count; ++i) {
+    buckets[i] += x[i] * signs[i];
+    squares[i % kSumLanes] += x[i] * x[i];
+  }
+  return fold_lanes(squares);
+}
+
 }  // namespace
 
 const Kernels& scalar_kernels() {
@@ -307,7 +316,8 @@ const Kernels& scalar_kernels() {
                                       .transposed_matmul = scalar::transposed_matmul,
                                       .outer = scalar::outer,
                                       .project_row = scalar::project_row,
-                                      .adjust_row = scalar::adjust_row};
+                                      .adjust_row = scalar::adjust_row,
+                                      .sketch_row = sketch_row};
   return kScalar;
 }
 

@@ -156,7 +156,8 @@ constexpr Kernels kKernels = {.name = kName,
                               .transposed_matmul = transposed_matmul,
                               .outer = outer,
                               .project_row = project_row,
-                              .adjust_row = adjust_row};
+                              .adjust_row = adjust_row,
+                              .sketch_row = sketch_row};
 
 #endif
 

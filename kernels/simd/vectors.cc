@@ -393,3 +393,19 @@ std::size_t find(const float* x, const float* y, std::size_t count, std::uint32_
   return y == nullptr ? find_in<false>(x, y, count, min_bits, indices, values)
                       : find_in<true>(x, y, count, min_bits, indices, values);
 }
+
+float sketch_row(const float* x, const float* signs, float* buckets, std::size_t count) {
+  if (count % kSumLanes != 0) return scalar_kernels().sketch_row(x, signs, buckets, count);
+  VF squares[kParts];
+  for (VF& part : squares) part = hn::Zero(F());
+  for (std::size_t done = 0; done < count; done += kSumLanes) {
+    prefetch<kSumLanes>(x + done);
+    for (std::size_t p = 0; p < kParts; ++p) {
+      const std::size_t i = done + p * kLanes;
+      const VF value = load(x + i);
+      store(hn::MulAdd(value, load(signs + i), load(buckets + i)), buckets + i);  // the product is exact
+      squares[p] = hn::Add(squares[p], hn::Mul(value, value));
+    }
+  }
+  return folded(squares);
+}

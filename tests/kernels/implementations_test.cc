@@ -444,6 +444,24 @@ TEST(Implementations, FactorProductsMatchReference) {
     }
 }
 
+TEST(Implementations, SketchARow) {
+  for (const std::size_t count : {1u, 31u, 32u, 96u, 100u, 512u}) {
+    const auto run = [count](const Kernels& kernels) {
+      std::vector<float> x(count), signs(count), buckets(count + 1, 0.1f);
+      for (std::size_t i = 0; i < count; ++i) {
+        x[i] = std::sin(static_cast<float>(i));
+        signs[i] = i % 3 == 0 ? -1 : 1;
+      }
+      const float squares = kernels.sketch_row(x.data(), signs.data(), buckets.data(), count);
+      EXPECT_NEAR(squares, std::inner_product(x.begin(), x.end(), x.begin(), 0.0), 1e-6 * count);
+      EXPECT_EQ(buckets[count - 1], 0.1f + x.back() * signs.back());
+      return std::pair(squares, buckets);
+    };
+    for (const Kernels* kernels : all_kernels())
+      EXPECT_EQ(run(*kernels), run(scalar_kernels())) << kernels->name;
+  }
+}
+
 TEST(Implementations, FindNaNAndInfinity) {
   for (const Kernels* kernels : all_kernels())
     for (std::size_t i = 0; i < 100; ++i)

@@ -10,10 +10,11 @@
 // compression, this is D-PSGD.
 //
 // References have 16 bits per element (kernels/edge_reference.h), and start as the common model. An edge that
-// appears later has none. Its first payloads are the whole models, in that format: the rule above with r = 0.
+// appears later has none, so its first hop has further stages. Both ends send their snapshots in that format,
+// in slices that fit the usual buffers. The mean becomes the reference, and the last stage is the exchange.
 //
 // If the engine lends its snapshot, a round holds only its payloads until the last hop (SignRound). Otherwise
-// each hop mixes a vector, which also works in place, for new edges and for other codecs.
+// each hop mixes a vector, which also works in place and for other codecs.
 //
 // A fault can let only one end complete an exchange. Each payload therefore says how many exchanges its
 // reference has seen. If the ends disagree, they skip the exchange and start the edge again.
@@ -24,6 +25,7 @@
 #include <limits>
 #include <map>
 #include <optional>
+#include <set>
 
 #include "gossip/mixers/choco.h"
 #include "gossip/mixers/hops.h"
@@ -43,6 +45,29 @@ bool sends_tiled_signs(const CompressionOptions& codec) {
 
 // Whether edges can appear after the start.
 bool gains_edges(const MixerSetup& setup) { return setup.elastic || setup.topology->period() == 0; }
+
+// Splits a layout between its tiles, into slices of about `size` elements.
+std::vector<Bucket> slices_of(const Layout& layout, std::size_t size) {
+  std::vector<Bucket> slices;
+  for (std::size_t begin = 0, end = 0; begin < layout.size(); begin = end) {
+    end = next_split_point({.codec = CodecId::sign}, layout, begin + size);
+    slices.push_back({begin, layout.slice(begin, end - begin)});
+  }
+  return slices;
+}
+
+// A slice is no larger than a payload of signs, unless its size hardly matters and fewer trips are better.
+std::vector<Bucket> slices_of_new_edge(const Layout& layout) {
+  constexpr std::size_t kMaxSlices = 16, kMinSize = 1 << 19;
+  return slices_of(layout, std::max((layout.size() + kMaxSlices - 1) / kMaxSlices, kMinSize));
+}
+
+std::size_t largest_slice_of_new_edge(const Layout& layout) {
+  std::size_t largest = 0;
+  for (const Bucket& slice : slices_of_new_edge(layout))
+    largest = std::max(largest, reference_size(slice.layout));
+  return largest;
+}
 
 double one_bit_step_size(const MixerSetup& setup) {
   // An outer momentum accumulates the errors of the signs.
@@ -115,10 +140,7 @@ class EdgeReferences {
   // Converts one block at a time.
   Result<> start_from_segments(Stream& stream, VectorView common) {
     const Layout& layout = *setup_.layout;
-    const std::size_t block = std::max<std::size_t>(layout.size() / 32, 1 << 16);
-    for (std::size_t begin = 0, end = 0; begin < layout.size(); begin = end) {
-      end = next_split_point({.codec = CodecId::sign}, layout, begin + block);
-      const Layout slice = layout.slice(begin, end - begin);
+    for (const auto& [begin, slice] : slices_of(layout, std::max<std::size_t>(layout.size() / 32, 1 << 16))) {
       Buffer<float> weights(&stream, slice.size());
       read_view(stream, common.subspan(begin, slice.size()), weights.span());
       GOSSAMER_TRY(check_outliers(stream, slice, weights.span()));
@@ -146,6 +168,7 @@ class EdgeReferences {
     if (reference.values.size() == 0) reference.values = allocate();
     return reference.values.span();
   }
+  // Counts the start of a new edge, too.
   void count_exchange(PeerId peer) {
     std::uint16_t& version = references_.at(peer).version;
     version = version == std::numeric_limits<std::uint16_t>::max() ? kFirst : version + 1;
@@ -196,13 +219,15 @@ class EdgeReferences {
 class OneBitGossip final : public Mixer {
  public:
   explicit OneBitGossip(const MixerSetup& setup)
-      : setup_(setup), references_(setup_), mixed_(setup.scratch()) {}
+      : setup_(setup), references_(setup_), mixed_(setup.scratch()) {
+    if (gains_edges(setup)) slices_ = slices_of_new_edge(*setup.layout);
+  }
 
   std::string_view name() const override { return "one-bit-gossip"; }
   MixerTraits traits() const override { return {.mixes_in_one_pass = true, .hops = hops_}; }
   std::size_t payload_capacity() const override {
     const std::size_t distance = setup_.compressor->capacity(*setup_.layout);
-    return gains_edges(setup_) ? std::max(distance, reference_size(*setup_.layout)) : distance;
+    return gains_edges(setup_) ? std::max(distance, largest_slice_of_new_edge(*setup_.layout)) : distance;
   }
 
   void start(std::span<const float> common) override {
@@ -216,7 +241,7 @@ class OneBitGossip final : public Mixer {
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = model_ = snapshot;
-    hop_ = 0;
+    hop_ = stage_ = stages_done_ = 0;
     return plan(info);
   }
 
@@ -224,19 +249,25 @@ class OneBitGossip final : public Mixer {
                          std::span<std::byte> out) override {
     GOSSAMER_TRY(started_);
     const PeerId peer = what.to.front();
-    GOSSAMER_TRY_ASSIGN(const std::size_t used, encode_distance(stream, info, peer, out));
+    GOSSAMER_TRY_ASSIGN(const std::size_t used, is_new(peer) ? encode_slice(stream, info, out)
+                                                             : encode_distance(stream, info, peer, out));
     // The transport may reuse a payload's buffer before the neighbour's payload arrives.
-    const std::span<std::byte> kept = payload_memory(info).first(used);
+    const std::span<std::byte> kept = (is_new(peer) ? slice_memory() : payload_memory(info)).first(used);
     enqueue_copy(stream, out.first(used), kept);
     sent_[peer] = kept;
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    if (info.lent_snapshot) return hold_hop(stream, info, arrivals);
-    // Subtracting the snapshot in the last hop leaves the correction.
-    const std::span<const float> origin = is_last_hop(info, hop_) ? snapshot_ : std::span<const float>();
-    return mix_hop(stream, info, arrivals, origin, mixed_.span());
+    GOSSAMER_TRY_ASSIGN(const std::vector<Arrival> distances, take_slices(stream, arrivals));
+    if (info.lent_snapshot) {
+      GOSSAMER_TRY(hold_stage(stream, info, distances));
+    } else {
+      // Subtracting the snapshot in the last stage leaves the correction.
+      const std::span<const float> origin = ends_round(info) ? snapshot_ : std::span<const float>();
+      GOSSAMER_TRY(mix_stage(stream, info, distances, origin, mixed_.span()));
+    }
+    return next_stage(info);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
@@ -251,7 +282,9 @@ class OneBitGossip final : public Mixer {
 
   Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                    std::span<float> vector) override {
-    return mix_hop(stream, info, arrivals, {}, vector);
+    GOSSAMER_TRY_ASSIGN(const std::vector<Arrival> distances, take_slices(stream, arrivals));
+    GOSSAMER_TRY(mix_stage(stream, info, distances, {}, vector));
+    return next_stage(info);
   }
 
   void view(const View&, const Topology& graph, std::span<const PeerId> changed) override {
@@ -267,9 +300,10 @@ class OneBitGossip final : public Mixer {
 
  private:
   Plan plan(const RoundInfo& info) {
-    const Phase phase = phase_of_hop(info, hop_);
-    Plan plan{.continues = hops_ > 1 || info.lent_snapshot.has_value()};
+    const auto phase = static_cast<Phase>(phase_of_hop(info, hop_) + stage_ * hops_);
+    Plan plan{.continues = hops_ > 1 || stage_ > 0 || info.lent_snapshot.has_value()};
     for (const Edge& edge : edges_of_hop(info, hop_).out) {
+      if (stage_ > 0 && !starting_.contains(edge.peer)) continue;
       plan.send.push_back({.phase = phase, .kind = references_.version(edge.peer), .to = {edge.peer}});
       plan.await.push_back({edge.peer, phase});
     }
@@ -277,8 +311,69 @@ class OneBitGossip final : public Mixer {
     return plan;
   }
 
+  bool ends_round(const RoundInfo& info) const { return starting_.empty() && is_last_hop(info, hop_); }
+
+  Plan next_stage(const RoundInfo& info) {
+    if (ends_round(info)) return {};
+    ++stages_done_;
+    if (starting_.empty()) {
+      ++hop_;
+      stage_ = 0;
+    } else {
+      ++stage_;
+    }
+    return plan(info);
+  }
+
   bool is_new(PeerId peer) const { return references_.version(peer) == EdgeReferences::kNew; }
-  bool is_fused(PeerId peer) const { return sends_tiled_signs(setup_.compression) && !is_new(peer); }
+  bool is_fused() const { return sends_tiled_signs(setup_.compression); }
+
+  // Writes this stage's slice of the snapshot, and returns its size.
+  Result<std::size_t> encode_slice(Stream& stream, const RoundInfo& info, std::span<std::byte> out) {
+    const auto& [offset, slice] = slices_[stage_];
+    const VectorView snapshot =
+        info.lent_snapshot.value_or(std::span(const_cast<float*>(snapshot_.data()), snapshot_.size()));
+    Scratch values(setup_.pool, setup_.stream, slice.size());
+    read_view(stream, snapshot.subspan(offset, slice.size()), values.span());
+    GOSSAMER_TRY(pack_reference(stream, slice, values.span(), out.first(reference_size(slice))));
+    return reference_size(slice);
+  }
+
+  // Returns room for the slice that this stage sends to all new edges.
+  std::span<std::byte> slice_memory() {
+    const std::size_t floats = reference_size(slices_[stage_].layout) / sizeof(float);
+    if (!own_slice_) own_slice_.emplace(setup_.pool, setup_.stream, floats);
+    return std::as_writable_bytes(own_slice_->span());
+  }
+
+  // Adds the slices among the arrivals to their references. Returns the other arrivals, except those whose
+  // sender has another reference.
+  Result<std::vector<Arrival>> take_slices(Stream& stream, std::span<const Arrival> arrivals) {
+    std::vector<Arrival> distances;
+    starting_.clear();
+    for (const Arrival& arrival : arrivals) {
+      GOSSAMER_TRY_ASSIGN(const bool same, check_version(arrival));
+      if (same && is_new(arrival.from)) {
+        GOSSAMER_TRY(average_slices(stream, arrival));
+        if (stage_ + 1 == slices_.size()) references_.count_exchange(arrival.from);
+        starting_.insert(arrival.from);
+      } else if (same) {
+        distances.push_back(arrival);
+      }
+    }
+    own_slice_.reset();
+    return distances;
+  }
+
+  Result<> average_slices(Stream& stream, const Arrival& arrival) {
+    const Layout& slice = slices_[stage_].layout;
+    Scratch own(setup_.pool, setup_.stream, slice.size()), theirs(setup_.pool, setup_.stream, slice.size());
+    GOSSAMER_TRY(unpack_reference(stream, slice, sent_.at(arrival.from), own.span()));
+    GOSSAMER_TRY(unpack_reference(stream, slice, arrival.bytes.range(), theirs.span()));
+    const WeightedVector halves[] = {{0.5, own.span()}, {0.5, theirs.span()}};
+    weighted_sum(stream, halves, own.span());
+    return pack_reference_slice(stream, *setup_.layout, slice, own.span(), references_.values(arrival.from));
+  }
 
   // Writes Q(x - r) for the edge to `peer`, and returns its size.
   Result<std::size_t> encode_distance(Stream& stream, const RoundInfo& info, PeerId peer,
@@ -286,11 +381,7 @@ class OneBitGossip final : public Mixer {
     const Layout& layout = *setup_.layout;
     if (info.lent_snapshot)
       return encode_hop(stream, layout, held_round(info), references_.values(peer), out);
-    if (is_new(peer)) {
-      GOSSAMER_TRY(pack_reference(stream, layout, model_, out.first(reference_size(layout))));
-      return reference_size(layout);
-    }
-    if (is_fused(peer)) return encode_signs(stream, layout, model_, references_.values(peer), out);
+    if (is_fused()) return encode_signs(stream, layout, model_, references_.values(peer), out);
     Scratch distance = setup_.scratch();
     GOSSAMER_TRY(unpack_reference(stream, layout, references_.values(peer), distance.span()));
     add_difference(stream, 0, 1, model_, distance.span(), distance.span());
@@ -311,23 +402,20 @@ class OneBitGossip final : public Mixer {
   }
   void drop_payloads() {
     sent_.clear();
+    own_slice_.reset();
     held_.clear();
     memory_.clear();
     unused_memory_ = {};
   }
 
-  SignRound held_round(const RoundInfo& info) const {
-    return {*info.lent_snapshot, held_, static_cast<std::uint32_t>(hop_)};
-  }
+  SignRound held_round(const RoundInfo& info) const { return {*info.lent_snapshot, held_, stages_done_}; }
 
-  // Only records the exchanges, except that the last hop completes them all. Returns the plan of the next
-  // hop.
-  Result<Plan> hold_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
+  // Only records the exchanges, except that the last stage completes them all.
+  Result<> hold_stage(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
     const Layout& layout = *setup_.layout;
     for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY(check_version(arrival));
       SignMix exchange = operands(info, arrival);
-      if (is_last_hop(info, hop_)) {
+      if (ends_round(info)) {
         GOSSAMER_TRY(check_signs_size(layout, exchange.theirs));
       } else {  // a copy returns the sender's credit in time for the next round
         const std::span<std::byte> kept = payload_memory(info);
@@ -335,54 +423,42 @@ class OneBitGossip final : public Mixer {
         exchange.theirs = kept;
       }
       held_.push_back({exchange.own.data(), exchange.theirs.data(), exchange.reference.data(),
-                       exchange.weight, static_cast<std::uint32_t>(hop_)});
+                       exchange.weight, stages_done_});
       references_.count_exchange(arrival.from);
     }
-    if (is_last_hop(info, hop_)) {
-      GOSSAMER_TRY(finish_round(stream, layout, held_round(info), info.squared_norm));
-      return Plan{};
-    }
-    ++hop_;
-    return plan(info);
+    if (ends_round(info)) return finish_round(stream, layout, held_round(info), info.squared_norm);
+    return {};
   }
 
-  // out = (model - origin) + the correction of this hop. Returns the plan of the next hop.
-  Result<Plan> mix_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                       std::span<const float> origin, std::span<float> out) {
-    std::vector<Arrival> shared;  // those whose sender has the same reference
-    for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY_ASSIGN(const bool same, check_version(arrival));
-      if (same) shared.push_back(arrival);
-    }
-    if (shared.size() == 1 && is_fused(shared.front().from)) {  // the usual case needs only one pass
-      SignMix exchange = operands(info, shared.front());
+  // out = (model - origin) + the correction of this stage.
+  Result<> mix_stage(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                     std::span<const float> origin, std::span<float> out) {
+    if (arrivals.size() == 1 && is_fused()) {  // the usual case needs only one pass
+      SignMix exchange = operands(info, arrivals.front());
       exchange.x = model_;
       exchange.origin = origin;
       exchange.out = out;
       exchange.squared_norm = info.squared_norm;
       GOSSAMER_TRY(mix_signs(stream, *setup_.layout, exchange));
       model_ = out;
-    } else if (!shared.empty() || !origin.empty()) {
+    } else if (!arrivals.empty() || !origin.empty()) {
       Scratch correction = setup_.scratch();
       clear(stream, correction.span());
-      for (const Arrival& arrival : shared)
+      for (const Arrival& arrival : arrivals)
         GOSSAMER_TRY(add_exchange(stream, info, arrival, correction.span()));
       if (!origin.empty()) add_difference(stream, 0, 1, model_, origin, out);
       add_correction(stream, {correction.span()}, origin.empty() ? model_ : out, out, info.squared_norm);
       model_ = out;
     }
-    for (const Arrival& arrival : shared) references_.count_exchange(arrival.from);
+    for (const Arrival& arrival : arrivals) references_.count_exchange(arrival.from);
     drop_payloads();
-    if (is_last_hop(info, hop_)) return Plan{};
-    ++hop_;
-    return plan(info);
+    return {};
   }
 
   SignMix operands(const RoundInfo& info, const Arrival& arrival) {
-    const double step_size = is_new(arrival.from) ? 1 : step_size_;
     return {.own = sent_.at(arrival.from),
             .theirs = arrival.bytes.range(),
-            .weight = static_cast<float>(step_size * weight_from(edges_of_hop(info, hop_), arrival.from)),
+            .weight = static_cast<float>(step_size_ * weight_from(edges_of_hop(info, hop_), arrival.from)),
             .reference = references_.values(arrival.from)};
   }
 
@@ -403,28 +479,21 @@ class OneBitGossip final : public Mixer {
                         std::span<float> correction) {
     const Layout& layout = *setup_.layout;
     SignMix exchange = operands(info, arrival);
-    if (is_fused(arrival.from)) {
+    if (is_fused()) {
       exchange.x = exchange.out = correction;
       return mix_signs(stream, layout, exchange);
     }
-    const bool whole = is_new(arrival.from);
-    const auto decode = [&](std::span<const std::byte> payload, std::span<float> to) {
-      return whole ? unpack_reference(stream, layout, payload, to)
-                   : decode_vector(stream, setup_, payload, to);
-    };
     Scratch first = setup_.scratch(), second = setup_.scratch();
     const std::span<float> own = first.span(), theirs = second.span();
-    GOSSAMER_TRY(decode(exchange.own, own));
-    GOSSAMER_TRY(decode(exchange.theirs, theirs));
+    GOSSAMER_TRY(decode_vector(stream, setup_, exchange.own, own));
+    GOSSAMER_TRY(decode_vector(stream, setup_, exchange.theirs, theirs));
     add_difference(stream, 1, exchange.weight, theirs, own, correction);
 
     const WeightedVector halves[] = {{0.5, own}, {0.5, theirs}};
     const std::span<float> reference = own, previous = theirs;  // the payloads are no longer needed
     weighted_sum(stream, halves, reference);
-    if (!whole) {
-      GOSSAMER_TRY(unpack_reference(stream, layout, exchange.reference, previous));
-      axpy(stream, 1, previous, reference);
-    }
+    GOSSAMER_TRY(unpack_reference(stream, layout, exchange.reference, previous));
+    axpy(stream, 1, previous, reference);
     return pack_reference(stream, layout, reference, exchange.reference);
   }
 
@@ -432,26 +501,29 @@ class OneBitGossip final : public Mixer {
   const std::uint32_t hops_ = hops_of(setup_);
   const double step_size_ = kOneBitStepSize.number(setup_);
   EdgeReferences references_;
-  Result<> started_;  // the outcome of start()
+  std::vector<Bucket> slices_;  // in which a new edge sends the snapshot, one per stage
+  Result<> started_;            // the outcome of start()
 
   // The open round.
   std::span<const float> snapshot_, model_;  // `model_` includes the corrections of the hops so far
   Scratch mixed_;  // unless mixing in place: the model between hops, and finally the correction
-  std::size_t hop_ = 0;
-  std::size_t degree_ = 0;                             // of this hop
-  std::map<PeerId, std::span<const std::byte>> sent_;  // this peer's payloads of this hop
-  std::vector<HeldExchange> held_;                     // if the snapshot is lent
-  std::vector<Scratch> memory_;                        // of the payloads
+  std::uint32_t hop_ = 0, stage_ = 0;                  // only new edges have more than one stage per hop
+  std::uint32_t stages_done_ = 0;                      // in all hops
+  std::set<PeerId> starting_;                          // the edges that have sent slices in the last stage
+  std::size_t degree_ = 0;                             // of this stage
+  std::map<PeerId, std::span<const std::byte>> sent_;  // this peer's payloads of this stage
+  std::optional<Scratch> own_slice_;
+  std::vector<HeldExchange> held_;  // if the snapshot is lent
+  std::vector<Scratch> memory_;     // of the payloads
   std::span<std::byte> unused_memory_;
 };
 
 TrafficPlan one_bit_traffic(const MixerSetup& setup) {
-  const bool only_signs = !gains_edges(setup) && sends_tiled_signs(setup.compression);
   return {.hops = hops_of(setup),
-          .converts_state = !only_signs,
+          .converts_state = gains_edges(setup) || !sends_tiled_signs(setup.compression),
           .keeps_own_payload = true,
-          .borrows_snapshot = only_signs,
-          .largest_payload = gains_edges(setup) ? reference_size : nullptr};
+          .borrows_snapshot = sends_tiled_signs(setup.compression),
+          .largest_payload = gains_edges(setup) ? largest_slice_of_new_edge : nullptr};
 }
 
 double one_bit_state_vectors(const MixerSetup& setup) {

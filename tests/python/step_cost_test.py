@@ -38,6 +38,23 @@ def test_step_takes_one_trip_per_hop(peers, hops, size):
     assert seconds == pytest.approx(hops * 0.05, rel=0.05)
 
 
+def test_elastic_step_takes_one_trip_per_hop_also_on_new_edges():
+    def train():
+        model = numpy.zeros(THREE_PIECES, numpy.float32)
+        with gossamer.Session(model, out=None, exact_steps=0, membership={"mode": "elastic"}) as session:
+            for _ in session.steps(22):
+                session.begin_update(model, 0.9)
+                model[::256] += 1e-3 * session.rank
+                session.exchange(model, 1e-3)
+            session.finish(model)
+
+    network, faults = {"latency": "50 ms", "compute": "1 ms"}, {"crashes": [{"peer": 1, "at": "1 s"}]}
+    metrics = gossamer.simulate(train, 5, network=network, faults=faults, report={"interval_steps": 1}).metrics
+    assert metrics[metrics.step == 21].peer.nunique() == 4
+    seconds = metrics.groupby("step").seconds.max()
+    assert (seconds[21] - seconds[17]) / 4 <= 1.05 * 3 * 0.05
+
+
 def test_round_trip_of_100_ms_hides_behind_the_step_of_a_large_model():
     network = {
         "latency": "50 ms",
@@ -96,6 +113,7 @@ def mixed_weights(peers, dtypes, rows, **settings):
     return gossamer.simulate(run, peers, **settings).values
 
 
+NEW_EDGES = {"algorithm": "one-bit-gossip", "overlap": "delayed", "mixing": {"hops": 2}}
 ALL_TYPES = [torch.bfloat16, torch.float32, torch.float16]
 
 
@@ -111,6 +129,9 @@ ALL_TYPES = [torch.bfloat16, torch.float32, torch.float16]
         (3, 20, {"mixing": {"hops": 1}}),
         (4, 20, {"mixing": {"lookahead": False}}),
         (5, 20, {"topology": "ring"}),
+        (3, 20, {"membership": {"mode": "elastic"}}),
+        (3, 3600, NEW_EDGES | {"topology": "random-matching"}),
+        (5, 20, NEW_EDGES | {"topology": "random-ring"}),
     ],
     ids=str,
 )

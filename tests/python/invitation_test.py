@@ -95,6 +95,43 @@ def test_rank_is_reserved_while_its_launcher_lives(start):
     assert "GOSSAMER_RANK=1\n" in variables and invitation[:64] not in variables
 
 
+def test_machines_that_return_in_another_order_resume_exactly(start):
+    Path("train.py").write_text("""
+import os, signal, numpy, gossamer
+model = numpy.zeros(64, "float32")
+with gossamer.Session(model, exact_steps=0) as session:
+    for step in session.steps(30):
+        model -= 0.1 * (model**3 - numpy.random.default_rng([session.rank, step]).random(64, "float32"))
+        if step == 9 and "STOPS" in os.environ:
+            os.kill(os.getpid(), signal.SIGTERM)
+        session.exchange(model, 0.1)
+        print("step", step, model.tobytes().hex())
+    session.finish(model)
+""")
+
+    def train(machines, out, variables="", code=0):
+        """Returns each machine's steps and models. Machine "a" is the first, and each has its own directory."""
+        processes = {}
+        for name in machines:
+            Path(name).mkdir(exist_ok=True)
+            rank = "GOSSAMER_RANK=0" if name == "a" else ""
+            processes[name] = start(
+                f"-C {name} {variables} {rank} GOSSAMER_JOIN={KEY}@{address} "
+                f"gossamer run --peers 3 --out {out} -- python ../train.py"
+            )
+            read_until(processes[name], "this machine is peer")
+        outputs = {name: process.stdout.read() for name, process in processes.items()}
+        assert [process.wait() for process in processes.values()] == [code] * 3, outputs
+        return {name: re.findall(r"step (\d+) (\w{512})", output) for name, output in outputs.items()}
+
+    with reserve_port() as holder:
+        address = f"127.0.0.1:{holder.getsockname()[1]}"
+        expected = train("abc", "whole")
+        train("abc", "parts", "STOPS=1", code=130)
+        for name, steps in train("acb", "parts").items():
+            assert 0 < len(steps) <= 20 and steps == expected[name][-len(steps) :]
+
+
 def test_launcher_removes_its_invitation_file(start):
     output = start("gossamer run --peers 2 --invite 127.0.0.1:1 -- ls").communicate()[0]
     assert re.search("^gossamer-invitation-", output, re.M)

@@ -98,7 +98,7 @@ Result<std::shared_ptr<void>> show_invitation(const Invitation& invitation, cons
 // A machine resumes exactly only as the rank whose files are on its disk. The note of its latest rank is
 // therefore kept with them, and not in the home directory, which a container may lose.
 std::filesystem::path rank_file(const RunArguments& arguments) {
-  return std::filesystem::path(arguments.out) / ".gossamer-rank";
+  return std::filesystem::path(arguments.out) / kLatestRankFile;
 }
 
 std::optional<PeerId> former_rank(const RunArguments& arguments) {

@@ -70,6 +70,9 @@ class DirectoryLock {
 // Whether a run on any host holds the directory's lock.
 bool is_in_use(const std::string& directory);
 
+// The launcher of a machine that has joined by invitation keeps its rank in this file.
+inline constexpr const char* kLatestRankFile = ".gossamer-rank";
+
 // Creates the directory and its parents. Errors: io.
 Result<> make_output_directory(const std::string& directory);
 // Fails with invalid_argument for a path such as "s3://bucket".

@@ -268,12 +268,6 @@ def test_final_results_of_unequal_shards_belong_to_the_last_step():
     for table in results.metrics, results.peers:
         numpy.testing.assert_array_equal(table.f1, table.accuracy)
     assert results.runs.averaged_f1[0] == pytest.approx(results.runs.accuracy[0])
-    # All peers of a ring send the same in each round, whether they still train or not.
-    early = results.only_peers([2, 3]).curves.set_index("step").bytes_sent
-    assert list(early.index) == [*range(7), 10]
-    assert list(early[1:]) == pytest.approx(
-        list(curves.set_index("step").bytes_sent[early.index[1:]]), rel=0.1
-    )
 
 
 def test_real_runs_account_for_evaluation_separately(tmp_path):
@@ -724,21 +718,3 @@ def test_warns_when_a_peer_trains_on_alone(capfd, longest, warns):
 
     gossamer.simulate(run)
     assert (f"peer 2 took {longest} steps" in capfd.readouterr().err) == warns
-
-
-def test_summaries_can_be_restricted_to_some_peers():
-    def run():
-        session = gossamer.Session(model := numpy.zeros(100, "float32"), "d-psgd")
-        for _ in session.steps(3):
-            session.exchange(model, 0.1)
-            session.log(accuracy=session.rank / 10)
-        session.finish(model)
-
-    results = gossamer.Results.concat(gossamer.simulate(run, peers, topology="star") for peers in (4, 5))
-    honest = results.only_peers([1, 3])
-    assert list(plot.table(results).values.local_accuracy) == pytest.approx([0.15, 0.2])
-    assert list(plot.table(honest).values.local_accuracy) == pytest.approx([0.2, 0.2])
-    leaves = results.peers.query("peer in (1, 3)").groupby("peers").bytes_sent.mean()
-    assert list(honest.runs.bytes_sent) == list(leaves) and honest.curves.consensus_distance.isna().all()
-    with raises("every run", "[4]"):
-        results.only_peers([4])

@@ -127,7 +127,6 @@ def test_lines_are_means_with_the_range_of_the_seeds():
     axes = plot.lines(THREE_SEEDS, x="step").axes[0]
     assert list(axes.lines[0].get_ydata()) == pytest.approx([0.1, 0.5, 0.8])
     assert axes.collections[1].get_segments()[-1] == pytest.approx(numpy.array([[20, 0.75], [20, 0.95]]))
-    assert not plot.lines(THREE_SEEDS, x="step", spread="none").axes[0].collections
 
 
 def test_averages_seeds_at_equal_times():
@@ -138,7 +137,6 @@ def test_averages_seeds_at_equal_times():
 def test_uses_log_scale_for_wide_ranges():
     rows = join(run(0.9, method="A"), run(0.9, method="B", cost=1))
     assert [axes.get_xscale() for axes in plot.lines(rows).axes] == ["linear", "linear", "log"]
-    assert plot.lines(rows, x="bytes_sent", x_scale="linear").axes[0].get_xscale() == "linear"
 
 
 def test_colours_match_the_report_and_survive_filters():
@@ -178,11 +176,6 @@ def test_draws_final_results_against_a_setting():
     assert axes.lines[0].get_xydata() == pytest.approx(numpy.array([[0, 0.52], [1, 0.72]]))
 
 
-def test_smooths_lines():
-    [line] = plot.lines(run(0.6), x="step", smooth=3).axes[0].lines
-    assert list(line.get_ydata()) == pytest.approx([0.3, 0.4, 0.55])
-
-
 @pytest.mark.quick
 def test_draws_simulated_runs():
     def train():
@@ -204,7 +197,6 @@ def test_draws_simulated_runs():
         ({"y": "acuracy"}, "the metrics are step, seconds"),
         ({"line": "methods"}, "did you mean `method`?"),
         ({"only": {"peers": 5}}, "choose from: 4, 8"),
-        ({"y_range": [90, 100]}, "90 %"),
     ],
 )
 def test_reports_mistakes(arguments, message):

@@ -10,9 +10,8 @@ import numpy
 import pandas
 
 from .._runtime.errors import ConfigError
-from .._runtime.validate import check_count, check_names
 from .results import PROGRESS
-from .statistics import Combination, Metric, Runs, Source, interval, read_number
+from .statistics import Combination, Metric, Runs, Source, interval
 from .table import Table, table
 
 if TYPE_CHECKING:
@@ -32,13 +31,10 @@ def lines(
     *,
     line: str | None = None,
     only: Mapping[str, Any] | None = None,
-    spread: str = "bars",
-    smooth: int = 1,
-    x_scale: str = "auto",
-    y_scale: str = "auto",
-    y_range: Sequence[float | str] | None = None,
 ) -> Figure:
     """Draws learning curves, with one panel for each ``x`` and each combination of the other axes.
+
+    Bars show the range of the seeds. The x axis is logarithmic if the runs differ tenfold.
 
     Args:
         results: The runs to compare.
@@ -47,12 +43,6 @@ def lines(
             Alternatively a swept setting, such as ``"alpha"``, against which the final results are drawn.
         line: The axis whose values get a line each. By default, the one with the most values.
         only: Restricts axes to a value or a list of values. The remaining lines keep their colours.
-        spread: Shows the range of the seeds as a few ``"bars"`` per line, as a ``"band"``, or not
-            (``"none"``).
-        smooth: Draws the moving average of this many points, as for a noisy training loss.
-        x_scale: ``"linear"``, ``"log"``, or ``"auto"``, which is logarithmic if the runs differ tenfold.
-        y_scale: Likewise. ``"auto"`` is logarithmic for the consensus distance.
-        y_range: The limits of the y axis, such as ``[0.9, 1]`` or ``["90 %", "100 %"]``.
 
     Raises:
         ConfigError: An axis, value or metric does not exist.
@@ -60,9 +50,7 @@ def lines(
     """
     from .figure import format_axis, literal, style
 
-    check_names([spread], ("bars", "band", "none"), "spread")
     runs = Runs(results, only)
-    check_count(smooth, "smooth")
     xs = [x] if isinstance(x, str) else list(x)
     swept = [name for name in xs if name in runs.axes]
     if swept and len(xs) > 1:
@@ -85,10 +73,10 @@ def lines(
         else:
             curves = {each.labels[line]: each.curves(name, y) for each in groups[title]}
             ends = [at[-1] for at, _ in curves.values() if len(at)]
-        axes.set_xscale(_scale(x_scale, _spans_decade(ends)))
-        axes.set_yscale(_scale(y_scale, y == "consensus_distance" and runs.rows[y].max() > 0))
+        axes.set_xscale(_scale(_spans_decade(ends)))
+        axes.set_yscale(_scale(y == "consensus_distance" and runs.rows[y].max() > 0))
         for value, (at, seeds) in curves.items():
-            at, seeds = _visible_points(axes, at, _smoothed(seeds, smooth))
+            at, seeds = _visible_points(axes, at, seeds)
             if not len(at):
                 continue
             if swept:
@@ -97,14 +85,14 @@ def lines(
                 marks = _staggered_marks(len(at), shown.index(value), len(shown))
             look = style(runs.axes[line].index(value))
             axes.plot(at, seeds.mean(axis=0), markevery=list(marks), label=value, **look)
-            _draw_spread(axes, spread, at, seeds, marks, look["color"])
+            if len(seeds) > 1:
+                low, high = seeds.min(axis=0), seeds.max(axis=0)
+                axes.vlines(at[marks], low[marks], high[marks], color=look["color"], linewidth=0.8, alpha=0.7)
         format_axis(axes.xaxis, x_metric)
         if swept:
             axes.set_xticks(list(positions.values()), list(map(literal, positions)))
             axes.set_xticks([], minor=True)
         format_axis(axes.yaxis, y_metric, titled=axes.get_subplotspec().is_first_col())
-        if y_range:
-            axes.set_ylim(_limits(y_range, y, y_metric.unit))
     if line not in swept:
         _add_legend(figure, runs, line, lines=True)
     return figure
@@ -117,7 +105,6 @@ def dots(
     row: str | None = None,
     line: str | None = None,
     only: Mapping[str, Any] | None = None,
-    x_scale: str = "auto",
     confidence: float = 0.95,
 ) -> Figure:
     """Draws final results with their confidence intervals, in one row for each value of an axis.
@@ -128,7 +115,6 @@ def dots(
         row: The axis for the rows. By default, the one with the most values.
         line: The axis whose values get a colour each. By default, that of the rows.
         only: As for ``lines()``.
-        x_scale: As for ``lines()``.
         confidence: The level of the Student's t intervals.
     """
     from .figure import format_axis, literal, style
@@ -143,9 +129,7 @@ def dots(
     figure.set_figwidth(figure.get_figwidth() + 0.06 * max(map(len, names)))
     means = [each.values(x).mean() for each in runs.combinations]
     for axes, combinations in zip(grid, groups.values()):
-        axes.set_xscale(
-            _scale(x_scale, metric.unit != "%" and _spans_decade(means) and numpy.nanmin(means) > 0)
-        )
+        axes.set_xscale(_scale(metric.unit != "%" and _spans_decade(means) and numpy.nanmin(means) > 0))
         for each in combinations:
             mean, width = interval(each.values(x), confidence)
             ends = numpy.array([mean - width, mean + width])
@@ -173,8 +157,6 @@ def scatter(
     line: str | None = None,
     panel: str | None = None,
     only: Mapping[str, Any] | None = None,
-    x_scale: str = "auto",
-    y_range: Sequence[float | str] | None = None,
 ) -> Figure:
     """Draws one final result against another, such as accuracy against traffic.
 
@@ -186,8 +168,6 @@ def scatter(
         panel: The axis whose values get a panel each. The values of other axes are written next to the
             points.
         only: As for ``lines()``.
-        x_scale: As for ``lines()``.
-        y_range: As for ``lines()``.
     """
     from .figure import format_axis, literal, style
 
@@ -200,7 +180,7 @@ def scatter(
     figure, grid = _panels(f"{y} by {x}", list(groups), 3, share_x=True)
     is_wide = _spans_decade([each.values(x).mean() for each in runs.combinations])
     for axes, combinations in zip(grid, groups.values()):
-        axes.set_xscale(_scale(x_scale, is_wide))
+        axes.set_xscale(_scale(is_wide))
         for each in combinations:
             point = each.values(x).mean(skipna=False), each.values(y).mean(skipna=False)
             axes.plot(
@@ -211,16 +191,8 @@ def scatter(
         axes.margins(0.12)
         format_axis(axes.xaxis, x_metric)
         format_axis(axes.yaxis, y_metric, titled=axes.get_subplotspec().is_first_col())
-        if y_range:
-            axes.set_ylim(_limits(y_range, y, y_metric.unit))
     _add_legend(figure, runs, line, lines=False)
     return figure
-
-
-def _smoothed(seeds: numpy.ndarray, window: int) -> numpy.ndarray:
-    if window == 1:
-        return seeds
-    return pandas.DataFrame(seeds.T).rolling(window, 1, center=True).mean().to_numpy().T
 
 
 def _visible_points(
@@ -240,18 +212,6 @@ def _staggered_marks(points: int, line: int, line_count: int) -> numpy.ndarray:
     shift = (line + 1) / line_count
     fractions = (numpy.arange(_MARKS_PER_LINE) + shift) / _MARKS_PER_LINE
     return numpy.unique((fractions * (points - 1)).round().astype(int))
-
-
-def _draw_spread(
-    axes: Any, spread: str, at: numpy.ndarray, seeds: numpy.ndarray, marks: numpy.ndarray, colour: Any
-) -> None:
-    if len(seeds) < 2:
-        return
-    low, high = seeds.min(axis=0), seeds.max(axis=0)
-    if spread == "band":
-        axes.fill_between(at, low, high, color=colour, alpha=0.15, linewidth=0)
-    elif spread == "bars":
-        axes.vlines(at[marks], low[marks], high[marks], color=colour, linewidth=0.8, alpha=0.7)
 
 
 def _positions(values: Sequence[str]) -> dict[str, float]:
@@ -334,17 +294,5 @@ def _spans_decade(values: Sequence[float]) -> bool:
     return bool(positive) and max(positive) >= _LOG_RATIO * min(positive)
 
 
-def _scale(scale: str, prefers_log: bool) -> str:
-    check_names([scale], ("auto", "linear", "log"), "scale")
-    if scale != "auto":
-        return scale
-    if prefers_log:
-        return "log"
-    return "linear"
-
-
-def _limits(limits: Sequence[float | str], name: str, unit: str) -> list[float]:
-    numbers = [read_number(limit, name) for limit in limits]
-    if len(numbers) != 2 or numbers[0] >= numbers[1] or (unit == "%" and numbers[0] >= 1):
-        raise ConfigError(f"y_range must be [low, high], such as [0.9, 1] or [90 %, 100 %], got {limits}")
-    return numbers
+def _scale(is_log: bool) -> str:
+    return "log" if is_log else "linear"

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._core import read_summary
-from .._runtime.errors import ConfigError
 from .._runtime.peer import AVERAGED_PREFIX, StrPath
 
 if TYPE_CHECKING:
@@ -104,42 +103,6 @@ class Results:
         labels = {unique_name(name, measured, "_setting"): value for name, value in labels.items()}
         runs, peers, metrics = (frame.assign(**labels) for frame in frames)
         return Results(runs, peers, metrics, (*self.labels, *labels))._with_labels_first()
-
-    def only_peers(self, ranks: Iterable[int]) -> Results:
-        """Returns a copy that summarizes only some peers of each run, such as the honest ones.
-
-        The results of the averaged model and the consensus distance become NaN, because they depend on all
-        peers. Figures and tables then show the local models by default.
-
-        Raises:
-            ConfigError: A run has no peer with one of the ranks, or there are no ranks.
-        """
-        selected = set(ranks)
-        kept = self.peers.peer.isin(selected)
-        if not selected or kept.sum() < len(selected) * len(self.runs):
-            raise ConfigError(f"only_peers() needs ranks that every run has, got {sorted(selected)}")
-        by_run = self.peers[kept].reset_index(drop=True).groupby(lambda row: row // len(selected))
-        totals = by_run.agg({"steps": "max", "seconds": "max", "bytes_sent": "mean"}).set_axis(
-            self.runs.index
-        )
-        # Peers that finish early keep mixing, so their final results belong to the run's last step.
-        is_early = (totals.steps < self.runs.steps) & ~self.runs.config.map(_is_asynchronous)
-        totals = totals.mask(is_early, self.runs[totals.columns].assign(bytes_sent=totals.bytes_sent), axis=0)
-        metrics = self.metrics
-        if len(metrics):
-            metrics = metrics[metrics.peer.isin(selected)]
-
-        def without(frame: pandas.DataFrame, *names: str) -> pandas.DataFrame:
-            measured = frame.columns.drop(list(self.labels))
-            common = [name for name in measured if name.startswith(AVERAGED_PREFIX) or name in names]
-            return frame.assign(**dict.fromkeys(common, math.nan)).reset_index(drop=True)
-
-        return Results(
-            without(self.runs.assign(**totals), "test_loss", "accuracy", "consensus_distance"),
-            without(self.peers[kept], "distance"),
-            without(metrics, "consensus_distance"),
-            self.labels,
-        )
 
     @staticmethod
     def concat(results: Iterable[Results]) -> Results:

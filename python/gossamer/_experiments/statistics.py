@@ -63,7 +63,7 @@ def one_or_more(values: Any) -> list[Any]:
     return [values]
 
 
-def read_number(value: Any, name: str) -> float:
+def _read_number(value: Any, name: str) -> float:
     """Accepts a number, or a string with a unit such as ``"90 %"``, ``"8 MB"`` or ``"10 min"``."""
     if isinstance(value, str) and name == "bytes_sent":
         return parse_bytes(value, name)
@@ -81,7 +81,7 @@ def read_target(target: Any) -> tuple[str, float]:
     if not isinstance(target, Mapping) or len(target) != 1:
         raise ConfigError(f"expected one column and its value, such as {{accuracy: 0.9}}, got {target!r}")
     [(name, value)] = target.items()
-    return name, read_number(value, name)
+    return name, _read_number(value, name)
 
 
 def interval(values: Any, confidence: float) -> tuple[Any, Any]:

@@ -205,14 +205,12 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
         "finished": finished,
         "config": config,
     }
-    peers = pandas.DataFrame(
-        {
-            "peer": rank,
-            **{column: by_rank.get(rank, {}).get(key, math.nan) for column, key in _PEER_COLUMNS.items()},
-            "finished": finished and rank in by_rank,
-        }
-        for rank in range(size)
-    )
+    records = []
+    for rank in range(size):
+        reported = by_rank.get(rank, {})
+        columns = {column: reported.get(key, math.nan) for column, key in _PEER_COLUMNS.items()}
+        records.append({"peer": rank, **columns, "finished": finished and rank in by_rank})
+    peers = pandas.DataFrame(records)
     peers["value"] = pandas.Series([None] * size, dtype=object)
     for rank, value in (values or {}).items():
         peers["value"].array[rank] = value  # other ways of assigning would unpack lists and arrays

@@ -148,9 +148,11 @@ def table(
     cells = {
         (each.labels[rows], tuple(each.labels[axis] for axis in axes)): each for each in runs.combinations
     }
-    keys = sorted(
-        {key for _, key in cells}, key=lambda key: [runs.axes[a].index(v) for a, v in zip(axes, key)]
-    )
+
+    def order(key: tuple[str, ...]) -> list[int]:
+        return [runs.axes[axis].index(label) for axis, label in zip(axes, key)]
+
+    keys = sorted({key for _, key in cells}, key=order)
     head = _headings(runs, rows, axes, keys, name)
     title = metric.title
     if metric.unit == "%":

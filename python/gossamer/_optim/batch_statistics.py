@@ -231,7 +231,8 @@ class BatchStatistics(Estimator):
         if over_node:
             node = self._comm.node
         if node:  # all processes need the same size
-            estimate = estimate + (estimate[-1:] or [(0, 0, 0)]) * (Worker.MAX_PIECES - len(estimate))
+            last = estimate[-1] if estimate else (0, 0, 0)
+            estimate = estimate + [last] * (Worker.MAX_PIECES - len(estimate))
         pieces = torch.tensor(estimate, dtype=torch.float32, device="cpu")
         pieces = pieces.to(own.device, non_blocking=own.is_cuda)
         if not node:

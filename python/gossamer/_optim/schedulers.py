@@ -29,14 +29,13 @@ class _Rewind:
 
     def __init__(self, scheduler: LRScheduler, position: Mapping[str, Any] | None = None) -> None:
         self.scheduler = scheduler
-        self.position: Mapping[str, Any] = position or {
-            "last_epoch": _calls_of(scheduler),
-            "state": scheduler.state_dict(),
-            "groups": [
+        if not position:
+            groups = [
                 {key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group}
                 for group in scheduler.optimizer.param_groups
-            ],
-        }
+            ]
+            position = {"last_epoch": _calls_of(scheduler), "state": scheduler.state_dict(), "groups": groups}
+        self.position: Mapping[str, Any] = position
         self.last_epoch: int = self.position["last_epoch"]
 
     def apply(self) -> None:
@@ -156,7 +155,8 @@ class SchedulerSync:
                     f"because only some steps advance it; {_REMEDY}"
                 )
             if self._shares_steps:
-                calls = self._remove_surplus(name, scheduler, calls + jump * (self._advances.get(name) or 0))
+                calls_per_step = self._advances.get(name) or 0
+                calls = self._remove_surplus(name, scheduler, calls + jump * calls_per_step)
             for _ in range(calls):
                 with warnings.catch_warnings():
                     warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")

@@ -370,17 +370,19 @@ class GossipStrategy(DDPStrategy):
     def _prepare_standalone(self, gossip: FrameworkGossip, trainer: Any) -> None:
         by_time = getattr(trainer, "_val_check_time_interval", None)
         by_step = trainer.check_val_every_n_epoch is None and not by_time
+        validates_by_step = not trainer.enable_validation
+        if by_step and trainer.enable_validation:
+            validates_by_step = (trainer.val_check_interval or 0) % trainer.accumulate_grad_batches == 0
+        schedules_by_step = all(
+            config.interval == "step" and config.frequency == 1 for config in self.lr_scheduler_configs
+        )
         gossip.require_for_standalone(
             {
                 "max_steps without max_epochs": trainer.max_steps > 0 and trainer.max_epochs in (None, -1),
                 "enable_checkpointing=False": not trainer.checkpoint_callbacks,
                 "automatic optimization": trainer.lightning_module.automatic_optimization,
-                "check_val_every_n_epoch=None with a "
-                "val_check_interval of whole steps": not trainer.enable_validation
-                or (by_step and (trainer.val_check_interval or 0) % trainer.accumulate_grad_batches == 0),
-                "schedulers with interval='step' and frequency=1": all(
-                    c.interval == "step" and c.frequency == 1 for c in self.lr_scheduler_configs
-                ),
+                "check_val_every_n_epoch=None with a val_check_interval of whole steps": validates_by_step,
+                "schedulers with interval='step' and frequency=1": schedules_by_step,
             }
         )
         gossip.register_schedulers([config.scheduler for config in self.lr_scheduler_configs])

@@ -104,12 +104,13 @@ class Runner:
                     trial, scratch, process = running.pop(sentinel)
                     outcome = self._outcomes[trial.key] = self._collect(trial, scratch, process.exitcode)
                     left = len(pending) + len(running)
-                    remaining = format_duration((time.monotonic() - started) / (total - left) * left)
-                    self._log(
-                        f"{total - left}/{total} {trial.label}"
-                        + (f": failed: {outcome.error}" if outcome.error else "")
-                        + (f"; {remaining} left" if left else "")
-                    )
+                    message = f"{total - left}/{total} {trial.label}"
+                    if outcome.error:
+                        message += f": failed: {outcome.error}"
+                    if left:
+                        seconds_per_trial = (time.monotonic() - started) / (total - left)
+                        message += f"; {format_duration(seconds_per_trial * left)} left"
+                    self._log(message)
         finally:
             for _, scratch, process in running.values():
                 process.kill()

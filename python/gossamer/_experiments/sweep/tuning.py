@@ -45,10 +45,12 @@ def _make_group(cell: Cell, space: dict[str, list[Any]], workload: Workload) -> 
     def rejection(values: Settings) -> str:
         return workload.rejection(dataclasses.replace(cell, tuned=values))
 
+    def accepts_any(key: str, values: list[Any]) -> bool:
+        rejections = [rejection({key: value}) for value in values]
+        return not all(rejections)
+
     # Methods share one search space, although some of its keys exist only for some of them.
-    space = {
-        key: values for key, values in space.items() if not all([rejection({key: each}) for each in values])
-    }
+    space = {key: values for key, values in space.items() if accepts_any(key, values)}
     combinations = (dict(zip(space, values)) for values in itertools.product(*space.values()))
     candidates = [_Candidate(values, rejection(values)) for values in combinations]
     return _Group(cell, space, candidates, sum(not candidate.error for candidate in candidates))
@@ -156,8 +158,9 @@ class Tuning:
         """
         if not self._groups:
             return []
+        factor = self._halving or 1
         for stage in range(self._stages):
-            count = max(1, self._trials // (self._halving or 1) ** stage)
+            count = max(1, self._trials // factor**stage)
             entries = []
             for group in self._groups.values():
                 cells = [
@@ -167,7 +170,7 @@ class Tuning:
                     for seed in self._seeds
                 ]
                 period = max((self._workload.period(cell) for _, cell in cells), default=1)
-                divisor = (self._halving or 1) ** (self._stages - 1 - stage)
+                divisor = factor ** (self._stages - 1 - stage)
                 shortening = Shortening(self._steps, divisor, period, self._validation)
                 entries += [(candidate, cell, shortening) for candidate, cell in cells]
             trials = self._workload.trials([entry[1:] for entry in entries], runner)
@@ -189,10 +192,13 @@ class Tuning:
             return
         scores = []
         for outcome in outcomes:
-            last = {
-                name: value for row in outcome.rows for name, value in row.items() if not math.isnan(value)
-            }
-            scores += [sign * last[name] for name, sign in self._goals if name in last][:1]
+            last = {}
+            for row in outcome.rows:
+                last.update({name: value for name, value in row.items() if not math.isnan(value)})
+            for name, sign in self._goals:  # the first goal that was measured counts
+                if name in last:
+                    scores.append(sign * last[name])
+                    break
             candidate.steps = last["step"]
         if len(scores) < len(outcomes):
             candidate.error = (

@@ -327,9 +327,9 @@ class Function(Workload):
 
     def period(self, cell: Cell) -> int:
         settings = cell.settings()
-        return settings.get("synchronization.local_steps", 1) * (
-            settings.get("synchronization.average_every") or 1
-        )
+        local_steps = settings.get("synchronization.local_steps", 1)
+        average_every = settings.get("synchronization.average_every") or 1
+        return local_steps * average_every
 
     def check_shortening(self) -> None:
         if "steps" not in self.parameters:

@@ -20,6 +20,7 @@ class _Sent:
 
     means: dict[int, Tensor]  # by parameter
     sum: PendingSum
+    flags: Tensor  # which follow them in the buffer
 
 
 class NodeReducer:
@@ -78,7 +79,7 @@ class NodeReducer:
 
     def send_complete_buckets(self, latest: int) -> None:
         """Call after the parameter with the index ``latest`` has received a gradient."""
-        while len(self._sent) < len(self._buckets):
+        while len(self._sent) < len(self._buckets) - 1:  # the last one belongs to finish()
             number = len(self._sent)
             bucket = self._buckets[number]
             while self._ready_count < len(bucket) and self._ready.is_ready(bucket[self._ready_count]):
@@ -105,22 +106,22 @@ class NodeReducer:
         Returns:
             The indices of the gradients that are not what ``early_mean()`` would have returned.
         """
-        while len(self._sent) < len(self._buckets):
+        while len(self._sent) < len(self._buckets) - 1:
             self._send_next_bucket()
+
+        # The flags tell which parameters have a gradient anywhere, and which buckets must be sent again.
+        gradients = [parameter.grad for parameter in self._parameters]
+        flags = self._send_last_bucket(
+            [gradient is not None and not gradient.is_sparse for gradient in gradients]
+            + [gradient is not None and gradient.is_sparse for gradient in gradients]
+            + [self._ready.any_outdated(bucket) for bucket in self._buckets[:-1]]
+        )
         sent = self._sent
         self._sent = []
         self.started = False
-
-        # One message tells which parameters have a gradient anywhere, and which buckets must be sent again.
-        gradients = [parameter.grad for parameter in self._parameters]
-        counts = self._group.count(
-            [gradient is not None and not gradient.is_sparse for gradient in gradients]
-            + [gradient is not None and gradient.is_sparse for gradient in gradients]
-            + [self._ready.any_outdated(bucket) for bucket in self._buckets]
-        )
-        dense = counts[: len(gradients)]
-        sparse = counts[len(gradients) : 2 * len(gradients)]
-        outdated = counts[2 * len(gradients) :]
+        dense = flags[: len(gradients)]
+        sparse = flags[len(gradients) : 2 * len(gradients)]
+        outdated = [*flags[2 * len(gradients) :], 0]
 
         revised = {index for index in range(len(gradients)) if sparse[index] and not dense[index]}
         for bucket, is_outdated in zip(self._buckets, outdated, strict=True):
@@ -133,8 +134,17 @@ class NodeReducer:
             self._store(result.means, dense, sparse)
         return revised
 
+    def _send_last_bucket(self, flags: list[bool]) -> list[int]:
+        """Returns a number for each flag, which is zero unless a process has set it."""
+        if not self._parameters[0].is_cpu:  # reading them from the bucket would wait for the device
+            self._send_next_bucket()
+            return self._group.count(flags)
+        self._send_next_bucket(flags)
+        self._sent[-1].sum.wait()
+        return self._sent[-1].flags.tolist()
+
     def _store(self, means: dict[int, Tensor], dense: list[int], sparse: list[int]) -> None:
-        """Makes the means the gradients. The lists count the processes that have each kind of gradient."""
+        """Makes the means the gradients. The lists tell whether any process has each kind of gradient."""
         targets, sources = [], []
         for index, mean in means.items():
             parameter = self._parameters[index]
@@ -154,17 +164,18 @@ class NodeReducer:
         if targets:
             torch._foreach_copy_(targets, sources)
 
-    def _send_next_bucket(self) -> None:
+    def _send_next_bucket(self, flags: Sequence[bool] = ()) -> None:
         if not self._sent:
             self._meet()
-        self._sent.append(self._send(self._buckets[len(self._sent)]))
+        self._sent.append(self._send(self._buckets[len(self._sent)], flags))
         self._ready_count = 0
 
-    def _send(self, bucket: list[int]) -> _Sent:
-        """Copies the gradients into one buffer, and starts its all-reduce."""
+    def _send(self, bucket: list[int], flags: Sequence[bool] = ()) -> _Sent:
+        """Copies the gradients and the flags into one buffer, and starts its all-reduce."""
         parameters = [self._parameters[index] for index in bucket]
         sizes = [parameter.numel() for parameter in parameters]
-        buffer = torch.empty(sum(sizes), dtype=gradient_dtype(parameters[0]), device=parameters[0].device)
+        dtype, device = gradient_dtype(parameters[0]), parameters[0].device
+        buffer = torch.empty(sum(sizes) + len(flags), dtype=dtype, device=device)
         means = {}
         targets, sources = [], []
         share = 1 if self._sum_divides else 1 / self._group.size  # a plain sum could overflow
@@ -184,7 +195,10 @@ class NodeReducer:
                 torch.div(gradient.data, self._group.size, out=mean)
         if targets:
             torch._foreach_copy_(targets, sources)
-        return _Sent(means, self._group.start_sum(buffer, self._sum_divides))
+        tail = buffer[offset:]
+        if flags:
+            tail.copy_(torch.frombuffer(bytearray(flags), dtype=torch.uint8))
+        return _Sent(means, self._group.start_sum(buffer, self._sum_divides), tail)
 
     def _to_sparse(self, mean: Tensor, gradient: Tensor | None) -> Tensor:
         """Keeps the rows that any process has. SparseAdam updates a row of zeros, but not a missing row."""

@@ -164,8 +164,7 @@ class NodeMeetings:
         if self._position() == self._last_boundary:
             return True
         self._last_boundary = self._position()
-        worker = self._comm.peer.worker
-        if must_meet or worker.elastic or worker.asynchronous:
+        if must_meet or self._comm.peer.worker.elastic:
             self._meet(Call.BOUNDARY)
             return self._comm.between_steps()
         self._group.enter_section(Call.BOUNDARY, self._without_timeout)

@@ -77,7 +77,7 @@ void BackgroundSum::contribute(const Summand& summand, std::uint64_t step) {
   last_ = std::max(last_, step);
 }
 
-Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step) {
+Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step, bool in_pairs) {
   const auto turn = session_.group().exclude_background();
   if (step <= last_ && !elastic_) {
     for (auto& [_, reduction] : reductions_) reduction.own.reset();
@@ -87,7 +87,13 @@ Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step) {
   if (last_ == 0 && session_.joining()) first_ = step;
   summand.publish(step, samples_are_aligned(session_));
   contribute(summand, step);
-  return poll_();
+  const std::uint64_t full_lag = kStepsPerStage * stages_.size();
+  const bool has_time = step > full_lag && lag(step - full_lag) == full_lag;  // also for the sums in flight
+  in_pairs = in_pairs && has_time && samples_are_aligned(session_) && !elastic_;
+  holds_ = in_pairs && step % 2 == 1;
+  const Result<> status = poll_();
+  holds_ = in_pairs;
+  return status;
 }
 
 Result<> BackgroundSum::end(Summand& summand, std::uint64_t step) {
@@ -199,6 +205,7 @@ Result<> BackgroundSum::advance(const Key& key, Reduction& reduction) {
   while (sums.size() <= stages_.size() && reduction.received.contains(sums.size() - 1))
     sums.push_back(add(sums.back(), reduction.received[sums.size() - 1]));
   withdraw_if_overtaken();
+  if (holds_ && !reduction.wanted && !finished_) return {};
   for (std::size_t& stage = reduction.sent; stage < std::min(sums.size(), stages_.size()); ++stage) {
     const Part part = stages_[stage].includes_own ? add(sums[stage], *reduction.own) : sums[stage];
     GOSSAMER_TRY(send(stages_[stage].to, key, stage, &part));

@@ -53,7 +53,12 @@ class BackgroundSum {
   std::uint8_t tag() const { return tag_; }
 
   // Sends the new values. Call it before the exchange of the model that ends `step`.
-  Result<> begin(Summand& summand, std::uint64_t step);
+  //
+  // A message costs far more than its bytes. If the peers stay within one step of each other, the lag allows
+  // them to send `in_pairs`: only during this call in even steps, and whenever another peer asks.
+  Result<> begin(Summand& summand, std::uint64_t step, bool in_pairs = false);
+  // Whether the last begin() has done so, which requires a synchronous run with fixed membership.
+  bool sends_in_pairs() const { return holds_; }
   // Passes on the sums that are due. Call it after that exchange.
   Result<> end(Summand& summand, std::uint64_t step);
   // Call after the last step.
@@ -112,6 +117,7 @@ class BackgroundSum {
   std::uint64_t first_ = 0, last_ = 0;  // the steps that this peer has taken part in
   std::uint64_t interrupted_ = 0;       // the last step before the latest change of the epoch
   bool finished_ = false;
+  bool holds_ = false;  // only the reductions that a peer has asked for may send
 };
 
 }  // namespace gossamer

@@ -87,13 +87,25 @@ Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, 
 }
 
 // After resuming, this also repeats the samples that were in flight.
-Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::uint64_t through) {
+Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::uint64_t through,
+                                      bool holds_last) {
   const auto turn = session_.group().exclude_background();
-  for (const auto& [number, bytes] : estimator.pending())
-    if (number > sent_through_)
+  GOSSAMER_TRY(send_held());
+  for (const auto& [number, bytes] : estimator.pending()) {
+    if (number <= sent_through_) continue;
+    if (holds_last && number == through)
+      held_ = Sample{number, bytes};
+    else
       GOSSAMER_TRY(send(sample_partners(session_, number).to, false, number, bytes));
+  }
   sent_through_ = through;
   return poll();
+}
+
+Result<> SampleExchange::send_held() {
+  const std::optional<Sample> sample = std::exchange(held_, std::nullopt);
+  if (!sample) return {};
+  return send(sample_partners(session_, sample->number).to, false, sample->number, sample->bytes);
 }
 
 void SampleExchange::receive(PeerId from, Reader& message) {
@@ -126,6 +138,7 @@ Result<> SampleExchange::poll() {
 
 Result<> SampleExchange::answer() {
   while (!waits() && received_.size() > 2 * kSampleLag) received_.pop_front();
+  if (!requests_.empty()) GOSSAMER_TRY(send_held());
   // Messages stay in order, so a sample that was sent arrives before this empty one.
   for (const auto& [peer, number] : std::exchange(requests_, {})) {
     if (number <= sent_through_)
@@ -160,13 +173,14 @@ Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
 }
 
 Result<> SampleExchange::begin(BatchStatistics* statistics, LrScaleEstimator* estimator, std::uint64_t step) {
+  const bool in_pairs = session_.looks_ahead();
   return bundle([&]() -> Result<> {
-    if (statistics) GOSSAMER_TRY(sums_.begin(*statistics, step));
+    if (statistics) GOSSAMER_TRY(sums_.begin(*statistics, step, in_pairs));
     if (!estimator) return {};
-    GOSSAMER_TRY(shadow_sums_.begin(estimator->shadow(), step));
+    GOSSAMER_TRY(shadow_sums_.begin(estimator->shadow(), step, in_pairs));
     const std::uint64_t number = session_.schedule().exchanges_in(step);
     estimator->publish(number);
-    return send_pending(*estimator, number);
+    return send_pending(*estimator, number, shadow_sums_.sends_in_pairs() && step % 2 == 1);
   });
 }
 

@@ -11,7 +11,8 @@
 //
 // A peer also answers between its steps, where it may be waiting for the asker in a collective of the script.
 //
-// Small messages cost more than their bytes, so those that arise together travel to a partner as one.
+// Small messages cost more than their bytes, so those that arise together travel to a partner as one. With
+// lookahead, the peers stay close enough to send those of two steps together.
 //
 // Not thread-safe.
 #pragma once
@@ -66,7 +67,9 @@ class SampleExchange {
   void receive(PeerId from, Reader& message);
   Result<> answer();
   Result<> send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes = {});
-  Result<> send_pending(const LrScaleEstimator& estimator, std::uint64_t through);
+  // With `holds_last`, the sample `through` waits for the next call, or for a request.
+  Result<> send_pending(const LrScaleEstimator& estimator, std::uint64_t through, bool holds_last = false);
+  Result<> send_held();
   Result<std::string> take(std::uint64_t number, PeerId from);
 
   ExchangeSession& session_;
@@ -75,6 +78,7 @@ class SampleExchange {
   BackgroundSum sums_, shadow_sums_;
   Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be
+  std::optional<Sample> held_;                // counts as sent
   std::map<PeerId, std::uint64_t> requests_;  // unanswered
   std::deque<Sample> received_;               // in order of arrival
   std::optional<std::map<PeerId, std::vector<std::string>>> outbox_;  // set during bundle()

@@ -20,7 +20,8 @@ double bit_times_step(PeerId peer, std::uint64_t step) {
 
 // Returns what each peer takes for the sum of the others' values after each of its steps.
 std::vector<std::vector<double>> run(const sim::SimulationSetup& setup,
-                                     const std::vector<std::uint64_t>& last_steps, const Value& value) {
+                                     const std::vector<std::uint64_t>& last_steps, const Value& value,
+                                     bool in_pairs = false) {
   const std::size_t peers = last_steps.size();
   std::vector<std::vector<double>> sums(peers);
   Cluster::run(setup, [&](Cluster::Process& self) -> Result<> {
@@ -38,7 +39,7 @@ std::vector<std::vector<double>> run(const sim::SimulationSetup& setup,
     for (std::uint64_t step = 1; step <= last_steps[self.rank()]; ++step) {
       GOSSAMER_TRY(self.compute());
       statistics.observe("tokens", value(self.rank(), step));
-      GOSSAMER_TRY(sum.begin(statistics, step));
+      GOSSAMER_TRY(sum.begin(statistics, step, in_pairs));
       GOSSAMER_TRY(sum.end(statistics, step));
       sums[self.rank()].push_back(static_cast<double>(peers) * statistics.mean("tokens", peers).at(0));
     }
@@ -76,6 +77,7 @@ TEST(BackgroundSum, SynchronousSumsAreExactAndIndependentOfTiming) {
     const auto sums = run(disturbed_setup(last_steps.size(), choose), last_steps, bit_times_step);
     check_sums(sums, last_steps);
     EXPECT_EQ(sums, run(calm_setup(last_steps.size()), last_steps, bit_times_step));
+    EXPECT_EQ(sums, run(disturbed_setup(last_steps.size(), choose), last_steps, bit_times_step, true));
   });
 }
 

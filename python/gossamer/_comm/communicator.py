@@ -15,7 +15,7 @@ from torch import Tensor
 from .._core import ErrorCode, Options, Worker, check_device
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
-from .._runtime.peer import WorkerHandle, logger
+from .._runtime.peer import Guard, WorkerHandle, logger
 from .header import BufferPacking, GradientHeader, HeaderBuffers
 from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
@@ -142,14 +142,15 @@ class Communicator:
         self._model = [segment.to(self._runtime_device) for segment in self._slice]
         self.peer.worker.set_model(self._model)
 
-    @contextlib.contextmanager
-    def worker(self, *, recoverable: bool = True) -> Iterator[Worker]:
-        """Yields the worker, ordered after the current CUDA stream. See ``WorkerHandle.guard()``."""
+    def worker(self, *, recoverable: bool = True) -> Guard:
+        """Like ``WorkerHandle.guard()``, but also orders the worker after the current CUDA stream."""
         if self._is_isolated:
             raise IsolatedError
-        with self.peer.guard(recoverable=recoverable) as worker:
-            self.follow_current_stream()
-            yield worker
+        guard = self.peer.guard(recoverable=recoverable)
+        if self.cuda_device is not None:
+            with guard:
+                self.follow_current_stream()
+        return guard
 
     def follow_current_stream(self) -> None:
         """Orders the worker's next calls after the current CUDA stream."""

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, NoReturn, Protocol
 
 from .._core import (
     Attendance,
@@ -251,25 +251,25 @@ class WorkerHandle:
     def stats(self) -> dict[str, Any]:
         return dict(self._final_stats or self.worker.stats())
 
-    @contextlib.contextmanager
-    def guard(self, *, recoverable: bool = True) -> Iterator[Worker]:
-        """Yields the worker and aborts the run if the block fails.
+    def guard(self, *, recoverable: bool = True) -> Guard:
+        """Returns a context manager that yields the worker, and aborts the run if the block fails.
 
         Args:
             recoverable: Whether the peer remains usable after a ``ConfigError`` or ``SourceLostError``.
         """
-        try:
-            yield self.worker
-        except BaseException as error:
-            if self._node and self.active and isinstance(error, PeerLostError):
-                error.args = (f"{error} ({self._node.describe_peers()})",)
-            unsaved = self.loss_remedy and self.active and not self.worker.checkpoint_dir
-            if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
-                self.abort(error)
-            if unsaved and isinstance(error, PeerLostError):
-                error.args = (f"{error}; {self.loss_remedy}",)
-            with _exit_if_ended(self._saved_for_exit):
-                raise
+        return Guard(self, recoverable)
+
+    def fail(self, error: BaseException, recoverable: bool) -> NoReturn:
+        """Handles an error inside ``guard()``. Raises it, or the exit that it stands for."""
+        if self._node and self.active and isinstance(error, PeerLostError):
+            error.args = (f"{error} ({self._node.describe_peers()})",)
+        unsaved = self.loss_remedy and self.active and not self.worker.checkpoint_dir
+        if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
+            self.abort(error)
+        if unsaved and isinstance(error, PeerLostError):
+            error.args = (f"{error}; {self.loss_remedy}",)
+        with _exit_if_ended(self._saved_for_exit):
+            raise error
 
     @contextlib.contextmanager
     def calling(self, name: str) -> Iterator[None]:
@@ -457,6 +457,21 @@ class WorkerHandle:
         self._worker = WorkerHandle._current = None
         atexit.unregister(close_at_exit)
         self.cleanup.close()
+
+
+class Guard:
+    """See ``WorkerHandle.guard()``. Every step enters several, and a generator would take far longer."""
+
+    def __init__(self, peer: WorkerHandle, recoverable: bool) -> None:
+        self._peer = peer
+        self._recoverable = recoverable
+
+    def __enter__(self) -> Worker:
+        return self._peer.worker
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is not None:
+            self._peer.fail(error, self._recoverable)
 
 
 def close_at_exit(error: BaseException | None = None) -> None:

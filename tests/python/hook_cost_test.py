@@ -212,14 +212,16 @@ def test_magnitudes(dtype):
     assert are_finite(gradients) == [False, True, False, True, True]
 
 
-def test_meetings_of_a_node(tmp_path):
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_meetings_of_a_node(algorithm, tmp_path):
     """The counts leave out the steps that share their multipliers or have a metrics record."""
 
     def meetings(node, wraps, out):
         model, counts = mlp(), []
         model = DistributedDataParallel(model, process_group=node) if wraps else model
         settings = {"out": out, "node_group": node, "report": {"interval_steps": 100}}
-        with join(model, optimizer := adamw(model), **settings) as gossip:
+        settings |= {"exact_steps": 0} | ({} if algorithm == "auto" else {"preset": "tuned"})
+        with join(model, optimizer := adamw(model), algorithm, **settings) as gossip:
             group = gossip._comm.node.group
             group.start_meeting, group.count = (
                 mock.Mock(wraps=group.start_meeting),
@@ -239,7 +241,10 @@ def test_meetings_of_a_node(tmp_path):
             meetings(node, wraps, out) for wraps in (True, False) for out in (None, tmp_path / str(wraps))
         ]
 
-    assert gossamer.launch(run, 4) == [[1, 2, 4, 5]] * 4
+    job_step = algorithm == "ad-psgd"  # which the leader decides
+    flags = DEVICE != "cpu"  # which cannot be read from the last bucket
+    expected = [count + job_step for count in (1, 2, 3 + flags, 4 + flags)]
+    assert gossamer.launch(run, 4) == [expected] * 4
 
 
 def test_new_gradients_of_a_node_are_views_and_older_ones_keep_their_memory():

@@ -82,7 +82,7 @@ class TestLog : public Log {
  private:
   static inline int next_id_ = 0;
   const std::string path_ =
-      fmt::format("{}/control_test_{}_{}.log", testing::TempDir(), ::getpid(), next_id_++);
+      fmt::format("{}/control_test_{}_{}.log", ::testing::TempDir(), ::getpid(), next_id_++);
 };
 
 // A single-use barrier for the ranks in [first, end).

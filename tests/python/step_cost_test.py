@@ -49,7 +49,9 @@ def test_elastic_step_takes_one_trip_per_hop_also_on_new_edges():
             session.finish(model)
 
     network, faults = {"latency": "50 ms", "compute": "1 ms"}, {"crashes": [{"peer": 1, "at": "1 s"}]}
-    metrics = gossamer.simulate(train, 5, network=network, faults=faults, report={"interval_steps": 1}).metrics
+    metrics = gossamer.simulate(
+        train, 5, network=network, faults=faults, report={"interval_steps": 1}
+    ).metrics
     assert metrics[metrics.step == 21].peer.nunique() == 4
     seconds = metrics.groupby("step").seconds.max()
     assert (seconds[21] - seconds[17]) / 4 <= 1.05 * 3 * 0.05

@@ -132,6 +132,14 @@ class Job final : private sim::Simulation {
     workers_.clear();
   }
 
+  bool any_says(std::string_view text) const {
+    return std::ranges::any_of(records, [&](const Record& each) {
+      return each.end && each.end->message.find(text) != std::string::npos;
+    });
+  }
+  // A peer that rank 0 has left without the model fails too, which may cost the others their quorum.
+  bool lost_initial_model() const { return any_says("broadcasting the initial model"); }
+
   std::deque<Record> records;
   std::uint64_t points = 0, points_until_evaluated = 0;
 
@@ -283,14 +291,9 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   // The documented ways in which a fault ends other processes than its victim.
   bool may_fail(const Job& job, const Fault& fault, const Record& record) const {
     if (!scenario_.elastic) return fault.kind != "freeze" && record.end->code == Errc::peer_gone;
-    const auto any_says = [&](std::string_view text) {
-      return std::ranges::any_of(job.records, [&](const Record& each) {
-        return each.end && each.end->message.find(text) != std::string::npos;
-      });
-    };
-    if (fault.rank == 0 && (scenario_.peers == 2 || any_says("broadcasting the initial model"))) return true;
+    if (fault.rank == 0 && (scenario_.peers == 2 || job.lost_initial_model())) return true;
     if (scenario_.resumes && !scenario_.shares_disk &&
-        any_says(fmt::format("peer {} failed before the search", fault.rank)))
+        job.any_says(fmt::format("peer {} failed before the search", fault.rank)))
       return list_files() == initial_files_;  // a start that is refused has written nothing
     // The members may have left before the victim is back.
     if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
@@ -310,7 +313,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
         << "stopped with different checkpoints";
   }
 
-  void check_boundaries(const Record& record, const Fault& fault) const {
+  void check_boundaries(const Job& job, const Record& record, const Fault& fault) const {
     // Asynchronous peers take a step if another one is missing, because it may wait for them in a collective.
     EXPECT_TRUE(record.stop_requests <= 1 || (scenario_.cuts() && fault.kind == "freeze"))
         << "began a step after its stop request";
@@ -321,8 +324,8 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     if (record.rank == fault.rank) return;
     EXPECT_TRUE(!scenario_.cuts() || record.longest_hold < kLongestHold)
         << "held for " << seconds(record.longest_hold) << " s";
-    const bool keeps_quorum =
-        scenario_.peers > 2 && !scenario_.stops && record.end && record.end->code == Errc::ok;
+    const bool keeps_quorum = scenario_.peers > 2 && !job.lost_initial_model() && !scenario_.stops &&
+                              record.end && record.end->code == Errc::ok;
     EXPECT_TRUE(!keeps_quorum || record.rejoins == 0)
         << "the healthy rank " << record.rank << " was given up";
   }
@@ -332,7 +335,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       // While a peer is frozen, an asynchronous one may finish, after which the others save alone.
       if (!scenario_.cuts() || fault.kind != "freeze")
         for (const Record& other : job.records) check_agreement(record, other);
-      check_boundaries(record, fault);
+      check_boundaries(job, record, fault);
       EXPECT_GE(record.first_step.value_or(UINT64_MAX), scenario_.first_step()) << "resumed from older state";
       if (!record.end) continue;
       if (record.end->code != Errc::ok && record.end->code != Errc::interrupted) {

@@ -110,7 +110,7 @@ with gossamer.Session(model, exact_steps=0) as session:
 """)
 
     def train(machines, out, variables="", code=0):
-        """Returns each machine's steps and models. Machine "a" is the first, and each has its own directory."""
+        """Returns the steps and models of each machine. The first is "a", and each has a directory."""
         processes = {}
         for name in machines:
             Path(name).mkdir(exist_ok=True)

@@ -93,7 +93,6 @@ class TrainingStep:
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
         self._tensor_updates = TensorUpdates(comm.flat)
-        self._sees_update = False  # the runtime has the model from before this step's updates
 
     # The backward pass
 
@@ -262,7 +261,7 @@ class TrainingStep:
                 self.sync.finalize(optimizer, indices)
                 if not self.state.has_updated:
                     is_last = not has_closure and self.state.turns.awaited() == [optimizer]
-                    self._sees_update = self._begin_updates(is_last)
+                    self.state.shows_updates = self._begin_updates(is_last)
                 self.state.update()
             self.sync.mark_applied(indices)
             for check in self._checks:
@@ -320,7 +319,7 @@ class TrainingStep:
         if is_outermost:
             for check in self._checks:
                 check.optimizer_finished(optimizer)
-        if update and self._sees_update:
+        if update and self.state.shows_updates:
             with self._replica.copies.following():
                 self._comm.end_update(self._tensor_updates.of(update))
 
@@ -352,7 +351,6 @@ class TrainingStep:
         has_updated = self.state.has_updated
         self.sync.end_step()
         self.state.end()
-        self._sees_update = False
         self._loop.count_step()
         self.taken += 1
         self._guard.mark_trained()

@@ -37,6 +37,7 @@ class StepState:
         has_backward: Whether the step has had a backward pass. If not, any gradients were assigned.
         reductions: How often the step has reduced gradients.
         has_updated: Whether an optimizer has begun its update in this step.
+        shows_updates: Whether the runtime has the model from before the first update, and gets each one.
         overflowed: The optimizers whose turn was counted in advance, because GradScaler is going to skip
             them. None stands for an optimizer that is not yet known.
     """
@@ -49,6 +50,7 @@ class StepState:
         self.has_backward = False
         self.reductions = 0
         self.has_updated = False
+        self.shows_updates = False
         self.overflowed: set[Hashable] = set()
 
     @property
@@ -126,6 +128,7 @@ class StepState:
         self.has_backward = False
         self.reductions = 0
         self.has_updated = False
+        self.shows_updates = False
 
     def _require(self, is_allowed: bool, event: str) -> None:
         """Excludes reducing the same gradients twice, and using gradients that have not been reduced."""

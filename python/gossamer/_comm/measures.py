@@ -100,10 +100,12 @@ def read_samples(tensors: Sequence[Tensor], positions: Sequence[tuple[int, int, 
         if not values:
             return torch.empty(0, dtype=torch.float32, device="cpu")
         return torch.frombuffer(values, dtype=torch.float32)
-    parts = [
-        t.as_strided((count,), (stride,), t.storage_offset() + first) for t, (first, stride, count) in pairs
-    ]
-    return torch.cat(parts).float()
+    with torch.no_grad():
+        parts = [
+            tensor.as_strided((count,), (stride,), tensor.storage_offset() + first)
+            for tensor, (first, stride, count) in pairs
+        ]
+        return torch.cat(parts).float()
 
 
 def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:

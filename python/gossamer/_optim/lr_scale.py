@@ -54,11 +54,13 @@ class _Sampler:
 
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
-        flat, stored = self._flat, list(tensors)
-        for position, (index, tensor) in enumerate(zip(indices, tensors, strict=True)):
-            is_plain = type(tensor) is Tensor and not tensor.requires_grad
-            if not (is_plain and (tensor.shape, tensor.stride()) == flat.orders[index]):
-                stored[position] = in_order_of(local(tensor), flat.views[index])
+        orders, views = self._flat.orders, self._flat.views
+        stored = [
+            tensor
+            if type(tensor) is Tensor and (tensor.shape, tensor.stride()) == orders[index]
+            else in_order_of(local(tensor), views[index])
+            for index, tensor in zip(indices, tensors, strict=True)
+        ]
         return read_samples(stored, [self._positions[index] for index in indices])
 
 
@@ -87,6 +89,7 @@ class _Measurement(NamedTuple):
     """One update of the parameter groups that share their settings."""
 
     keys: dict[int, int]  # of the parameters with a dense gradient, by their index
+    states: list[Any]  # the optimizer's for each of them, unless the update has yet to create it
     gradients: Tensor  # sampled before the update, which may overwrite them
     normalization: Normalization
     scale: float
@@ -150,7 +153,7 @@ class LrScale(Estimator):
             self.value = 1.0
             return
         if measures_local_gradients(worker):
-            update.keys = self._optimizers.usage_keys()[update.optimizer]
+            update.keys = self._optimizers.usage_keys(update.optimizer)
         update.traits = self._adaptive_traits(update.optimizer)
         update.peers = limit**2
         parameters = self._comm.flat.parameters
@@ -200,14 +203,15 @@ class LrScale(Estimator):
     def _measure(self, update: Update, traits: Traits, unit: list[dict[str, Any]]) -> _Measurement:
         """Samples the gradients that the optimizer sees, and looks up the multipliers."""
         flat, worker = self._comm.flat, self._comm.peer.worker
-        all_keys = update.keys or self._optimizers.usage_keys()[update.optimizer]
+        all_keys = update.keys or self._optimizers.usage_keys(update.optimizer)
         indices = flat.positions([parameter for group in unit for parameter in group["params"]])
         keys = {index: all_keys[index] for index in indices if index in update.dense}  # see SparseRowScale
         dense = [update.dense[index] for index in keys]
 
         parameters = [flat.parameters[index] for index in keys]
-        for key, parameter in zip(keys.values(), parameters, strict=True):
-            if update.optimizer.state.get(parameter):
+        states = list(map(update.optimizer.state.get, parameters))
+        for key, state in zip(keys.values(), states, strict=True):
+            if state:
                 self._with_state.add(key)
             elif key in self._with_state:  # the script has cleared the state, or replaced the optimizer
                 self._with_state.remove(key)
@@ -220,18 +224,19 @@ class LrScale(Estimator):
             gradients.add_(self._sampler.read(list(keys), parameters), alpha=float(unit[0]["weight_decay"]))
 
         normalization = traits.normalization_of(unit[0])
-        scale, second_moment = 1.0, traits.second_moment_of(unit[0])
+        scale, second_moment = 1.0, normalization[1]
         if not worker.in_exact_start:  # whose samples only prepare the shadow
             spike = max((share for index, share in update.spike_shares.items() if index in keys), default=0)
             scale, second_moment, residuals = worker.multipliers(list(keys.values()), normalization, spike)
             update.residuals.update(zip(keys, residuals, strict=True))
-        return _Measurement(keys, gradients, normalization, scale, second_moment)
+        return _Measurement(keys, states, gradients, normalization, scale, second_moment)
 
     def _observe(self, update: Update, measurement: _Measurement) -> _Observation:
         """Starts copying the samples of a completed update to the host."""
-        keys, values, normalization, scale, second_moment = measurement
+        keys, states, values, normalization, scale, second_moment = measurement
         if keys and measurement.is_adam:
-            states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in keys]
+            if not all(states):
+                states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in keys]
             squares = self._sampler.read(list(keys), [state["exp_avg_sq"] for state in states])
             values = torch.cat([values, squares])
             steps = read_samples([state["step"] for state in states], [(0, 1, 1)] * len(states))
@@ -270,7 +275,7 @@ class LrScale(Estimator):
     def _disable(self, optimizer: Optimizer, cause: str, remedy: str) -> None:
         self._disabled.add(optimizer)
         # A checkpoint would otherwise resume with a multiplier that this optimizer cannot use.
-        for key in self._optimizers.usage_keys()[optimizer].values():
+        for key in self._optimizers.usage_keys(optimizer).values():
             self._comm.peer.worker.forget_lr_scale(key)
         warnings.warn(
             f"{cause}, so the learning-rate multiplier is disabled and training may be slower than with DDP; "

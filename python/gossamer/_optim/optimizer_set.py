@@ -187,15 +187,12 @@ class OptimizerSet:
             named[name] = optimizer
         return named
 
-    def usage_keys(self) -> dict[Optimizer, dict[int, int]]:
+    def usage_keys(self, updater: Optimizer) -> dict[int, int]:
         """Numbers the pairs of an updater and a parameter, because each pair has its own steps of use."""
-        count = len(self._comm.flat.parameters)
-        keys: dict[Optimizer, dict[int, int]] = {}
-        unused = list(range(count))  # the next key of each parameter
-        for optimizer in self.updaters:
-            keys[optimizer] = {index: unused[index] for index in self.indices(optimizer)}
-            for index in keys[optimizer]:
-                unused[index] += count
+        keys = {index: index for index in self.indices(updater)}
+        for earlier in self.updaters[: self.updaters.index(updater)]:
+            for index in keys.keys() & self.indices(earlier):
+                keys[index] += len(self._comm.flat.parameters)
         return keys
 
     def lr(self) -> float:

@@ -264,9 +264,8 @@ class UnusedParameters(Estimator):
             return
         # Another peer may know an optimizer that has not stepped here yet.
         known = set(range(len(self._comm.flat.parameters)))
-        if len(self._optimizers.updaters) > 1:
-            for keys in self._optimizers.usage_keys().values():
-                known.update(keys.values())
+        for updater in self._optimizers.updaters[1:]:
+            known.update(self._optimizers.usage_keys(updater).values())
         worker.observe_usage(worker.steps, sorted(known - self._used), sorted(self._updated))
         self._used.clear()
         self._updated.clear()

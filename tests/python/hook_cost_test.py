@@ -109,6 +109,28 @@ def test_each_tensor_adds_only_the_call_of_its_hook():
     assert {name for name, added in (many - few).items() if added >= 40} == {"_accumulated"}
 
 
+@pytest.mark.parametrize("totals", [(30, 31, 34), (34, 31, 34, 30)], ids=str)
+def test_messages_that_wait_for_the_next_step_do_not_change_the_result(totals):
+    """The peers finish after odd and even steps. On a ring, one can also be several steps ahead."""
+
+    def run():
+        model = mlp(device="cpu")
+        with gossamer.join(model, optimizer := adamw(model)) as gossip:
+            for step in gossip.steps(totals[gossip.rank]):
+                optimizer.zero_grad()
+                loss_of(model, step, gossip.rank).backward()
+                gossip.clip_grad_norm_(0.01)
+                optimizer.step()
+        return flat(model).tolist()
+
+    settings = {"algorithm": "auto", "topology": "ring", "exact_steps": 2}
+    calm, disturbed = (
+        gossamer.simulate(run, len(totals), network={"compute": "5 ms", **network}, **settings).values
+        for network in ({}, {"control": "40 ms", "stragglers": [{"peer": 1, "factor": 20}]})
+    )
+    assert calm == disturbed
+
+
 def test_mistake_that_begins_late_is_found_by_the_next_inspection(monkeypatch):
     monkeypatch.setattr(all_checks, "INSPECTION_PERIOD", 40)
 

@@ -198,7 +198,9 @@ def test_restart_needs_the_disk_that_a_rank_had_last(algorithm, tmp_path):
     with contextlib.suppress(gossamer.Error):
         first_steps(["a", "b", "old"], 100, [replacement, *end])
     for disk in "old", "blank":
-        with pytest.raises(gossamer.Error, match="no peer has the files of the former member 2 .*force_restart"):
+        with pytest.raises(
+            gossamer.Error, match="no peer has the files of the former member 2 .*force_restart"
+        ):
             first_steps(["a", "b", disk], 20)
     for disk in "a", "b":
         shutil.copytree(tmp_path / disk, tmp_path / f"copy-{disk}")

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from .._core import ErrorCode, StateSource, Worker, exit_code
+from . import rng
 from .errors import ConfigError, Error, PeerLostError
 from .peer import StrPath, WorkerHandle
 from .signals import StopSignalHandler
@@ -140,6 +141,8 @@ class ExplicitLoop:
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
         self._continue_run()
+        if self._peer.worker.rejoined:
+            rng.branch(self._peer.worker.steps)  # the script's setup may have seeded as it did for step 0
         self.set_total(None)
         with self._peer.guard() as worker:
             if self._output_dir and not worker.checkpoint_dir:

@@ -149,7 +149,7 @@ std::string tiles(const ReportRun& run) {
   tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
   if (const double baseline = all_reduce_baseline(s, std::array{&s}); baseline > 0)
     tile(format_percent(s.bytes_sent_per_peer / baseline),
-         fmt::format("of all-reduce traffic ({})", format_bytes(baseline)));
+         fmt::format("of fp32 all-reduce traffic ({})", format_bytes(baseline)));
   tile(format_duration(s.wall_s), "wall time");
   tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "total sample throughput");
   tile(format_number(s.consensus_distance, 3), "final consensus distance");

@@ -64,7 +64,7 @@ Result<> Recovery::rejoin(Error cause) {
   if (bad_update || (former.progress > 0 &&
                      !(peer_.check_weights_and_state() && checkpoints_.save_algorithm_state(algorithm))))
     former.progress = 0;
-  const MemberList members = list_members(peer_.session->group(), checkpoints_.attempt_);
+  const MemberList members = checkpoints_.coordinator().list_members(checkpoints_.attempt_);
   peer_.stage = std::min(peer_.stage, PeerStage::training);
   disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
   const Time deadline = peer_.clock.now() + peer_.config.timeouts.rejoin;

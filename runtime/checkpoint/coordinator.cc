@@ -12,7 +12,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kCensusTopic = "census";
+constexpr std::string_view kCensusTopic = "census", kProcessTopic = "process-file";
 constexpr std::uint8_t kSave = Standing::kSave, kStop = Standing::kStop;
 constexpr std::uint8_t kAlone = 4;  // tells the processes of a node that the checkpoint lacks a peer
 
@@ -232,23 +232,42 @@ Result<> CheckpointCoordinator::wait_for_release() {
   return !status && status.error().code == Errc::evicted ? Result<>() : status;
 }
 
+// A process may be admitted long before its script names the directory, and cannot save until then.
+MemberList CheckpointCoordinator::list_members(std::uint64_t attempt) const {
+  const Group& group = session_.group();
+  MemberList list{attempt, group.view(), group.members()};
+  for (const PeerId peer : list.ranks)
+    if (std::string name = process_name(group, peer); member_list_root_.empty() || on_disk_.contains(name))
+      list.processes[peer] = std::move(name);
+  return list;
+}
+
 void CheckpointCoordinator::record_members(const std::string& root, std::uint64_t attempt) {
-  if (root == member_list_root_ && session_.group().view() == member_list_.view) return;
+  Group& group = session_.group();
+  if (member_list_root_.empty()) {
+    if (!group.member(group.rank())) return;
+    for (const PeerId peer : group.members()) on_disk_.insert(process_name(group, peer));
+    if (session_.joining())
+      (void)group.send(kAllPeers, kProcessTopic, process_name(group, group.rank())).has_value();
+  }
+  bool has_news = root != member_list_root_ || group.view() != member_list_.view;
+  for (auto& [peer, name] : group.receive(kProcessTopic)) has_news |= on_disk_.insert(std::move(name)).second;
+  if (!has_news) return;
   forget_former_members();
   member_list_root_ = root;
-  member_list_ = list_members(session_.group(), attempt);
+  member_list_ = list_members(attempt);
   write_members();
 }
 
+// The processes stay on the list, because the run may continue on the disk of any one of them.
 void CheckpointCoordinator::record_exit(bool run_finished) {
   if (member_list_root_.empty()) return;
   forget_former_members();
-  member_list_ = list_members(session_.group(), member_list_.attempt);
-  const auto exits = [&](PeerId peer) {
+  member_list_ = list_members(member_list_.attempt);
+  std::erase_if(member_list_.ranks, [&](PeerId peer) {
     return run_finished || peer == session_.group().rank() || (heard_from(peer).wants & kStop) != 0;
-  };
-  std::erase_if(member_list_.ranks, exits);
-  std::erase_if(member_list_.processes, [&](const auto& entry) { return exits(entry.first); });
+  });
+  if (run_finished) member_list_.processes.clear();
   write_members();
   writing_members_.wait();
 }

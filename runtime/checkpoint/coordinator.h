@@ -15,6 +15,7 @@
 #include <atomic>
 #include <functional>
 #include <future>
+#include <set>
 
 #include "runtime/checkpoint/census.h"
 #include "runtime/checkpoint/committer.h"
@@ -88,7 +89,10 @@ class CheckpointCoordinator {
   bool save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
                       std::string_view kind = "an emergency");
 
-  // Elastic runs: updates this peer's member list in `root` in the background, if the view has changed.
+  // Returns the current members, and those of their processes that have left their file on a disk.
+  MemberList list_members(std::uint64_t attempt) const;
+  // Elastic runs: updates this peer's member list in `root` in the background, if that has changed.
+  // REQUIRES: this process has left its file there.
   void record_members(const std::string& root, std::uint64_t attempt);
   // Removes this peer and the other exiting members from that list, and waits until it is on disk.
   void record_exit(bool run_finished);
@@ -167,6 +171,7 @@ class CheckpointCoordinator {
   std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for a checkpoint
   std::string member_list_root_;               // empty until record_members() is called
   MemberList member_list_;
+  std::set<std::string> on_disk_;  // the processes that are known to have left their file
   std::future<void> writing_members_;
 };
 

@@ -73,12 +73,6 @@ std::string process_name(const Group& group, PeerId peer) {
   return fmt::format("{:016x}-{}-{}", group.rendezvous_id(), peer, group.incarnation(peer));
 }
 
-MemberList list_members(const Group& group, std::uint64_t attempt) {
-  MemberList list{attempt, group.view(), group.members()};
-  for (const PeerId peer : list.ranks) list.processes[peer] = process_name(group, peer);
-  return list;
-}
-
 MemberRecord read_member_lists(const std::string& root, Log& log) {
   MemberRecord record;
   for (const std::filesystem::path& path : member_files(root, ".json")) {

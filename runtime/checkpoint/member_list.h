@@ -25,9 +25,8 @@ class Group;
 struct MemberList {
   std::uint64_t attempt = 0;  // see Manifest::attempt
   std::uint32_t view = 0;
-  // The members that may go on training, and those that may save or have saved newer state than the writer.
-  // Both omit the members that exit together with the writer.
-  std::vector<PeerId> ranks = {};
+  std::vector<PeerId> ranks = {};  // omits the members that are known to be exiting
+  // Those whose disks may have or get newer state than the writer's. A finished run has none.
   std::map<PeerId, std::string> processes = {};
 };
 
@@ -41,7 +40,6 @@ struct MemberRecord {
 
 // The name differs from those of all other processes, in any job.
 std::string process_name(const Group& group, PeerId peer);
-MemberList list_members(const Group& group, std::uint64_t attempt);
 
 Result<> write_member_list(const std::string& root, PeerId writer, const MemberList& list);
 // Also removes the files of the processes.

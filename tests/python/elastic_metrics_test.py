@@ -206,3 +206,77 @@ def test_restart_needs_the_disk_that_a_rank_had_last(algorithm, tmp_path):
         shutil.copytree(tmp_path / disk, tmp_path / f"copy-{disk}")
     assert min(first_steps(["copy-a", "copy-b", "blank"], 20, force=True)) >= 10
     assert min(first_steps(["new", "a", "b"], 20)) >= 10
+
+
+def train_vector(directory, total, steps, *, stop_at=None):
+    """Returns a peer's function that saves in ``directory(session)``, and appends to ``steps``."""
+
+    def run():
+        model = numpy.zeros(100, numpy.float32)
+        with contextlib.suppress(SystemExit), gossamer.Session(model, exact_steps=2) as session:
+            session.resume(directory(session))
+            for step in session.steps(total):
+                steps.append(step)
+                if step == stop_at:
+                    session.request_stop()
+                model += 1e-3
+                session.exchange(model, 1e-3)
+            session.finish(model)
+
+    return run
+
+
+def test_stopped_job_does_not_return_to_the_checkpoint_of_an_outdated_disk(tmp_path):
+    def first_step(disks, stop_at, force=False):
+        first = []
+        run = train_vector(lambda session: tmp_path / disks[session.rank], 100, first, stop_at=stop_at)
+        membership = {"mode": "elastic", "force_restart": force}
+        gossamer.simulate(run, 2, membership=membership, checkpoint={"every": "5 steps"})
+        return min(first)
+
+    first_step("ab", 10)
+    assert first_step("bc", 30, force=True) > 10
+    with pytest.raises(gossamer.Error, match="no peer has the files of the former member 1"):
+        first_step("ad", 40)
+    assert first_step("cb", 40) > 30
+
+
+@pytest.mark.parametrize("min_peers", [2, 3])
+def test_restart_with_all_disks_is_never_refused(min_peers, tmp_path):
+    """The job is killed at each stage of a replacement's admission."""
+
+    def first_step(directory, total, crashes):
+        first = []
+        run = train_vector(lambda session: directory / str(session.rank), total, first)
+        membership = {"mode": "elastic", "min_peers": min_peers}
+        settings = {"membership": membership, "checkpoint": {"every": "2 steps"}}
+        network = {"compute": "1 s", "latency": "50 ms"}
+        gossamer.simulate(run, 3, network=network, faults={"crashes": crashes}, **settings)
+        return min(first)
+
+    replacement = {"peer": 2, "at": "6 s", "restart_after": "1 s"}
+    for end in range(7100, 11000, 150):
+        with contextlib.suppress(gossamer.Error):
+            crashes = [{"peer": peer, "at": f"{end} ms"} for peer in range(3)]
+            first_step(tmp_path / str(end), 100, [replacement, *crashes])
+        assert first_step(tmp_path / str(end), 12, []) >= 2
+
+
+@pytest.mark.parametrize("resumes", ["never", "before seeding"])
+def test_replacement_does_not_repeat_the_random_numbers_of_its_rank(resumes, tmp_path):
+    def run():
+        model = numpy.zeros(10, numpy.float32)
+        with gossamer.Session(model, exact_steps=2, membership={"mode": "elastic"}) as session:
+            if resumes != "never":
+                session.resume(tmp_path)
+            random.seed(session.rank)
+            starts.append(session.rank)
+            for _ in session.steps(20):
+                drawn.append(random.random())
+                session.exchange(model, 1e-3)
+            session.finish(model)
+
+    drawn, starts = [], []
+    faults = {"crashes": [{"peer": 2, "at": "6 s", "restart_after": "1 s"}]}
+    gossamer.simulate(run, 3, network={"compute": "1 s"}, faults=faults)
+    assert starts.count(2) == 2 and len(set(drawn)) == len(drawn)

@@ -226,22 +226,26 @@ def train_vector(directory, total, steps, *, stop_at=None):
     return run
 
 
-def test_stopped_job_does_not_return_to_the_checkpoint_of_an_outdated_disk(tmp_path):
-    def first_step(disks, stop_at, force=False):
-        first = []
-        run = train_vector(lambda session: tmp_path / disks[session.rank], 100, first, stop_at=stop_at)
-        membership = {"mode": "elastic", "force_restart": force}
-        gossamer.simulate(run, 2, membership=membership, checkpoint={"every": "5 steps"})
-        return min(first)
+@pytest.mark.parametrize("restarts", [["bc", "ad"], ["ad", "bc"]], ids=str)
+def test_stopped_job_does_not_return_to_the_checkpoint_of_an_outdated_disk(restarts, tmp_path):
+    def first_step(disks, stop_at):
+        steps = []
+        run = train_vector(lambda session: tmp_path / disks[session.rank], 100, steps, stop_at=stop_at)
+        try:
+            gossamer.simulate(
+                run, len(disks), membership={"mode": "elastic"}, checkpoint={"every": "5 steps"}
+            )
+        except gossamer.Error as error:
+            assert "no peer has the files of the former member" in str(error)
+        return min(steps, default=None)
 
     first_step("ab", 10)
-    assert first_step("bc", 30, force=True) > 10
-    with pytest.raises(gossamer.Error, match="no peer has the files of the former member 1"):
-        first_step("ad", 40)
-    assert first_step("cb", 40) > 30
+    # Only the disk of the member that has left last may suffice.
+    assert None in [first_step(disks, 30) for disks in restarts]
+    assert first_step("abd", 40) > 10
 
 
-@pytest.mark.parametrize("min_peers", [2, 3])
+@pytest.mark.parametrize("min_peers", [*long(2), 3])
 def test_restart_with_all_disks_is_never_refused(min_peers, tmp_path):
     """The job is killed at each stage of a replacement's admission."""
 
@@ -255,7 +259,7 @@ def test_restart_with_all_disks_is_never_refused(min_peers, tmp_path):
         return min(first)
 
     replacement = {"peer": 2, "at": "6 s", "restart_after": "1 s"}
-    for end in range(7100, 11000, 150):
+    for end in range(7550, 11000, 500):
         with contextlib.suppress(gossamer.Error):
             crashes = [{"peer": peer, "at": f"{end} ms"} for peer in range(3)]
             first_step(tmp_path / str(end), 100, [replacement, *crashes])

@@ -49,11 +49,12 @@ def working_directory(tmp_path, monkeypatch):
 class Job:
     """One peer of an elastic job with buffers, optimizer state and a per-step schedule."""
 
-    def __init__(self, **settings):
+    def __init__(self, force_restart=False, **settings):
         self.model = mlp(norm=True)
         self.optimizer = adamw(self.model, 0.01)
         self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, DECAY)
-        self.gossip = join(self.model, self.optimizer, membership={"mode": "elastic"}, **settings)
+        membership = {"mode": "elastic", "force_restart": force_restart}
+        self.gossip = join(self.model, self.optimizer, membership=membership, **settings)
         self.gossip.register_state(scheduler=self.scheduler)
 
     def train(self, steps=1):
@@ -423,7 +424,7 @@ def test_sigterm_saves_progress_on_every_disk(recipe):
         shutil.rmtree(f"disk-{lost}")
     newest = max(int(path.parent.name) for path in Path("disk-2").glob("*/manifest*"))
     assert newest >= 12
-    assert resumed_steps("disk-{}", 3, **RECIPES[recipe]) == [newest] * 3
+    assert resumed_steps("disk-{}", 3, force_restart=True, **RECIPES[recipe]) == [newest] * 3
 
     for path in Path().glob("disk-*/*/*.safetensors"):
         path.write_bytes(b"damaged")

@@ -322,7 +322,7 @@ def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
     assert "has a checkpoint at step" not in capfd.readouterr().err
 
 
-def test_restart_does_not_need_members_that_stopped_together():
+def test_restart_needs_only_the_disks_of_members_that_stopped_together():
     def run(stop):
         model = mlp()
         optimizer = sgd(model)
@@ -343,6 +343,8 @@ def test_restart_does_not_need_members_that_stopped_together():
                         gossip.barrier()
 
     gossamer.launch(run, 3, True)
+    for peer in 1, 2:
+        shutil.copytree(f"disk-{peer}", "disk-0", dirs_exist_ok=True)
     assert gossamer.launch(run, 1, False) == [1]
 
 

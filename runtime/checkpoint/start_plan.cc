@@ -462,8 +462,9 @@ class StartPlanner {
     };
     const bool shared = !newest.elastic && std::ranges::any_of(replicas, shares_steps);
     const std::uint64_t last = replicas.back().job_step(), step = shared ? last : replicas.front().job_step();
-    const std::span<const SavedReplica> sources =
-        std::ranges::equal_range(replicas, step, {}, &SavedReplica::job_step);
+    const std::span<const SavedReplica> sources(  // Clang 14 cannot compile ranges::equal_range()
+        std::ranges::lower_bound(replicas, step, {}, &SavedReplica::job_step),
+        std::ranges::upper_bound(replicas, step, {}, &SavedReplica::job_step));
     start_from_average(newest, replicas, request_.exchanges_gradients ? sources.first(1) : sources);
     for (auto& [rank, start] : plan_.resume->ranks) start.step = shared ? last : first;
     if (shared || first == last) return;

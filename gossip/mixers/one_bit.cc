@@ -226,8 +226,9 @@ class OneBitGossip final : public Mixer {
   std::string_view name() const override { return "one-bit-gossip"; }
   MixerTraits traits() const override { return {.mixes_in_one_pass = true, .hops = hops_}; }
   std::size_t payload_capacity() const override {
-    const std::size_t distance = setup_.compressor->capacity(*setup_.layout);
-    return gains_edges(setup_) ? std::max(distance, largest_slice_of_new_edge(*setup_.layout)) : distance;
+    std::size_t capacity = setup_.compressor->capacity(*setup_.layout);
+    for (const Bucket& slice : slices_) capacity = std::max(capacity, reference_size(slice.layout));
+    return capacity;
   }
 
   void start(std::span<const float> common) override {

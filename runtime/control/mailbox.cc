@@ -24,6 +24,7 @@ Result<> Mailbox::open() {
 }
 
 void Mailbox::signal() {
+  changed_.notify_all();
   const bool readable = messages_.size() > held_messages_ || !deaths_.empty() || !unseen_deaths_.empty() ||
                         !rejoined_.empty() || error_.has_value();
   if (readable == signalled_) return;
@@ -43,44 +44,32 @@ void Mailbox::initialize(std::vector<Incarnation> incarnations, std::vector<Peer
 }
 
 void Mailbox::add(Message message, Incarnation incarnation) {
-  {
-    const std::lock_guard lock(mutex_);
-    const Incarnation reported = incarnations_[message.from];
-    if (incarnation < reported) return;
-    if (incarnation > reported) ++held_messages_;
-    bytes_ += cost_of(message.bytes.size());
-    messages_.push_back({std::move(message), incarnation});
-    signal();
-  }
-  changed_.notify_all();
+  const std::lock_guard lock(mutex_);
+  const Incarnation reported = incarnations_[message.from];
+  if (incarnation < reported) return;
+  if (incarnation > reported) ++held_messages_;
+  bytes_ += cost_of(message.bytes.size());
+  messages_.push_back({std::move(message), incarnation});
+  signal();
 }
 
 void Mailbox::add(Death death) {
-  {
-    const std::lock_guard lock(mutex_);
-    deaths_.push_back(std::move(death));
-    signal();
-  }
-  changed_.notify_all();
+  const std::lock_guard lock(mutex_);
+  deaths_.push_back(std::move(death));
+  signal();
 }
 
 void Mailbox::add_unseen(Death death) {
-  {
-    const std::lock_guard lock(mutex_);
-    unseen_deaths_.push_back(std::move(death));
-    signal();
-  }
-  changed_.notify_all();
+  const std::lock_guard lock(mutex_);
+  unseen_deaths_.push_back(std::move(death));
+  signal();
 }
 
 void Mailbox::add(Roster::Entry entry) {
-  {
-    const std::lock_guard lock(mutex_);
-    std::erase(departed_, entry.rank);
-    rejoined_.push_back(std::move(entry));
-    signal();
-  }
-  changed_.notify_all();
+  const std::lock_guard lock(mutex_);
+  std::erase(departed_, entry.rank);
+  rejoined_.push_back(std::move(entry));
+  signal();
 }
 
 void Mailbox::add_departed(PeerId rank, bool run_ended) {
@@ -91,12 +80,9 @@ void Mailbox::add_departed(PeerId rank, bool run_ended) {
 }
 
 void Mailbox::set_error(Error reason) {
-  {
-    const std::lock_guard lock(mutex_);
-    if (!error_) error_ = std::move(reason);
-    signal();
-  }
-  changed_.notify_all();
+  const std::lock_guard lock(mutex_);
+  if (!error_) error_ = std::move(reason);
+  signal();
 }
 
 bool Mailbox::apply_backpressure() {

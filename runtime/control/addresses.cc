@@ -1,13 +1,12 @@
 #include "runtime/control/addresses.h"
 
-#include <arpa/inet.h>
 #include <netdb.h>
-#include <netinet/in.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
 #include <algorithm>
 #include <array>
+#include <boost/asio/ip/tcp.hpp>
 #include <charconv>
 #include <cstring>
 #include <filesystem>
@@ -20,17 +19,10 @@
 namespace gossamer::control {
 namespace {
 
-IpAddress from_sockaddr(const sockaddr* from) {
-  if (from->sa_family == AF_INET) {
-    sockaddr_in in{};
-    std::memcpy(&in, from, sizeof in);
-    return boost::asio::ip::address_v4(ntohl(in.sin_addr.s_addr));
-  }
-  sockaddr_in6 in{};
-  std::memcpy(&in, from, sizeof in);
-  boost::asio::ip::address_v6::bytes_type bytes;
-  std::memcpy(bytes.data(), &in.sin6_addr, bytes.size());
-  return boost::asio::ip::address_v6(bytes, in.sin6_scope_id);
+IpAddress address_of(const addrinfo& entry) {
+  boost::asio::ip::tcp::endpoint endpoint;
+  std::memcpy(endpoint.data(), entry.ai_addr, entry.ai_addrlen);
+  return endpoint.address();
 }
 
 std::optional<IpAddress> parse_literal(const std::string& text) {
@@ -210,7 +202,7 @@ Result<std::vector<IpAddress>> resolve(const std::string& host) {
   const std::unique_ptr<addrinfo, decltype(&freeaddrinfo)> owner(first, &freeaddrinfo);
   std::vector<IpAddress> found;
   for (const addrinfo* i = first; i != nullptr; i = i->ai_next)
-    if (i->ai_family == AF_INET || i->ai_family == AF_INET6) found.push_back(from_sockaddr(i->ai_addr));
+    if (i->ai_family == AF_INET || i->ai_family == AF_INET6) found.push_back(address_of(*i));
   if (found.empty()) return fail(Errc::not_found, "host name '" + host + "' has no IP address");
   return found;
 }

@@ -186,8 +186,11 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
     return fail(Errc::unsupported,
                 "priority_scheduling is not supported in training scripts, whose optimizers update all "
                 "layers at once; remove it");
-  if (options.node_size > 1) GOSSAMER_TRY(check_native_node(config));
-  if (options.node) GOSSAMER_TRY(check_slices(config));
+  if (options.node || options.node_size > 1) GOSSAMER_TRY(check_slices(config));
+  if (options.node_size > 1 && config.membership.mode == MembershipMode::elastic)
+    return fail(Errc::invalid_argument,
+                "cannot use membership.mode: elastic with nodes as peers: only a PyTorch script can replace "
+                "a node; use membership: {mode: fixed} with checkpoints, or node_group in PyTorch");
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
   if (const MembershipOptions& membership = config.membership; !options.host)
     report_to_launcher(PeerState::starting,

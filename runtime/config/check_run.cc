@@ -321,14 +321,6 @@ Result<> check_exchange(const ExchangeOptions& run) {
   return relies_on_weights(run, *algorithm, setup) ? check_reaches_consensus(*topology) : Result<>();
 }
 
-Result<> check_native_node(const ExchangeOptions& run) {
-  GOSSAMER_TRY(check_slices(run));
-  if (run.membership.mode != MembershipMode::elastic) return {};
-  return fail(Errc::invalid_argument,
-              "cannot use membership.mode: elastic with nodes as peers: only a PyTorch script can replace a "
-              "node; use membership: {mode: fixed} with checkpoints, or node_group in PyTorch");
-}
-
 Result<> check_slices(const ExchangeOptions& run) {
   const auto reject = [&](std::string_view what, std::string_view reason, std::string_view remedy) {
     return fail(Errc::invalid_argument,

@@ -16,7 +16,5 @@ Result<> check_exchange(const ExchangeOptions& options);
 
 // Checks that each process of a node group can exchange its slice of the model independently.
 Result<> check_slices(const ExchangeOptions& options);
-// The same for the nodes of the built-in trainer and the C++ library, which also need fixed membership.
-Result<> check_native_node(const ExchangeOptions& options);
 
 }  // namespace gossamer

@@ -149,7 +149,6 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     return finished.map([](const FinalModel&) {});
   }
 
-  // A peer whose evaluation throws would skip the call, and the others could no longer save the final model.
   // Copies what must stay available after leaving.
   void update_status() {
     const Worker* const worker = script->worker.get();

@@ -61,7 +61,6 @@ class CheckpointCoordinator {
   // call, after one has passed `requested`.
   Result<bool> agree_to_stop(bool requested);
   bool stops_only() const { return stops_only_; }
-  bool stop_requested() const { return stop_requested_; }
   bool stopping() const { return stopping_; }
   // Whether the checkpoint that should_checkpoint() has asked for, or the final one, lacks a fixed member.
   bool saves_alone() const { return alone_; }

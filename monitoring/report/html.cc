@@ -18,7 +18,6 @@
 
 #include "base/text.h"
 #include "monitoring/report/chart.h"
-#include "monitoring/report/table.h"
 
 namespace gossamer {
 namespace {
@@ -147,7 +146,7 @@ std::string tiles(const ReportRun& run) {
   if (std::isnan(s.mean_model_loss))
     tile(format_number(last_training_loss(run.records)), "last finite training loss");
   tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
-  if (const double baseline = all_reduce_baseline(s, std::array{&s}); baseline > 0)
+  if (const double baseline = s.all_reduce_bytes_per_peer; baseline > 0)
     tile(format_percent(s.bytes_sent_per_peer / baseline),
          fmt::format("of fp32 all-reduce traffic ({})", format_bytes(baseline)));
   tile(format_duration(s.wall_s), "wall time");
@@ -501,9 +500,7 @@ std::string conclusion(const std::vector<ReportRun>& runs) {
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {
   std::optional<double> best_accuracy, fewest_bytes;
-  std::vector<const RunSummary*> compared;
   for (const ReportRun& run : runs) {
-    compared.push_back(&run.summary);
     if (!run.summary.ended) continue;
     const double accuracy = run.summary.mean_model_accuracy, bytes = run.summary.bytes_sent_per_peer;
     if (std::isfinite(accuracy)) best_accuracy = std::max(best_accuracy.value_or(accuracy), accuracy);
@@ -512,7 +509,7 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
   std::vector<std::vector<TableCell>> rows;
   for (std::size_t i = 0; i < std::min(runs.size(), detail.rows); ++i) {
     const RunSummary& s = runs[i].summary;
-    const double baseline = all_reduce_baseline(s, compared);
+    const double baseline = s.all_reduce_bytes_per_peer;
     const double ratio = baseline > 0 ? s.bytes_sent_per_peer / baseline : kUnknown;
     // Only the runs that the charts show have a colour.
     const std::string swatch =
@@ -532,9 +529,11 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
                     {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
                     {"consensus distance", format_number(s.consensus_distance, 3)}});
   }
-  std::string out = html_table(rows) + note(
-                                           "vs all-reduce: traffic relative to one ring all-reduce of the "
-                                           "float32 model per step, as measured if such a run is listed.");
+  std::string out = html_table(rows);
+  out += note(
+      "A peer is one participant in the training, with its own copy of the model. The consensus distance is "
+      "how far apart these copies end. \"vs all-reduce\" is the traffic relative to the calculated minimum "
+      "for DDP in float32, which leaves out message headers.");
   if (runs.size() > detail.rows)
     out += note(fmt::format("Showing the first {} of {} runs.", detail.rows, runs.size()));
   return out;

@@ -32,21 +32,7 @@ std::string text_table(const std::vector<std::string>& head,
   return out;
 }
 
-double all_reduce_baseline(const RunSummary& run, std::span<const RunSummary* const> compared) {
-  const auto is_baseline = [&](const RunSummary* other) {
-    return other->algorithm == "all-reduce" && other->codec == "none" && other->ended &&
-           other->all_reduce_bytes_per_peer > 0 && other->parameters == run.parameters &&
-           other->peers.size() == run.peers.size();
-  };
-  const auto measured = std::ranges::find_if(compared, is_baseline);
-  if (measured == compared.end()) return run.all_reduce_bytes_per_peer;
-  return (*measured)->bytes_sent_per_peer *
-         (run.all_reduce_bytes_per_peer / (*measured)->all_reduce_bytes_per_peer);
-}
-
 std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>>& runs) {
-  std::vector<const RunSummary*> compared;
-  for (const auto& run : runs) compared.push_back(&run.second);
   std::vector<std::vector<std::string>> rows;
   for (const auto& [name, s] : runs) {
     // A line break or an escape sequence in a name must not reach the terminal.
@@ -58,7 +44,7 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
     double local_accuracy = s.peers.empty() ? kUnknown : 0;
     for (const PeerSummary& peer : s.peers)
       local_accuracy += peer.accuracy / static_cast<double>(s.peers.size());
-    const double baseline = all_reduce_baseline(s, compared);
+    const double baseline = s.all_reduce_bytes_per_peer;
     rows.push_back({std::move(shown), format_percent(s.mean_model_accuracy), format_percent(local_accuracy),
                     format_number(s.consensus_distance, 2), format_number(s.mean_model_loss),
                     format_bytes(s.bytes_sent_per_peer),

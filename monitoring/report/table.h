@@ -1,7 +1,6 @@
 // Plain-text tables for the terminal.
 #pragma once
 
-#include <span>
 #include <string>
 #include <utility>
 #include <vector>
@@ -9,11 +8,6 @@
 #include "monitoring/metrics/records.h"
 
 namespace gossamer {
-
-// Returns the bytes per peer that count as 100 % for `run`, or 0 if unknown. They are those of an
-// uncompressed all-reduce among `compared` with the same model size and peer count, scaled to the length of
-// `run`. Without such a run, they are RunSummary::all_reduce_bytes_per_peer, which has no protocol overhead.
-double all_reduce_baseline(const RunSummary& run, std::span<const RunSummary* const> compared);
 
 // Returns one row per run with accuracy, consensus distance, loss, traffic and wall time. For algorithms with
 // a parameter server, its model takes the place of the averaged model.

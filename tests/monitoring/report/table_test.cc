@@ -27,25 +27,23 @@ TEST(Table, AlignsColumns) {
             "2.30 %  2 min 05 s\n");
 }
 
-TEST(Table, MeasuredAllReduceIsTheBaseline) {
-  const auto run = [](const char* algorithm, const char* codec, double sent, double ideal) {
+TEST(Table, RowDoesNotDependOnTheOtherRuns) {
+  const auto run = [](const char* algorithm, std::size_t parameters, double sent) {
     return RunSummary{.algorithm = algorithm,
-                      .codec = codec,
-                      .parameters = 10,
+                      .codec = "none",
+                      .parameters = parameters,
                       .bytes_sent_per_peer = sent,
-                      .all_reduce_bytes_per_peer = ideal,
+                      .all_reduce_bytes_per_peer = 100,
                       .peers = {{}, {}}};
   };
-  const RunSummary exact = run("all-reduce", "none", 125, 100), half = run("all-reduce", "fp16", 60, 100),
-                   longer = run("d-psgd", "none", 100, 200);
-  RunSummary larger = longer;
-  larger.parameters = 20;
-  const std::string table =
-      comparison_text({{"half", half}, {"longer", longer}, {"larger", larger}, {"exact", exact}});
-  std::size_t at = 0;
-  for (const char* share : {" 48.00 %", " 40.00 %", " 50.00 %", " 100.00 %"})
-    ASSERT_NE(at = table.find(share, at), std::string::npos) << share << "\n" << table;
-  EXPECT_NE(comparison_text({{"half", half}}).find(" 60.00 %"), std::string::npos);
+  // An all-reduce of bfloat16 gradients has no codec either.
+  for (const double measured : {51, 125})
+    for (const std::size_t parameters : {10u, 11u}) {
+      const std::string table = comparison_text(
+          {{"exact", run("all-reduce", parameters, measured)}, {"gossip", run("d-psgd", 10, 20)}});
+      EXPECT_NE(table.find(" 20.00 %"), std::string::npos) << table;
+      EXPECT_EQ(table.find(" 100.00 %"), std::string::npos) << table;
+    }
 }
 
 TEST(Table, EmptyTableHasHeader) { EXPECT_EQ(text_table({"a", "bb"}, {}), "a  bb\n-  --\n"); }

@@ -226,9 +226,11 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     GOSSAMER_TRY(find_rendezvous(script.launch, environment, config.control_interface,
                                  config.timeouts.rendezvous(), options.interrupted));
 
-  WorkerOptions worker{.session = session_options_for(script.launch),
-                       .layout = std::move(layout),
-                       .reporter = {.defer_records = true, .interrupted = options.interrupted}};
+  WorkerOptions worker{
+      .session = session_options_for(script.launch),
+      .layout = std::move(layout),
+      .reporter = {
+          .header_size = options.header_size, .defer_records = true, .interrupted = options.interrupted}};
   worker.session.config_fields = consistency_fields(options, worker.layout);
   worker.session.watchdog.stack_trace = options.stack_trace;
   worker.session.topology_function = options.topology_function;

@@ -53,6 +53,7 @@ struct ScriptOptions {
   // form ScriptWorker::node.
   std::optional<ScriptNode> node = {};
   std::size_t node_size = 1;
+  std::size_t header_size = 0;                      // see ReporterSetup
   std::shared_ptr<ScriptHost> host = {};            // default: this machine
   std::optional<int> device = {};                   // CUDA device of all vectors
   std::shared_ptr<DeviceAllocator> allocator = {};  // as in SessionOptions

@@ -57,7 +57,12 @@ std::optional<Incident::Kind> incident_kind(Event::Kind kind) {
 
 Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
                    const Clock& clock, Log& log)
-    : run_(run), topology_(topology), layout_(layout), setup_(std::move(setup)), clock_(clock), log_(log) {
+    : run_(run),
+      topology_(topology),
+      parameters_(layout.size() - setup.header_size),
+      setup_(std::move(setup)),
+      clock_(clock),
+      log_(log) {
   interval_ = run.report.interval_steps;
   if (interval_ == 0 && setup_.length.steps > 0)
     interval_ = std::max<std::uint64_t>(1, setup_.length.steps / kIntervalsPerRun);
@@ -512,7 +517,7 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
   }
   const std::string transport(session_->group().backend());
   aggregator_ =
-      std::make_unique<MetricsAggregator>(run_, topology_, layout_.size(), log_, setup_.out, transport);
+      std::make_unique<MetricsAggregator>(run_, topology_, parameters_, log_, setup_.out, transport);
   if (resumed)
     GOSSAMER_TRY(aggregator_->open(RecordWriter::Start::resume, *resumed));
   else
@@ -537,7 +542,7 @@ Result<> Reporter::become_aggregator(bool takes_over, std::optional<std::uint64_
                .codec = describe_codec(run_.compression),
                .transport = transport,
                .topology = &topology_,
-               .parameters = layout_.size(),
+               .parameters = parameters_,
                .steps = setup_.length.steps,
                .epochs = setup_.length.epochs,
                .aggregator = session_->group().rank(),

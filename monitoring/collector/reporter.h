@@ -37,9 +37,10 @@ struct RunLength {
 
 struct ReporterSetup {
   RunLength length;
-  std::uint64_t samples = 0;   // size of this peer's data shard
-  std::size_t batch_size = 0;  // 0 if unknown
-  std::string out;             // an existing output directory; empty to write no files
+  std::uint64_t samples = 0;    // size of this peer's data shard
+  std::size_t batch_size = 0;   // 0 if unknown
+  std::string out;              // an existing output directory; empty to write no files
+  std::size_t header_size = 0;  // elements of the layout that are not parameters
 
   // If set, each record is sent at the next step instead of immediately, so that it includes the log() calls
   // that the training loop makes in between. Values of other steps then get records of their own, and those
@@ -195,7 +196,7 @@ class Reporter final : public SessionObserver {
 
   const RunConfig& run_;
   const Topology& topology_;
-  const Layout& layout_;
+  const std::size_t parameters_;
   ReporterSetup setup_;
   const Clock& clock_;
   Log& log_;

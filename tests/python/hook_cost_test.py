@@ -362,6 +362,21 @@ def test_verdict_has_the_simulated_times(algorithm, latency_ms, tmp_path):
     assert f"<main><p><b>Verdict:</b> {verdict[:60]}" in summary.with_name("report.html").read_text()
 
 
+@pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])
+def test_summary_counts_only_the_parameters(algorithm, tmp_path):
+    def run():
+        model = nn.Sequential(nn.Linear(8, 4), nn.BatchNorm1d(4))
+        with gossamer.join(model, optimizer := sgd(model)) as gossip:
+            for _ in gossip.steps(3):
+                optimizer.zero_grad()
+                model(torch.randn(4, 8)).square().mean().backward()
+                optimizer.step()
+
+    gossamer.simulate(run, 2, algorithm=algorithm, out=tmp_path)
+    summary = json.loads((tmp_path / "summary.json").read_text())
+    assert (summary["parameters"], summary["all_reduce_bytes_per_peer"]) == (44, 3 * 4 * 44)
+
+
 def test_one_process_logs_the_verdict_twice(capsys, monkeypatch):
     monkeypatch.setenv("GOSSAMER_LOG", "info")
 

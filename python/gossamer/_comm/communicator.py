@@ -92,6 +92,9 @@ class Communicator:
             layout = flat.layout()
             if node:
                 layout = node.split_layout(options, layout)
+            options.header_size = header_size
+            if node and node.sharded:  # each shard has its own header
+                options.header_size = sum(node.all_gather(header_size))
             bf16 = flat.bfloat16_segments()
             for name, shape in layout:
                 options.add_tensor(name, shape, name in bf16)

@@ -26,16 +26,6 @@ void disambiguate_names(std::vector<ReportRun>& runs, const std::vector<std::str
     if (names.count(runs[i].name) > 1) runs[i].name = directories[i];
 }
 
-// Without this note, a script that was preempted would look cheaper than one that was not.
-std::string note_on_earlier_jobs(const ReportRun& run, const std::string& directory) {
-  const auto resume = std::ranges::find(run.incidents, Incident::Kind::resume, &Incident::kind);
-  const std::string first = attempt_directory(directory, 1);
-  std::error_code ignored;
-  if (resume == run.incidents.end() || !std::filesystem::exists(first, ignored)) return "";
-  return fmt::format("\nnote: the time and bytes of {} count from step {}; its earlier jobs begin with {}\n",
-                     run.name, resume->step, first);
-}
-
 }  // namespace
 
 Result<ReportOutput> make_report(const ReportRequest& request) {
@@ -70,8 +60,6 @@ Result<ReportOutput> make_report(const ReportRequest& request) {
                     ? (std::filesystem::path(request.directories[0]) / "report.html").string()
                     : "report.html";
   report.table = comparison_text(summaries);
-  for (std::size_t i = 0; i < directories.size(); ++i)
-    report.table += note_on_earlier_jobs(input.runs[i], directories[i]);
   report.json = to_json(summaries);
   GOSSAMER_TRY(write_file_atomically(report.page, report_html(input)));
   return report;

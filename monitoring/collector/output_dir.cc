@@ -65,6 +65,16 @@ bool is_run_output(const std::string& name) {
          name.starts_with("peer-") || name.starts_with("model-");
 }
 
+// Returns the step of the latest resume that has not kept the earlier records, or 0.
+std::uint64_t first_step_of(const ReportRun& run) {
+  std::uint64_t first_record = std::numeric_limits<std::uint64_t>::max(), first_step = 0;
+  for (const IntervalRecord& row : run.records)
+    if (!row.logged_only) first_record = std::min(first_record, row.step);
+  for (const Incident& incident : run.incidents)
+    if (incident.kind == Incident::Kind::resume && incident.step < first_record) first_step = incident.step;
+  return first_step;
+}
+
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
 RunSummary partial_summary(const std::string& run_yaml, const std::vector<IntervalRecord>& records) {
   RunSummary summary{.ended = false};
@@ -132,6 +142,7 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
                 fmt::format("{} contains neither {} nor any metrics records", directory, kSummaryFile));
   } else {
     run.summary = partial_summary(run.run_yaml, run.records);
+    run.summary.first_step = first_step_of(run);
   }
   return run;
 }

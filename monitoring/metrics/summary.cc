@@ -39,6 +39,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
       {"peers", nlohmann::ordered_json::array()}};
   if (!summary.ended) object["ended"] = false;
   if (!summary.verdict.empty()) object["verdict"] = summary.verdict;
+  if (summary.first_step > 0) object["first_step"] = summary.first_step;
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
   double all_steps = 0;
   for (const PeerSummary& peer : summary.peers) all_steps += static_cast<double>(peer.steps);
@@ -59,6 +60,7 @@ void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t f
   const double n = static_cast<double>(summary.peers.size());
   double spread = 0;
   std::uint64_t all_steps = 0;
+  summary.first_step = first_step;
   summary.bytes_sent_per_peer = 0;
   summary.wall_s = run_seconds;
   for (const PeerSummary& peer : summary.peers) {
@@ -100,6 +102,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
             version, kVersion));
   reader("ended", summary.ended);
   reader("verdict", summary.verdict);
+  reader("first_step", summary.first_step);
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);
   reader("codec", summary.codec);

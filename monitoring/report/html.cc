@@ -372,8 +372,17 @@ std::string verdict_line(const RunSummary& s) {
                      format_bytes(s.bytes_sent_per_peer));
 }
 
+std::string coverage_line(const RunSummary& s) {
+  if (s.first_step == 0) return "";
+  return fmt::format(
+      "<p><b>This report covers only the steps after step {},</b> where the job resumed. Its time, traffic "
+      "and charts leave out the earlier steps. If a script trained those in the same output directory, "
+      "<code>gossamer report DIR/attempt-*</code> shows them.</p>\n",
+      s.first_step);
+}
+
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  return verdict_line(run.summary) + tiles(run) + run_charts(run, detail) +
+  return verdict_line(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
          incident_table(run.incidents, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
          fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +
@@ -468,14 +477,12 @@ std::string ranking_caveats(const RunList& runs) {
   bool unequal = false, resumed = false, faulty = false;
   for (const ReportRun* run : runs) {
     if (!did_same_work(runs.front()->summary, run->summary)) unequal = true;
-    for (const Incident& incident : run->incidents) {
-      if (incident.kind == Incident::Kind::resume) resumed = true;
-      if (incident.is_fault()) faulty = true;
-    }
+    if (run->summary.first_step > 0) resumed = true;
+    if (std::ranges::any_of(run->incidents, &Incident::is_fault)) faulty = true;
   }
   std::string out;
   if (unequal) out += " The runs differ in model size, peers or steps.";
-  if (resumed) out += " The time and traffic of a resumed run may cover only its last job.";
+  if (resumed) out += " The time and traffic of a resumed run leave out its earlier steps.";
   if (faulty) out += " There were faults; see the incidents of the individual runs.";
   return out;
 }
@@ -515,19 +522,20 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
     const std::string swatch =
         i < kCompareLines ? fmt::format("<i class=\"sw\" style=\"background:var(--c{})\"></i>", i % kColours)
                           : "";
-    rows.push_back({{"run",
-                     fmt::format("<span title=\"{0}\">{1}{0}{2}</span>", name_of(runs[i].name), swatch,
-                                 s.ended ? "" : ", unfinished"),
-                     "t name"},
-                    {"accuracy", format_percent(s.mean_model_accuracy),
-                     best_accuracy == s.mean_model_accuracy ? "best" : ""},
-                    {"loss", format_number(s.mean_model_loss)},
-                    {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
-                     fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},
-                    {"vs all-reduce", baseline > 0 ? format_percent(ratio) + meter(ratio) : "-"},
-                    {"wall time", format_duration(s.wall_s)},
-                    {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
-                    {"consensus distance", format_number(s.consensus_distance, 3)}});
+    std::string extent = s.ended ? "" : ", unfinished";
+    if (s.first_step > 0) extent += fmt::format(", after step {}", s.first_step);
+    rows.push_back(
+        {{"run", fmt::format("<span title=\"{0}\">{1}{0}{2}</span>", name_of(runs[i].name), swatch, extent),
+          "t name"},
+         {"accuracy", format_percent(s.mean_model_accuracy),
+          best_accuracy == s.mean_model_accuracy ? "best" : ""},
+         {"loss", format_number(s.mean_model_loss)},
+         {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
+          fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},
+         {"vs all-reduce", baseline > 0 ? format_percent(ratio) + meter(ratio) : "-"},
+         {"wall time", format_duration(s.wall_s)},
+         {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
+         {"consensus distance", format_number(s.consensus_distance, 3)}});
   }
   std::string out = html_table(rows);
   out += note(

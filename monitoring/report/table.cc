@@ -1,5 +1,7 @@
 #include "monitoring/report/table.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 
 #include "base/check.h"
@@ -34,12 +36,17 @@ std::string text_table(const std::vector<std::string>& head,
 
 std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>>& runs) {
   std::vector<std::vector<std::string>> rows;
+  std::string notes;
   for (const auto& [name, s] : runs) {
     // A line break or an escape sequence in a name must not reach the terminal.
     std::string shown = clip(name, 40);
     std::replace_if(
         shown.begin(), shown.end(), [](char c) { return static_cast<unsigned char>(c) < 0x20 || c == 0x7f; },
         '?');
+    // Without this note, a job that was preempted would look cheaper than one that was not.
+    if (s.first_step > 0)
+      notes += fmt::format("note: the time and bytes of {} count from step {}, where it resumed\n", shown,
+                           s.first_step);
     if (!s.ended) shown += ", unfinished";
     double local_accuracy = s.peers.empty() ? kUnknown : 0;
     for (const PeerSummary& peer : s.peers)
@@ -53,7 +60,8 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
   }
   return text_table({"run", "averaged model", "local models", "consensus distance", "loss", "bytes per peer",
                      "vs all-reduce", "wall time"},
-                    rows);
+                    rows) +
+         notes;
 }
 
 }  // namespace gossamer

@@ -635,8 +635,11 @@ def test_preempted_job_restarts_in_its_output_directory(tmp_path):
         assert column(f"{directory}/peer-1.jsonl", "step")[0] > start
         kinds = column(f"{directory}/incidents.jsonl", "kind")
         assert [kind for kind in kinds if kind in ("resume", "checkpoint", "stop")] == incidents
+    assert f"covers only the steps after step {second}," in (tmp_path / "report.html").read_text()
     table = subprocess.check_output(["gossamer", "report", ".", "attempt-1"], cwd=tmp_path, text=True)
-    assert table.count("note:") == 1 and f"count from step {second};" in table
+    assert table.count("note:") == 1 and f"count from step {second}," in table
+    table = subprocess.check_output(["gossamer", "report", "attempt-2"], cwd=tmp_path, text=True)
+    assert f"count from step {first}," in table
     with raises("not empty"):
         join(mlp(), out=tmp_path)
 

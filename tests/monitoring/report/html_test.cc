@@ -162,7 +162,8 @@ TEST(Report, ComparisonStartsWithConclusion) {
 TEST(Report, ConclusionNamesTiesAndUnfairComparisons) {
   std::vector runs = {sample_run("a", 2, 5), sample_run("b", 2, 5), sample_run("partial", 2, 5, 0.01)};
   runs[1].summary.peers[0].steps = 100;
-  runs[1].incidents = {{Incident::Kind::failure, 1, ""}, {Incident::Kind::resume, 0, ""}};
+  runs[1].incidents = {{Incident::Kind::failure, 1, ""}};
+  runs[1].summary.first_step = 50;
   runs[2].summary.ended = false;
   const std::string text = conclusion_of(runs);
   for (const char* part : {"2 runs share the least traffic", "The runs differ", "resumed run", "faults",
@@ -182,6 +183,18 @@ TEST(Report, SingleRunStartsWithVerdictOrResult) {
   EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Result:</b> the run has not finished"));
   run.summary.verdict = "keep DDP";
   EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Verdict:</b> keep DDP."));
+}
+
+TEST(Report, SaysWhichStepsItCovers) {
+  ReportRun run = sample_run("run", 2, 5);
+  run.incidents = {{Incident::Kind::resume, 0, "", 20}};  // which has kept the earlier records
+  EXPECT_THAT(report_html({"", {run}}), Not(HasSubstr("after step")));
+  run.summary.first_step = 5;
+  for (const std::size_t runs : {1u, 2u}) {
+    const std::string page = report_html({"", std::vector(runs, run)});
+    expect_valid_page(page);
+    EXPECT_THAT(page.substr(0, page.find("<figure")), HasSubstr("after step 5"));
+  }
 }
 
 TEST(Report, EscapesAllStrings) {

@@ -179,13 +179,15 @@ void Reporter::advance_to(std::uint64_t step) {
 void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed) {
   advance_to(step);
   taken_ = taken;
-  computed_ += std::max(Duration(), computed - std::exchange(evaluated_time_, {}));
+  step_computed_ = std::max(Duration(), computed - std::exchange(evaluated_time_, {}));
+  computed_ += step_computed_;
   log("loss", loss);
 }
 
 void Reporter::time_step(std::size_t members) {
   if (!verdict_) return;
-  verdict_->count_step(steps_, elapsed(), members, timing_period(session_->schedule()));
+  verdict_->count_step(steps_, elapsed(), seconds(step_computed_), members,
+                       timing_period(session_->schedule()));
   if (verdict_->take_due()) log_verdict(verdict_->text());
 }
 

@@ -219,7 +219,7 @@ class Reporter final : public SessionObserver {
   std::uint64_t steps_ = 0;                       // of the job
   std::uint64_t taken_ = 0, interval_taken_ = 0;  // by this peer: so far, and up to the last record
   double wall_s_ = 0;
-  Duration computed_{};
+  Duration computed_{}, step_computed_{};  // in total, and in the last step
   NodeCounts others_;
   Duration waited_{};                        // time spent waiting for neighbours, up to the last step
   std::optional<SessionStats> final_stats_;  // set by stop_counters()

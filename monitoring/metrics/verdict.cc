@@ -25,6 +25,8 @@ std::string format_step_time(double seconds) {
 }  // namespace
 
 void Verdict::Stretch::extend(Moment now, std::uint64_t period) {
+  compute_times.push_back(now.computed_s);
+  if (compute_times.size() > kTimesKept) compute_times.pop_front();
   if (now.step < last.step + period) return;
   times.push_back((now.seconds - last.seconds) / static_cast<double>(now.step - last.step));
   if (times.size() > kTimesKept) times.pop_front();
@@ -35,8 +37,9 @@ double Verdict::Stretch::bytes_per_step(const Counters& after, std::uint64_t ste
   return (after.bytes_sent - before.bytes_sent) / std::max(1.0, static_cast<double>(step - first.step));
 }
 
-void Verdict::count_step(std::uint64_t step, double seconds, std::size_t members, std::uint64_t period) {
-  now_ = {step, seconds};
+void Verdict::count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
+                         std::uint64_t period) {
+  now_ = {step, seconds, computed_s};
   if (!first_step_) first_step_ = step;
   step <= exact_steps_ ? count_exact_step(members) : count_gossip_step(members, period);
 }
@@ -45,7 +48,11 @@ void Verdict::count_exact_step(std::size_t members) {
   if (exact_bytes_ || now_.step < (*first_step_ + exact_steps_) / 2) return;
   if (!exact_ || exact_->members != members) exact_ = Stretch{members, now_, now_, read_()};
   exact_->extend(now_, 1);
-  if (now_.step == exact_steps_) exact_bytes_ = exact_->bytes_per_step(read_(), now_.step);
+  if (now_.step != exact_steps_) return;
+  const Counters counters = read_();
+  const double steps = std::max(1.0, static_cast<double>(now_.step - exact_->first.step));
+  exact_bytes_ = exact_->bytes_per_step(counters, now_.step);
+  exact_waited_s_ = (counters.waited_s - exact_->before.waited_s) / steps;
 }
 
 void Verdict::count_gossip_step(std::size_t members, std::uint64_t period) {
@@ -72,6 +79,25 @@ std::string Verdict::obstacle() const {
   return exact_->members == gossip_->members ? "" : "the number of members has changed";
 }
 
+std::string Verdict::conclusion() const {
+  const double exact = median_time(exact_->times), gossip = median_time(gossip_->times);
+  // A script all-reduces within its backward pass, so its compute time includes that wait.
+  const double exact_compute =
+      std::min(median_time(exact_->compute_times), std::max(0.0, exact - exact_waited_s_));
+  const double gossip_compute = median_time(gossip_->compute_times);
+  const double measured = exact / gossip;
+  const double at_equal_load = (exact - exact_compute + gossip_compute) / gossip;
+  if (std::max(measured, at_equal_load) < kSmallestGain)
+    return "gossip brings no clear gain here, so keep DDP";
+
+  const std::string change = fmt::format("the computation alone went from {} to {}",
+                                         format_step_time(exact_compute), format_step_time(gossip_compute));
+  const double gain = std::min(measured, at_equal_load);
+  if (gain < kSmallestGain) return "gossip cannot be judged from this run, because " + change;
+  const std::string text = fmt::format("gossip makes steps {:.1f} times as fast", gain);
+  return measured < kSmallestGain * gain ? text : fmt::format("{}, not counting that {}", text, change);
+}
+
 std::string Verdict::text() const {
   if (!gossip_ || gossip_->times.size() < kFewestTimes) return "";
   const double gossip = median_time(gossip_->times);
@@ -89,10 +115,7 @@ std::string Verdict::text() const {
 
   const double exact = median_time(exact_->times);
   const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
-  const std::string conclusion = exact >= kSmallestGain * gossip
-                                     ? fmt::format("gossip makes steps {:.1f} times as fast", exact / gossip)
-                                     : "gossip brings no clear gain here, so keep DDP";
-  return fmt::format("{}: a step takes {} with all-reduce and {} and sends {:.0f} % {}{}", conclusion,
+  return fmt::format("{}: a step takes {} with all-reduce and {} and sends {:.0f} % {}{}", conclusion(),
                      format_step_time(exact), cost, 100 * std::max(saved, -saved),
                      saved < 0 ? "more" : "less", agreement);
 }

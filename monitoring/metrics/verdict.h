@@ -2,7 +2,9 @@
 //
 // It compares median times, so that compiling, checkpoints and pauses of the script count for neither. The
 // first half of the exact steps and the first steps of gossip warm up, and are left out. Only times of this
-// process and of equally many members are compared: a resumed job may have other hosts. Not thread-safe.
+// process and of equally many members are compared: a resumed job may have other hosts. The load of a
+// host may change too, so a conclusion must also hold if both kinds of steps had computed equally long.
+// Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -27,7 +29,9 @@ class Verdict {
 
   // Call when the job has completed `step` steps after `seconds` of training. A step may repeat or jump.
   // Gossip is timed in blocks of `period` steps, so that each block includes an exchange.
-  void count_step(std::uint64_t step, double seconds, std::size_t members, std::uint64_t period);
+  // `computed_s` is the compute time of this process's last step.
+  void count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
+                  std::uint64_t period);
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
   void set_agreement(double agreement) { agreement_ = agreement; }
@@ -40,7 +44,7 @@ class Verdict {
  private:
   struct Moment {
     std::uint64_t step = 0;
-    double seconds = 0;
+    double seconds = 0, computed_s = 0;
   };
 
   // Consecutive steps of one kind.
@@ -48,7 +52,8 @@ class Verdict {
     std::size_t members = 0;
     Moment first, last;
     Counters before;
-    std::deque<double> times = {};  // per step, of the latest blocks
+    std::deque<double> times = {};          // per step, of the latest blocks
+    std::deque<double> compute_times = {};  // of the latest steps of this process
 
     void extend(Moment now, std::uint64_t period);
     double bytes_per_step(const Counters& after, std::uint64_t step) const;
@@ -58,6 +63,8 @@ class Verdict {
   void count_gossip_step(std::size_t members, std::uint64_t period);
   // Why the two kinds cannot be compared, or an empty string.
   std::string obstacle() const;
+  // REQUIRES: there is no obstacle.
+  std::string conclusion() const;
 
   const std::uint64_t exact_steps_;
   const std::function<Counters()> read_;
@@ -65,6 +72,7 @@ class Verdict {
   std::optional<std::uint64_t> first_step_;  // since the last interruption
   std::optional<Stretch> exact_, gossip_;
   std::optional<double> exact_bytes_;  // per step; known once the exact start has ended
+  double exact_waited_s_ = 0;          // likewise
   std::optional<double> agreement_;
   bool was_due_ = false;
 };

@@ -16,7 +16,7 @@ struct Job {
   void train(int steps, double step_time, double bytes = 100, double waited = 0) {
     for (int i = 0; i < steps; ++i) {
       counters = {counters.bytes_sent + bytes, counters.waited_s + waited};
-      verdict.count_step(++step, seconds += step_time, members, period);
+      verdict.count_step(++step, seconds += step_time, computed, members, period);
       if (verdict.take_due()) due.push_back(step);
     }
   }
@@ -25,7 +25,7 @@ struct Job {
   Verdict verdict;
   std::uint64_t step = 0, period = 1;
   std::size_t members = 4;
-  double seconds = 0;
+  double seconds = 0, computed = 0.05;
   std::vector<std::uint64_t> due;
 };
 
@@ -50,6 +50,31 @@ TEST(Verdict, WarmUpAndPausesAreNoGain) {
   job.train(50, 0.098, 150);
   EXPECT_THAT(job.verdict.text(), HasSubstr("keep DDP: a step takes 100 ms with all-reduce and 98 ms"));
   EXPECT_THAT(job.verdict.text(), HasSubstr("50 % more"));
+}
+
+TEST(Verdict, ChangeOfLoadIsNeitherGainNorLoss) {
+  struct Case {
+    double exact_compute, exact_wait, gossip_compute, gossip_overhead;
+    const char* start;
+  };
+  const Case cases[] = {
+      {0.4, 0.01, 0.2, 0,
+       "gossip cannot be judged from this run, because the computation alone went from 400 ms to 200 ms"},
+      {0.2, 0.2, 0.4, 0, "gossip cannot be judged"},
+      {0.4, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast, not counting that"},
+      {0.1, 0.5, 0.2, 0, "gossip makes steps 3.0 times as fast:"},
+      {0.2, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast:"},
+      {0.2, 0.01, 0.4, 0, "gossip brings no clear gain"},
+      {0.2, 0.1, 0.2, 0.1, "gossip brings no clear gain"}};
+  for (const Case& one : cases)
+    for (const bool waits_in_backward : {false, true}) {
+      Job job(20);
+      job.computed = one.exact_compute + (waits_in_backward ? one.exact_wait : 0);
+      job.train(20, one.exact_compute + one.exact_wait, 100, one.exact_wait);
+      job.computed = one.gossip_compute;
+      job.train(50, one.gossip_compute + one.gossip_overhead);
+      EXPECT_THAT(job.verdict.text(), testing::StartsWith(one.start));
+    }
 }
 
 TEST(Verdict, LocalStepsShareTheTimeOfTheirExchange) {

@@ -1,5 +1,7 @@
 #include "runtime/control/rank_offers.h"
 
+#include <fmt/format.h>
+
 #include "runtime/control/rejoin_service.h"
 
 namespace gossamer::control {
@@ -16,7 +18,13 @@ void RankOffers::on_request(ControlLink& link, const wire::RankRequest& request)
   PeerId rank = 0;
   if (request.has_preferred() && is_vacant(request.preferred())) rank = request.preferred();
   while (rank < options_.peers && !is_vacant(rank)) ++rank;
-  if (rank == options_.peers) return send_rejection(link, wire::Rejection::NOT_IN_RUN, "no rank is vacant");
+  if (rank == options_.peers)
+    return send_rejection(
+        link, wire::Rejection::NOT_IN_RUN,
+        fmt::format(
+            "no rank is vacant, because other machines hold all {}; a rank becomes free when its machine "
+            "leaves or its failure is noticed, and a larger run needs a restart with more --peers",
+            options_.peers));
 
   wire::Frame frame;
   wire::RankOffer& offer = *frame.mutable_rank_offer();

@@ -359,10 +359,11 @@ Result<> PeerTracker::handle_aborts(Engine& engine) {
   for (const std::string_view topic : {kCrashedTopic, kFailedTopic, kAbortedTopic}) {
     for (const auto& [peer, bytes] : messenger_.take(topic)) {
       const std::string reason = escape_controls(bytes);
+      const char* const verb = topic == kAbortedTopic ? "stopped" : "aborted";
       if (is_required(peer)) {
         failure_reported_ = true;
         return fail(topic == kAbortedTopic ? Errc::peer_gone : Errc::aborted,
-                    fmt::format("peer {} on {} aborted: {}", peer, roster_.peers[peer].host, reason));
+                    fmt::format("peer {} on {} {}: {}", peer, roster_.peers[peer].host, verb, reason));
       }
       // An error on most peers is a bug, and the rest would train a model that lacks most of the data.
       if (topic == kCrashedTopic && is_member(peer) && position_.stage <= SessionStage::finishing) {
@@ -375,7 +376,7 @@ Result<> PeerTracker::handle_aborts(Engine& engine) {
                                   roster_.peers[peer].host, reason));
         }
       }
-      events_.push_back({Event::Kind::aborted, peer, fmt::format("peer {} aborted: {}", peer, reason)});
+      events_.push_back({Event::Kind::aborted, peer, fmt::format("peer {} {}: {}", peer, verb, reason)});
       remove(engine, peer, Presence::aborted);
     }
   }

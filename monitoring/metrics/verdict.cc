@@ -75,7 +75,7 @@ bool Verdict::take_due() {
 std::string Verdict::obstacle() const {
   if (exact_steps_ < 2 * kFewestTimes) return fmt::format("that needs {} exact_steps", 2 * kFewestTimes);
   if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
-    return "this process has timed too few of the exact steps";
+    return "too few of the initial all-reduce steps were timed since the last restart or change of members";
   return exact_->members == gossip_->members ? "" : "the number of members has changed";
 }
 
@@ -108,7 +108,9 @@ std::string Verdict::text() const {
   const std::string cost = fmt::format("{} with gossip, which waits {:.0f} % of the time",
                                        format_step_time(gossip), 100 * std::clamp(waiting, 0.0, 1.0));
   const std::string agreement =
-      agreement_ ? fmt::format("; the agreement with DDP's update is {:.2f}", *agreement_) : "";
+      agreement_
+          ? fmt::format("; the agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_)
+          : "";
   if (const std::string reason = obstacle(); !reason.empty())
     return fmt::format("no comparison with all-reduce, because {}: a step takes {}{}", reason, cost,
                        agreement);

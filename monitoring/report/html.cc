@@ -48,9 +48,9 @@ struct MetricStyle {
 };
 constexpr std::array<MetricStyle, 4> kMetricStyles = {
     {{ChartMetric::loss, "Training loss", "mean of each interval", Unit::number},
-     {ChartMetric::accuracy, "Accuracy", "local models on the test set", Unit::fraction},
+     {ChartMetric::accuracy, "Accuracy", "each peer's own model, on the test set", Unit::fraction},
      {ChartMetric::averaged_accuracy, "Accuracy of the averaged model", "on the test set", Unit::fraction},
-     {ChartMetric::consensus, "Consensus distance", "how far apart the local models are", Unit::number}}};
+     {ChartMetric::consensus, "Consensus distance", "how far apart the peers' models are", Unit::number}}};
 
 std::string name_of(const std::string& name) { return escape_html(clip(name, kMaxNameLength)); }
 
@@ -148,10 +148,10 @@ std::string tiles(const ReportRun& run) {
   tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
   if (const double baseline = s.all_reduce_bytes_per_peer; baseline > 0)
     tile(format_percent(s.bytes_sent_per_peer / baseline),
-         fmt::format("of fp32 all-reduce traffic ({})", format_bytes(baseline)));
+         fmt::format("of what DDP would send in float32 ({})", format_bytes(baseline)));
   tile(format_duration(s.wall_s), "wall time");
-  tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "total sample throughput");
-  tile(format_number(s.consensus_distance, 3), "final consensus distance");
+  tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "samples, on all peers together");
+  tile(format_number(s.consensus_distance, 3), "final distance between the peers' models");
   for (const auto& [kind, name] :
        {std::pair(Incident::Kind::failure, "peer failures"), std::pair(Incident::Kind::join, "joins"),
         std::pair(Incident::Kind::stall, "stalls")})
@@ -171,10 +171,13 @@ std::string subtitle(const RunSummary& s) {
     if (!text.empty()) out += "<span>" + escape_html(clip(text, kMaxNameLength)) + "</span>";
   };
   if (!s.ended) part("unfinished: latest metrics");
-  part(s.algorithm);
-  part(s.topology);
-  part(s.codec.empty() || s.codec == "none" ? "no compression" : s.codec);
-  part(s.transport);
+  const auto setting = [&](const std::string& name, const std::string& value) {
+    if (!value.empty()) part(name + ": " + value);
+  };
+  setting("algorithm", s.algorithm);
+  setting("topology", s.topology);
+  setting("compression", s.codec);
+  setting("transport", s.transport);
   part(fmt::format("{} {}", s.peers.size(), s.peers.size() == 1 ? "peer" : "peers"));
   if (s.parameters > 0) part(format_count(static_cast<double>(s.parameters)) + " parameters");
   part(fmt::format("seed {}", s.seed));

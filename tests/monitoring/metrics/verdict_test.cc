@@ -35,10 +35,10 @@ TEST(Verdict, StatesTheGainOnce) {
   EXPECT_EQ(job.verdict.text(), "");
   job.train(2000, 0.5, 5, 0.05);
   job.verdict.set_agreement(0.934);
-  EXPECT_EQ(
-      job.verdict.text(),
-      "gossip makes steps 3.0 times as fast: a step takes 1.50 s with all-reduce and 500 ms with "
-      "gossip, which waits 10 % of the time and sends 95 % less; the agreement with DDP's update is 0.93");
+  EXPECT_EQ(job.verdict.text(),
+            "gossip makes steps 3.0 times as fast: a step takes 1.50 s with all-reduce and 500 ms with "
+            "gossip, which waits 10 % of the time and sends 95 % less; the agreement with DDP's update is "
+            "0.93 (1 is the same direction)");
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
 }
 

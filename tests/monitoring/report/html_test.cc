@@ -58,7 +58,7 @@ TEST(Report, ShowsSummary) {
   EXPECT_THAT(page, HasSubstr("<title>My run</title>"));
   EXPECT_THAT(page, HasSubstr("<b>93.75 %</b><span>accuracy of the averaged model"));
   EXPECT_THAT(page, HasSubstr("<b>500 kB</b><span>sent per peer"));
-  EXPECT_THAT(page, HasSubstr("<b>50.00 %</b><span>of fp32 all-reduce traffic (1.00 MB)"));
+  EXPECT_THAT(page, HasSubstr("<b>50.00 %</b><span>of what DDP would send in float32 (1.00 MB)"));
   EXPECT_THAT(page, HasSubstr("width:70.0%"));  // compute-time bar
   EXPECT_THAT(page, HasSubstr("width:20.0%"));  // wait-time bar
   EXPECT_THAT(page, HasSubstr("algorithm: d-psgd\n"));

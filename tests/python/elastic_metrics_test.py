@@ -131,23 +131,30 @@ def test_replaced_peers_count_from_the_resumed_step(algorithm, tmp_path):
     assert summary["all_reduce_bytes_per_peer"] == pytest.approx(1.5 * 4 * summary["parameters"] * steps)
 
 
+def train_mlp(directory, total, first_steps, algorithm):
+    """Returns a peer's function that resumes from ``directory(gossip)``, and appends to ``first_steps``."""
+
+    def run():
+        optimizer = sgd(model := mlp())
+        with gossamer.join(model, optimizer, algorithm, exact_steps=2) as gossip:
+            gossip.resume(directory(gossip))
+            first_steps.append(gossip.step)
+            for step in gossip.steps(total):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+
+    return run
+
+
 @pytest.mark.parametrize("victims", [[3], [1, 2, 3]], ids=["one", "quorum"])
 @pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd", "choco-sgd")])
 def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path, capfd):
     """Only the disk of rank 3 has the newest checkpoint. The victims restart at each moment of the start."""
 
     def first_step(directory, total, crashes=(), force=False):
-        def run():
-            optimizer = sgd(model := mlp())
-            with gossamer.join(model, optimizer, algorithm, exact_steps=2) as gossip:
-                gossip.resume(directory / str(gossip.rank))
-                first.append(gossip.step)
-                for step in gossip.steps(total):
-                    optimizer.zero_grad()
-                    loss_of(model, step).backward()
-                    optimizer.step()
-
         first = []
+        run = train_mlp(lambda gossip: directory / str(gossip.rank), total, first, algorithm)
         with contextlib.suppress(gossamer.Error):  # which is not silent
             network, faults = {"latency": "1 ms"}, {"crashes": list(crashes)}
             membership = {"mode": "elastic", "force_restart": force}
@@ -177,17 +184,11 @@ def test_restart_needs_the_disk_that_a_rank_had_last(algorithm, tmp_path):
     """Rank 2 moves from disk "old" to "new" during a job whose peers are all killed later."""
 
     def first_steps(disks, total, crashes=(), force=False):
-        def run():
-            optimizer = sgd(model := mlp())
-            with gossamer.join(model, optimizer, algorithm, exact_steps=2) as gossip:
-                gossip.resume(tmp_path / ("new" if gossip.rejoined else disks[gossip.rank]))
-                first.append(gossip.step)
-                for step in gossip.steps(total):
-                    optimizer.zero_grad()
-                    loss_of(model, step).backward()
-                    optimizer.step()
+        def directory(gossip):
+            return tmp_path / ("new" if gossip.rejoined else disks[gossip.rank])
 
         first = []
+        run = train_mlp(directory, total, first, algorithm)
         membership = {"mode": "elastic", "force_restart": force}
         settings = {"membership": membership, "checkpoint": {"every": "5 steps"}}
         gossamer.simulate(run, 3, network={"compute": "1 s"}, faults={"crashes": list(crashes)}, **settings)

@@ -47,8 +47,9 @@ struct InventoryReader : Reader {
 void visit_inventory(auto& message, auto& inventory) {
   const auto visit = [&](auto&... fields) { (message.field(fields), ...); };
   auto& members = inventory.members;
-  visit(inventory.time, inventory.unfinished_run, inventory.saved_steps, inventory.partial_steps,
-        inventory.early_ends, inventory.error, inventory.intact, inventory.unreadable);
+  visit(inventory.error_step, inventory.time, inventory.unfinished_run, inventory.saved_steps,
+        inventory.partial_steps, inventory.early_ends, inventory.error, inventory.intact,
+        inventory.unreadable);
   visit(members.last.attempt, members.last.view, members.last.ranks, members.writers, members.last.processes,
         inventory.processes);
 }
@@ -70,6 +71,7 @@ Inventory read_inventory(const std::string& root, Log& log) {
   Inventory inventory{.unfinished_run = read_run_id(root),
                       .manifests = listing.manifests,
                       .error = listing.errors.empty() ? "" : listing.errors.front(),
+                      .error_step = listing.error_step,
                       .members = read_member_lists(root, log),
                       .processes = read_process_files(root)};
   for (const Manifest& saved : listing.manifests) {

@@ -30,6 +30,7 @@ struct Inventory {
   std::map<std::uint64_t, std::string> early_ends;     // the contents of kEarlyEndFile, by step
   std::vector<Manifest> manifests;                     // may omit those that another peer has reported
   std::string error;                                   // the first of CheckpointListing::errors
+  std::uint64_t error_step = 0;                        // see CheckpointListing
   MemberRecord members;
   std::vector<std::string> processes;  // see read_process_files()
   // The replicas that the peer has verified, by SavedReplica::id. An empty error means that a file is absent.

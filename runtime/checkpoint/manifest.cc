@@ -196,8 +196,17 @@ std::string incomplete_marker(PeerId peer) { return fmt::format("peer-{}.incompl
 
 CheckpointListing list_checkpoints(const std::string& root) {
   CheckpointListing listing;
-  for (const std::string& name : list_names(root, &listing.errors))
-    if (const auto step = parse_step(name)) list_step(root, *step, listing);
+  const std::set<std::string> names = list_names(root, &listing.errors);
+  if (!listing.errors.empty()) listing.error_step = UINT64_MAX;
+  for (const std::string& name : names) {
+    const std::optional<std::uint64_t> step = parse_step(name);
+    if (!step) continue;
+    const std::size_t known_errors = listing.errors.size();
+    list_step(root, *step, listing);
+    if (listing.errors.size() == known_errors || *step <= listing.error_step) continue;
+    listing.error_step = *step;
+    std::swap(listing.errors.front(), listing.errors.back());
+  }
   for (const CheckpointGroup& group : order_checkpoints(std::exchange(listing.manifests, {})))
     listing.manifests.insert(listing.manifests.end(), group.begin(), group.end());
   return listing;

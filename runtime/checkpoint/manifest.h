@@ -73,6 +73,7 @@ struct CheckpointListing {
   std::vector<Manifest> manifests;  // newest first; see order.h
   std::vector<Manifest> partial;    // independent checkpoints that lack the file of some local rank
   std::vector<std::string> errors;  // describes the checkpoints that cannot be read
+  std::uint64_t error_step = 0;     // of the first error, which is the latest; the maximum for the root
   bool empty() const { return manifests.empty() && errors.empty(); }
 };
 CheckpointListing list_checkpoints(const std::string& root);

@@ -59,6 +59,13 @@ class StartPlanner {
   }
 
  private:
+  // Why the state that `peer` has saved at `step` cannot be read.
+  struct Damage {
+    PeerId peer = 0;
+    std::uint64_t step = 0;
+    std::string error;
+  };
+
   Result<> decide() {
     for (const auto& [rank, disk] : disks_) plan_.attempt = std::max(plan_.attempt, disk.time);
     plan_.discards =
@@ -71,12 +78,12 @@ class StartPlanner {
     GOSSAMER_TRY(choose_newest(groups));
     GOSSAMER_TRY(check_lost_disks(lost_disks(misses_newest(groups))));
     if (request_.continues()) GOSSAMER_TRY(check_former_disks());
-    if (groups.empty() && first_error_.empty()) return {};
+    if (groups.empty() && !damage_) return {};
     if (!plan_.resume)
-      return fail(Errc::corrupt,
-                  fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
-                              "files, or remove the directory to start from step 0",
-                              root_, first_error_.empty() ? "files are missing" : first_error_));
+      return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
+                                             "files, or remove the directory to start from step 0",
+                                             root_, damage_ ? damage_->error : "files are missing"));
+    GOSSAMER_TRY(check_damage());
     plan_.newest_sequence = groups[0][0].sequence;
     collect_early_ends(plan_.resume->manifest.step);
     return {};
@@ -170,14 +177,25 @@ class StartPlanner {
     const std::string problem = fmt::format(
         "no peer has the files of the former member{} {} in {}, which may include a checkpoint after step {}",
         missing.size() == 1 ? "" : "s", fmt::join(missing, ", "), root_, first_step());
-    if (request_.force_restart) {
-      warn("{}", problem);
-      return {};
-    }
-    const char* const remedy =
-        job_.elastic ? "set membership.force_restart" : "remove its folder 'members' on all hosts";
-    return fail(Errc::peer_gone,
-                fmt::format("{}; restart with those files, or {} to do without them", problem, remedy));
+    return refuse_unless_forced(Errc::peer_gone, problem, "restart with those files");
+  }
+
+  Result<> check_damage() {
+    const std::uint64_t step = plan_.resume->manifest.step;
+    if (!damage_ || damage_->step <= step) return {};
+    return refuse_unless_forced(
+        Errc::corrupt,
+        fmt::format("the newest usable checkpoint is at step {}, because peer {} has lost a later one ({})",
+                    step, damage_->peer, damage_->error),
+        "restore its files");
+  }
+
+  Result<> refuse_unless_forced(Errc code, const std::string& problem, std::string_view remedy) {
+    if (!request_.force_restart)
+      return fail(code,
+                  fmt::format("{}; {}, or set membership.force_restart to do without them", problem, remedy));
+    warn("{}", problem);
+    return {};
   }
 
   std::uint64_t first_step() const { return plan_.resume ? plan_.resume->ranks.begin()->second.step : 0; }
@@ -228,7 +246,7 @@ class StartPlanner {
     std::vector<Manifest> known;
     std::uint64_t partial = 0;
     for (const auto& [rank, disk] : disks_) {
-      if (!disk.error.empty()) report(disk.error);
+      if (!disk.error.empty()) report({rank, disk.error_step, disk.error});
       if (disk.partial_steps.contains(plan_.run))
         partial = std::max(partial, disk.partial_steps.at(plan_.run));
       for (const Manifest& saved : disk.manifests)
@@ -350,7 +368,8 @@ class StartPlanner {
       ResumePlan resume{.manifest = saved, .same_config = true, .exact = true};
       for (const PeerId rank : living_) {
         if (!replicas.contains(rank))
-          report(fmt::format("the checkpoint at step {} has no file for peer {}", saved.step, rank));
+          report({rank, saved.step,
+                  fmt::format("the checkpoint at step {} has no file for peer {}", saved.step, rank)});
         else if (!can_read(rank, replicas.at(rank)))
           report_unreadable(rank, replicas.at(rank));
         else
@@ -479,6 +498,7 @@ class StartPlanner {
   // All ranks get the step of `newest`, the mean of `models`, and the remaining state of one of `sources`.
   void start_from_average(const Manifest& newest, std::vector<SavedReplica> models,
                           std::span<const SavedReplica> sources) {
+    warn_about_absent_disks(newest, models);
     // An earlier checkpoint only provides the position of a peer that could not save again.
     const std::uint64_t sequence = std::ranges::max(models, {}, &SavedReplica::sequence).sequence;
     std::erase_if(models, [&](const SavedReplica& each) { return each.sequence != sequence; });
@@ -514,15 +534,16 @@ class StartPlanner {
     if (std::ranges::count(plan_.warnings, text) == 0) plan_.warnings.push_back(text);
   }
 
-  void report(const std::string& error) {
-    if (first_error_.empty()) first_error_ = error;
-    warn("{}", error);
+  void report(const Damage& damage) {
+    if (!damage_ || damage.step > damage_->step) damage_ = damage;
+    warn("{}", damage.error);
   }
 
   void report_unreadable(PeerId rank, const SavedReplica& replica) {
     const std::string& error = disks_.at(rank).unreadable.at(replica.id);
     const std::string path = checkpoint_path(root_, replica.step, replica.files.front().name);
-    report(error.empty() ? system_failure("cannot read", path, ENOENT).value().message : error);
+    const std::string absence = system_failure("cannot read", path, ENOENT).value().message;
+    report({replica.peer, replica.step, error.empty() ? absence : error});
   }
 
   void describe_average(const Manifest& newest, std::size_t count) {
@@ -547,6 +568,18 @@ class StartPlanner {
           "{} also has a checkpoint at step {} from an earlier run; to resume from it, remove the other "
           "checkpoints on all hosts",
           root_, ahead->front().step);
+  }
+
+  // Any one disk is enough for a fixed job, so an absent one may have been enough for another job since.
+  void warn_about_absent_disks(const Manifest& newest, const std::vector<SavedReplica>& replicas) {
+    std::set<PeerId> absent = peers_of({&newest, 1});
+    for (const SavedReplica& replica : replicas) absent.erase(replica.peer);
+    if (absent.empty()) return;
+    warn(
+        "continuing from step {} without the files of peer{} {}; if a later job has run on their hosts, it "
+        "has "
+        "left a newer checkpoint there, so restart on those hosts to use it",
+        newest.step, absent.size() == 1 ? "" : "s", fmt::join(absent, ", "));
   }
 
   // Peers that save on their own have no common data position, and may be in the middle of a step.
@@ -587,8 +620,8 @@ class StartPlanner {
   const StartAnswers& answers_;
   std::map<PeerId, const Inventory&> disks_;  // also of dead peers, whose files nobody may be able to read
   std::vector<PeerId> living_;
-  MemberRecord former_;  // what all disks say together
-  std::string first_error_;
+  MemberRecord former_;           // what all disks say together
+  std::optional<Damage> damage_;  // of the latest step that the search has tried
   StartPlan plan_;
 };
 

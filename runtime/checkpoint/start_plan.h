@@ -6,7 +6,7 @@
 // if they can. Otherwise, all continue at the newest step if they have shared their steps, or else at that of
 // the slowest.
 //
-// Only damaged files make a job pass over a checkpoint that it has found. An elastic run may have newer ones
+// A job passes over a damaged checkpoint only with `force_restart`. An elastic run may have newer ones
 // elsewhere, so it also needs the disks of all its last members (member_list.h).
 #pragma once
 
@@ -73,9 +73,9 @@ struct StartPlan {
   // By rank and ID, the replicas that the plan assumes to be intact. Unless this is empty, nothing else is
   // final: the ranks must verify them, and answer again.
   std::map<PeerId, std::map<std::uint64_t, SavedReplica>> unverified;
-  // invalid_argument if there are several runs, or the data or the sharding differs; corrupt if no checkpoint
-  // is usable; peer_gone if an absent peer may still be training, or a dead peer or a missing disk may have
-  // newer state.
+  // invalid_argument if there are several runs, or the data or the sharding differs; corrupt if the newest
+  // checkpoint is unusable; peer_gone if an absent peer may still be training, or a dead peer or a missing
+  // disk may have newer state.
   std::optional<Error> refusal;
   std::vector<std::string> warnings, notes;
   std::string run;                                    // that the directory belongs to, if any

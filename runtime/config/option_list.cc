@@ -524,10 +524,10 @@ void add_process(RunConfig& run, Options& options) {
               {elastic, {{"membership.min_peers"}, "with `membership.min_peers`", [&membership] {
                            return membership.min_peers > 0;
                          }}});
-  options.add("membership.force_restart", flag(membership.force_restart),
-              "resume even if missing former members could still be training or have newer state "
-              "([details](fault-tolerance.md#restarts-with-missing-members))",
-              {elastic});
+  options.add(
+      "membership.force_restart", flag(membership.force_restart),
+      "resume even if the newest checkpoint is damaged, or if missing former members could still "
+      "be training or have newer state ([details](fault-tolerance.md#restarts-with-missing-members))");
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", {real, elastic});
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),

@@ -106,7 +106,7 @@ struct MembershipOptions {
   std::size_t max_peers = 0;
   std::size_t initial_peers = 0;                  // peers expected at the start; 0 means topology.peers
   Duration last_call = std::chrono::seconds(30);  // wait for more peers once `min_peers` have joined
-  bool force_restart = false;  // resume even if the missing former members could still be training
+  bool force_restart = false;  // resume even if newer state is damaged or may exist elsewhere
   std::uint32_t restarts = 0;  // maximum restarts per peer by `gossamer run`
   Duration restart_after = std::chrono::seconds(1);
 };

@@ -182,14 +182,18 @@ TEST_F(Resuming, KilledAtRandomMomentsIsBitwiseIdentical) {
   }
 }
 
-TEST_F(Resuming, FallsBackFromCorruptCheckpoint) {
+TEST_F(Resuming, FallsBackFromCorruptCheckpointOnlyIfForced) {
   ASSERT_EQ(run("out", {}).code, 0);
   drop_last_checkpoint("out");
   const std::string uninterrupted = models("out"), file = checkpoint("out", 50) + "/peer-2.safetensors";
   std::string bytes = contents(file);
   bytes[bytes.size() / 2] ^= 1;
   std::ofstream(file, std::ios::binary) << bytes;
-  const ProcessResult resumed = run("out", {}, {"--resume"});
+  const ProcessResult refused = run("out", {}, {"--resume"});
+  EXPECT_NE(refused.code, 0);
+  EXPECT_NE(refused.err.find("at step 25, because peer 2 has lost a later one"), std::string::npos)
+      << refused.err;
+  const ProcessResult resumed = run("out", {"membership.force_restart=true"}, {"--resume"});
   EXPECT_EQ(resumed.code, 0) << resumed.err;
   EXPECT_NE(resumed.err.find("peer-2.safetensors is damaged"), std::string::npos) << resumed.err;
   EXPECT_NE(resumed.err.find("resuming from step 25 of 60"), std::string::npos) << resumed.err;

@@ -40,6 +40,9 @@ from training import (
 from gossamer import Error, GossipDataParallel, launch, simulate
 
 
+FORCED = {"membership": {"force_restart": True}}
+
+
 def resume_and_train(directory, until, dtype=torch.float32, **settings):
     """Uses every kind of state. The scheduler becomes known only after resume()."""
     model = mlp(seed=rank(), norm=True).append(nn.Dropout(0.2)).to(dtype)
@@ -115,15 +118,17 @@ def test_corrupt_checkpoint_and_different_run(tmp_path, capsys):
     flipped[intact.index(safetensors.torch.load(intact)["0.weight"].numpy().tobytes())] ^= 1
     for contents in flipped, intact[:1000]:
         path.write_bytes(contents)
+        with raises("at step 2, because peer 1 has lost", "3/peer-1.safetensors", "force_restart"):
+            launch(resume_and_train, 2, tmp_path, 0, algorithm="choco-sgd")
         capsys.readouterr()
-        assert [step for step, *_ in launch(resume_and_train, 2, tmp_path, 0, algorithm="choco-sgd")] == [
-            2,
-            2,
-        ]
-        assert capsys.readouterr().out.count("3/peer-1.safetensors") == 1
+        results = launch(resume_and_train, 2, tmp_path, 0, algorithm="choco-sgd", **FORCED)
+        assert [step for step, *_ in results] == [2, 2]
+        assert "3/peer-1.safetensors" in capsys.readouterr().out
     for manifest in tmp_path.glob("3/manifest*"):
         manifest.unlink()
-    for step, model, _ in launch(resume_and_train, 3, tmp_path, 4, algorithm="d-psgd"):
+    with raises("at step 2", "3/ is missing", "force_restart"):
+        launch(resume_and_train, 3, tmp_path, 4, algorithm="d-psgd")
+    for step, model, _ in launch(resume_and_train, 3, tmp_path, 4, algorithm="d-psgd", **FORCED):
         assert_close((step, model), (2, mean))
     assert steps_in(tmp_path) == [3, 4]
     assert [step for step, *_ in launch(resume_and_train, 3, tmp_path, 0, algorithm="d-psgd")] == [4] * 3
@@ -157,7 +162,7 @@ def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, faili
     def run(peers, **events):
         """In real time, an asynchronous peer could fail before the others have anything to save."""
         return simulate(
-            lambda: save_and_fail(tmp_path, algorithm, **events), peers, network={"compute": "1 s"}
+            lambda: save_and_fail(tmp_path, algorithm, **events), peers, network={"compute": "1 s"}, **FORCED
         ).values
 
     run(3, saves_at=6)
@@ -179,6 +184,7 @@ def test_asynchronous_peer_falls_back_to_its_earlier_file(tmp_path):
             3,
             checkpoint={"every": "10 steps", "keep": 3},
             network={"compute": "1 s"},
+            **FORCED,
         )
         return [step for step, _ in results.values]
 

@@ -124,7 +124,7 @@ TEST(CheckpointStart, DeathNeverLeadsToOlderStateUnlessForced) {
     Random random(seed, Purpose::test);
     Job job = generate(random, seed % 2 == 0 ? "choco-sgd" : "ad-psgd", true);
     const StartPlan undisturbed = settle(job);
-    if (!undisturbed.resume) continue;
+    if (!undisturbed.resume || undisturbed.refusal) continue;
     const auto victim = static_cast<PeerId>(random() % job.disks.size());
     job.deaths[victim] = static_cast<int>(random() % 3);
     const StartPlan plan = settle(job);
@@ -140,6 +140,35 @@ TEST(CheckpointStart, DeathNeverLeadsToOlderStateUnlessForced) {
     job.request.force_restart = true;
     ASSERT_THAT(settle(job).warnings, testing::Contains(names_victim));
   }
+}
+
+TEST(CheckpointStart, DamageNeverLeadsToOlderStateUnlessForced) {
+  std::size_t refusals = 0;
+  for (std::uint64_t seed = 0; seed < 3 * kCases; ++seed) {
+    SCOPED_TRACE(seed);
+    Random random(seed, Purpose::test);
+    const char* const algorithms[] = {"choco-sgd", "ad-psgd", "all-reduce"};
+    Job job = generate(random, algorithms[seed % 3], seed % 2 == 0);
+    std::uint64_t committed = 0;
+    for (Disk& disk : job.disks) {
+      if (random() % 8 == 0) {
+        disk.inventory.error = "a manifest is damaged";
+        disk.inventory.error_step = 10 * (1 + random() % 4);
+      }
+      committed = std::max({committed, disk.inventory.error_step, disk.inventory.saved_steps["a"]});
+      std::erase_if(disk.inventory.saved_steps, [](const auto& entry) { return entry.second == 0; });
+    }
+    const StartPlan plan = settle(job);
+    job.request.force_restart = true;
+    const StartPlan forced = settle(job);
+    if (!forced.resume) continue;
+    ASSERT_FALSE(forced.refusal);
+    ASSERT_EQ(plan.refusal.has_value(), forced.resume->manifest.step < committed) << describe(forced);
+    if (!plan.refusal) continue;
+    ++refusals;
+    ASSERT_THAT(plan.refusal->message, testing::ContainsRegex("peer [0-9] has lost.*force_restart"));
+  }
+  EXPECT_GT(refusals, 0u);
 }
 
 TEST(CheckpointStart, DeadPeerDoesNotAgreeThatTheRunHasFinished) {
@@ -277,6 +306,9 @@ TEST(CheckpointStart, ResumesFromTheNewestCheckpointOrNamesAMissingDisk) {
       job.request.force_restart = true;
       plan = settle(job);
       ASSERT_THAT(plan.warnings, testing::Contains(testing::HasSubstr("no peer has the files")));
+    } else if (plan.resume && !elastic && newest_step(job.disks) == 40 &&
+               !plan.resume->manifest.independent_since && !has_all_disks) {
+      ASSERT_THAT(plan.warnings, testing::Contains(testing::HasSubstr("without the files of peer")));
     } else if (elastic && plan.resume) {
       // Nobody can know of the later steps only if the run has since replaced all of the launched hosts.
       const auto is_current = [](const Disk& disk) { return disk.inventory.members.last.view == 4; };

@@ -573,7 +573,8 @@ class StartPlanner {
   // Any one disk is enough for a fixed job, so an absent one may have been enough for another job since.
   void warn_about_absent_disks(const Manifest& newest, const std::vector<SavedReplica>& replicas) {
     std::set<PeerId> absent = peers_of({&newest, 1});
-    for (const SavedReplica& replica : replicas) absent.erase(replica.peer);
+    for (const SavedReplica& replica : replicas)
+      if (replica.step == newest.step) absent.erase(replica.peer);
     if (absent.empty()) return;
     warn(
         "continuing from step {} without the files of peer{} {}; if a later job has run on their hosts, it "

@@ -187,7 +187,7 @@ class StartPlanner {
         Errc::corrupt,
         fmt::format("the newest usable checkpoint is at step {}, because peer {} has lost a later one ({})",
                     step, damage_->peer, damage_->error),
-        "restore its files");
+        "restore or remove its files");
   }
 
   Result<> refuse_unless_forced(Errc code, const std::string& problem, std::string_view remedy) {
@@ -302,7 +302,7 @@ class StartPlanner {
     const auto index =
         first_readable(living_.size(), [&](std::size_t i) { return can_read(living_[i], replica); });
     if (!index) {
-      for (const PeerId rank : living_) report_unreadable(rank, replica);
+      report_unreadable(replica);
       return false;
     }
     replica.reader = living_[*index];
@@ -354,7 +354,7 @@ class StartPlanner {
     return {};
   }
 
-  // Takes the first intact one of `groups`, unless one that can only be averaged precedes it.
+  // Takes the first intact one of `groups`, if only damaged ones precede it.
   void choose_exact(CheckpointGroups groups) {
     for (const CheckpointGroup& group : groups) {
       const Manifest& saved = group.front();  // only independent checkpoints form groups of several
@@ -371,22 +371,15 @@ class StartPlanner {
           report({rank, saved.step,
                   fmt::format("the checkpoint at step {} has no file for peer {}", saved.step, rank)});
         else if (!can_read(rank, replicas.at(rank)))
-          report_unreadable(rank, replicas.at(rank));
+          report_unreadable(replicas.at(rank));
         else
           resume.ranks[rank] = {.source = replicas.at(rank), .step = saved.step, .epoch = saved.epoch};
       }
       if (resume.ranks.size() == job_.peers) plan_.resume = resume;
-      // An outdated disk is no damage, and must not take the others back to its own checkpoint.
-      const auto has_missed_it = [&](PeerId rank) {
-        return !resume.ranks.contains(rank) && !is_newest_on(disks_.at(rank), saved);
-      };
-      if (plan_.resume || (&group == &groups.front() && std::ranges::any_of(living_, has_missed_it))) return;
+      // An absent or outdated disk is no damage, and must not take the others back to an earlier checkpoint.
+      const auto is_damaged = [&](const auto& entry) { return !damage_of(entry.second).empty(); };
+      if (plan_.resume || std::ranges::none_of(replicas, is_damaged)) return;
     }
-  }
-
-  static bool is_newest_on(const Inventory& disk, const Manifest& saved) {
-    const auto newest = disk.saved_steps.find(saved.run);
-    return newest != disk.saved_steps.end() && newest->second == saved.step;
   }
 
   // Whether all files are intact, but some only on other hosts than their ranks.
@@ -428,8 +421,12 @@ class StartPlanner {
       return choose_newest({origin, groups.end()});
     }
     if (locate(groups.front()).empty()) return {};
-    std::vector<SavedReplica> replicas = locate(comparable_checkpoints(groups));
-    std::erase_if(replicas, [&](const SavedReplica& each) { return !listed.contains(each.peer); });
+    // An earlier file must not stand in for an unreadable one, because it would take the job back.
+    std::vector<SavedReplica> replicas = locate(manifests);
+    std::erase_if(replicas, [&](const SavedReplica& each) {
+      const auto lists_it = [&](const Manifest& saved) { return saved.find(each.peer, 0) != nullptr; };
+      return std::ranges::find_if(manifests, lists_it)->step != each.step;
+    });
     if (replicas.empty()) return {};
     std::ranges::stable_sort(replicas, {}, &SavedReplica::job_step);
 
@@ -539,11 +536,20 @@ class StartPlanner {
     warn("{}", damage.error);
   }
 
-  void report_unreadable(PeerId rank, const SavedReplica& replica) {
-    const std::string& error = disks_.at(rank).unreadable.at(replica.id);
+  // Returns why a disk that has the replica cannot read it, or else an empty string.
+  std::string damage_of(const SavedReplica& replica) const {
+    for (const auto& [rank, disk] : disks_)
+      if (const auto error = disk.unreadable.find(replica.id);
+          error != disk.unreadable.end() && !error->second.empty())
+        return error->second;
+    return "";
+  }
+
+  void report_unreadable(const SavedReplica& replica) {
     const std::string path = checkpoint_path(root_, replica.step, replica.files.front().name);
-    const std::string absence = system_failure("cannot read", path, ENOENT).value().message;
-    report({replica.peer, replica.step, error.empty() ? absence : error});
+    std::string error = damage_of(replica);
+    if (error.empty()) error = system_failure("cannot read", path, ENOENT).value().message;
+    report({replica.peer, replica.step, error});
   }
 
   void describe_average(const Manifest& newest, std::size_t count) {
@@ -572,9 +578,10 @@ class StartPlanner {
 
   // Any one disk is enough for a fixed job, so an absent one may have been enough for another job since.
   void warn_about_absent_disks(const Manifest& newest, const std::vector<SavedReplica>& replicas) {
-    std::set<PeerId> absent = peers_of({&newest, 1});
-    for (const SavedReplica& replica : replicas)
-      if (replica.step == newest.step) absent.erase(replica.peer);
+    std::vector<PeerId> absent;
+    for (const auto& [peer, replica] : replicas_of(newest))
+      if (std::ranges::count(replicas, peer, &SavedReplica::peer) == 0 && damage_of(replica).empty())
+        absent.push_back(peer);
     if (absent.empty()) return;
     warn(
         "continuing from step {} without the files of peer{} {}; if a later job has run on their hosts, it "

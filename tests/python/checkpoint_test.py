@@ -177,26 +177,21 @@ def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, faili
     assert_identical(run(3), [(6, weight) for weight in saved])
 
 
-def test_asynchronous_peer_falls_back_to_its_earlier_file(tmp_path):
-    def first_steps(directory, fails_at=None):
+def test_damaged_file_does_not_take_an_asynchronous_job_back(tmp_path, capsys):
+    def first_steps(fails_at=None):
         results = simulate(
-            lambda: save_and_fail(directory, "ad-psgd", fails_at=fails_at),
+            lambda: save_and_fail(tmp_path, "ad-psgd", fails_at=fails_at),
             3,
             checkpoint={"every": "10 steps", "keep": 3},
             network={"compute": "1 s"},
-            **FORCED,
         )
         return [step for step, _ in results.values]
 
-    damaged, absent = tmp_path / "damaged", tmp_path / "absent"
-    first_steps(damaged, fails_at=38)
-    *_, earlier, last = sorted(int(path.parent.name) for path in damaged.glob("*/peer-1.*"))
-    shutil.copytree(damaged, absent)
-    shutil.rmtree(absent / str(last))
-    os.truncate(damaged / f"{last}/peer-1.safetensors", 100)
-    steps = first_steps(damaged)
-    assert steps[1] == first_steps(absent)[1]
-    assert 0 < steps[1] <= earlier < min(steps[0], steps[2])
+    first_steps(fails_at=38)
+    *_, earlier, last = sorted(int(path.parent.name) for path in tmp_path.glob("*/peer-1.*"))
+    os.truncate(tmp_path / f"{last}/peer-1.safetensors", 100)
+    assert min(first_steps()) >= last > earlier
+    assert f"{last}/peer-1.safetensors" in "".join(capsys.readouterr())
 
 
 def test_resume_with_another_topology_reaches_consensus(tmp_path):

@@ -17,6 +17,7 @@ constexpr std::uint64_t kCases = 400;
 struct Disk {
   Inventory inventory;
   std::set<std::pair<std::uint64_t, PeerId>> files;  // the step and the peer of those that are intact
+  std::string read_error;                            // for all others; empty if they are absent
 };
 
 struct Job {
@@ -85,7 +86,7 @@ StartPlan settle(Job job) {
       Inventory& disk = job.disks[rank].inventory;
       for (const auto& [id, replica] : replicas)
         EXPECT_TRUE(job.has(rank, replica) ? disk.intact.emplace(id, replica.position).second
-                                           : disk.unreadable.emplace(id, "").second);
+                                           : disk.unreadable.emplace(id, job.disks[rank].read_error).second);
     }
   }
   return {};
@@ -142,6 +143,15 @@ TEST(CheckpointStart, DeathNeverLeadsToOlderStateUnlessForced) {
   }
 }
 
+// Returns the step of the last checkpoint that lists a file of `peer`.
+std::uint64_t last_step_of(const Job& job, PeerId peer) {
+  std::uint64_t step = 0;
+  for (const Disk& disk : job.disks)
+    for (const Manifest& saved : disk.inventory.manifests)
+      if (saved.find(peer, 0)) step = std::max(step, saved.step);
+  return step;
+}
+
 TEST(CheckpointStart, DamageNeverLeadsToOlderStateUnlessForced) {
   std::size_t refusals = 0;
   for (std::uint64_t seed = 0; seed < 3 * kCases; ++seed) {
@@ -151,6 +161,7 @@ TEST(CheckpointStart, DamageNeverLeadsToOlderStateUnlessForced) {
     Job job = generate(random, algorithms[seed % 3], seed % 2 == 0);
     std::uint64_t committed = 0;
     for (Disk& disk : job.disks) {
+      if (random() % 2 == 0) disk.read_error = "a file is damaged";
       if (random() % 8 == 0) {
         disk.inventory.error = "a manifest is damaged";
         disk.inventory.error_step = 10 * (1 + random() % 4);
@@ -164,7 +175,11 @@ TEST(CheckpointStart, DamageNeverLeadsToOlderStateUnlessForced) {
     if (!forced.resume) continue;
     ASSERT_FALSE(forced.refusal);
     ASSERT_EQ(plan.refusal.has_value(), forced.resume->manifest.step < committed) << describe(forced);
-    if (!plan.refusal) continue;
+    if (!plan.refusal) {
+      for (const auto& [rank, start] : plan.resume->ranks)
+        ASSERT_EQ(start.source.step, last_step_of(job, start.source.peer)) << describe(plan);
+      continue;
+    }
     ++refusals;
     ASSERT_THAT(plan.refusal->message, testing::ContainsRegex("peer [0-9] has lost.*force_restart"));
   }

@@ -178,19 +178,21 @@ def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, faili
 
 
 def test_damaged_file_does_not_take_an_asynchronous_job_back(tmp_path, capsys):
-    def first_steps(fails_at=None):
+    def first_steps(directory, fails_at=None):
         results = simulate(
-            lambda: save_and_fail(tmp_path, "ad-psgd", fails_at=fails_at),
+            lambda: save_and_fail(directory, "ad-psgd", fails_at=fails_at),
             3,
             checkpoint={"every": "10 steps", "keep": 3},
             network={"compute": "1 s"},
         )
         return [step for step, _ in results.values]
 
-    first_steps(fails_at=38)
-    *_, earlier, last = sorted(int(path.parent.name) for path in tmp_path.glob("*/peer-1.*"))
-    os.truncate(tmp_path / f"{last}/peer-1.safetensors", 100)
-    assert min(first_steps()) >= last > earlier
+    damaged, intact = tmp_path / "damaged", tmp_path / "intact"
+    first_steps(damaged, fails_at=38)
+    *_, earlier, last = sorted(int(path.parent.name) for path in damaged.glob("*/peer-1.*"))
+    shutil.copytree(damaged, intact)
+    os.truncate(damaged / f"{last}/peer-1.safetensors", 100)
+    assert min(first_steps(damaged)) >= min(first_steps(intact)) > earlier
     assert f"{last}/peer-1.safetensors" in "".join(capsys.readouterr())
 
 

@@ -188,6 +188,31 @@ class OwnSchedule(Values):
         self.target.param_groups[0]["lr"] *= 0.81
 
 
+@pytest.mark.parametrize("totals", [[12], [6, 12]], ids=["one loop", "two loops"])
+@pytest.mark.parametrize("stop", [5, 6, 9])
+def test_draws_before_a_loop_do_not_change_a_resumed_run(totals, stop, tmp_path):
+    def run(directory, stop):
+        optimizer = sgd(model := scalar_model())
+        with contextlib.suppress(SystemExit), gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            torch.manual_seed(gossip.rank)
+            gossip.resume(directory)
+            for total in totals:
+                if gossip.step >= total:
+                    continue
+                iter(torch.utils.data.DataLoader(range(4)))  # draws a seed for its workers
+                for step in gossip.steps(total):
+                    if step + 1 == stop:
+                        gossip.request_stop()
+                    take_step(model, optimizer)
+            return model.weight.item()
+
+    def weights(directory, stop=None):
+        return gossamer.simulate(lambda: run(tmp_path / directory, stop), 2).values
+
+    assert weights("stopped", stop) == [None, None]
+    assert weights("stopped") == weights("whole")
+
+
 def chained(optimizer):
     return lr_scheduler.ChainedScheduler([lr_scheduler.ExponentialLR(optimizer, 0.9) for _ in range(2)])
 

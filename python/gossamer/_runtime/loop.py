@@ -53,6 +53,7 @@ class ExplicitLoop:
         self._stepped: bool | None = None  # None outside of an iteration
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
         self._completed = 0  # the largest total that steps() has run to
+        self.open_total = 0  # of the steps() loop that is running
         self.request_stop = peer.worker.request_stop
         self._signals = StopSignalHandler(self.request_stop)
         # A launcher answers the failure of one peer with SIGTERM, which must not end the others as they save.
@@ -82,10 +83,14 @@ class ExplicitLoop:
         check_total("steps", total, min(self._completed, self.step))
         self.start()
         self.set_total(total)
-        self.between_steps()
-        while self.continues(self.step, total, "steps"):
-            yield from self.iteration(self.step)
+        self.open_total = total
+        try:
             self.between_steps()
+            while self.continues(self.step, total, "steps"):
+                yield from self.iteration(self.step)
+                self.between_steps()
+        finally:
+            self.open_total = 0
         self._completed = max(self._completed, total)
         self.end(self.step, total, "steps")
 

@@ -91,6 +91,7 @@ class TrainingState:
         reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
         epochs: The position of the epoch loop.
         rehearsed_last_step: Whether the only step of this process so far was a rehearsal.
+        loop_total: Returns the total of the ``steps()`` loop that is running, or 0.
     """
 
     def __init__(
@@ -108,6 +109,8 @@ class TrainingState:
         self.user_values: dict[str, Any] = {}
         self.reports_changes = True
         self.rehearsed_last_step = False
+        self.loop_total: Callable[[], int] = lambda: 0
+        self._random_in_loop: dict[str, Any] | None = None  # loaded, until that loop continues
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
         self._of_rank: set[str] = set()  # the names of the objects that belong to this rank
@@ -165,6 +168,18 @@ class TrainingState:
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
             self._schedulers.catch_up(self._objects, self._comm.peer.worker.job_step)
+
+    def continue_random_numbers(self) -> None:
+        """Undoes the draws of a resumed script's setup, such as ``iter(loader)``. Call it between steps.
+
+        The run that saved the state had made them before its loop.
+        """
+        if self._random_in_loop is not None and self._is_in_loop():
+            rng.set_state(self._random_in_loop, self._gpu)
+            self._random_in_loop = None
+
+    def _is_in_loop(self) -> bool:
+        return self._schedulers.step < self.loop_total()
 
     def file_rank_state(self) -> None:
         """Lets the next process of this rank continue its data from here. Call it between steps."""
@@ -264,6 +279,7 @@ class TrainingState:
             )
             self._awaited = set()
         self._has_rank_state = True
+        self._random_in_loop = None
         self._steps_taken += 1
         self.rehearsed_last_step = self._rehearsing
         self._optimizer_states.end_step()
@@ -323,6 +339,7 @@ class TrainingState:
             "epochs": self.epochs.state_dict(),
             "parts": {name: part.state_dict() for name, part in self._parts.items()},
             "rng": rng.get_state(self._gpu),
+            "in_loop": self._is_in_loop(),
             "user": self.user_values,
         }
 
@@ -390,6 +407,9 @@ class TrainingState:
             part.load_state_dict(state["parts"][name], own=is_own)
         if is_own:
             rng.set_state(state["rng"], self._gpu)
+        self._random_in_loop = None
+        if is_own and state["in_loop"]:
+            self._random_in_loop = state["rng"]
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])
 
     def _take_objects(self, state: Mapping[str, Any], source: StateSource) -> None:

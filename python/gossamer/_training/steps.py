@@ -95,6 +95,7 @@ class StepBoundaries:
             self._meet_at_loop_end,
             self._begin_iteration,
         )
+        state.loop_total = lambda: self.loop.open_total
         self.step = TrainingStep(
             comm,
             optimizers,
@@ -201,6 +202,7 @@ class StepBoundaries:
             self.guard.require_trainable("the training loop")
         self._state.release_progress()
         self._state.catch_up()
+        self._state.continue_random_numbers()
         self._state.protect_rank_weights()
         self._state.file_rank_state()
         proceed = self.step.sync.node.between_steps(must_meet=self._evaluates)

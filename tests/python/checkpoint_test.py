@@ -39,7 +39,6 @@ from training import (
 
 from gossamer import Error, GossipDataParallel, launch, simulate
 
-
 FORCED = {"membership": {"force_restart": True}}
 
 
@@ -177,7 +176,7 @@ def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, faili
     assert_identical(run(3), [(6, weight) for weight in saved])
 
 
-def test_damaged_file_does_not_take_an_asynchronous_job_back(tmp_path, capsys):
+def test_damaged_file_does_not_take_an_asynchronous_job_back(tmp_path, capfd):
     def first_steps(directory, fails_at=None):
         results = simulate(
             lambda: save_and_fail(directory, "ad-psgd", fails_at=fails_at),
@@ -193,7 +192,7 @@ def test_damaged_file_does_not_take_an_asynchronous_job_back(tmp_path, capsys):
     shutil.copytree(damaged, intact)
     os.truncate(damaged / f"{last}/peer-1.safetensors", 100)
     assert min(first_steps(damaged)) >= min(first_steps(intact)) > earlier
-    assert f"{last}/peer-1.safetensors" in "".join(capsys.readouterr())
+    assert f"{last}/peer-1.safetensors" in "".join(capfd.readouterr())
 
 
 def test_resume_with_another_topology_reaches_consensus(tmp_path):

@@ -379,7 +379,9 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     const Job job(setup_, scenario_, root_, fault);
     for (const auto& [path, size] : list_files()) {
       const std::string name = fs::path(path).filename();
-      if (name.starts_with("manifest") && name != "manifest.json") fs::remove(path);
+      if (!name.starts_with("manifest") || name == "manifest.json") continue;
+      const fs::path step = fs::path(path).parent_path();
+      fs::remove_all(fs::exists(step / "manifest.json") ? fs::path(path) : step);
     }
     if (saved_step(0) > 0) check_next_job();
   }

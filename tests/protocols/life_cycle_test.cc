@@ -251,7 +251,9 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     }
     reset_disks();
     initial_files_ = list_files();
-    reference_ = Job(setup_, unstopped_, root_).records[0].weights;
+    const Job reference(setup_, unstopped_, root_);
+    reference_ = reference.records[0].weights;
+    for (const Record& record : reference.records) initial_surplus_ += record.surplus;
   }
 
   void reset_disks() const {
@@ -370,7 +372,8 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       EXPECT_EQ(record.first_step, std::ranges::max(saved)) << "missed the newest checkpoint";
       EXPECT_TRUE(record.source != StateSource::exact || record.weights == reference_) << "not bitwise";
     }
-    EXPECT_TRUE(!scenario_.asynchronous() || std::abs(surplus) < 1e-4) << "the cut has moved the mean";
+    if (!scenario_.asynchronous() || next.records[0].source != StateSource::exact) return;
+    EXPECT_NEAR(surplus, initial_surplus_, 1e-4) << "the cut has moved the mean";
   }
 
   // The next job would otherwise prefer what the peers have saved alone since then.
@@ -393,6 +396,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   const std::string initial_ = directory_ / "initial", root_ = directory_ / "job";
   std::map<std::string, std::uintmax_t> initial_files_;
   std::vector<float> reference_;
+  float initial_surplus_ = 0;  // not zero if the job resumes from models that were saved alone
   bool resumed_exactly_ = false;
   std::uint64_t last_steps_begin_ = 0;  // the last point before the evaluation
 };

@@ -122,7 +122,8 @@ def test_corrupt_checkpoint_and_different_run(tmp_path, capsys):
         capsys.readouterr()
         results = launch(resume_and_train, 2, tmp_path, 0, algorithm="choco-sgd", **FORCED)
         assert [step for step, *_ in results] == [2, 2]
-        assert "3/peer-1.safetensors" in capsys.readouterr().out
+        # Once as the damage, and once as the reason for the older step.
+        assert capsys.readouterr().out.count("3/peer-1.safetensors") == 2
     for manifest in tmp_path.glob("3/manifest*"):
         manifest.unlink()
     with raises("at step 2", "3/ is missing", "force_restart"):

@@ -1,13 +1,17 @@
 // The extension module gossamer._core, a thin binding of Worker. gossamer/_core.pyi documents its interface.
 #include "python/binding.h"
 
+#include <unistd.h>
+
 #include <cmath>
 #include <csignal>
 #include <cstdlib>
+#include <future>
 #include <memory>
 #include <utility>
 
 #include "base/file.h"
+#include "base/thread.h"
 #include "base/version.h"
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
@@ -34,9 +38,23 @@ void bind_tensors(nb::module_& module, nb::class_<PythonWorker>& type);
 
 namespace {
 
-// Returns the stacks of all Python threads, which faulthandler writes to `fd` on `signal`. This does not need
-// the GIL, which a hung thread may hold.
+// Stops all Python threads for good by taking the GIL. If it is not available in time, a hung thread holds
+// it, which stops the others just as well.
+void stop_python_threads() {
+  std::promise<void> acquired;
+  const std::future<void> stopped = acquired.get_future();
+  start_background_thread([acquired = std::move(acquired)]() mutable {
+    PyGILState_Ensure();
+    acquired.set_value();
+    while (true) ::pause();
+  }).detach();
+  stopped.wait_for(std::chrono::seconds(2));
+}
+
+// Returns the stacks of all Python threads, which faulthandler writes to `fd` on `signal`. The process must
+// exit afterwards.
 std::string python_stack_trace(int signal, int fd) {
+  stop_python_threads();  // faulthandler would read frames that a running thread has already freed
   sigset_t signals;
   sigemptyset(&signals);
   sigaddset(&signals, signal);

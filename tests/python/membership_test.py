@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -686,11 +687,23 @@ def hang_holding_the_gil():
     ctypes.PyDLL(None).sleep(3600)
 
 
+def hang_beside_changing_stacks():
+    def recurse(depth):
+        if depth > 0:
+            recurse(depth - 1)
+
+    while True:
+        thread = threading.Thread(target=recurse, args=[500])
+        thread.start()
+        thread.join()
+
+
+@pytest.mark.parametrize("hang", [hang_holding_the_gil, hang_beside_changing_stacks])
 @pytest.mark.parametrize(
     ("mode", "algorithm", "codes"),
     [("fixed", "d-psgd", [6, 6]), ("elastic", "d-psgd", [0, 6, 0]), ("elastic", "ad-psgd", [0, 6, 0])],
 )
-def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes):
+def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes, hang):
     def run():
         model = mlp()
         optimizer = sgd(model)
@@ -699,14 +712,14 @@ def test_hung_peer_is_reported_with_stack(job, mode, algorithm, codes):
         ) as gossip:
             train_in_loop(gossip, optimizer, 3)
             if rank() == 1:
-                hang_holding_the_gil()
+                hang()
             train_in_loop(gossip, optimizer, 3)
 
     job.function = run
     job.start(*range(len(codes)), peers=len(codes))
     assert job.exit_codes() == codes
     [incident] = incidents("hang")
-    assert incident["peer"] == 1 and "in hang_holding_the_gil" in incident["text"]
+    assert incident["peer"] == 1 and f"in {hang.__name__}" in incident["text"]
 
 
 def test_long_evaluation_is_not_a_hang():

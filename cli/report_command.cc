@@ -43,18 +43,27 @@ Result<ReportOutput> make_report(const ReportRequest& request) {
   }
   if (directories.empty()) return fail(Errc::invalid_argument, "specify at least one output directory");
   ReportInput input;
+  ReportOutput report;
+  std::vector<std::string> shown;
   for (const std::string& directory : directories) {
-    GOSSAMER_TRY_ASSIGN(ReportRun run, read_output_dir(directory));
-    input.runs.push_back(std::move(run));
+    Result<ReportRun> run = read_output_dir(directory);
+    if (run) {
+      input.runs.push_back(std::move(*run));
+      shown.push_back(directory);
+    } else if (run.error().code == Errc::not_found) {  // a job that ended before its first record
+      report.omitted.push_back(run.error().message);
+    } else {
+      return Failure(run.error());
+    }
   }
-  disambiguate_names(input.runs, directories);
+  if (shown.empty()) return fail(Errc::not_found, report.omitted.front());
+  disambiguate_names(input.runs, shown);
   input.title = !request.title.empty()   ? request.title
                 : input.runs.size() == 1 ? input.runs[0].name
                                          : fmt::format("Comparison of {} runs", input.runs.size());
   std::vector<std::pair<std::string, RunSummary>> summaries;
   for (const ReportRun& run : input.runs) summaries.emplace_back(run.name, run.summary);
 
-  ReportOutput report;
   report.page = !request.output.empty() ? request.output
                 : request.directories.size() == 1
                     ? (std::filesystem::path(request.directories[0]) / "report.html").string()
@@ -85,6 +94,8 @@ Command report_command() {
       .run = [flags] {
         const auto report = make_report(flags->request);
         if (!report) return reject("gossamer report", report.error());
+        for (const std::string& reason : report->omitted)
+          fmt::print(stderr, "gossamer report: {}, so it is left out\n", reason);
         if (flags->json)
           fmt::print("{}", report->json);
         else

@@ -19,6 +19,8 @@ struct ReportOutput {
   std::string table;  // plain text
   std::string json;   // name and summary of each run
   std::string page;   // path of the HTML report
+  // A message for each run that is left out because it has no metrics.
+  std::vector<std::string> omitted;
 };
 
 Result<ReportOutput> make_report(const ReportRequest& request);

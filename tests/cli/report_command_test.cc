@@ -88,6 +88,21 @@ TEST(ReportCommand, ReportsMissingFiles) {
   EXPECT_THAT(make_report({.directories = {dir.path()}}).error().message, HasSubstr("summary.json: "));
 }
 
+TEST(ReportCommand, OmitsRunsWithoutMetricsButNotDamagedOnes) {
+  const TempDir dir;
+  std::filesystem::create_directories(dir / "attempt-1");
+  put(dir / "attempt-1/peer-0.jsonl", "");
+  write_run(sample_run("", 1, 5), dir / "attempt-2");
+  const ReportRequest request{.directories = {dir / "attempt-1", dir / "attempt-2"},
+                              .output = dir / "report.html"};
+  const auto report = make_report(request);
+  ASSERT_TRUE(report) << report.error().message;
+  EXPECT_THAT(report->table, HasSubstr("attempt-2"));
+  EXPECT_THAT(report->omitted, testing::ElementsAre(HasSubstr("attempt-1 contains neither")));
+  put(dir / "attempt-1/summary.json", "{");
+  EXPECT_EQ(make_report(request).error().code, Errc::corrupt);
+}
+
 TEST(ReportCommand, ShowsUnfinishedRun) {
   const TempDir dir;
   write_run(sample_run("", 2, 5), dir / "ended");

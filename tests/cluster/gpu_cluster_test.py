@@ -97,3 +97,15 @@ def test_torchrun_on_gpus(tmp_path):
     assert re.match("nccl: passed; bus bandwidth .*, 4 GPUs\n", report)
     ddp, default = map(float, re.findall(r"passed; \S+ ms per step, validation loss (\S+),", report))
     assert default == pytest.approx(ddp, abs=0.05)
+
+
+@pytest.mark.long
+@pytest.mark.skipif(os.environ.get("TEST_DEVICE") != "cuda", reason="needs the fake GPUs")
+@pytest.mark.timeout(3600)
+def test_builds_and_compares_the_kernels(tmp_path):
+    flags = f"--report={tmp_path}/report", "--seconds=3000", "--checks", "kernels"
+    job = start(*SRUN, COMMAND, *flags, **slurm().env)
+    output = job.communicate(timeout=3100)[0]
+    report = (tmp_path / "report").read_text()
+    assert job.returncode == 0 and report.startswith("kernels: passed\n"), output + report
+    assert re.search(r"^tests: [1-9]\d* passed, 0 failed", report, re.M), report

@@ -212,6 +212,17 @@ Result<> Finalizer::leave_finished() {
   return {};
 }
 
+// The values that a script has logged since its last record are not part of the checkpoint.
+Result<> Finalizer::send_last_record() {
+  if (!peer_.options.reporter.defer_records || !peer_.has_stepped()) return {};
+  if (peer_.reporter->last_row() < peer_.progress.step())
+    GOSSAMER_TRY(peer_.record(peer_.last_lr.value_or(0)));
+  GOSSAMER_TRY(peer_.combine_sketch());
+  GOSSAMER_TRY(peer_.report_sketches(true));
+  peer_.reporter->send_row();
+  return {};
+}
+
 Result<> Finalizer::leave_stopped() {
   ExchangeSession& session = *peer_.session;
   const bool stopping = checkpoints_.stopping();
@@ -233,7 +244,10 @@ Result<> Finalizer::leave_stopped() {
     peer_.log.info(
         "stopped after saving a checkpoint at step {} in {}; a job that saves there continues from it",
         last.step, checkpoints_.directory());
-  if (stopping && !leaves_first) peer_.reporter->failed(reason);
+  if (stopping && !leaves_first) {
+    GOSSAMER_TRY(send_last_record());
+    peer_.reporter->failed(reason);
+  }
   if (CheckpointCoordinator& coordinator = checkpoints_.coordinator(); coordinator.saves_alone()) {
     // Tells the peers that have finished, which are waiting for this one, that the job is saved.
     GOSSAMER_TRY(saved);
@@ -246,6 +260,7 @@ Result<> Finalizer::leave_stopped() {
     checkpoints_.coordinator().record_exit(false);
   } else {
     GOSSAMER_TRY(leave_session());
+    GOSSAMER_TRY(peer_.reporter->receive_records());  // each peer has sent its last one before leaving
   }
   if (checkpoints_.saved_for_exit_ && checkpoints_.enabled() && peer_.options.local_group.is_leader())
     report_to_launcher(PeerState::saved);

@@ -628,6 +628,7 @@ Result<> Reporter::waiting() {
 }
 
 Result<> Reporter::receive_records() {
+  if (!aggregator_) return {};
   for (const auto& [peer, bytes] : session_->group().receive(messages::kRecord)) {
     Reader message(bytes);
     if (const std::string reading = message.text(); !reading.empty())

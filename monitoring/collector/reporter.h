@@ -129,6 +129,10 @@ class Reporter final : public SessionObserver {
   void record(std::uint64_t step, double learning_rate);
   // Sets the model's count sketch in the oldest record that has none.
   void add_sketch(std::vector<double> sketch);
+  // Closes the open record, if any, which otherwise accepts logged values until the next step.
+  void send_row();
+  // On the aggregator, writes the records that have arrived. Unlike waiting(), it sends nothing.
+  Result<> receive_records();
 
   // Sets totals that are added to later records and to the summary.
   void set_node_counts(const NodeCounts& others) { others_ = others; }
@@ -186,10 +190,8 @@ class Reporter final : public SessionObserver {
   IntervalRecord counters(std::uint64_t step) const;
   std::vector<double>& evaluated(std::string_view name);
   void distribute_logged(IntervalRecord& row);
-  void send_row();
   void send_ready();
   void send_clock_reading();
-  Result<> receive_records();
   void show();
   Result<> write_run_results(const FinalResults& results);
   Result<> announce_written();

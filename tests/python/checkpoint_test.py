@@ -37,7 +37,7 @@ from training import (
     train,
 )
 
-from gossamer import Error, GossipDataParallel, launch, simulate
+from gossamer import Error, GossipDataParallel, launch, node_group, simulate
 
 FORCED = {"membership": {"force_restart": True}}
 
@@ -612,6 +612,35 @@ def test_run_is_recognized_without_the_files_of_rank_0(tmp_path):
         if path.is_file():
             path.unlink()
     assert launch(run, 2) == [2, 2]
+
+
+@pytest.mark.any_device
+@pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd", "all-reduce"])
+@pytest.mark.parametrize("node_size", [1, 2])
+@pytest.mark.parametrize("interval", [1, 1000])
+def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size, interval):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        settings = {"out": tmp_path, "report": {"interval_steps": interval}}
+        if node_size > 1:
+            settings["node_group"] = node_group(node_size)
+        gossip = join(model, optimizer, algorithm=algorithm, **settings)
+        taken = 0
+
+        def after_step():
+            nonlocal taken
+            taken += 1
+            gossip.log(test_loss=torch.tensor(float(taken), device=DEVICE))
+            if taken == 3:
+                gossip.request_stop()
+
+        train_until_stopped(gossip, optimizer, after_step)
+        return taken
+
+    for peer, taken in enumerate(launch(run, 2 * node_size)[::node_size]):
+        rows = map(json.loads, (tmp_path / f"peer-{peer}.jsonl").read_text().splitlines())
+        assert max((row.get("test_loss") or 0 for row in rows), default=0) == taken
 
 
 def test_preempted_job_restarts_in_its_output_directory(tmp_path):

@@ -28,6 +28,7 @@ class ExplicitLoop:
         meet_at_end: Waits for the loops of the peer's other processes. It takes whether this one is beyond
             its total, and returns whether all are.
         begin_iteration: Called before each iteration.
+        flush_log: Passes any logged values that the front end still holds to the worker, before a stop.
     """
 
     def __init__(
@@ -40,16 +41,17 @@ class ExplicitLoop:
         end_iteration: Callable[[bool], None],
         meet_at_end: Callable[[bool], bool] = bool,
         begin_iteration: Callable[[], None] = lambda: None,
+        flush_log: Callable[[], None] = lambda: None,
     ) -> None:
         self._begin_iteration = begin_iteration
+        self._flush_log = flush_log
         self._remedy, self._meet_at_end = remedy, meet_at_end
         self._peer, self._output_dir = peer, output_dir
         self._boundary, self._load, self._end_iteration = boundary, load, end_iteration
         # Simulations always have an output directory, but are rarely meant to be continued.
         self._continues = not WorkerHandle.simulated or peer.worker.requests_checkpoints
-        self._iteration: object = (
-            None  # identifies the latest one; abandoned ones may be finalized at any time
-        )
+        # Identifies the latest iteration; abandoned ones may be finalized at any time.
+        self._iteration: object = None
         self._stepped: bool | None = None  # None outside of an iteration
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
         self._completed = 0  # the largest total that steps() has run to
@@ -198,6 +200,7 @@ class ExplicitLoop:
     def _stop(self) -> None:
         self._stopped = True
         with self._peer.guard(recoverable=False):
+            self._flush_log()
             self._peer.leave("the run has stopped on request")
         raise SystemExit(exit_code(ErrorCode.INTERRUPTED, saved=True))
 

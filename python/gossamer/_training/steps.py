@@ -94,6 +94,7 @@ class StepBoundaries:
             self._end_iteration,
             self._meet_at_loop_end,
             self._begin_iteration,
+            flush_log=lambda: self.step.losses.flush(),
         )
         state.loop_total = lambda: self.loop.open_total
         self.step = TrainingStep(

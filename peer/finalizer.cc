@@ -75,7 +75,9 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
     // An asynchronous peer resumes at its own step, which the others' checkpoints do not tell.
     if (find_algorithm(peer_.config.algorithm)->asynchronous) checkpoints_.save_emergency();
     peer_.stage = PeerStage::left;
+    peer_.reporter->send_row();
     GOSSAMER_TRY(leave_session());
+    peer_.reporter->write_last_records();
     return fail(Errc::interrupted, "asked to stop");
   }
   peer_.reporter->stop_counters();
@@ -260,7 +262,7 @@ Result<> Finalizer::leave_stopped() {
     checkpoints_.coordinator().record_exit(false);
   } else {
     GOSSAMER_TRY(leave_session());
-    GOSSAMER_TRY(peer_.reporter->receive_records());  // each peer has sent its last one before leaving
+    peer_.reporter->write_last_records();
   }
   if (checkpoints_.saved_for_exit_ && checkpoints_.enabled() && peer_.options.local_group.is_leader())
     report_to_launcher(PeerState::saved);

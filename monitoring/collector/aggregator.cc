@@ -289,6 +289,11 @@ void MetricsAggregator::complete_ready_steps() {
     if (const std::uint64_t step = (at++)->first; all_reported(step)) complete_step(step);
 }
 
+void MetricsAggregator::flush() {
+  for (auto& [step, records] : std::exchange(steps_, {}))
+    for (auto& [peer, record] : records) write(record.record);
+}
+
 void MetricsAggregator::rejoined(PeerId peer) { absent_.erase(peer); }
 
 // Peers report steps in order, so a rejoined peer that has reported a later step has skipped this one. A

@@ -53,6 +53,9 @@ class MetricsAggregator {
   // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();
 
+  // Writes the steps that only some peers have reported, because a stopped run gets no summaries.
+  void flush();
+
   // Track the membership.
   void left(PeerId peer);
   void rejoined(PeerId peer);

@@ -627,8 +627,13 @@ Result<> Reporter::waiting() {
   return {};
 }
 
+void Reporter::write_last_records() {
+  if (!aggregator_) return;
+  if (const Result<> received = receive_records(); !received) log_.error("{}", received.error().message);
+  aggregator_->flush();
+}
+
 Result<> Reporter::receive_records() {
-  if (!aggregator_) return {};
   for (const auto& [peer, bytes] : session_->group().receive(messages::kRecord)) {
     Reader message(bytes);
     if (const std::string reading = message.text(); !reading.empty())

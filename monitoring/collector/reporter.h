@@ -131,8 +131,9 @@ class Reporter final : public SessionObserver {
   void add_sketch(std::vector<double> sketch);
   // Closes the open record, if any, which otherwise accepts logged values until the next step.
   void send_row();
-  // On the aggregator, writes the records that have arrived. Unlike waiting(), it sends nothing.
-  Result<> receive_records();
+  // On the aggregator, writes the remaining records of a stopped run. Call it after ExchangeSession::leave(),
+  // which waits for the messages of all peers. Errors are only logged.
+  void write_last_records();
 
   // Sets totals that are added to later records and to the summary.
   void set_node_counts(const NodeCounts& others) { others_ = others; }
@@ -192,6 +193,7 @@ class Reporter final : public SessionObserver {
   void distribute_logged(IntervalRecord& row);
   void send_ready();
   void send_clock_reading();
+  Result<> receive_records();
   void show();
   Result<> write_run_results(const FinalResults& results);
   Result<> announce_written();

@@ -618,7 +618,8 @@ def test_run_is_recognized_without_the_files_of_rank_0(tmp_path):
 @pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd", "all-reduce"])
 @pytest.mark.parametrize("node_size", [1, 2])
 @pytest.mark.parametrize("interval", [1, 1000])
-def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size, interval):
+@pytest.mark.parametrize("finished_peer", [None, 0, 1])
+def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size, interval, finished_peer):
     def run():
         model = mlp()
         optimizer = sgd(model)
@@ -627,15 +628,14 @@ def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size
             settings["node_group"] = node_group(node_size)
         gossip = join(model, optimizer, algorithm=algorithm, **settings)
         taken = 0
-
-        def after_step():
-            nonlocal taken
-            taken += 1
-            gossip.log(test_loss=torch.tensor(float(taken), device=DEVICE))
-            if taken == 3:
-                gossip.request_stop()
-
-        train_until_stopped(gossip, optimizer, after_step)
+        with pytest.raises(SystemExit, match="130"):
+            for _ in gossip.steps(2 if gossip.node_rank == finished_peer else 10**6):
+                train(model, optimizer, 1)
+                taken += 1
+                gossip.log(test_loss=torch.tensor(float(taken), device=DEVICE))
+                if taken == 12:
+                    gossip.request_stop()
+            gossip.finish()
         return taken
 
     for peer, taken in enumerate(launch(run, 2 * node_size)[::node_size]):

@@ -47,6 +47,15 @@ Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Ev
   return combine(options.result ? *options.result : peer_.state->model());
 }
 
+// Only the last process of a node to write its file sees the complete checkpoint, so it tells the others.
+Result<> Finalizer::save_finished_peer() {
+  checkpoints_.save_emergency();
+  const std::string own = checkpoints_.saved_for_exit_ ? "saved" : "";
+  GOSSAMER_TRY_ASSIGN(const auto outcomes, peer_.options.local_group.all_gather(own));
+  checkpoints_.saved_for_exit_ = std::ranges::count(outcomes, "saved") > 0;
+  return {};
+}
+
 Result<> Finalizer::last_rounds(const FinishOptions& options) {
   GOSSAMER_TRY(recovery_.load_received_state());
   // ExchangeSession::finish() checks the weights, whose fault would be the cause of one in the state.
@@ -73,7 +82,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   if (stopped) {  // the peers that were still training have saved, and there is no final model
     checkpoints_.saved_for_exit_ = true;
     // An asynchronous peer resumes at its own step, which the others' checkpoints do not tell.
-    if (find_algorithm(peer_.config.algorithm)->asynchronous) checkpoints_.save_emergency();
+    if (find_algorithm(peer_.config.algorithm)->asynchronous) GOSSAMER_TRY(save_finished_peer());
     peer_.stage = PeerStage::left;
     peer_.reporter->send_row();
     GOSSAMER_TRY(leave_session());

@@ -32,6 +32,7 @@ class Finalizer {
   Result<> check_connection() const;
   Result<> leave_session();
   Result<> leave_finished();
+  Result<> save_finished_peer();
   Result<> send_last_record();
   Result<> leave_stopped();
 

@@ -151,7 +151,7 @@ std::string tiles(const ReportRun& run) {
          fmt::format("of what DDP would send in float32 ({})", format_bytes(baseline)));
   tile(format_duration(s.wall_s), "wall time");
   tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "samples, on all peers together");
-  tile(format_number(s.consensus_distance, 3), "final distance between the peers' models");
+  tile(format_number(s.consensus_distance, 3), "last distance between the peers' models");
   for (const auto& [kind, name] :
        {std::pair(Incident::Kind::failure, "peer failures"), std::pair(Incident::Kind::join, "joins"),
         std::pair(Incident::Kind::stall, "stalls")})
@@ -203,6 +203,8 @@ std::string loss_note(const std::vector<IntervalRecord>& records) {
   const auto non_finite =
       std::count_if(last.begin(), last.end(), [](const auto& l) { return !std::isfinite(l.second->loss); });
   if (non_finite == 0) return "";
+  if (std::ranges::all_of(records, [](const IntervalRecord& record) { return std::isnan(record.loss); }))
+    return "The run has logged no finite training loss. A script records it with gossip.log(loss).";
   return fmt::format("{} of {} peers have no finite loss in their last interval.", non_finite, last.size());
 }
 
@@ -384,7 +386,18 @@ std::string coverage_line(const RunSummary& s) {
       s.first_step);
 }
 
+// Whether the job has found its run already finished.
+bool is_rerun(const ReportRun& run) {
+  const auto is_new = [&](const IntervalRecord& record) { return record.step > run.summary.first_step; };
+  return run.summary.ended && run.summary.first_step > 0 && std::ranges::none_of(run.records, is_new);
+}
+
 std::string run_body(const ReportRun& run, const Detail& detail) {
+  if (is_rerun(run))
+    return fmt::format(
+        "<p><b>Result:</b> this job trained nothing, because it resumed at its last step, {}. The metrics of "
+        "earlier jobs in the same output directory are in its subdirectories <code>attempt-*</code>.</p>\n{}",
+        run.summary.first_step, tiles(run));
   return verdict_line(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
          incident_table(run.incidents, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +

@@ -245,6 +245,22 @@ TEST(Report, HandlesMissingData) {
   EXPECT_THAT(page, testing::Not(HasSubstr("<b>\u2013</b>")));
 }
 
+TEST(Html, ExplainsMissingLoss) {
+  ReportRun run = sample_run("silent", 2, 5);
+  for (IntervalRecord& record : run.records) record.loss = kUnknown;
+  const std::string page = report_html({"silent", {run}});
+  EXPECT_THAT(page, HasSubstr("records it with gossip.log(loss)"));
+  EXPECT_THAT(page, Not(HasSubstr("in their last interval")));
+}
+
+TEST(Html, SaysThatRerunTrainedNothing) {
+  ReportRun run = sample_run("again", 2, 5);
+  run.summary.first_step = 49;
+  EXPECT_THAT(report_html({"again", {run}}), Not(HasSubstr("trained nothing")));
+  run.summary.first_step = 50;
+  EXPECT_THAT(report_html({"again", {run}}), HasSubstr("trained nothing"));
+}
+
 TEST(Report, HandlesExtremeValues) {
   ReportRun run = sample_run("extreme", 2, 20);
   for (std::size_t i = 0; i < run.records.size(); ++i) {

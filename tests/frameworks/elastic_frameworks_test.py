@@ -78,7 +78,7 @@ def with_trainer(model, data=SAMPLES, **options):
         optimizers=(model.optimizer, model.scheduler),
         gossip=SETTINGS,
     )
-    model.owner.train()
+    return model.owner.train()
 
 
 def with_lightning(model, shuffle=True, data=SAMPLES, loader=None, **options):
@@ -490,3 +490,21 @@ def test_setup_code_after_automatic_resume(intended, tmp_path, monkeypatch):
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
     for _ in range(2):
         gossamer.launch(run_member, 1, train, {})
+
+
+def test_finished_trainer_job_keeps_its_results(tmp_path, monkeypatch):
+    def train_and_save(model):
+        result = with_trainer(model, max_steps=4)
+        if model.owner.gossip.node_rank == 0:
+            model.owner.save_metrics("train", result.metrics)
+            model.owner.save_state()
+
+    def run_job():
+        gossamer.launch(lambda: run_member(train_and_save, {}), 2)
+        return {path.name: json.loads(path.read_text()) for path in Path("out").glob("*.json")}
+
+    monkeypatch.chdir(tmp_path)
+    results = run_job()
+    assert results["train_results.json"]["train_loss"] > 0
+    assert results["trainer_state.json"]["global_step"] == 4
+    assert run_job() == results

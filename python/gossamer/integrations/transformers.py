@@ -76,6 +76,7 @@ class GossipTrainer(Trainer):
         if local_metrics not in (False, True, "gather"):
             raise ConfigError(f"local_metrics must be False, True or 'gather', got {local_metrics!r}")
         self._local_metrics = local_metrics
+        self._had_finished = False  # whether the latest train() call found nothing left to do
         self._in_training_step = False
         self._token_loss = TokenLoss(keeps_steps=False)
         self._norm_is_estimate = False  # the gradient norm of the last step
@@ -278,7 +279,7 @@ class GossipTrainer(Trainer):
 
     def _has_earlier_result(self, name: str) -> bool:
         """Without a step, Trainer reports a loss of 0, which must not replace the real one in this file."""
-        return bool(self._job and self._job.complete) and Path(self.args.output_dir or "", name).exists()
+        return self._had_finished and Path(self.args.output_dir or "", name).exists()
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Logs the values, adding the ``gossip/*`` metrics to each training loss."""
@@ -451,6 +452,7 @@ class _RunCallback(TrainerCallback):
             trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
         if trainer._job and not trainer._job.complete:
             gossip.stop_if_requested(trainer._save_to_stop)
+        trainer._had_finished = bool(trainer._job and trainer._job.complete)
         if gossip.standalone:
             gossip.require_for_standalone(
                 {
@@ -464,6 +466,7 @@ class _RunCallback(TrainerCallback):
             loader = objects["train_dataloader"]
             divide_data(gossip, trainer.accelerator, loader, lambda: args.gradient_accumulation_steps)
             self.on_step_end(args, state, control, **objects)
+            trainer._had_finished = state.global_step >= state.max_steps
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer

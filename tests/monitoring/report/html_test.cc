@@ -245,7 +245,7 @@ TEST(Report, HandlesMissingData) {
   EXPECT_THAT(page, testing::Not(HasSubstr("<b>\u2013</b>")));
 }
 
-TEST(Html, ExplainsMissingLoss) {
+TEST(Report, ExplainsMissingLoss) {
   ReportRun run = sample_run("silent", 2, 5);
   for (IntervalRecord& record : run.records) record.loss = kUnknown;
   const std::string page = report_html({"silent", {run}});
@@ -253,7 +253,7 @@ TEST(Html, ExplainsMissingLoss) {
   EXPECT_THAT(page, Not(HasSubstr("in their last interval")));
 }
 
-TEST(Html, SaysThatRerunTrainedNothing) {
+TEST(Report, SaysThatRerunTrainedNothing) {
   ReportRun run = sample_run("again", 2, 5);
   run.summary.first_step = 49;
   EXPECT_THAT(report_html({"again", {run}}), Not(HasSubstr("trained nothing")));

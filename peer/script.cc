@@ -110,7 +110,7 @@ std::vector<std::string> default_directories() {
 
 // The checkpoints are left to the Checkpointer, because the script may keep them anywhere.
 Result<std::string> create_script_output(const ScriptWorker& script, std::string directory, bool force,
-                                         const RestartableJob& job) {
+                                         bool is_resumed, const RestartableJob& job) {
   const bool is_default = directory.empty();
   if (is_default) {
     GOSSAMER_TRY_ASSIGN(directory, job.find_directory(default_directories()));
@@ -122,8 +122,9 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
   GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(directory));
   // A simulation that is repeated in a directory is another experiment, not a restart.
   const bool continues = own || has_unfinished_run(directory) || (!script.host && is_continuable(directory));
-  GOSSAMER_TRY(continues && !force ? archive_attempt(directory, *script.log)
-                                   : clear_results(lock, force, "force=True"));
+  const bool keeps_metrics = is_resumed || (continues && !force);
+  GOSSAMER_TRY(keeps_metrics ? archive_attempt(directory, *script.log)
+                             : clear_results(lock, force, "force=True"));
   GOSSAMER_TRY(write_file_atomically(directory + "/" + kRunConfig, std::string_view(to_yaml(script.config))));
   if (is_default) GOSSAMER_TRY(job.mark_directory(directory));
   return directory;
@@ -265,8 +266,8 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     if (!script.host) worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
     if (output_dir)
       worker.choose_output_dir = [&script, output_dir, force = worker.overwrite,
-                                  job = RestartableJob(environment, number)] {
-        return create_script_output(script, *output_dir, force, job);
+                                  is_resumed = options.continues, job = RestartableJob(environment, number)] {
+        return create_script_output(script, *output_dir, force, is_resumed, job);
       };
   }
 

@@ -48,6 +48,7 @@ struct ScriptOptions {
   // Empty string: a new directory in out/. No value: no output. GOSSAMER_OUT overrides it.
   std::optional<std::string> output_dir = {};
   bool force = false;       // overwrite results in the output directory
+  bool continues = false;   // a framework resumes the run, so the metrics there are an earlier attempt
   LaunchFlags launch = {};  // overrides the launcher's environment
   // At most one of these: a node whose collectives the script runs, or the number of consecutive ranks that
   // form ScriptWorker::node.

@@ -230,6 +230,7 @@ void bind_options(nb::module_& module) {
       .def_rw("consistency", &Options::consistency)
       .def_rw("output_dir", &Options::output_dir, nb::for_setter(nb::arg().none()))
       .def_rw("force", &Options::force)
+      .def_rw("continues", &Options::continues)
       .def_rw("header_size", &Options::header_size)
       .def_rw("device", &Options::device, nb::for_setter(nb::arg().none()))
       .def("use_torch_allocator",

@@ -248,6 +248,7 @@ class Options:
     consistency: list[tuple[str, str]]
     output_dir: str | None
     force: bool
+    continues: bool
     header_size: int
     device: int | None
     def use_torch_allocator(self, library: str, device: int, /) -> None:

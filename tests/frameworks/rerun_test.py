@@ -279,6 +279,7 @@ def test_finished_job_keeps_its_results(front_end, from_launcher, monkeypatch):
     os.remove("report/model.safetensors")
     run(front_end, script)
     assert Path("report/model.safetensors").exists()
+    assert Path("report/attempt-1/peer-0.jsonl").read_bytes() == first[Path("report/peer-0.jsonl")]
 
 
 @pytest.mark.parametrize("front_end", FRONT_ENDS)

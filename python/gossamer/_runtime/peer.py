@@ -44,6 +44,8 @@ _MAX_TIMEOUT_S = 365 * 24 * 3600
 
 # Marks the logged values that describe the averaged model.
 AVERAGED_PREFIX = "averaged_"
+# The private setting with which an integration says that its framework has resumed the run.
+CONTINUES = "_continues"
 
 
 class PeerGroup(Protocol):
@@ -141,6 +143,7 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
     elif settings["compression"] == "auto":
         del settings["compression"]
     options = Options()
+    options.continues = settings.pop(CONTINUES, False)
     if callable(topology):
         set_topology_function(options, lambda round, peers: to_native(topology(round), peers))
     options.name = os.path.basename(getattr(sys.modules["__main__"], "__file__", None) or "notebook")

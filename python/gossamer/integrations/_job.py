@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from .._core import FrameworkJob
 from .._runtime.errors import ConfigError, Error
-from .._runtime.peer import StrPath, logger
+from .._runtime.peer import CONTINUES, StrPath, logger
 
 
 class Job:
@@ -145,7 +145,7 @@ def has_own_checkpoints(settings: dict[str, Any]) -> bool:
 def continued(settings: dict[str, Any], job: Job | None) -> Iterator[dict[str, Any]]:
     """Collective: yields the settings with which the block must join the run.
 
-    A resumed job replaces the report of its earlier attempt in ``out``. A complete job trains nothing, so it
+    A resumed job archives the report of its earlier attempt in ``out``. A complete job trains nothing, so it
     leaves that directory alone, unless the earlier attempt ended before it had written its results.
     """
     if job and job.complete and not _decide(lambda: _lacks_results(settings)):
@@ -156,7 +156,7 @@ def continued(settings: dict[str, Any], job: Job | None) -> Iterator[dict[str, A
             if assigned is not None:
                 os.environ["GOSSAMER_OUT"] = assigned
     elif job and job.resumes:
-        yield {**settings, "force": True}
+        yield {**settings, CONTINUES: True}
     else:
         yield settings
 

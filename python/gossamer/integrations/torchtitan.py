@@ -18,6 +18,7 @@ from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from .._runtime.errors import ConfigError
+from .._runtime.peer import CONTINUES
 from .._runtime.versions import check_version
 from ._common import FrameworkGossip, averaged
 from ._torchtitan_state import Checkpoints
@@ -166,8 +167,8 @@ class GossipTrainer(Trainer):
     def _join(self) -> FrameworkGossip:
         # Like FSDP2's own replication, this copies no buffers in each step.
         settings = {"broadcast_buffers": False, **self.config.gossip, "node_group": dist.group.WORLD}
-        if self.engine.num_completed_steps:  # replaces the report of the earlier attempt
-            settings["force"] = True
+        if self.engine.num_completed_steps:
+            settings[CONTINUES] = True
         self.gossip = gossip = FrameworkGossip(
             self.engine.model_parts[0], settings, None, "", "increase validator.freq", shards_model=True
         )

@@ -73,7 +73,9 @@ bool Verdict::take_due() {
 }
 
 std::string Verdict::obstacle() const {
-  if (exact_steps_ < 2 * kFewestTimes) return fmt::format("that needs {} exact_steps", 2 * kFewestTimes);
+  if (exact_steps_ < 2 * kFewestTimes)
+    return fmt::format("the run starts with fewer than {} all-reduce steps (the setting exact_steps)",
+                       2 * kFewestTimes);
   if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
     return "too few of the initial all-reduce steps were timed since the last restart or change of members";
   return exact_->members == gossip_->members ? "" : "the number of members has changed";

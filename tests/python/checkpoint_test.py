@@ -614,6 +614,7 @@ def test_run_is_recognized_without_the_files_of_rank_0(tmp_path):
     assert launch(run, 2) == [2, 2]
 
 
+@pytest.mark.sampled
 @pytest.mark.any_device
 @pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd", "all-reduce"])
 @pytest.mark.parametrize("node_size", [1, 2])

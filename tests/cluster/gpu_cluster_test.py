@@ -104,7 +104,7 @@ def test_torchrun_on_gpus(tmp_path):
 @pytest.mark.timeout(3600)
 def test_builds_and_compares_the_kernels(tmp_path):
     flags = f"--report={tmp_path}/report", "--seconds=3000", "--checks", "kernels"
-    job = start(*SRUN, COMMAND, *flags, **slurm().env)
+    job = start(*SRUN, COMMAND, *flags, TEST_TIMEOUT_SCALE="10", **slurm().env)  # kernels are interpreted
     output = job.communicate(timeout=3100)[0]
     report = (tmp_path / "report").read_text()
     assert job.returncode == 0 and report.startswith("kernels: passed\n"), output + report

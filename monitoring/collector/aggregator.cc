@@ -410,11 +410,12 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   double duration = 0;
   for (const auto& [peer, one] : summaries_) duration = std::max(duration, run_seconds(peer, one.wall_s));
   compute_totals(summary, batch_size, from, duration);
-  if (!summary.peers.empty() && from == 0)  // a resumed job does not know the earlier rounds
+  if (!summary.peers.empty())
     if (const auto warning = unused_gossip_warning(
             run_, std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps,
             std::ranges::max(summary.peers, {}, &PeerSummary::rounds).rounds,
-            std::ranges::any_of(records_, [](const IntervalRecord& row) { return !row.staleness.empty(); })))
+            std::ranges::any_of(records_, [](const IntervalRecord& row) { return !row.staleness.empty(); }),
+            from))
       log_.warn("{}", *warning);
   if (const std::string warning = uneven_steps_warning(run_, summary.peers); !warning.empty())
     log_.warn("{}", warning);

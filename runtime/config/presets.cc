@@ -116,14 +116,16 @@ Hops default_hops(const ExchangeOptions& options) {
 }
 
 std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options, std::uint64_t steps,
-                                                 Round rounds, bool had_neighbours) {
-  if (steps == 0 || options.topology.peers == 1) return std::nullopt;
+                                                 Round rounds, bool had_neighbours,
+                                                 std::uint64_t first_step) {
+  if (steps <= first_step || options.topology.peers == 1) return std::nullopt;
   const Algorithm& algorithm = *find_algorithm(options.algorithm);
   const std::uint64_t exact_steps = options.synchronization.exact_steps;
   bool graph = algorithm.uses_graph, codec = options.compression.codec != CodecId::none;
   const bool is_empty = graph && std::ranges::all_of(options.topology.schedule, [](const GraphSpec& each) {
                           return each.family == "empty" || (each.family.empty() && each.edges.empty());
                         });
+  const bool may_have_gossiped = rounds > 0 || algorithm.asynchronous || first_step > exact_steps;
   std::string cause;
   if (is_empty && !had_neighbours) {
     graph = false;
@@ -133,7 +135,7 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
         "all {} steps were part of the exact start; train for more than {} steps, or set "
         "exact_steps=0",
         steps, exact_steps);
-  } else if (rounds == 0 && !algorithm.asynchronous) {
+  } else if (!may_have_gossiped) {
     cause = fmt::format(
         "the run ended after {} steps, before its first round; train for longer, or lower "
         "synchronization.local_steps",

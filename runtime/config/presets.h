@@ -43,9 +43,10 @@ Hops default_hops(const ExchangeOptions& options);
 
 // Returns a warning if a run has ended without using the graph or the codec that it chose. `steps` and
 // `rounds` are the largest counts of any peer. `had_neighbours` is for scripts, which can replace an empty
-// graph.
+// graph. If the job has resumed at `first_step`, only `steps` includes the earlier jobs.
 std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options, std::uint64_t steps,
-                                                 Round rounds, bool had_neighbours = false);
+                                                 Round rounds, bool had_neighbours = false,
+                                                 std::uint64_t first_step = 0);
 
 // Describes the settings in one line if the algorithm has its own outer optimizer, or if they come from a
 // tuned preset.

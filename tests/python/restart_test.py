@@ -297,6 +297,23 @@ def run_steps(total, out="out", lr=0.01, start_from=None, stop_at=None, **settin
     return taken, initial, optimizer.param_groups[0]["lr"], flat(model)
 
 
+@pytest.mark.parametrize(
+    ("settings", "warns"),
+    [
+        ({"exact_steps": 10}, True),
+        ({"exact_steps": 5, "synchronization": {"local_steps": 50}}, True),
+        ({"exact_steps": 0, "synchronization": {"local_steps": 4}}, False),  # a round in the first job only
+        ({"exact_steps": 2}, False),
+    ],
+)
+def test_resumed_job_warns_only_of_a_topology_that_was_never_used(settings, warns, capsys):
+    def has_warned(total):
+        launch(run_steps, 2, total, algorithm="d-psgd", topology="ring", **settings)
+        return "the topology had no effect" in capsys.readouterr().out
+
+    assert [has_warned(total) for total in (5, 6, 6)] == [warns, warns, False]
+
+
 @pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd"])
 def test_finished_job_is_repeated_extended_or_replaced(algorithm, capsys):

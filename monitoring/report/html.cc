@@ -397,7 +397,7 @@ std::string run_body(const ReportRun& run, const Detail& detail) {
     return fmt::format(
         "<p><b>Result:</b> this job trained nothing, because it resumed at its last step, {}. The metrics of "
         "earlier jobs in the same output directory are in its subdirectories <code>attempt-*</code>.</p>\n{}",
-        run.summary.first_step, tiles(run));
+        run.summary.first_step, tiles(run) + incident_table(run.incidents, detail));
   return verdict_line(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
          incident_table(run.incidents, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +

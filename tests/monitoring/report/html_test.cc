@@ -259,6 +259,8 @@ TEST(Report, SaysThatRerunTrainedNothing) {
   EXPECT_THAT(report_html({"again", {run}}), Not(HasSubstr("trained nothing")));
   run.summary.first_step = 50;
   EXPECT_THAT(report_html({"again", {run}}), HasSubstr("trained nothing"));
+  run.incidents = {{Incident::Kind::failure, 1, "lost peer 1", 50}};
+  EXPECT_THAT(report_html({"again", {run}}), HasSubstr("lost peer 1"));
 }
 
 TEST(Report, HandlesExtremeValues) {

@@ -17,6 +17,7 @@ namespace {
 constexpr int kChecksPerTimeout = 10;
 constexpr std::size_t kProbedPeers = 3;
 constexpr int kTimeoutExitCode = 6;  // see docs/commands.md
+constexpr auto kReportTimeout = std::chrono::seconds(10);
 
 // Captures another thread's stack from a signal handler. The handler stays installed, so the process must
 // exit afterwards.
@@ -99,6 +100,11 @@ bool Watchdog::send_probes() {
 }
 
 void Watchdog::report_and_exit(Duration idle) {
+  // The pipe or file system that blocks the training thread may block the report too.
+  start_background_thread([] {
+    std::this_thread::sleep_for(kReportTimeout);
+    std::_Exit(kTimeoutExitCode);
+  }).detach();
   const std::string summary = fmt::format(
       "its training thread made no progress for {:g} s; if that is expected, increase timeouts.hang",
       seconds(idle));

@@ -698,7 +698,14 @@ def hang_beside_changing_stacks():
         thread.join()
 
 
-@pytest.mark.parametrize("hang", [hang_holding_the_gil, hang_beside_changing_stacks])
+def hang_on_a_full_stderr():
+    _, unread_pipe = os.pipe()
+    os.dup2(unread_pipe, 2)
+    while True:
+        os.write(2, bytes(4096))
+
+
+@pytest.mark.parametrize("hang", [hang_holding_the_gil, hang_beside_changing_stacks, hang_on_a_full_stderr])
 @pytest.mark.parametrize(
     ("mode", "algorithm", "codes"),
     [("fixed", "d-psgd", [6, 6]), ("elastic", "d-psgd", [0, 6, 0]), ("elastic", "ad-psgd", [0, 6, 0])],

@@ -386,18 +386,7 @@ std::string coverage_line(const RunSummary& s) {
       s.first_step);
 }
 
-// Whether the job has found its run already finished.
-bool is_rerun(const ReportRun& run) {
-  const auto is_new = [&](const IntervalRecord& record) { return record.step > run.summary.first_step; };
-  return run.summary.ended && run.summary.first_step > 0 && std::ranges::none_of(run.records, is_new);
-}
-
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  if (is_rerun(run))
-    return fmt::format(
-        "<p><b>Result:</b> this job trained nothing, because it resumed at its last step, {}. The metrics of "
-        "earlier jobs in the same output directory are in its subdirectories <code>attempt-*</code>.</p>\n{}",
-        run.summary.first_step, tiles(run) + incident_table(run.incidents, detail));
   return verdict_line(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
          incident_table(run.incidents, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +

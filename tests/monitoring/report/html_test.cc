@@ -253,14 +253,12 @@ TEST(Report, ExplainsMissingLoss) {
   EXPECT_THAT(page, Not(HasSubstr("in their last interval")));
 }
 
-TEST(Report, SaysThatRerunTrainedNothing) {
+TEST(Report, ShowsPeersThatResumeBehindTheAggregator) {
   ReportRun run = sample_run("again", 2, 5);
-  run.summary.first_step = 49;
-  EXPECT_THAT(report_html({"again", {run}}), Not(HasSubstr("trained nothing")));
-  run.summary.first_step = 50;
-  EXPECT_THAT(report_html({"again", {run}}), HasSubstr("trained nothing"));
+  run.summary.first_step = 60;
   run.incidents = {{Incident::Kind::failure, 1, "lost peer 1", 50}};
-  EXPECT_THAT(report_html({"again", {run}}), HasSubstr("lost peer 1"));
+  const std::string page = report_html({"again", {run}});
+  for (const char* part : {"<figure", "lost peer 1", "attempt-*"}) EXPECT_THAT(page, HasSubstr(part));
 }
 
 TEST(Report, HandlesExtremeValues) {

@@ -87,6 +87,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
     peer_.reporter->send_row();
     GOSSAMER_TRY(leave_session());
     peer_.reporter->write_last_records();
+    report_saved_stop();
     return fail(Errc::interrupted, "asked to stop");
   }
   peer_.reporter->stop_counters();
@@ -273,9 +274,14 @@ Result<> Finalizer::leave_stopped() {
     GOSSAMER_TRY(leave_session());
     peer_.reporter->write_last_records();
   }
+  report_saved_stop();
+  return saved;
+}
+
+// A wrapper such as torchrun hides the exit code from the launcher.
+void Finalizer::report_saved_stop() const {
   if (checkpoints_.saved_for_exit_ && checkpoints_.enabled() && peer_.options.local_group.is_leader())
     report_to_launcher(PeerState::saved);
-  return saved;
 }
 
 void Finalizer::abort(const Error& error) {

@@ -33,6 +33,7 @@ class Finalizer {
   Result<> leave_session();
   Result<> leave_finished();
   Result<> save_finished_peer();
+  void report_saved_stop() const;
   Result<> send_last_record();
   Result<> leave_stopped();
 

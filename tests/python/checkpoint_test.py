@@ -644,6 +644,30 @@ def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size
         assert max((row.get("test_loss") or 0 for row in rows), default=0) == taken
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd"])
+@pytest.mark.parametrize("finished_peer", [0, 1])
+def test_finished_node_tells_its_launcher_of_a_stop(tmp_path, algorithm, finished_peer):
+    report_size, starting, saved = 48, 0, 5  # of PeerReport, which begins with its PeerState
+
+    def run():
+        reader, writer = os.pipe2(os.O_NONBLOCK)
+        os.environ["GOSSAMER_LAUNCHER"] = f"/proc/self/fd/{writer} {os.fstat(writer).st_ino} 0"
+        model = mlp()
+        optimizer = sgd(model)
+        gossip = join(model, optimizer, algorithm=algorithm, out=tmp_path, node_group=node_group(2))
+        with pytest.raises(SystemExit, match="130"):
+            for taken, _ in enumerate(gossip.steps(2 if gossip.node_rank == finished_peer else 10**6)):
+                train(model, optimizer, 1)
+                if taken == 12:
+                    gossip.request_stop()
+            gossip.finish()
+        os.close(writer)
+        return list(os.read(reader, 4096)[::report_size])
+
+    assert launch(run, 4)[::2] == [[starting, saved]] * 2
+
+
 def test_preempted_job_restarts_in_its_output_directory(tmp_path):
     def run(preempted):
         model = mlp()

@@ -145,7 +145,7 @@ Result<FrameworkJob::Start> FrameworkJob::resume(const Journal& saved, const Ent
                             "directory to begin a new run",
                             path_of(entry), entry.step, entry.epoch));
   const bool extends = raises_limit(steps, saved.steps) || raises_limit(epochs, saved.epochs);
-  Start start{.checkpoint = path_of(entry), .repeatable = journal_.number == 0};
+  Start start{.checkpoint = path_of(entry), .repeatable = journal_.number == 0, .resumes = true};
   start.complete = (saved.finished && !saved.lacks_last && !extends && &entry == &saved.entries.back()) ||
                    (steps > 0 && entry.step == steps) || (epochs > 0 && entry.epoch >= epochs);
   start.warning = start.complete ? fmt::format(

@@ -23,6 +23,7 @@ class FrameworkJob {
     bool complete = false;   // the loop must take no step
     std::string warning;
     bool repeatable = true;  // running the script again continues this loop
+    bool resumes = false;    // the checkpoint is one of this job's own
   };
 
   // For a framework that makes up a `fresh` directory whenever it starts. Returns the one that this loop has

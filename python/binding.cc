@@ -196,7 +196,8 @@ void bind_framework_job(nb::module_& module) {
               bool overwrite) {
              const auto start =
                  call_runtime([&] { return job.begin(requested, latest, existing, overwrite); });
-             return std::tuple(start.checkpoint, start.complete, start.warning, start.repeatable);
+             return std::tuple(start.checkpoint, start.complete, start.warning, start.repeatable,
+                               start.resumes);
            })
       .def("check_division",
            [](FrameworkJob& job, Text division, Text remedy) {

@@ -45,6 +45,7 @@ class Script:
     evaluates: bool = False
     barrier: object = None  # unlike a collective, it cannot fail when a rank exits
     saves_metrics: bool = False
+    checkpoint: str | None = None  # that the Trainer script names
 
     def stops(self, step):
         return self.event == ("early", step)
@@ -125,7 +126,7 @@ def with_trainer(script, model, settings):
         callbacks=[Stopper],
         gossip=settings,
     )
-    metrics = trainer.train().metrics
+    metrics = trainer.train(script.checkpoint).metrics
     if script.saves_metrics:
         trainer.save_metrics("train", metrics)
         trainer.save_state()
@@ -311,6 +312,18 @@ def test_incomplete_checkpoint_of_a_survivor_is_ignored(front_end, monkeypatch):
     assert Path("job/gossamer-survivors").exists()
     assert len(run(front_end, Script())[0][0]) == 3 * EPOCH_STEPS - SAVE_EVERY
     assert not Path("job/gossamer-survivors").exists()
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("spell", [os.path.abspath, os.path.relpath])
+@pytest.mark.parametrize("step", [EPOCH_STEPS, SAVE_EVERY])
+def test_job_that_names_its_checkpoint_keeps_the_earlier_metrics(spell, step):
+    settings = {"out": "report"}
+    run(with_trainer, Script(1, settings=settings))
+    metrics = Path("report/peer-0.jsonl").read_text()
+    batches, _ = run(with_trainer, Script(2, settings=settings, checkpoint=spell(f"job/checkpoint-{step}")))
+    assert len(batches[0]) == 2 * EPOCH_STEPS - step
+    assert Path("report/attempt-1/peer-0.jsonl").read_text() == metrics
 
 
 def test_survivor_saves_a_pretrained_model():

@@ -25,7 +25,7 @@ class Job:
 
     Attributes:
         checkpoint: The checkpoint to resume from, or None.
-        resumes: Whether that is the job's own choice and not the script's.
+        resumes: Whether that is one of the job's own checkpoints.
         complete: Whether the loop must take no step.
         repeatable: Whether running the script again continues the loop.
         saved_step: The step of the last checkpoint of this loop.
@@ -46,15 +46,14 @@ class Job:
         self.saved_step: int | None = None
         self._saved_path = ""
         choice = os.fspath(requested or "")
-        checkpoint, self.complete, warning, self.repeatable = _decide(
+        checkpoint, self.complete, warning, self.repeatable, self.resumes = _decide(
             lambda: self._core.begin(choice, latest, [os.fspath(path) for path in existing], force)
         )
-        if checkpoint != choice and not os.path.exists(checkpoint):
+        if self.resumes and not os.path.exists(checkpoint):
             raise ConfigError(
                 f"the job continues from {checkpoint}, which is missing on this host; use a shared file "
                 "system, or copy the checkpoint"
             )
-        self.resumes = checkpoint != choice
         self.checkpoint: str | None = checkpoint or None
         if warning and self._is_root:
             logger.warning("gossamer: %s", warning)

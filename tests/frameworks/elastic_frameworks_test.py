@@ -14,7 +14,7 @@ import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
-from transformers import TrainingArguments
+from transformers import TrainerCallback, TrainingArguments
 
 import gossamer
 from gossamer._runtime.launch import reserve_port
@@ -65,7 +65,7 @@ class Model(lightning.LightningModule):
         return [self.optimizer], [{"scheduler": self.scheduler, "interval": "step"}]
 
 
-def with_trainer(model, data=SAMPLES, **options):
+def with_trainer(model, data=SAMPLES, callbacks=None, **options):
     options = {"max_steps": STEPS, "save_strategy": "no", **options}
     arguments = TrainingArguments(
         "out", use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, **options
@@ -76,6 +76,7 @@ def with_trainer(model, data=SAMPLES, **options):
         train_dataset=data,
         eval_dataset=SAMPLES[:1],
         optimizers=(model.optimizer, model.scheduler),
+        callbacks=callbacks,
         gossip=SETTINGS,
     )
     return model.owner.train()
@@ -490,6 +491,41 @@ def test_setup_code_after_automatic_resume(intended, tmp_path, monkeypatch):
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
     for _ in range(2):
         gossamer.launch(run_member, 1, train, {})
+
+
+class TrainerStopper(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        control.should_training_stop |= state.global_step == 8
+
+
+class LightningStopper(lightning.Callback):
+    def on_train_batch_end(self, trainer, *_):
+        trainer.should_stop |= trainer.global_step == 8
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+@pytest.mark.parametrize("membership", ["elastic", "fixed"])
+@pytest.mark.parametrize(
+    ("train", "options"),
+    [
+        (with_trainer, {"callbacks": [TrainerStopper()]}),
+        (with_lightning, {"callbacks": [LightningStopper()], "min_epochs": 1}),
+    ],
+)
+def test_job_that_stopped_early_is_finished(train, options, membership, algorithm, tmp_path, monkeypatch):
+    def trained_steps(total):
+        log = Path("log.jsonl")
+        log.write_text("")
+        gossamer.launch(lambda: run_member(train, {}, max_steps=total, **options), 2)
+        return {record["step"] for record in map(json.loads, log.read_text().splitlines()) if "lr" in record}
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "algorithm", algorithm)
+    monkeypatch.setitem(SETTINGS, "membership", {"mode": membership})
+    assert trained_steps(11) == set(range(8))
+    assert trained_steps(11) == trained_steps(11) == set()
+    assert trained_steps(12) == set(range(8, 12))
 
 
 def test_finished_trainer_job_keeps_its_results(tmp_path, monkeypatch):

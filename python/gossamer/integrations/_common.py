@@ -83,6 +83,7 @@ class FrameworkGossip(DdpGossip):
         self._omits_peer_state = not arguments.pop("save_peer_state", True)
         self._framework_loop: Iterator[int] | None = None
         self._total = 0
+        self.loop_has_ended = False  # see next_step()
         self._exports = False
         self._write_export: Callable[[], None] | None = None
         self._shared_step: Iterator[None] = iter(())
@@ -180,6 +181,8 @@ class FrameworkGossip(DdpGossip):
     def next_step(self, total: int) -> None:
         """Advances ``steps()`` for a standalone member's loop. Call it before the first step and after each.
 
+        It sets ``loop_has_ended`` at ``total``, and if the resumed run had finished by stopping early.
+
         Args:
             total: The step at which the framework ends the loop.
         """
@@ -187,6 +190,7 @@ class FrameworkGossip(DdpGossip):
             self._framework_loop = self.steps(sys.maxsize)
         self._total = total
         next(self._framework_loop)
+        self.loop_has_ended = not self._loop.continues(self.step, total, "steps")
 
     def begin_shared_step(self) -> None:
         """Begins an iteration of an asynchronous loop that the framework saves."""
@@ -205,7 +209,7 @@ class FrameworkGossip(DdpGossip):
 
     def finish(self) -> None:
         """Like ``Gossip.finish()``. A standalone member first saves the end of the framework's loop."""
-        if self.active and self._framework_loop is not None and self.step >= self._total:
+        if self.active and self.loop_has_ended:
             self._loop.end(self.step, self._total, "steps")
         super().finish()
 

@@ -438,6 +438,10 @@ class GossipStrategy(DDPStrategy):
             self.configure_ddp()
         if (gossip := self._running) and gossip.standalone:
             _next_step(gossip)
+            if gossip.loop_has_ended:
+                trainer: Any = gossip.model.trainer
+                trainer.should_stop = True
+                trainer.fit_loop.min_epochs = 0  # an earlier job has run them
         slurm = self.cluster_environment
         if not (isinstance(slurm, SLURMEnvironment) and slurm.auto_requeue and slurm.requeue_signal):
             return

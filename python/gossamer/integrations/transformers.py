@@ -294,10 +294,8 @@ class GossipTrainer(Trainer):
     # Trainer has no public hooks for the following methods.
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
-        # Trainer checks max_steps only after a step, but an elastic run may resume at its last step.
-        job, state = self._job, self.state
-        at_end = self.gossip and self.gossip.standalone and state.global_step >= state.max_steps
-        if at_end or (job and job.complete):
+        job = self._job
+        if self._had_finished:  # Trainer checks for the end only after a step
             self.control.should_training_stop = True
             return
         if self._shared:
@@ -466,7 +464,7 @@ class _RunCallback(TrainerCallback):
             loader = objects["train_dataloader"]
             divide_data(gossip, trainer.accelerator, loader, lambda: args.gradient_accumulation_steps)
             self.on_step_end(args, state, control, **objects)
-            trainer._had_finished = state.global_step >= state.max_steps
+            trainer._had_finished = gossip.loop_has_ended
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer

@@ -529,18 +529,20 @@ def test_job_that_stopped_early_is_finished(train, options, membership, algorith
 
 
 def test_finished_trainer_job_keeps_its_results(tmp_path, monkeypatch):
-    def train_and_save(model):
-        result = with_trainer(model, max_steps=4)
-        if model.owner.gossip.node_rank == 0:
+    def train(model, total, saves):
+        result = with_trainer(model, max_steps=total)
+        if saves and model.owner.gossip.node_rank == 0:
             model.owner.save_metrics("train", result.metrics)
             model.owner.save_state()
 
-    def run_job():
-        gossamer.launch(lambda: run_member(train_and_save, {}), 2)
+    def run_job(total, saves=True):
+        gossamer.launch(lambda: run_member(train, {}, total=total, saves=saves), 2)
         return {path.name: json.loads(path.read_text()) for path in Path("out").glob("*.json")}
 
     monkeypatch.chdir(tmp_path)
-    results = run_job()
+    results = run_job(4)
     assert results["train_results.json"]["train_loss"] > 0
     assert results["trainer_state.json"]["global_step"] == 4
-    assert run_job() == results
+    assert run_job(4) == results
+    run_job(6, saves=False)  # as if it were killed after its last checkpoint
+    assert run_job(6)["trainer_state.json"]["global_step"] == 6

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import json
 import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
@@ -19,6 +20,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
+from .._runtime.peer import logger
 from .._runtime.versions import check_version
 from ._common import (
     PEER_STATE,
@@ -269,17 +271,25 @@ class GossipTrainer(Trainer):
 
     def save_metrics(self, split: str, *args: Any, **kwargs: Any) -> None:
         """Saves metrics. A finished job that runs again keeps those of its training."""
-        if split != "train" or not self._has_earlier_result("train_results.json"):
-            super().save_metrics(split, *args, **kwargs)
+        earlier = Path(self.args.output_dir or "", "train_results.json")
+        if split == "train" and self._had_finished and earlier.exists():  # Trainer now reports a loss of 0
+            if self.is_world_process_zero():
+                logger.warning(
+                    "gossamer: %s describes an earlier job, because this one took no step", earlier
+                )
+            return
+        super().save_metrics(split, *args, **kwargs)
 
     def save_state(self) -> None:
         """Saves the trainer's state. A finished job that runs again keeps that of its training."""
-        if not self._has_earlier_result(TRAINER_STATE_NAME):
+        if not self._had_finished or self._step_of_saved_state() != self.state.global_step:
             super().save_state()
 
-    def _has_earlier_result(self, name: str) -> bool:
-        """Without a step, Trainer reports a loss of 0, which must not replace the real one in this file."""
-        return self._had_finished and Path(self.args.output_dir or "", name).exists()
+    def _step_of_saved_state(self) -> int | None:
+        try:
+            return json.loads(Path(self.args.output_dir or "", TRAINER_STATE_NAME).read_text())["global_step"]
+        except (FileNotFoundError, json.JSONDecodeError):  # a job has ended before it had written the file
+            return None
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
         """Logs the values, adding the ``gossip/*`` metrics to each training loss."""

@@ -96,7 +96,8 @@ logged() {
   (
     trap 'kill $! 2>/dev/null; exit 0' TERM
     while sleep 10 >/dev/null 2>&1 & wait $!; do
-      line=$(tail -n 1 "$log" | tr '\r' '\n' | tail -n 1 | cut -c 1-100)
+      # Only ASCII, because cut counts bytes and would split a character of pip's progress bar.
+      line=$(tail -n 1 "$log" | tr '\r' '\n' | tail -n 1 | LC_ALL=C tr -cd '[:print:]' | cut -c 1-100)
       if [ "$line" != "${shown:-}" ]; then say "  $what: $line"; fi
       shown=$line
     done

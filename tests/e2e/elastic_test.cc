@@ -19,7 +19,7 @@ namespace {
 constexpr std::size_t kPeers = 8;
 constexpr int kSteps = 120;
 // Lets a run outlast the restarts of its peers, each of which can take seconds on a busy machine.
-constexpr const char* kSlowSteps = "trainer.min_step_time=60 ms";
+const std::string kSlowSteps = "trainer.min_step_time=" + std::to_string(60 * kTimeoutScale) + " ms";
 
 std::size_t count(const std::string& text, const std::string& what) {
   std::size_t times = 0;

@@ -11,7 +11,7 @@ e2e_test = executable('e2e_test',
 internal_command = executable('internal_command', 'internal_command.cc', dependencies: commands_dep,
   override_options: 'optimization=0')
 
-e2e_env = through_fabrics
+e2e_env = environment()
 e2e_env.set('INTERNAL_COMMAND', internal_command.full_path())
 e2e_env.set('COMMAND_UNDER_TEST', gossamer_exe.full_path())
 e2e_env.set('SOURCE_ROOT', meson.project_source_root())
@@ -19,6 +19,11 @@ e2e_env.set('OPENBLAS_NUM_THREADS', '1')
 e2e_options = {'env': e2e_env, 'depends': [gossamer_exe, internal_command], 'suite': 'e2e'}
 e2e_full = {'suite': ['e2e', 'full']}
 e2e_chaos = {'suite': ['e2e', 'chaos'], 'timeout': 1800, 'is_parallel': false}
+# AddressSanitizer's slow unwinder delays a peer's heartbeats by seconds, so only the suites that need
+# libfabric's leak suppressions use it.
+libfabric_env = e2e_env
+libfabric_env.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
+e2e_libfabric = e2e_full + {'env': libfabric_env}
 device_training = ['*DeviceConfigs.*', 'DeviceTraining.*']
 
 gtests += {'program': e2e_test, 'common': e2e_options, 'except': device_training, 'tests': {
@@ -36,10 +41,10 @@ gtests += {'program': e2e_test, 'common': e2e_options, 'except': device_training
   'e2e-hostile': ['Hostile.*/3000', e2e_full],
   'e2e-hostile-long': ['Hostile.*', e2e_chaos],
   'e2e-joining': ['Joining.*'],
-  'e2e-listening': ['*Listening.*:Processes.*', e2e_full],
+  'e2e-listening': ['*Listening.*:Processes.*', e2e_libfabric],
   'e2e-modes': ['*Modes.*:*Tasks.*', e2e_full],
   'e2e-output-files': ['Bytes.*:MetricsRecords.*:OutputFiles.*'],
-  'e2e-reproducibility': ['*Reproducibility.*', e2e_full],
+  'e2e-reproducibility': ['*Reproducibility.*', e2e_libfabric],
   'e2e-resume': ['Resuming.*:*/Signals.*', e2e_full],
   'e2e-resume-every-algorithm': ['Resuming/Every*'],
   'e2e-termination': ['Termination.*'],

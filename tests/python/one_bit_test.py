@@ -477,10 +477,9 @@ def test_process_that_misses_the_second_update_of_a_step_loses_no_correction():
 def test_rejects_an_invalid_momentum():
     def run():
         model = initial_model()
-        with (
-            gossamer.Session(model, exact_steps=0, out=None) as session,
-            raises("momentum must be from 0 to 1"),
-        ):
-            session.begin_update(model, 1.5)
+        with gossamer.Session(model, exact_steps=0, out=None) as session:
+            with raises("momentum must be from 0 to 1"):
+                session.begin_update(model, 1.5)
+            session.finish(model)
 
     gossamer.launch(run, 2)

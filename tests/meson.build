@@ -6,8 +6,9 @@ quick_gtests = ['base', 'dynamic-library', 'kernel-selection', 'transports', 'ri
   'trainer', 'config', 'checkpoint', 'worker', 'library']
 
 # UCX and libfabric lack frame pointers, so leak suppressions need AddressSanitizer's slow unwinder.
+slow_unwinder = 'fast_unwind_on_malloc=0'
 through_fabrics = environment()
-through_fabrics.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
+through_fabrics.append('ASAN_OPTIONS', slow_unwinder)
 test_python = find_program(get_option('test_python'))
 
 # The files of a program are compiled as one unit, so each has its own namespace. Optimization doubles the

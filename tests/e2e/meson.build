@@ -22,7 +22,7 @@ e2e_chaos = {'suite': ['e2e', 'chaos'], 'timeout': 1800, 'is_parallel': false}
 # AddressSanitizer's slow unwinder delays a peer's heartbeats by seconds, so only the suites that need
 # libfabric's leak suppressions use it.
 libfabric_env = e2e_env
-libfabric_env.append('ASAN_OPTIONS', 'fast_unwind_on_malloc=0')
+libfabric_env.append('ASAN_OPTIONS', slow_unwinder)
 e2e_libfabric = e2e_full + {'env': libfabric_env}
 device_training = ['*DeviceConfigs.*', 'DeviceTraining.*']
 

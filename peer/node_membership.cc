@@ -131,6 +131,12 @@ Result<> NodeMembership::connect(SessionOptions options,
                            group.rank,
                            peer_.config.membership.min_peers > 0 ? "membership.last_call" : "timeouts.join"));
   }
+  if (route.kind == Route::Kind::joins) {
+    // To the other processes, a donor that has finished looks like one that has failed. The leader was
+    // connected during their attempts, so a wait of its session fails if the run has ended.
+    GOSSAMER_TRY(group.all_gather(""));
+    if (group.is_leader()) joined = peer_.session->group().wait([] { return true; });
+  }
   GOSSAMER_TRY(group.agree(std::move(joined)));
   if (route.kind == Route::Kind::forms_again && group.is_leader())
     former_members_ = options.former_run->members;

@@ -22,6 +22,7 @@ from training import adamw, flat, long, loss_of, mlp
 
 import gossamer
 from gossamer._comm.tensors import checksum
+from gossamer._core import Worker
 
 pytestmark = [needs_fsdp, pytest.mark.full]
 
@@ -298,6 +299,32 @@ def test_kills_on_gpus(fork_server, tmp_path, monkeypatch, test, args):
             test(Nodes(cleanup), *args)
 
     fork_server.call(run)
+
+
+@pytest.mark.parametrize("local_rank", [1, *long(0)])
+@pytest.mark.parametrize("collective", [3, *long(*range(4, 10))])
+def test_run_finishes_while_a_node_connects(nodes, collective, local_rank, monkeypatch):
+    """One process stalls after a collective of its node. The leader has connected before the third."""
+
+    def create_worker(options, all_gather):
+        calls = itertools.count(1)
+
+        def gather_and_stall(message):
+            messages = all_gather(message)
+            if (next(calls), dist.get_rank()) == (collective, local_rank):
+                Path("done").touch()
+                wait_until(Path("finished").exists)
+            return messages
+
+        return Worker(options, gather_and_stall)
+
+    nodes.launch(2)
+    nodes.fail("round", 1, 0)
+    monkeypatch.setattr("gossamer._comm.node.Worker", create_worker)
+    nodes.start_node(1)
+    wait_until(lambda: nodes.has_exited(0))
+    Path("finished").touch()
+    assert nodes.exit_codes() == [0] * 4
 
 
 def test_node_fails_while_the_others_leave(nodes):

@@ -18,7 +18,7 @@ from membership_test import Job, history, read, wait_until
 from membership_test import train_until_done as train_without_a_wrapper
 from node_test import needs_fsdp
 from torch.distributed.fsdp import fully_shard
-from training import adamw, flat, long, loss_of, mlp
+from training import adamw, flat, long, loss_of, mlp, train
 
 import gossamer
 from gossamer._comm.tensors import checksum
@@ -325,6 +325,61 @@ def test_run_finishes_while_a_node_connects(nodes, collective, local_rank, monke
     wait_until(lambda: nodes.has_exited(0))
     Path("finished").touch()
     assert nodes.exit_codes() == [0] * 4
+
+
+@pytest.mark.long
+@pytest.mark.xfail(reason="known defect: the new peer misses the decision to stop", strict=True)
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+@pytest.mark.parametrize("exact_steps", [2, 10**6])
+@pytest.mark.parametrize("size", [1, SIZE])
+def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm):
+    """The members decide to stop between the state transfer to a new peer and its first step."""
+    late = 2
+
+    def wait_for_decision(_):
+        if Path("rehearsed").exists():
+            Path("done").touch()
+            wait_until(Path("decided").exists)
+
+    def run():
+        settings = TUNED[algorithm] | {"membership": {"mode": "elastic"}, "timeouts": {"stall": "1 s"}}
+        if size > 1:
+            init_node_world()
+            settings["node_group"] = True
+        model = mlp()
+        optimizer = adamw(model)
+        optimizer.register_load_state_dict_post_hook(wait_for_decision)
+        with gossamer.join(
+            model, optimizer, algorithm, exact_steps=exact_steps, out="out", **settings
+        ) as gossip:
+            gossip.resume("checkpoints")
+            for step in gossip.steps(sys.maxsize):
+                if (step, gossip.node_rank, gossip.rejoined) == (4, late, False):
+                    os.kill(os.getpid(), signal.SIGKILL)
+                if gossip.rejoined and not gossip.rehearsing:
+                    Path("admitted").touch()
+                train(model, optimizer, 1, step)
+                if gossip.rehearsing:
+                    Path("rehearsed").touch()
+                time.sleep(0.05)
+                if any(gossip.all_gather(Path("done").exists())):
+                    break
+            Path("decided").touch()
+            wait_until(Path("admitted").exists)
+
+    def start(peer):
+        if size > 1:
+            nodes.start_node(peer)
+        else:
+            nodes.start(peer, peers=3)
+
+    nodes.count, nodes.function = 3, run
+    for peer in range(3):
+        start(peer)
+    wait_until(lambda: not any(nodes.processes[late * size + index].is_alive() for index in range(size)))
+    start(late)
+    assert nodes.exit_codes() == [0] * 3 * size
+    assert Path("out/model.safetensors").exists()
 
 
 def test_node_fails_while_the_others_leave(nodes):

@@ -43,7 +43,7 @@ void set_event_status(int status) { GOSSAMER_HOOK(fake_cuda_set_event_status)(st
 void only_count() { GOSSAMER_HOOK(fake_cuda_only_count)(); }
 void set_stalled(void* stream) { GOSSAMER_HOOK(fake_cuda_set_stalled)(stream); }
 void enqueue(void* stream, std::function<void()> kernel) {
-  GOSSAMER_HOOK(fake_cuda_enqueue)(stream, std::move(kernel));
+  GOSSAMER_HOOK(fake_cuda_enqueue)(stream, std::move(kernel), {});
 }
 
 }  // namespace gossamer::testing::fake_cuda

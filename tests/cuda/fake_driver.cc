@@ -53,6 +53,7 @@ struct WorkQueue {  // a stream
   struct Item {
     std::function<void()> run;
     Marker dependency;
+    std::function<bool()> can_start;  // optional
   };
   Gpu* gpu = nullptr;
   std::deque<Item> pending;
@@ -166,8 +167,22 @@ void run_until(Marker marker) {
   while (!is_reached(marker)) {
     if (marker.stream == state.stall.stream && is_reached(state.stall)) break;
     WorkQueue::Item& next = marker.stream->pending.front();
-    run_until(next.dependency);
-    if (!is_reached(next.dependency)) break;
+    // Other threads may advance the stream during these waits, which invalidates `next`.
+    if (const Marker dependency = next.dependency; !is_reached(dependency)) {
+      run_until(dependency);
+      if (!is_reached(dependency)) break;
+      continue;
+    }
+    if (next.can_start && !next.can_start()) {
+      // Device memory must fault meanwhile, as it does outside this function.
+      const int depth = std::exchange(state.running, 0);
+      state.memory.set_accessible(false);
+      state.mutex.unlock();
+      ::usleep(20);
+      state.mutex.lock();
+      state.running = depth;
+      continue;
+    }
     const auto work = std::move(next.run);
     marker.stream->pending.pop_front();
     work();
@@ -175,10 +190,11 @@ void run_until(Marker marker) {
   if (--state.running == 0) state.memory.set_accessible(false);
 }
 
-Status submit(WorkQueue* stream, std::function<void()> work, Marker dependency = {}) {
+Status submit(WorkQueue* stream, std::function<void()> work, Marker dependency = {},
+              std::function<bool()> can_start = {}) {
   WorkQueue immediate;
   WorkQueue& queue = stream ? *stream : immediate;
-  queue.pending.push_back({std::move(work), dependency});
+  queue.pending.push_back({std::move(work), dependency, std::move(can_start)});
   ++queue.enqueued;
   run_until(end_of(&immediate));
   return kSuccess;
@@ -276,12 +292,13 @@ void fake_cuda_unlaunched_kernels(std::vector<std::string>* names) {
   for (const LoadedKernel& kernel : state.kernels)
     if (!kernel.code) names->push_back(readable_name(kernel));
 }
-void fake_cuda_enqueue(void* stream, std::function<void()> kernel) {
+void fake_cuda_enqueue(void* stream, std::function<void()> kernel, std::function<bool()> can_start) {
   const std::lock_guard lock(state.mutex);
-  submit(static_cast<WorkQueue*>(stream), [kernel = std::move(kernel)] {
+  const auto work = [kernel = std::move(kernel)] {
     state.memory.set_accessible(true);
     kernel();
-  });
+  };
+  submit(static_cast<WorkQueue*>(stream), work, {}, std::move(can_start));
 }
 
 void fake_cuda_run_eagerly() {
@@ -416,8 +433,8 @@ Status cuCtxSynchronize() {
   if (state.eager && current()) return wait_for_gpu();
   GOSSAMER_REQUIRE_CONTEXT();
   count_synchronization();
-  for (WorkQueue& stream : state.streams)
-    if (stream.gpu == current()) run_until(end_of(&stream));
+  for (std::size_t i = 0; i < state.streams.size(); ++i)  // another thread may add a stream meanwhile
+    if (state.streams[i].gpu == current()) run_until(end_of(&state.streams[i]));
   return kSuccess;
 }
 

@@ -36,7 +36,9 @@ void fake_cuda_only_count();
 void fake_cuda_set_stalled(void* stream);
 bool fake_cuda_owns(const void* data, std::size_t size);
 void fake_cuda_unlaunched_kernels(std::vector<std::string>* names);
-void fake_cuda_enqueue(void* stream, std::function<void()> kernel);
+// A running kernel locks the driver, so it must not wait long. Instead, the stream polls `can_start` once it
+// has reached the kernel, while other threads can use the driver.
+void fake_cuda_enqueue(void* stream, std::function<void()> kernel, std::function<bool()> can_start = {});
 }
 
 }  // namespace gossamer::testing::fake_cuda

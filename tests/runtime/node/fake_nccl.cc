@@ -64,7 +64,7 @@ struct Call {
 
 struct Shared {
   std::atomic<int> here, arrived, sequence;
-  std::atomic<long> launched[kRanksMax];  // the number of each rank's latest call
+  std::atomic<long> reached[kRanksMax];  // the number of the latest call that each rank's stream has reached
   Call calls[kRanksMax];
   float data[kRanksMax][kChunk];
 };
@@ -77,9 +77,11 @@ struct Communicator {
   std::atomic<int> state{nccl::kInProgress}, inside{0};
   std::atomic<bool> aborted{false}, enqueuing{false};
 
-  void wait_for_launches(long number) const {
-    for (int other = 0; other < ranks; ++other)
-      while (all->launched[other] < number && !aborted) ::usleep(20);
+  // Records that this rank has reached a call. Returns whether all have, or this one has aborted.
+  bool reach(long number) {
+    if (aborted) return true;
+    all->reached[rank] = number;
+    return std::all_of(all->reached, all->reached + ranks, [number](long other) { return other >= number; });
   }
 
   // Blocks until all ranks arrive. Returns false if this rank has aborted.
@@ -151,17 +153,16 @@ int enqueue_call(void* communicator, Kind kind, const void* from, void* to, std:
   if (result == nccl::kSuccess) {
     const Job job{
         self, {++self->calls, kind, root, count}, static_cast<const float*>(from), static_cast<float*>(to)};
-    self->all->launched[self->rank] = job.call.number;
+    const auto kernel = [job] { run(&job); };
+    const auto can_start = [job] { return job.communicator->reach(job.call.number); };
     if (stream != nullptr) {
-      fake_cuda_enqueue(stream, [job] { run(&job); });
+      fake_cuda_enqueue(stream, kernel, can_start);
     } else {  // the fake driver's default stream is synchronous, but this call must not block
       self->enqueuing = true;
       result = nccl::kInProgress;
-      std::thread([job] {
-        // A running kernel locks the fake driver, which other threads may need before the other ranks arrive.
-        job.communicator->wait_for_launches(job.call.number);
-        fake_cuda_enqueue(nullptr, [job] { run(&job); });
-        job.communicator->enqueuing = false;
+      std::thread([self, kernel, can_start] {
+        fake_cuda_enqueue(nullptr, kernel, can_start);
+        self->enqueuing = false;
       }).detach();
     }
   }

@@ -16,6 +16,7 @@
 #include "runtime/config/run_config.h"
 #include "trainer/batch_statistics.h"
 #include "trainer/lr_scale.h"
+#include "trainer/tasks.h"
 #include "trainer/trainer.h"
 
 namespace gossamer {

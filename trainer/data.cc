@@ -135,39 +135,6 @@ void Dataset::gather(std::size_t i, float* to) const {
   for (std::uint64_t e = row_begin[i]; e < row_begin[i + 1]; ++e) to[column[e]] = value[e];
 }
 
-Result<> validate(const DataOptions& o) {
-  if (o.format.empty()) return {};
-  if (o.format != "idx" && o.format != "csv" && o.format != "libsvm")
-    return invalid(fmt::format("unknown data format '{}'; choose one of: idx, csv, libsvm", o.format));
-  const bool idx = o.format == "idx";
-  if (idx && (o.images.empty() || o.labels.empty()))
-    return invalid("data format idx needs two files: images and labels");
-  if (idx && (!o.file.empty() || !o.test_file.empty()))
-    return invalid(
-        "data format idx reads images and labels (test_images and test_labels), not file or test_file");
-  if (!idx && o.file.empty()) return invalid(fmt::format("data format {} needs a file", o.format));
-  if (!idx && !(o.images + o.labels + o.test_images + o.test_labels).empty())
-    return invalid(fmt::format(
-        "data format {} reads file (and test_file); images and labels apply only to idx", o.format));
-  if (o.test_images.empty() != o.test_labels.empty())
-    return invalid("test_images and test_labels must be specified together");
-  if (!(o.test_fraction > 0 && o.test_fraction < 1))
-    return invalid(fmt::format("test_fraction is {}; it must be between 0 and 1", o.test_fraction));
-  if (!(o.validation_fraction >= 0 && o.validation_fraction < 1))
-    return invalid(fmt::format("validation_fraction is {}; it must be at least 0 and less than 1",
-                               o.validation_fraction));
-  if (!std::isfinite(o.scale))
-    return invalid(fmt::format("scale is {}; it must be a finite number", o.scale));
-  if (o.label_column != "first" && o.label_column != "last")
-    return invalid(fmt::format("unknown label_column '{}'; choose one of: first, last", o.label_column));
-  if (o.separator != "tab" &&
-      (o.separator.size() != 1 || o.separator.find_first_of("+-.0123456789eE\r\n") == 0))
-    return invalid(fmt::format("separator '{}' must be 'tab' or one character that cannot appear in a number",
-                               o.separator));
-  if (o.features > std::numeric_limits<std::uint32_t>::max()) return invalid("features must be below 2^32");
-  return {};
-}
-
 Result<Split> load_data(const DataOptions& options, std::uint64_t seed) {
   GOSSAMER_TRY(validate(options));
   GOSSAMER_TRY_ASSIGN(Split data, load_train_test(options, seed));

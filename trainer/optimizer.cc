@@ -161,51 +161,7 @@ class AdamW final : public OptimizerBase {
   double beta2_ = kAdamBeta2;
 };
 
-Failure out_of_range(std::string_view option, double value, std::string_view range) {
-  return fail(Errc::invalid_argument, fmt::format("{} is {}; it must be {}", option, value, range));
-}
-
 }  // namespace
-
-Result<> validate(const OptimizerOptions& o) {
-  // Comparisons are written so that NaN fails them.
-  if (o.name != "sgd" && o.name != "adamw")
-    return fail(Errc::invalid_argument,
-                fmt::format("unknown optimizer '{}'; choose one of: sgd, adamw", o.name));
-  if (!(o.learning_rate > 0) || std::isinf(o.learning_rate))
-    return out_of_range("learning_rate", o.learning_rate, "finite and above 0");
-  if (!(o.weight_decay >= 0) || std::isinf(o.weight_decay))
-    return out_of_range("weight_decay", o.weight_decay, "finite and at least 0");
-  if (!(o.clip >= 0) || std::isinf(o.clip)) return out_of_range("clip", o.clip, "finite and at least 0");
-  if (!(o.momentum >= 0 && o.momentum < 1)) return out_of_range("momentum", o.momentum, "in [0, 1)");
-  if (o.name == "sgd") {
-    if (o.nesterov && o.momentum == 0)
-      return fail(Errc::invalid_argument,
-                  "nesterov requires momentum; set momentum (for example, 0.9) or disable nesterov");
-    return {};
-  }
-  if (o.momentum != 0 || o.nesterov)
-    return fail(Errc::invalid_argument, "momentum and nesterov apply only to sgd; remove them for adamw");
-  if (!(o.lr_scale >= 0) || std::isinf(o.lr_scale))
-    return out_of_range("lr_scale", o.lr_scale, "finite and at least 0");
-  return {};
-}
-
-Result<> validate(const ScheduleOptions& s) {
-  if (s.kind != "constant" && s.kind != "step" && s.kind != "cosine")
-    return fail(Errc::invalid_argument,
-                fmt::format("unknown schedule '{}'; choose one of: constant, step, cosine", s.kind));
-  if (!(s.factor > 0 && s.factor <= 1)) return out_of_range("factor", s.factor, "in (0, 1]");
-  if (s.kind == "step" && s.milestones.empty())
-    return fail(Errc::invalid_argument,
-                "schedule 'step' requires milestones, the epochs at which the learning rate decays");
-  for (std::size_t i = 0; i < s.milestones.size(); ++i)
-    if (!(s.milestones[i] > (i == 0 ? 0 : s.milestones[i - 1])))
-      return fail(Errc::invalid_argument,
-                  fmt::format("milestone {} is {}; milestones must be positive and strictly increasing",
-                              i + 1, s.milestones[i]));
-  return {};
-}
 
 Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
                                                   std::size_t parameter_count, Stream* stream) {

@@ -12,6 +12,7 @@
 #include "base/memory.h"
 #include "base/result.h"
 #include "base/serial.h"
+#include "runtime/config/trainer_options.h"
 
 namespace gossamer {
 
@@ -39,32 +40,9 @@ class Optimizer {
 // The defaults of torch.optim.AdamW.
 inline constexpr double kAdamBeta1 = 0.9, kAdamBeta2 = 0.999, kAdamEpsilon = 1e-8;
 
-struct OptimizerOptions {
-  std::string name = "sgd";    // sgd | adamw
-  double learning_rate = 0.1;  // the peak of the schedule
-  double momentum = 0;         // sgd: heavy ball; 0 is plain SGD
-  bool nesterov = false;
-  double clip = 0;          // maximum gradient norm, enforced by the caller; 0 disables clipping
-  double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
-  // adamw: multiplies the learning rate and epsilon to compensate for small local batches. 0 means automatic.
-  // The caller applies it with Optimizer::set_lr_scale().
-  double lr_scale = 0;
-};
-
 // Creates an optimizer whose state is on the device of `stream` (CPU if null). The stream must outlive it.
 Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
                                                   std::size_t parameter_count, Stream* stream = nullptr);
-
-// Learning rate as a function of the step: constant, step decay, or a cosine that ends at zero.
-struct ScheduleOptions {
-  std::string kind = "constant";   // constant | step | cosine
-  std::vector<double> milestones;  // step: epochs at which the learning rate is multiplied by `factor`
-  double factor = 0.1;
-};
-
-// Validate the options. make_optimizer() does this automatically for OptimizerOptions.
-Result<> validate(const OptimizerOptions& options);
-Result<> validate(const ScheduleOptions& schedule);
 
 // Returns the learning rate at the fractional `epoch` (step / steps_per_epoch) of a run with `epochs` epochs.
 double learning_rate_at(const ScheduleOptions& schedule, double peak, double epoch, double epochs);

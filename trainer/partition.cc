@@ -112,20 +112,6 @@ Shards partition_dirichlet(const Dataset& data, std::size_t peers, double alpha,
 
 }  // namespace
 
-Result<> validate(const PartitionOptions& o) {
-  if (o.scheme != "iid" && o.scheme != "by-label" && o.scheme != "dirichlet" && o.scheme != "equal-dirichlet")
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("unknown partition scheme '{}'; choose one of: iid, by-label, dirichlet, equal-dirichlet",
-                    o.scheme));
-  if (!(o.alpha > 0) || std::isinf(o.alpha))
-    return fail(Errc::invalid_argument, fmt::format("alpha is {}; it must be finite and above 0", o.alpha));
-  if (o.shards == 0) return fail(Errc::invalid_argument, "shards is 0; every peer needs at least one");
-  if (o.min_samples == 0)
-    return fail(Errc::invalid_argument, "min_samples is 0; every peer needs at least one sample to train on");
-  return {};
-}
-
 Result<Shards> partition(const Dataset& data, const PartitionOptions& options, std::size_t peers,
                          std::uint64_t seed) {
   GOSSAMER_TRY(validate(options));

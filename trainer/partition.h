@@ -13,9 +13,6 @@
 
 namespace gossamer {
 
-// Validates the options that do not depend on the data.
-Result<> validate(const PartitionOptions& options);
-
 // Returns the sorted sample indices of each peer.
 //
 //   iid        shuffles the data and splits it into shards whose sizes differ by at most one

@@ -11,14 +11,9 @@
 
 #include "base/layout.h"
 #include "base/memory.h"
+#include "monitoring/metrics/records.h"
 
 namespace gossamer {
-
-struct Evaluation {
-  double loss = 0;      // mean over the test set, without regularisation
-  double accuracy = 0;  // fraction of correct predictions; NaN unless the task is classification
-  std::uint64_t samples = 0;
-};
 
 // Per-tensor hooks into the forward and backward passes.
 class StepObserver {

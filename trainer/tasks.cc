@@ -37,31 +37,6 @@ Result<> check_data(const TaskOptions& options, const Split& data) {
 
 }  // namespace
 
-Result<> validate(const TaskOptions& o) {
-  if (o.kind != "quadratic" && o.kind != "linear" && o.kind != "logistic" && o.kind != "mlp")
-    return invalid_task(
-        fmt::format("unknown task '{}'; choose one of: quadratic, linear, logistic, mlp", o.kind));
-  constexpr std::size_t kWidthMax = 1 << 20;  // sanity limit
-  for (const std::size_t width : o.hidden)
-    if (width == 0 || width > kWidthMax)
-      return invalid_task(
-          fmt::format("invalid hidden layer width {}; it must be in [1, {}]", width, kWidthMax));
-  if (o.dimension == 0) return invalid_task("dimension is 0; it must be at least 1");
-  if (o.tensors == 0 || o.tensors > o.dimension)
-    return invalid_task(
-        fmt::format("tensors is {}; it must be between 1 and the dimension ({})", o.tensors, o.dimension));
-  if (!(o.condition >= 1) || std::isinf(o.condition))
-    return invalid_task(fmt::format("condition is {}; it must be finite and at least 1", o.condition));
-  if (!(o.heterogeneity >= 0) || std::isinf(o.heterogeneity))
-    return invalid_task(
-        fmt::format("heterogeneity is {}; it must be finite and at least 0", o.heterogeneity));
-  if (!(o.noise >= 0) || std::isinf(o.noise))
-    return invalid_task(fmt::format("noise is {}; it must be finite and at least 0", o.noise));
-  return {};
-}
-
-bool needs_data(const TaskOptions& options) { return options.kind != "quadratic"; }
-
 Result<std::unique_ptr<Task>> make_task(const TaskOptions& options, const Split& data,
                                         std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer,
                                         std::size_t peers, std::uint64_t seed, DeviceStream* device) {

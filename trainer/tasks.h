@@ -12,34 +12,13 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "runtime/config/trainer_options.h"
 #include "trainer/data.h"
 #include "trainer/task.h"
 
 namespace gossamer {
 
 class DeviceStream;
-
-struct TaskOptions {
-  // quadratic  f_i(x) = 1/2 (x - c_i)^T A (x - c_i): synthetic, with a known optimum
-  // linear     least squares on a regression set
-  // logistic   logistic regression: one row of weights for two classes, one per class for more
-  // mlp        dense layers with ReLU, softmax cross-entropy
-  std::string kind = "mlp";
-
-  std::vector<std::size_t> hidden = {128, 64};  // mlp: widths of the hidden layers
-
-  std::size_t dimension = 100;  // quadratic: length of x
-  std::size_t tensors = 1;      // quadratic: number of roughly equal tensors that x is split into
-  double condition = 10;        // quadratic: A's eigenvalues are log-spaced in [1/condition, 1]
-  double heterogeneity = 1;     // quadratic: standard deviation of c_i between peers; 0 for IID data
-  double noise = 0;             // quadratic: standard deviation of one sample's gradient, per coordinate
-};
-
-// Validates the options that do not depend on the data.
-Result<> validate(const TaskOptions& options);
-
-// Returns whether the task requires a dataset.
-bool needs_data(const TaskOptions& options);
 
 // Creates the task for one peer.
 //

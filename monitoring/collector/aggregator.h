@@ -21,7 +21,6 @@
 #include "monitoring/report/status_line.h"
 #include "runtime/config/run_config.h"
 #include "topologies/topology.h"
-#include "trainer/task.h"
 
 namespace gossamer {
 

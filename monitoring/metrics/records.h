@@ -15,6 +15,13 @@ namespace gossamer {
 
 inline constexpr double kUnknown = std::numeric_limits<double>::quiet_NaN();  // written as null
 
+// The quality of a model on the test set.
+struct Evaluation {
+  double loss = 0;      // mean over the test set, without regularisation
+  double accuracy = 0;  // fraction of correct predictions; NaN unless the task is classification
+  std::uint64_t samples = 0;
+};
+
 // One per interval and peer. Counters are totals since the start of the run.
 struct IntervalRecord {
   PeerId peer = 0;

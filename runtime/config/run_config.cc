@@ -20,7 +20,6 @@
 #include "runtime/config/shorthands.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
-#include "trainer/partition.h"
 
 namespace gossamer {
 namespace {

@@ -20,9 +20,7 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "runtime/config/options.h"
-#include "trainer/data.h"
-#include "trainer/optimizer.h"
-#include "trainer/tasks.h"
+#include "runtime/config/trainer_options.h"
 
 namespace gossamer {
 

@@ -2,7 +2,7 @@
 
 #include <algorithm>
 
-#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/protocol.h"
 
 namespace gossamer::control {
 

@@ -7,7 +7,7 @@
 #include <cstring>
 #include <utility>
 
-#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/protocol.h"
 
 namespace gossamer::control {
 

@@ -3,13 +3,12 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <random>
 #include <set>
 
 namespace gossamer::control {
 namespace {
 
-constexpr std::size_t kMaxListed = 12;     // ranges or peers listed in a message
+constexpr std::size_t kMaxListed = 12;     // peers listed in a message
 constexpr std::size_t kMaxRejections = 8;  // rejected processes listed in a message
 
 wire::Rejection rejection(wire::Rejection::Code code, std::string reason) {
@@ -49,30 +48,6 @@ std::string difference(const wire::Join& own, const wire::Join& join, const std:
 }
 
 }  // namespace
-
-std::string list_ranks(const std::vector<PeerId>& ranks) {
-  std::vector<std::string> parts;
-  std::size_t listed = 0;
-  for (std::size_t i = 0; i < ranks.size() && parts.size() < kMaxListed;) {
-    std::size_t j = i;
-    while (j + 1 < ranks.size() && ranks[j + 1] == ranks[j] + 1) ++j;
-    if (j >= i + 2) {
-      parts.push_back(std::to_string(ranks[i]) + "-" + std::to_string(ranks[j]));
-    } else {
-      j = i;
-      parts.push_back(std::to_string(ranks[i]));
-    }
-    listed += j - i + 1;
-    i = j + 1;
-  }
-  if (listed < ranks.size()) parts.push_back(std::to_string(ranks.size() - listed) + " more");
-  std::string text;
-  for (std::size_t i = 0; i < parts.size(); ++i) {
-    if (i > 0) text += i + 1 == parts.size() ? " and " : ", ";
-    text += parts[i];
-  }
-  return text;
-}
 
 std::string describe(const wire::Join& join) {
   return fmt::format("rank {} (host {}, pid {})", join.rank(), join.host(), join.pid());
@@ -121,11 +96,6 @@ std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const 
   if (join.transport_address().size() > kTransportAddressLimit)
     return rejection(wire::Rejection::MALFORMED, "the transport address is too long");
   return std::nullopt;
-}
-
-std::uint64_t random_id() {
-  std::random_device device;
-  return (std::uint64_t{device()} << 32) | device() | 1;
 }
 
 wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation,

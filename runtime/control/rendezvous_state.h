@@ -14,22 +14,16 @@
 #include "base/result.h"
 #include "runtime/control/addresses.h"
 #include "runtime/control/control.pb.h"
+#include "runtime/control/protocol.h"
 
 namespace gossamer::control {
 
-inline constexpr std::uint32_t kProtocolVersion = 8;
 // Transport addresses are opaque, but must fit in a frame.
 inline constexpr std::size_t kTransportAddressLimit = std::size_t{96} << 10;
-
-// Formats sorted ranks as "2", "2 and 5" or "2-7, 9 and 40 more".
-std::string list_ranks(const std::vector<PeerId>& ranks);
 
 // Returns a rejection if `join` is incompatible with `own`, which the message refers to as `reference_name`.
 std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const wire::Join& join,
                                                    std::string_view reference_name);
-
-// Returns a random non-zero ID for a process or a run.
-std::uint64_t random_id();
 
 // Builds the roster entry for an accepted Join.
 wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarnation,

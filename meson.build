@@ -110,15 +110,14 @@ if wheel
     'install_tag': 'python-runtime'}
 endif
 
+subdir('include')
 subdir('base')
 subdir('topologies')
 subdir('kernels')
 subdir('transports')
 subdir('gossip')
-subdir('trainer')
 subdir('runtime')
-subdir('monitoring')
-subdir('peer')
+subdir('trainer')
 subdir('simulator')
 subdir('cli')
 subdir('benchmarks')

@@ -10,9 +10,9 @@
 #include <set>
 
 #include "runtime/control/control.h"
-#include "runtime/control/link_pool.h"
-#include "runtime/control/preflight.h"
-#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/net/link_pool.h"
+#include "runtime/control/rendezvous/preflight.h"
+#include "runtime/control/rendezvous/rendezvous_state.h"
 
 namespace gossamer {
 namespace {

@@ -22,8 +22,8 @@
 #include "kernels/implementations.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/run_config.h"
-#include "runtime/session/session_options.h"
-#include "runtime/session/world.h"
+#include "runtime/session/data_plane/session_options.h"
+#include "runtime/session/data_plane/world.h"
 #include "transports/factory/transports.h"
 
 namespace gossamer {

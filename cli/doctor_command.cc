@@ -13,14 +13,14 @@
 #include "cli/fabric_check.h"
 #include "cli/hosts.h"
 #include "cli/run_command.h"
-#include "monitoring/collector/output_dir.h"
-#include "monitoring/metrics/incidents.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/placement.h"
 #include "runtime/config/presets.h"
 #include "runtime/config/shorthands.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/incidents.h"
 
 namespace gossamer {
 namespace {

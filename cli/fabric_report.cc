@@ -7,7 +7,7 @@
 #include <map>
 #include <set>
 
-#include "monitoring/report/table.h"
+#include "runtime/monitoring/report/table.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {

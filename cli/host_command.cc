@@ -13,13 +13,13 @@
 #include "base/reserved_port.h"
 #include "cli/hosts.h"
 #include "cli/run_command.h"
-#include "monitoring/collector/output_dir.h"
-#include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
+#include "runtime/control/net/addresses.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/launch.h"
 #include "runtime/launcher/launch_request.h"
 #include "runtime/launcher/processes.h"
+#include "runtime/monitoring/collector/output_dir.h"
 
 namespace gossamer {
 namespace {

@@ -17,12 +17,12 @@
 #include "base/file.h"
 #include "base/file_descriptor.h"
 #include "cli/run_command.h"
-#include "monitoring/collector/output_dir.h"
 #include "runtime/config/placement.h"
-#include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
+#include "runtime/control/net/addresses.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/monitoring/collector/output_dir.h"
 
 namespace gossamer {
 namespace {

@@ -7,7 +7,7 @@
 #include <limits>
 
 #include "base/random.h"
-#include "runtime/session/handshake.h"
+#include "runtime/session/data_plane/handshake.h"
 #include "transports/device_memory.h"
 
 namespace gossamer {

@@ -8,7 +8,7 @@
 #include <string>
 
 #include "runtime/config/options.h"
-#include "runtime/session/world.h"
+#include "runtime/session/data_plane/world.h"
 #include "transports/channel.h"
 
 namespace gossamer {

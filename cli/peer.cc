@@ -4,10 +4,10 @@
 #include <utility>
 
 #include "cli/run_command.h"
-#include "monitoring/dashboard/watch.h"
-#include "peer/training.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/dashboard/watch.h"
 #include "trainer/partition.h"
+#include "trainer/training.h"
 
 namespace gossamer {
 namespace {

@@ -10,10 +10,10 @@
 
 #include "base/file.h"
 #include "cli/commands.h"
-#include "monitoring/collector/output_dir.h"
-#include "monitoring/metrics/summary.h"
-#include "monitoring/report/html.h"
-#include "monitoring/report/table.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/summary.h"
+#include "runtime/monitoring/report/html.h"
+#include "runtime/monitoring/report/table.h"
 
 namespace gossamer {
 namespace {

@@ -13,11 +13,11 @@
 
 #include "base/file.h"
 #include "cli/hosts.h"
-#include "monitoring/collector/output_dir.h"
 #include "runtime/config/placement.h"
-#include "runtime/control/addresses.h"
-#include "runtime/control/inquiry.h"
-#include "runtime/control/invitation.h"
+#include "runtime/control/net/addresses.h"
+#include "runtime/control/rendezvous/inquiry.h"
+#include "runtime/control/rendezvous/invitation.h"
+#include "runtime/monitoring/collector/output_dir.h"
 
 namespace gossamer {
 namespace {

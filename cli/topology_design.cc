@@ -9,7 +9,7 @@
 #include "base/file.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
-#include "monitoring/report/table.h"
+#include "runtime/monitoring/report/table.h"
 #include "simulator/routing.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/design.h"

@@ -17,13 +17,13 @@
 #include "base/file.h"
 #include "base/text.h"
 #include "cli/commands.h"
-#include "monitoring/dashboard/event_client.h"
-#include "monitoring/dashboard/watch.h"
-#include "monitoring/metrics/summary.h"
-#include "monitoring/report/status_line.h"
-#include "monitoring/report/table.h"
-#include "runtime/control/addresses.h"
+#include "runtime/control/net/addresses.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/monitoring/dashboard/event_client.h"
+#include "runtime/monitoring/dashboard/watch.h"
+#include "runtime/monitoring/metrics/summary.h"
+#include "runtime/monitoring/report/status_line.h"
+#include "runtime/monitoring/report/table.h"
 
 namespace gossamer {
 namespace {

@@ -7,7 +7,7 @@
 
 #include "base/check.h"
 #include "gossip/bucket_engine.h"
-#include "gossip/transfers.h"
+#include "gossip/collectives/transfers.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {

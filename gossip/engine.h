@@ -37,7 +37,7 @@
 // The snapshot is the last published vector plus all pending corrections. An asynchronous peer replies with
 // its snapshot, so it cannot reply before its first publish().
 //
-// Not thread-safe; runtime/session/engine_driver.h serializes access.
+// Not thread-safe; runtime/session/data_plane/engine_driver.h serializes access.
 #pragma once
 
 #include <cstdint>
@@ -52,9 +52,9 @@
 #include "base/clock.h"
 #include "base/result.h"
 #include "base/vector_view.h"
-#include "gossip/average.h"
-#include "gossip/lookahead.h"
+#include "gossip/collectives/average.h"
 #include "gossip/mixer.h"
+#include "gossip/update/lookahead.h"
 #include "gossip/view.h"
 #include "topologies/topology.h"
 #include "transports/channel.h"

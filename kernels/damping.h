@@ -6,7 +6,7 @@
 //   u = scale (u - (1 - f) z a^T)        where each element of the last term is at most 16 |u|
 //
 // Then a moves towards u^T z, and f follows the correlation of z with that of the previous step
-// (kernels/damping_rows.h). gossip/damping.h explains the purpose.
+// (kernels/damping_rows.h). gossip/update/damping.h explains the purpose.
 #pragma once
 
 #include <cstdint>

@@ -1,7 +1,7 @@
 // Binds the simulator for training scripts, and the reader of output directories.
-#include "monitoring/collector/output_dir.h"
-#include "monitoring/metrics/summary.h"
 #include "python/binding.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/summary.h"
 #include "simulator/fiber.h"
 #include "simulator/script.h"
 

@@ -22,12 +22,12 @@
 #include <utility>
 
 #include "gossip/algorithms.h"
+#include "gossip/update/batch_statistics.h"
+#include "gossip/update/lr_scale.h"
 #include "kernels/buffer.h"
-#include "peer/checkpointer.h"
-#include "peer/script.h"
+#include "runtime/worker/checkpointer.h"
+#include "runtime/worker/script.h"
 #include "simulator/network_options.h"
-#include "trainer/batch_statistics.h"
-#include "trainer/lr_scale.h"
 
 namespace gossamer {
 

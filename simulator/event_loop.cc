@@ -3,12 +3,12 @@
 #include <fmt/format.h>
 #include <algorithm>
 
-#include "gossip/transfers.h"
+#include "gossip/collectives/transfers.h"
 
 namespace gossamer::sim {
 namespace {
 
-// Minimum sleep, as in runtime/session/engine_driver.cc.
+// Minimum sleep, as in runtime/session/data_plane/engine_driver.cc.
 constexpr Duration kMinSleep = std::chrono::milliseconds(1);
 // Delay until other peers see the connections of an exited process close.
 constexpr Duration kDisconnectDelay = std::chrono::milliseconds(10);

@@ -13,13 +13,13 @@
 #include "base/log.h"
 #include "base/random.h"
 #include "gossip/engine.h"
-#include "peer/training.h"
 #include "simulator/control.h"
 #include "simulator/events.h"
 #include "simulator/fiber.h"
 #include "simulator/network.h"
 #include "simulator/simulation.h"
 #include "trainer/data.h"
+#include "trainer/training.h"
 
 namespace gossamer::sim {
 

@@ -13,8 +13,8 @@
 #include <random>
 #include <utility>
 
-#include "peer/evaluator.h"
-#include "runtime/session/config_fields.h"
+#include "runtime/session/data_plane/config_fields.h"
+#include "runtime/worker/evaluator.h"
 #include "simulator/event_loop.h"
 
 namespace gossamer::sim {

@@ -2,8 +2,9 @@
 // code over a simulated network and control plane.
 //
 // A peer does not communicate while it computes, unless the run overlaps the two
-// (runtime/session/engine_driver.h). A paused peer is frozen. A crashed peer may rejoin an elastic run as a
-// new incarnation. Gradients are computed for real, but step times are sampled from the network options.
+// (runtime/session/data_plane/engine_driver.h). A paused peer is frozen. A crashed peer may rejoin an elastic
+// run as a new incarnation. Gradients are computed for real, but step times are sampled from the network
+// options.
 //
 // The same setup produces the same events and bitwise identical models on every machine.
 #pragma once
@@ -17,8 +18,8 @@
 
 #include "base/result.h"
 #include "gossip/mixer.h"
-#include "monitoring/metrics/records.h"
 #include "runtime/config/run_config.h"
+#include "runtime/monitoring/metrics/records.h"
 #include "simulator/network.h"
 #include "simulator/network_options.h"
 #include "simulator/observer.h"

@@ -36,10 +36,8 @@ subdir('kernels')
 subdir('fuzz')
 subdir('transports')
 subdir('gossip')
-subdir('trainer')
 subdir('runtime')
-subdir('monitoring')
-subdir('peer')
+subdir('trainer')
 subdir('simulator')
 subdir('protocols')
 subdir('cli')
@@ -80,7 +78,7 @@ plain_malloc = {'MALLOC_PERTURB_': '0'}
 pytest_suites = {
   'scripts': {'args': ['scripts'], 'suite': ['scripts', 'quick'], 'env': plain_malloc},
   'cli-edge-cases': {'args': ['cli'], 'suite': ['cli-edge-cases', 'quick']},
-  'dashboard-e2e': {'args': ['monitoring/dashboard'], 'suite': ['dashboard-e2e', 'quick']},
+  'dashboard-e2e': {'args': ['runtime/monitoring/dashboard'], 'suite': ['dashboard-e2e', 'quick']},
   'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
 }
 if ucx_dep.found() and cuda_found and not sanitized

@@ -15,7 +15,7 @@ PUBLISHED = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "gossip/PROTOCOL.md",
-    "peer/include/gossamer/*.h",
+    "include/gossamer/*.h",
     "examples/*/*.cc",
     "examples/*/*.ipynb",
     "examples/*/*.py",

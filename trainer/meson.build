@@ -1,8 +1,20 @@
+# The built-in trainer, which is a client of the runtime.
 trainer_lib = static_library('gossamer_trainer',
-  'batch_statistics.cc', 'batches.cc', 'cublas.cc', 'data.cc', 'data_files.cc', 'device_network.cc',
-  'losses.cc', 'lr_scale.cc', 'multiply.cc', 'network.cc', 'optimizer.cc', 'parameter_usage.cc',
-  'partition.cc', 'quadratic.cc', 'row_overlap.cc', 'shadow_optimizer.cc', 'tasks.cc', 'trainer.cc',
-  include_directories: root_inc, dependencies: [kernels_dep, base_dep, zlib_dep, xxhash_dep, hwy_dep],
+  'batches.cc',
+  'cublas.cc',
+  'data.cc',
+  'data_files.cc',
+  'device_network.cc',
+  'losses.cc',
+  'multiply.cc',
+  'network.cc',
+  'optimizer.cc',
+  'partition.cc',
+  'quadratic.cc',
+  'tasks.cc',
+  'trainer.cc',
+  'training.cc',
+  include_directories: root_inc, dependencies: [worker_dep, kernels_dep, zlib_dep, xxhash_dep, hwy_dep],
   override_options: unity)
 trainer_dep = declare_dependency(
-  link_with: trainer_lib, include_directories: root_inc, dependencies: [kernels_dep, base_dep])
+  link_with: trainer_lib, include_directories: root_inc, dependencies: [worker_dep, kernels_dep])

@@ -11,7 +11,7 @@
 
 #include "base/layout.h"
 #include "base/memory.h"
-#include "monitoring/metrics/records.h"
+#include "runtime/monitoring/metrics/records.h"
 
 namespace gossamer {
 

@@ -4,7 +4,7 @@
 // A ring (Patarasuk and Yuan 2009) takes 2 (n-1) phases. Recursive halving and doubling (Thakur, Rabenseifner
 // and Gropp, IJHPCA 2005) takes 2 log2 n. In neither does the order of summation depend on chunking.
 //
-// Without a codec, payloads have the format of gossip/gradient_format.h, as in the exact start.
+// Without a codec, payloads have the format of gossip/collectives/gradient_format.h, as in the exact start.
 //
 // With the codec fp16 or bf16, gradients are divided by n first and partial sums are rounded at each hop, as
 // in DDP's compression hooks. Non-finite values propagate to all peers, which gradient scalers rely on.
@@ -16,9 +16,9 @@
 #include <limits>
 
 #include "gossip/algorithms.h"
-#include "gossip/average.h"
-#include "gossip/direct_all_reduce.h"
-#include "gossip/gradient_format.h"
+#include "gossip/collectives/average.h"
+#include "gossip/collectives/direct_all_reduce.h"
+#include "gossip/collectives/gradient_format.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 

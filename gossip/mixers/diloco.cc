@@ -10,7 +10,7 @@
 #include <utility>
 
 #include "gossip/algorithms.h"
-#include "gossip/direct_all_reduce.h"
+#include "gossip/collectives/direct_all_reduce.h"
 #include "gossip/mixers/choco.h"
 #include "gossip/mixers/mixers.h"
 #include "gossip/outer_optimizer.h"

@@ -1,4 +1,4 @@
-"""Binding of the C++ runtime. See peer/worker.h and script.h for the semantics of each call."""
+"""Binding of the C++ runtime. See runtime/worker/worker.h and script.h for the semantics of each call."""
 
 import enum
 from collections.abc import Callable, Sequence
@@ -233,7 +233,7 @@ class Topology:
     def round_time(self, network: Network, payload_bytes: float, /) -> float: ...
 
 class HostSurvey:
-    """See peer/host_survey.h."""
+    """See runtime/worker/host_survey.h."""
 
     rank: int
     local_world_size: int
@@ -316,8 +316,8 @@ class Worker:
     fixed_lr_scale: float | None  # None for `auto`
     max_lr_scale: float
     agreement: float | None
-    usage: dict[int, tuple[float, float, bool]]  # overlap, updates and due; see trainer/parameter_usage.h
-    row_overlaps: dict[int, tuple[float, float]]  # shared and correlation; see trainer/row_overlap.h
+    usage: dict[int, tuple[float, float, bool]]  # overlap, updates and due; see gossip/update/parameter_usage.h
+    row_overlaps: dict[int, tuple[float, float]]  # shared and correlation; see gossip/update/row_overlap.h
     row_sample_size: int
     optimizer_average_due: bool
     loop_requirement: str
@@ -357,7 +357,7 @@ class Worker:
         spike_share: float,
         /,
     ) -> tuple[float, float, list[float]]:
-        """Returns the fields of ``Multipliers``; see trainer/shadow_optimizer.h."""
+        """Returns the fields of ``Multipliers``; see gossip/update/shadow_optimizer.h."""
 
     def observe_update(
         self,

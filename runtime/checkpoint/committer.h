@@ -19,7 +19,7 @@
 #include "base/log.h"
 #include "runtime/checkpoint/state_file.h"
 #include "runtime/node/local_group.h"
-#include "runtime/session/group.h"
+#include "runtime/session/group/group.h"
 
 namespace gossamer {
 

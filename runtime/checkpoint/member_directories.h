@@ -9,7 +9,7 @@
 
 #include "base/log.h"
 #include "base/serial.h"
-#include "runtime/session/group.h"
+#include "runtime/session/group/group.h"
 
 namespace gossamer {
 

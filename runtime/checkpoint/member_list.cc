@@ -7,7 +7,7 @@
 
 #include "base/file.h"
 #include "base/json.h"
-#include "runtime/session/group.h"
+#include "runtime/session/group/group.h"
 
 namespace gossamer {
 namespace {

@@ -7,8 +7,8 @@
 #include <numeric>
 
 #include "gossip/algorithms.h"
-#include "gossip/average.h"
-#include "gossip/direct_all_reduce.h"
+#include "gossip/collectives/average.h"
+#include "gossip/collectives/direct_all_reduce.h"
 #include "runtime/config/composition.h"
 #include "topologies/topology_spec.h"
 

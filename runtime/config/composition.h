@@ -25,7 +25,7 @@ bool supports_blocking_hops(const ExchangeOptions& options);
 
 // Whether `mixing.lookahead` can have an effect: every step starts a round, which is wholly delayed.
 bool supports_lookahead(const ExchangeOptions& options);
-// Whether the optimizer's updates are damped (gossip/damping.h). That needs the model from before each
+// Whether the optimizer's updates are damped (gossip/update/damping.h). That needs the model from before each
 // update, which takes a further copy unless the run looks ahead.
 bool damps_updates(const ExchangeOptions& options);
 
@@ -57,7 +57,7 @@ Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options
 // make_mixer().
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup);
 
-// The `lr_scale` that pure noise needs (trainer/lr_scale.h). It is 1 if the optimizer sees averaged
+// The `lr_scale` that pure noise needs (gossip/update/lr_scale.h). It is 1 if the optimizer sees averaged
 // gradients, or if an outer optimizer determines the size of the averaged update.
 double max_lr_scale(const ExchangeOptions& options, std::size_t peers);
 

@@ -21,8 +21,8 @@
 #include "base/nearest.h"
 #include "runtime/config/options.h"
 #include "runtime/config/placement.h"
-#include "runtime/control/addresses.h"
 #include "runtime/control/control.h"
+#include "runtime/control/net/addresses.h"
 
 namespace gossamer {
 namespace {

@@ -14,7 +14,7 @@
 #include "base/ids.h"
 #include "base/reserved_port.h"
 #include "base/result.h"
-#include "runtime/control/launcher_store.h"
+#include "runtime/control/rendezvous/launcher_store.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

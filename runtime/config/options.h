@@ -55,7 +55,8 @@ enum class MixingOrder : std::uint8_t { adapt_then_combine, combine_then_adapt }
 struct MixingOptions {
   MixingOrder order = MixingOrder::adapt_then_combine;
   std::uint32_t blocking_hops = 0;  // Overlap::delayed: the first hops of a round, which its step waits for
-  bool lookahead = false;  // Overlap::delayed: send the model that the momentum predicts (gossip/lookahead.h)
+  bool lookahead =
+      false;  // Overlap::delayed: send the model that the momentum predicts (gossip/update/lookahead.h)
   std::uint32_t optimizer_state_every = 0;  // steps between averages of the optimizer state; 0 disables them
   AlgorithmSettings options;                // the algorithm's own keys, e.g. options["step_size"] = 0.5
   // For tests, without a config key: keep replicas per edge, send their hashes and fail on a mismatch.
@@ -155,7 +156,7 @@ struct ExchangeOptions {
   std::string control_advertise;   // the host or host:port at which other peers reach this one
   TimeoutOptions timeouts;
   MembershipOptions membership;
-  std::uint32_t max_weight_growth = 20;  // see update_guard.h and peer/state_guard.h
+  std::uint32_t max_weight_growth = 20;  // see update_guard.h and runtime/worker/state_guard.h
   Seeds seeds;
   NetworkFacts network;
 

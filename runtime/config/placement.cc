@@ -9,7 +9,7 @@
 
 #include "runtime/config/launch_info.h"
 #include "runtime/config/options.h"
-#include "runtime/control/addresses.h"
+#include "runtime/control/net/addresses.h"
 
 namespace gossamer {
 namespace {

@@ -4,7 +4,7 @@
 
 #include <boost/asio/post.hpp>
 
-#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/rendezvous/rendezvous_state.h"
 
 namespace gossamer::control {
 

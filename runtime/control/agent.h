@@ -9,14 +9,14 @@
 #include <memory>
 #include <string>
 
-#include "runtime/control/failure_detector.h"
-#include "runtime/control/graceful_shutdown.h"
-#include "runtime/control/inviter.h"
-#include "runtime/control/membership_reporter.h"
-#include "runtime/control/port_check.h"
-#include "runtime/control/rank_offers.h"
-#include "runtime/control/rejoin_service.h"
-#include "runtime/control/rendezvous.h"
+#include "runtime/control/mesh/failure_detector.h"
+#include "runtime/control/mesh/graceful_shutdown.h"
+#include "runtime/control/mesh/membership_reporter.h"
+#include "runtime/control/rendezvous/inviter.h"
+#include "runtime/control/rendezvous/port_check.h"
+#include "runtime/control/rendezvous/rank_offers.h"
+#include "runtime/control/rendezvous/rejoin_service.h"
+#include "runtime/control/rendezvous/rendezvous.h"
 
 namespace gossamer::control {
 

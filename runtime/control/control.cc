@@ -16,8 +16,8 @@
 
 #include "base/thread.h"
 #include "runtime/control/agent.h"
-#include "runtime/control/mailbox.h"
-#include "runtime/control/send_window.h"
+#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/send_window.h"
 
 namespace gossamer {
 namespace {

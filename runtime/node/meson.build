@@ -1,5 +1,9 @@
 # Groups the processes of a node into a single peer.
-node_lib = static_library('gossamer_node', 'host_group.cc', 'members.cc', 'nccl.cc', 'nccl_group.cc',
+node_lib = static_library('gossamer_node',
+  'host_group.cc',
+  'members.cc',
+  'nccl.cc',
+  'nccl_group.cc',
   'node.cc',
   include_directories: root_inc,
   dependencies: [session_dep, config_dep, transports_dep, kernels_dep, base_dep, fmt_dep, threads_dep],

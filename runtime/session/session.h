@@ -18,7 +18,7 @@
 // and report a stall. After timeouts.hang, the paused process exits. A peer failure ends the wait with an
 // error or, in an elastic run, with a new view. A view is a numbered list of the current members.
 //
-// A session writes no files and prints nothing. See peer/worker.h for metrics and checkpoints.
+// A session writes no files and prints nothing. See runtime/worker/worker.h for metrics and checkpoints.
 //
 // A call in the wrong order returns Errc::invalid_argument and has no effect. After any other error the
 // session is unusable; call abort() to notify the other peers. After Errc::evicted the process may join
@@ -45,22 +45,22 @@
 #include "base/result.h"
 #include "base/serial.h"
 #include "base/vector_view.h"
-#include "gossip/lookahead.h"
-#include "gossip/tensor_update.h"
+#include "gossip/update/lookahead.h"
+#include "gossip/update/tensor_update.h"
 #include "runtime/config/options.h"
 #include "runtime/control/control.h"
-#include "runtime/session/bucket_exchange.h"
-#include "runtime/session/group.h"
-#include "runtime/session/position.h"
-#include "runtime/session/session_options.h"
-#include "runtime/session/vector.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/data_plane/session_options.h"
+#include "runtime/session/data_plane/vector.h"
+#include "runtime/session/exchange/bucket_exchange.h"
+#include "runtime/session/group/group.h"
 
 namespace gossamer {
 
 class ChoiceChecker;
 class ExactSteps;
 class VectorExchange;
-struct SessionWorld;  // runtime/session/world.h
+struct SessionWorld;  // runtime/session/data_plane/world.h
 
 class ExchangeSession {
  public:
@@ -128,13 +128,13 @@ class ExchangeSession {
   // Whether begin_update() and end_update() have an effect in the current step.
   bool sees_update() const;
   // Whether begin_update() also waits for the previous round and applies its result to the model, so that
-  // exchange() can send the model that the momentum predicts (gossip/lookahead.h).
+  // exchange() can send the model that the momentum predicts (gossip/update/lookahead.h).
   bool looks_ahead() const;
   // Optional, just before the optimizer step. Errors: invalid_argument unless the ranges are sorted, disjoint
   // and within the model.
   Result<> begin_update(Vector model, std::span<const MomentumRange> momentum);
   // Optional, after each optimizer of a step that has called begin_update(). Damps and scales its updates in
-  // place (gossip/damping.h). Errors: invalid_argument unless they are whole rows within the model.
+  // place (gossip/update/damping.h). Errors: invalid_argument unless they are whole rows within the model.
   Result<> end_update(Vector model, std::span<const TensorUpdate> updates);
   // Mixes the model in place after the optimizer step. If the exchange fails, some chunks of
   // the model may already be mixed.

@@ -18,9 +18,9 @@
 #include "base/version.h"
 #include "cli/doctor.h"
 #include "cli/run_command.h"
-#include "monitoring/collector/output_dir.h"
 #include "runtime/config/option_list.h"
 #include "runtime/launcher/exit_code.h"
+#include "runtime/monitoring/collector/output_dir.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/ucx/ucx.h"
 

@@ -6,11 +6,11 @@
 #include <nlohmann/json.hpp>
 
 #include "cli/commands.h"
-#include "monitoring/collector/output_dir.h"
-#include "monitoring/metrics/jsonl.h"
-#include "monitoring/metrics/summary.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/jsonl.h"
+#include "runtime/monitoring/metrics/summary.h"
 #include "tests/base/temp_dir.h"
-#include "tests/monitoring/report/sample_run.h"
+#include "tests/runtime/monitoring/report/sample_run.h"
 
 namespace gossamer::report_command_test {
 namespace {

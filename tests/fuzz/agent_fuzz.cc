@@ -12,7 +12,7 @@
 #include <future>
 
 #include "runtime/control/agent.h"
-#include "runtime/control/inquiry.h"
+#include "runtime/control/rendezvous/inquiry.h"
 
 using namespace gossamer;
 using namespace gossamer::control;

@@ -12,10 +12,10 @@
 #include <string>
 #include <vector>
 
-#include "monitoring/metrics/messages.h"
-#include "runtime/control/addresses.h"
-#include "runtime/control/invitation.h"
-#include "runtime/control/switchboard.h"
+#include "runtime/control/net/addresses.h"
+#include "runtime/control/net/switchboard.h"
+#include "runtime/control/rendezvous/invitation.h"
+#include "runtime/monitoring/metrics/messages.h"
 
 using namespace gossamer;
 

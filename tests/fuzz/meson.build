@@ -10,7 +10,7 @@ fuzz_deps = {
   'notification': [transports_dep],
   'progress': [checkpoint_dep],
   'ring': [transports_dep],
-  'statistics': [trainer_dep],
+  'statistics': [gossip_dep],
   'tcp': [transports_dep],
   'config': [config_dep],
   'topology': [topologies_dep],
@@ -19,8 +19,8 @@ fuzz_deps = {
 fuzz_sources = {'agent': control_proto[1],
   'census': files('../../runtime/checkpoint/census.cc'),
   'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
-  'progress': files('../../peer/step_counts.cc', '../../peer/step_window.cc'),
-  'control': [files('../../monitoring/metrics/messages.cc'), control_proto[1]]}
+  'progress': files('../../runtime/worker/step_counts.cc', '../../runtime/worker/step_window.cc'),
+  'control': [files('../../runtime/monitoring/metrics/messages.cc'), control_proto[1]]}
 fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unoptimized,
   dependencies: base_dep)
 foreach name, deps : fuzz_deps

@@ -4,8 +4,8 @@
 // also used as a message. Whatever a peer accepts, it must be able to pass on.
 #include <cstdlib>
 
-#include "peer/step_counts.h"
 #include "runtime/checkpoint/committer.h"
+#include "runtime/worker/step_counts.h"
 
 using namespace gossamer;
 

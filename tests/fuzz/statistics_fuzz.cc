@@ -8,8 +8,8 @@
 #include <string>
 #include <vector>
 
-#include "trainer/batch_statistics.h"
-#include "trainer/shadow_optimizer.h"
+#include "gossip/update/batch_statistics.h"
+#include "gossip/update/shadow_optimizer.h"
 
 using namespace gossamer;
 

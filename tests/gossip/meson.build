@@ -1,7 +1,16 @@
 # The engine over fabrics in one process.
 engine_test = executable('engine_test',
-  'average_test.cc', 'engine_alone_test.cc', 'engine_test.cc', 'fusion_test.cc', 'last_steps_test.cc',
-  'damping_test.cc', 'membership_test.cc', 'transfers_test.cc', cuda_found ? 'device_test.cc' : [],
+  'engine_alone_test.cc',
+  'engine_test.cc',
+  'fusion_test.cc',
+  'last_steps_test.cc',
+  'membership_test.cc',
+  'collectives/average_test.cc',
+  'collectives/transfers_test.cc',
+  'update/damping_test.cc',
+  'update/parameter_usage_test.cc',
+  'update/shadow_optimizer_test.cc',
+  cuda_found ? 'device_test.cc' : [],
   link_with: fabric_backends, override_options: unoptimized, dependencies: [cuda_dep, gossip_dep, gtest_dep])
 # In device memory, on the fake CUDA driver and on a GPU if there is one.
 gossip_device = cuda_found ? {'gossip-device': ['*GossipOnDevice.*', {'depends': fake_cuda_driver}]} : {}
@@ -20,9 +29,17 @@ gtests += {'program': faults_test, 'tests': {
 
 # Each algorithm against the equations of its paper.
 mixers_test = executable('mixers_test',
-  'async_test.cc', 'consensus_test.cc', 'consensus_ucx_test.cc', 'every_algorithm_test.cc', 'mixers_test.cc',
-  'parameter_server_async_test.cc', 'push_sum_test.cc', 'recursions_test.cc', 'robust_test.cc',
-  'tracking_test.cc', 'tree_test.cc',
+  'async_test.cc',
+  'consensus_test.cc',
+  'consensus_ucx_test.cc',
+  'every_algorithm_test.cc',
+  'mixers_test.cc',
+  'parameter_server_async_test.cc',
+  'push_sum_test.cc',
+  'recursions_test.cc',
+  'robust_test.cc',
+  'tracking_test.cc',
+  'tree_test.cc',
   override_options: optimized, dependencies: [gossip_dep, gtest_dep])
 gtests += {'program': mixers_test, 'tests': {
   'consensus-over-ucx': ['*/ConsensusOverUcx.*', {'env': through_fabrics}],

@@ -86,7 +86,7 @@ def test_exports_only_the_public_api(prefix):
 
 def test_headers_are_self_contained(prefix, tmp_path):
     headers = {path.relative_to(prefix / "include").as_posix() for path in prefix.rglob("*.h")}
-    assert headers == {f"gossamer/{path.name}" for path in (ROOT / "peer/include/gossamer").iterdir()}
+    assert headers == {f"gossamer/{path.name}" for path in (ROOT / "include/gossamer").iterdir()}
     assert len(headers) <= 10
     # A program may use the names of Gossamer's internal headers and macros.
     (tmp_path / "base").mkdir()

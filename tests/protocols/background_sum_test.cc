@@ -1,9 +1,9 @@
-#include "peer/background_sum.h"
+#include "runtime/statistics/background_sum.h"
 
 #include <cmath>
 
+#include "gossip/update/batch_statistics.h"
 #include "tests/protocols/cluster.h"
-#include "trainer/batch_statistics.h"
 
 namespace gossamer::protocol_test::background_sum_test {
 namespace {

@@ -5,8 +5,8 @@
 #include <cstring>
 #include <filesystem>
 
-#include "peer/checkpointer.h"
-#include "peer/worker.h"
+#include "runtime/worker/checkpointer.h"
+#include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"
 

@@ -1,7 +1,11 @@
 # The control protocols on their own, with generated delays and failures.
 protocols_test = executable('protocols_test',
-  'background_sum_test.cc', 'census_test.cc', 'checkpoint_commit_test.cc', 'cut_test.cc',
-  'norm_exchange_test.cc', 'step_counts_test.cc',
+  'background_sum_test.cc',
+  'census_test.cc',
+  'checkpoint_commit_test.cc',
+  'cut_test.cc',
+  'norm_exchange_test.cc',
+  'step_counts_test.cc',
   override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
 in_memory = {'TMPDIR': '/dev/shm'}  # the tests flush thousands of checkpoint files
 gtests += {'program': protocols_test, 'tests': {'protocols': ['*', {'timeout': 600, 'env': in_memory}]}}

@@ -1,9 +1,9 @@
-#include "peer/norm_exchange.h"
+#include "runtime/statistics/norm_exchange.h"
 
 #include <cmath>
 
+#include "gossip/update/batch_statistics.h"
 #include "tests/protocols/cluster.h"
-#include "trainer/batch_statistics.h"
 
 namespace gossamer::protocol_test::norm_exchange_test {
 namespace {

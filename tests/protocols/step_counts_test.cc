@@ -1,4 +1,4 @@
-#include "peer/step_counts.h"
+#include "runtime/worker/step_counts.h"
 
 #include <cmath>
 

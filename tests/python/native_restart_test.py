@@ -75,7 +75,7 @@ def test_same_command_continues_the_job(case, build_dir, tmp_path, monkeypatch):
     def command(total, peers, out, rank):
         if front_end == "library":
             steps = SHORT if moment == "uneven" and rank == 0 else total
-            return [build_dir / "tests/peer/library/noisy_line", str(steps), out]
+            return [build_dir / "tests/runtime/library/noisy_line", str(steps), out]
         options = ["--out", out, "--set", f"trainer.steps={total}", "--peers", str(peers)]
         return ["gossamer", "peer", "run.yaml", *options] + ["--resume"] * (peers != 2)
 

@@ -1,10 +1,18 @@
 subdir('control')
 subdir('node')
+subdir('monitoring')
+subdir('worker')
+subdir('library')
 
 runtime_test = executable('runtime_test',
-  'checkpoint/checkpoint_files_test.cc', 'checkpoint/safetensors_test.cc', 'config/base_test.cc',
-  'config/launch_info_test.cc', 'config/round_trip_test.cc', 'config/run_config_test.cc',
-  'checkpoint/start_plan_test.cc', 'launcher/launch_test.cc',
+  'checkpoint/checkpoint_files_test.cc',
+  'checkpoint/safetensors_test.cc',
+  'checkpoint/start_plan_test.cc',
+  'config/base_test.cc',
+  'config/launch_info_test.cc',
+  'config/round_trip_test.cc',
+  'config/run_config_test.cc',
+  'launcher/launch_test.cc',
   override_options: unoptimized, dependencies: [commands_dep, gtest_dep, gmock_dep])
 gtests += {'program': runtime_test, 'tests': {
   'checkpoint': ['Checkpoint*:Safetensors.*:StopPolicy.*'],
@@ -13,11 +21,20 @@ gtests += {'program': runtime_test, 'tests': {
 }}
 
 session_test = executable('session_test',
-  'session/agreement_test.cc', 'session/barrier_test.cc', 'session/collectives_test.cc',
-  'session/device_test.cc', 'session/elastic_test.cc', 'session/engine_driver_test.cc', 'session/gpu_test.cc',
-  'session/handshake_test.cc', 'session/jitter_test.cc', 'session/session_test.cc', 'session/state_test.cc',
-  'session/spill_buffer_test.cc', 'session/update_guard_test.cc',
-  override_options: unoptimized, dependencies: [runtime_dep, cuda_dep, gtest_dep, gmock_dep])
+  'session/data_plane/engine_driver_test.cc',
+  'session/data_plane/handshake_test.cc',
+  'session/data_plane/update_guard_test.cc',
+  'session/device_test.cc',
+  'session/exchange/state_test.cc',
+  'session/gpu_test.cc',
+  'session/group/agreement_test.cc',
+  'session/group/barrier_test.cc',
+  'session/group/collectives_test.cc',
+  'session/group/elastic_test.cc',
+  'session/group/spill_buffer_test.cc',
+  'session/jitter_test.cc',
+  'session/session_test.cc',
+  override_options: unoptimized, dependencies: [runtime_dep, trainer_dep, cuda_dep, gtest_dep, gmock_dep])
 gtests += {'program': session_test, 'except': ['*SessionOnADevice.*', '*OnAGpu.*'], 'tests': {
   'engine-driver': ['EngineDriver.*'],
   'handshake': ['FabricSelection.*:FabricTrial.*'],

@@ -11,11 +11,11 @@ ROOT = Path(__file__).resolve().parents[2]
 
 # A directory may include itself and the directories before it.
 LAYERS = """
-    peer/include base topologies topologies/analysis kernels
+    include base topologies topologies/analysis kernels
     transports transports/common transports/tcp transports/ucx transports/libfabric transports/factory
     gossip trainer
     runtime/control runtime/config runtime/session runtime/node runtime/checkpoint runtime/launcher
-    monitoring/metrics monitoring/report monitoring/collector monitoring/dashboard peer peer/library
+    runtime/monitoring/metrics runtime/monitoring/report runtime/monitoring/collector runtime/monitoring/dashboard peer runtime/library
     simulator cli benchmarks python examples tests
 """.split()
 # These components are restricted further, to keep them independent of each other.
@@ -121,7 +121,7 @@ def test_accepts_valid_tree(rule):
         (layering_violations, "runtime/config/c.cc", '#include "runtime/session/session.h"'),
         (layering_violations, "examples/c.cc", '#include "tests/support.h"'),
         (layering_violations, "examples/c.cc", '#include "base/a.h"'),
-        (layering_violations, "peer/include/gossamer/c.h", '#include "base/a.h"'),
+        (layering_violations, "include/gossamer/c.h", '#include "base/a.h"'),
         (layering_violations, "runtime/extra/c.cc", ""),
         (layering_violations, "extras/deep/c.cc", ""),
         (relative_includes, "base/c.cc", '#include "a.h"'),

@@ -1,4 +1,4 @@
-// Tests DiLoCo and the quantized all-reduce, which share gossip/direct_all_reduce.h.
+// Tests DiLoCo and the quantized all-reduce, which share gossip/collectives/direct_all_reduce.h.
 #include <gtest/gtest.h>
 
 #include <cmath>

@@ -11,10 +11,10 @@
 
 #include "base/reserved_port.h"
 #include "gossip/algorithms.h"
-#include "peer/training.h"
 #include "runtime/config/combinations.h"
 #include "runtime/config/run_config.h"
 #include "tests/simulator/checked_run.h"
+#include "trainer/training.h"
 #include "transports/loopback.h"
 
 namespace gossamer::testing_support {

@@ -1,4 +1,4 @@
-"""Makes each host one peer if the script has not chosen. peer/host_survey.h decides which runs qualify.
+"""Makes each host one peer if the script has not chosen. runtime/worker/host_survey.h decides which runs qualify.
 
 The groups are private. They need no ``init_process_group()``, and the script may call it, or
 ``destroy_process_group()``, at any time.

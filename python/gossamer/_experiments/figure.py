@@ -16,7 +16,7 @@ except ImportError:
 
 from .statistics import Metric
 
-# The palette of monitoring/report/assets/report.css.
+# The palette of runtime/monitoring/report/assets/report.css.
 COLOURS = ("#0072b2", "#d55e00", "#00875f", "#b5518c", "#b07a00", "#3596c9", "#7a5bc2", "#7d6a58")
 _MARKERS = "os^DvPX*"
 _DASHES = ("-", "--", ":", "-.")

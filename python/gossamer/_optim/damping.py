@@ -9,7 +9,7 @@ from .._core import damped_columns
 from .estimator import Update
 from .optimizers import Traits, traits_of
 
-# The fields of the C++ struct in gossip/tensor_update.h.
+# The fields of the C++ struct in gossip/update/tensor_update.h.
 TensorUpdate = tuple[int, int, int, float, bool, float, float]
 
 

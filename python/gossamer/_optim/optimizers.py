@@ -16,7 +16,7 @@ from .._runtime.errors import ConfigError
 
 Group = Mapping[str, Any]
 WeightDecay = Literal["decoupled", "proportional", "corrected", "independent", "coupled"]
-# The fields of the C++ struct in trainer/shadow_optimizer.h.
+# The fields of the C++ struct in gossip/update/shadow_optimizer.h.
 Normalization = tuple[float, float, float, bool, bool]
 
 # The decay per step is proportional to this power of the learning rate.

@@ -1,11 +1,11 @@
 // Unit tests for the components of the control plane that need no connection.
 #include <gtest/gtest.h>
 
-#include "runtime/control/addresses.h"
-#include "runtime/control/mailbox.h"
-#include "runtime/control/membership_log.h"
-#include "runtime/control/rendezvous_state.h"
-#include "runtime/control/send_window.h"
+#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/membership_log.h"
+#include "runtime/control/mesh/send_window.h"
+#include "runtime/control/net/addresses.h"
+#include "runtime/control/rendezvous/rendezvous_state.h"
 
 namespace gossamer::control::components_test {
 namespace {

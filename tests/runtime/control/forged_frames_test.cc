@@ -2,7 +2,7 @@
 #include <boost/asio/io_context.hpp>
 #include <future>
 
-#include "runtime/control/rendezvous_state.h"
+#include "runtime/control/rendezvous/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
 

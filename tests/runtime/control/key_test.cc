@@ -8,9 +8,9 @@
 #include <fstream>
 
 #include "runtime/control/key.h"
-#include "runtime/control/printable.h"
-#include "runtime/control/rendezvous_state.h"
-#include "runtime/control/warnings.h"
+#include "runtime/control/net/printable.h"
+#include "runtime/control/net/warnings.h"
+#include "runtime/control/rendezvous/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
 

@@ -10,7 +10,7 @@
 #include <string>
 
 #include "runtime/control/control.pb.h"
-#include "runtime/control/link.h"
+#include "runtime/control/net/link.h"
 
 namespace gossamer::control {
 

@@ -1,0 +1,423 @@
+#include "gossip/collectives/average.h"
+
+#include <fmt/format.h>
+#include <algorithm>
+#include <numeric>
+#include <utility>
+
+#include "base/check.h"
+#include "kernels/compressor.h"
+#include "kernels/convert.h"
+#include "kernels/vector.h"
+
+namespace gossamer {
+namespace {
+
+// Each slice costs a GPU a launch and an event, so slices are as large as the payloads of the largest models.
+constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
+constexpr Duration kRequestAfter = std::chrono::milliseconds(10), kRequestAfterMax = std::chrono::seconds(1);
+
+// Small blocks would have slices that do not fill the payloads, whose size grows with the model's. The number
+// must not depend on the buffers, because the result does.
+std::size_t count_blocks(std::size_t size, std::size_t members) {
+  constexpr std::size_t kBlocksMax = 16;
+  const std::size_t segment = std::clamp<std::size_t>(size / 64, 1 << 15, 1 << 22);
+  return std::clamp<std::size_t>(size / (members * segment), 1, kBlocksMax);
+}
+
+template <class T>
+std::span<T> elements(const SendBuffer& buffer, std::size_t count) {
+  return {reinterpret_cast<T*>(buffer.bytes.address()), count};
+}
+template <class T>
+std::span<const T> elements(const Arrival& arrival) {
+  return {reinterpret_cast<const T*>(arrival.bytes.address()), arrival.bytes.size() / sizeof(T)};
+}
+
+}  // namespace
+
+bool Average::has_ring(const View& view, std::span<const PeerId> members, bool shares_hosts) {
+  if (!reduces_on_ring(members.size(), shares_hosts)) return false;
+  for (std::size_t i = 0; i < members.size(); ++i)
+    if (!view.reaches(members[i], members[(i + 1) % members.size()])) return false;
+  return true;
+}
+
+TreeLinks Average::links_of(const View& view, std::span<const PeerId> members, std::size_t position,
+                            bool ring) {
+  if (!ring) return tree_links(view, members, position);
+  const std::size_t n = members.size();
+  return {{members[(position + n - 1) % n]}, {members[(position + 1) % n]}};
+}
+
+std::vector<PeerId> Average::neighbours(PeerId self, std::size_t peers, bool shares_hosts) {
+  std::vector<PeerId> members(peers);
+  std::iota(members.begin(), members.end(), PeerId{0});
+  auto [all, above] = links_of({}, members, self, reduces_on_ring(peers, shares_hosts));
+  for (const PeerId peer : above) all.push_back(peer);
+  return all;
+}
+
+bool Average::has_blocks(std::size_t size, std::size_t peers, bool shares_hosts) {
+  return peers > 1 && count_blocks(size, reduces_on_ring(peers, shares_hosts) ? peers : 1) > 1;
+}
+
+// One slice of each block travels at a time, and its credit returns two phases later.
+Average::RingWindow Average::ring_window(std::size_t size, std::size_t peers) {
+  constexpr std::size_t kHeaderShare = 16;  // a framework may send buffers and flags with the gradient
+  const std::size_t largest = size + size / kHeaderShare;
+  return {2 * count_blocks(largest, peers),
+          (largest / (count_blocks(size, peers) * peers) + 1) * sizeof(float)};
+}
+
+void Average::begin(const View& view, AverageTask task, std::optional<Round> number) {
+  GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
+  GOSSAMER_CHECK(view.has(self_) && task.vector.size() == task.mean.size(),
+                 "average() requires a member, and input and output of equal size");
+  call_ = {view.number, number.value_or(call_.view == view.number ? call_.number + 1 : 1)};
+  task_ = std::move(task);
+  incomplete_ = task_.speculative;
+  usable_from_ = incomplete_ ? task_.vector.size() : 0;
+  std::vector<PeerId> members;
+  for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
+    if (peer == self_) position_ = members.size();
+    if (view.has(peer)) members.push_back(peer);
+  }
+  members_ = members.size();
+  if (members_ == 1) {
+    if (task_.vector != task_.mean) read_view(stream_, task_.vector, task_.mean.flat());
+    outcome_ = Errc::ok;  // the previous call may have failed
+    return;
+  }
+  const bool ring = has_ring(view, members, task_.shares_hosts);
+  links_ = links_of(view, members, position_, ring);
+  const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) /
+                                (task_.gradient ? sizeof(float) : sizeof(double));
+  GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
+  for (const PeerId peer : links_.below) sources_[peer] = {};
+  const std::size_t largest = ring ? plan_ring(slice_max) : plan_tree(slice_max);
+  const std::size_t temporaries =
+      task_.gradient && !task_.gradient->is_fp32() ? 1 + sources_.size() : !task_.vector.is_flat();
+  while (temporaries_.size() < temporaries) temporaries_.emplace_back(&stream_, largest);
+  timeout_ = kRequestAfter;
+  request_due_ = clock_.now();
+  outcome_.reset();
+}
+
+// Returns an upper bound on the size of a slice.
+std::size_t Average::plan_ring(std::size_t slice_max) {
+  const auto divide_up = [](std::size_t a, std::size_t b) {
+    return (a + b - 1) / std::max<std::size_t>(b, 1);
+  };
+  blocks_ = task_.in_blocks ? count_blocks(task_.vector.size(), members_) : 1;
+  const std::size_t segment = divide_up(task_.vector.size(), blocks_ * members_),
+                    stripes = blocks_ * divide_up(segment, slice_max);
+  // A slice moves on after half a round trip, whereas its credit takes a whole one. A little more than half a
+  // window of stripes at a time therefore fills the window, and more would only occupy send buffers.
+  const std::size_t groups = divide_up(stripes, std::max<std::size_t>(2, transport_.window() * 9 / 16));
+  pipeline_depth_ = groups == 0 ? 1 : divide_up(stripes, groups);
+  stripes_ = groups * pipeline_depth_;
+  messages_ = stripes_ * ring_phases();
+  flows_.push_back({&Average::ring_hop, 2 * (messages_ + pipeline_depth_ - 1)});
+  return std::min(segment, slice_max);
+}
+
+// Each message is the slice that was received pipeline_depth_ messages earlier, except in phase 0, where it
+// carries the local values. Even hops start such a message, and odd hops process a received one.
+Average::Hop Average::ring_hop(std::uint64_t index) const {
+  const std::size_t n = members_;
+  const bool receives = index % 2 == 1;
+  if (receives && index / 2 + 1 < pipeline_depth_) return {};
+  const std::uint64_t message = receives ? index / 2 + 1 - pipeline_depth_ : index / 2;
+  const std::uint64_t together = pipeline_depth_ * ring_phases();
+  const std::size_t phase = message % together / pipeline_depth_ + receives;  // of the result
+  if (message >= messages_ || (!receives && phase > 0)) return {};
+
+  const std::size_t number =
+      stripes_ - 1 - (message / together * pipeline_depth_ + message % pipeline_depth_);
+  const std::size_t block = ((number + 1) * blocks_ - 1) / stripes_, earlier = stripes_ * block / blocks_;
+  const std::size_t stripe = number - earlier, stripes = stripes_ * (block + 1) / blocks_ - earlier;
+  // A block has one segment per member, and a stripe has a slice of each. The segment determines the order of
+  // summation, which therefore does not depend on the payload size.
+  const std::size_t segment = block * n + (position_ + 2 * n - phase) % n, segments = blocks_ * n;
+  const std::size_t begin = task_.vector.size() * segment / segments;
+  const std::size_t size = task_.vector.size() * (segment + 1) / segments - begin,
+                    first = size * stripe / stripes;
+  return {.action = phase + 1 < n    ? Hop::Action::add
+                    : phase + 1 == n ? Hop::Action::add_and_divide
+                                     : Hop::Action::copy,
+          .begin = begin + first,
+          .count = size * (stripe + 1) / stripes - first,
+          .from = std::span(links_.below).first(receives),
+          .to = std::span(links_.above).first(phase < ring_phases()),
+          .received_phase = static_cast<Phase>(phase - 1),
+          .sent_phase = static_cast<Phase>(phase)};
+}
+
+// The levels of the tree work at the same time only if there are more slices than levels. Returns the size of
+// the largest slice.
+std::size_t Average::plan_tree(std::size_t slice_max) {
+  constexpr std::size_t kSlices = 64, kSliceMin = 8192;
+  const std::size_t slice = std::min(slice_max, std::max(kSliceMin, task_.vector.size() / kSlices));
+  messages_ = stripes_ = (task_.vector.size() + slice - 1) / slice;
+  pipeline_depth_ = 1;
+  flows_.push_back({&Average::hop_up, messages_});
+  for (const PeerId parent : links_.above) {
+    flows_.push_back({&Average::hop_down, messages_});
+    sources_[parent] = {};
+  }
+  return std::min(slice, task_.vector.size());
+}
+
+Average::Hop Average::hop_up(std::uint64_t index) const {
+  const std::size_t slice = stripes_ - 1 - index, begin = task_.vector.size() * slice / stripes_;
+  const bool is_root = links_.above.empty();
+  return {.action = is_root ? Hop::Action::add_and_divide : Hop::Action::add,
+          .begin = begin,
+          .count = task_.vector.size() * (slice + 1) / stripes_ - begin,
+          .from = links_.below,
+          .to = is_root ? links_.below : links_.above,
+          .sent_phase = is_root};
+}
+
+Average::Hop Average::hop_down(std::uint64_t index) const {
+  const Hop up = hop_up(index);
+  return {Hop::Action::copy, up.begin, up.count, links_.above, links_.below, 1, 1};
+}
+
+std::vector<PeerId> Average::waiting_for() const {
+  std::vector<PeerId> peers;
+  for (const auto& [peer, source] : sources_)
+    if (source.received < messages_ && source.arrivals.empty()) peers.push_back(peer);
+  if (!peers.empty()) return peers;
+  for (const Flow& flow : flows_)
+    if (has_filled_payload(flow)) peers.push_back(flow.unsent.front().to.front());
+  return peers;
+}
+
+void Average::provide(std::size_t first, std::function<bool()> written) {
+  GOSSAMER_CHECK(incomplete_, "provide() requires an incomplete vector");
+  incomplete_ = first > 0;
+  if (!outcome_) provided_.push_back({first, std::move(written)});
+}
+
+void Average::abort() {
+  if (!outcome_) end(Errc::peer_gone);
+}
+
+void Average::end(Errc outcome) {
+  // After a failure, kernels may still be using the buffers. A device error is reported by the next call.
+  if (waits_for_device()) (void)stream_.finish().has_value();
+  for (; !enqueued_.empty(); enqueued_.pop_front())
+    for (const Arrival& arrival : enqueued_.front().arrivals) transport_.release(arrival);
+  for (const auto& [peer, source] : sources_)
+    for (const Arrival& arrival : source.arrivals) transport_.release(arrival);
+  for (const Flow& flow : flows_)
+    for (const Payload& payload : flow.unsent) transport_.return_buffer(payload.buffer);
+  sources_.clear();
+  flows_.clear();
+  provided_.clear();
+  temporaries_.clear();
+  incomplete_ = false;
+  outcome_ = outcome;
+}
+
+void Average::take(const Request& request) {
+  Call& newest = requests_[request.peer];
+  newest = std::max(newest, Call{request.view, request.round});
+}
+
+Result<> Average::take(const Arrival& arrival) {
+  const Call call{arrival.header.view, arrival.header.round};
+  if (call_.number == 0 || call > call_)
+    return fail(Errc::corrupt, fmt::format("peer {} sent an unrequested averaging payload (bucket {})",
+                                           arrival.from, arrival.header.bucket));
+  if (outcome_ || call < call_) {  // belongs to an aborted call
+    transport_.release(arrival);
+  } else if (const auto source = sources_.find(arrival.from);
+             source != sources_.end() && source->second.received++ < messages_) {
+    source->second.arrivals.push_back(arrival);
+  } else if (task_.speculative) {
+    transport_.release(arrival);
+    abort();
+  } else {
+    return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
+  }
+  return {};
+}
+
+Result<> Average::advance() {
+  if (outcome_) return {};
+  for (; !provided_.empty() && (!provided_[0].written || provided_[0].written()); provided_.pop_front())
+    usable_from_ = provided_.front().first;
+  GOSSAMER_TRY(retire());
+  Result<> moved = request();
+  for (Flow& flow : flows_)
+    if (moved) moved = advance(flow);
+  if (!moved &&
+      (moved.error().code == Errc::peer_gone || (task_.speculative && moved.error().code == Errc::corrupt))) {
+    abort();
+    return {};
+  }
+  const auto is_done = [](const Flow& flow) { return flow.done == flow.hops && flow.unsent.empty(); };
+  if (moved && !waits_for_device() && std::ranges::all_of(flows_, is_done)) end(Errc::ok);
+  return moved;
+}
+
+// Repeats the request to each source until its first slice arrives.
+Result<> Average::request() {
+  const bool is_due = clock_.now() >= request_due_;
+  for (const auto& [peer, source] : sources_) {
+    if (source.received == messages_) continue;
+    GOSSAMER_TRY(transport_.open(peer, true));
+    if (is_due && source.received == 0)
+      transport_.request({.peer = peer, .bucket = bucket_, .view = call_.view, .round = call_.number});
+  }
+  if (!is_due) return {};
+  request_due_ = clock_.now() + timeout_;
+  timeout_ = std::min(2 * timeout_, kRequestAfterMax);
+  return {};
+}
+
+Result<> Average::advance(Flow& flow) {
+  for (;; ++flow.done) {
+    GOSSAMER_TRY(send(flow));
+    if (flow.done == flow.hops) return {};
+    GOSSAMER_TRY_ASSIGN(const bool ran, run((this->*flow.hop)(flow.done), flow));
+    if (!ran) return {};
+  }
+}
+
+// Returns false if the hop has to wait for its values, a payload or a send buffer.
+Result<bool> Average::run(const Hop& hop, Flow& flow) {
+  if (hop.action == Hop::Action::none) return true;
+  if (hop.begin < usable_from_) return false;
+  const bool copies = hop.action == Hop::Action::copy, sends_sum = hop.action == Hop::Action::add;
+  const GradientFormat format =
+      task_.gradient ? task_.gradient->slice(hop.begin, hop.count) : GradientFormat();
+  const std::size_t mean_size = format.payload_size(hop.count);
+  const std::size_t sum_size = task_.gradient ? mean_size : hop.count * sizeof(double);
+  for (const PeerId peer : hop.from) {
+    if (sources_[peer].arrivals.empty()) return false;
+    const Arrival& arrival = sources_[peer].arrivals.front();
+    if (arrival.header.phase != hop.received_phase || arrival.header.count != hop.count ||
+        arrival.bytes.size() != (copies ? mean_size : sum_size))
+      return fail(
+          Errc::corrupt,
+          fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size",
+                      peer));
+  }
+  if (!hop.to.empty()) {
+    if (flow.unsent.size() >= pipeline_depth_) return false;
+    const auto leased = transport_.lease();
+    if (!leased && leased.error().code == Errc::would_block) return false;
+    if (!leased) return Failure(leased.error());
+    flow.unsent.push_back({*leased,
+                           {.codec = static_cast<std::uint16_t>(CodecId::none),
+                            .view = call_.view,
+                            .phase = hop.sent_phase,
+                            .round = call_.number,
+                            .count = hop.count,
+                            .used = sends_sum ? sum_size : mean_size,
+                            .bucket = bucket_},
+                           {hop.to.begin(), hop.to.end()}});
+  }
+  if (copies) {
+    const std::span<const float> mean = received(hop, 0, format);
+    write_view(stream_, mean, task_.mean.subspan(hop.begin, hop.count));
+    if (!hop.to.empty()) format.encode(stream_, mean, flow.unsent.back().buffer.bytes.address());
+  } else if (task_.gradient) {
+    add_gradient(hop, format, flow.unsent.back().buffer);
+  } else {
+    add_model(hop, flow.unsent.back().buffer);
+  }
+  Enqueued& work = enqueued_.emplace_back(Enqueued{stream_.mark()});
+  if (!hop.to.empty()) flow.unsent.back().filled = work.mark;
+  for (const PeerId peer : hop.from) {
+    work.arrivals.push_back(sources_[peer].arrivals.front());
+    sources_[peer].arrivals.pop_front();
+  }
+  // Earlier hops wait for the next advance(), because their flow may already have had its turn to send.
+  if (enqueued_.size() == 1) GOSSAMER_TRY(retire());
+  return true;
+}
+
+// Releases the payloads that the stream has finished reading.
+Result<> Average::retire() {
+  for (; !enqueued_.empty(); enqueued_.pop_front()) {
+    GOSSAMER_TRY_ASSIGN(const bool reached, stream_.reached(enqueued_.front().mark));
+    if (!reached) break;
+    for (const Arrival& arrival : enqueued_.front().arrivals) transport_.release(arrival);
+  }
+  return {};
+}
+
+bool Average::has_filled_payload(const Flow& flow) const {
+  return !flow.unsent.empty() && (enqueued_.empty() || flow.unsent.front().filled < enqueued_.front().mark);
+}
+
+std::span<float> Average::temporary(std::size_t index, const Hop& hop) {
+  return temporaries_[index].span().first(hop.count);
+}
+
+// Returns the values in the payload from hop.from[source].
+std::span<const float> Average::received(const Hop& hop, std::size_t source, const GradientFormat& format) {
+  const Arrival& arrival = sources_[hop.from[source]].arrivals.front();
+  if (format.is_fp32()) return elements<float>(arrival);
+  format.decode(stream_, arrival.bytes.address(), temporary(1 + source, hop));
+  return temporary(1 + source, hop);
+}
+
+// This and add_gradient() add the local values to the received sums. They fill `out` with the new sum, or
+// with the mean if that is the total. The mean is also stored.
+void Average::add_model(const Hop& hop, const SendBuffer& out) {
+  const std::span<const float> own = task_.vector.subspan(hop.begin, hop.count).flat();
+  const std::span<double> total = elements<double>(out, hop.count);
+  if (hop.from.empty()) widen(stream_, {}, own, total);
+  for (const PeerId peer : hop.from)
+    widen(stream_, elements<double>(sources_[peer].arrivals.front()),
+          peer == hop.from.front() ? own : std::span<const float>(), total);
+  if (hop.action == Hop::Action::add) return;
+  const std::span<float> mean = task_.mean.subspan(hop.begin, hop.count).flat();
+  add_correction(stream_, {.wide = total, .step = 1 / static_cast<double>(members_)}, {}, mean, nullptr);
+  copy(stream_, mean, elements<float>(out, hop.count));
+}
+
+void Average::add_gradient(const Hop& hop, const GradientFormat& format, const SendBuffer& out) {
+  const VectorView own = task_.vector.subspan(hop.begin, hop.count);
+  if (!own.is_flat()) read_view(stream_, own, temporary(0, hop));
+  const bool divides = hop.action == Hop::Action::add_and_divide;
+  const float weight = divides ? 1 / static_cast<float>(members_) : 1;
+  std::vector<WeightedVector> terms = {{weight, own.is_flat() ? own.flat() : temporary(0, hop)}};
+  for (std::size_t source = 0; source < hop.from.size(); ++source)
+    terms.push_back({weight, received(hop, source, format)});
+  const std::span<float> sum = format.is_fp32() ? elements<float>(out, hop.count) : temporary(0, hop);
+  weighted_sum(stream_, terms, sum);
+  if (!format.is_fp32()) {
+    format.encode(stream_, sum, out.bytes.address());
+    if (divides) format.decode(stream_, out.bytes.address(), sum);  // the others get the rounded mean
+  }
+  if (divides) write_view(stream_, sum, task_.mean.subspan(hop.begin, hop.count));
+}
+
+Result<> Average::send(Flow& flow) {
+  for (; has_filled_payload(flow); flow.unsent.pop_front()) {
+    auto& [buffer, header, receivers, filled] = flow.unsent.front();
+    for (const PeerId to : std::vector(receivers)) {
+      GOSSAMER_TRY(transport_.open(to, false));
+      if (requests_[to] != call_ || !transport_.has_credit(to)) continue;
+      std::erase(receivers, to);
+      transport_.send(buffer, header, {&to, 1}, receivers.empty());
+    }
+    if (!receivers.empty()) break;
+  }
+  return {};
+}
+
+Time Average::next_deadline() const {
+  const bool requests =
+      std::ranges::any_of(sources_, [](const auto& entry) { return entry.second.received == 0; });
+  return requests ? request_due_ : Time{std::numeric_limits<std::int64_t>::max()};
+}
+
+}  // namespace gossamer

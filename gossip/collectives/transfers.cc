@@ -1,0 +1,218 @@
+#include "gossip/collectives/transfers.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <limits>
+#include <utility>
+
+#include "kernels/device/stream.h"
+
+namespace gossamer {
+namespace {
+
+// Every hop of a chain delays its end by one slice.
+constexpr std::size_t kTransferSliceMax = std::size_t{4} << 20;
+constexpr Duration kFirstRequestInterval = std::chrono::milliseconds(10);
+constexpr Duration kLastRequestInterval = std::chrono::seconds(1);
+constexpr Duration kDetachedTurn = std::chrono::seconds(1), kDetachedPeriod = 4 * kDetachedTurn;
+// A smaller message is limited by its round trips, and takes no noticeable share of the link.
+constexpr std::size_t kYieldingSizeMin = std::size_t{256} << 10;
+
+std::size_t total_size(const Transfers::Buffers& buffers) {
+  std::size_t size = 0;
+  for (const MemoryView& buffer : buffers) size += buffer.size;
+  return size;
+}
+
+// A copy that involves the device is complete after Stream::finish().
+void copy_between(Stream& stream, MemoryView from, MemoryView to) {
+  if (from.kind == MemoryKind::host && to.kind == MemoryKind::host) {
+    std::copy_n(from.data, from.size, to.data);
+    return;
+  }
+  auto& device = static_cast<DeviceStream&>(stream);
+  if (from.kind == MemoryKind::host)
+    device.upload(from.data, to.data, from.size);
+  else if (to.kind == MemoryKind::host)
+    device.download(from.data, to.data, from.size);
+  else
+    device.copy(from.data, to.data, from.size);
+}
+
+}  // namespace
+
+void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source) {
+  const std::size_t size = total_size(data);
+  sends_[to] = {.tag = tag,
+                .incarnation = transport_.incarnation(to),
+                .buffers = std::move(data),
+                .size = size,
+                .source = source};
+}
+
+void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release) {
+  send(to, tag, std::move(data));
+  sends_[to].detached = true;
+  sends_[to].began = clock_.now();
+  sends_[to].release = std::move(release);
+}
+
+void Transfers::receive(PeerId from, Tag tag, Allocate allocate, Release release) {
+  receives_[from] = {.tag = tag,
+                     .incarnation = transport_.incarnation(from),
+                     .release = std::move(release),
+                     .allocate = std::move(allocate),
+                     .request_due = clock_.now(),
+                     .request_interval = kFirstRequestInterval};
+}
+
+void Transfers::cancel(PeerId peer) {
+  for (Messages* const messages : {&sends_, &receives_})
+    if (const auto found = messages->find(peer); found != messages->end() && !found->second.status)
+      found->second.status = Errc::peer_gone;
+}
+
+bool Transfers::has_detached() const {
+  return std::ranges::any_of(sends_, [](const auto& entry) { return entry.second.detached; });
+}
+
+std::vector<PeerId> Transfers::waiting_for() const {
+  std::vector<PeerId> peers;
+  for (const Messages* const messages : {&sends_, &receives_})
+    for (const auto& [peer, message] : *messages)
+      if (!message.status && !message.detached) peers.push_back(peer);
+  return peers;
+}
+
+Result<> Transfers::take(const Arrival& arrival) {
+  const auto found = receives_.find(arrival.from);
+  // Other slices belong to a message that was cancelled.
+  const bool expected =
+      found != receives_.end() && !found->second.status && found->second.tag == arrival.header.round;
+  const Result<> stored = expected ? store(found->second, arrival) : Result<>();
+  transport_.release(arrival);
+  return stored;
+}
+
+Result<> Transfers::store(Message& message, const Arrival& arrival) {
+  if (message.allocate) {
+    message.buffers = std::exchange(message.allocate, nullptr)(arrival.header.count);
+    message.size = total_size(message.buffers);
+  }
+  if (arrival.header.count != message.size || arrival.bytes.size() > message.size - message.done)
+    return fail(Errc::corrupt, fmt::format("peer {} is sending {} bytes, but this peer expects {}; all peers "
+                                           "must use the same model",
+                                           arrival.from, arrival.header.count, message.size));
+  bytes_received_ += arrival.bytes.size();
+  const MemoryView slice{const_cast<std::byte*>(arrival.bytes.address()), arrival.bytes.size(),
+                         stream_.kind()};
+  return copy_slice(message, slice, false);
+}
+
+// Copies the next bytes of the message to or from a transport buffer, and completes it after the last ones.
+Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice) {
+  Buffers copied;
+  for (std::size_t at = 0; at < slice.size;) {
+    const MemoryView& buffer = message.buffers[message.buffer];
+    const std::size_t count = std::min(slice.size - at, buffer.size - message.offset);
+    const MemoryView own{buffer.data + message.offset, count, buffer.kind};
+    const MemoryView part{slice.data + at, count, slice.kind};
+    if (count > 0) copy_between(stream_, to_slice ? own : part, to_slice ? part : own);
+    if (message.release) copied.push_back(own);
+    at += count;
+    message.offset += count;
+    if (message.offset < buffer.size) continue;
+    ++message.buffer;
+    message.offset = 0;
+  }
+  GOSSAMER_TRY(stream_.finish());
+  for (const MemoryView& range : copied) message.release(range);
+  message.done += slice.size;
+  if (message.done == message.size) message.status = Errc::ok;
+  return {};
+}
+
+// Ends the message if its peer is lost. Repeating this also restores a mailbox that was revoked.
+Result<> Transfers::open(PeerId peer, Message& message, bool receive) {
+  if (message.status) return {};
+  if (message.incarnation != 0 && message.incarnation == transport_.incarnation(peer)) {
+    const Result<> opened = transport_.open(peer, receive);
+    if (opened || opened.error().code != Errc::peer_gone) return opened;
+  }
+  message.status = Errc::peer_gone;
+  ++failures_;
+  return {};
+}
+
+Result<> Transfers::advance() {
+  for (auto& [from, message] : receives_) {
+    GOSSAMER_TRY(open(from, message, true));
+    if (message.status || !message.allocate || clock_.now() < message.request_due) continue;
+    transport_.request({.peer = from, .bucket = bucket_, .round = message.tag});
+    message.request_due = clock_.now() + message.request_interval;
+    message.request_interval = std::min(2 * message.request_interval, kLastRequestInterval);
+  }
+  for (auto& [to, message] : sends_) {
+    GOSSAMER_TRY(open(to, message, false));
+    message.yields = false;
+    if (message.detached && !message.status && message.size >= kYieldingSizeMin) {
+      const Time turn = next_turn(message);
+      message.yields = turn > clock_.now();
+    }
+    if (message.yields) continue;
+    if (const auto request = requested_.find(to);
+        request != requested_.end() && request->second == message.tag)
+      GOSSAMER_TRY(send_slices(to, message));
+  }
+  std::erase_if(sends_, [this](const auto& entry) {
+    const Message& message = entry.second;
+    return message.detached && message.status && (message.status != Errc::ok || transport_.drained());
+  });
+  return {};
+}
+
+// Slices that start in a short gap between two exchanges would still be in flight during the second. A gap
+// therefore counts only once it has lasted as long as the exchange before it.
+void Transfers::set_exchanging(bool is_exchanging) {
+  if (is_exchanging == exchange_began_.has_value()) return;
+  const Time now = clock_.now();
+  if (is_exchanging)
+    exchange_began_ = now;
+  else
+    link_idle_at_ = now + (now - *std::exchange(exchange_began_, std::nullopt));
+}
+
+Time Transfers::next_turn(const Message& detached) const {
+  const Time now = clock_.now();
+  const Duration phase = (now - detached.began) % kDetachedPeriod;
+  if (phase < kDetachedTurn) return now;
+  const Time next_period = now + (kDetachedPeriod - phase);
+  return exchange_began_ ? next_period : std::min(next_period, std::max(now, link_idle_at_));
+}
+
+// An empty message has one empty slice.
+Result<> Transfers::send_slices(PeerId to, Message& message) {
+  while (!message.status && transport_.has_credit(to)) {
+    const std::size_t size =
+        std::min({message.size - message.done, transport_.payload_size_max(), kTransferSliceMax});
+    if (message.source && receives_.at(*message.source).done < message.done + size) break;
+    const auto buffer = transport_.lease();
+    if (!buffer) return buffer.error().code == Errc::would_block ? Result<>() : Failure(buffer.error());
+    GOSSAMER_TRY(copy_slice(message, {buffer->bytes.address(), size, stream_.kind()}, true));
+    transport_.send(*buffer, {.round = message.tag, .count = message.size, .used = size, .bucket = bucket_},
+                    {&to, 1}, true);
+  }
+  return {};
+}
+
+Time Transfers::next_deadline() const {
+  Time next{std::numeric_limits<std::int64_t>::max()};
+  for (const auto& [from, message] : receives_)
+    if (!message.status && message.allocate) next = std::min(next, message.request_due);
+  for (const auto& [to, message] : sends_)
+    if (message.yields) next = std::min(next, next_turn(message));
+  return next;
+}
+
+}  // namespace gossamer

@@ -1,0 +1,367 @@
+#include "gossip/update/batch_statistics.h"
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <numbers>
+#include <numeric>
+
+namespace gossamer {
+namespace {
+
+// A spike exceeds the median of the last norms by some standard deviations, within a range of factors.
+constexpr std::size_t kMinSpikeSteps = 3, kSpikeSteps = 20;
+constexpr double kSpikeDeviations = 3;
+constexpr double kMinSpikeFactor = 1.5, kMaxSpikeFactor = 4;
+
+constexpr std::size_t kValuesPerMessage = 8;  // of one quantity; earlier local steps are left out
+constexpr std::size_t kStepsPerSubset = 4;
+constexpr std::size_t kLevelSteps = 4;
+constexpr double kSketchLevels = 127;
+constexpr double kOtherSubsetWeight = 1e-4;
+
+double sketch_power(std::span<const double> sketch) {
+  return std::inner_product(sketch.begin(), sketch.end(), sketch.begin(), 0.);
+}
+
+double median_of_last(std::span<const double> values, std::size_t count) {
+  values = values.last(std::min(count, values.size()));
+  std::vector<double> sorted(values.begin(), values.end());
+  std::ranges::sort(sorted);
+  return sorted.empty() ? 0 : (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
+}
+
+// Is 1 for equal values, 0.3 if one is 1.5 times the other, and 0.02 if it is twice as large.
+double similarity_of(double a, double b) {
+  const double distance = a == b ? 0 : (a - b) / (std::abs(a) + std::abs(b));
+  double result = 1 - distance * distance;
+  for (int i = 0; i < 5; ++i) result *= result;
+  return result;
+}
+
+// Returns how far the logarithm of the squared norms has moved from `level` to `now`, since a step that had
+// the value `own`. The level lags, so a step just after a rise already includes a part of that change.
+double change_since(double level, double own, double now) {
+  if (own <= 0 || now <= level) return now - level;
+  const double reached = std::log(own) - 2 * std::log(kMinSpikeFactor);  // the rest may be noise
+  return now - std::clamp(reached, level, now);
+}
+
+}  // namespace
+
+double BatchStatistics::Estimate::at(double own) const {
+  const Piece& piece = std::ranges::upper_bound(pieces, own, {}, &Piece::start)[-1];
+  return piece.weight * own + piece.offset;
+}
+
+std::optional<BatchStatistics::Sum> BatchStatistics::Sum::of(double value, std::span<const float> sketch) {
+  Sum sum{value, {sketch.begin(), sketch.end()}, 1};
+  const double power = sketch_power(sum.sketch);
+  if (!std::isfinite(value + power)) return {};
+  for (double& element : sum.sketch) element *= power > 0 ? std::sqrt(std::abs(value) / power) : 0;
+  return sum;
+}
+
+void BatchStatistics::Sum::add(const Sum& other) {
+  value += other.value;
+  peers += other.peers;
+  sketch.resize(std::max(sketch.size(), other.sketch.size()));
+  for (std::size_t i = 0; i < other.sketch.size(); ++i) sketch[i] += other.sketch[i];
+}
+
+// The rounding error of 8 bits is far below the sampling error of the sketch.
+void BatchStatistics::Sum::save(Writer& to) const {
+  double unit = 0;
+  for (const double element : sketch) unit = std::max(unit, std::abs(element) / kSketchLevels);
+  std::vector<std::int8_t> levels;
+  for (const double element : sketch)
+    levels.push_back(static_cast<std::int8_t>(unit > 0 ? std::lround(element / unit) : 0));
+  for (const double number : {value, unit, level}) to.put(number);
+  for (const std::uint32_t number : {peers, subset}) to.put(number);
+  to.array<std::int8_t>(levels);
+}
+
+BatchStatistics::Sum BatchStatistics::Sum::load(Reader& from) {
+  Sum sum{from.get<double>()};
+  const auto unit = from.get<double>();
+  sum.level = from.get<double>();
+  for (std::uint32_t* number : {&sum.peers, &sum.subset}) *number = from.get<std::uint32_t>();
+  for (const std::int8_t levels : from.vector<std::int8_t>()) sum.sketch.push_back(unit * levels);
+  if (!std::isfinite(sum.value + sketch_power(sum.sketch))) from.fail();
+  return sum;
+}
+
+void BatchStatistics::observe(const std::string& name, double value, std::span<const float> sketch,
+                              std::uint32_t subset) {
+  Quantity& quantity = quantities_[name];
+  ++quantity.count;
+  std::optional<Sum> own = Sum::of(value, sketch);
+  if (!own) return;
+  own->subset = subset;
+  own->level = quantity.level();
+
+  if (value > 0) quantity.recent.push_back({std::log(value), subset});
+  if (quantity.recent.size() > kHistory) quantity.recent.erase(quantity.recent.begin());
+  if (quantity.recent.size() == 1) own->level = quantity.level();
+  if (std::exchange(quantity.idle, 0) > 0) quantity.latest.clear();
+  if (quantity.latest.size() >= kValuesPerMessage) quantity.latest.erase(quantity.latest.begin());
+  quantity.latest.push_back(std::move(*own));
+}
+
+void BatchStatistics::observe_averaged(const std::string& name, double value) {
+  if (std::isfinite(value)) quantities_[name].averaged = value;
+}
+
+// The median ignores a single spike.
+double BatchStatistics::Quantity::level() const {
+  std::vector<double> logarithms;
+  for (const Size& size : recent) logarithms.push_back(size.logarithm);
+  return median_of_last(logarithms, kLevelSteps);
+}
+
+// A ridge regression of the others' logarithms on this peer's level. It gives about 1 while all gradients
+// shrink or grow together, and 0 if the level is only noise.
+double BatchStatistics::Quantity::trend_exponent() const {
+  double steps = 0, x = 0, y = 0, xx = 0, xy = 0;
+  for (const Record& record : history) {
+    if (record.others <= 0) continue;
+    const double logarithm = std::log(record.others);
+    ++steps;
+    x += record.level;
+    y += logarithm;
+    xx += record.level * record.level;
+    xy += record.level * logarithm;
+  }
+  return steps > 0 ? std::clamp((xy - x * y / steps) / (xx - x * x / steps + 1), 0., 1.) : 0;
+}
+
+// Prefers recent steps, the more so while there are few, because gradients change fastest at the start.
+const BatchStatistics::Record& BatchStatistics::Quantity::draw(double own, std::uint32_t subset) const {
+  const auto size = static_cast<double>(history.size());
+  std::array<double, kHistory> cumulative;
+  double total = 0, recency = 1;
+  for (std::size_t age = 0; age < history.size(); ++age, recency *= size / (size + 12)) {
+    const Record& record = history.rbegin()[age];
+    total += recency * similarity_of(own, record.own) * (record.subset == subset ? 1 : kOtherSubsetWeight);
+    cumulative[age] = total;
+  }
+  // This sequence is uniform over the steps of any period, and peers tend to draw the same step.
+  const double target = total * std::fmod(static_cast<double>(count) * std::numbers::phi, 1);
+  const auto drawn = std::upper_bound(cumulative.begin(), cumulative.begin() + history.size() - 1, target);
+  return history.rbegin()[drawn - cumulative.begin()];
+}
+
+// Has one piece for the values that are closest to each recorded one.
+BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers, bool is_norm,
+                                                              std::uint32_t subset) const {
+  const auto n = static_cast<double>(peers);
+  if (history.empty() || peers == 1) {
+    if (averaged == 0 || peers == 1) return {};
+    // A peer that accounts for the whole mean has n times its norm. Twice that is unlikely to cancel.
+    return {{{.weight = 0, .offset = averaged}, {.start = 4 * n * n * averaged, .weight = 1 / (n * n)}}};
+  }
+  std::vector<double> values;
+  for (const Record& record : history)
+    if (record.subset == subset) values.push_back(record.own);
+  // A few steps would not cover the range of the values.
+  if (values.size() < kStepsPerSubset)
+    for (const Record& record : history)
+      if (record.subset != subset) values.push_back(record.own);
+  std::ranges::sort(values);
+  const double exponent = is_norm && training > 0 ? trend_exponent() : 0, now = level();
+  Estimate result{{}};
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const Record& record = draw(values[i], subset);
+    Estimate::Piece& piece = result.pieces.emplace_back();
+    if (i > 0)
+      piece.start =
+          values[i - 1] > 0 ? std::sqrt(values[i - 1] * values[i]) : (values[i - 1] + values[i]) / 2;
+    piece.weight = is_norm ? record.coherence / (n * n) : 1 / n;
+    const double trend = std::exp(exponent * change_since(record.level, record.own, now));
+    piece.offset = piece.weight * (n - 1) * record.others * trend;
+  }
+  return result;
+}
+
+BatchStatistics::Estimate BatchStatistics::mean(const std::string& name, std::size_t peers) const {
+  const auto found = quantities_.find(name);
+  return found == quantities_.end() ? Estimate() : found->second.estimate(peers, false, 0);
+}
+
+BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name, std::size_t peers,
+                                                        std::uint32_t subset) const {
+  const auto found = quantities_.find(name);
+  return found == quantities_.end() ? Estimate() : found->second.estimate(peers, true, subset);
+}
+
+double BatchStatistics::spike_limit(const std::string& name, double max_norm, std::uint32_t subset) const {
+  const auto found = quantities_.find(name);
+  // Without an exact start, the first norms have nothing to be compared with.
+  if (found == quantities_.end() || (found->second.averaged == 0 && found->second.count < kMinSpikeSteps))
+    return std::numeric_limits<double>::infinity();
+  // Until the usual norm is known, any gradient that might need clipping counts. Later, a spike below
+  // `max_norm` does too, because the multipliers depend on whether it is shared.
+  if (found->second.recent.size() < kMinSpikeSteps) return max_norm * max_norm;
+  const std::vector<Size>& recent = found->second.recent;
+  const bool recurs =
+      static_cast<std::size_t>(std::ranges::count(recent, subset, &Size::subset)) >= kStepsPerSubset;
+  std::vector<double> logarithms, changes;  // of the norms
+  for (const Size& size : recent)
+    if (!recurs || size.subset == subset) logarithms.push_back(size.logarithm / 2);
+  for (std::size_t i = 1; i < logarithms.size(); ++i)
+    changes.push_back(std::abs(logarithms[i] - logarithms[i - 1]));
+  // The median change is about one standard deviation of the noise, and ignores trends and earlier spikes.
+  const double noise = changes.size() < kSpikeSteps ? 0 : median_of_last(changes, kHistory);
+  const double factor = std::clamp(std::exp(kSpikeDeviations * noise), kMinSpikeFactor, kMaxSpikeFactor);
+  const double limit = factor * std::exp(median_of_last(logarithms, kSpikeSteps));
+  return limit * limit;
+}
+
+std::string BatchStatistics::summarize(double squared_norm, std::span<const float> sketch) {
+  Writer to;
+  if (const auto sum = Sum::of(squared_norm, sketch)) sum->save(to);
+  return to.string();
+}
+
+std::optional<double> BatchStatistics::combine(std::string_view own, std::span<const std::string> others,
+                                               std::size_t training, std::size_t peers) {
+  const auto read = [](std::string_view summary) {
+    Reader from(summary);
+    const Sum sum = Sum::load(from);
+    return from.ok() ? sum : Sum();
+  };
+  const Sum mine = read(own);
+  Sum theirs, all = mine;
+  for (const std::string& summary : others) theirs.add(read(summary));
+  all.add(theirs);
+  double total = sketch_power(all.sketch);
+  if (const double known = theirs.peers, expected = static_cast<double>(training - 1); known < expected) {
+    if (known == 0) return {};
+    // These are mean inner products. This peer's gradient is unusual, so it does not stand in for any other.
+    const double power = sketch_power(theirs.sketch);
+    const double with_own = std::max(total - power - sketch_power(mine.sketch), 0.) / (2 * known);
+    const double mutual = known > 1        ? std::max(power - theirs.value, 0.) / (known * (known - 1))
+                          : mine.value > 0 ? with_own * std::sqrt(theirs.value / mine.value)
+                                           : 0;
+    total += (expected - known) * (theirs.value / known + 2 * with_own + (expected + known - 1) * mutual);
+  }
+  return total / static_cast<double>(peers * peers);
+}
+
+std::string BatchStatistics::encode(const Message& message) {
+  Writer to;
+  for (const auto& [key, sum] : message) {
+    to.text(key.first);
+    to.put(key.second);
+    sum.save(to);
+  }
+  return to.string();
+}
+
+BatchStatistics::Message BatchStatistics::decode(std::string_view bytes) {
+  Message message;
+  for (Reader from(bytes); from.left() > 0;) {
+    Message::key_type key{from.text(), from.get<std::uint8_t>()};
+    Sum sum = Sum::load(from);
+    if (from.ok()) message.emplace(std::move(key), std::move(sum));
+  }
+  return message;
+}
+
+std::string BatchStatistics::add(std::string_view first, std::string_view second) {
+  if (first.empty() || second.empty()) return std::string(first.empty() ? second : first);
+  Message message = decode(first);
+  for (const auto& [key, sum] : decode(second)) message[key].add(sum);
+  return encode(message);
+}
+
+void BatchStatistics::publish(std::uint64_t step, bool aligned) {
+  const auto is_due = [&](const auto& entry) {
+    return aligned ? entry.second.count > 0 : entry.second.idle == 0;
+  };
+  if (std::ranges::none_of(quantities_, is_due)) return;
+  Message message;
+  for (auto& [name, quantity] : quantities_) {
+    if (quantity.idle++ >= (aligned ? 1 : kHistory)) continue;
+    for (std::uint8_t later = 0; later < quantity.latest.size(); ++later)
+      message[{name, later}] = quantity.latest.rbegin()[later];
+  }
+  pending_[step] = encode(message);
+}
+
+void BatchStatistics::complete(std::string_view others, std::size_t training, std::size_t peers) {
+  const Message mine = decode(pending_.begin()->second);
+  abandon();
+  if (peers == 1) return;
+  Message theirs = decode(others);
+  for (auto entry = mine.rbegin(); entry != mine.rend(); ++entry) {
+    const auto& [key, own] = *entry;
+    Sum& sum = theirs[key];
+    const double known = sum.peers, expected = static_cast<double>(training - 1);
+    const double mean = known > 0 ? sum.value / known : own.value;
+    Record record{own.value, mean * expected / static_cast<double>(peers - 1), 1 + expected, own.subset,
+                  own.level};
+    sum.add(own);
+    if (known > 0 && sum.value > 0) {
+      const double measured = sketch_power(sum.sketch) / sum.value;
+      record.coherence =
+          std::min(measured + std::max(measured - 1, 0.) * (expected / known - 1), 1 + expected);
+    }
+
+    Quantity& quantity = quantities_[key.first];
+    if (std::exchange(quantity.training, training) != training) quantity.history.clear();
+    if (quantity.history.size() >= kHistory) quantity.history.erase(quantity.history.begin());
+    quantity.history.push_back(record);
+  }
+}
+
+void BatchStatistics::save(Writer& to) const {
+  to.put<std::uint64_t>(quantities_.size());
+  for (const auto& [name, quantity] : quantities_) {
+    to.text(name);
+    to.put<std::uint64_t>(quantity.latest.size());
+    for (const Sum& own : quantity.latest) {
+      to.put(own.value);
+      to.put(own.subset);
+      to.put(own.level);
+      to.array<double>(own.sketch);
+    }
+    to.array<Record>(quantity.history);
+    to.array<Size>(quantity.recent);
+    to.put(quantity.averaged);
+    for (const std::uint64_t number : {quantity.count, quantity.idle, quantity.training}) to.put(number);
+  }
+  to.put<std::uint64_t>(pending_.size());
+  for (const auto& [step, message] : pending_) {
+    to.put(step);
+    to.text(message);
+  }
+}
+
+BatchStatistics BatchStatistics::load(Reader& from, bool own) {
+  BatchStatistics loaded;
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    Quantity& quantity = loaded.quantities_[from.text()];
+    for (auto values = from.get<std::uint64_t>(); values > 0 && from.ok(); --values) {
+      const auto value = from.get<double>();
+      const auto subset = from.get<std::uint32_t>();
+      const auto level = from.get<double>();
+      quantity.latest.push_back({value, from.vector<double>(), 1, subset, level});
+    }
+    quantity.history = from.vector<Record>();
+    quantity.recent = from.vector<Size>();
+    if (quantity.latest.size() > kValuesPerMessage || quantity.history.size() > kHistory) from.fail();
+    quantity.averaged = from.get<double>();
+    for (std::uint64_t* number : {&quantity.count, &quantity.idle, &quantity.training})
+      *number = from.get<std::uint64_t>();
+    if (!own) quantity = {.history = std::move(quantity.history), .averaged = quantity.averaged};
+  }
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    const auto step = from.get<std::uint64_t>();
+    loaded.pending_[step] = from.text();
+  }
+  if (!own) loaded.pending_.clear();
+  return loaded;
+}
+
+}  // namespace gossamer

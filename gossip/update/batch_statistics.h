@@ -1,0 +1,148 @@
+// Estimates statistics of the combined batch of all peers, such as its number of tokens or the norm of its
+// gradient, without waiting for a collective.
+//
+// A peer that divides by a statistic of its own batch changes the objective: local clipping suppresses the
+// batches that contain a rare class, and a local token count favours short sequences. The objective is DDP's
+// if, for any batch of this peer, the divisor has the distribution that it has under DDP. A running mean of
+// the other peers does not give that, because division is not linear, and because their batches may be
+// correlated with this one, as when a sampler groups by length.
+//
+// The peers therefore add up their values in the background. A few steps later, each knows what the others
+// had in the same step. The estimate combines this peer's current value with theirs from one recent step,
+// which is drawn from those in which its own value was similar. For gradients, they also add up sketches,
+// which are random projections, and so learn how much the gradients have reinforced or cancelled each other.
+// The peer's own latest norms tell how far the others' have risen or fallen since that step.
+//
+// Earlier steps cannot tell whether the others share a spike. A peer whose gradient exceeds spike_limit()
+// therefore waits for their sketches of the current step (runtime/statistics/norm_exchange.h).
+//
+// This class does no I/O; runtime/statistics/background_sum.h adds up the messages. Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <limits>
+#include <map>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <utility>
+#include <vector>
+
+#include "base/serial.h"
+#include "gossip/update/summand.h"
+
+namespace gossamer {
+
+class BatchStatistics final : public Summand {
+ public:
+  static constexpr std::size_t kSketchSize = 512;
+  static constexpr std::size_t kHistory = 64;  // steps
+
+  // The statistic as a function of this peer's value in the current step. The caller can evaluate that on a
+  // device, and observe the value later.
+  struct Estimate {
+    struct Piece {
+      double start = -std::numeric_limits<double>::infinity();  // it applies from here to the next piece
+      double weight = 1, offset = 0;
+    };
+    std::vector<Piece> pieces = {Piece()};  // at most kHistory, in ascending order
+
+    double at(double own) const;
+  };
+
+  // Records this peer's value of a quantity in one step. For a gradient, that is its squared norm, and
+  // `sketch` is a projection of any scale that is the same on all peers. `subset` identifies the parameters,
+  // which may differ between steps and peers. A non-finite value counts as missing.
+  void observe(const std::string& name, double value, std::span<const float> sketch = {},
+               std::uint32_t subset = 0);
+  // Records the squared norm of an averaged gradient, which stands in until the first sum arrives.
+  void observe_averaged(const std::string& name, double value);
+
+  // The mean of a quantity over all `peers`.
+  Estimate mean(const std::string& name, std::size_t peers) const;
+  // The squared norm of the mean of their gradients. It prefers steps with the same `subset`.
+  Estimate squared_norm(const std::string& name, std::size_t peers, std::uint32_t subset = 0) const;
+
+  // The squared norm above which this peer's gradient is too unusual to clip it by that estimate.
+  double spike_limit(const std::string& name, double max_norm, std::uint32_t subset = 0) const;
+  // Encodes one gradient for combine(). The result is empty if it is not finite.
+  static std::string summarize(double squared_norm, std::span<const float> sketch);
+  // The squared norm of the mean gradient of all `peers`, of which `training` have not finished. The valid
+  // summaries among `others` stand in for the missing ones. Returns nothing if all are missing.
+  static std::optional<double> combine(std::string_view own, std::span<const std::string> others,
+                                       std::size_t training, std::size_t peers);
+
+  // Encodes the new values as a message in pending(). If the peers' steps are `aligned`, every step from the
+  // first value on has a message, so that all peers wait for the same sums. Otherwise, only steps with new
+  // values do, and they repeat the latest values of the other quantities.
+  void publish(std::uint64_t step, bool aligned) override;
+  const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
+  // Returns the sum of two messages. An empty one is neutral, and malformed parts are skipped.
+  static std::string add(std::string_view first, std::string_view second);
+  // Removes the first pending message, and records the sum of those of the other peers. `training` of all
+  // `peers` had not finished. If that number changes, the earlier steps are forgotten. Finished peers count
+  // as 0, as under DDP's join(), and missing values of the others as the mean of the known ones. REQUIRES:
+  // pending() is not empty.
+  void complete(std::string_view others, std::size_t training, std::size_t peers) override;
+  void abandon() override { pending_.erase(pending_.begin()); }
+
+  void save(Writer& to) const;
+  // The state is valid only if from.ok() afterwards. Unless it is this peer's `own`, the steps that it has
+  // recorded stand in only until the first sum arrives.
+  static BatchStatistics load(Reader& from, bool own);
+
+ private:
+  // The values of one or more peers in one step.
+  struct Sum {
+    double value = 0;
+    std::vector<double> sketch = {};  // each peer's has the norm of its gradient
+    std::uint32_t peers = 0;
+    // These describe only one peer.
+    std::uint32_t subset = 0;
+    double level = 0;
+
+    static std::optional<Sum> of(double value, std::span<const float> sketch);  // empty unless finite
+    void add(const Sum& other);
+    void save(Writer& to) const;
+    static Sum load(Reader& from);
+  };
+  // By name and, with local steps, by the number of later values in the same message.
+  using Message = std::map<std::pair<std::string, std::uint8_t>, Sum>;
+
+  struct Record {
+    double own = 0, others = 0;  // the latter is a mean
+    double coherence = 1;        // the squared norm of the gradients' sum, divided by the sum of theirs
+    std::uint64_t subset = 0;
+    double level = 0;  // before that step
+  };
+
+  struct Size {
+    double logarithm = 0;
+    std::uint64_t subset = 0;
+  };
+
+  struct Quantity {
+    std::vector<Sum> latest = {};      // the values of one message, oldest first
+    std::vector<Record> history = {};  // oldest first
+    std::vector<Size> recent = {};     // of the last kHistory positive values
+    double averaged = 0;
+    std::uint64_t count = 0;     // of local values
+    std::uint64_t idle = 1;      // messages since `latest` has changed
+    std::uint64_t training = 0;  // peers during `history`, or 0 if another peer has recorded that
+
+    double level() const;
+    double trend_exponent() const;
+    const Record& draw(double own, std::uint32_t subset) const;
+    Estimate estimate(std::size_t peers, bool is_norm, std::uint32_t subset) const;
+  };
+
+  static std::string encode(const Message& message);
+  static Message decode(std::string_view bytes);
+
+  std::map<std::string, Quantity> quantities_;
+  std::map<std::uint64_t, std::string> pending_;
+};
+
+}  // namespace gossamer

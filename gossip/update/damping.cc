@@ -1,0 +1,139 @@
+#include "gossip/update/damping.h"
+
+#include <algorithm>
+#include <cmath>
+#include <functional>
+#include <numeric>
+
+#include "gossip/vector_io.h"
+#include "kernels/vector.h"
+
+namespace gossamer {
+namespace {
+
+// Keeps the damping off where the updates are only noise, or the curvature is harmless.
+constexpr float kCorrelationMargin = 0.06f;
+
+// The correlation of successive updates if the gradients are independent noise. Curvature lowers it, and a
+// steady descent raises it.
+float noise_correlation(const TensorUpdate& update) {
+  const float m = update.momentum;
+  if (!update.nesterov) return m;
+  // The update weighs the gradients by 1 + m, m^2, m^3, ...
+  const float first = (1 + m) * (1 - m * m), tail = m * m * m * m;
+  return (first * m * m + tail * m) / (first * (1 + m) + tail);
+}
+
+// Returns the rows and columns of a tensor with at least two dimensions.
+std::pair<std::size_t, std::size_t> matrix_sides(std::span<const std::size_t> shape) {
+  while (shape.size() > 2 && shape.front() == 1) shape = shape.subspan(1);  // as in a table of positions
+  return {shape.front(), std::accumulate(shape.begin() + 1, shape.end(), std::size_t{1}, std::multiplies())};
+}
+
+}  // namespace
+
+std::vector<std::size_t> damped_columns(const std::vector<std::vector<std::size_t>>& shapes) {
+  std::vector<std::size_t> result(shapes.size());
+  std::size_t longest_side = 0;
+  for (std::size_t i = 0; i < shapes.size(); ++i) {
+    if (shapes[i].size() < 2) continue;
+    const auto [rows, columns] = matrix_sides(shapes[i]);
+    result[i] = columns;
+    longest_side = std::max({longest_side, rows, columns});
+  }
+  for (std::size_t i = 0; i < shapes.size(); ++i)
+    if (shapes[i].size() == 1 && shapes[i].front() <= longest_side) result[i] = 1;
+  return result;
+}
+
+std::vector<TensorUpdate> slice_updates(std::span<const TensorUpdate> updates, std::size_t first,
+                                        std::size_t size) {
+  std::vector<TensorUpdate> parts;
+  for (const TensorUpdate& update : updates) {
+    const std::size_t end = std::min(update.offset + update.count, first + size);
+    for (std::size_t begin = std::max(update.offset, first); begin < end; begin += parts.back().count) {
+      TensorUpdate& part = parts.emplace_back(update);
+      part.offset = begin - first;
+      part.count = end - begin;
+      if (update.columns == 0) continue;
+      const std::size_t rest_of_row = update.columns - (begin - update.offset) % update.columns;
+      part.columns = std::min(rest_of_row, part.count);
+      if (part.columns < update.columns)
+        part.count = part.columns;
+      else
+        part.count -= part.count % part.columns;
+    }
+  }
+  return parts;
+}
+
+void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> updates, VectorView before,
+                            VectorView model, std::uint64_t rounding) {
+  std::vector<DampedMatrix> matrices;
+  for (const TensorUpdate& update : updates) {
+    if (update.count == 0 || !adjusted_.insert(update.offset).second) continue;
+    DampedMatrix matrix{.offset = update.offset,
+                        .rows = 1,
+                        .columns = update.count,
+                        .scale = update.scale,
+                        .kept = 1 - update.decay};
+    if (damps_ && update.columns > 0) {
+      matrix.rows = update.count / update.columns;
+      matrix.columns = update.columns;
+      matrix.threshold = noise_correlation(update) - kCorrelationMargin;
+      Buffer<float>& state = states_[update.offset];
+      // The first projections are onto a random direction, so the next ones look like an overshoot. The
+      // damping therefore starts before the peers have moved apart, which is worth more than it costs.
+      if (state.size() != matrix.state_size()) state = initial_damping_state(stream, matrix);
+      matrix.state = state.span().data();
+    }
+    if (matrix.state != nullptr || matrix.scale != 1) matrices.push_back(matrix);
+  }
+  adjust_matrices(stream, matrices, before, model, rounding, workspace_);
+}
+
+void UpdateAdjuster::save(Stream& stream, Writer& to) const {
+  to.put<std::uint64_t>(states_.size());
+  for (const auto& [offset, state] : states_) {
+    to.put<std::uint64_t>(offset);
+    write_array(&stream, state.span(), to);
+  }
+}
+
+void UpdateAdjuster::load(Stream& stream, Reader& from) {
+  states_.clear();
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    Buffer<float>& state = states_[from.get<std::uint64_t>()];
+    const auto size = Reader(from).get<std::uint64_t>();
+    if (size > from.left() / sizeof(float)) return from.fail();
+    state = Buffer<float>(&stream, size);
+    read_array(&stream, from, state.span());
+  }
+}
+
+void DistanceWatch::observe(double norm, double lr) {
+  constexpr double kPeakDecay = 0.9, kFall = 4;
+  if (std::isnan(lr)) lr = 1;
+  if (!(norm > 0 && lr > 0)) return;
+  peak_ = std::max(kPeakDecay * peak_, norm);
+  if (mark_ == 0 || peak_ < mark_ / kFall)
+    doublings_ = 0;
+  else if (norm > 2 * mark_ * std::max(1., lr / mark_lr_))
+    ++doublings_;
+  else
+    return;
+  mark_ = peak_;
+  mark_lr_ = lr;
+}
+
+void DistanceWatch::save(Writer& to) const {
+  for (const double value : {peak_, mark_, mark_lr_}) to.put(value);
+  to.put(doublings_);
+}
+
+void DistanceWatch::load(Reader& from) {
+  for (double* const value : {&peak_, &mark_, &mark_lr_}) *value = from.get<double>();
+  doublings_ = from.get<std::uint32_t>();
+}
+
+}  // namespace gossamer

@@ -1,0 +1,67 @@
+// Keeps gossip stable at the step sizes of DDP. docs/update-rule.md explains the whole rule.
+//
+// A peer computes its gradient before the exchange in flight is applied. In a direction of curvature h, its
+// distance d from the mean then follows d[t+1] = -lr h d[t], which grows from lr h = 1 on. With a momentum of
+// 0.9, DDP is stable up to 3.8. Most of a layer's curvature lies in one direction of its inputs, so each
+// matrix has one direction along which its updates are shortened, for as long as they overshoot
+// (kernels/damping.h). The same pass applies the multiplier of each tensor. It needs no communication.
+//
+// Where that is not enough, DistanceWatch notices that the peers' distances keep growing.
+//
+// Neither class is thread-safe.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <set>
+#include <span>
+
+#include "base/serial.h"
+#include "gossip/update/tensor_update.h"
+#include "kernels/damping.h"
+
+namespace gossamer {
+
+class UpdateAdjuster {
+ public:
+  // Unless it `damps`, it only scales the updates.
+  explicit UpdateAdjuster(bool damps) : damps_(damps) {}
+
+  // Optional. Sizes the tables for a model, in which a slice may split the rows at both ends
+  // (slice_updates()).
+  void reserve(std::size_t tensors) { workspace_.max_matrices = tensors + 2; }
+  // Call whenever `before` has become a new copy of the model.
+  void begin_step() { adjusted_.clear(); }
+  // Adjusts the updates from `before` to `model`. Only the first update of a tensor in a step is known, so
+  // later ones are skipped. See adjust_matrices() for `rounding`. The stream must outlive this object.
+  void adjust(Stream& stream, std::span<const TensorUpdate> updates, VectorView before, VectorView model,
+              std::uint64_t rounding);
+
+  void save(Stream& stream, Writer& to) const;
+  void load(Stream& stream, Reader& from);
+
+ private:
+  const bool damps_;
+  std::map<std::size_t, Buffer<float>> states_;  // by the offset of the matrix
+  std::set<std::size_t> adjusted_;               // the offsets of this step
+  DampingWorkspace workspace_;
+};
+
+// Counts how often the corrections of successive rounds have doubled without falling back. A jump counts only
+// once, whatever its size, and growth that follows the learning rate does not count.
+class DistanceWatch {
+ public:
+  // `norm` is that of one round's correction. `lr` is NaN if it is unknown.
+  void observe(double norm, double lr);
+  unsigned doublings() const { return doublings_; }
+
+  void save(Writer& to) const;
+  void load(Reader& from);
+
+ private:
+  double peak_ = 0;                // the largest recent norm
+  double mark_ = 0, mark_lr_ = 0;  // the norm and the learning rate when the count last changed
+  std::uint32_t doublings_ = 0;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,78 @@
+#include "gossip/update/lr_scale.h"
+
+#include <utility>
+#include <vector>
+
+#include "kernels/convert.h"
+
+namespace gossamer {
+
+// Takes evenly spaced blocks, because each copy is a kernel launch on a GPU.
+void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample) {
+  constexpr std::size_t kBlocks = 64;
+  for (std::size_t block = 0; block < kBlocks; ++block) {
+    const std::size_t begin = sample.size() * block / kBlocks,
+                      count = sample.size() * (block + 1) / kBlocks - begin;
+    if (count > 0)
+      read_view(stream, gradient.subspan(begin * gradient.size() / sample.size(), count),
+                sample.subspan(begin, count));
+  }
+}
+
+void LrScaleEstimator::observe(std::span<const TensorSample> samples, const Normalization& normalization,
+                               const Multipliers& used, bool averaged) {
+  for (const TensorSample& sample : samples) shadow_.observe(sample, normalization, used, averaged);
+  if (!averaged) active_ = has_news_ = true;
+}
+
+void LrScaleEstimator::publish(std::uint64_t number) {
+  if (std::exchange(has_news_, false)) pending_[number] = usage_.message();
+}
+
+void LrScaleEstimator::compare(std::string_view other) {
+  usage_.compare(pending_.begin()->second, other);
+  pending_.erase(pending_.begin());
+}
+
+std::string LrScaleEstimator::statistics() const {
+  Writer to;
+  to.text(usage_.statistics());
+  to.text(shadow_.statistics());
+  return to.string();
+}
+
+void LrScaleEstimator::update(std::span<const std::string> statistics) {
+  std::vector<std::string> of_shadows;
+  for (const std::string& process : statistics) {
+    Reader from(process);
+    usage_.update(from.text());  // all processes use the same parameters, so any one of them will do
+    of_shadows.push_back(from.text());
+  }
+  shadow_.update(of_shadows);
+}
+
+void LrScaleEstimator::save(Writer& to) const {
+  shadow_.save(to);
+  for (const bool flag : {active_, has_news_}) to.put<std::uint8_t>(flag);
+  to.put<std::uint64_t>(pending_.size());
+  for (const auto& [number, message] : pending_) {
+    to.put(number);
+    to.text(message);
+  }
+  usage_.save(to);
+}
+
+LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
+  LrScaleEstimator loaded;
+  loaded.shadow_ = ShadowOptimizer::load(from, own);
+  for (bool* const flag : {&loaded.active_, &loaded.has_news_}) *flag = from.get<std::uint8_t>() != 0;
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    const auto number = from.get<std::uint64_t>();
+    loaded.pending_[number] = from.text();
+  }
+  loaded.usage_ = ParameterUsage::load(from);
+  if (!own) loaded.pending_.clear();
+  return loaded;
+}
+
+}  // namespace gossamer

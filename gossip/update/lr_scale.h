@@ -1,0 +1,60 @@
+// Everything that `lr_scale: auto` measures: the multipliers, and how the peers share rarely used parameters.
+//
+// This class does no I/O; runtime/statistics/sample_exchange.h delivers the messages. Not thread-safe.
+#pragma once
+
+#include <cstdint>
+#include <map>
+#include <span>
+#include <string>
+#include <string_view>
+
+#include "base/memory.h"
+#include "base/serial.h"
+#include "base/vector_view.h"
+#include "gossip/update/parameter_usage.h"
+#include "gossip/update/shadow_optimizer.h"
+
+namespace gossamer {
+
+// Copies a fixed sample of `gradient` to `sample`. Both are in the stream's memory.
+void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample);
+
+class LrScaleEstimator {
+ public:
+  // Records one update of an adaptive optimizer; see ShadowOptimizer::observe(). It has no samples if all its
+  // gradients are sparse.
+  void observe(std::span<const TensorSample> samples, const Normalization& normalization,
+               const Multipliers& used, bool averaged);
+  // Whether no update has had local gradients yet.
+  bool empty() const { return !active_; }
+
+  ShadowOptimizer& shadow() { return shadow_; }
+  const ShadowOptimizer& shadow() const { return shadow_; }
+  ParameterUsage& usage() { return usage_; }
+
+  // Puts the message of usage() in pending(), if there was a local update since the last call.
+  void publish(std::uint64_t number);
+  // The messages that have not been compared yet, by number.
+  const std::map<std::uint64_t, std::string>& pending() const { return pending_; }
+  // Compares the first pending message with that of another peer, and removes it.
+  // REQUIRES: pending() is not empty.
+  void compare(std::string_view other);
+
+  // The results change only in update(), which takes the statistics() of all processes of this peer.
+  std::string statistics() const;
+  void update(std::span<const std::string> statistics);
+
+  void save(Writer& to) const;
+  // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
+  // valid only if from.ok() afterwards.
+  static LrScaleEstimator load(Reader& from, bool own);
+
+ private:
+  ShadowOptimizer shadow_;
+  ParameterUsage usage_;
+  std::map<std::uint64_t, std::string> pending_;
+  bool active_ = false, has_news_ = false;
+};
+
+}  // namespace gossamer

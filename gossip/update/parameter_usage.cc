@@ -1,0 +1,147 @@
+#include "gossip/update/parameter_usage.h"
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <limits>
+
+namespace gossamer {
+namespace {
+
+// Per comparison. It averages over the partners, which take turns.
+constexpr double kUsageDecay = 0.95;
+
+// Takes the place of a parameter and precedes the part of RowOverlap, so that dense models send nothing for
+// it.
+constexpr std::uint32_t kRowsFollow = std::numeric_limits<std::uint32_t>::max();
+
+void append_rows(std::string_view rows, Writer& to) {
+  if (rows.empty()) return;
+  to.put(kRowsFollow);
+  to.text(rows);
+}
+
+// Converts a mask that ends at step `from` into one that ends at `to`.
+std::uint64_t shift_steps(std::uint64_t mask, std::uint64_t from, std::uint64_t to) {
+  return to >= from && to - from < 64 ? mask << (to - from) : 0;
+}
+
+}  // namespace
+
+void ParameterUsage::observe(std::uint64_t step, std::span<const std::uint32_t> unused,
+                             std::span<const std::uint32_t> updated, double peers) {
+  if (step <= history_.step) history_ = {};
+  history_.observed = shift_steps(history_.observed, history_.step, step) | 1;
+  for (auto& [parameter, mask] : history_.unused) mask = shift_steps(mask, history_.step, step);
+  for (const std::uint32_t parameter : unused) history_.unused[parameter] |= 1;
+  std::erase_if(history_.unused, [](const auto& entry) { return entry.second == 0; });
+  history_.step = step;
+
+  for (auto& [parameter, estimate] : estimates_) {
+    const double overlap = std::max(estimate.overlap, 1e-6);
+    estimate.updates = (1 - std::pow(1 - overlap, peers)) / overlap;
+    // The limit keeps the updates from going on long after the last use.
+    if ((history_.uses(parameter, step) & 1) != 0)
+      estimate.owed = std::min(estimate.owed + estimate.updates - 1, 2 * peers);
+  }
+  for (const std::uint32_t parameter : updated)
+    if (const auto found = estimates_.find(parameter); found != estimates_.end()) found->second.owed -= 1;
+}
+
+std::string ParameterUsage::message() const {
+  Writer to;
+  to.put(history_.step);
+  to.put(history_.observed);
+  for (const auto& [parameter, mask] : history_.unused) {
+    to.put(parameter);
+    to.put(mask);
+  }
+  append_rows(rows_.message(), to);
+  return to.string();
+}
+
+ParameterUsage::History ParameterUsage::History::decode(std::string_view message) {
+  Reader from(message);
+  History history{from.get<std::uint64_t>(), from.get<std::uint64_t>(), {}};
+  while (from.left() > 0) {
+    const auto parameter = from.get<std::uint32_t>();
+    if (parameter == kRowsFollow)
+      history.rows = from.text();
+    else
+      history.unused[parameter] = from.get<std::uint64_t>();
+  }
+  return from.ok() ? history : History();
+}
+
+std::uint64_t ParameterUsage::History::uses(std::uint32_t parameter, std::uint64_t last) const {
+  const auto found = unused.find(parameter);
+  return shift_steps(found == unused.end() ? observed : observed & ~found->second, step, last);
+}
+
+void ParameterUsage::compare(std::string_view own, std::string_view other) {
+  const History ours = History::decode(own), theirs = History::decode(other);
+  rows_.compare(theirs.rows);
+  const std::uint64_t last = std::max(ours.step, theirs.step);
+  const std::uint64_t common =
+      shift_steps(ours.observed, ours.step, last) & shift_steps(theirs.observed, theirs.step, last);
+  for (const auto& [parameter, mask] : theirs.unused) counts_.try_emplace(parameter);
+  for (auto& [parameter, counts] : counts_) {
+    const std::uint64_t uses = ours.uses(parameter, last) & common;
+    if (uses == 0) continue;  // the estimate has to last until the next use
+    counts.own = kUsageDecay * counts.own + std::popcount(uses);
+    counts.both = kUsageDecay * counts.both + std::popcount(uses & theirs.uses(parameter, last));
+  }
+}
+
+std::string ParameterUsage::statistics() const {
+  Writer to;
+  for (const auto& [parameter, counts] : counts_) {
+    if (counts.both == counts.own && !estimates_.contains(parameter)) continue;
+    to.put(parameter);
+    to.put(counts.both / counts.own);
+  }
+  append_rows(rows_.statistics(), to);
+  return to.string();
+}
+
+void ParameterUsage::update(std::string_view statistics) {
+  for (Reader from(statistics); from.left() > 0;) {
+    if (const auto parameter = from.get<std::uint32_t>(); parameter == kRowsFollow)
+      rows_.update(from.text());
+    else
+      estimates_[parameter].overlap = from.get<double>();
+  }
+}
+
+void ParameterUsage::save(Writer& to) const {
+  to.text(message());
+  to.put<std::uint64_t>(counts_.size());
+  for (const auto& [parameter, counts] : counts_) {
+    to.put(parameter);
+    to.put(counts.own);
+    to.put(counts.both);
+  }
+  to.put<std::uint64_t>(estimates_.size());
+  for (const auto& [parameter, estimate] : estimates_) {
+    to.put(parameter);
+    for (const double value : {estimate.overlap, estimate.updates, estimate.owed}) to.put(value);
+  }
+  rows_.save(to);
+}
+
+ParameterUsage ParameterUsage::load(Reader& from) {
+  ParameterUsage loaded;
+  loaded.history_ = History::decode(from.text());
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    Counts& counts = loaded.counts_[from.get<std::uint32_t>()];
+    counts = {from.get<double>(), from.get<double>()};
+  }
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    Estimate& estimate = loaded.estimates_[from.get<std::uint32_t>()];
+    estimate = {from.get<double>(), from.get<double>(), from.get<double>()};
+  }
+  loaded.rows_ = RowOverlap::load(from);
+  return loaded;
+}
+
+}  // namespace gossamer

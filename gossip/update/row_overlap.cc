@@ -1,0 +1,156 @@
+#include "gossip/update/row_overlap.h"
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+#include <iterator>
+#include <numbers>
+#include <span>
+#include <utility>
+
+namespace gossamer {
+namespace {
+
+constexpr double kRowOverlapDecay = 0.95;  // per comparison
+constexpr std::size_t kKeptRowSamples = 64;
+
+std::uint64_t hash_of_row(std::uint64_t entry) { return entry >> 32; }
+
+const std::uint64_t* find_row(const RowOverlap::Sample& sample, std::uint64_t entry) {
+  const auto found = std::ranges::lower_bound(sample, hash_of_row(entry), {}, hash_of_row);
+  return found != sample.end() && hash_of_row(*found) == hash_of_row(entry) ? &*found : nullptr;
+}
+
+// Whether the sample would have this row if its gradient did.
+bool covers_row(const RowOverlap::Sample& sample, std::uint64_t entry) {
+  return sample.size() < RowOverlap::kSampleSize || hash_of_row(entry) <= hash_of_row(sample.back());
+}
+
+void write_rows(std::uint64_t step, const RowOverlap::Sample& sample, Writer& to) {
+  to.put(step);
+  to.array<std::uint64_t>(sample);
+}
+
+std::pair<std::uint64_t, RowOverlap::Sample> read_rows(Reader& from) {
+  const auto step = from.get<std::uint64_t>();
+  RowOverlap::Sample sample(
+      std::min<std::uint64_t>(Reader(from).get<std::uint64_t>(), RowOverlap::kSampleSize));
+  from.array(std::span(sample));
+  return {step, std::move(sample)};
+}
+
+}  // namespace
+
+void RowOverlap::observe(std::uint32_t table, std::uint64_t step, Sample sample) {
+  auto& own = tables_[table].own;
+  own.erase(own.lower_bound(step), own.end());
+  own[step] = std::move(sample);
+  if (own.size() > kKeptRowSamples) own.erase(own.begin());
+}
+
+std::string RowOverlap::message() const {
+  Writer to;
+  for (const auto& [number, table] : tables_) {
+    if (table.own.empty()) continue;
+    to.put(number);
+    write_rows(table.own.rbegin()->first, table.own.rbegin()->second, to);
+  }
+  return to.string();
+}
+
+void RowOverlap::Table::add(const Sample& theirs, const Sample& same_step, const Sample& previous) {
+  int count = 0, now = 0, before = 0, differences = 0;
+  for (const std::uint64_t entry : theirs) {
+    if (!covers_row(same_step, entry) || !covers_row(previous, entry)) break;
+    ++count;
+    before += find_row(previous, entry) != nullptr;
+    if (const std::uint64_t* match = find_row(same_step, entry)) {
+      ++now;
+      differences += std::popcount(*match ^ entry);
+    }
+  }
+  // Without new evidence, an estimate stays as it is.
+  if (count > before || now != before) {
+    shared = kRowOverlapDecay * shared + (now - before);
+    rows = kRowOverlapDecay * rows + (count - before);
+  }
+  if (now > 0) {
+    different_signs = kRowOverlapDecay * different_signs + differences;
+    signs = kRowOverlapDecay * signs + 32 * now;
+  }
+}
+
+void RowOverlap::compare(std::string_view other) {
+  for (Reader from(other); from.left() > 0;) {
+    const auto table = tables_.find(from.get<std::uint32_t>());
+    auto sample = read_rows(from);
+    if (!from.ok()) break;
+    if (table != tables_.end()) table->second.waiting.insert(std::move(sample));
+  }
+  for (auto& [number, table] : tables_) {
+    auto& waiting = table.waiting;
+    while (!waiting.empty() && table.own.lower_bound(waiting.begin()->first) != table.own.end()) {
+      if (const auto own = table.own.find(waiting.begin()->first);
+          own != table.own.end() && own != table.own.begin())
+        table.add(waiting.begin()->second, own->second, std::prev(own)->second);
+      waiting.erase(waiting.begin());
+    }
+    if (waiting.size() > kKeptRowSamples) waiting.erase(std::prev(waiting.end()));
+  }
+}
+
+std::string RowOverlap::statistics() const {
+  Writer to;
+  for (const auto& [number, table] : tables_) {
+    to.put(number);
+    // About one standard error is discounted, or the clamp would turn noise into sharing.
+    const double rows = std::max(table.rows, 1.), noise = 0.4 * std::sqrt(rows);
+    to.put(std::clamp((table.shared - noise) / (rows - noise), 0., 1.));
+    // Two vectors at an angle a differ in a share a / pi of their signs.
+    to.put(std::max(std::cos(std::numbers::pi * table.different_signs / table.signs), 0.));
+  }
+  return to.string();
+}
+
+void RowOverlap::update(std::string_view statistics) {
+  for (Reader from(statistics); from.left() > 0;) {
+    Table& table = tables_[from.get<std::uint32_t>()];
+    table.estimate = {from.get<double>(), from.get<double>()};
+  }
+}
+
+std::map<std::uint32_t, RowOverlap::Estimate> RowOverlap::estimates() const {
+  std::map<std::uint32_t, Estimate> estimates;
+  for (const auto& [number, table] : tables_) estimates[number] = table.estimate;
+  return estimates;
+}
+
+void RowOverlap::save(Writer& to) const {
+  to.put<std::uint64_t>(tables_.size());
+  for (const auto& [number, table] : tables_) {
+    to.put(number);
+    for (const auto* samples : {&table.own, &table.waiting}) {
+      to.put<std::uint64_t>(samples->size());
+      for (const auto& [step, sample] : *samples) write_rows(step, sample, to);
+    }
+    for (const double value : {table.shared, table.rows, table.different_signs, table.signs,
+                               table.estimate.shared, table.estimate.correlation})
+      to.put(value);
+  }
+}
+
+RowOverlap RowOverlap::load(Reader& from) {
+  RowOverlap loaded;
+  for (auto tables = from.get<std::uint64_t>(); tables > 0 && from.ok(); --tables) {
+    Table& table = loaded.tables_[from.get<std::uint32_t>()];
+    for (auto* samples : {&table.own, &table.waiting})
+      for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left)
+        samples->insert(read_rows(from));
+    for (double* value : {&table.shared, &table.rows, &table.different_signs, &table.signs,
+                          &table.estimate.shared, &table.estimate.correlation})
+      *value = from.get<double>();
+  }
+  return loaded;
+}
+
+}  // namespace gossamer

@@ -1,0 +1,458 @@
+#include "gossip/update/shadow_optimizer.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <array>
+#include <cmath>
+#include <cstring>
+#include <numbers>
+#include <numeric>
+#include <utility>
+
+#include "kernels/codes.h"
+
+namespace gossamer {
+namespace {
+
+constexpr double kMultiplierDecay = 0.7;
+constexpr double kUpdateDecay = 0.9, kAgreementDecay = 0.97;
+// Peers whose gradients cancel would need any multiplier, and their own updates would drive them apart. It is
+// therefore at most this many times what independent peers need.
+constexpr double kCancellationLimit = 1.25;
+// The multiplier makes up for a stale second moment, but would be a few steps late if large gradients
+// returned. Beyond this factor, the moment therefore forgets at the script's rate.
+constexpr double kMaxStaleness = 1.5;
+// The limit of a multiplier, relative to the sqrt(peers) that noise needs. It starts at 1 and rises with the
+// updates, because a young second moment changes faster than the sums arrive.
+constexpr double kMaxRatio = 4, kStepsPerRatio = 16;
+// Below the square of the usual beta1, the updates of a weight without gradients would grow.
+constexpr double kMinSpikeDecay = 0.81;
+// Local steps leave gaps between the samples, but a second moment needs several of them.
+constexpr double kMinSkippedDecay = 0.9;
+// Shuffled data reaches 0.85 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
+constexpr double kPoorAgreement = 0.75, kSignAgreement = 2 / std::numbers::pi;
+constexpr std::uint64_t kPoorComparisons = 100;
+// The multipliers of a small sample can fall this far by chance.
+constexpr double kReportedOvershoot = 2;
+constexpr std::size_t kMinOvershootSize = 128;  // parameters
+
+float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
+
+// Samples travel as bfloat16, which has the range of any gradient.
+constexpr std::size_t kBf16Block = 64;  // values per call of the Writer, which costs more than a value
+
+void put_bf16(std::span<const float> values, Writer& to) {
+  std::array<std::uint16_t, kBf16Block> codes;
+  for (std::size_t first = 0; first < values.size(); first += kBf16Block) {
+    const std::size_t count = std::min(kBf16Block, values.size() - first);
+    for (std::size_t i = 0; i < count; ++i) codes[i] = static_cast<std::uint16_t>(to_bf16(values[first + i]));
+    to.bytes(std::as_bytes(std::span(codes).first(count)));
+  }
+}
+
+void get_bf16(Reader& from, std::span<float> values) {
+  const std::span<const std::byte> bytes = from.bytes(values.size() * sizeof(std::uint16_t));
+  for (std::size_t i = 0; i < bytes.size() / sizeof(std::uint16_t); ++i) {
+    std::uint16_t code = 0;
+    std::memcpy(&code, bytes.data() + i * sizeof code, sizeof code);
+    values[i] = finite_or_zero(float_of(std::uint32_t{code} << 16));
+  }
+}
+
+double bias_correction(double decay, std::uint64_t steps) {
+  return 1 - std::pow(decay, static_cast<double>(steps));
+}
+
+}  // namespace
+
+SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
+                              std::size_t process, std::size_t processes) {
+  constexpr std::size_t kElementsPerValue = 512, kMinTotal = 512, kMaxTotal = 16384, kMin = 8, kMax = 512;
+  if (size == 0) return {};
+  const std::size_t total = std::clamp(model_size / kElementsPerValue, kMinTotal, kMaxTotal);
+  const std::size_t count = std::min(size, std::clamp(total / tensors, kMin, kMax));
+  // A stride that shares a factor with the length of a row would visit only some columns.
+  std::size_t stride = size / count;
+  while (std::gcd(stride, size) != 1) --stride;
+  const std::size_t margin = (size - 1 - (count - 1) * stride) / 2;
+  const std::size_t begin = (count * process + processes - 1) / processes;
+  const std::size_t end = (count * (process + 1) + processes - 1) / processes;
+  if (begin == end) return {};
+  return {margin + begin * stride, stride, end - begin};
+}
+
+void ShadowOptimizer::SecondMoment::add(std::span<const float> values, double decay, bool shared) {
+  const double share = decay < 1 ? 1 - decay : 1;
+  double mean = 0;
+  if (shared)
+    for (const double value : values) mean += value * value / static_cast<double>(values.size());
+  for (std::size_t i = 0; i < values.size(); ++i)
+    squares[i] = decay * squares[i] + share * (shared ? mean : double{values[i]} * values[i]);
+  weight = decay * weight + share;
+}
+
+double ShadowOptimizer::SecondMoment::normalize(std::size_t i, double value, double epsilon) const {
+  return squares[i] > 0 ? value / (std::sqrt(squares[i] / weight) + epsilon) : 0;
+}
+
+void ShadowOptimizer::Tensor::restart(std::size_t count, std::uint64_t earlier_steps, double beta2) {
+  *this = {.sample = std::vector<float>(count)};
+  for (std::vector<double>* values : {&local.squares, &global.squares, &ideal, &actual})
+    values->resize(count);
+  local.weight = bias_correction(beta2, earlier_steps);
+}
+
+// DDP's optimizer would remember the steps before the shadow's first too, at `share` of a peer's power.
+void ShadowOptimizer::Tensor::inherit_second_moment(double share) {
+  inherits = false;
+  global.weight = bias_correction(normalization.second_moment, steps);
+  for (std::size_t i = 0; i < sample.size(); ++i)
+    global.squares[i] = share * local.squares[i] * global.weight / local.weight;
+}
+
+bool ShadowOptimizer::is_stale(std::span<const std::uint32_t> keys) const {
+  double excess = 0;
+  for (const std::uint32_t key : keys)
+    if (const auto found = tensors_.find(key); found != tensors_.end())
+      excess += static_cast<double>(found->second.size) * std::log(found->second.staleness / kMaxStaleness);
+  return excess > 0;
+}
+
+double ShadowOptimizer::Tensor::limit(double value, double peers) const {
+  const double largest = std::clamp(static_cast<double>(steps) / kStepsPerRatio, 1., kMaxRatio);
+  return std::min(value, largest * std::sqrt(peers));
+}
+
+// Over the elements of all measured tensors, or 1 if there are none.
+double ShadowOptimizer::mean_ratio(double peers) const {
+  double weighted = 0, size = 0;
+  for (const auto& [key, tensor] : tensors_) {
+    if (tensor.ratio == 0) continue;
+    weighted += static_cast<double>(tensor.size) * tensor.limit(tensor.ratio, peers);
+    size += static_cast<double>(tensor.size);
+  }
+  return size > 0 ? weighted / size : 1;
+}
+
+Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
+                                         const Normalization& normalization, std::size_t peers,
+                                         std::uint64_t unobserved, double spike_share) const {
+  const auto n = static_cast<double>(peers);
+  const double beta2 = normalization.second_moment;
+  // The mean covers the tensors of all groups, and only a spike or a tensor without a ratio needs it.
+  const auto is_unmeasured = [this](std::uint32_t key) {
+    const auto found = tensors_.find(key);
+    return found != tensors_.end() && !(found->second.ratio > 0);
+  };
+  const double usual_ratio = spike_share > 0 || std::ranges::any_of(keys, is_unmeasured) ? mean_ratio(n) : 1;
+  const double usual_beta2 = normalization.adam && !is_stale(keys) ? 1 - (1 - beta2) / n : beta2;
+  Multipliers result{.second_moment = usual_beta2};
+  if (normalization.adam && spike_share > 0) {
+    // The ratios are a few steps late. They stay right if a spike adds ratio^2 times as much to the second
+    // moment as it does under DDP. The usual beta2 does so only if no other peer shares the spike.
+    const double matching = 1 - (1 - beta2) * usual_ratio * usual_ratio * spike_share;
+    result.second_moment = std::min(usual_beta2, std::max(matching, kMinSpikeDecay));
+  }
+  const double gained = 1 - std::pow(usual_beta2, static_cast<double>(unobserved)) * result.second_moment;
+
+  // The optimizer applies the mean multiplier, so that 16-bit weights are rounded at about the right size.
+  double weighted = 0, size = 0;
+  for (const std::uint32_t key : keys) {
+    double& scale = result.residuals.emplace_back(0);
+    const auto found = tensors_.find(key);
+    if (found == tensors_.end()) continue;
+    const Tensor& tensor = found->second;
+    // A sample may miss all weights that have gradients, as in a table of which few rows are used.
+    scale = tensor.limit(tensor.ratio > 0 ? tensor.ratio : usual_ratio, n);
+    if (normalization.adam) {
+      // Adam corrects its bias as if it had always had the new beta2.
+      const double weight = (1 - gained) * tensor.local.weight + gained;
+      scale *= std::sqrt(weight / bias_correction(result.second_moment, tensor.steps + unobserved + 1));
+    }
+    weighted += static_cast<double>(tensor.size) * scale;
+    size += static_cast<double>(tensor.size);
+  }
+  if (size > 0) result.lr_scale = weighted / size;
+  for (double& scale : result.residuals) scale = scale > 0 ? scale / result.lr_scale : 1;
+  return result;
+}
+
+void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& normalization,
+                              const Multipliers& used, bool averaged) {
+  Tensor& tensor = tensors_[sample.key];
+  if (sample.steps > 0 && sample.steps == tensor.steps) return;  // a fused optimizer has skipped an overflow
+  const std::uint64_t steps = sample.steps > 0 ? sample.steps : tensor.steps + 1;
+  // The optimizer's state may be older than the shadow, or may have been replaced.
+  if (tensor.steps == 0 || steps < tensor.steps || tensor.sample.size() != sample.gradient.size()) {
+    tensor.restart(sample.gradient.size(), steps - 1, used.second_moment);
+    tensor.inherits = sample.steps > 1;
+  }
+  tensor.steps = steps;
+  tensor.size = sample.size;
+  tensor.normalization = normalization;
+  const bool shared = tensor.normalization.factored &= sample.is_matrix;
+
+  const double momentum = normalization.momentum;
+  for (std::size_t i = 0; i < tensor.sample.size(); ++i)
+    tensor.sample[i] =
+        static_cast<float>(momentum * tensor.sample[i] + (1 - momentum) * finite_or_zero(sample.gradient[i]));
+  tensor.local.add(tensor.sample, used.second_moment, shared);
+  for (std::size_t i = 0; i < sample.squares.size(); ++i)
+    tensor.local.squares[i] = finite_or_zero(sample.squares[i]);
+  if (averaged && tensor.inherits) return tensor.inherit_second_moment(1);
+  if (averaged) return tensor.global.add(tensor.sample, normalization.second_moment, shared);
+  publishes_ = true;
+  if (!sample.is_used) return;  // DDP makes an update only if another peer has a gradient
+
+  double epsilon = used.lr_scale * normalization.epsilon;
+  if (normalization.adam)
+    epsilon *= std::sqrt(bias_correction(used.second_moment, tensor.steps) / tensor.local.weight);
+  Sum& own = latest_.sums[sample.key] = {tensor.sample, std::vector<float>(tensor.sample.size())};
+  for (std::size_t i = 0; i < tensor.sample.size(); ++i) {
+    own.normalized[i] = static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon));
+    own.power += own.normalized[i] * own.normalized[i];
+  }
+}
+
+void ShadowOptimizer::Message::add(const Message& other) {
+  peers += other.peers;
+  for (const auto& [key, theirs] : other.sums) {
+    const auto [entry, is_new] = sums.try_emplace(key, theirs);
+    Sum& sum = entry->second;
+    if (is_new || sum.gradient.size() != theirs.gradient.size()) continue;
+    for (std::size_t i = 0; i < sum.gradient.size(); ++i) {
+      sum.gradient[i] = finite_or_zero(sum.gradient[i] + theirs.gradient[i]);
+      sum.normalized[i] = finite_or_zero(sum.normalized[i] + theirs.normalized[i]);
+    }
+    sum.power = finite_or_zero(sum.power + theirs.power);
+  }
+}
+
+std::string ShadowOptimizer::Message::encode() const {
+  Writer to;
+  to.put(peers);
+  for (const auto& [key, sum] : sums) {
+    to.put(key);
+    to.put(static_cast<std::uint16_t>(sum.gradient.size()));
+    put_bf16({&sum.power, 1}, to);
+    put_bf16(sum.gradient, to);
+    put_bf16(sum.normalized, to);
+  }
+  return to.string();
+}
+
+ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes) {
+  Reader from(bytes);
+  Message message{from.get<std::uint32_t>()};
+  while (from.left() > 0) {
+    Sum& sum = message.sums[from.get<std::uint32_t>()];
+    const std::size_t count = from.get<std::uint16_t>();
+    sum = {std::vector<float>(count), std::vector<float>(count)};
+    get_bf16(from, {&sum.power, 1});
+    get_bf16(from, sum.gradient);
+    get_bf16(from, sum.normalized);
+  }
+  if (!from.ok()) return {};
+  return message;
+}
+
+// A peer has a message in every step from its first on. Its missing gradients count as zeros, as under DDP.
+void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
+  aligned_ = aligned;
+  if (!publishes_) return;
+  latest_.peers = 1;
+  pending_[step] = std::exchange(latest_, {}).encode();
+}
+
+std::string ShadowOptimizer::add(std::string_view first, std::string_view second) {
+  if (first.empty() || second.empty()) return std::string(first.empty() ? second : first);
+  Message sum = Message::decode(first);
+  sum.add(Message::decode(second));
+  return sum.encode();
+}
+
+void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t) {
+  // Samples that repeat, as those of finished peers do, would look like steady gradients.
+  const Message theirs = Message::decode(others);
+  if (!aligned_ && std::exchange(last_others_, others) == others && !theirs.sums.empty()) return abandon();
+  const std::uint64_t step = pending_.begin()->first;
+  const std::uint64_t elapsed = compared_step_ > 0 && step > compared_step_ ? step - compared_step_ : 1;
+  compared_step_ = step;
+  Message all = Message::decode(pending_.begin()->second);
+  abandon();
+  all.add(theirs);
+  if (all.peers < 2) return;
+  for (const auto& [key, sum] : all.sums) {
+    const auto found = tensors_.find(key);
+    if (found != tensors_.end() && found->second.sample.size() == sum.gradient.size())
+      found->second.compare(sum, all.peers, elapsed);
+  }
+  poor_comparisons_ = agrees_poorly_ ? poor_comparisons_ + 1 : 0;
+}
+
+// The optimizer's first moment is left out of both updates. They then come from the same samples, even if
+// some steps are missing or repeated, as in an asynchronous run.
+void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_t elapsed) {
+  if (inherits && sum.power > 0) {
+    const double joint =
+        std::inner_product(sum.normalized.begin(), sum.normalized.end(), sum.normalized.begin(), 0.);
+    inherit_second_moment(std::clamp(joint / sum.power, 1., peers) / peers);
+  }
+  std::vector<float> mean = sum.gradient;
+  for (float& value : mean) value = static_cast<float>(value / peers);
+  const double beta2 = normalization.second_moment;
+  global.add(mean, std::max(std::pow(beta2, static_cast<double>(elapsed)), std::min(beta2, kMinSkippedDecay)),
+             normalization.factored);
+
+  Powers now{.independent = sum.power / (peers * peers), .single = sum.power / peers};
+  for (std::size_t i = 0; i < mean.size(); ++i) {
+    const double wanted = global.normalize(i, mean[i], normalization.epsilon),
+                 made = sum.normalized[i] / peers;
+    now.ideal += wanted * wanted;
+    now.actual += made * made;
+    ideal[i] = kUpdateDecay * ideal[i] + wanted;
+    actual[i] = kUpdateDecay * actual[i] + made;
+    now.smooth_ideal += ideal[i] * ideal[i];
+    now.smooth_actual += actual[i] * actual[i];
+    now.smooth_product += ideal[i] * actual[i];
+  }
+  for (double* power : {&powers.ideal, &powers.actual, &powers.independent, &powers.single})
+    *power *= kMultiplierDecay;
+  for (double* power : {&powers.smooth_ideal, &powers.smooth_actual, &powers.smooth_product})
+    *power *= kAgreementDecay;
+  powers.add(now);
+}
+
+void ShadowOptimizer::Powers::add(const Powers& other) {
+  ideal += other.ideal;
+  actual += other.actual;
+  independent += other.independent;
+  single += other.single;
+  smooth_ideal += other.smooth_ideal;
+  smooth_actual += other.smooth_actual;
+  smooth_product += other.smooth_product;
+}
+
+std::string ShadowOptimizer::statistics() const {
+  Writer to;
+  for (const auto& [key, tensor] : tensors_) {
+    to.put(key);
+    to.array<Powers>({&tensor.powers, 1});
+  }
+  return to.string();
+}
+
+void ShadowOptimizer::update(std::span<const std::string> statistics) {
+  // Updates are about 1. Smaller sums are only the fading remains of earlier steps.
+  constexpr double kNegligible = 1e-30;
+  std::map<std::uint32_t, Powers> totals;
+  for (const std::string& process : statistics) {
+    for (Reader from(process); from.left() > 0;) {
+      Powers& total = totals[from.get<std::uint32_t>()];
+      Powers part;
+      from.array<Powers>({&part, 1});
+      total.add(part);
+    }
+  }
+  double agreeing = 0, attainable = 0, all = 0, log_overshoot = 0;
+  for (auto& [key, tensor] : tensors_) {
+    const Powers& total = totals[key];
+    if (std::min(total.ideal, total.independent) < kNegligible) continue;
+    const double actual =
+        std::max(std::sqrt(total.actual), std::sqrt(total.independent) / kCancellationLimit);
+    const double used = std::exchange(tensor.ratio, std::sqrt(total.ideal) / actual);
+    // Until DDP's optimizer begins to forget, a longer memory cannot be the cause of a difference.
+    if (static_cast<double>(tensor.steps) * (1 - tensor.normalization.second_moment) > 1)
+      tensor.staleness = std::sqrt(total.ideal / total.single);
+    const auto size = static_cast<double>(tensor.size);
+    agreeing +=
+        size * total.smooth_product / (std::sqrt(total.smooth_ideal * total.smooth_actual) + kNegligible);
+    attainable += size * (tensor.normalization.second_moment > 0 ? 1 : kSignAgreement);
+    all += size;
+    if (used > 0 && tensor.normalization.adam) log_overshoot += size * std::log(used / tensor.ratio);
+  }
+  if (all == 0) return;
+  if (aligned_ && all >= kMinOvershootSize) overshoot_ = std::max(overshoot_, std::exp(log_overshoot / all));
+  agreement_ = agreeing / all;
+  agrees_poorly_ = agreeing < kPoorAgreement * attainable;
+}
+
+std::optional<std::string> ShadowOptimizer::take_warning() {
+  if (overshoot_ > kReportedOvershoot && !std::exchange(warned_of_overshoot_, true))
+    return fmt::format(
+        "after a gradient spike that the peers shared, a few updates were {:.1f} times as large as DDP's; if "
+        "the loss suffers, call Gossamer's clip_grad_norm_() with any finite max_norm, which measures a "
+        "spike before its update, or lower the learning rate",
+        overshoot_);
+  if (poor_comparisons_ < kPoorComparisons || std::exchange(warned_, true)) return std::nullopt;
+  return fmt::format(
+      "the peers' mean update has an agreement of only {:.2f} with DDP's, so the model will differ from "
+      "DDP's; each optimizer normalizes its own gradients, which undoes per-peer loss weights and distorts "
+      "skewed shards; give every peer a random sample of all data, or set `mixing.optimizer_state_every: 10` "
+      "in a synchronous run, or use `algorithm: all-reduce`",
+      agreement_.value_or(0));
+}
+
+void ShadowOptimizer::Tensor::save(Writer& to) const {
+  for (const std::uint64_t count : {size, steps}) to.put(count);
+  for (const double value :
+       {normalization.second_moment, normalization.epsilon, local.weight, global.weight, ratio, staleness})
+    to.put(value);
+  for (const bool flag : {normalization.factored, inherits}) to.put<std::uint8_t>(flag);
+  to.array<Powers>({&powers, 1});
+  to.array<float>(sample);
+  for (const auto* values : {&local.squares, &global.squares, &ideal, &actual}) to.array<double>(*values);
+}
+
+void ShadowOptimizer::Tensor::load(Reader& from) {
+  for (std::uint64_t* count : {&size, &steps}) *count = from.get<std::uint64_t>();
+  for (double* value : {&normalization.second_moment, &normalization.epsilon, &local.weight, &global.weight,
+                        &ratio, &staleness})
+    *value = from.get<double>();
+  for (bool* flag : {&normalization.factored, &inherits}) *flag = from.get<std::uint8_t>() != 0;
+  from.array<Powers>({&powers, 1});
+  sample = from.vector<float>();
+  for (auto* values : {&local.squares, &global.squares, &ideal, &actual}) {
+    values->resize(sample.size());
+    from.array<double>(*values);
+  }
+}
+
+void ShadowOptimizer::save(Writer& to) const {
+  to.put<std::uint64_t>(tensors_.size());
+  for (const auto& [key, tensor] : tensors_) {
+    to.put(key);
+    tensor.save(to);
+  }
+  to.put<std::uint64_t>(pending_.size());
+  for (const auto& [step, message] : pending_) {
+    to.put(step);
+    to.text(message);
+  }
+  to.text(latest_.encode());
+  to.put<std::uint8_t>(publishes_);
+  to.put(compared_step_);
+  to.put<double>(agreement_.value_or(NAN));
+}
+
+ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
+  ShadowOptimizer loaded;
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left)
+    loaded.tensors_[from.get<std::uint32_t>()].load(from);
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    const auto step = from.get<std::uint64_t>();
+    loaded.pending_[step] = from.text();
+  }
+  loaded.latest_ = Message::decode(from.text());
+  loaded.publishes_ = from.get<std::uint8_t>() != 0;
+  loaded.compared_step_ = from.get<std::uint64_t>();
+  if (const auto agreement = from.get<double>(); !std::isnan(agreement)) loaded.agreement_ = agreement;
+  if (own) return loaded;
+  loaded.pending_.clear();
+  loaded.latest_ = {};
+  loaded.publishes_ = false;
+  return loaded;
+}
+
+}  // namespace gossamer

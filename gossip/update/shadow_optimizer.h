@@ -1,0 +1,176 @@
+// A shadow of DDP's optimizer, which gives each tensor its learning-rate multiplier (docs/update-rule.md).
+//
+// An optimizer such as Adam divides by the size of its gradients. A local gradient has more noise than the
+// mean over n peers, so the averaged model moves less than it would with averaged gradients.
+//
+// For a fixed sample of each tensor, the peers add up their gradients, and the same gradients after their own
+// optimizers have normalized them. The shadow normalizes the first sum as DDP's optimizer would. A tensor's
+// multiplier is the norm of that ideal update over the norm of the second sum, and their cosine is the
+// agreement with DDP. For that, both are averaged over some steps first, because a lasting difference matters
+// most.
+//
+// A peer's square also enters its second moment n times more strongly than DDP's, which damps rare gradients
+// but not steady ones. Adam therefore gets a beta2 with which it remembers n times as many steps, except
+// while that memory is stale, because the gradients have shrunk.
+//
+// This class does no I/O; runtime/statistics/background_sum.h adds up the messages. Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <optional>
+#include <span>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/serial.h"
+#include "gossip/update/summand.h"
+
+namespace gossamer {
+
+// The elements first, first + stride, ... of a tensor, in the order of its memory.
+struct SamplePositions {
+  std::size_t first = 0, stride = 1, count = 0;
+};
+
+// Chooses the sample of a tensor with `size` elements, in a model of `tensors` tensors and `model_size`
+// elements. The `processes` of a peer each take a share. Except in tiny models, a message has at most 1/128
+// byte per parameter.
+SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
+                              std::size_t process = 0, std::size_t processes = 1);
+
+// How an optimizer normalizes its updates, with the script's settings. Decay rates are per step, in [0, 1].
+struct Normalization {
+  double momentum = 0;       // of the average of gradients that it normalizes, as Lion and Muon do
+  double second_moment = 0;  // of the average of squares that it divides by: Adam's beta2. 1 is a plain sum.
+  double epsilon = 0;        // is added to the divisor
+  bool factored = false;     // the elements of a matrix share that average, as in Adafactor
+  bool adam = false;         // it has Adam's bias correction, and accepts another beta2
+};
+
+// What the optimizer uses for one update of a parameter group.
+struct Multipliers {
+  double lr_scale = 1;       // for the learning rate and epsilon, but not for the weight decay
+  double second_moment = 0;  // replaces Normalization::second_moment
+  // For each tensor, the further factor of its update (TensorUpdate::scale).
+  std::vector<double> residuals = {};
+};
+
+// One tensor in one update.
+struct TensorSample {
+  std::uint32_t key = 0;   // identifies the pair of the tensor and its optimizer on all peers
+  std::uint64_t size = 0;  // of the whole tensor
+  bool is_matrix = false;
+  std::span<const float> gradient = {};
+  bool is_used = true;  // false if zeros stand in for a missing gradient (parameter_usage.h)
+  // Adam's count of updates and its second moments, after the update. With a count of 0, the shadow derives
+  // both from the samples, and so cannot notice that the optimizer's state was replaced.
+  std::uint64_t steps = 0;
+  std::span<const float> squares = {};
+};
+
+class ShadowOptimizer final : public Summand {
+ public:
+  // Returns the settings for an update with local gradients. `unobserved` updates precede it. If clipping
+  // has measured a spike, `spike_share` is the squared norm of the mean gradient over that of this peer's.
+  Multipliers multipliers(std::span<const std::uint32_t> keys, const Normalization& normalization,
+                          std::size_t peers, std::uint64_t unobserved, double spike_share = 0) const;
+  // Records an update that had the settings `used`. `averaged` is true if its gradient was the mean over all
+  // peers. Values that are not finite count as zeros.
+  void observe(const TensorSample& sample, const Normalization& normalization, const Multipliers& used,
+               bool averaged);
+  void forget(std::uint32_t key) { tensors_.erase(key); }
+
+  void publish(std::uint64_t step, bool aligned) override;
+  const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
+  // Returns the sum of two messages. An empty or malformed one is neutral.
+  static std::string add(std::string_view first, std::string_view second);
+  void complete(std::string_view others, std::size_t training, std::size_t peers) override;
+  void abandon() override { pending_.erase(pending_.begin()); }
+
+  // The results change only in update(), which takes the statistics() of all processes of this peer.
+  std::string statistics() const;
+  void update(std::span<const std::string> statistics);
+  // The cosine between the peers' mean update and DDP's, as a mean over recent steps and all parameters.
+  std::optional<double> agreement() const { return agreement_; }
+  // Returns a warning with a remedy if the agreement has stayed poor, or the multipliers were far too large
+  // for a spike. Each appears once.
+  std::optional<std::string> take_warning();
+
+  void save(Writer& to) const;
+  // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
+  // valid only if from.ok() afterwards.
+  static ShadowOptimizer load(Reader& from, bool own);
+
+ private:
+  // The samples of one tensor, summed over some peers.
+  struct Sum {
+    std::vector<float> gradient, normalized;
+    float power = 0;  // the sum of the peers' squared norms of `normalized`
+  };
+  struct Message {
+    std::uint32_t peers = 0;
+    std::map<std::uint32_t, Sum> sums = {};
+
+    void add(const Message& other);
+    std::string encode() const;
+    static Message decode(std::string_view bytes);
+  };
+
+  // A moving average of squares.
+  struct SecondMoment {
+    std::vector<double> squares;
+    double weight = 0;  // of all steps together; the bias correction
+
+    void add(std::span<const float> values, double decay, bool shared);
+    double normalize(std::size_t i, double value, double epsilon) const;
+  };
+
+  // Moving sums of squared norms and inner products, over the sample.
+  struct Powers {
+    double ideal = 0, actual = 0;  // of DDP's normalized gradient, and of the mean of the peers'
+    double independent = 0;        // what `actual` would be if the peers were independent
+    double single = 0;             // of one peer's, on average
+    double smooth_ideal = 0, smooth_actual = 0, smooth_product = 0;  // of their moving averages
+
+    void add(const Powers& other);
+  };
+
+  struct Tensor {
+    std::uint64_t size = 0, steps = 0;
+    Normalization normalization = {};
+    std::vector<float> sample = {};  // of what the optimizer normalizes
+    SecondMoment local = {}, global = {};
+    bool inherits = false;                        // `local` has earlier steps, which `global` still lacks
+    std::vector<double> ideal = {}, actual = {};  // moving averages of the normalized gradients
+    Powers powers = {};
+    double ratio = 0;      // 0 until it is measured
+    double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
+
+    double limit(double value, double peers) const;
+    void restart(std::size_t count, std::uint64_t earlier_steps, double beta2);
+    void inherit_second_moment(double share);
+    void compare(const Sum& sum, double peers, std::uint64_t elapsed);
+    void save(Writer& to) const;
+    void load(Reader& from);
+  };
+
+  bool is_stale(std::span<const std::uint32_t> keys) const;
+  double mean_ratio(double peers) const;
+
+  std::map<std::uint32_t, Tensor> tensors_;
+  Message latest_;  // since the last publish()
+  bool publishes_ = false, aligned_ = true;
+  std::string last_others_;  // unless aligned
+  std::map<std::uint64_t, std::string> pending_;
+  std::uint64_t compared_step_ = 0;
+  std::optional<double> agreement_;
+  bool agrees_poorly_ = false;
+  std::uint64_t poor_comparisons_ = 0;  // in a row
+  double overshoot_ = 1;                // the largest sudden fall of the multipliers
+  bool warned_ = false, warned_of_overshoot_ = false;
+};
+
+}  // namespace gossamer

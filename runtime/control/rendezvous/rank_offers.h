@@ -1,0 +1,36 @@
+// Offers vacant ranks to the launchers of invited machines (see request_rank() in inquiry.h).
+//
+// A script may need minutes to join, or fail before it does. A rank is therefore reserved for as long as the
+// launcher keeps its connection open, and not for a fixed time.
+#pragma once
+
+#include <map>
+
+#include "runtime/control/mesh/member_table.h"
+#include "runtime/control/rendezvous/rendezvous.h"
+
+namespace gossamer::control {
+
+class RankOffers final : private ControlLink::Handler {
+ public:
+  RankOffers(const ControlOptions& options, const Rendezvous& rendezvous, const MemberTable& members,
+             LinkPool& links)
+      : options_(options), rendezvous_(rendezvous), members_(members), links_(links) {}
+
+  void on_request(ControlLink& link, const wire::RankRequest& request);
+  // Ends the reservations of the ranks that have become members. Call once per heartbeat interval.
+  void tick();
+
+ private:
+  bool is_vacant(PeerId rank) const;
+
+  void on_closed(ControlLink& link, ControlLink::CloseReason) override;
+
+  const ControlOptions& options_;
+  const Rendezvous& rendezvous_;
+  const MemberTable& members_;
+  LinkPool& links_;
+  std::map<PeerId, LinkPtr> reserved_;
+};
+
+}  // namespace gossamer::control

@@ -1,0 +1,95 @@
+// Takes a peer from start-up to the roster: selects its port and its role (coordinator or client), switches
+// roles when necessary, and enforces the join timeout.
+#pragma once
+
+#include <optional>
+#include <string>
+
+#include "runtime/control/net/listener.h"
+#include "runtime/control/rendezvous/rendezvous_client.h"
+#include "runtime/control/rendezvous/rendezvous_coordinator.h"
+#include "runtime/control/rendezvous/scout.h"
+
+namespace gossamer::control {
+
+class Rendezvous {
+ public:
+  Rendezvous(boost::asio::io_context& io, const ControlOptions& options, Listener& listener, LinkPool& links,
+             RateLimitedWarnings& warnings, Log& log);
+
+  // Resolves the configured addresses and binds the Listener. Call first.
+  Result<> listen();
+  // Returns the advertised host:port.
+  std::string address() const;
+  // Returns ControlOptions::rendezvous, if it resolved at start-up and needs no knock.
+  const std::optional<Tcp::endpoint>& configured_endpoint() const { return configured_endpoint_; }
+  bool is_coordinating() const { return state_ == State::coordinator; }
+  // Returns this peer's Join.
+  const wire::Join& request() const { return request_; }
+
+  // Calls `done` exactly once. A non-empty `failure` reports that this peer cannot take part.
+  void start(std::string transport_address, const std::string& failure, RendezvousCallback done);
+  // Fails a rendezvous in progress with Errc::interrupted.
+  void cancel();
+  // Reports progress to the log and to waiting peers. Call once per heartbeat interval.
+  void tick();
+
+  // Whether this peer coordinates a rendezvous in which nobody has asked for `rank`.
+  bool awaits(PeerId rank) const { return state_ == State::coordinator && !coordinator_.is_taken(rank); }
+
+  // Makes this peer the coordinator if `join` was sent to its rendezvous address, which must then be its own.
+  void recognize_own_address(const wire::Join& join);
+  // Handles the first frame of a connection. Returns false if it does not concern the rendezvous.
+  bool handle(ControlLink& link, const wire::Frame& frame);
+  void on_key_mismatch(const ControlLink& link);
+
+ private:
+  enum class State : std::uint8_t { idle, client, coordinator, finished };
+
+  Result<bool> resolve_target();
+  Result<> choose_port(bool is_local_target);
+  void describe_port();
+  bool listens_at_target() const;
+  std::uint16_t wanted_slot() const;
+  Result<> bind(std::uint16_t port, bool shared = false);
+  bool bind_fallback_address();
+  bool bind_former_port();
+  void become_client();
+  void become_coordinator();
+  void form_run_alone();
+  Result<> bind_exactly(std::uint16_t port, bool shared);
+  bool on_join(ControlLink& link, const wire::Frame& frame);
+  void answer_former_member(ControlLink& link, const wire::Join& join);
+  void on_invitation(const wire::Invitation& invitation);
+  wire::Frame make_redirect(const std::string& address) const;
+  void set_timeout(Duration timeout, bool extendable);
+  std::string waiting_for() const;
+  void finish(Result<RendezvousResult> result);
+
+  const ControlOptions& options_;
+  Listener& listener_;
+  Log& log_;
+  RendezvousCoordinator coordinator_;
+  RendezvousClient client_;
+  Scout scout_;
+
+  ListenAddress listen_address_;
+  HostPort advertised_;  // ControlOptions::advertise
+  std::optional<Tcp::endpoint> configured_endpoint_;
+  std::vector<IpAddress> target_addresses_;  // of ControlOptions::rendezvous
+  bool may_be_mapped_ = false;               // a gateway may map them to this peer
+  bool knows_closed_run_ = false;            // an invitation without an address has arrived
+  RendezvousClient::Target target_;
+  bool start_as_coordinator_ = false;
+  wire::Join request_;
+
+  State state_ = State::idle;
+  RendezvousCallback done_;  // set while the rendezvous is in progress
+  Timer timer_;
+  Instant next_log_;
+  std::size_t most_joined_ = 1;
+  std::uint64_t run_ = 0;
+  std::shared_ptr<const std::string> roster_;  // RendezvousResult::encoded
+};
+
+}  // namespace gossamer::control

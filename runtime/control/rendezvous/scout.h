@@ -1,0 +1,45 @@
+// Looks for a run in progress at the fallback addresses, while a coordinator waits to start a new one.
+//
+// This complements the Inviter, which cannot find a replacement that has another address.
+#pragma once
+
+#include <vector>
+
+#include "runtime/control/control.h"
+#include "runtime/control/net/knock.h"
+
+namespace gossamer::control {
+
+class Scout final : private ControlLink::Handler {
+ public:
+  using Callback = std::function<void(const wire::Invitation&)>;
+
+  Scout(boost::asio::io_context& io, const ControlOptions& options, LinkPool& links, Callback found);
+
+  // Asks at each address that has not replied yet. Call once per heartbeat interval.
+  void tick();
+  // Whether some address has not had its first chance to reply.
+  bool is_searching() const;
+
+ private:
+  struct Contact {
+    HostPort address;
+    std::optional<Instant> asked_at = {};  // set during an attempt
+    std::shared_ptr<Connector> connector = {};
+    LinkPtr link = {};
+    bool tried = false, replied = false;
+  };
+
+  void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
+
+  void ask(Contact& contact);
+  void end_attempt(Contact& contact);
+
+  boost::asio::io_context& io_;
+  const std::uint64_t run_hash_;
+  LinkPool& links_;
+  const Callback found_;
+  std::vector<Contact> contacts_;
+};
+
+}  // namespace gossamer::control

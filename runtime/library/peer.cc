@@ -1,0 +1,414 @@
+#include <fmt/format.h>
+#include <gossamer/peer.h>
+
+#include <atomic>
+#include <cerrno>
+#include <cmath>
+
+#include "base/version.h"
+#include "gossip/algorithms.h"
+#include "runtime/library/exception.h"
+#include "runtime/library/gradient_reducer.h"
+#include "runtime/library/model_adapter.h"
+#include "runtime/library/signal_handler.h"
+#include "runtime/worker/checkpointer.h"
+#include "runtime/worker/job_progress.h"
+#include "runtime/worker/script.h"
+#include "runtime/worker/update_rule.h"
+
+namespace gossamer {
+namespace {
+
+template <class T>
+T value_or_throw(Result<T> result) {
+  if (!result) throw to_exception(result.error());
+  if constexpr (!std::is_void_v<T>) return std::move(*result);
+}
+
+template <class... Args>
+void require(bool condition, fmt::format_string<Args...> format, Args&&... args) {
+  if (!condition)
+    throw Exception(ErrorCode::invalid_argument, fmt::format(format, std::forward<Args>(args)...));
+}
+
+}  // namespace
+
+class __attribute__((visibility("hidden"))) Peer::Impl {
+ public:
+  enum class Stage { configured, between_steps, in_step, reduced, scaled, evaluating, left };
+
+  explicit Impl(const PeerOptions& options)
+      : checkpoint_dir(options.checkpoint_dir),
+        start_from(options.start_from),
+        handle_signals(options.handle_signals) {
+    script_options.name = program_invocation_short_name;
+    script_options.config_file = options.config_file;
+    script_options.arguments = options.settings;
+    script_options.output_dir = options.output_dir;
+    script_options.force = options.overwrite;
+    script_options.launch = {
+        .rank = options.rank, .peers = options.world_size, .rendezvous = options.rendezvous};
+    require(options.node_size > 0, "PeerOptions::node_size must be at least 1");
+    script_options.node_size = options.node_size;
+    script_options.interrupted = [this] {
+      if (stage == Stage::configured) return stop_requested.load();
+      forward_stop_request();
+      return false;
+    };
+    script = value_or_throw(configure_script(script_options));
+    require(!layerwise() || find_algorithm(config().algorithm)->exchanges == Exchanges::gradient,
+            "overlap: layerwise sends gradients during the backward pass, but {} exchanges parameters; use "
+            "overlap: delayed",
+            config().algorithm);
+  }
+
+  const RunConfig& config() const { return script->config; }
+  Node* node() const { return script->node.get(); }
+  bool layerwise() const { return config().overlap == Overlap::layerwise; }
+  bool has_gradients() const { return stage == Stage::reduced || stage == Stage::scaled; }
+  bool in_run() const { return stage != Stage::configured && stage != Stage::left; }
+
+  Worker& worker() const {
+    require(stage != Stage::configured, "this peer has not joined the run; call join() first");
+    require(stage != Stage::left, "this peer has left the run; create a new Peer to join another");
+    return *script->worker;
+  }
+
+  // Calls `operation`, which returns a Result. Aborts the run and throws if it fails.
+  template <class Operation>
+  auto call(const Operation& operation) {
+    auto result = catch_out_of_memory(operation);
+    model->write_back();
+    const std::exception_ptr exception = model->take_exception();
+    if (!result || exception)
+      abort(result ? Error{Errc::internal, "a callback of the model threw an exception"} : result.error());
+    if (exception) std::rethrow_exception(exception);
+    if (!result && result.error().code == Errc::interrupted)
+      throw Exception(ErrorCode::interrupted, result.error().message, saved_for_exit);
+    return value_or_throw(std::move(result));
+  }
+
+  void forward_stop_request() {
+    if (stop_requested || (signals && signals->received())) script->worker->request_stop();
+  }
+
+  Result<> start() {
+    Worker& worker = *script->worker;
+    if (checkpoint_dir.empty() && worker.checkpoints().requested())
+      return fail(Errc::invalid_argument,
+                  "the checkpoint settings need a directory; set PeerOptions::checkpoint_dir");
+    GOSSAMER_TRY(worker.start(*model));
+    rule.emplace(worker, *model->lr_scale_estimator(), model->layout(),
+                 node() ? node()->local_group() : LocalGroup(), config().trainer.optimizer.lr_scale,
+                 *script->log);
+    if (!worker.session().joining()) GOSSAMER_TRY(model->combine_buffers(worker.session(), node(), 0));
+    GOSSAMER_TRY(worker.accept_model());
+    if (!checkpoint_dir.empty()) {
+      GOSSAMER_TRY(worker.checkpoints().claim(checkpoint_dir));
+      GOSSAMER_TRY(worker.checkpoints().resume(checkpoint_dir));
+    }
+    if (!start_from.empty()) GOSSAMER_TRY(worker.checkpoints().start_from(start_from));
+    if (handle_signals && worker.checkpoints().enabled()) signals.emplace();
+    return {};
+  }
+
+  Multipliers scale(const Normalization& normalization) {
+    worker();
+    require(stage == Stage::reduced,
+            "call adam_settings() or lr_scale() once between reduce_gradients() and end_step()");
+    stage = Stage::scaled;
+    return call([&]() -> Result<Multipliers> {
+      const Multipliers& used = rule->multipliers(normalization);
+      model->memory().enqueue([&](Stream& stream) { rule->observe(stream, reducer->gradients()); });
+      return used;
+    });
+  }
+
+  Result<> finish(const std::function<TestResult()>& evaluate) {
+    Worker& worker = *script->worker;
+    FinishOptions options{.lr = last_lr};
+    options.tensors = [&](ModelKind) -> Result<TensorSource> {
+      model->write_back();
+      return model->tensors();
+    };
+    options.combine_buffers = [&](std::optional<PeerId> source) {
+      return model->combine_buffers(worker.session(), node(), source);
+    };
+    if (evaluate)
+      options.evaluate = [&](ModelKind) -> Result<Evaluation> {
+        model->write_back();
+        TestResult result;
+        stage = Stage::evaluating;
+        const Result<> status = model->call_program([&] { result = evaluate(); });
+        stage = Stage::between_steps;
+        if (!status) return fail(Errc::internal, "the evaluation failed: " + status.error().message);
+        return Evaluation{result.loss, result.accuracy};
+      };
+    const auto finished = worker.finish(options);
+    if (deferred_abort) return Failure(*deferred_abort);
+    return finished.map([](const FinalModel&) {});
+  }
+
+  // Copies what must stay available after leaving.
+  void update_status() {
+    const Worker* const worker = script->worker.get();
+    if (!worker || !worker->joined()) return;
+    const SessionStats stats = worker->session().stats();
+    const double distance = worker->reporter().consensus_distance();
+    metrics = {.rounds = stats.rounds,
+               .bytes_sent = stats.bytes_sent,
+               .bytes_received = stats.bytes_received,
+               .wait_seconds = seconds(stats.waited),
+               .members = worker->member_count(),
+               .consensus_distance = std::isfinite(distance) ? std::optional(distance) : std::nullopt};
+    steps = worker->progress().step();
+    rejoined = worker->session().joining();
+    output_dir = worker->output_dir();
+  }
+
+  void leave() {
+    update_status();
+    call([&] { return script->worker->leave(); });
+    close();
+  }
+
+  void abort(const Error& error) {
+    if (!script->worker) return;
+    if (stage == Stage::evaluating) {  // the worker is still on the stack
+      deferred_abort = error;
+      return;
+    }
+    update_status();
+    script->worker->abort(error);
+    saved_for_exit = script->worker->checkpoints().saved_for_exit();
+    close();
+  }
+
+  void close() {
+    stage = Stage::left;
+    rule.reset();
+    script->worker.reset();
+    script->node.reset();
+    reducer.reset();
+    signals.reset();
+  }
+
+  const std::string checkpoint_dir, start_from;
+  const bool handle_signals;
+  ScriptOptions script_options;
+  std::optional<ModelAdapter> model;
+  std::optional<GradientReducer> reducer;
+  std::optional<UpdateRule> rule;
+  std::optional<SignalHandler> signals;
+  std::unique_ptr<ScriptWorker> script;
+  std::atomic<bool> stop_requested = false;
+  Stage stage = Stage::configured;
+  bool saved_for_exit = false;
+  double last_lr = 0;
+  std::optional<Error> deferred_abort;
+
+  Metrics metrics;
+  std::uint64_t steps = 0;
+  bool rejoined = false;
+  std::string output_dir;
+};
+
+std::string v0::version() { return std::string(gossamer_version()); }
+
+Peer::Peer(const PeerOptions& options) : impl_(std::make_unique<Impl>(options)) {}
+
+Peer::~Peer() { abort("the program destroyed its Peer without calling finish()"); }
+
+std::size_t Peer::rank() const { return impl_->script->launch.rank; }
+
+std::size_t Peer::world_size() const { return impl_->script->launch.peers; }
+
+std::size_t Peer::local_rank() const { return impl_->script->launch.local_rank; }
+
+void Peer::join(Model model) {
+  Impl& self = *impl_;
+  require(self.stage == Impl::Stage::configured,
+          "join() was already called; create a new Peer to join again");
+  const bool in_node = self.script_options.node_size > 1;
+  value_or_throw(validate_model(model, self.config(), in_node));
+  TensorMemory memory = value_or_throw(TensorMemory::open(model));
+  self.script_options.device = model.device;
+  self.model.emplace(std::move(model), std::move(memory), self.config(), in_node);
+  self.reducer.emplace(self.model->memory(), self.model->description().parameters, self.config());
+  self.script_options.consistency = {{"the list of tensors", self.model->signature()}};
+
+  // join_script() reports its own failure to the other peers.
+  const Result<> joined = catch_out_of_memory(
+      [&] { return join_script(*self.script, self.script_options, self.model->layout()); });
+  if (!joined) self.close();
+  value_or_throw(joined);
+  self.call([&] { return self.start(); });
+  self.stage = Impl::Stage::between_steps;
+  self.update_status();
+  if (self.script->launch.source == "alone")
+    self.script->log->warn(
+        "training with a single peer; to start more, use `gossamer run --peers 4 -- PROGRAM`");
+}
+
+bool Peer::next_step(std::uint64_t total_steps) {
+  Worker& worker = impl_->worker();
+  require(impl_->stage == Impl::Stage::between_steps,
+          "the previous step has not ended; call end_step() in every step, even if it skips the update");
+  impl_->forward_stop_request();
+  worker.progress().set_total(total_steps);
+  if (!impl_->call([&] { return worker.between_steps(); })) {
+    impl_->leave();
+    throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()), true);
+  }
+  if (!worker.checkpoints().continues_loop(steps(), total_steps, "steps")) {
+    impl_->call([&] { return worker.checkpoints().end_loop(steps(), total_steps, "steps"); });
+    return false;
+  }
+  worker.begin_step();
+  impl_->stage = Impl::Stage::in_step;
+  return true;
+}
+
+void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
+  ExchangeSession& session = impl_->worker().session();
+  const std::vector<TensorView>& parameters = impl_->model->description().parameters;
+  require(impl_->stage == Impl::Stage::in_step,
+          "call reduce_gradients() once between next_step() and end_step()");
+  require(gradients.size() == parameters.size(), "got {} gradients for {} parameters; pass one for each",
+          gradients.size(), parameters.size());
+  for (std::size_t i = 0; i < parameters.size(); ++i)
+    require(gradients[i] || element_count(parameters[i]) == 0,
+            "the gradient of {} is null; pass zeros for an unused parameter", parameters[i].name);
+  require(!impl_->layerwise() || impl_->reducer->has_any(),
+          "overlap: layerwise has no effect; call gradient_ready() during the backward pass, or use overlap: "
+          "none");
+  impl_->call([&] { return impl_->reducer->reduce(session, impl_->node(), gradients, lr); });
+  impl_->stage = Impl::Stage::reduced;
+}
+
+void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
+  ExchangeSession& session = impl_->worker().session();
+  const std::vector<TensorView>& parameters = impl_->model->description().parameters;
+  require(impl_->stage == Impl::Stage::in_step,
+          "call gradient_ready() between next_step() and reduce_gradients()");
+  require(index < parameters.size(), "index {} is out of range for {} parameters", index, parameters.size());
+  require(gradient || element_count(parameters[index]) == 0, "the gradient of {} is null",
+          parameters[index].name);
+  if (impl_->node()) return;
+  require(!impl_->reducer->has(index),
+          "the gradient of {} was already announced; announce only its final value", parameters[index].name);
+  impl_->call([&] { return impl_->reducer->add(session, index, gradient, lr); });
+}
+
+AdamSettings Peer::adam_settings(double beta2, double epsilon) {
+  require(beta2 >= 0 && beta2 < 1 && epsilon >= 0,
+          "beta2 must be at least 0 and below 1, and epsilon at least 0, got {} and {}", beta2, epsilon);
+  const Multipliers used = impl_->scale({.second_moment = beta2, .epsilon = epsilon, .adam = true});
+  return {used.lr_scale, used.second_moment};
+}
+
+double Peer::lr_scale(double second_moment, double momentum) {
+  require(second_moment >= 0 && second_moment <= 1 && momentum >= 0 && momentum <= 1,
+          "the decay rates must be from 0 to 1, got {} and {}", second_moment, momentum);
+  return impl_->scale({.momentum = momentum, .second_moment = second_moment}).lr_scale;
+}
+
+void Peer::begin_update(double momentum, double decay, bool nesterov) {
+  impl_->worker();
+  require(impl_->stage != Impl::Stage::between_steps,
+          "call begin_update() between next_step() and end_step()");
+  require(momentum >= 0 && momentum <= 1 && decay >= 0 && decay <= 1,
+          "the momentum and the decay must be from 0 to 1, got {} and {}", momentum, decay);
+  impl_->call([&] {
+    return impl_->rule->begin(
+        {.momentum = static_cast<float>(momentum), .nesterov = nesterov, .decay = static_cast<float>(decay)});
+  });
+}
+
+void Peer::end_step(double lr, double loss) {
+  Worker& worker = impl_->worker();
+  require(impl_->stage != Impl::Stage::between_steps,
+          "no step has begun; call next_step() before every step");
+  require(impl_->has_gradients() || !(impl_->node() || worker.session().needs_gradients()),
+          "{} needs the gradients; call reduce_gradients() before the optimizer",
+          impl_->node() ? std::string("a node") : impl_->config().algorithm);
+  impl_->stage = Impl::Stage::between_steps;
+  impl_->last_lr = lr;
+  impl_->reducer->reset();  // the step may have been skipped after some gradients were announced
+  impl_->call([&]() -> Result<> {
+    GOSSAMER_TRY(impl_->rule->end());
+    GOSSAMER_TRY(worker.step(lr, loss));
+    impl_->rule->log();
+    return worker.optimizer_average_due() ? impl_->model->average_moments(worker.session(), impl_->node())
+                                          : Result<>();
+  });
+}
+
+std::uint64_t Peer::steps() const {
+  return impl_->in_run() ? impl_->worker().progress().step() : impl_->steps;
+}
+
+bool Peer::rejoined() const {
+  impl_->update_status();
+  return impl_->rejoined;
+}
+
+void Peer::reset_algorithm() {
+  Worker& worker = impl_->worker();
+  impl_->call([&] { return worker.reset_algorithm(); });
+}
+
+void Peer::finish(const std::function<TestResult()>& evaluate) {
+  Impl& self = *impl_;
+  require(!self.has_gradients(), "the last step has not ended; call end_step() before finish()");
+  self.worker();
+  require(self.stage != Impl::Stage::evaluating, "finish() is in progress; do not call it from `evaluate`");
+  self.call([&] { return self.finish(evaluate); });
+  self.leave();
+}
+
+void Peer::abort(std::string_view reason) noexcept { impl_->abort({Errc::internal, std::string(reason)}); }
+
+void Peer::request_stop() noexcept { impl_->stop_requested = true; }
+
+void Peer::save_checkpoint(const std::string& directory) {
+  Worker& worker = impl_->worker();
+  require(impl_->stage == Impl::Stage::between_steps,
+          "a step is in progress; call save_checkpoint() after end_step()");
+  require(!directory.empty(), "save_checkpoint() needs a directory");
+  impl_->call([&] { return worker.save_checkpoint(directory, impl_->config().checkpoint.keep); });
+  const CheckpointStatus status = impl_->call([&] { return worker.checkpoints().wait(); });
+  if (!status.error.empty())
+    throw Exception(ErrorCode::io,
+                    fmt::format("the checkpoint of step {} was not saved: {}", status.step, status.error));
+}
+
+void Peer::average(float* values, std::size_t count) {
+  require(
+      impl_->stage != Impl::Stage::evaluating,
+      "average() cannot be called from `evaluate`; test each model on its own, or call it before finish()");
+  ExchangeSession& session = impl_->worker().session();
+  if (count == 0) return;
+  const TensorMemory& memory = impl_->model->memory();
+  const auto average = [&](Vector vector) {
+    return impl_->node() ? impl_->node()->average(session, vector) : session.average(vector, vector);
+  };
+  impl_->call([&]() -> Result<> {
+    if (!memory.device()) return average(std::span(values, count));
+    Buffer<float> copy(memory.device(), count);
+    GOSSAMER_TRY(memory.upload(values, std::as_writable_bytes(copy.span())));
+    GOSSAMER_TRY(average(memory.vector(copy.span())));
+    return memory.download(std::as_bytes(copy.span()), values);
+  });
+}
+
+void Peer::log(std::string_view name, double value) { impl_->worker().log(name, value); }
+
+Metrics Peer::metrics() const {
+  impl_->update_status();
+  return impl_->metrics;
+}
+
+std::string Peer::output_dir() const { return impl_->output_dir; }
+
+}  // namespace gossamer

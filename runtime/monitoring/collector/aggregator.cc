@@ -1,0 +1,439 @@
+#include "runtime/monitoring/collector/aggregator.h"
+
+#include <fmt/format.h>
+#include <algorithm>
+#include <cmath>
+
+#include "base/file.h"
+#include "gossip/algorithms.h"
+#include "runtime/config/presets.h"
+#include "runtime/monitoring/metrics/summary.h"
+#include "runtime/monitoring/report/html.h"
+#include "runtime/monitoring/report/series.h"
+#include "topologies/analysis/draw.h"
+
+namespace gossamer {
+namespace {
+
+// Estimates the consensus distance as sqrt(mean_i |s_i - mean(s)|^2), where s_i is peer i's model sketch.
+double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
+  const std::size_t size = records.begin()->second.sketch.size();
+  if (size == 0) return kUnknown;
+  std::vector<double> mean(size);
+  for (const auto& [peer, record] : records) {
+    if (record.sketch.size() != size) return kUnknown;
+    for (std::size_t i = 0; i < size; ++i) mean[i] += record.sketch[i] / static_cast<double>(records.size());
+  }
+  double sum = 0;
+  for (const auto& [peer, record] : records)
+    for (std::size_t i = 0; i < size; ++i) sum += (record.sketch[i] - mean[i]) * (record.sketch[i] - mean[i]);
+  return std::sqrt(sum / static_cast<double>(records.size()));
+}
+
+// Removes a scalar from the peers' summaries. Returns its mean over those that have it.
+std::optional<double> take_mean(std::vector<PeerSummary>& peers, const std::string& name) {
+  std::optional<double> mean;
+  double count = 0;
+  for (PeerSummary& peer : peers) {
+    const auto entry = peer.scalars.extract(name);
+    if (entry.empty()) continue;
+    const double value = entry.mapped();
+    ++count;
+    // Equal values keep all their bits.
+    mean = !mean || *mean == value ? value : (*mean * (count - 1) + value) / count;
+  }
+  return mean;
+}
+
+// When gradients are averaged, all peers must hold the same model. The sketches in their records serve as
+// fingerprints. The tolerance allows for optimizers that round differently on different hardware.
+Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::Record>& records) {
+  constexpr double kTolerance = 1e-4;
+  if (find_algorithm(run.algorithm)->exchanges != Exchanges::gradient ||
+      run.membership.mode != MembershipMode::fixed)
+    return {};
+  const auto& [first_peer, first] = *records.begin();
+  for (const auto& [peer, other] : records) {
+    double norm = 0, distance = 0;
+    for (std::size_t i = 0; i < std::min(first.sketch.size(), other.sketch.size()); ++i) {
+      norm = std::hypot(norm, first.sketch[i]);
+      distance = std::hypot(distance, first.sketch[i] - other.sketch[i]);
+    }
+    if (distance > kTolerance * norm)
+      return fail(
+          Errc::diverged,
+          fmt::format(
+              "the replicas of peers {} and {} have diverged by step {} (relative distance {:.2g}), but {} "
+              "requires identical models; check that all peers use the same optimizer settings and skip the "
+              "same steps, and that none modifies its weights or reduced gradients on its own",
+              first_peer, peer, first.record.step, distance / norm, run.algorithm));
+  }
+  return {};
+}
+
+// The mean squared norm of the models is the squared norm of their average plus the squared distance.
+double norm_of_mean(const std::map<PeerId, messages::Record>& records, double consensus_distance) {
+  double mean_square = 0;
+  for (const auto& [peer, record] : records)
+    for (const double value : record.sketch)
+      mean_square += value * value / static_cast<double>(records.size());
+  return std::sqrt(mean_square - consensus_distance * consensus_distance);
+}
+
+// Prefers the averaged model, which is the result of the run.
+double accuracy_to_show(const IntervalRecord& row) {
+  const double averaged = metric_of(row, ChartMetric::averaged_accuracy);
+  return std::isnan(averaged) ? row.accuracy : averaged;
+}
+
+// Averages the rows of one step.
+Status mean_of(const std::vector<const IntervalRecord*>& rows) {
+  Status all{.step = rows.front()->step, .loss = 0, .accuracy = 0};
+  all.consensus_distance = rows.front()->consensus_distance;
+  all.learning_rate = rows.front()->learning_rate;
+  const double share = 1.0 / static_cast<double>(rows.size());
+  for (const IntervalRecord* row : rows) {
+    all.epoch += row->epoch * share;
+    all.elapsed_s = std::max(all.elapsed_s, row->seconds);
+    all.loss += row->loss * share;
+    all.min_loss = std::fmin(all.min_loss, row->loss);
+    all.max_loss = std::fmax(all.max_loss, row->loss);
+    all.accuracy += accuracy_to_show(*row) * share;
+    all.bytes_per_peer += static_cast<double>(row->bytes_sent) * share;
+  }
+  return all;
+}
+
+// How a script divides its data is unknown.
+bool has_interchangeable_data(const RunConfig& run) {
+  const TrainerOptions& trainer = run.trainer;
+  return !run.external_loop &&
+         (needs_data(trainer.task) ? trainer.partition.scheme == "iid" : trainer.task.heterogeneity == 0);
+}
+
+// A few more steps do no harm.
+std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSummary>& peers) {
+  constexpr std::uint64_t kToleratedPercent = 10;
+  const bool asynchronous = run.synchronization.mode == Synchronization::async;
+  if (peers.empty() || (asynchronous && has_interchangeable_data(run)) ||
+      find_algorithm(run.algorithm)->exchanges != Exchanges::model)
+    return {};
+  const auto [first, last] = std::ranges::minmax(peers, {}, &PeerSummary::steps);
+  if (last.steps - first.steps <= std::max<std::uint64_t>(1, last.steps * kToleratedPercent / 100)) return {};
+  if (asynchronous) {
+    double percent = 0;
+    for (const PeerSummary& peer : peers) percent += static_cast<double>(peer.steps) / 100;
+    return fmt::format(
+        "peer {} took {:.3g} % of all steps and peer {} only {:.3g} %, so their data has those weights in "
+        "the "
+        "model; {}let every peer draw from the whole dataset, or use a synchronous algorithm",
+        last.peer, static_cast<double>(last.steps) / percent, first.peer,
+        static_cast<double>(first.steps) / percent,
+        run.external_loop ? "unless each peer has a random sample of the data, " : "");
+  }
+  return fmt::format(
+      "peer {} took {} steps, but peer {} only {}; a peer that trains on alone pulls all models toward its "
+      "own data, so give all peers the same number of steps, for example with equal-dirichlet shards",
+      last.peer, last.steps, first.peer, first.steps);
+}
+
+}  // namespace
+
+std::string describe_codec(const CompressionOptions& options) {
+  const auto compressor = make_compressor(options);
+  if (!compressor) return {};
+  const std::string name((*compressor)->name());
+  switch (options.codec) {
+    case CodecId::top_k:
+    case CodecId::random_k: return fmt::format("{}, {:g} %", name, 100 * options.ratio);
+    case CodecId::qsgd:
+      return fmt::format("{}, {} bits", name, options.levels == 1 ? 2 : options.levels <= 7 ? 4 : 8);
+    case CodecId::threshold: return fmt::format("{}, {:g}", name, options.threshold);
+    case CodecId::low_rank: return fmt::format("{}, rank {}", name, options.rank);
+    default: return name;
+  }
+}
+
+MetricsAggregator::MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters,
+                                     Log& log, std::string out, std::string transport)
+    : run_(run),
+      topology_(topology),
+      parameters_(parameters),
+      log_(log),
+      out_(std::move(out)),
+      transport_(std::move(transport)),
+      peers_(topology.peer_count()) {}
+
+Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) {
+  if (out_.empty()) return {};
+  for (PeerId peer = 0; peer < peers_; ++peer) {
+    const std::string path = out_ + "/" + record_file_name(peer);
+    GOSSAMER_TRY_ASSIGN(auto writer, RecordWriter::open(path, start, last));
+    writers_.push_back(std::move(writer));
+    GOSSAMER_TRY_ASSIGN(auto rows, read_records(path));
+    for (IntervalRecord& row : rows) {
+      existing_totals_[{peer, row.step}] =
+          latest_totals_[peer] = {row.seconds, row.bytes_sent, row.bytes_received};
+      reported_[peer] = row.step;
+      completed_until_ = std::max(completed_until_.value_or(0), row.step);
+      records_.push_back(std::move(row));
+    }
+  }
+  std::map<std::uint64_t, std::vector<const IntervalRecord*>> found;
+  for (const IntervalRecord& row : records_)
+    if (!row.logged_only) found[row.step].push_back(&row);
+  for (const auto& [step, rows] : found) completed_.push_back(mean_of(rows));
+  GOSSAMER_TRY_ASSIGN(incidents_, read_incidents(out_));
+  DrawOptions drawing;
+  for (const PeerSpec& peer : run_.topology.members) drawing.labels.push_back(peer.name);
+  topology_svg_ = draw_svg(topology_, drawing);
+  return write_file_atomically(out_ + "/topology.svg", topology_svg_);
+}
+
+Result<> MetricsAggregator::add_clock_reading(PeerId from, std::string_view bytes, double at) {
+  using Origin = messages::ClockReading::Origin;
+  GOSSAMER_TRY_ASSIGN(const auto reading, messages::unpack_clock_reading(bytes));
+  if (reading.origin == Origin::this_join) {
+    before_.erase(from);
+    std::erase_if(existing_totals_, [from](const auto& entry) { return entry.first.first == from; });
+  }
+  // The last row is that of the process's predecessor, unless learn_offsets() finds otherwise.
+  if (reading.origin != Origin::run) before_.try_emplace(from, latest_totals_[from]);
+  before_[from].seconds = std::max(0.0, at - reading.now);  // no process has trained for longer than the run
+  joined_at_[from] = reading.joined_at;
+  return {};
+}
+
+// Peers resend their recent records to a new aggregator. One that is on disk shows what its predecessor
+// added.
+void MetricsAggregator::learn_offsets(const IntervalRecord& row) {
+  const auto found = existing_totals_.find({row.peer, row.step});
+  if (found == existing_totals_.end()) return;
+  Counts& before = before_[row.peer];
+  before.bytes_sent = found->second.bytes_sent - row.bytes_sent;
+  before.bytes_received = found->second.bytes_received - row.bytes_received;
+  const auto joined = joined_at_.find(row.peer);
+  if (joined == joined_at_.end() || row.seconds > joined->second)
+    before.seconds = found->second.seconds - row.seconds;
+}
+
+// Offsets can be too small: a new aggregator may know the time only from the last record, and a checkpoint
+// has only the counters of the process that saved it. They then grow, so that no total decreases.
+void MetricsAggregator::convert_to_totals(IntervalRecord& row) {
+  const auto convert = []<class T>(T& value, T& offset, T& latest) {
+    if (value + offset < latest) offset = latest - value;
+    value = latest = std::max(latest, value + offset);
+  };
+  Counts& before = before_[row.peer];
+  Counts& latest = latest_totals_[row.peer];
+  convert(row.seconds, before.seconds, latest.seconds);
+  convert(row.bytes_sent, before.bytes_sent, latest.bytes_sent);
+  convert(row.bytes_received, before.bytes_received, latest.bytes_received);
+}
+
+Result<> MetricsAggregator::add_record(PeerId from, std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(auto record, messages::unpack_record(bytes));
+  IntervalRecord& row = record.record;
+  row.peer = from;
+  learn_offsets(row);
+  if (absent_.contains(from)) return {};  // sent by a previous incarnation
+  const std::uint64_t step = row.step;
+  if (run_.synchronization.mode == Synchronization::async) {
+    if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
+    reported_[from] = step;
+    convert_to_totals(row);
+    row.logged_only ? write(row) : add_async_record(from, std::move(record));
+    return {};
+  }
+  if (completed_until_ && step <= *completed_until_) return {};  // the step is already written
+  convert_to_totals(row);
+  steps_[step].insert_or_assign(from, std::move(record));
+  reported_[from] = step;
+  complete_ready_steps();
+  return replica_status_;
+}
+
+Result<> MetricsAggregator::add_summary(PeerId from, std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(auto summary, messages::unpack_summary(bytes));
+  summary.peer = from;
+  summary.bytes_sent += before_[from].bytes_sent;
+  summary.bytes_received += before_[from].bytes_received;
+  summaries_[from] = std::move(summary);
+  complete_ready_steps();
+  return replica_status_;
+}
+
+void MetricsAggregator::add_incident(const Incident& incident) {
+  incidents_.push_back(incident);
+  if (out_.empty()) return;
+  if (const auto written = append_incident(out_, incident); !written && !std::exchange(write_failed_, true))
+    log_.error("{}", written.error().message);
+}
+
+double MetricsAggregator::run_seconds(PeerId peer, double peer_seconds) const {
+  if (const auto before = before_.find(peer); before != before_.end())
+    return before->second.seconds + peer_seconds;
+  // The offset is unknown until the peer's first record arrives.
+  return records_.empty()
+             ? peer_seconds
+             : std::max(peer_seconds, std::ranges::max(records_, {}, &IntervalRecord::seconds).seconds);
+}
+
+void MetricsAggregator::left(PeerId peer) {
+  latest_.erase(peer);
+  if (absent_.insert(peer).second) complete_ready_steps();
+}
+
+void MetricsAggregator::complete_ready_steps() {
+  for (auto at = steps_.begin(); at != steps_.end();)
+    if (const std::uint64_t step = (at++)->first; all_reported(step)) complete_step(step);
+}
+
+void MetricsAggregator::flush() {
+  for (auto& [step, records] : std::exchange(steps_, {}))
+    for (auto& [peer, record] : records) write(record.record);
+}
+
+void MetricsAggregator::rejoined(PeerId peer) { absent_.erase(peer); }
+
+// Peers report steps in order, so a rejoined peer that has reported a later step has skipped this one. A
+// summary follows the last record of its peer, which may have taken fewer steps than the others.
+bool MetricsAggregator::all_reported(std::uint64_t step) const {
+  const auto records = steps_.find(step);
+  for (PeerId peer = 0; peer < peers_; ++peer) {
+    if (absent_.contains(peer) || summaries_.contains(peer) || records->second.contains(peer)) continue;
+    const auto last = reported_.find(peer);
+    if (last == reported_.end() || last->second < step) return false;
+  }
+  return true;
+}
+
+void MetricsAggregator::write(IntervalRecord& row) {
+  if (row.peer < writers_.size())
+    if (const auto written = writers_[row.peer].append(row); !written && !write_failed_) {
+      write_failed_ = true;  // losing metrics is no reason to stop training
+      log_.error("{}", written.error().message);
+    }
+  records_.push_back(row);
+  if (const double accuracy = accuracy_to_show(row); row.logged_only && !std::isnan(accuracy))
+    accuracies_[row.peer] = accuracy;
+}
+
+// Asynchronous peers are at different steps, so each record is compared with the latest ones of the others.
+void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
+  const messages::Record& now = latest_.insert_or_assign(from, std::move(record)).first->second;
+  IntervalRecord row = now.record;
+  const bool all = latest_.size() + absent_.size() == peers_;
+  if (all) row.consensus_distance = distance_of_sketches(latest_);
+  write(row);
+  if (!all || ++async_rows_ < latest_.size()) return;
+  async_rows_ = 0;
+  std::vector<const IntervalRecord*> rows;
+  std::uint64_t steps = 0;
+  for (const auto& [peer, one] : latest_) {
+    rows.push_back(&one.record);
+    steps += one.record.step;
+  }
+  completed_.push_back(mean_of(rows));
+  completed_.back().step = steps / latest_.size();
+  completed_.back().consensus_distance = row.consensus_distance;
+  completed_.back().model_norm = norm_of_mean(latest_, row.consensus_distance);
+}
+
+// Computes the consensus distance and writes the rows of a step that all peers have reported.
+void MetricsAggregator::complete_step(std::uint64_t step) {
+  auto& records = steps_[step];
+  completed_until_ = std::max(completed_until_.value_or(0), step);
+  for (auto& [peer, record] : records)
+    if (record.record.logged_only) write(record.record);
+  std::erase_if(records, [](const auto& entry) { return entry.second.record.logged_only; });
+  if (records.empty()) return (void)steps_.erase(step);
+  if (replica_status_) replica_status_ = check_replicas(run_, records);
+  // The models of the peers that have finished still count, but they have no sketch of this step.
+  const bool partial = std::ranges::any_of(summaries_, [&](const auto& entry) {
+    return entry.second.steps < step && !absent_.contains(entry.first);
+  });
+  const bool single = records.size() == 1 && peers_ - absent_.size() > 1;
+  const double distance = partial || single ? kUnknown : distance_of_sketches(records);
+  std::vector<const IntervalRecord*> rows;
+  for (auto& [peer, record] : records) {
+    IntervalRecord& row = record.record;
+    row.consensus_distance = distance;
+    rows.push_back(&row);
+    write(row);
+  }
+  completed_.push_back(mean_of(rows));
+  completed_.back().model_norm = norm_of_mean(records, distance);
+  steps_.erase(step);
+}
+
+std::vector<Status> MetricsAggregator::intervals() {
+  if (!completed_.empty() && !accuracies_.empty()) {
+    const double share = 1 / static_cast<double>(accuracies_.size());
+    completed_.back().accuracy = 0;
+    for (const auto& [peer, value] : std::exchange(accuracies_, {}))
+      completed_.back().accuracy += value * share;
+  }
+  return std::exchange(completed_, {});
+}
+
+bool MetricsAggregator::complete() const {
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    if (!absent_.contains(peer) && !summaries_.contains(peer)) return false;
+  return true;
+}
+
+Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result,
+                                             std::optional<PeerId> hub, std::size_t batch_size,
+                                             std::uint64_t from, const std::string& verdict) {
+  RunSummary summary;
+  summary.verdict = verdict;
+  summary.hub = hub;
+  summary.algorithm = run_.algorithm;
+  summary.topology = topology_.name();
+  summary.codec = describe_codec(run_.compression);
+  summary.transport = transport_;
+  summary.seed = run_.seeds.exchange;
+  summary.parameters = parameters_;
+  if (result) {
+    summary.mean_model_loss = result->loss;
+    summary.mean_model_accuracy = result->accuracy;
+  } else if (hub && summaries_.contains(*hub)) {
+    summary.mean_model_loss = summaries_[*hub].loss;
+    summary.mean_model_accuracy = summaries_[*hub].accuracy;
+  }
+  for (const auto& [peer, one] : summaries_) summary.peers.push_back(one);
+  // A script's peers may evaluate the final model on different data.
+  summary.mean_model_loss = take_mean(summary.peers, "averaged_test_loss").value_or(summary.mean_model_loss);
+  summary.mean_model_accuracy =
+      take_mean(summary.peers, "averaged_accuracy").value_or(summary.mean_model_accuracy);
+  double duration = 0;
+  for (const auto& [peer, one] : summaries_) duration = std::max(duration, run_seconds(peer, one.wall_s));
+  compute_totals(summary, batch_size, from, duration);
+  if (!summary.peers.empty())
+    if (const auto warning = unused_gossip_warning(
+            run_, std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps,
+            std::ranges::max(summary.peers, {}, &PeerSummary::rounds).rounds,
+            std::ranges::any_of(records_, [](const IntervalRecord& row) { return !row.staleness.empty(); }),
+            from))
+      log_.warn("{}", *warning);
+  if (const std::string warning = uneven_steps_warning(run_, summary.peers); !warning.empty())
+    log_.warn("{}", warning);
+  if (out_.empty()) return summary;
+  std::uint64_t lost = 0;
+  for (const RecordWriter& writer : writers_) lost += writer.lost();
+  if (lost > 0) log_.warn("{} metrics records could not be written and are missing from the output", lost);
+  GOSSAMER_TRY(write_summary(out_ + "/summary.json", summary));
+  ReportInput report;
+  report.title = run_.name.empty() ? run_.algorithm : run_.name;
+  report.runs.push_back({.name = report.title,
+                         .summary = summary,
+                         .records = records_,
+                         .run_yaml = to_yaml(run_),
+                         .topology_svg = topology_svg_,
+                         .incidents = incidents_});
+  GOSSAMER_TRY(write_file_atomically(out_ + "/report.html", report_html(report)));
+  return summary;
+}
+
+}  // namespace gossamer

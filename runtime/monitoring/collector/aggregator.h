@@ -1,0 +1,114 @@
+// Combines the metrics of all peers, and writes their records, the summary and the report.
+//
+// Runs on one peer. No training step waits for it. Not thread-safe.
+#pragma once
+
+#include <limits>
+#include <map>
+#include <memory>
+#include <optional>
+#include <set>
+#include <string>
+#include <vector>
+
+#include "base/clock.h"
+#include "base/log.h"
+#include "base/result.h"
+#include "runtime/config/run_config.h"
+#include "runtime/monitoring/metrics/incidents.h"
+#include "runtime/monitoring/metrics/jsonl.h"
+#include "runtime/monitoring/metrics/messages.h"
+#include "runtime/monitoring/metrics/records.h"
+#include "runtime/monitoring/report/status_line.h"
+#include "topologies/topology.h"
+
+namespace gossamer {
+
+// Returns the codec's name and main parameter, such as "top-k, 1 %".
+std::string describe_codec(const CompressionOptions& options);
+
+class MetricsAggregator {
+ public:
+  // The references must outlive this object. If `out` is empty, no files are written.
+  MetricsAggregator(const RunConfig& run, const Topology& topology, std::size_t parameters, Log& log,
+                    std::string out, std::string transport);
+
+  // Opens the record files. Start::resume keeps the rows up to step `last`, which a previous aggregator or
+  // the run before a checkpoint wrote.
+  Result<> open(RecordWriter::Start start, std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
+
+  // Adds a message from a peer. Errors: corrupt, or diverged if replicas that must be identical differ.
+  Result<> add_record(PeerId from, std::string_view bytes);
+  Result<> add_summary(PeerId from, std::string_view bytes);
+  // `at` is the current time in seconds since the start of the run.
+  Result<> add_clock_reading(PeerId from, std::string_view bytes, double at);
+
+  // Appends to the incident log. incidents() includes the entries that open() found on disk.
+  void add_incident(const Incident& incident);
+  const std::vector<Incident>& incidents() const { return incidents_; }
+  // Converts a peer's training time, which lacks its absences, to the time since the start of the run.
+  double run_seconds(PeerId peer, double peer_seconds) const;
+
+  // Returns the steps that all peers have reported since the last call, averaged over the peers.
+  std::vector<Status> intervals();
+
+  // Writes the steps that only some peers have reported, because a stopped run gets no summaries.
+  void flush();
+
+  // Track the membership.
+  void left(PeerId peer);
+  void rejoined(PeerId peer);
+  // Whether all current members have sent their summaries.
+  bool complete() const;
+
+  // Writes the summary and the report. `result` is the evaluation of the averaged model; with a parameter
+  // server it is empty and the server's summary is used. Byte counts cover the steps after `from`.
+  // REQUIRES: complete().
+  Result<RunSummary> finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
+                            std::size_t batch_size, std::uint64_t from, const std::string& verdict);
+
+ private:
+  void learn_offsets(const IntervalRecord& row);
+  void convert_to_totals(IntervalRecord& row);
+  bool all_reported(std::uint64_t step) const;
+  void complete_step(std::uint64_t step);
+  void complete_ready_steps();
+  void add_async_record(PeerId from, messages::Record record);
+  void write(IntervalRecord& row);
+
+  const RunConfig& run_;
+  const Topology& topology_;
+  std::size_t parameters_;
+  Log& log_;
+  std::string out_;
+  std::string transport_;
+  std::size_t peers_;
+  std::set<PeerId> absent_;
+  std::map<PeerId, std::uint64_t> reported_;  // each peer's last step
+  struct Counts {
+    double seconds = 0;
+    std::uint64_t bytes_sent = 0, bytes_received = 0;
+  };
+  std::map<PeerId, Counts> before_;     // what each peer's own counters lack
+  std::map<PeerId, double> joined_at_;  // see ClockReading
+  // Cumulative counters. latest_totals_ holds those of each peer's most recent row. existing_totals_ holds
+  // those of the rows that open() found on disk, by peer and step.
+  std::map<PeerId, Counts> latest_totals_;
+  std::map<std::pair<PeerId, std::uint64_t>, Counts> existing_totals_;
+  std::optional<std::uint64_t> completed_until_;
+  std::vector<RecordWriter> writers_;
+  std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // steps that await more records
+  // Asynchronous runs only: each peer's most recent record.
+  std::map<PeerId, messages::Record> latest_;
+  std::size_t async_rows_ = 0;           // records received since the last completed interval
+  std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report
+  std::vector<Incident> incidents_;
+  std::vector<Status> completed_;
+  std::map<PeerId, double> accuracies_;  // logged in the middle of an interval; shown at its end
+  std::string topology_svg_;
+  std::map<PeerId, PeerSummary> summaries_;
+  bool write_failed_ = false;
+  Result<> replica_status_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,51 @@
+// Receives the live metrics of a run on the aggregator peer. The dashboard implements this interface.
+#pragma once
+
+#include <functional>
+#include <memory>
+#include <string>
+#include <vector>
+
+#include "runtime/monitoring/metrics/incidents.h"
+#include "runtime/monitoring/metrics/records.h"
+#include "runtime/monitoring/report/status_line.h"
+#include "runtime/session/session.h"
+#include "topologies/topology.h"
+
+namespace gossamer {
+
+// Static information about a run.
+struct RunInfo {
+  std::string name, algorithm, codec, transport;
+  const Topology* topology = nullptr;  // outlives the observer
+  std::size_t parameters = 0;
+  std::uint64_t steps = 0;  // per peer; 0 if unknown
+  double epochs = 0;        // 0 if unknown
+  PeerId aggregator = 0;
+  std::vector<std::string> hosts;  // by rank
+  std::vector<bool> present;       // by rank; whether the peer is a member
+  std::string out;                 // output directory; may be empty
+  Duration stall{};                // timeouts.stall
+};
+
+// Called on the training thread, so implementations must not block.
+class RunObserver {
+ public:
+  virtual ~RunObserver() = default;
+
+  virtual void status_report(PeerId peer, const StatusReport& status_report) = 0;
+  // All peers have reported a step.
+  virtual void interval(const Status& mean) = 0;
+  // The membership has changed.
+  virtual void event(const Event& event) = 0;
+  // An incident has been recorded. A new observer first receives the earlier incidents of the run.
+  virtual void incident(const Incident& incident) = 0;
+
+  // One of these is the last call, unless the aggregator exits before the run ends.
+  virtual void ended(const RunSummary& summary) = 0;
+  virtual void failed(const std::string& reason) = 0;
+};
+
+using MakeObservers = std::function<std::vector<std::unique_ptr<RunObserver>>(const RunInfo&)>;
+
+}  // namespace gossamer

@@ -1,0 +1,12 @@
+# Metric records and their serialization.
+metrics_lib = static_library('gossamer_metrics',
+  'drift.cc',
+  'incidents.cc',
+  'jsonl.cc',
+  'messages.cc',
+  'stalls.cc',
+  'summary.cc',
+  'verdict.cc',
+  include_directories: root_inc, dependencies: [session_dep, json_dep, xxhash_dep],
+  override_options: unity + ['optimization=1'])
+metrics_dep = declare_dependency(link_with: metrics_lib, dependencies: [session_dep])

@@ -1,0 +1,157 @@
+#include "runtime/monitoring/metrics/stalls.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "base/text.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kPeersNamed = 4;
+constexpr Duration kBackoffMax = std::chrono::hours(1);
+
+Round first_round(const std::map<PeerId, Round>& waiting) {
+  Round first = waiting.begin()->second;
+  for (const auto& [peer, round] : waiting) first = std::min(first, round);
+  return first;
+}
+
+}  // namespace
+
+std::string peer_list(const std::set<PeerId>& peers) {
+  std::string text = peers.size() == 1 ? "peer" : "peers";
+  const std::size_t named = peers.size() <= kPeersNamed ? peers.size() : kPeersNamed - 1;
+  std::size_t count = 0;
+  for (const PeerId peer : peers) {
+    if (count == named) break;
+    const bool last = ++count == peers.size();
+    text += fmt::format("{}{}", count == 1 ? " " : last ? " and " : ", ", peer);
+  }
+  return named == peers.size() ? text : text + fmt::format(" and {} others", peers.size() - named);
+}
+
+StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval,
+                             std::function<std::string(PeerId)> host)
+    : self_(self), timeout_(timeout), report_interval_(report_interval), host_(std::move(host)) {}
+
+void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) {
+  Received& last = peers_[peer];
+  const bool same_wait =
+      last.status_report.waiting_s > 0 && status_report.waiting_s > last.status_report.waiting_s;
+  if (!same_wait)
+    last.last_sent.reset();
+  else if (status_report.sent_to != last.status_report.sent_to)
+    last.last_sent = now;
+  last.status_report = status_report;
+  last.at = now;
+}
+
+// Whether a peer is blocked. The threshold is half the timeout, because peers block at different times.
+// A blocked peer keeps sending reports, so a peer whose report is stale does not count.
+bool StallDetector::waits(const Received& received, Time now) const {
+  return received.status_report.waiting_s >= seconds(timeout_) / 2 &&
+         now - received.at < timeout_ + 3 * report_interval_;
+}
+
+std::optional<StallDetector::Message> StallDetector::next_message(Time now, std::optional<PeerId> only) {
+  const auto still_waits = [&](const auto& one) {
+    const auto received = peers_.find(one.first);
+    return received != peers_.end() && waits(received->second, now) &&
+           received->second.status_report.round == one.second;
+  };
+  if (reported_ && std::ranges::none_of(reported_->waiting, still_waits)) {
+    Message message{fmt::format("round {} continued after {}", first_round(reported_->waiting),
+                                format_duration(seconds(now - reported_->since))),
+                    true};
+    reported_.reset();
+    return message;
+  }
+  if (now < quiet_until_) return std::nullopt;
+  std::optional<Stall> stall = current(now);
+  if (!stall || (only && stall->slow != only)) return std::nullopt;
+  // Reset the backoff after a long period without stalls.
+  const bool fresh = backoff_ == Duration{} || now - quiet_until_ > backoff_;
+  backoff_ = fresh ? 12 * timeout_ : std::min(2 * backoff_, std::max(kBackoffMax, 12 * timeout_));
+  quiet_until_ = now + backoff_;
+  reported_ = std::move(stall);
+  return Message{reported_->text, false};
+}
+
+std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
+  std::set<PeerId> waiting, running;
+  double longest = 0;
+  for (const auto& [peer, received] : peers_) {
+    const bool waits_now = waits(received, now);
+    (waits_now ? waiting : running).insert(peer);
+    if (waits_now) longest = std::max(longest, received.status_report.waiting_s);
+  }
+  if (longest < seconds(timeout_)) return std::nullopt;
+  std::map<PeerId, std::set<PeerId>> blocked_by;  // maps a straggler to the peers that wait for it
+  bool all_for_neighbours = true;
+  for (const PeerId peer : waiting) {
+    const std::vector<PeerId>& neighbours = peers_.at(peer).status_report.waiting_for;
+    all_for_neighbours &= !neighbours.empty();
+    // A peer that is not waiting for a neighbour is in a barrier, and so waits for all running peers.
+    for (const PeerId other : neighbours.empty() ? running : std::set(neighbours.begin(), neighbours.end()))
+      if (!waiting.contains(other)) blocked_by[other].insert(peer);
+  }
+  // If others are waiting for this peer, it was the straggler and has recovered.
+  const bool was_slow = blocked_by.erase(self_) > 0;
+  if (blocked_by.empty() && (was_slow || !all_for_neighbours)) return std::nullopt;
+
+  // Breaks ties. A peer that has only just begun to wait keeps reporting, unlike one that is busy or frozen.
+  const auto silence = [&](PeerId peer) {
+    return peers_.contains(peer) ? now - peers_.at(peer).at : Duration::max();
+  };
+  std::optional<PeerId> slow;  // empty for a circular wait
+  std::set<PeerId> others, rest;
+  for (const auto& [peer, blocked] : blocked_by) {
+    rest.insert(peer);
+    if (slow && std::pair(blocked.size(), silence(peer)) <= std::pair(others.size(), silence(*slow)))
+      continue;
+    slow = peer;
+    others = blocked;
+  }
+  Stall stall{.slow = slow, .since = now + -from_seconds(longest)};
+  for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.round;
+  const Round round = first_round(stall.waiting);
+  if (!slow) {
+    // A large model on a slow link blocks all peers, but its chunks keep moving.
+    for (const PeerId peer : waiting)
+      if (const auto sent = peers_.at(peer).last_sent; sent && now - *sent < timeout_) return std::nullopt;
+    stall.text = fmt::format("round {}: {} are waiting for the data network, which is slow or down", round,
+                             peer_list(waiting));
+    return stall;
+  }
+  rest.erase(*slow);
+  stall.text = fmt::format("round {}: {} {} waiting for {}", round, peer_list(others),
+                           others.size() == 1 ? "is" : "are", describe(*slow, now));
+  if (!rest.empty())
+    stall.text +=
+        fmt::format("; {} {} also blocking other peers", peer_list(rest), rest.size() == 1 ? "is" : "are");
+  return stall;
+}
+
+Duration StallDetector::deadlock_time(Time now) const {
+  const auto is_blocked = [&](const auto& entry) { return waits(entry.second, now); };
+  if (peers_.empty() || !std::ranges::all_of(peers_, is_blocked)) return {};
+  double shortest = peers_.begin()->second.status_report.waiting_s;
+  for (const auto& [peer, received] : peers_)
+    shortest = std::min(
+        shortest, received.last_sent ? seconds(now - *received.last_sent) : received.status_report.waiting_s);
+  if (members_changed_) shortest = std::min(shortest, seconds(now - *members_changed_));
+  return from_seconds(shortest);
+}
+
+std::string StallDetector::describe(PeerId peer, Time now) const {
+  const std::string host = host_(peer);
+  std::string text = fmt::format("peer {}{}", peer, host.empty() ? "" : fmt::format(" ({})", host));
+  const auto found = peers_.find(peer);
+  if (found == peers_.end()) return text + ", which has not reported yet";
+  return text + fmt::format(", last seen {:.0f} s ago", seconds(now - found->second.at));
+}
+
+}  // namespace gossamer

@@ -1,0 +1,148 @@
+#include "runtime/monitoring/metrics/summary.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+
+#include "base/file.h"
+#include "base/json.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::uint64_t kVersion = 1;
+constexpr std::uint64_t kSummaryMax = std::uint64_t{1} << 30;
+
+// A host name that is not UTF-8 is written with replacement characters.
+std::string text_of(const nlohmann::ordered_json& json) {
+  return json.dump(2, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
+}
+
+// The JSON library writes numbers that are not finite as null, which would lose an infinite result.
+nlohmann::ordered_json summary_json(const RunSummary& summary) {
+  nlohmann::ordered_json object = {
+      {"version", kVersion},
+      {"algorithm", summary.algorithm},
+      {"topology", summary.topology},
+      {"codec", summary.codec},
+      {"transport", summary.transport},
+      {"seed", summary.seed},
+      {"parameters", summary.parameters},
+      {"mean_model",
+       {{"loss", real_to_json(summary.mean_model_loss)}, {"accuracy", summary.mean_model_accuracy}}},
+      {"consensus_distance", summary.consensus_distance},
+      {"bytes_sent_per_peer", summary.bytes_sent_per_peer},
+      {"all_reduce_bytes_per_peer", summary.all_reduce_bytes_per_peer},
+      {"wall_s", summary.wall_s},
+      {"samples_per_s", summary.samples_per_s},
+      {"peers", nlohmann::ordered_json::array()}};
+  if (!summary.ended) object["ended"] = false;
+  if (!summary.verdict.empty()) object["verdict"] = summary.verdict;
+  if (summary.first_step > 0) object["first_step"] = summary.first_step;
+  if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
+  double all_steps = 0;
+  for (const PeerSummary& peer : summary.peers) all_steps += static_cast<double>(peer.steps);
+  for (const PeerSummary& peer : summary.peers) {
+    nlohmann::ordered_json& item = object["peers"].emplace_back();
+    PeerSummary::each_member(peer, [&](const char* key, const auto& value) { item[key] = value; });
+    item["loss"] = real_to_json(peer.loss);
+    item["step_share"] = static_cast<double>(peer.steps) / all_steps;
+    for (const auto& [name, value] : peer.scalars) item["scalars"][name] = real_to_json(value);
+  }
+  return object;
+}
+
+}  // namespace
+
+void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step,
+                    double run_seconds) {
+  const double n = static_cast<double>(summary.peers.size());
+  double spread = 0;
+  std::uint64_t all_steps = 0;
+  summary.first_step = first_step;
+  summary.bytes_sent_per_peer = 0;
+  summary.wall_s = run_seconds;
+  for (const PeerSummary& peer : summary.peers) {
+    const std::uint64_t steps = peer.steps - std::min(first_step, peer.steps);
+    summary.bytes_sent_per_peer += static_cast<double>(peer.bytes_sent) / n;
+    spread += peer.distance * peer.distance / n;
+    all_steps += steps;
+    summary.wall_s = std::max(summary.wall_s, peer.wall_s);
+  }
+  summary.consensus_distance = std::sqrt(spread);
+  const double mean_steps = static_cast<double>(all_steps) / n;  // an all-reduce would share them evenly
+  summary.all_reduce_bytes_per_peer =
+      2 * (n - 1) / n * 4 * static_cast<double>(summary.parameters) * mean_steps;
+  summary.samples_per_s = summary.wall_s > 0 && batch_size > 0
+                              ? static_cast<double>(all_steps * batch_size) / summary.wall_s
+                              : kUnknown;
+}
+
+std::string to_json(const RunSummary& summary) { return text_of(summary_json(summary)); }
+
+std::string to_json(std::span<const std::pair<std::string, RunSummary>> runs) {
+  nlohmann::ordered_json list = nlohmann::ordered_json::array();
+  for (const auto& [name, summary] : runs)
+    list.push_back({{"name", name}, {"summary", summary_json(summary)}});
+  return text_of(list);
+}
+
+Result<RunSummary> parse_summary(std::string_view json) {
+  GOSSAMER_TRY_ASSIGN(const nlohmann::json object, parse_json_object(json));
+  RunSummary summary;
+  std::uint64_t version = 0;
+  ObjectReader reader(object);
+  reader("version", version);
+  if (version != kVersion)
+    return fail(
+        Errc::version,
+        fmt::format(
+            "unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
+            version, kVersion));
+  reader("ended", summary.ended);
+  reader("verdict", summary.verdict);
+  reader("first_step", summary.first_step);
+  reader("algorithm", summary.algorithm);
+  reader("topology", summary.topology);
+  reader("codec", summary.codec);
+  reader("transport", summary.transport);
+  reader("seed", summary.seed);
+  reader("parameters", summary.parameters);
+  if (const auto* model = reader.object("mean_model")) {
+    ObjectReader inner(*model);
+    inner("loss", summary.mean_model_loss);
+    inner("accuracy", summary.mean_model_accuracy);
+    if (model->contains("hub")) inner("hub", summary.hub.emplace());
+    if (const auto done = inner.done(); !done) return fail("mean_model", done.error());
+  }
+  reader("consensus_distance", summary.consensus_distance);
+  reader("bytes_sent_per_peer", summary.bytes_sent_per_peer);
+  reader("all_reduce_bytes_per_peer", summary.all_reduce_bytes_per_peer);
+  reader("wall_s", summary.wall_s);
+  reader("samples_per_s", summary.samples_per_s);
+  if (const auto* peers = reader.array("peers")) {
+    for (const auto& item : *peers) {
+      if (!item.is_object()) return fail(Errc::corrupt, "'peers' must contain objects");
+      ObjectReader members(item);
+      PeerSummary::each_member(summary.peers.emplace_back(), members);
+      members("scalars", summary.peers.back().scalars);
+      GOSSAMER_TRY(members.done());
+    }
+  }
+  GOSSAMER_TRY(reader.done());
+  return summary;
+}
+
+Result<> write_summary(const std::string& path, const RunSummary& summary) {
+  return write_file_atomically(path, to_json(summary));
+}
+
+Result<RunSummary> read_summary(const std::string& path) {
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, kSummaryMax));
+  auto summary = parse_summary(text);
+  if (!summary) return fail(path, summary.error());
+  return summary;
+}
+
+}  // namespace gossamer

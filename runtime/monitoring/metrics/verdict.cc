@@ -1,0 +1,127 @@
+#include "runtime/monitoring/metrics/verdict.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <vector>
+
+namespace gossamer {
+namespace {
+
+constexpr std::uint64_t kGossipWarmUp = 4;  // steps, which open connections and allocate buffers
+constexpr std::size_t kFewestTimes = 5, kTimesUntilDue = 25, kTimesKept = 1000;
+constexpr double kSmallestGain = 1.1;  // less is within the noise of so few steps
+
+double median_time(const std::deque<double>& times) {
+  std::vector<double> sorted(times.begin(), times.end());
+  std::ranges::sort(sorted);
+  return (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
+}
+
+std::string format_step_time(double seconds) {
+  return seconds < 0.9995 ? fmt::format("{:.3g} ms", 1000 * seconds) : fmt::format("{:.2f} s", seconds);
+}
+
+}  // namespace
+
+void Verdict::Stretch::extend(Moment now, std::uint64_t period) {
+  compute_times.push_back(now.computed_s);
+  if (compute_times.size() > kTimesKept) compute_times.pop_front();
+  if (now.step < last.step + period) return;
+  times.push_back((now.seconds - last.seconds) / static_cast<double>(now.step - last.step));
+  if (times.size() > kTimesKept) times.pop_front();
+  last = now;
+}
+
+double Verdict::Stretch::bytes_per_step(const Counters& after, std::uint64_t step) const {
+  return (after.bytes_sent - before.bytes_sent) / std::max(1.0, static_cast<double>(step - first.step));
+}
+
+void Verdict::count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
+                         std::uint64_t period) {
+  now_ = {step, seconds, computed_s};
+  if (!first_step_) first_step_ = step;
+  step <= exact_steps_ ? count_exact_step(members) : count_gossip_step(members, period);
+}
+
+void Verdict::count_exact_step(std::size_t members) {
+  if (exact_bytes_ || now_.step < (*first_step_ + exact_steps_) / 2) return;
+  if (!exact_ || exact_->members != members) exact_ = Stretch{members, now_, now_, read_()};
+  exact_->extend(now_, 1);
+  if (now_.step != exact_steps_) return;
+  const Counters counters = read_();
+  const double steps = std::max(1.0, static_cast<double>(now_.step - exact_->first.step));
+  exact_bytes_ = exact_->bytes_per_step(counters, now_.step);
+  exact_waited_s_ = (counters.waited_s - exact_->before.waited_s) / steps;
+}
+
+void Verdict::count_gossip_step(std::size_t members, std::uint64_t period) {
+  if (now_.step < std::max(*first_step_, exact_steps_) + kGossipWarmUp) return;
+  if (!gossip_ || gossip_->members != members) gossip_ = Stretch{members, now_, now_, read_()};
+  gossip_->extend(now_, period);
+}
+
+void Verdict::interrupt() {
+  first_step_.reset();
+  gossip_.reset();
+  if (!exact_bytes_) exact_.reset();
+}
+
+bool Verdict::take_due() {
+  if (was_due_ || !gossip_ || gossip_->times.size() != kTimesUntilDue) return false;
+  return was_due_ = obstacle().empty();
+}
+
+std::string Verdict::obstacle() const {
+  if (exact_steps_ < 2 * kFewestTimes)
+    return fmt::format("the run starts with fewer than {} all-reduce steps (the setting exact_steps)",
+                       2 * kFewestTimes);
+  if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
+    return "too few of the initial all-reduce steps were timed since the last restart or change of members";
+  return exact_->members == gossip_->members ? "" : "the number of members has changed";
+}
+
+std::string Verdict::conclusion() const {
+  const double exact = median_time(exact_->times), gossip = median_time(gossip_->times);
+  // A script all-reduces within its backward pass, so its compute time includes that wait.
+  const double exact_compute =
+      std::min(median_time(exact_->compute_times), std::max(0.0, exact - exact_waited_s_));
+  const double gossip_compute = median_time(gossip_->compute_times);
+  const double measured = exact / gossip;
+  const double at_equal_load = (exact - exact_compute + gossip_compute) / gossip;
+  if (std::max(measured, at_equal_load) < kSmallestGain)
+    return "gossip brings no clear gain here, so keep DDP";
+
+  const std::string change = fmt::format("the computation alone went from {} to {}",
+                                         format_step_time(exact_compute), format_step_time(gossip_compute));
+  const double gain = std::min(measured, at_equal_load);
+  if (gain < kSmallestGain) return "gossip cannot be judged from this run, because " + change;
+  const std::string text = fmt::format("gossip makes steps {:.1f} times as fast", gain);
+  return measured < kSmallestGain * gain ? text : fmt::format("{}, not counting that {}", text, change);
+}
+
+std::string Verdict::text() const {
+  if (!gossip_ || gossip_->times.size() < kFewestTimes) return "";
+  const double gossip = median_time(gossip_->times);
+  if (!(gossip > 0)) return "";  // a simulation may take no time
+  const Counters counters = read_();
+  const double waiting =
+      (counters.waited_s - gossip_->before.waited_s) / (now_.seconds - gossip_->first.seconds);
+  const std::string cost = fmt::format("{} with gossip, which waits {:.0f} % of the time",
+                                       format_step_time(gossip), 100 * std::clamp(waiting, 0.0, 1.0));
+  const std::string agreement =
+      agreement_
+          ? fmt::format("; the agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_)
+          : "";
+  if (const std::string reason = obstacle(); !reason.empty())
+    return fmt::format("no comparison with all-reduce, because {}: a step takes {}{}", reason, cost,
+                       agreement);
+
+  const double exact = median_time(exact_->times);
+  const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
+  return fmt::format("{}: a step takes {} with all-reduce and {} and sends {:.0f} % {}{}", conclusion(),
+                     format_step_time(exact), cost, 100 * std::max(saved, -saved),
+                     saved < 0 ? "more" : "less", agreement);
+}
+
+}  // namespace gossamer

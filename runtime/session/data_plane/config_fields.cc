@@ -1,0 +1,72 @@
+#include "runtime/session/data_plane/config_fields.h"
+
+#include <fmt/format.h>
+#include <xxhash.h>
+
+#include <fmt/ranges.h>
+#include <algorithm>
+#include <sstream>
+
+namespace gossamer {
+
+std::vector<ConfigField> settings_of(RunConfig run) {
+  run.name.clear();
+  run.transport.interface.clear();
+  run.control_interface.clear();
+  run.control_port = 0;
+  run.control_advertise.clear();
+  for (PeerSpec& peer : run.topology.members) peer = {peer.name};  // a replacement may run elsewhere
+  run.trainer.device = TrainerOptions{}.device;
+  DataOptions& data = run.trainer.data;
+  for (std::string* path :
+       {&data.file, &data.images, &data.labels, &data.test_file, &data.test_images, &data.test_labels})
+    path->clear();
+  std::vector<ConfigField> fields;
+  std::vector<std::string> path;  // dotted names of the enclosing keys
+  std::istringstream lines(to_yaml(run));
+  for (std::string line; std::getline(lines, line);) {
+    const std::size_t indent = std::min(line.find_first_not_of(' '), line.size()), colon = line.find(':');
+    if (line.substr(indent, 1) == "-" || colon == line.npos || indent / 2 > path.size()) {  // list item
+      if (!fields.empty()) fields.back().value += line.substr(indent) + "\n";
+      continue;
+    }
+    path.resize(indent / 2);
+    path.push_back((path.empty() ? "" : path.back() + ".") + line.substr(indent, colon - indent));
+    fields.push_back({path.back(), line.substr(std::min(colon + 2, line.size()))});
+  }
+  std::erase_if(fields, [](const ConfigField& field) { return field.value.empty(); });
+  constexpr std::size_t kDisplayedMax = 80;
+  for (ConfigField& field : fields)
+    if (field.value.size() > kDisplayedMax || field.value.ends_with('\n'))
+      field = fingerprint(field.name, field.value);
+  return fields;
+}
+
+std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const Layout& layout) {
+  constexpr std::string_view kSections[] = {
+      "algorithm",           "topology",   "mixing",     "compression", "synchronization", "outer", "overlap",
+      "priority_scheduling", "bucket_mib", "buffer_mib", "exact_steps"};
+  RunConfig config;
+  static_cast<ExchangeOptions&>(config) = options;
+  std::vector<ConfigField> fields = settings_of(config);
+  std::erase_if(fields, [&](const ConfigField& field) {
+    return field.name == "topology.peers" || field.name == "outer.offload" ||
+           std::ranges::count(kSections, field.name.substr(0, field.name.find('.'))) == 0;
+  });
+  std::string shapes;
+  for (const Tensor& tensor : layout.tensors()) shapes += fmt::format("[{}]", fmt::join(tensor.shape, ","));
+  fields.push_back(fingerprint("tensor shapes", shapes));
+  return fields;
+}
+
+ConfigField fingerprint(std::string name, std::string_view content) {
+  return {std::move(name), fmt::format("#{:x}", XXH3_64bits(content.data(), content.size()))};
+}
+
+std::uint64_t hash_of(const std::vector<ConfigField>& fields) {
+  std::string text;
+  for (const ConfigField& field : fields) text += field.name + ": " + field.value + "\n";
+  return XXH3_64bits(text.data(), text.size());
+}
+
+}  // namespace gossamer

@@ -1,0 +1,308 @@
+#include "runtime/session/data_plane/data_plane.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <numeric>
+
+#include "base/random.h"
+#include "kernels/convert.h"
+#include "kernels/device/stream.h"
+#include "runtime/config/composition.h"
+#include "runtime/session/data_plane/handshake.h"
+#include "topologies/broken_links.h"
+#include "topologies/family.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+namespace {
+
+// Whether rounds are limited by memory bandwidth: uncompressed models are mixed directly from the send
+// buffers of other processes on this host. Simulated peers have no address.
+bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
+  const Roster::Entry& self = roster.peers[roster.self];
+  const auto is_local = [&](const Roster::Entry& peer) {
+    return peer.host == self.host && peer.address == self.address;
+  };
+  return find_algorithm(exchange.algorithm)->memory_bound && exchange.compression.codec == CodecId::none &&
+         exchange.synchronization.average_every == 0 && exchange.transport.zero_copy &&
+         !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
+}
+
+std::vector<std::pair<PeerId, PeerId>> separated_pairs(const Roster& roster) {
+  std::vector<std::pair<PeerId, PeerId>> pairs;
+  for (const Roster::Entry& first : roster.peers) {
+    if (!first.alive || !first.outbound_only) continue;
+    for (const Roster::Entry& second : std::span(roster.peers).subspan(first.rank + 1))
+      if (second.alive && are_separated(first, second)) pairs.emplace_back(first.rank, second.rank);
+  }
+  return pairs;
+}
+
+}  // namespace
+
+bool is_free_running(const ExchangeOptions& options) {
+  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  return options.synchronization.mode == Synchronization::stale || (algorithm && algorithm->asynchronous);
+}
+
+bool applies_late(const ExchangeOptions& options) {
+  return options.overlap == Overlap::delayed || options.mixing.order == MixingOrder::combine_then_adapt;
+}
+
+Result<> DataPlane::configure() {
+  GOSSAMER_TRY_ASSIGN(auto graph, make_topology(options_.exchange.topology));
+  topology_ = std::make_unique<DynamicTopology>(std::move(graph));
+  GOSSAMER_TRY_ASSIGN(compressor_, compose_codec(options_.exchange, stream().kind() != MemoryKind::host));
+  return {};
+}
+
+// For fixed membership. An elastic run lists such links as broken in its views.
+Result<> DataPlane::avoid_separated_peers(const Roster& roster) {
+  const auto used = std::ranges::find_if(separated_, [this](const auto& pair) {
+    return std::ranges::count(potential_neighbours(*topology_, pair.first), pair.second) > 0;
+  });
+  if (used == separated_.end() || !find_algorithm(options_.exchange.algorithm)->uses_graph) return {};
+  const TopologySpec& spec = options_.exchange.topology;
+  const bool has_chosen_edges = std::ranges::any_of(spec.schedule, [](const GraphSpec& graph) {
+    return graph.family.empty() || graph.family == kFunctionFamily;
+  });
+  GOSSAMER_TRY_ASSIGN(const std::shared_ptr<const Topology> base, make_topology(spec));
+  std::unique_ptr<Topology> graph;
+  if (!has_chosen_edges) graph = remove_links(*base, std::vector<bool>(spec.peers), separated_);
+  if (!graph) return separated_peers(roster.peers[used->first], roster.peers[used->second]);
+  topology_->reset({graph.release(), [base](const Topology* refers_to_base) { delete refers_to_base; }});
+  if (options_.log && roster.self == 0)
+    options_.log->warn(
+        "the graph omits the links between peers that accept no connections, such as {} and {}, so models "
+        "mix more slowly; a VPN would restore them",
+        used->first, used->second);
+  return {};
+}
+
+Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
+  const ExchangeOptions& exchange = options_.exchange;
+  const std::size_t peers = roster.peers.size();
+  const bool elastic = exchange.membership.mode == MembershipMode::elastic;
+  const bool background = is_free_running(exchange) || exchange.overlap != Overlap::none;
+
+  self_ = roster.peers[roster.self];
+  separated_ = separated_pairs(roster);
+  if (!elastic) GOSSAMER_TRY(avoid_separated_peers(roster));
+  mixers_ = std::make_unique<BucketMixers>(exchange, world_, roster.self, *topology_, *compressor_, layout);
+  GOSSAMER_TRY(mixers_->reset());
+  std::size_t payload_size = std::max(Engine::kPayloadSizeMin, mixers_->payload_size_max());
+  if (mixers_->auto_tuned()) {
+    const Layout probe = Layout::flat(std::min(layout.size(), kProbeSizeMax));
+    GOSSAMER_TRY_ASSIGN(const auto mixer, mixers_->make_mixer(probe, 0));
+    payload_size = std::max(payload_size, mixer->payload_capacity());
+  }
+  BufferLimits limits = mixers_->buffers().limits(payload_size, world_.min_window_bytes);
+  // With no latency to hide, a deeper pipeline only evicts chunks from the CPU cache before they are mixed.
+  if (!background && stream().kind() == MemoryKind::host && is_memory_bound(exchange, roster) &&
+      limits.active_chunks <= limits.window)
+    limits.active_chunks = 2;
+  // Views, set_topology() and send_receive() add senders to static rounds, whose mailboxes must not
+  // accumulate.
+  if (mixers_->buffers().has_static_rounds()) {
+    constexpr std::size_t kMailboxesPerSender = 4;  // as for a time-varying graph
+    const std::size_t senders = std::max<std::size_t>(mixers_->buffers().mailboxes(limits, roster.self), 1);
+    limits.mailboxes =
+        std::max(kMailboxesPerSender * senders, exchange.network.window_scale *
+                                                    buffer_budget(exchange, layout.size() * sizeof(float)) /
+                                                    (limits.window * limits.payload_size));
+  }
+  transport_ = std::make_unique<Transport>(
+      TransportSetup{.self = roster.self,
+                     .peers = peers,
+                     .incarnation = roster.peers[roster.self].incarnation,
+                     .run = mix_seed(exchange.seeds.exchange, layout.size()),
+                     .payload_size_max = limits.payload_size,
+                     .window = limits.window,
+                     .mailboxes_max = limits.mailboxes,
+                     .zero_copy_min_bytes = exchange.transport.zero_copy
+                                                ? TransportSetup{}.zero_copy_min_bytes
+                                                : kZeroCopyDisabled,
+                     .resend_after = world_.resend_after,
+                     // Long enough for the control plane to report a dead or partitioned peer first.
+                     .reconnect_timeout = elastic ? exchange.timeouts.heartbeat
+                                                  : exchange.timeouts.heartbeat + std::chrono::seconds(30),
+                     .keeps_reconnecting = elastic,
+                     .checksum = exchange.transport.checksum,
+                     .memory = stream().kind()},
+      *world_.fabric, *world_.clock);
+  update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
+  if (const BufferPlan& plan = mixers_->buffers(); plan.preallocates(stream().kind())) {
+    const auto reserved = transport_->reserve(plan.mailboxes(limits, roster.self), limits.send_buffers);
+    if (!reserved && stream().kind() != MemoryKind::host) throw DeviceOutOfMemory(reserved.error().message);
+    GOSSAMER_TRY(reserved);
+  }
+  engine_ = std::make_unique<Engine>(
+      EngineSetup{.self = roster.self,
+                  .peers = peers,
+                  .vector_size = layout.size(),
+                  .max_open_rounds = max_open_rounds(exchange),
+                  .max_skips = exchange.synchronization.max_skips,
+                  .backup_workers = exchange.synchronization.backup_workers,
+                  .max_lag = max_lag(exchange),
+                  .trainer_waits = mixers_->buffers().in_place(),
+                  .blocking_hops = exchange.mixing.blocking_hops,
+                  .max_active_chunks = limits.active_chunks,
+                  .lends_snapshots = mixers_->buffers().has_pieces(),
+                  .fragments = exchange.synchronization.fragments,
+                  .prioritize_first_buckets = exchange.priority_scheduling,
+                  .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
+                  .elastic = elastic,
+                  .before_step = [this] { return complete_update_check(); }},
+      *world_.clock, *topology_, mixers_->groups(), *transport_, stream());
+
+  // Polling costs time per registered peer, so register only those that are needed. A joining peer registers
+  // the members when a view admits it.
+  std::vector<PeerId> needed(roster.started ? 0 : peers);
+  std::iota(needed.begin(), needed.end(), PeerId{0});
+  if (engine_->traits().uses_graph && !elastic) needed = potential_neighbours(*topology_, roster.self);
+  if (exchange.overlap == Overlap::backward &&
+      !elastic)  // it uses only collectives, which find their own way
+    std::erase_if(needed, [&](PeerId peer) { return are_separated(self_, roster.peers[peer]); });
+  for (const PeerId peer : needed)
+    if (peer != roster.self && roster.peers[peer].alive)
+      GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
+
+  // In other modes the training thread publishes while rounds are open, so the stream might never be idle.
+  // Asynchronous mixing does so only once the GPU has caught up; see VectorExchange::use_idle_time().
+  const bool awaits_stream = is_free_running(exchange)
+                                 ? !exchanges_gradients() && exchange.overlap != Overlap::layerwise
+                                 : exchange.overlap == Overlap::delayed;
+  // Created last, because its thread starts immediately.
+  driver_ =
+      world_.make_driver({.engine = *engine_,
+                          .fabric = *world_.fabric,
+                          .clock = *world_.clock,
+                          .wake_fd = world_.control->wake_fd(),
+                          .background = background,
+                          .await_stream = awaits_stream ? dynamic_cast<DeviceStream*>(&stream()) : nullptr});
+  return {};
+}
+
+Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation) {
+  if (options_.exchange.membership.mode == MembershipMode::fixed && are_separated(self_, peer))
+    return separated_peers(self_, peer);
+  GOSSAMER_TRY_ASSIGN(std::string address, fabric_address_of(peer, *world_.fabric));
+  return transport_->set_peer(peer.rank, std::move(address), incarnation);
+}
+
+Result<> DataPlane::check_memory_kind(Vector vector) const {
+  if (vector.kind == stream().kind()) return {};
+  return fail(Errc::unsupported,
+              vector.kind == MemoryKind::host
+                  ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
+                  : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
+}
+
+Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
+  GOSSAMER_TRY(check_memory_kind(vector));
+  if (!vector.segments.empty() && !supports_segments(options_.exchange))
+    return fail(
+        Errc::unsupported,
+        fmt::format(
+            "{} keeps state about the vector with these settings; pass one fp32 array instead of segments",
+            options_.exchange.algorithm));
+  if (const std::size_t given = vector.data || !vector.segments.empty() ? vector.view().size() : 0;
+      given != size)
+    return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size, given));
+  return {};
+}
+
+void DataPlane::start_mixers() {
+  if (model_.is_flat()) return engine_->start(model_.flat());
+  if (!find_algorithm(options_.exchange.algorithm)->reads_segments) return;  // then it has no state
+  for (const EngineBucket& chunk : mixers_->chunks()) {
+    if (mixers_->buffers().has_pieces()) {  // which are too large for a copy
+      chunk.mixer->start_from_segments(model_.subspan(chunk.offset, chunk.count));
+      continue;
+    }
+    Scratch values(mixers_->scratch(), &stream(), chunk.count);
+    read_view(stream(), model_.subspan(chunk.offset, chunk.count), values.span());
+    chunk.mixer->start(values.span());
+  }
+}
+
+Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait) {
+  const auto guard = lock();
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
+  update_guard_->measure(range, offset);
+  return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+}
+
+Result<> DataPlane::check_before_round() {
+  if (!lock()->can_predict()) return check_update(model_, 0, false);
+  const auto guard = lock();
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
+  update_guard_->measure_with(
+      [this](const Layout& layout, std::uint32_t* max_bits) { engine_->predict(model_, layout, max_bits); });
+  return stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+}
+
+std::vector<float> DataPlane::checked_magnitudes() {
+  const auto guard = lock();
+  const std::span<const float> magnitudes = update_guard_->magnitudes();
+  return {magnitudes.begin(), magnitudes.end()};
+}
+
+Result<> DataPlane::check_local_step(const Vector& model) {
+  const auto guard = lock();
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
+  update_guard_->measure_on(model.stream, model.view());
+  return {};
+}
+
+Result<> DataPlane::check_model() {
+  if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
+  update_guard_->measure(model_);
+  return complete_update_check();
+}
+
+Result<> DataPlane::complete_all_checks() {
+  update_guard_->collect_diverted();
+  return complete_update_check();
+}
+
+Result<> DataPlane::complete_update_check() {
+  return update_guard_->check(
+      exchanges_gradients() ? 0 : std::max(largest_correction_, engine_->largest_correction()));
+}
+
+Result<> DataPlane::accept_model(VectorView model, bool trained) {
+  const auto guard = lock();
+  GOSSAMER_TRY(complete_all_checks());  // or an earlier bad update would be accepted, too
+  return update_guard_->accept(model, trained);
+}
+
+void DataPlane::reset_traffic() {
+  const auto guard = lock();
+  transport_->reset_traffic();
+}
+
+SessionStats DataPlane::stats() const {
+  const auto guard = lock();
+  const EngineStats engine = engine_->stats();
+  const Traffic traffic = transport_->traffic();
+  const Round next = engine_->next_round();
+  SessionStats stats{.rounds = engine.rounds,
+                     .next_round = next,
+                     .view_start = engine_->view().first_round,
+                     .view_step = engine_->view().first_step,
+                     .cut_short = engine.cut_short,
+                     .dropped = engine.dropped,
+                     .bytes_sent = traffic.bytes_sent,
+                     .bytes_received = traffic.bytes_received,
+                     .correction_norm = exchanges_gradients() ? std::nan("") : engine.correction_norm,
+                     .sent_to = transport_->sent_to(),
+                     .waiting_for = engine_->waiting_for()};
+  for (const auto& [peer, round] : engine.last_from)
+    stats.staleness[peer] = next - 1 - std::min(round, next - 1);
+  return stats;
+}
+
+}  // namespace gossamer

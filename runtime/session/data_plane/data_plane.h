@@ -1,0 +1,131 @@
+// Builds and owns the data path of a session: topology, codec, mixers, transport, engine and driver.
+//
+// The driver may run the engine on a background thread, so only lock() gives access to it. Hold the lock
+// for the other parts too.
+#pragma once
+
+#include <algorithm>
+#include <memory>
+#include <mutex>
+
+#include "runtime/session/data_plane/bucket_mixers.h"
+#include "runtime/session/data_plane/dynamic_topology.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/data_plane/session_options.h"
+#include "runtime/session/data_plane/update_guard.h"
+#include "runtime/session/data_plane/world.h"
+#include "transports/channel.h"
+
+namespace gossamer {
+
+// Whether peers can be at different rounds, so that a step does not wait for its own exchange.
+bool is_free_running(const ExchangeOptions& options);
+// Whether the correction of a round is applied at the next exchange.
+bool applies_late(const ExchangeOptions& options);
+
+// A pointer to the engine that holds its lock.
+class LockedEngine {
+ public:
+  LockedEngine(Engine& engine, Driver& driver) : engine_(&engine), driver_(&driver), guard_(driver.lock()) {}
+
+  Engine& operator*() const { return *engine_; }
+  Engine* operator->() const { return engine_; }
+
+  // Release the lock for a call that blocks. The engine must not be used in between.
+  void unlock() { guard_.unlock(); }
+  void lock() { guard_.lock(); }
+
+  // See Driver.
+  Result<> progress() { return driver_->progress(guard_); }
+  Result<> wait() { return driver_->wait(guard_); }
+  Result<> pause(std::optional<Time> deadline) { return driver_->pause(guard_, deadline); }
+
+ private:
+  Engine* engine_;
+  Driver* driver_;
+  std::unique_lock<std::mutex> guard_;
+};
+
+class DataPlane {
+ public:
+  // The largest vector that BucketTuner times, in elements.
+  static constexpr std::size_t kProbeSizeMax = std::size_t{1} << 16;
+
+  // The references must outlive this object.
+  DataPlane(const SessionOptions& options, const SessionWorld& world) : options_(options), world_(world) {}
+
+  // Builds the parts that need no rank, so that a bad config fails before the rendezvous.
+  Result<> configure();
+  // Builds the rest, after the rendezvous. Throws std::bad_alloc if memory runs out.
+  Result<> open(const Layout& layout, const Roster& roster);
+  // Registers a peer's address with the transport. Requires the lock.
+  Result<> add_peer(const Roster::Entry& peer, Incarnation incarnation);
+
+  LockedEngine lock() const { return {*engine_, *driver_}; }
+  // Sleeps without driving the engine. Call it without the lock.
+  void sleep(Duration length) const { driver_->sleep(length); }
+  Transport& transport() const { return *transport_; }
+  BucketMixers& mixers() const { return *mixers_; }
+  Stream& stream() const { return *world_.stream; }
+  DynamicTopology& topology() const { return *topology_; }
+  // These need no lock.
+  const MixerTraits& traits() const { return engine_->traits(); }
+  // The sorted pairs of initial peers for which are_separated() is true.
+  const std::vector<std::pair<PeerId, PeerId>>& separated() const { return separated_; }
+  bool shares_hosts() const { return options_.exchange.network.shares_hosts; }
+  bool exchanges_gradients() const { return traits().exchanges == Exchanges::gradient; }
+
+  // Check that the caller's vector is in the right memory, and that the engine can mix it as `size` elements.
+  Result<> check_memory_kind(Vector vector) const;
+  Result<> check_vector(Vector vector, std::size_t size) const;
+
+  // The caller's model vector, as passed to the most recent ExchangeSession call.
+  VectorView model() const { return model_; }
+  void set_model(VectorView model) { model_ = model; }
+
+  // Passes model(), which must be identical on all peers, to the mixers. Requires the lock.
+  void start_mixers();
+
+  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
+  // checked asynchronously, and the engine returns the error instead of sending.
+  Result<> check_update(VectorView range, std::size_t offset, bool wait);
+  // For model(), just before it is published. With lookahead, the prediction shares the pass.
+  Result<> check_before_round();
+  // The largest magnitude in each tensor, after a check_update() of the whole model that has waited.
+  std::vector<float> checked_magnitudes();
+  // For a step that sends nothing. Enqueues the check of a device model on the caller's stream.
+  Result<> check_local_step(const Vector& model);
+  Result<> accept_model(VectorView model, bool trained);
+  // Requires the lock.
+  UpdateGuard& update_guard() { return *update_guard_; }
+  // Checks model() and waits for the result. Requires the lock.
+  Result<> check_model();
+  // Tells the checks that other peers have moved the model by `norm` outside of a round. Requires the lock.
+  void record_correction(double norm) { largest_correction_ = std::max(largest_correction_, norm); }
+
+  // Acquires the lock itself. The wait times are left at zero for the session to fill in.
+  SessionStats stats() const;
+  // Excludes the traffic so far from stats(), which reports training traffic. Acquires the lock itself.
+  void reset_traffic();
+
+ private:
+  Result<> avoid_separated_peers(const Roster& roster);
+  Result<> complete_update_check();
+  Result<> complete_all_checks();
+
+  const SessionOptions& options_;
+  const SessionWorld& world_;
+  Roster::Entry self_;
+  std::vector<std::pair<PeerId, PeerId>> separated_;
+  VectorView model_;
+  double largest_correction_ = 0;
+  std::unique_ptr<UpdateGuard> update_guard_;
+  std::unique_ptr<DynamicTopology> topology_;
+  std::unique_ptr<Compressor> compressor_;
+  std::unique_ptr<BucketMixers> mixers_;
+  std::unique_ptr<Transport> transport_;
+  std::unique_ptr<Engine> engine_;
+  std::unique_ptr<Driver> driver_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,132 @@
+#include "runtime/session/exchange/bucket_exchange.h"
+
+#include <fmt/format.h>
+
+#include "runtime/session/data_plane/stream_guard.h"
+#include "runtime/session/exchange/algorithm_state.h"
+#include "runtime/session/exchange/bucket_tuner.h"
+#include "runtime/session/exchange/topology_updater.h"
+
+namespace gossamer {
+
+BucketExchange::BucketExchange(const ExchangeOptions& options, const SynchronizationOptions& schedule,
+                               SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
+                               AlgorithmState& state, TopologyUpdater& topology)
+    : options_(options),
+      schedule_(schedule),
+      position_(position),
+      data_(data),
+      peers_(peers),
+      wait_(wait),
+      state_(state),
+      topology_(topology) {}
+
+bool BucketExchange::active() const {
+  return options_.overlap == Overlap::layerwise && position_.step >= schedule_.exact_steps &&
+         (data_.exchanges_gradients() || schedule_.exchanges_after(position_.step + 1));
+}
+
+std::span<const Bucket> BucketExchange::buckets() const { return data_.mixers().buckets(); }
+
+Result<> BucketExchange::check_call(std::string_view call, bool allowed, std::size_t bucket,
+                                    Vector range) const {
+  GOSSAMER_TRY(position_.require(SessionStage::training, call));
+  if (!allowed || bucket >= buckets().size())
+    return fail(Errc::invalid_argument,
+                fmt::format("{} is not valid for bucket {} in this step; check active() and buckets()", call,
+                            bucket));
+  return data_.check_vector(range, buckets()[bucket].layout.size());
+}
+
+Result<> BucketExchange::gradient(std::size_t bucket, Vector gradient, double lr) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("gradient()", active(), bucket, gradient));
+  if (position_.stage == SessionStage::rehearsing) return {};
+  const StreamGuard stream(data_, gradient);
+  position_.has_gradient = true;
+  state_.mark_modified();
+  if (tuner_) GOSSAMER_TRY(tuner_->gradient_ready(bucket, !in_step()));
+  // Views change only between rounds, so events are not handled once the first bucket is published.
+  if (!in_step()) {
+    GOSSAMER_TRY(require_none_pending());
+    GOSSAMER_TRY(peers_.poll());
+    GOSSAMER_TRY(wait_.for_engine([](Engine& engine) { return engine.can_publish(); }));
+    peers_.set_publishing(true);
+  }
+  if (gradient.segments.empty()) {
+    const LockedEngine engine = data_.lock();
+    data_.mixers().mixer(bucket).gradient(
+        data_.stream(), {.round = engine->next_round(), .learning_rate = lr}, gradient.span());
+  }
+  return data_.exchanges_gradients() ? send(bucket, gradient.view(), lr) : Result<>();
+}
+
+Result<> BucketExchange::publish(std::size_t bucket, Vector range, double lr) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("publish()", active() && !data_.exchanges_gradients(), bucket, range));
+  const StreamGuard stream(data_, range);
+  GOSSAMER_TRY(data_.check_update(range.view(), buckets()[bucket].offset, false));
+  GOSSAMER_TRY(topology_.prepare_round());
+  return send(bucket, range.view(), lr);
+}
+
+Result<> BucketExchange::send(std::size_t bucket, VectorView range, double lr) {
+  peers_.set_publishing(true);
+  const BucketMixers& mixers = data_.mixers();
+  const std::size_t index = mixers.group_of(bucket);
+  if (mixers.group_size(index) > 1) {
+    const EngineBucket& group = mixers.groups()[index];
+    float* const begin = range.flat().data() - (mixers.buckets()[bucket].offset - group.offset);
+    PartialGroup& partial = partial_[index];
+    if (partial.published == 0) partial.begin = begin;
+    if (partial.begin != begin)
+      return fail(Errc::invalid_argument,
+                  "bucket_mib: auto requires all buckets to be ranges of one contiguous vector");
+    in_step_ = true;
+    if (++partial.published < mixers.group_size(index)) return {};
+    partial.published = 0;
+    range = std::span(begin, group.count);
+  }
+  in_step_ = true;
+  LockedEngine engine = data_.lock();
+  engine->publish(index, range, lr);
+  return wait_.progress(std::move(engine));
+}
+
+Result<> BucketExchange::end_step(VectorView vector) {
+  peers_.set_publishing(false);
+  if (options_.priority_scheduling) {
+    in_step_ = false;
+    pending_ = buckets().size();
+    return {};
+  }
+  GOSSAMER_TRY(wait_.for_rounds());
+  in_step_ = false;
+  data_.lock()->apply(vector);
+  return tuner_ ? tuner_->round_completed() : Result<>();
+}
+
+Result<> BucketExchange::wait_bucket(std::size_t bucket, Vector range) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("wait_bucket()", true, bucket, range));
+  const StreamGuard stream(data_, range);
+  if (pending_ == 0)
+    return fail(Errc::invalid_argument, "wait_bucket() was called, but no bucket is pending");
+  if (bucket != next_pending())
+    return fail(Errc::invalid_argument,
+                fmt::format("wait_bucket() must be called in order; the next bucket is {}", next_pending()));
+  GOSSAMER_TRY(wait_.for_engine([&](Engine& engine) { return engine.open_rounds(bucket) == 0; }));
+  data_.lock()->apply(bucket, range.view());
+  --pending_;
+  return {};
+}
+
+Result<> BucketExchange::require_none_pending() const {
+  if (pending_ == 0) return {};
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("bucket {} of the previous step is still pending; call wait_bucket() for every bucket",
+                  next_pending()));
+}
+
+}  // namespace gossamer

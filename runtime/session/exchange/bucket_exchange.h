@@ -1,0 +1,82 @@
+// Exchanges buckets while the backward pass is still running (overlap: layerwise).
+//
+// In a step in which active() is true, call gradient() as soon as each bucket's gradient is ready. If
+// ExchangeSession::exchanges_gradients(), end the step with ExchangeSession::gradient(). Otherwise update
+// each bucket, publish() it, and end the step with ExchangeSession::exchange().
+//
+// An ExchangeSession owns this object, and the rules of session.h for errors and threads apply here too.
+#pragma once
+
+#include <map>
+#include <span>
+#include <string_view>
+
+#include "base/layout.h"
+#include "runtime/config/options.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/data_plane/vector.h"
+
+namespace gossamer {
+
+class AlgorithmState;
+class BucketTuner;
+class DataPlane;
+class PeerTracker;
+class TopologyUpdater;
+class WaitLoop;
+
+class BucketExchange {
+ public:
+  // The references must outlive this object.
+  BucketExchange(const ExchangeOptions& options, const SynchronizationOptions& schedule,
+                 SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
+                 AlgorithmState& state, TopologyUpdater& topology);
+  BucketExchange(const BucketExchange&) = delete;
+  BucketExchange& operator=(const BucketExchange&) = delete;
+
+  // Whether the current step exchanges buckets.
+  bool active() const;
+  std::span<const Bucket> buckets() const;
+
+  // Corrects a bucket's gradient in place, and sends it if the algorithm exchanges gradients.
+  Result<> gradient(std::size_t bucket, Vector gradient, double lr);
+  // Sends the updated range of the model. Fused buckets are sent with the last one of their group.
+  Result<> publish(std::size_t bucket, Vector range, double lr);
+  // With priority_scheduling, a step ends without waiting. The next step must call this for each bucket, in
+  // order, before using it. It waits for the bucket's exchange and applies the result to `range`, a part of
+  // the gradient if the algorithm exchanges those. Other exchanges fail until all buckets are complete.
+  Result<> wait_bucket(std::size_t bucket, Vector range);
+
+ private:
+  friend class ExchangeSession;
+
+  struct PartialGroup {
+    float* begin = nullptr;  // start of the group in the caller's vector
+    std::size_t published = 0;
+  };
+
+  // Whether a bucket of the current step has been published.
+  bool in_step() const { return in_step_; }
+  // Waits for all buckets and applies the result to `vector`, or leaves them pending until wait_bucket().
+  Result<> end_step(VectorView vector);
+  Result<> require_none_pending() const;
+
+  Result<> check_call(std::string_view call, bool allowed, std::size_t bucket, Vector range) const;
+  Result<> send(std::size_t bucket, VectorView range, double lr);
+  std::size_t next_pending() const { return buckets().size() - pending_; }
+
+  const ExchangeOptions& options_;
+  const SynchronizationOptions& schedule_;
+  SessionPosition& position_;
+  DataPlane& data_;
+  PeerTracker& peers_;
+  WaitLoop& wait_;
+  AlgorithmState& state_;
+  TopologyUpdater& topology_;
+  BucketTuner* tuner_ = nullptr;  // optional
+  std::map<std::size_t, PartialGroup> partial_;
+  bool in_step_ = false;
+  std::size_t pending_ = 0;
+};
+
+}  // namespace gossamer

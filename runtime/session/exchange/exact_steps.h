@@ -1,0 +1,138 @@
+// Runs the steps that average gradients as DistributedDataParallel does: the exact start of a gossip run
+// (`exact_steps`), and all steps of an overlapped all-reduce.
+//
+// Each call starts with a reduction on the control plane, which tells all peers what the others are doing. If
+// all have a gradient, they average it in one pipeline. Peers that have finished contribute zeros, as with
+// DDP's join().
+//
+// The pipeline may begin before that reduction, even during the backward pass. It then averages a copy to
+// which the caller adds the parts that are ready, and no peer waits for another. A peer discards its copy if
+// a part changes again, or if it blocks in any other call. Unless all peers have a copy in the end, they
+// average their final gradients in place. Both ways give the same bits.
+//
+// `all-reduce` with `overlap: backward` averages the gradients of all its steps in this way. Nothing below
+// applies to it.
+//
+// Gossip lets peers skip updates, so these steps must too. A step in which some peer has no gradient ends
+// with the exact average of the models instead. The optimizers' states may differ from then on, so later
+// steps compare the models and average them if necessary. Peers that have finished, or have joined with older
+// state, copy another peer's model after each step.
+//
+// Otherwise, the models must stay equal by themselves (replica_check.h), so that a loop that replaces the
+// averaged gradient with a local one does not go unnoticed. Every reduction compares digests. The whole
+// models are compared in steps 1, 4, 16, ..., at the end of the start or the run, and before a peer copies
+// one.
+//
+// In an elastic run, one peer's bad gradient must not end the job. A peer contributes zeros if its gradient
+// is non-finite or far above the median. If most are non-finite, so is the mean, which lets loss scalers back
+// off.
+//
+// The engine runs no rounds meanwhile. After the last step, its mixers restart from the common model.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "runtime/session/exchange/gradient_copy.h"
+#include "runtime/session/exchange/replica_check.h"
+#include "runtime/session/group/collectives.h"
+
+namespace gossamer {
+
+class ExactSteps {
+ public:
+  // The references must outlive this object.
+  ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position, DataPlane& data,
+             PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives)
+      : steps_(options.synchronization.exact_steps),
+        all_reduces_(options.overlap == Overlap::backward),
+        // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
+        may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
+                  options.synchronization.fragments == 1),
+        position_(position),
+        data_(data),
+        peers_(peers),
+        calls_(calls),
+        wait_(wait),
+        collectives_(collectives),
+        replicas_(layout, data, peers, collectives) {}
+
+  // Whether the current step belongs to the start.
+  bool active() const { return position_.step < steps_; }
+  // Whether this class averages the gradients of the current step. The other methods require this, and
+  // end_step() requires active().
+  bool averages() const { return all_reduces_ || active(); }
+  // The number of averages that `all-reduce` has completed, including those of finish().
+  std::uint64_t all_reduce_rounds() const { return all_reduce_rounds_; }
+
+  // Whether all optimizers are known to have the same state. A checkpoint keeps this.
+  bool optimizers_agree() const { return common_steps_ == position_.step; }
+  void set_optimizers_agree() { common_steps_ = position_.step; }
+
+  // See the ExchangeSession methods of the same names.
+  bool overlaps_gradient(std::size_t size) const;
+  Result<> begin_gradient(VectorView layout);
+  Result<> add_gradient(const Vector& part);
+  void applied_gradient(std::span<const float> magnitudes) { replicas_.add_gradients(magnitudes); }
+
+  // Replaces the gradient with the mean, unless some peer has skipped the step. Fails with invalid_argument
+  // on all peers if one ends the step after fewer gradients, because they may have been paired wrongly.
+  Result<> average_gradient(VectorView gradient);
+  // Averages one number. Fails with invalid_argument on all peers unless all others do so or have finished.
+  Result<> average_statistic(std::span<const float> own, std::span<float> mean);
+  // Makes DataPlane::model() equal on all peers, if necessary, and counts the step. REQUIRES: a
+  // check_update() of that model has just passed. This call, and any other that communicates, fails with
+  // invalid_argument on all peers if the replicas have diverged.
+  Result<> end_step();
+  // Takes part in the steps of the other peers, until the start is over or they have finished too.
+  Result<> finish();
+
+ private:
+  // What the peers are doing.
+  struct Status {
+    std::uint16_t flags = 0;  // the union over all peers
+    std::uint64_t gradient_size = 0;
+    PeerId source = 0;           // the peer whose model the others copy
+    float median_magnitude = 0;  // of the gradients
+    GradientFormat format = {};  // fp32 unless the gradients of all peers have the same types
+  };
+
+  Result<Status> agree(std::uint16_t flags, VectorView gradient, float magnitude = 0);
+  Result<Status> agree_on_gradient(std::uint16_t flags, VectorView gradient, float magnitude = 0);
+  void record(const Status& status);
+  bool may_copy() const;
+  bool is_overlapping() const;
+  bool complete_copy(VectorView gradient);
+  Result<float> magnitude_of(VectorView gradient);
+  bool compares_models() const;
+  Failure diverged(std::uint64_t step, std::string_view difference) const;
+  Result<> agree_on_end();
+  Result<> contribute_zero_statistic();
+  Result<Status> complete_step(std::uint16_t flags);
+  Result<> reconcile_models(const Status& status, std::uint16_t own_flags);
+  Result<> compare_models(PeerId source, bool takes_part, std::uint64_t step);
+  Result<> average_models();
+  Result<> start_gossip();
+
+  const std::uint64_t steps_;
+  const bool all_reduces_, may_copy_;
+  SessionPosition& position_;
+  DataPlane& data_;
+  PeerTracker& peers_;
+  CallChecker& calls_;
+  WaitLoop& wait_;
+  Collectives& collectives_;
+  ReplicaCheck replicas_;
+  GradientCopy copy_{data_};
+  bool began_copy_ = false;          // since the last reduction
+  std::uint64_t wasted_copies_ = 0;  // consecutive reductions in which the peers did not use their copies
+  std::uint64_t all_reduce_rounds_ = 0;
+  bool has_gradient_ = false;  // this peer has passed a gradient in this step
+  bool averaged_ = false;      // this step has averaged a gradient
+  bool ends_alone_ = false;  // all peers have averaged it, and none needs a reduction at the end of the step
+  std::uint64_t common_steps_ = 0;  // steps in which all optimizers received the same gradient, or none
+};
+
+}  // namespace gossamer

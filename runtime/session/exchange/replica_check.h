@@ -1,0 +1,66 @@
+// Detects replicas that diverge although the peers average their gradients.
+//
+// compare() is exact, but reads the whole model on the host. Between its calls, a digest of a few bytes per
+// tensor accompanies the messages that the peers exchange anyway. It holds the largest magnitude in each
+// tensor after the last step, which most causes change at once.
+//
+// The tolerance allows for optimizers that round differently on different hardware. It is set for each tensor
+// and weight, so that large ones hide nothing.
+//
+// If the optimizers' states differ, so do their updates. The digest then describes the gradients that the
+// optimizers have received instead, which must still be equal.
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "runtime/session/group/collectives.h"
+
+namespace gossamer {
+
+class ReplicaCheck {
+ public:
+  // The references must outlive this object.
+  ReplicaCheck(const Layout& layout, DataPlane& data, const PeerTracker& peers, Collectives& collectives)
+      : layout_(layout),
+        data_(data),
+        peers_(peers),
+        collectives_(collectives),
+        peaks_(layout.tensors().size()) {}
+
+  // Puts DataPlane::checked_magnitudes() into the digest.
+  void record_weights();
+  bool has_weights() const { return !weights_.empty(); }
+  // See ExchangeSession::applied_gradient().
+  void add_gradients(std::span<const float> magnitudes);
+  void clear() {
+    weights_.clear();
+    gradients_.clear();
+  }
+
+  // The gradients are complete, and comparable, only at the end of a step that has averaged them.
+  std::string digest(bool with_gradients) const;
+  // Describes a difference between the peers' digests. Returns an empty string if there is none.
+  std::string find_difference(const Collectives::Contributions& digests) const;
+
+  // Collective. Describes a difference between the model of `source` and that of a peer that `takes_part`, or
+  // returns an empty string. Errors: not_found if the source has failed.
+  Result<std::string> compare(PeerId source, bool takes_part);
+
+ private:
+  struct TensorDistance;
+
+  Result<std::vector<TensorDistance>> distances_from(PeerId source);
+  std::string describe(std::size_t tensor, PeerId first, PeerId second, double distance) const;
+
+  const Layout& layout_;
+  DataPlane& data_;
+  const PeerTracker& peers_;
+  Collectives& collectives_;
+  std::vector<float> weights_, gradients_;  // the largest magnitude in each tensor
+  std::vector<float> peaks_;  // the largest `weights_` so far, whose rounding errors stay if a tensor shrinks
+};
+
+}  // namespace gossamer

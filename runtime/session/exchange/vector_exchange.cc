@@ -1,0 +1,251 @@
+#include "runtime/session/exchange/vector_exchange.h"
+
+#include <fmt/format.h>
+
+#include <cmath>
+#include <thread>
+
+#include "gossip/vector_io.h"
+#include "kernels/convert.h"
+#include "kernels/device/stream.h"
+#include "kernels/vector.h"
+#include "runtime/config/composition.h"
+
+namespace gossamer {
+namespace {
+
+// The limits of DistanceWatch::doublings(). Momentum spreads a sudden rise of the gradients over up to four.
+constexpr unsigned kUnstableDoublings = 5, kDivergedDoublings = 12;
+
+// Distances also grow when training leaves a plateau, but they then stay far below the size of the model.
+bool is_far_from_neighbours(DataPlane& data) {
+  constexpr std::size_t kBlockSize = std::size_t{1} << 20;
+  constexpr double kShareOfModel = 0.25;
+  const LockedEngine engine = data.lock();
+  const VectorView model = data.model();
+  Buffer<float> block(&data.stream(), std::min(model.size(), kBlockSize));
+  double squares = 0;
+  for (std::size_t at = 0; at < model.size(); at += block.size()) {
+    const std::span<float> values = block.span().first(std::min(block.size(), model.size() - at));
+    read_view(data.stream(), model.subspan(at, values.size()), values);
+    squares += squared_norm(data.stream(), values);
+  }
+  return engine->stats().correction_norm > kShareOfModel * std::sqrt(squares);
+}
+
+}  // namespace
+
+VectorExchange::VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait, Log* log)
+    : data_(data),
+      wait_(wait),
+      log_(log),
+      free_running_(is_free_running(options)),
+      late_(applies_late(options)),
+      delayed_(options.overlap == Overlap::delayed),
+      looks_ahead_(options.mixing.lookahead),
+      damps_(damps_updates(options)),
+      watches_(damps_ || (options.tuned && late_ && !options.outer.active())),
+      adjuster_(damps_) {}
+
+// The engine's thread may still be reducing the delayed gradient.
+VectorExchange::~VectorExchange() {
+  if (outstanding_ && delayed_gradient_.size() > 0) data_.lock()->cancel();
+}
+
+void VectorExchange::reserve(const Layout& layout) {
+  constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
+  const auto guard = data_.lock();
+  adjuster_.reserve(layout.tensors().size());
+  if (damps_ && !looks_ahead_) copy_ = copy_format_.emplace(data_.stream(), layout, nullptr).allocate();
+  if (!delayed_ || !data_.exchanges_gradients()) return;
+  const std::size_t size = layout.size();
+  delayed_gradient_ = Buffer<float>(&data_.stream(), size);
+  swap_block_ = Buffer<float>(&data_.stream(), std::min(size, kSwapBlockSize));
+}
+
+void VectorExchange::apply(VectorView vector) {
+  data_.lock()->apply(vector);
+  if (!looks_ahead_) before_update_.clear();  // the correction would count as an update
+}
+
+// Starts a round without waiting for it. A model first receives the corrections that are ready.
+Result<> VectorExchange::publish(VectorView vector, double lr) {
+  // One lock covers both calls, so that no correction can arrive between them.
+  LockedEngine engine = data_.lock();
+  if (!data_.exchanges_gradients()) engine->apply(vector);
+  engine->publish(vector, lr);
+  before_update_.clear();
+  outstanding_ = true;
+  return wait_.progress(std::move(engine));
+}
+
+// Starts a round, and returns once it no longer accesses the vector. The caller may then free it.
+Result<> VectorExchange::start_round(VectorView vector, double lr) {
+  auto status = publish(vector, lr);
+  if (status) status = wait_.for_engine([](Engine& engine) { return !engine.mixes_in_place(); });
+  if (!status) data_.lock()->cancel();
+  return status;
+}
+
+Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
+  GOSSAMER_TRY(start_round(vector, lr));
+  GOSSAMER_TRY(wait_.for_rounds());
+  apply(vector);
+  outstanding_ = false;
+  return {};
+}
+
+Result<> VectorExchange::reduce_gradient(VectorView gradient, double lr) {
+  GOSSAMER_TRY(
+      wait_.for_engine([](Engine& engine) { return engine.open_rounds() == 0 && engine.can_publish(); }));
+  if (!delayed_) return blocking_round(gradient, lr);
+
+  // Swap the new gradient with the previous average, and let the engine reduce it in place.
+  apply(delayed_gradient_.span());
+  Stream& stream = data_.stream();
+  auto guard = data_.lock();
+  for (std::size_t at = 0; at < gradient.size(); at += swap_block_.size()) {
+    const std::size_t count = std::min(swap_block_.size(), gradient.size() - at);
+    const auto block = swap_block_.span().first(count), delayed = delayed_gradient_.span().subspan(at, count);
+    copy(stream, delayed, block);
+    read_view(stream, gradient.subspan(at, count), delayed);
+    write_view(stream, block, gradient.subspan(at, count));
+  }
+  guard.unlock();
+  return publish(delayed_gradient_.span(), lr);
+}
+
+Result<> VectorExchange::wait_until_ready() {
+  return wait_.for_engine([this](Engine& engine) {
+    return (free_running_ || !outstanding_ || engine.open_rounds() == 0) && engine.can_publish();
+  });
+}
+
+void VectorExchange::use_idle_time(void* stream) {
+  constexpr std::chrono::microseconds kPollInterval(100);
+  const auto in_flight = [this] {
+    LockedEngine engine = data_.lock();
+    return engine->open_rounds() > 0 || engine->waits_for_device();
+  };
+  while (free_running_ && in_flight() && static_cast<DeviceStream&>(data_.stream()).is_busy(stream))
+    std::this_thread::sleep_for(kPollInterval);
+}
+
+void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
+  adjuster_.begin_step();
+  if (!looks_ahead_) {
+    const auto guard = data_.lock();
+    const VectorView copy = copy_format_->view(copy_);
+    copy_view(data_.stream(), data_.model(), copy);
+    before_update_.clear();
+    copy.for_each_segment([this](const VectorSegment& segment) { before_update_.push_back(segment); });
+    return;
+  }
+  watch_distances();
+  if (unstable_) momentum = {};  // a round that is not delayed needs no prediction
+  const LockedEngine engine = data_.lock();
+  outstanding_ = false;
+  before_update_ = engine->prepare_lookahead(data_.model(), momentum);
+}
+
+void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding) {
+  if (before_update_.empty()) return;
+  const auto guard = data_.lock();
+  adjuster_.adjust(data_.stream(), updates, VectorView(before_update_), data_.model(), rounding);
+}
+
+// A synchronous run calls this only while no round is open, so the verdict does not depend on timing. Each
+// peer decides for itself, because its neighbours receive the same messages whether it waits or not.
+void VectorExchange::watch_distances() {
+  if (!unwatched_lr_) return;
+  distances_.observe(data_.lock()->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
+  if (distances_.doublings() < kUnstableDoublings || std::exchange(unstable_, true) || !log_) return;
+  if (late_ && !free_running_)
+    log_->warn(
+        "the distances between the peers' models keep growing, so each step now waits for its exchange; a "
+        "lower learning rate or normalized inputs would let it overlap with the computation");
+  else
+    log_->warn(
+        "the distances between the peers' models keep growing, so training may diverge; lower the learning "
+        "rate, or use `algorithm: auto`");
+}
+
+Result<> VectorExchange::mix_model(double lr) {
+  GOSSAMER_TRY(wait_until_ready());
+  const unsigned checked = std::max(distances_.doublings(), kDivergedDoublings - 1);
+  watch_distances();
+  if (free_running_ && distances_.doublings() > checked && is_far_from_neighbours(data_))
+    return fail(
+        Errc::diverged,
+        fmt::format("the distances between the peers' models have doubled {} "
+                    "times; lower the learning rate, or use `algorithm: auto` with synchronous rounds",
+                    distances_.doublings()));
+  if (watches_) unwatched_lr_ = lr;
+  if (!free_running_ && (!late_ || unstable_)) return blocking_round(data_.model(), lr);
+  GOSSAMER_TRY(start_round(data_.model(), lr));
+  return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();
+}
+
+Result<> VectorExchange::offer_model() {
+  LockedEngine engine = data_.lock();
+  if (!engine->needs_snapshot()) return {};
+  engine->offer(data_.model());
+  return wait_.progress(std::move(engine));
+}
+
+Result<> VectorExchange::drain(double lr) {
+  while (std::exchange(outstanding_, false)) {
+    GOSSAMER_TRY(wait_.for_rounds());
+    if (data_.exchanges_gradients()) {
+      apply(delayed_gradient_.span());
+      break;
+    }
+    apply(data_.model());
+    if (!data_.lock()->needs_exchange()) break;
+    GOSSAMER_TRY(wait_.for_engine([](Engine& engine) { return engine.can_publish(); }));
+    GOSSAMER_TRY(publish(data_.model(), lr));
+  }
+  return {};
+}
+
+Result<bool> VectorExchange::settle(double lr, Time deadline) {
+  for (;;) {
+    GOSSAMER_TRY_ASSIGN(const bool quiet, wait_.for_quiet(deadline));
+    if (!quiet || !data_.lock()->needs_exchange()) return quiet;
+    GOSSAMER_TRY(publish(data_.model(), lr));
+  }
+}
+
+Result<> VectorExchange::prepare_save() {
+  GOSSAMER_TRY(wait_.for_rounds());
+  watch_distances();  // a resumed engine does not know the norm of its correction
+  if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) apply(delayed_gradient_.span());
+  return wait_.for_delivery();
+}
+
+void VectorExchange::save(Engine& engine, Writer& to) const {
+  to.put<std::uint8_t>(delayed_gradient_.size() > 0);
+  if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
+  adjuster_.save(data_.stream(), to);
+  distances_.save(to);
+  to.put<std::uint8_t>(unstable_);
+  if (keeps_correction()) engine.save_corrections(to);
+}
+
+void VectorExchange::load(Engine& engine, Reader& from) {
+  if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
+  adjuster_.load(data_.stream(), from);
+  distances_.load(from);
+  unstable_ = from.get<std::uint8_t>() != 0;
+  if (!keeps_correction()) return;
+  engine.load_corrections(from);
+  outstanding_ = engine.correction_ready();
+}
+
+void VectorExchange::discard_pending() {
+  before_update_.clear();
+  outstanding_ = false;
+  if (delayed_gradient_.size() > 0) clear(data_.stream(), delayed_gradient_.span());
+}
+
+}  // namespace gossamer

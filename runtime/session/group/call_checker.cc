@@ -1,0 +1,138 @@
+#include "runtime/session/group/call_checker.h"
+
+#include <fmt/format.h>
+
+#include "base/serial.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kStalledCallTopic = "stalled-call", kBlockedTopic = "blocked";
+
+// The directions in which a pair of peers transfers data.
+constexpr std::uint64_t kToHigherRank = 1, kToLowerRank = 2;
+
+std::uint64_t direction_of(PeerId from, PeerId to) { return from < to ? kToHigherRank : kToLowerRank; }
+
+}  // namespace
+
+CallChecker::Scope::Scope(CallChecker& checker, std::string name) : checker_(checker) {
+  checker.previous_ = checker.latest_.id;
+  std::string label = checker.caller_.empty() ? name : checker.caller_;
+  checker.latest_ = {checker.previous_.next(checker.elastic_ ? checker.position_.collective_step() : 0),
+                     checker.position_, std::move(name), std::move(label)};
+  checker.active_ = true;
+  ++checker.count_;
+}
+
+void CallChecker::announce(PeerId peer) {
+  graphs_.flush();
+  neighbours_.flush();
+  if (!active_) return;
+  Writer writer;
+  writer.put(latest_.id.step);
+  writer.put(latest_.id.number);
+  writer.put(latest_.position.stage);
+  writer.put(latest_.position.job_step());
+  writer.text(latest_.name);
+  writer.text(latest_.label);
+  messenger_.send(peer, kStalledCallTopic, writer.string());
+}
+
+void CallChecker::announce_blocked(PeerId peer, bool before_call) {
+  if (lockstep_) return;
+  const CallId passed = before_call && active_ ? previous_ : latest_.id;
+  Writer writer;
+  writer.put(passed.step);
+  writer.put(passed.number);
+  messenger_.send(peer, kBlockedTopic, writer.string());
+}
+
+Result<> CallChecker::check_blocked() {
+  for (const auto& [peer, bytes] : messenger_.take(kBlockedTopic)) {
+    Reader reader(bytes);
+    const CallId id{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
+    if (reader.ok()) blocked_[peer] = id;
+  }
+  for (const auto& [peer, id] : blocked_)
+    if (active_ && could_reply_ <= id && id < latest_.id)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("this peer waits in {}, while peer {} waits for its model, which it shares only "
+                      "from its next step on; let every peer take a step before this call, or make "
+                      "the call before any peer does",
+                      latest_.label, peer));
+  return {};
+}
+
+// Returns an empty string if this peer has made, or can still make, the matching call.
+std::string CallChecker::describe_conflict(const Call& other) const {
+  const bool compare_steps = lockstep_ && other.position.stage == SessionStage::training;
+  if (active_ && other.id == latest_.id &&
+      (other.name != latest_.name || (compare_steps && other.position.step != latest_.position.job_step())))
+    return fmt::format("called {} at step {}", latest_.label, latest_.position.job_step());
+  if (other.id <= previous_ || other.id == latest_.id) return {};
+  if (position_.has_started() && position_.stage > other.position.stage) return "has finished";
+  if (compare_steps && other.position.step < position_.job_step())
+    return fmt::format("is already at step {}", position_.job_step());
+  return {};
+}
+
+// If any two peers disagree, so do two that are adjacent in rank.
+void CallChecker::record_graph(Round round, std::uint64_t hash) {
+  std::map<PeerId, std::uint64_t> values;
+  if (self_ > 0) values[self_ - 1] = hash | 1;
+  if (self_ + 1 < peers_) values[self_ + 1] = hash | 1;
+  graphs_.record(round, values);
+}
+
+void CallChecker::record_neighbours(std::span<const PeerId> send_to, std::span<const PeerId> receive_from) {
+  std::map<PeerId, std::uint64_t> directions;
+  for (const PeerId peer : send_to) directions[peer] |= direction_of(self_, peer);
+  for (const PeerId peer : receive_from) directions[peer] |= direction_of(peer, self_);
+  neighbours_.record(++neighbour_calls_, directions);
+}
+
+Result<> CallChecker::check_choices() {
+  if (const auto conflict = graphs_.find_conflict())
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("the topology function returned another graph for round {} on peer {} than on this "
+                    "peer; it must not depend on the rank or on a peer's own random numbers",
+                    conflict->number, conflict->peer));
+  const auto conflict = neighbours_.find_conflict();
+  if (!conflict) return {};
+  const bool outgoing = (conflict->own ^ conflict->theirs) & direction_of(self_, conflict->peer);
+  const PeerId from = outgoing ? self_ : conflict->peer, to = outgoing ? conflict->peer : self_;
+  const bool sent = (outgoing ? conflict->own : conflict->theirs) & direction_of(from, to);
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("in neighbour exchange number {0}, peer {1} {3} peer {2} in send_to, but peer {2} {4} "
+                  "peer {1} in receive_from; all peers must make each call, with matching lists",
+                  conflict->number, from, to, sent ? "has" : "does not have",
+                  sent ? "does not have" : "has"));
+}
+
+Result<> CallChecker::check() {
+  GOSSAMER_TRY(check_choices());
+  GOSSAMER_TRY(check_blocked());
+  for (const auto& [peer, bytes] : messenger_.take(kStalledCallTopic)) {
+    Reader reader(bytes);
+    Call call{{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()},
+              {reader.get<SessionStage>(), reader.get<std::uint64_t>()},
+              reader.text(),
+              reader.text()};
+    if (reader.ok()) announced_[peer] = std::move(call);
+  }
+  for (const auto& [peer, call] : announced_)
+    if (const std::string conflict = describe_conflict(call); !conflict.empty())
+      return fail(Errc::invalid_argument,
+                  fmt::format("peer {} called {} at step {}, but this peer {}; all peers must make the same "
+                              "collective calls at the same step. Averaging the model and saving a "
+                              "checkpoint are collective, so they need epochs of equal length. A Python loop "
+                              "that skips optimizer.step() on some peers must call skip_step() instead",
+                              peer, call.label, call.position.step, conflict));
+  return {};
+}
+
+}  // namespace gossamer

@@ -1,0 +1,101 @@
+// Turns mismatched collective calls into errors instead of deadlocks.
+//
+// A peer that stalls in a collective announces the call to the peers that it waits for. A blocked peer that
+// has skipped this call, or is in a different one, then fails. No messages are sent unless a call stalls.
+//
+// Asynchronous peers may make a call at different steps, because they reply to their neighbours meanwhile.
+// One that has no snapshot yet cannot, so it fails if a neighbour reports that it is blocked.
+//
+// The graphs of a topology function and the neighbours of send_receive() are chosen without a collective, so
+// they are compared in the background (choice_checker.h).
+#pragma once
+
+#include <map>
+#include <span>
+#include <string>
+
+#include "runtime/session/data_plane/messenger.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/group/choice_checker.h"
+
+namespace gossamer {
+
+class CallChecker {
+ public:
+  // Marks the duration of one collective call.
+  class Scope {
+   public:
+    Scope(CallChecker& checker, std::string name);
+    ~Scope() { checker_.active_ = false; }
+    Scope(const Scope&) = delete;
+    Scope& operator=(const Scope&) = delete;
+
+   private:
+    CallChecker& checker_;
+  };
+
+  // With `lockstep`, all peers must make each call at the same step. See CallId for `elastic`.
+  CallChecker(const SessionPosition& position, Messenger& messenger, bool lockstep, bool elastic)
+      : position_(position), messenger_(messenger), lockstep_(lockstep || elastic), elastic_(elastic) {}
+
+  // Call after the rendezvous.
+  void set_rank(PeerId self, std::size_t peers) {
+    self_ = self;
+    peers_ = peers;
+  }
+
+  // Describes the latest call, such as "barrier()".
+  const std::string& name() const { return latest_.name; }
+  // The same for messages, which prefer the name that set_caller() has given.
+  const std::string& label() const { return latest_.label; }
+  CallId id() const { return latest_.id; }
+  std::uint64_t count() const { return count_; }  // of the calls that have begun
+  // See Group::set_caller().
+  void set_caller(std::string name) { caller_ = std::move(name); }
+  // Sends the call in progress, if any, to `peer`.
+  void announce(PeerId peer);
+  // Tells `peer` that this one has stalled for lack of its reply. `before_call` means that it needs the reply
+  // to take part in the call in progress.
+  void announce_blocked(PeerId peer, bool before_call);
+  // Call before blocking. See Engine::needs_snapshot().
+  void set_can_reply(bool can_reply) {
+    if (can_reply) could_reply_ = latest_.id;
+  }
+  // Call while blocked. Errors: invalid_argument.
+  Result<> check();
+
+  // Record this peer's choices for check() to compare.
+  void record_graph(Round round, std::uint64_t hash);
+  void record_neighbours(std::span<const PeerId> send_to, std::span<const PeerId> receive_from);
+  ChoiceChecker& graphs() { return graphs_; }
+  ChoiceChecker& neighbours() { return neighbours_; }
+
+ private:
+  struct Call {
+    CallId id;
+    SessionPosition position;
+    std::string name, label;
+  };
+
+  std::string describe_conflict(const Call& other) const;
+  Result<> check_choices();
+  Result<> check_blocked();
+
+  const SessionPosition& position_;
+  Messenger& messenger_;
+  bool lockstep_, elastic_;
+  CallId previous_;  // the call before latest_
+  Call latest_;
+  std::uint64_t count_ = 0;
+  std::string caller_;
+  bool active_ = false;
+  std::map<PeerId, Call> announced_;
+  std::map<PeerId, CallId> blocked_;  // the latest call of each peer at the time when it waited for this one
+  CallId could_reply_;                // the latest call in or after which this peer could reply
+  ChoiceChecker graphs_{messenger_, "graphs"}, neighbours_{messenger_, "neighbours"};
+  PeerId self_ = 0;
+  std::size_t peers_ = 0;
+  std::uint64_t neighbour_calls_ = 0;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,87 @@
+// Collective operations over all peers, or over the current members of an elastic run.
+//
+// Each collective on bytes starts with a round trip to a coordinator on the control plane, which checks that
+// all peers are in the same call. Bulk data is then relayed on the data transport without extra memory:
+// along a chain, or a binary tree if there are many receivers. Averages use the engine
+// (gossip/collectives/average.h).
+#pragma once
+
+#include <functional>
+#include <map>
+#include <string>
+#include <vector>
+
+#include "gossip/collectives/transfers.h"
+#include "runtime/session/group/wait_loop.h"
+
+namespace gossamer {
+
+class Collectives {
+ public:
+  // The references must outlive this object.
+  Collectives(const SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
+              const CallChecker& calls)
+      : position_(position), data_(data), peers_(peers), wait_(wait), calls_(calls) {}
+
+  // See the Group and ExchangeSession methods of the same names.
+  Result<> barrier();
+  Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
+  Result<std::vector<std::string>> all_gather(std::string_view bytes);
+  Result<> average(std::span<const float> input, std::span<float> mean);
+
+  // Replaces `gradient` with the mean. Unless `contributes` is set, which only an elastic run may omit, this
+  // peer's gradient counts as zero. All peers must pass the same format.
+  Result<> average_gradient(VectorView gradient, const GradientFormat& format, bool contributes = true);
+  // The same for an incomplete gradient (Average::provide()), with fixed membership. speculate() does not
+  // wait for the other peers, which may not call it at all. Once they agree that all have completed their
+  // vectors, all call end_speculation(), and otherwise they abort the average. REQUIRES: can_speculate().
+  Result<> speculate(VectorView gradient);
+  Result<> end_speculation();
+  // False after speculate() until the next average has ended.
+  bool can_speculate() const { return speculated_ <= ring_calls_; }
+
+  // Sends `bytes` to the peers in `send_to`, and returns the bytes of those in `receive_from`. All peers must
+  // make this call, but each waits only for the listed ones. An elastic run skips peers that are absent or
+  // fail. REQUIRES: the ranks are valid, distinct and not this peer's, and the lists of all peers match.
+  Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
+                                                     std::span<const PeerId> receive_from);
+
+  // Whether the buffers of all peers have the same hash. Peers that pass no buffers are left out.
+  Result<bool> all_equal(const Transfers::Buffers& buffers);
+  // A barrier that survives the failure of any member. Returns the largest `value`.
+  Result<std::uint64_t> all_max(std::uint64_t value);
+
+  using Contributions = Agreement::Values;
+  using Reducer = std::function<std::string(const Contributions&)>;
+  // Sends a small `value` to the coordinator and returns the result of `reduce` on all peers.
+  Result<std::string> all_reduce(std::string_view value, const Reducer& reduce);
+
+ private:
+  Result<> wait_for_view();
+  std::string check_and_reduce(Contributions values, const Reducer& reduce) const;
+  Result<> average_in_place(VectorView vector, const std::optional<GradientFormat>& gradient,
+                            bool contributes);
+  Result<> run_average(AverageTask task);
+  Result<> begin_average(AverageTask task, Round number);
+  Result<> end_average();
+  Result<bool> try_average(const AverageTask& task);
+  Result<bool> wait_for_average(LockedEngine engine);
+  std::string hash(const Transfers::Buffers& buffers);
+  Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
+  bool is_present(const View& participants, PeerId peer) const;
+  Result<> connect(PeerId peer);
+  Result<> wait_for_transfers(LockedEngine engine, const std::vector<PeerId>& peers,
+                              const WaitLoop::Condition& give_up);
+
+  const SessionPosition& position_;
+  DataPlane& data_;
+  PeerTracker& peers_;
+  WaitLoop& wait_;
+  const CallChecker& calls_;
+  // The numbers of the latest calls on the data transport. With fixed membership, those that all peers make
+  // are even, and leave the odd ones for speculation.
+  Round ring_calls_ = 0, speculated_ = 0;
+  CallId send_receive_id_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,301 @@
+#include "runtime/session/group/elastic.h"
+
+#include <fmt/format.h>
+#include <algorithm>
+#include <utility>
+
+#include "base/serial.h"
+#include "runtime/session/data_plane/handshake.h"
+#include "runtime/session/group/state_transfer.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+namespace {
+
+Failure malformed_state(PeerId sender) {
+  return fail(Errc::corrupt, fmt::format("peer {} sent malformed training state", sender));
+}
+
+}  // namespace
+
+Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchronization,
+                 const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
+                 ModelState& state, const std::optional<SliceOptions>& slice)
+    : self_(setup.self),
+      peers_(setup.alive.size()),
+      synchronization_(synchronization),
+      position_(position),
+      roster_(roster),
+      data_(data),
+      engine_(engine),
+      state_(state),
+      slice_(slice),
+      membership_(std::move(setup)),
+      member_(membership_.view().has(self_)) {
+  request_state();
+}
+
+void Elastic::died(PeerId peer, Incarnation incarnation) {
+  // The worker leaves as if it were evicted. A server that was only cut off forms the run again.
+  if (engine_.traits().server == peer && !error_)
+    error_ = Error{Errc::timed_out,
+                   fmt::format("the parameter server (peer {}) was lost; if it has exited, "
+                               "restart the run, or use a decentralized algorithm such as ad-psgd",
+                               peer)};
+  requesters_.erase(peer);
+  membership_.died(peer, incarnation);
+  if (source_ && source_->peer == peer) source_.reset();
+  request_state();
+  advance();
+}
+
+void Elastic::returned(PeerId peer, Incarnation incarnation) {
+  requesters_.erase(peer);
+  skipped_.erase(peer);
+  membership_.returned(peer, incarnation);
+  request_state();
+  advance();
+}
+
+void Elastic::set_reachable(PeerId peer, Incarnation incarnation, bool reachable) {
+  membership_.set_reachable(peer, incarnation, reachable);
+  if (!reachable && source_ && source_->peer == peer) skip_source();
+  // Possibly only this end has noticed that its transfer to a joining peer is stuck.
+  if (!reachable && member_ && !view().has(peer, incarnation)) {
+    engine_.transfers().cancel(peer);
+    messages_.push_back({peer, kStateOffer, ""});
+  }
+  advance();
+}
+
+void Elastic::skip_source(std::optional<PeerId> suggested) {
+  skipped_.insert(source_->peer);
+  stop_receiving();
+  request_state(suggested);
+}
+
+// Asks one live peer at a time, preferring neighbours, and then the peers that have restarted least often.
+// If most peers are joining, each would try all others. It therefore follows their suggestions, which lead to
+// peers that have connected earlier, and so to a member.
+void Elastic::request_state(std::optional<PeerId> suggested) {
+  if (member_ || has_state_ || source_) return;
+  std::vector<PeerId> peers = potential_neighbours(data_.topology(), self_);
+  for (PeerId peer = 0; peer < peers_; ++peer) peers.push_back(peer);
+  std::ranges::stable_sort(std::span(peers).last(peers_), {},
+                           [this](PeerId peer) { return roster_.peers[peer].incarnation; });
+  if (suggested && *suggested < peers_) peers.insert(peers.begin(), *suggested);
+  if (slice_) peers = {slice_->donor()};
+  const auto is_candidate = [&](PeerId peer) {
+    return peer != self_ && membership_.alive(peer) && !skipped_.contains(peer) &&
+           !are_separated(roster_.peers[self_], roster_.peers[peer]);
+  };
+  const auto found = std::find_if(peers.begin(), peers.end(), is_candidate);
+  if (found == peers.end()) {
+    error_ = Error{Errc::timed_out,
+                   slice_ ? fmt::format("node {} could not send the training state", peers.front())
+                          : "no running peer could send the training state to this peer"};
+    return;
+  }
+  source_ = Source{*found};
+  last_asked_ = *found;
+  messages_.push_back({*found, kStateRequest, std::to_string(roster_.peers[self_].incarnation)});
+}
+
+Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view bytes) {
+  if (topic == kViews) {
+    GOSSAMER_TRY(
+        membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())), prepare_promise()));
+    advance();
+  } else if (topic == kStateRequest) {
+    // The sender may have failed since.
+    if (!membership_.alive(from) || bytes != std::to_string(roster_.peers[from].incarnation)) return {};
+    if (member_) {
+      requesters_.insert(from);
+    } else {
+      Writer suggestion;
+      suggestion.put(last_asked_);
+      messages_.push_back({from, kStateOffer, suggestion.string()});
+    }
+  } else if (topic == kStateOffer && source_ && source_->peer == from) {
+    return accept_offer(bytes);
+  }
+  return {};
+}
+
+void Elastic::request_newer_state() {
+  has_state_ = false;
+  skipped_.clear();  // they may be members by now
+  request_state(last_asked_);
+}
+
+Result<> Elastic::accept_offer(std::string_view bytes) {
+  const Roster::Entry& sender = roster_.peers[source_->peer];
+  Reader reader(bytes);
+  if (bytes.size() <= sizeof(PeerId)) {
+    skip_source(bytes.empty() ? std::nullopt : std::optional(reader.get<PeerId>()));
+    return {};
+  }
+  const auto tag = reader.get<Transfers::Tag>();
+  source_->step = reader.get<std::uint64_t>();
+  source_->base_step = reader.get<std::uint64_t>();
+  data_.update_guard().load(reader);
+  if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);
+  GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
+  overwrote_model_ = true;
+  receive_snapshot(engine_.transfers(), sender.rank, tag, state_.model(), source_->saved);
+  return {};
+}
+
+// If the transfer fails, the control plane reports the cause: the failure of the sender, or of this peer.
+Result<> Elastic::load_state() {
+  if (!source_ || !source_->offered || engine_.transfers().receive_status(source_->peer) != Errc::ok)
+    return {};
+  Reader reader(source_->saved.bytes());
+  GOSSAMER_TRY(state_.adopt(reader, source_->saved));
+  if (!reader.ok()) return malformed_state(source_->peer);
+  state_.set_step(source_->step);
+  base_step_ = source_->base_step;
+  has_state_ = true;
+  source_.reset();
+  data_.transport().reset_traffic();
+  if (!slice_ && !defers_admission()) apply({});
+  return {};
+}
+
+void Elastic::apply(ViewStart earliest) {
+  membership_.request_join(earliest.round, earliest.step);
+  advance();
+}
+
+void Elastic::stop_receiving() {
+  if (source_) engine_.transfers().cancel(source_->peer);
+  source_.reset();
+}
+
+// Rounds would use the new channel until a view has removed the previous incarnation.
+std::vector<PeerId> Elastic::state_requests() const {
+  std::vector<PeerId> peers;
+  for (const PeerId rank : requesters_)
+    if (!engine_.view().has(rank)) peers.push_back(rank);
+  return peers;
+}
+
+void Elastic::decline_requests() {
+  for (const PeerId rank : std::exchange(requesters_, {})) messages_.push_back({rank, kStateOffer, ""});
+}
+
+Result<> Elastic::serve_state(std::span<const PeerId> peers) {
+  if (error()) return {};
+  std::optional<SpillBuffer> snapshot;
+  for (const PeerId rank : state_requests()) {
+    if (std::ranges::count(peers, rank) == 0) continue;
+    requesters_.erase(rank);
+    const Roster::Entry& peer = roster_.peers[rank];
+    if (!snapshot) {
+      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, data_.model(), data_.stream()));
+      GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
+    }
+    GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
+    send_snapshot(engine_.transfers(), rank, ++offers_, *snapshot);
+    Writer offer;
+    offer.put(offers_);
+    offer.put(state_.step());
+    offer.put(base_step_);
+    data_.update_guard().save(offer);
+    messages_.push_back({rank, kStateOffer, offer.string()});
+  }
+  return {};
+}
+
+View Elastic::participants() const {
+  const auto is_new = [this](PeerId peer) {
+    const auto found = admitted_at_.find(peer);
+    return found != admitted_at_.end() && position_.collective_step() <= found->second;
+  };
+  View result = view();
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    if (peer != self_ && (is_new(peer) || is_new(self_))) result.incarnations[peer] = 0;
+  return result;
+}
+
+// A step that is waiting to start its round is not complete.
+std::uint64_t Elastic::completed_steps() const {
+  if (engine_.traits().asynchronous) return position_.job_step();
+  const Round exchanges = synchronization_.exchanges_in(base_step_) + engine_.next_round();
+  return std::min(position_.step, synchronization_.step_of(exchanges + 1) - 1);
+}
+
+// Sets the step that this peer promises, and returns the round. While a node is joining, the leading session
+// promises one step more, which the node's other sessions cannot pass before they know of the view.
+Round Elastic::prepare_promise() {
+  bool delays = false;
+  for (PeerId peer = 0; slice_ && slice_->leads && peer < peers_; ++peer)
+    delays |= membership_.alive(peer) && !view().has(peer, roster_.peers[peer].incarnation);
+  const std::uint64_t step = completed_steps() + delays;
+  membership_.set_step(step);
+  if (!delays || engine_.traits().asynchronous) return engine_.next_round();
+  const Round skipped = synchronization_.exchanges_in(base_step_);
+  return std::max(engine_.next_round() + skipped, synchronization_.exchanges_in(step)) - skipped;
+}
+
+void Elastic::enter(const View& view) {
+  member_ = true;
+  admission_ = {view.first_round, view.first_step};
+  admitted_at_[self_] = view.first_step;
+  const Round skipped = synchronization_.exchanges_in(base_step_);
+  if (engine_.traits().asynchronous) {
+    // Asynchronous peers share their steps only during the exact start.
+    state_.set_step(std::max(state_.step(), std::min(view.first_step, synchronization_.exact_steps)));
+    return engine_.enter(view, synchronization_.exchanges_in(state_.step()) - skipped);
+  }
+  engine_.enter(view, view.first_round);
+  // Members that have finished start rounds without taking steps.
+  state_.set_step(std::max(view.first_step, synchronization_.step_of(skipped + view.first_round)));
+}
+
+// All members choose the same peer: the one with the most broken links, and then the highest rank.
+void Elastic::leave_if_unroutable() {
+  if (engine_.routable() || error_) return;
+  const View& view = engine_.view();
+  const std::optional<PeerId> server = engine_.traits().server;
+  std::vector<std::pair<std::size_t, PeerId>> candidates;
+  for (const auto& [from, to] : view.broken)
+    for (const PeerId peer : {from, to})
+      if (!server || !view.reaches(peer, *server))
+        candidates.emplace_back(view.unreachable(peer).size(), peer);
+  if (std::ranges::max(candidates).second != self_) return;
+  error_ = Error{Errc::timed_out, fmt::format("the link to peer {} is broken, and the run cannot avoid it",
+                                              view.unreachable(self_).front())};
+  for (const PeerId peer : view.unreachable(self_))
+    if (are_separated(roster_.peers[self_], roster_.peers[peer]))  // rejoining would not help
+      error_ = separated_peers(roster_.peers[self_], roster_.peers[peer]).value();
+}
+
+// Applies the Membership's output after each event or message.
+void Elastic::advance() {
+  membership_.advance(prepare_promise());
+  const std::vector<View> views = membership_.take_views();
+  if (!views.empty()) {
+    const View before = member_ ? engine_.view() : View{.incarnations = std::vector<Incarnation>(peers_)};
+    for (const PeerId peer : changed(before, views.back()))
+      if (peer != self_ && views.back().has(peer))
+        joining_peers_.push_back({peer, views.back().incarnations[peer]});
+  }
+  for (const View& view : views) {
+    if (!member_) {
+      enter(view);
+      continue;
+    }
+    for (const PeerId peer : changed(engine_.view(), view)) admitted_at_[peer] = view.first_step;
+    engine_.install(view);
+  }
+  leave_if_unroutable();
+  engine_.hold(membership_.frozen());
+  for (auto& message : membership_.take_messages())
+    messages_.push_back({message.to, kViews, string_of(message.bytes)});
+}
+
+std::vector<Elastic::Message> Elastic::take_messages() { return std::exchange(messages_, {}); }
+std::vector<Elastic::JoiningPeer> Elastic::take_joining_peers() { return std::exchange(joining_peers_, {}); }
+
+}  // namespace gossamer

@@ -1,0 +1,154 @@
+// Membership changes and state transfer in elastic runs.
+//
+// Forwards control-plane events to the Membership protocol and installs its views (numbered member lists)
+// in the engine. Its owner delivers the control messages.
+//
+// If the algorithm cannot do without the broken links of a view, the member with most of them leaves.
+//
+// A joining peer requests the training state from its lowest-ranked live neighbour, receives it over the data
+// transport, and then asks to become a member. It starts at the first round and step of the view that admits
+// it, with a slightly older model.
+//
+// In a session for a slice of a node, the node names the source, and decides when to send and to apply.
+//
+// Requires the engine's lock.
+#pragma once
+
+#include <map>
+#include <optional>
+#include <set>
+#include <string>
+#include <string_view>
+#include <vector>
+
+#include "base/result.h"
+#include "gossip/engine.h"
+#include "gossip/membership.h"
+#include "runtime/session/data_plane/data_plane.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/group/spill_buffer.h"
+#include "topologies/topology.h"
+
+namespace gossamer {
+
+class Elastic {
+ public:
+  // Message topics.
+  static constexpr std::string_view kViews = "view";  // the Membership protocol
+  static constexpr std::string_view kStateRequest = "state-request";
+  // Announces the transfer. A sender that is joining itself names the peer that it has asked instead. Empty
+  // if the sender cannot deliver the state.
+  static constexpr std::string_view kStateOffer = "state-offer";
+
+  // The references, except `synchronization`, must outlive this object.
+  Elastic(MembershipSetup setup, const SynchronizationOptions& synchronization,
+          const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
+          ModelState& state, const std::optional<SliceOptions>& slice);
+
+  void died(PeerId peer, Incarnation incarnation);
+  void left(PeerId peer, Incarnation incarnation) { membership_.left(peer, incarnation); }
+  void returned(PeerId peer, Incarnation incarnation);
+  void set_reachable(PeerId peer, Incarnation incarnation, bool reachable);
+  // Errors: corrupt if the message is malformed.
+  Result<> receive(PeerId from, std::string_view topic, std::string_view bytes);
+
+  // Stops admitting peers once training has finished. See Membership::close().
+  bool close() { return membership_.close(); }
+
+  // The peers that have requested the training state, and can receive it now.
+  std::vector<PeerId> state_requests() const;
+  // Starts sending the state to those of `peers` that have. Call only between steps.
+  Result<> serve_state(std::span<const PeerId> peers);
+  // Makes them look for another source.
+  void decline_requests();
+  // On a joining peer, loads the state once the transfer is complete. Then applies, unless the caller does.
+  Result<> load_state();
+  // Whether a live peer has been asked for the state, and has yet to reach a step boundary.
+  bool awaits_offer() const { return source_ && !source_->offered; }
+  bool has_state() const { return has_state_; }
+  // Whether the state has arrived, but the caller asks for admission only after a rehearsal.
+  bool defers_admission() const { return has_state_ && state_.wants_rehearsal(); }
+  void request_newer_state();
+  std::uint64_t state_step() const { return state_.step(); }
+  // Asks for admission. REQUIRES: has_state().
+  void apply(ViewStart earliest);
+  // The start of the view that has admitted this peer.
+  ViewStart admission() const { return admission_; }
+  // Stops writing to the model, if a transfer is in progress.
+  void stop_receiving();
+  // Whether a transfer has started, after which the previous model is lost.
+  bool overwrote_model() const { return overwrote_model_; }
+  // Sets the step count at round 0, which is not zero after resuming from the averaged model.
+  void set_base_step(std::uint64_t step) { base_step_ = step; }
+  std::uint64_t base_step() const { return base_step_; }
+
+  struct Message {
+    PeerId to = 0;
+    std::string_view topic;
+    std::string bytes;
+  };
+  std::vector<Message> take_messages();
+
+  // take_joining_peers() returns new members. Register them with the transport before Engine::step().
+  struct JoiningPeer {
+    PeerId peer = 0;
+    Incarnation incarnation = 0;
+  };
+  std::vector<JoiningPeer> take_joining_peers();
+
+  // False on a joining peer until a view admits it.
+  bool member() const { return member_; }
+  const View& view() const { return membership_.view(); }
+  // Whether a view is being decided. A collective must not start then, because the view may admit a peer at
+  // an earlier step.
+  bool changing() const { return membership_.changing(); }
+  // See PeerTracker::participants().
+  View participants() const;
+  // Set when this peer cannot continue.
+  const std::optional<Error>& error() const { return error_ ? error_ : membership_.error(); }
+
+ private:
+  // The peer that a joining peer has asked for the state, and what it has sent.
+  struct Source {
+    PeerId peer = 0;
+    bool offered = false;
+    std::uint64_t step = 0, base_step = 0;
+    SpillBuffer saved = {};
+  };
+
+  void request_state(std::optional<PeerId> suggested = {});
+  void skip_source(std::optional<PeerId> suggested = {});
+  Result<> accept_offer(std::string_view bytes);
+  std::uint64_t completed_steps() const;
+  Round prepare_promise();
+  void enter(const View& view);
+  void leave_if_unroutable();
+  void advance();
+
+  const PeerId self_;
+  const std::size_t peers_;
+  const SynchronizationOptions synchronization_;
+  const SessionPosition& position_;
+  const Roster& roster_;
+  DataPlane& data_;
+  Engine& engine_;
+  ModelState& state_;
+  const std::optional<SliceOptions>& slice_;
+  Membership membership_;
+  bool member_;
+  std::uint64_t base_step_ = state_.step();
+  std::map<PeerId, std::uint64_t> admitted_at_;  // View::first_step of each member that joined later
+  Transfers::Tag offers_ = 0;                    // numbers the states that this peer sends
+  // Used on joining peers only.
+  bool overwrote_model_ = false, has_state_ = false;
+  ViewStart admission_;
+  std::optional<Source> source_;
+  PeerId last_asked_ = self_;
+  std::set<PeerId> skipped_;     // peers that are joining themselves, or are unreachable
+  std::set<PeerId> requesters_;  // joining peers that wait for this peer's state
+  std::vector<Message> messages_;
+  std::vector<JoiningPeer> joining_peers_;
+  std::optional<Error> error_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,56 @@
+#include "runtime/session/group/state_transfer.h"
+
+#include <algorithm>
+
+#include "kernels/buffer.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kStateChunkSize = std::size_t{4} << 20;  // bytes
+
+}  // namespace
+
+Transfers::Buffers buffers_of(VectorView model, MemoryKind kind) {
+  Transfers::Buffers buffers;
+  model.for_each_segment([&](const VectorSegment& segment) {
+    buffers.push_back({segment.bytes().data(), segment.bytes().size(), kind});
+  });
+  return buffers;
+}
+
+Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream) {
+  if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
+    device->wait_for_stream(state.model().stream);
+  SpillWriter snapshot;
+  for (const MemoryView& buffer : buffers_of(model, stream.kind()))
+    for (std::size_t at = 0; at < buffer.size; at += kStateChunkSize) {
+      const auto chunk = buffer.bytes().subspan(at, std::min(kStateChunkSize, buffer.size - at));
+      snapshot.append(OnHost<std::byte>(&stream, chunk).span());
+    }
+  Writer saved(snapshot);
+  GOSSAMER_TRY(state.save(saved));
+  return snapshot.finish();
+}
+
+void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot) {
+  transfers.send_detached(to, tag, {MemoryView{snapshot.bytes().data(), snapshot.bytes().size()}},
+                          [snapshot](MemoryView range) {
+                            snapshot.release({range.data, range.size});
+                          });
+}
+
+void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, const Vector& model,
+                      SpillBuffer& saved) {
+  auto allocate = [buffers = buffers_of(model.view(), model.kind), &saved](std::size_t size) mutable {
+    for (const MemoryView& buffer : buffers) size -= std::min(size, buffer.size);
+    saved = SpillBuffer(size);
+    buffers.push_back({saved.bytes().data(), size});
+    return buffers;
+  };
+  transfers.receive(from, tag, std::move(allocate), [&saved](MemoryView range) {
+    saved.release({range.data, range.size});
+  });
+}
+
+}  // namespace gossamer

@@ -1,0 +1,219 @@
+#include "runtime/statistics/background_sum.h"
+
+#include <algorithm>
+#include <bit>
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kStepsPerStage = 2;
+// A peer is at most one lag ahead of any other, which needs a sum for one more.
+constexpr std::size_t kReductionsPerStage = 4 * kStepsPerStage;
+
+}  // namespace
+
+std::vector<PeerId> sampling_members(const ExchangeSession& session) {
+  std::vector<PeerId> members;
+  for (PeerId peer = 0; peer < session.group().size(); ++peer)
+    if (peer == session.group().rank() || session.group().member(peer)) members.push_back(peer);
+  return members;
+}
+
+bool samples_are_aligned(const ExchangeSession& session) {
+  return session.schedule().mode == Synchronization::sync && session.schedule().backup_workers == 0;
+}
+
+BackgroundSum::Part BackgroundSum::add(const Part& first, const Part& second) const {
+  return {first.training + second.training, add_(first.message, second.message),
+          std::min(first.slowest, second.slowest)};
+}
+
+// The lag starts short, because there is nothing else to estimate from. A new member of an elastic run needs
+// the others to reach a step boundary before it can answer.
+std::uint64_t BackgroundSum::lag(std::uint64_t step) const {
+  const std::uint64_t early = session_.schedule().exchanges_in(step) / 3;
+  return std::max(std::min<std::uint64_t>(early, kStepsPerStage * stages_.size()),
+                  elastic_ ? std::uint64_t{kStepsPerStage} : 0);
+}
+
+void BackgroundSum::follow_epoch() {
+  const Group& group = session_.group();
+  if (epoch_ == group.view() + rewinds_) return;
+  epoch_ = group.view() + rewinds_;
+  oldest_ = key(0);
+  interrupted_ = last_;
+  // Peers that are behind may still need this one's messages.
+  std::map<Key, Reduction> kept;
+  for (auto& [old, reduction] : reductions_) {
+    if (old.first >= *epoch_) {
+      const std::optional<Part> own = kept[old].own;
+      (kept[old] = std::move(reduction)).own = own;
+    } else if (reduction.own) {
+      kept[key(old.second)].own = std::move(reduction.own);
+    }
+  }
+  reductions_ = std::move(kept);
+
+  const auto members = group.member(group.rank()) ? sampling_members(session_) : std::vector{group.rank()};
+  const auto self = static_cast<std::size_t>(std::ranges::find(members, group.rank()) - members.begin());
+  members_ = members.size();
+  stages_.clear();
+  for (auto digit = std::bit_width(members_ - 1); digit-- > 0;) {
+    const std::size_t covered = (members_ - 1) >> digit, distance = (covered + 1) / 2;
+    stages_.push_back({members[(self + distance) % members_],
+                       members[(self + members_ - distance) % members_], covered % 2 == 1});
+  }
+}
+
+// After resuming, this also repeats the messages that were in flight.
+void BackgroundSum::contribute(const Summand& summand, std::uint64_t step) {
+  follow_epoch();
+  for (const auto& [published, message] : summand.pending()) {
+    if (published <= last_) continue;
+    Reduction& reduction = reductions_[key(published)];
+    reduction.own = {1, message, published};
+    reduction.sent = 0;
+  }
+  last_ = std::max(last_, step);
+}
+
+Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step, bool in_pairs) {
+  const auto turn = session_.group().exclude_background();
+  if (step <= last_ && !elastic_) {
+    for (auto& [_, reduction] : reductions_) reduction.own.reset();
+    rewinds_ += samples_are_aligned(session_);  // otherwise, only some peers may go back
+    last_ = 0;
+  }
+  if (last_ == 0 && session_.joining()) first_ = step;
+  summand.publish(step, samples_are_aligned(session_));
+  contribute(summand, step);
+  const std::uint64_t full_lag = kStepsPerStage * stages_.size();
+  const bool has_time = step > full_lag && lag(step - full_lag) == full_lag;  // also for the sums in flight
+  in_pairs = in_pairs && has_time && samples_are_aligned(session_) && !elastic_;
+  holds_ = in_pairs && step % 2 == 1;
+  const Result<> status = poll_();
+  holds_ = in_pairs;
+  return status;
+}
+
+Result<> BackgroundSum::end(Summand& summand, std::uint64_t step) {
+  const auto turn = session_.group().exclude_background();
+  const bool aligned = samples_are_aligned(session_);
+  while (!summand.pending().empty()) {
+    GOSSAMER_TRY(poll_());
+    const std::uint64_t oldest = summand.pending().begin()->first;
+    if (aligned && oldest + lag(oldest) > step) break;
+    const auto settled = [&] { return oldest <= interrupted_ || key(oldest) < oldest_ || result(oldest); };
+    if (!settled()) {
+      reductions_[key(oldest)].wanted = true;
+      Result<> status = advance();
+      if (status && aligned)
+        GOSSAMER_TRY(session_.group().wait([&] { return !(status = poll_()) || settled(); }));
+      GOSSAMER_TRY(status);
+    }
+    // A step before the first one of a new member does not describe the current members.
+    const Part* const others = oldest > interrupted_ ? result(oldest) : nullptr;
+    if (others && others->slowest > 0)
+      summand.complete(others->message, others->training + 1, members_);
+    else
+      summand.abandon();
+  }
+  return {};
+}
+
+Result<> BackgroundSum::finish(const Summand& summand, std::uint64_t steps) {
+  const auto turn = session_.group().exclude_background();
+  contribute(summand, steps);
+  finished_ = true;
+  for (auto& [_, reduction] : reductions_) {
+    if (samples_are_aligned(session_) || !reduction.own) continue;
+    reduction.own->slowest = Part().slowest;
+    reduction.sent = 0;
+  }
+  return advance();
+}
+
+void BackgroundSum::withdraw_if_overtaken() {
+  const Part* const others = finished_ && !samples_are_aligned(session_) ? result(last_) : nullptr;
+  if (!others || others->slowest <= last_ || others->slowest == Part().slowest) return;
+  if (Reduction& reduction = reductions_[key(last_)]; reduction.own && reduction.own->training > 0) {
+    reduction.own = Part();
+    reduction.sent = 0;
+  }
+}
+
+const BackgroundSum::Part* BackgroundSum::result(std::uint64_t step) const {
+  const auto found = reductions_.find(key(step));
+  return found != reductions_.end() && found->second.sums.size() > stages_.size() ? &found->second.sums.back()
+                                                                                  : nullptr;
+}
+
+// Without a part, this asks for one.
+Result<> BackgroundSum::send(PeerId to, const Key& key, std::size_t stage, const Part* part) {
+  Writer message;
+  message.put(tag_);
+  message.put(key.first);
+  message.put(key.second);
+  message.put(static_cast<std::uint8_t>(stage));
+  if (part) {
+    message.put(part->training);
+    message.text(part->message);
+    message.put(part->slowest);
+  }
+  return send_ ? send_(to, message.string()) : session_.group().send(to, kTrainingTopic, message.string());
+}
+
+void BackgroundSum::receive(Reader& message) {
+  const Key key{message.get<std::uint32_t>(), message.get<std::uint64_t>()};
+  const std::size_t stage = message.get<std::uint8_t>();
+  std::optional<Part> part;
+  if (message.left() > 0)
+    part = Part{message.get<std::uint32_t>(), message.text(), message.get<std::uint64_t>()};
+  if (!message.ok() || key < oldest_) return;
+  Reduction& reduction = reductions_[key];
+  if (!part) {
+    reduction.wanted = true;
+  } else if (samples_are_aligned(session_)) {
+    reduction.received.emplace(stage, std::move(*part));
+  } else {
+    reduction.received[stage] = std::move(*part);
+    reduction.sums.resize(std::min(reduction.sums.size(), stage + 1));
+    // Other peers pass it on with their next values.
+    if (finished_ || (reduction.own && reduction.own->message.empty()))
+      reduction.sent = std::min(reduction.sent, stage + 1);
+  }
+}
+
+Result<> BackgroundSum::advance() {
+  if (!epoch_) return {};  // before the first step
+  follow_epoch();
+  for (auto& [key, reduction] : reductions_)
+    if (key.first == epoch_ && (finished_ || key.second <= last_)) GOSSAMER_TRY(advance(key, reduction));
+  while (reductions_.size() > kReductionsPerStage * (stages_.size() + 1))
+    oldest_ = reductions_.erase(reductions_.begin())->first;
+  return {};
+}
+
+Result<> BackgroundSum::advance(const Key& key, Reduction& reduction) {
+  if (!reduction.own) {
+    const bool aligned = samples_are_aligned(session_);
+    reduction.own = Part{aligned ? key.second <= last_ : !finished_};
+    if (aligned && key.second < first_) reduction.own->slowest = 0;  // it had not started
+    reduction.wanted = true;  // the peers before this one may have no values either
+  }
+  std::vector<Part>& sums = reduction.sums;
+  while (sums.size() <= stages_.size() && reduction.received.contains(sums.size() - 1))
+    sums.push_back(add(sums.back(), reduction.received[sums.size() - 1]));
+  withdraw_if_overtaken();
+  if (holds_ && !reduction.wanted && !finished_) return {};
+  for (std::size_t& stage = reduction.sent; stage < std::min(sums.size(), stages_.size()); ++stage) {
+    const Part part = stages_[stage].includes_own ? add(sums[stage], *reduction.own) : sums[stage];
+    GOSSAMER_TRY(send(stages_[stage].to, key, stage, &part));
+  }
+  if (!reduction.wanted || std::exchange(reduction.requested, true)) return {};
+  for (std::size_t stage = 0; stage < stages_.size(); ++stage)
+    if (!reduction.received.contains(stage)) GOSSAMER_TRY(send(stages_[stage].from, key, stage, nullptr));
+  return {};
+}
+
+}  // namespace gossamer

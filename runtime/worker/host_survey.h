@@ -1,0 +1,36 @@
+// Decides whether the processes of each host should act as one peer, and finds out where they run.
+//
+// The default's graph and the collectives of large runs choose partners by rank, so most of their edges would
+// leave the host. See "Nodes as peers" in docs/gpu.md.
+#pragma once
+
+#include <string>
+#include <vector>
+
+#include "runtime/worker/script.h"
+
+namespace gossamer {
+
+struct HostSurvey {
+  std::size_t rank = 0;
+  std::size_t local_world_size = 1;        // according to the launcher
+  std::string obstacle = {};               // why the settings rule out groups that would have helped
+  std::vector<std::string> messages = {};  // by rank; empty unless the hosts should be grouped
+  std::string root_prefix = {};            // followed by a port reserved on rank 0's host, it is an address
+};
+
+// Collective. Exchanges `message` between all processes if a launcher has started them on several hosts, and
+// the run uses a tuned preset without an explicit graph, or all-reduce with more processes than its ring.
+// Otherwise it does not communicate. `parameters` is the size of the model, which must be the same in all.
+// `world_size` is that of torch.distributed, or 1 if the script does not use it.
+// Errors: those of configure_script() and Control::join().
+Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::size_t world_size,
+                                std::string message);
+
+// Exchanges `message` between nodes that each have their own torch.distributed world, and so know each other
+// only through GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS. One process of each node must call it.
+// The result's ranks are those of the nodes. Errors: as for survey_hosts(); invalid_argument if the settings
+// rule out nodes as peers.
+Result<HostSurvey> survey_nodes(const ScriptOptions& options, std::string message);
+
+}  // namespace gossamer

@@ -1,0 +1,119 @@
+// Tests Engine::transfers().
+#include "gossip/collectives/transfers.h"
+
+#include <gtest/gtest.h>
+
+#include "tests/gossip/engine_group.h"
+
+namespace gossamer::transfers_test {
+namespace {
+
+class TransfersTest : public ::testing::Test {
+ protected:
+  static MemoryView view(std::string& bytes, std::size_t begin = 0, std::size_t count = std::string::npos) {
+    return {reinterpret_cast<std::byte*>(bytes.data()) + begin, std::min(count, bytes.size() - begin)};
+  }
+  static Transfers::Allocate into(std::string& bytes) {
+    return [&bytes](std::size_t size) {
+      bytes.resize(size);
+      return Transfers::Buffers{view(bytes)};
+    };
+  }
+  Transfers& at(PeerId peer) { return group_[peer].engine->transfers(); }
+
+  Result<> step_all(int times) {
+    for (; times > 0; --times) {
+      for (PeerId peer = 0; peer < group_.size(); ++peer) GOSSAMER_TRY(group_[peer].engine->step());
+      group_.clock().advance(std::chrono::milliseconds(1));
+    }
+    return {};
+  }
+
+  const std::unique_ptr<Topology> topology_ = testing_support::graph("ring", 3);
+  testing_support::EngineGroup group_{*topology_, {.dimension = 16}};  // slices of 64 bytes
+  std::string data_ = [] {
+    std::string bytes(1001, '\0');
+    for (std::size_t i = 0; i < bytes.size(); ++i) bytes[i] = static_cast<char>(i % 251);
+    return bytes;
+  }();
+};
+
+TEST_F(TransfersTest, RelaysBetweenDifferentlyDividedBuffers) {
+  std::string middle(data_.size(), 'x'), end, empty = "x";
+  const Transfers::Buffers parts = {view(middle, 0, 70), view(middle, 70, 0), view(middle, 70)};
+  at(0).send(1, 7, {view(data_, 0, 1), view(data_, 1)});
+  at(1).receive(0, 7, [&](std::size_t) { return parts; });
+  at(1).send(2, 7, parts, 0);
+  at(2).receive(1, 7, into(end));
+  at(2).send(0, 7, {});
+  at(0).receive(2, 7, into(empty));
+  ASSERT_TRUE(step_all(200));
+  EXPECT_EQ(middle, data_);
+  EXPECT_EQ(end, data_);
+  EXPECT_EQ(empty, "");
+  for (PeerId peer = 0; peer < 3; ++peer) EXPECT_FALSE(group_[peer].engine->in_collective());
+}
+
+TEST_F(TransfersTest, OvertakesRoundThatReceiverHasNotOpened) {
+  std::string received;
+  at(1).receive(0, 7, into(received));
+  group_.advance_peer(0, 1);
+  ASSERT_TRUE(step_all(20));
+  ASSERT_EQ(group_[1].engine->requested_round(), 0u);
+  at(0).send(1, 7, {view(data_)});
+  ASSERT_TRUE(step_all(200));
+  EXPECT_EQ(received, data_);
+  group_.run(2, 1);
+}
+
+TEST_F(TransfersTest, IgnoresRestOfCancelledMessage) {
+  std::string stale(5000, 's'), first, second;
+  at(0).send(1, 7, {view(stale)});
+  at(1).receive(0, 7, into(first));
+  while (at(1).bytes_received() == 0) ASSERT_TRUE(step_all(1));
+  at(1).cancel(0);
+  EXPECT_EQ(at(1).receive_status(0), Errc::peer_gone);
+  at(1).receive(0, 8, into(second));
+  ASSERT_TRUE(step_all(3));
+  std::size_t released = 0;
+  at(0).send_detached(1, 8, {view(data_)}, [&](MemoryView range) { released += range.size; });
+  EXPECT_TRUE(at(0).has_detached());
+  ASSERT_TRUE(step_all(200));
+  EXPECT_EQ(second, data_);
+  EXPECT_EQ(released, data_.size());
+  EXPECT_FALSE(at(0).has_detached());
+}
+
+TEST_F(TransfersTest, DetachedMessageYieldsToRoundsButEnds) {
+  std::string state(1 << 20, 's'), received;
+  const auto advances_after = [&](int milliseconds) {
+    group_.clock().advance(std::chrono::milliseconds(milliseconds));
+    EXPECT_TRUE(step_all(20));  // delivers what was in flight
+    const std::uint64_t before = at(1).bytes_received();
+    EXPECT_TRUE(step_all(20));
+    return at(1).bytes_received() > before;
+  };
+  at(0).send_detached(1, 7, {view(state)}, [](MemoryView) {});
+  at(1).receive(0, 7, into(received));
+  EXPECT_TRUE(advances_after(1500));
+  group_.advance_peer(0, 1);
+  EXPECT_FALSE(advances_after(0));
+  group_.run(1, 1);
+  EXPECT_TRUE(advances_after(500));
+  group_.advance_peer(0, 2);
+  EXPECT_FALSE(advances_after(0));
+  EXPECT_TRUE(advances_after(2000));
+}
+
+TEST_F(TransfersTest, RejectsUnexpectedSize) {
+  std::string small(10, 'x');
+  at(0).send(1, 7, {view(data_)});
+  at(1).receive(0, 7, [&](std::size_t) { return Transfers::Buffers{view(small)}; });
+  const Result<> status = step_all(200);
+  ASSERT_FALSE(status);
+  EXPECT_EQ(status.error().code, Errc::corrupt);
+  EXPECT_EQ(small, std::string(10, 'x'));
+}
+
+}  // namespace
+}  // namespace gossamer::transfers_test

@@ -1,0 +1,23 @@
+# Asio's macros change function signatures, so they must match those of the library.
+monitoring_test = executable('monitoring_test',
+  'dashboard/http_server_test.cc',
+  'dashboard/live_run_test.cc',
+  'metrics/drift_test.cc',
+  'metrics/jsonl_test.cc',
+  'metrics/stalls_test.cc',
+  'metrics/summary_test.cc',
+  'metrics/verdict_test.cc',
+  'report/chart_test.cc',
+  'report/html_test.cc',
+  'report/status_line_test.cc',
+  'report/table_test.cc',
+  cpp_args: asio_args, override_options: unoptimized,
+  dependencies: [worker_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep])
+gtests += {'program': monitoring_test, 'tests': {
+  'dashboard': ['HttpServer*:LiveRun*'],
+  'report': ['*'],
+}}
+
+# A preview server for work on the dashboard; see showcase.cc.
+executable('showcase', 'dashboard/showcase.cc', build_by_default: false, override_options: unoptimized,
+  dependencies: [dashboard_dep, topologies_dep, fmt_dep])

@@ -1,0 +1,185 @@
+// Tests straggler detection and the rate limit on its messages.
+#include "runtime/monitoring/metrics/stalls.h"
+
+#include <gtest/gtest.h>
+
+#include <fmt/format.h>
+
+namespace gossamer::stalls_test {
+namespace {
+
+constexpr Duration kSecond = std::chrono::seconds(1);
+
+// A ring of peers that report once per second.
+class StallDetection : public testing::Test {
+ protected:
+  void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
+    stalls_.update(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
+                   now_);
+  }
+  // Peer 4 stops reporting. Its neighbours block on it, and their neighbours block on them.
+  void peer_4_is_slow_for(int duration_s) {
+    for (int s = 1; s <= duration_s; ++s) {
+      now_ = now_ + kSecond;
+      status_report(3, 315, s, {4});
+      status_report(5, 315, s, {4});
+      status_report(2, 316, s - 0.1, {3});
+      status_report(6, 316, s - 0.1, {5});
+      collect_message();
+    }
+  }
+  void all_running(Round round) {
+    now_ = now_ + kSecond;
+    for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, round, 0);
+    collect_message();
+  }
+  void collect_message() {
+    if (const auto message = stalls_.next_message(now_))
+      reported_.push_back((message->over ? "over: " : "") + message->text);
+  }
+
+  Time now_{1'000'000'000'000};
+  StallDetector stalls_{0, 5 * kSecond, kSecond,
+                        [](PeerId peer) { return fmt::format("n{}", peer / 2 + 1); }};
+  std::vector<std::string> reported_;
+};
+
+using Lines = std::vector<std::string>;
+
+TEST_F(StallDetection, ReportsEndOfWaitChain) {
+  all_running(315);
+  peer_4_is_slow_for(30);
+  all_running(317);
+  EXPECT_EQ(reported_, Lines({"round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
+                              "over: round 315 continued after 31.0 s"}));
+}
+
+TEST_F(StallDetection, IgnoresShortWait) {
+  all_running(315);
+  peer_4_is_slow_for(4);
+  all_running(317);
+  EXPECT_EQ(reported_, Lines());
+}
+
+TEST_F(StallDetection, BacksOffDuringLongStall) {
+  all_running(315);
+  peer_4_is_slow_for(600);
+  EXPECT_EQ(reported_.size(), 4u) << "after 5 s, and then after one, two and four minutes more";
+}
+
+TEST_F(StallDetection, RateLimitsRecurringStalls) {
+  for (Round round = 0; round < 60; ++round) {
+    all_running(2 * round);
+    peer_4_is_slow_for(9);
+  }
+  EXPECT_LE(reported_.size(), 8u);
+}
+
+TEST_F(StallDetection, DoesNotBlameSelf) {
+  all_running(7);
+  status_report(1, 7, 20, {0});
+  status_report(7, 7, 20, {0});
+  collect_message();
+  EXPECT_EQ(reported_, Lines());
+}
+
+// The backup sees only peers that wait for the aggregator, so it would blame others wrongly.
+TEST_F(StallDetection, BackupReportsOnlyAggregator) {
+  all_running(7);
+  status_report(2, 7, 20, {4});
+  EXPECT_FALSE(stalls_.next_message(now_, 5));
+  const auto message = stalls_.next_message(now_, 4);
+  ASSERT_TRUE(message);
+  EXPECT_EQ(message->text, "round 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
+}
+
+TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
+  all_running(99);
+  for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
+  collect_message();
+  EXPECT_EQ(reported_,
+            Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
+}
+
+TEST_F(StallDetection, PrefersSilentPeerToOneThatJustArrived) {
+  all_running(99);
+  now_ = now_ + 6 * kSecond;
+  for (const PeerId peer : {0, 1, 3, 4, 5, 7}) status_report(peer, 100, 6);
+  status_report(2, 100, 1);
+  collect_message();
+  EXPECT_NE(reported_.at(0).find("waiting for peer 6 (n4), last seen 6 s ago"), std::string::npos);
+}
+
+TEST_F(StallDetection, ReportsSeveralStragglers) {
+  all_running(10);
+  now_ = now_ + 6 * kSecond;
+  status_report(1, 10, 6, {2});
+  status_report(3, 10, 6, {2, 4});
+  status_report(5, 10, 6, {4, 6});
+  status_report(7, 10, 6, {6});
+  collect_message();
+  EXPECT_EQ(reported_, Lines({"round 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers "
+                              "4 and 6 are also blocking other peers"}));
+}
+
+TEST_F(StallDetection, DetectsDeadlock) {
+  for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, 7, 600 + peer, {(peer + 1) % 8});
+  EXPECT_EQ(stalls_.deadlock_time(now_), 600 * kSecond);
+  status_report(3, 7, 0);
+  EXPECT_EQ(stalls_.deadlock_time(now_), Duration{}) << "peer 3 is running, so there is no deadlock";
+  status_report(3, 7, 4, {4});
+  EXPECT_EQ(stalls_.deadlock_time(now_), 4 * kSecond) << "peer 3 was running until 4 s ago";
+}
+
+TEST_F(StallDetection, WaitingForFormerMemberIsNotADeadlock) {
+  for (const PeerId peer : {0, 1}) status_report(peer, 7, 600, {2});
+  stalls_.members_changed(now_);
+  EXPECT_EQ(stalls_.deadlock_time(now_), Duration{});
+  now_ = now_ + 5 * kSecond;
+  for (const PeerId peer : {0, 1}) status_report(peer, 7, 605, {1 - peer});
+  EXPECT_EQ(stalls_.deadlock_time(now_), 5 * kSecond);
+}
+
+TEST_F(StallDetection, SlowTransferIsNotAStall) {
+  double waited = 0;
+  const auto wait_one_second = [&](std::uint64_t sent) {
+    now_ = now_ + kSecond;
+    ++waited;
+    for (const PeerId peer : {0, 1})
+      stalls_.update(peer, {.waiting_s = waited, .waiting_for = {1 - peer}, .sent_to = {{1 - peer, sent}}},
+                     now_);
+    collect_message();
+  };
+  for (std::uint64_t sent = 1; sent <= 700; ++sent) wait_one_second(sent);
+  EXPECT_EQ(reported_, Lines());
+  EXPECT_EQ(stalls_.deadlock_time(now_), Duration{});
+
+  for (int i = 0; i < 10; ++i) wait_one_second(700);
+  EXPECT_EQ(reported_,
+            Lines({"round 0: peers 0 and 1 are waiting for the data network, which is slow or down"}));
+  EXPECT_EQ(stalls_.deadlock_time(now_), 10 * kSecond);
+}
+
+TEST_F(StallDetection, IgnoresRemovedPeer) {
+  all_running(315);
+  peer_4_is_slow_for(3);
+  stalls_.remove(4);
+  all_running(316);
+  EXPECT_EQ(reported_, Lines());
+}
+
+TEST(PeerList, AbbreviatesLongLists) {
+  EXPECT_EQ(peer_list({3}), "peer 3");
+  EXPECT_EQ(peer_list({3, 5}), "peers 3 and 5");
+  EXPECT_EQ(peer_list({1, 2, 3, 4}), "peers 1, 2, 3 and 4");
+  EXPECT_EQ(peer_list({1, 2, 3, 4, 5}), "peers 1, 2, 3 and 2 others");
+}
+
+TEST_F(StallDetection, DetectsDeadlockInCollective) {
+  status_report(0, 7, 700);
+  status_report(1, 7, 600, {0});
+  EXPECT_EQ(stalls_.deadlock_time(now_), 600 * kSecond);
+}
+
+}  // namespace
+}  // namespace gossamer::stalls_test

@@ -1,0 +1,106 @@
+#include "runtime/monitoring/metrics/verdict.h"
+
+#include <gmock/gmock.h>
+#include <gtest/gtest.h>
+
+#include <vector>
+
+namespace gossamer::verdict_test {
+namespace {
+
+using ::testing::HasSubstr;
+
+struct Job {
+  explicit Job(std::uint64_t exact_steps) : verdict(exact_steps, [this] { return counters; }) {}
+
+  void train(int steps, double step_time, double bytes = 100, double waited = 0) {
+    for (int i = 0; i < steps; ++i) {
+      counters = {counters.bytes_sent + bytes, counters.waited_s + waited};
+      verdict.count_step(++step, seconds += step_time, computed, members, period);
+      if (verdict.take_due()) due.push_back(step);
+    }
+  }
+
+  Verdict::Counters counters;
+  Verdict verdict;
+  std::uint64_t step = 0, period = 1;
+  std::size_t members = 4;
+  double seconds = 0, computed = 0.05;
+  std::vector<std::uint64_t> due;
+};
+
+TEST(Verdict, StatesTheGainOnce) {
+  Job job(20);
+  job.train(20, 1.5);
+  EXPECT_EQ(job.verdict.text(), "");
+  job.train(2000, 0.5, 5, 0.05);
+  job.verdict.set_agreement(0.934);
+  EXPECT_EQ(job.verdict.text(),
+            "gossip makes steps 3.0 times as fast: a step takes 1.50 s with all-reduce and 500 ms with "
+            "gossip, which waits 10 % of the time and sends 95 % less; the agreement with DDP's update is "
+            "0.93 (1 is the same direction)");
+  EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
+}
+
+TEST(Verdict, WarmUpAndPausesAreNoGain) {
+  Job job(20);
+  job.train(12, 30);
+  job.train(7, 0.1);
+  job.train(1, 600);
+  job.train(50, 0.098, 150);
+  EXPECT_THAT(job.verdict.text(), HasSubstr("keep DDP: a step takes 100 ms with all-reduce and 98 ms"));
+  EXPECT_THAT(job.verdict.text(), HasSubstr("50 % more"));
+}
+
+TEST(Verdict, ChangeOfLoadIsNeitherGainNorLoss) {
+  struct Case {
+    double exact_compute, exact_wait, gossip_compute, gossip_overhead;
+    const char* start;
+  };
+  const Case cases[] = {
+      {0.4, 0.01, 0.2, 0,
+       "gossip cannot be judged from this run, because the computation alone went from 400 ms to 200 ms"},
+      {0.2, 0.2, 0.4, 0, "gossip cannot be judged"},
+      {0.4, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast, not counting that"},
+      {0.1, 0.5, 0.2, 0, "gossip makes steps 3.0 times as fast:"},
+      {0.2, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast:"},
+      {0.2, 0.01, 0.4, 0, "gossip brings no clear gain"},
+      {0.2, 0.1, 0.2, 0.1, "gossip brings no clear gain"}};
+  for (const Case& one : cases)
+    for (const bool waits_in_backward : {false, true}) {
+      Job job(20);
+      job.computed = one.exact_compute + (waits_in_backward ? one.exact_wait : 0);
+      job.train(20, one.exact_compute + one.exact_wait, 100, one.exact_wait);
+      job.computed = one.gossip_compute;
+      job.train(50, one.gossip_compute + one.gossip_overhead);
+      EXPECT_THAT(job.verdict.text(), testing::StartsWith(one.start));
+    }
+}
+
+TEST(Verdict, LocalStepsShareTheTimeOfTheirExchange) {
+  Job job(20);
+  job.period = 4;
+  job.train(20, 0.2);
+  for (int round = 0; round < 10; ++round) {
+    job.train(3, 0.1);
+    job.train(1, 0.9);
+  }
+  EXPECT_THAT(job.verdict.text(), HasSubstr("300 ms with gossip"));
+}
+
+TEST(Verdict, DoesNotCompareWhatItHasNotMeasured) {
+  Job without(0), resumed(20), resumed_early(20), shrunk(20);
+  resumed.step = 500;
+  resumed_early.step = 16;
+  shrunk.train(22, 1);
+  shrunk.members = 3;
+  for (Job* job : {&without, &resumed, &resumed_early, &shrunk}) {
+    job->train(50, 0.1);
+    EXPECT_THAT(job->verdict.text(), HasSubstr("no comparison with all-reduce"));
+    EXPECT_THAT(job->verdict.text(), HasSubstr("100 ms with gossip"));
+    EXPECT_TRUE(job->due.empty());
+  }
+}
+
+}  // namespace
+}  // namespace gossamer::verdict_test

@@ -1,0 +1,86 @@
+// Selection of the fabric. The loopback backend stands in for an RDMA backend.
+#include "runtime/session/data_plane/handshake.h"
+
+#include <gtest/gtest.h>
+
+#include "tests/runtime/control/fixture.h"
+#include "transports/loopback.h"
+#include "transports/tcp/tcp.h"
+
+namespace gossamer::handshake_test {
+namespace {
+
+class FabricSelection : public ::testing::Test {
+ protected:
+  static std::unique_ptr<Fabric> rdma() { return make_loopback(std::make_shared<LoopbackHub>()).value(); }
+
+  void add_peer(std::unique_ptr<Fabric> preferred, std::unique_ptr<Fabric> fabric = make_tcp().value()) {
+    SessionWorld& world = worlds_.emplace_back();
+    world.fabric = std::move(fabric);
+    world.preferred_fabric = std::move(preferred);
+    roster_.peers.push_back({.rank = static_cast<PeerId>(roster_.peers.size()),
+                             .transport_address = make_session_handshake(world)});
+  }
+  void expect_selected(std::string_view backend) {
+    for (const Roster::Entry& peer : roster_.peers) {
+      SessionWorld& world = worlds_[peer.rank];
+      ASSERT_TRUE(select_fabric(world, roster_, nullptr));
+      EXPECT_EQ(world.fabric->name(), backend);
+      EXPECT_EQ(fabric_address_of(peer, *world.fabric).value(), world.fabric->address());
+    }
+  }
+
+  std::vector<SessionWorld> worlds_;
+  Roster roster_;
+};
+
+TEST_F(FabricSelection, UsesRdmaIfAllPeersHaveIt) {
+  add_peer(rdma());
+  add_peer(rdma());
+  expect_selected("loopback");
+}
+
+TEST_F(FabricSelection, FallsBackToTcpIfOnePeerLacksRdma) {
+  add_peer(rdma());
+  add_peer(nullptr);
+  add_peer(rdma());
+  expect_selected("tcp");
+}
+
+// Peers 2 and 3 share a host. Each hub is a separate network.
+TEST(FabricTrial, PeersStartedByHandUseRdmaOnlyIfItConnectsAllHosts) {
+  for (const std::string networks : {"aaaa", "aabb", "abaa", "abbb"})
+    for (const bool is_launched : {false, true}) {
+      const bool connects = networks == "aaaa";
+      const std::shared_ptr<LoopbackHub> hubs[] = {std::make_shared<LoopbackHub>(),
+                                                   std::make_shared<LoopbackHub>()};
+      std::vector<SessionWorld> worlds(4);
+      Peers run(4);
+      for (PeerId rank = 0; rank < 4; ++rank) {
+        worlds[rank].fabric = make_tcp().value();
+        worlds[rank].preferred_fabric = make_loopback(hubs[networks[rank] - 'a']).value();
+        worlds[rank].is_launched = is_launched;
+        for (Roster& roster : run.rosters) {
+          roster.peers[rank].machine = std::min<PeerId>(rank, 2);
+          roster.peers[rank].transport_address = make_session_handshake(worlds[rank]);
+        }
+      }
+      in_parallel(4, [&](std::size_t rank) {
+        Messenger messenger(run[rank]);
+        ASSERT_TRUE(select_fabric(worlds[rank], run.rosters[rank], nullptr, &messenger,
+                                  connects ? kTestTimeout : 100ms));
+        EXPECT_EQ(worlds[rank].fabric->name(), connects || is_launched ? "loopback" : "tcp") << networks;
+      });
+    }
+}
+
+TEST_F(FabricSelection, RejectsDifferentBackends) {
+  add_peer(nullptr);
+  add_peer(nullptr, rdma());
+  const auto selected = select_fabric(worlds_[0], roster_, nullptr);
+  ASSERT_FALSE(selected);
+  EXPECT_EQ(selected.error().code, Errc::version);
+}
+
+}  // namespace
+}  // namespace gossamer::handshake_test

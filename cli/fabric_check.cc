@@ -17,7 +17,7 @@
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/control/net/addresses.h"
-#include "runtime/control/rendezvous/inquiry.h"
+#include "runtime/control/rendezvous/join_query.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/launch_request.h"
 #include "runtime/launcher/stop_signals.h"
@@ -350,9 +350,9 @@ class FabricAgent {
 };
 
 // Runs on rank 0 and decides what the agents do.
-class FabricSurvey {
+class FabricCheck {
  public:
-  FabricSurvey(FabricAgent& agent, double min_bandwidth) : agent_(agent) {
+  FabricCheck(FabricAgent& agent, double min_bandwidth) : agent_(agent) {
     report_.min_bandwidth = min_bandwidth;
     for (const Roster::Entry& peer : agent.roster().peers) report_.ranks.push_back({.host = peer.host});
     assign_rails(report_.ranks);
@@ -608,10 +608,10 @@ Result<int> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchan
     FabricReport report{.problems = {"the ranks cannot join: " + agent.error().message}};
     for (const std::string problem : host["problems"])
       report.problems.push_back(control::machine_name() + ": " + problem);
-    return publish(FabricSurvey::to_result(report, {host}));
+    return publish(FabricCheck::to_result(report, {host}));
   }
   if (launch.rank != 0) return (*agent)->follow();
-  return (*agent)->finish(publish(FabricSurvey(**agent, min_bandwidth).run(required)));
+  return (*agent)->finish(publish(FabricCheck(**agent, min_bandwidth).run(required)));
 }
 
 }  // namespace gossamer

@@ -39,7 +39,7 @@ class LinkTester {
   const SessionWorld& world_;
   const Roster& roster_;
   const ExchangeOptions& options_;
-  Transport transport_;
+  Channels transport_;
   std::uint64_t bursts_ = 0;
   std::map<PeerId, PayloadHeader> replies_due_, replies_;
   std::map<PeerId, Error> faults_;

@@ -15,8 +15,8 @@
 #include "cli/hosts.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/net/addresses.h"
-#include "runtime/control/rendezvous/inquiry.h"
 #include "runtime/control/rendezvous/invitation.h"
+#include "runtime/control/rendezvous/join_query.h"
 #include "runtime/monitoring/collector/output_dir.h"
 
 namespace gossamer {

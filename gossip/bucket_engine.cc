@@ -55,7 +55,7 @@ std::vector<ExtrapolatedRange> ranges_to_predict(const Layout& layout,
 }  // namespace
 
 BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size,
-                           const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
+                           const Clock& clock, const Topology& topology, Mixer& mixer, Channels& transport,
                            Stream& stream, std::shared_ptr<ScratchPool> scratch)
     : setup_(setup),
       bucket_(bucket),
@@ -851,7 +851,7 @@ Result<> BucketEngine::encode(Exchange& exchange, Pending& pending) {
                       mixer_.encode(stream_, info, pending.what, pending.buffer->bytes.range()));
   // A payload that waits for the device may lose its credit to another, and then holds its buffer. Such
   // payloads must not exhaust the pool, so the last buffers are filled at once.
-  if (pending.buffer->index >= TransportSetup{}.send_buffers_max / 2) GOSSAMER_TRY(stream_.finish());
+  if (pending.buffer->index >= ChannelsSetup{}.send_buffers_max / 2) GOSSAMER_TRY(stream_.finish());
   pending.encoded = stream_.mark();
   pending.header = {.codec = static_cast<std::uint16_t>(encoded.codec),
                     .view = info.view,

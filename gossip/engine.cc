@@ -19,15 +19,15 @@ constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0}, kTransferBucket = kA
 }  // namespace
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer,
-               Transport& transport, Stream& stream)
+               Channels& transport, Stream& stream)
     : Engine(setup, clock, topology, std::vector<EngineBucket>{{0, setup.vector_size, &mixer}}, transport,
              stream) {}
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
-               std::span<const EngineBucket> buckets, Transport& transport, Stream& stream)
+               std::span<const EngineBucket> buckets, Channels& transport, Stream& stream)
     : setup_(setup), clock_(clock), topology_(topology), transport_(transport), stream_(stream) {
   make_buckets(buckets);
-  average_ = std::make_unique<Average>(setup.self, kAverageBucket, clock, transport, stream);
+  average_ = std::make_unique<PipelinedAllReduce>(setup.self, kAverageBucket, clock, transport, stream);
   transfers_ = std::make_unique<Transfers>(kTransferBucket, clock, transport, stream);
 }
 

@@ -52,7 +52,7 @@
 #include "base/clock.h"
 #include "base/result.h"
 #include "base/vector_view.h"
-#include "gossip/collectives/average.h"
+#include "gossip/collectives/pipelined_all_reduce.h"
 #include "gossip/mixer.h"
 #include "gossip/update/lookahead.h"
 #include "gossip/view.h"
@@ -115,15 +115,15 @@ struct EngineBucket {
 
 class Engine {
  public:
-  // Lower bound on TransportSetup::payload_size_max, in bytes.
+  // Lower bound on ChannelsSetup::payload_size_max, in bytes.
   static constexpr std::size_t kPayloadSizeMin = 8;
 
   // All references must outlive the engine. The first overload uses a single bucket. REQUIRES: the buckets
   // cover the vector in order without gaps, and all use the same algorithm.
-  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Transport& transport,
+  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Channels& transport,
          Stream& stream);
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
-         std::span<const EngineBucket> buckets, Transport& transport, Stream& stream);
+         std::span<const EngineBucket> buckets, Channels& transport, Stream& stream);
   ~Engine();
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
@@ -151,7 +151,7 @@ class Engine {
   void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
   // Sets the first view and round of a joining peer. Call before the first publish().
   void enter(const View& view, Round first_round);
-  // Applies a membership change and closes the channels to members that left. Call Transport::set_peer() for
+  // Applies a membership change and closes the channels to members that left. Call Channels::set_peer() for
   // new members before the next step(). REQUIRES: view numbers increase, view.first_round >= next_round(),
   // and no round is partially published.
   void install(const View& view);
@@ -215,7 +215,7 @@ class Engine {
   //
   // Do not access the vectors until average_status() has a value. After a failure, the mean is undefined.
   //
-  // REQUIRES: Transport::set_peer() was called for all members, no other average is in progress, and no
+  // REQUIRES: Channels::set_peer() was called for all members, no other average is in progress, and no
   // synchronous round is open.
   void average(AverageTask task);
   // Averages over `members`, a subset of view(). They may have taken part in different
@@ -226,7 +226,7 @@ class Engine {
   // they must agree on the status before using the result.
   std::optional<Errc> average_status() const;
   // For an average whose vector is still being written; see AverageTask::incomplete.
-  Average& current_average() const { return *average_; }
+  PipelinedAllReduce& current_average() const { return *average_; }
   // The memory of the snapshots, which the caller may use until the next publish() or set_buckets().
   // REQUIRES: EngineSetup::fragments is 1.
   std::vector<std::span<float>> idle_memory() const;
@@ -273,11 +273,11 @@ class Engine {
   EngineSetup setup_;
   const Clock& clock_;
   const Topology& topology_;
-  Transport& transport_;
+  Channels& transport_;
   Stream& stream_;
   std::vector<EngineBucket> buckets_;
   std::vector<std::unique_ptr<BucketEngine>> engines_;
-  std::unique_ptr<Average> average_;
+  std::unique_ptr<PipelinedAllReduce> average_;
   std::unique_ptr<Transfers> transfers_;
   EngineStats before_;  // totals before the last set_buckets()
   bool held_ = false;

@@ -32,7 +32,7 @@ class Inbox {
   }
 
   // Both references must outlive the inbox.
-  Inbox(Transport& transport, Stream& stream) : transport_(transport), stream_(stream) {}
+  Inbox(Channels& transport, Stream& stream) : transport_(transport), stream_(stream) {}
 
   // Returns false for a duplicate.
   bool insert(const Arrival& arrival);
@@ -56,7 +56,7 @@ class Inbox {
     std::optional<Buffer<std::byte>> copy;  // set by spill()
   };
 
-  Transport& transport_;
+  Channels& transport_;
   Stream& stream_;
   std::map<Key, Entry> entries_;
 };

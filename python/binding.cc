@@ -21,10 +21,10 @@
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/node/node_group.h"
-#include "runtime/statistics/background_sum.h"
+#include "runtime/statistics/async_all_reduce.h"
 #include "runtime/worker/evaluator.h"
 #include "runtime/worker/framework_job.h"
-#include "runtime/worker/host_survey.h"
+#include "runtime/worker/host_discovery.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/script.h"
 #include "runtime/worker/state_guard.h"
@@ -217,12 +217,12 @@ void bind_framework_job(nb::module_& module) {
 }
 
 void bind_options(nb::module_& module) {
-  nb::class_<HostSurvey>(module, "HostSurvey")
-      .def_ro("rank", &HostSurvey::rank)
-      .def_ro("local_world_size", &HostSurvey::local_world_size)
-      .def_ro("obstacle", &HostSurvey::obstacle)
-      .def_ro("messages", &HostSurvey::messages)
-      .def_ro("root_prefix", &HostSurvey::root_prefix);
+  nb::class_<HostDiscovery>(module, "HostDiscovery")
+      .def_ro("rank", &HostDiscovery::rank)
+      .def_ro("local_world_size", &HostDiscovery::local_world_size)
+      .def_ro("obstacle", &HostDiscovery::obstacle)
+      .def_ro("messages", &HostDiscovery::messages)
+      .def_ro("root_prefix", &HostDiscovery::root_prefix);
   nb::class_<Options>(module, "Options")
       .def(nb::init<>())
       .def_rw("name", &Options::name)
@@ -254,15 +254,15 @@ void bind_options(nb::module_& module) {
              return call_runtime([&] { return load_launch_settings(options); }).membership.mode ==
                     MembershipMode::elastic;
            })
-      .def("survey_hosts",
+      .def("discover_hosts",
            [](Options& options, std::size_t parameters, std::size_t world_size, const std::string& message) {
              if (!options.host) options.interrupted = signal_raised;
-             return call_runtime([&] { return survey_hosts(options, parameters, world_size, message); });
+             return call_runtime([&] { return discover_hosts(options, parameters, world_size, message); });
            })
-      .def("survey_nodes",
+      .def("discover_nodes",
            [](Options& options, const std::string& message) {
              options.interrupted = signal_raised;
-             return call_runtime([&] { return survey_nodes(options, message); });
+             return call_runtime([&] { return discover_nodes(options, message); });
            })
       .def("set_launch",
            [](Options& options, std::size_t rank, std::size_t peers, const std::string& rendezvous) {

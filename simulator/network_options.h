@@ -59,7 +59,7 @@ struct NetworkOptions {
   double parameters = 0;
   bool in_order = true;                                    // each link is FIFO
   std::size_t puts_in_flight_max = 64;                     // per link
-  Duration resend_after = std::chrono::milliseconds(200);  // as in TransportSetup
+  Duration resend_after = std::chrono::milliseconds(200);  // as in ChannelsSetup
   Delay compute{.base = std::chrono::milliseconds(10)};    // one local step
   std::optional<Delay> control;                            // control-plane latency; defaults to `latency`
   std::vector<StragglerOptions> stragglers;

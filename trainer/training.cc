@@ -10,7 +10,7 @@
 #include "runtime/config/composition.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/data_plane/update_guard.h"
-#include "runtime/statistics/background_sum.h"
+#include "runtime/statistics/async_all_reduce.h"
 #include "runtime/worker/checkpointer.h"
 #include "runtime/worker/job_progress.h"
 #include "topologies/topology_spec.h"

@@ -49,7 +49,7 @@ Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes) {
   return nonzero(XXH3_64bits_digest(state.get()));
 }
 
-Transport::Transport(TransportSetup setup, Fabric& fabric, const Clock& clock)
+Channels::Channels(ChannelsSetup setup, Fabric& fabric, const Clock& clock)
     : setup_(setup), fabric_(fabric), clock_(clock), reliable_(fabric.limits().reliable) {
   GOSSAMER_CHECK(setup_.window >= 1 && setup_.window <= 64, "window out of range");
   GOSSAMER_CHECK(setup_.self < setup_.peers, "rank out of range");
@@ -57,7 +57,7 @@ Transport::Transport(TransportSetup setup, Fabric& fabric, const Clock& clock)
 
 // A region must outlive the puts that read from it. Destroying the links aborts their puts; poll until all
 // completions have arrived.
-Transport::~Transport() {
+Channels::~Channels() {
   for (auto& [id, peer] : peers_) {
     peer->target.reset();
     peer->link.reset();
@@ -75,20 +75,20 @@ Transport::~Transport() {
   for (const auto& [token, put] : puts_) (void)buffers_[put.buffer]->region.release();
 }
 
-Result<> Transport::check_memory() const {
+Result<> Channels::check_memory() const {
   if (setup_.memory == MemoryKind::host || fabric_.device() != nullptr) return {};
   return fail(Errc::unsupported,
               fmt::format("cannot keep payloads in device memory: the {} fabric has no device; create it "
-                          "with a Device, or set TransportSetup::memory to host memory",
+                          "with a Device, or set ChannelsSetup::memory to host memory",
                           fabric_.name()));
 }
 
-Result<std::unique_ptr<Region>> Transport::allocate(std::size_t size) {
+Result<std::unique_ptr<Region>> Channels::allocate(std::size_t size) {
   GOSSAMER_TRY(check_memory());
   return setup_.memory == MemoryKind::host ? fabric_.allocate(size) : fabric_.allocate_device(size);
 }
 
-Result<> Transport::reserve(std::size_t mailboxes, std::size_t send_buffers) {
+Result<> Channels::reserve(std::size_t mailboxes, std::size_t send_buffers) {
   while (assigned_mailboxes() + free_mailboxes_.size() < mailboxes) {
     GOSSAMER_TRY_ASSIGN(auto mailbox, allocate(slot_size(setup_) * setup_.window));
     free_mailboxes_.push_back(std::move(mailbox));
@@ -102,17 +102,17 @@ Result<> Transport::reserve(std::size_t mailboxes, std::size_t send_buffers) {
   return {};
 }
 
-PayloadBytes<std::byte> Transport::bytes_of(const Region& region) const {
+PayloadBytes<std::byte> Channels::bytes_of(const Region& region) const {
   const MemoryView memory = region.memory();
   return {memory.data, memory.size, memory.kind == MemoryKind::host ? nullptr : fabric_.device()};
 }
 
-Transport::Peer* Transport::find(PeerId peer) const {
+Channels::Peer* Channels::find(PeerId peer) const {
   const auto at = peers_.find(peer);
   return at == peers_.end() ? nullptr : at->second.get();
 }
 
-Result<> Transport::set_peer(PeerId peer, std::string address, Incarnation incarnation) {
+Result<> Channels::set_peer(PeerId peer, std::string address, Incarnation incarnation) {
   if (peer >= setup_.peers || peer == setup_.self)
     return fail(Errc::invalid_argument,
                 fmt::format("invalid remote rank {}: it must differ from the local rank and be less than {}",
@@ -133,12 +133,12 @@ Result<> Transport::set_peer(PeerId peer, std::string address, Incarnation incar
   return {};
 }
 
-Incarnation Transport::incarnation(PeerId id) const {
+Incarnation Channels::incarnation(PeerId id) const {
   const Peer* const peer = find(id);
   return peer ? peer->incarnation : 0;
 }
 
-void Transport::drop_peer(PeerId id) {
+void Channels::drop_peer(PeerId id) {
   const auto found = peers_.find(id);
   if (found == peers_.end()) return;
   Peer& peer = *found->second;
@@ -152,7 +152,7 @@ void Transport::drop_peer(PeerId id) {
   peers_.erase(found);
 }
 
-Result<> Transport::open(PeerId id, bool receive) {
+Result<> Channels::open(PeerId id, bool receive) {
   Peer* const found = find(id);
   if (!found)
     return fail(Errc::invalid_argument, fmt::format("peer {} is unknown; call set_peer() first", id));
@@ -171,12 +171,12 @@ Result<> Transport::open(PeerId id, bool receive) {
   return {};
 }
 
-std::size_t Transport::assigned_mailboxes() const {
+std::size_t Channels::assigned_mailboxes() const {
   return static_cast<std::size_t>(
       std::ranges::count_if(peers_, [](const auto& peer) { return peer.second->mailbox != nullptr; }));
 }
 
-Result<> Transport::grant_mailbox(Peer& peer) {
+Result<> Channels::grant_mailbox(Peer& peer) {
   if (peer.mailbox && !peer.grant.revoked()) return {};
   if (!peer.mailbox && !free_mailboxes_.empty()) {
     peer.mailbox = std::move(free_mailboxes_.back());
@@ -194,7 +194,7 @@ Result<> Transport::grant_mailbox(Peer& peer) {
   return {};
 }
 
-void Transport::set_active_senders(const std::set<PeerId>& senders) {
+void Channels::set_active_senders(const std::set<PeerId>& senders) {
   const bool scarce = assigned_mailboxes() + senders.size() > setup_.mailboxes_max;
   awaiting_mailbox_.clear();
   for (auto& [id, peer] : peers_) {
@@ -209,7 +209,7 @@ void Transport::set_active_senders(const std::set<PeerId>& senders) {
 
 // Returns revoked mailboxes to the pool once they are unused, and grants them to active senders. The mailbox
 // of a lost peer is never reused, because that peer might still write to it.
-void Transport::reassign_mailboxes() {
+void Channels::reassign_mailboxes() {
   for (auto& [id, peer] : peers_) {
     if (!peer->mailbox || !peer->grant.revoked() || !peer->grant.acknowledged) continue;
     if (!peer->held.empty() || !peer->out_of_order.empty()) continue;
@@ -224,14 +224,14 @@ void Transport::reassign_mailboxes() {
 }
 
 // The time at which the current grant or revocation must be sent or retransmitted.
-Time Transport::grant_deadline(const Peer& peer) const {
+Time Channels::grant_deadline(const Peer& peer) const {
   const Peer::Grant& grant = peer.grant;
   if (grant.acknowledged || (grant.sent && !may_lose_messages(peer)))
     return Time{std::numeric_limits<std::int64_t>::max()};
   return grant.sent ? *grant.sent + retry_interval(grant.attempts - 1) : Time{};
 }
 
-void Transport::send_grant(Peer& peer) {
+void Channels::send_grant(Peer& peer) {
   Writer writer = begin_notification(NotificationKind::grant, setup_, peer.incarnation);
   writer.put(peer.grant.epoch);
   write_region(writer, peer.grant.revoked() ? RemoteRegion{} : peer.mailbox->remote());
@@ -240,9 +240,9 @@ void Transport::send_grant(Peer& peer) {
   ++peer.grant.attempts;
 }
 
-bool Transport::may_lose_messages(const Peer& peer) const { return !reliable_ || peer.resettable; }
+bool Channels::may_lose_messages(const Peer& peer) const { return !reliable_ || peer.resettable; }
 
-bool Transport::has_credit(PeerId to) const {
+bool Channels::has_credit(PeerId to) const {
   const auto found = peers_.find(to);
   if (found == peers_.end()) return false;
   const Peer& peer = *found->second;
@@ -254,20 +254,20 @@ bool Transport::has_credit(PeerId to) const {
          peer.sent < peer.unacked.front().sequence - 1 + peer.slots;
 }
 
-std::size_t Transport::count_in_flight(const Peer& peer) {
+std::size_t Channels::count_in_flight(const Peer& peer) {
   return static_cast<std::size_t>(std::ranges::count_if(peer.unacked, [](const Unacked& sent) {
     return !sent.zero_copy && (sent.in_flight || (sent.retained && !sent.awaits_ack));
   }));
 }
 
-bool Transport::busy(PeerId to) const {
+bool Channels::busy(PeerId to) const {
   const Peer* const peer = find(to);
   return peer && count_in_flight(*peer) >= peer->pipeline_depth;
 }
 
 // Adapts the pipeline depth. A put completes one round trip after its last byte is sent. If it took little
 // more than a round trip, the link was partly idle; if it took much longer, it was queued behind other puts.
-void Transport::update_pipeline_depth(Peer& peer, Duration elapsed) {
+void Channels::update_pipeline_depth(Peer& peer, Duration elapsed) {
   const Duration trip = peer.round_trip.value_or(Duration{});
   if (elapsed < 2 * trip && peer.pipeline_depth < kMaxPipelineDepth &&
       count_in_flight(peer) >= peer.pipeline_depth)
@@ -278,12 +278,12 @@ void Transport::update_pipeline_depth(Peer& peer, Duration elapsed) {
 
 // True if an acknowledgement may have been lost: all payloads were delivered, but there is no credit or a
 // zero-copy buffer is still pinned.
-bool Transport::needs_probe(const Peer& peer) const {
+bool Channels::needs_probe(const Peer& peer) const {
   return !reliable_ && peer.sent > 0 && peer.unacked.empty() &&
          (peer.sent >= peer.remote_consumed + peer.slots || !peer.zero_copy_sends.empty());
 }
 
-Result<SendBuffer> Transport::lease() {
+Result<SendBuffer> Channels::lease() {
   if (free_buffers_.empty()) {
     if (buffers_.size() >= setup_.send_buffers_max) return fail(Errc::would_block, "");
     buffers_.push_back(std::make_unique<Buffer>());
@@ -298,9 +298,9 @@ Result<SendBuffer> Transport::lease() {
   return SendBuffer{index, bytes_of(*buffers_[index]->region).first(setup_.payload_size_max)};
 }
 
-void Transport::return_buffer(SendBuffer buffer) { unpin(buffer.index); }
+void Channels::return_buffer(SendBuffer buffer) { unpin(buffer.index); }
 
-void Transport::unpin(std::uint32_t index) {
+void Channels::unpin(std::uint32_t index) {
   Buffer& buffer = *buffers_[index];
   GOSSAMER_CHECK(buffer.pins > 0, "send buffer returned twice");
   if (--buffer.pins > 0) return;
@@ -309,8 +309,8 @@ void Transport::unpin(std::uint32_t index) {
   free_buffers_.push_back(index);
 }
 
-void Transport::send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to,
-                     bool last) {
+void Channels::send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to,
+                    bool last) {
   GOSSAMER_CHECK(header.used <= setup_.payload_size_max, "payload larger than its buffer");
   PayloadHeader full = header;
   full.magic = kPayloadMagic;
@@ -339,12 +339,12 @@ void Transport::send(const SendBuffer& buffer, const PayloadHeader& header, std:
   if (last) unpin(buffer.index);
 }
 
-Result<std::uint32_t> Transport::checksum_of(std::uint32_t buffer, std::size_t size) const {
+Result<std::uint32_t> Channels::checksum_of(std::uint32_t buffer, std::size_t size) const {
   return payload_checksum(bytes_of(*buffers_[buffer]->region).first(size));
 }
 
 // Starts the put for an unacknowledged payload. Returns false on failure; send_pending() retries.
-bool Transport::put(Peer& peer, Unacked& sent) {
+bool Channels::put(Peer& peer, Unacked& sent) {
   if (peer.reconnection) return false;
   if (setup_.checksum && sent.header.checksum == 0) {
     const auto checksum = checksum_of(sent.buffer, sent.header.used);
@@ -401,7 +401,7 @@ bool Transport::put(Peer& peer, Unacked& sent) {
 //
 // A put completes one round trip after its last byte is sent, so waiting does not pay off when the round trip
 // dominates the transfer time. A put to a stopped peer never completes, so each put is waited for only once.
-Time Transport::earliest_start(const Unacked& sent) const {
+Time Channels::earliest_start(const Unacked& sent) const {
   const PutInFlight& oldest = puts_.begin()->second;
   if (oldest.size == 0 || oldest.overtaken || oldest.round >= sent.header.round) return Time{};
   const Duration ahead = sent.ready - oldest.ready;
@@ -412,7 +412,7 @@ Time Transport::earliest_start(const Unacked& sent) const {
 
 // Reports once that a payload cannot be read from the local device. send_pending() retries, so the channel
 // resumes if the device recovers.
-bool Transport::report_unreadable(Peer& peer, Unacked& sent, std::string_view cause) {
+bool Channels::report_unreadable(Peer& peer, Unacked& sent, std::string_view cause) {
   sent.sent = clock_.now();
   ++sent.attempts;
   if (!std::exchange(sent.unreadable, true))
@@ -423,11 +423,11 @@ bool Transport::report_unreadable(Peer& peer, Unacked& sent, std::string_view ca
   return false;
 }
 
-void Transport::release_retained(Unacked& sent) {
+void Channels::release_retained(Unacked& sent) {
   if (std::exchange(sent.retained, false)) unpin(sent.buffer);
 }
 
-void Transport::request(const Request& request) {
+void Channels::request(const Request& request) {
   const Peer* const peer = find(request.peer);
   // The peer may have restarted since open().
   if (!peer || peer->gone || !peer->link) return;
@@ -438,7 +438,7 @@ void Transport::request(const Request& request) {
   (void)peer->link->notify(writer.view());
 }
 
-void Transport::release(const Arrival& arrival) {
+void Channels::release(const Arrival& arrival) {
   Peer* peer = find(arrival.from);
   if (!peer || !contains_address(peer->mailbox, peer->mapped_buffers, arrival.bytes.address())) {
     // The peer was dropped or has restarted since the payload arrived.
@@ -465,12 +465,12 @@ void Transport::release(const Arrival& arrival) {
   send_pending(*peer);
 }
 
-bool Transport::mailbox_full(PeerId from) const {
+bool Channels::mailbox_full(PeerId from) const {
   const Peer* const peer = find(from);
   return peer && peer->received >= peer->consumed + setup_.window;
 }
 
-void Transport::send_hello(Peer& peer) {
+void Channels::send_hello(Peer& peer) {
   Writer writer = begin_notification(NotificationKind::hello, setup_, peer.incarnation);
   writer.put(setup_.run);
   writer.put<std::uint64_t>(setup_.payload_size_max);
@@ -487,14 +487,14 @@ void Transport::send_hello(Peer& peer) {
 }
 
 // Sends a best-effort ping or reply. `time` is in nanoseconds on the initiator's clock.
-void Transport::ping(Peer& peer, std::int64_t time, bool is_reply) {
+void Channels::ping(Peer& peer, std::int64_t time, bool is_reply) {
   Writer writer = begin_notification(NotificationKind::ping, setup_, peer.incarnation);
   writer.put(time);
   writer.put<std::uint32_t>(is_reply);
   if (peer.link) (void)peer.link->notify(writer.view());
 }
 
-void Transport::acknowledge(Peer& peer) {
+void Channels::acknowledge(Peer& peer) {
   Writer writer = begin_notification(NotificationKind::ack, setup_, peer.incarnation);
   writer.put(peer.received);
   writer.put(peer.consumed);
@@ -503,53 +503,53 @@ void Transport::acknowledge(Peer& peer) {
 
 // Zero-copy may pin at most half of the send buffers, so that slow readers cannot block sends to other peers.
 // The other half is reserved for copies, which complete quickly.
-bool Transport::can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const {
+bool Channels::can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const {
   return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 &&
          !peer.copy_only && peer.target->mapped() &&
          (buffer.zero_copy_readers > 0 || zero_copy_buffers_ < setup_.send_buffers_max / 2);
 }
 
-void Transport::pin_zero_copy(Peer& peer, Sequence sequence, std::uint32_t index) {
+void Channels::pin_zero_copy(Peer& peer, Sequence sequence, std::uint32_t index) {
   Buffer& buffer = *buffers_[index];
   ++buffer.pins;
   if (buffer.zero_copy_readers++ == 0) ++zero_copy_buffers_;
   peer.zero_copy_sends.emplace_back(sequence, index);
 }
 
-void Transport::unpin_zero_copy(std::uint32_t index) {
+void Channels::unpin_zero_copy(std::uint32_t index) {
   if (--buffers_[index]->zero_copy_readers == 0) --zero_copy_buffers_;
   unpin(index);
 }
 
 // Unpins the zero-copy buffers of all payloads that the peer has released.
-void Transport::unpin_zero_copy(Peer& peer, Sequence consumed) {
+void Channels::unpin_zero_copy(Peer& peer, Sequence consumed) {
   for (; !peer.zero_copy_sends.empty() && peer.zero_copy_sends.front().first <= consumed;
        peer.zero_copy_sends.pop_front())
     unpin_zero_copy(peer.zero_copy_sends.front().second);
 }
 
-Traffic Transport::traffic() const {
+Traffic Channels::traffic() const {
   Traffic traffic = fabric_.traffic();
   traffic.bytes_sent += zero_copy_bytes_sent_ - traffic_at_reset_.bytes_sent;
   traffic.bytes_received += zero_copy_bytes_received_ - traffic_at_reset_.bytes_received;
   return traffic;
 }
 
-void Transport::reset_traffic() {
+void Channels::reset_traffic() {
   traffic_at_reset_ = {};
   traffic_at_reset_ = traffic();
   sent_to_.clear();
 }
 
 // Exponential backoff, because retransmissions and their acknowledgements alone could saturate a slow link.
-Duration Transport::retry_interval(unsigned repeated) const {
+Duration Channels::retry_interval(unsigned repeated) const {
   constexpr Duration kMaxInterval = std::chrono::seconds(10);
   return std::min(setup_.resend_after * (1 << std::min(repeated, 16u)),
                   std::max(kMaxInterval, setup_.resend_after));
 }
 
 // Sends all pending control messages, payloads and retransmissions to a peer.
-void Transport::send_pending(Peer& peer) {
+void Channels::send_pending(Peer& peer) {
   if (!peer.link || peer.gone || peer.link_down()) return;
   const Time now = clock_.now();
   if (now >= ping_deadline(peer)) {
@@ -594,14 +594,14 @@ void Transport::send_pending(Peer& peer) {
   }
 }
 
-void Transport::poll(TransportEvents* events) {
+void Channels::poll(TransportEvents* events) {
   events->deliveries.insert(events->deliveries.end(), dropped_.begin(), dropped_.end());
   dropped_.clear();
   fabric_events_.clear();
   fabric_.poll(&fabric_events_);
   for (const Completion& completion : fabric_events_.completions) {
     const auto found = puts_.find(completion.token);
-    if (found == puts_.end()) continue;  // started by an earlier Transport on this fabric
+    if (found == puts_.end()) continue;  // started by an earlier Channels on this fabric
     const PutInFlight put = found->second;
     puts_.erase(found);
     unpin(put.buffer);
@@ -633,7 +633,7 @@ void Transport::poll(TransportEvents* events) {
   device_faults_.clear();
 }
 
-void Transport::drop_acknowledged(Peer& peer) {
+void Channels::drop_acknowledged(Peer& peer) {
   std::erase_if(peer.unacked, [&](Unacked& sent) {
     if (sent.sequence > peer.remote_received) return false;
     release_retained(sent);
@@ -642,7 +642,7 @@ void Transport::drop_acknowledged(Peer& peer) {
 }
 
 // Reports all unacknowledged payloads as peer_gone.
-void Transport::fail_sends(Peer& peer, std::vector<Delivery>* deliveries) {
+void Channels::fail_sends(Peer& peer, std::vector<Delivery>* deliveries) {
   for (Unacked& sent : peer.unacked) {
     release_retained(sent);
     if (sent.sequence > peer.remote_received)
@@ -657,7 +657,7 @@ void Transport::fail_sends(Peer& peer, std::vector<Delivery>* deliveries) {
   peer.zero_copy_sends.clear();
 }
 
-bool Transport::drained() const {
+bool Channels::drained() const {
   for (const auto& [id, peer] : peers_) {
     if (peer->gone || peer->departed || peer->excluded || !peer->link) continue;
     if (peer->remote_received < peer->sent || peer->ack_due || peer->hello_due) return false;
@@ -666,7 +666,7 @@ bool Transport::drained() const {
   return true;
 }
 
-Time Transport::next_deadline() const {
+Time Channels::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
   for (const auto& [id, peer] : peers_) {
     if (peer->gone || !peer->link) continue;

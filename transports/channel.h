@@ -1,8 +1,8 @@
 // Exactly-once, in-order payload delivery between peers, over any Fabric.
 //
-// Flow control is credit-based. A Transport has one channel per peer and direction. The receiver allocates a
-// mailbox of `window` slots for each sender. Each payload occupies one slot until the receiver releases it. A
-// sender without a free slot has no credit (see has_credit()) and must not send.
+// Flow control is credit-based. A Channels object has one channel per peer and direction. The receiver
+// allocates a mailbox of `window` slots for each sender. Each payload occupies one slot until the receiver
+// releases it. A sender without a free slot has no credit (see has_credit()) and must not send.
 //
 // Mailboxes come from a pool shared by all senders. On a time-varying graph the receiver revokes the
 // mailboxes of past senders and grants them to upcoming ones (see set_active_senders()), so memory depends on
@@ -13,7 +13,7 @@
 // reused after each of them has released the payload. A receiver that disconnects without releasing may still
 // be reading, so the sender replaces that buffer's memory instead of overwriting it.
 //
-// If TransportSetup::memory is MemoryKind::cuda, mailboxes and send buffers are allocated on the fabric's
+// If ChannelsSetup::memory is MemoryKind::cuda, mailboxes and send buffers are allocated on the fabric's
 // device, and zero-copy is not used (see docs/transports.md). The caller synchronizes the device: writes to a
 // buffer must finish before send(), and reads of an arrival must happen between poll() and release(). Peers
 // that use host memory interoperate with peers that use device memory.
@@ -23,9 +23,9 @@
 //
 // On an unreliable fabric (see FabricLimits::reliable), the sender retransmits unacknowledged payloads, and
 // the receiver discards duplicates and restores the order. The same happens after a network link broke and
-// was reopened (see TransportSetup::reconnect_timeout).
+// was reopened (see ChannelsSetup::reconnect_timeout).
 //
-// All calls are non-blocking. Use a Transport only on the thread that polls its fabric.
+// All calls are non-blocking. Use a Channels object only on the thread that polls its fabric.
 #pragma once
 
 #include <atomic>
@@ -55,7 +55,7 @@ class Reader;  // base/serial.h
 
 inline constexpr std::size_t kZeroCopyDisabled = std::numeric_limits<std::size_t>::max();
 
-struct TransportSetup {
+struct ChannelsSetup {
   PeerId self = 0;
   std::size_t peers = 0;
   Incarnation incarnation = 1;
@@ -82,7 +82,7 @@ struct TransportSetup {
   MemoryKind memory = MemoryKind::host;
 };
 
-// A buffer to encode a payload into, owned by the Transport. Pass it to send() or return_buffer().
+// A buffer to encode a payload into, owned by the Channels object. Pass it to send() or return_buffer().
 struct SendBuffer {
   std::uint32_t index = 0;
   PayloadBytes<std::byte> bytes;  // payload_size_max bytes
@@ -146,13 +146,13 @@ struct TransportEvents {
   }
 };
 
-class Transport {
+class Channels {
  public:
-  // The fabric and the clock must outlive the Transport.
-  Transport(TransportSetup setup, Fabric& fabric, const Clock& clock);
-  ~Transport();
-  Transport(const Transport&) = delete;
-  Transport& operator=(const Transport&) = delete;
+  // The fabric and the clock must outlive the Channels object.
+  Channels(ChannelsSetup setup, Fabric& fabric, const Clock& clock);
+  ~Channels();
+  Channels(const Channels&) = delete;
+  Channels& operator=(const Channels&) = delete;
 
   // Allocates mailboxes and send buffers in advance. Both pools still grow on demand.
   // Errors: unsupported as in open(); any fabric error.
@@ -198,7 +198,7 @@ class Transport {
 
   // Sends the first header.used bytes of the buffer to each peer in `to`. Do not modify the buffer
   // afterwards. The caller sets the header's codec, phase, kind, round, view, count and used fields; the
-  // Transport sets the rest.
+  // Channels sets the rest.
   // If `last` is true, the buffer returns to the pool once all sends have completed and all zero-copy
   // receivers have released it. Otherwise call send() again, or return_buffer().
   // REQUIRES: has_credit() is true for each receiver.
@@ -310,7 +310,7 @@ class Transport {
   Time ping_deadline(const Peer& peer) const;
   void mark_lost(Peer& peer, TransportEvents* events);
 
-  TransportSetup setup_;
+  ChannelsSetup setup_;
   Fabric& fabric_;
   const Clock& clock_;
   bool reliable_;

@@ -1,4 +1,4 @@
-// The receive path of Transport. All validation of incoming notifications happens in this file.
+// The receive path of Channels. All validation of incoming notifications happens in this file.
 #include <fmt/format.h>
 #include <algorithm>
 #include <cstddef>
@@ -10,11 +10,11 @@
 namespace gossamer {
 
 // Reports a protocol violation. `peer` is the sender claimed by the notification.
-void Transport::fault(PeerId peer, Errc code, std::string text, TransportEvents* events) const {
+void Channels::fault(PeerId peer, Errc code, std::string text, TransportEvents* events) const {
   events->faults.push_back({peer < setup_.peers ? peer : setup_.self, {code, std::move(text)}});
 }
 
-void Transport::mark_lost(Peer& peer, TransportEvents* events) {
+void Channels::mark_lost(Peer& peer, TransportEvents* events) {
   if (peer.gone) return;
   peer.gone = true;
   fail_sends(peer, &events->deliveries);
@@ -24,7 +24,7 @@ void Transport::mark_lost(Peer& peer, TransportEvents* events) {
   events->gone.push_back(peer.id);
 }
 
-void Transport::on_notification(std::span<const std::byte> notification, TransportEvents* events) {
+void Channels::on_notification(std::span<const std::byte> notification, TransportEvents* events) {
   Reader reader(notification);
   const auto magic = reader.get<std::uint32_t>();
   if (magic == kPayloadMagic) {
@@ -85,7 +85,7 @@ void Transport::on_notification(std::span<const std::byte> notification, Transpo
         fmt::format("received a notification of unknown kind {}", static_cast<int>(kind)), events);
 }
 
-void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events) {
+void Channels::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events) {
   const auto run = reader.get<std::uint64_t>();
   const auto payload_size_max = reader.get<std::uint64_t>();
   const auto flags = reader.get<std::uint32_t>();
@@ -141,7 +141,7 @@ void Transport::on_hello(const Prefix& prefix, Reader& reader, TransportEvents* 
   send_pending(*peer);
 }
 
-bool Transport::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEvents* events) {
+bool Channels::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEvents* events) {
   auto target = peer.link->open(mailbox);
   if (target) {
     peer.target = std::move(*target);
@@ -155,7 +155,7 @@ bool Transport::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEv
   return peer.target != nullptr;
 }
 
-void Transport::on_grant(Peer& peer, Reader& reader, TransportEvents* events) {
+void Channels::on_grant(Peer& peer, Reader& reader, TransportEvents* events) {
   const Peer::Grant grant{.epoch = reader.get<std::uint64_t>(), .acknowledged = false};
   const RemoteRegion mailbox = read_region(reader);
   if (!reader.ok() || peer.slots == 0 || (!grant.revoked() && mailbox.size / peer.slots < peer.slot_size))
@@ -167,7 +167,7 @@ void Transport::on_grant(Peer& peer, Reader& reader, TransportEvents* events) {
   peer.remote_grant = grant;
 }
 
-void Transport::on_grant_ack(Peer& peer, Reader& reader, TransportEvents* events) {
+void Channels::on_grant_ack(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto epoch = reader.get<std::uint64_t>();
   if (!reader.ok() || epoch > peer.grant.epoch)
     return fault(peer.id, Errc::corrupt,
@@ -175,7 +175,7 @@ void Transport::on_grant_ack(Peer& peer, Reader& reader, TransportEvents* events
   if (epoch == peer.grant.epoch) peer.grant.acknowledged = true;
 }
 
-void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
+void Channels::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto received = reader.get<Sequence>();
   const auto consumed = reader.get<Sequence>();
   if (!reader.ok())
@@ -197,7 +197,7 @@ void Transport::on_ack(Peer& peer, Reader& reader, TransportEvents* events) {
 }
 
 // Checks a payload's header. Returns the sender if the payload is new and within its credit, else null.
-Transport::Peer* Transport::check_payload(const PayloadHeader& header, TransportEvents* events) {
+Channels::Peer* Channels::check_payload(const PayloadHeader& header, TransportEvents* events) {
   Peer* peer = find(header.sender);
   // Ignore unknown peers, lost peers and other incarnations.
   if (!peer || peer->gone || header.incarnation != peer->incarnation) return nullptr;
@@ -221,7 +221,7 @@ Transport::Peer* Transport::check_payload(const PayloadHeader& header, Transport
   return nullptr;
 }
 
-void Transport::on_zero_copy(const Prefix& prefix, Reader& reader, TransportEvents* events) {
+void Channels::on_zero_copy(const Prefix& prefix, Reader& reader, TransportEvents* events) {
   const auto fault = [&](std::string text) {
     this->fault(prefix.sender, Errc::corrupt, std::move(text), events);
   };
@@ -255,7 +255,7 @@ void Transport::on_zero_copy(const Prefix& prefix, Reader& reader, TransportEven
   arrive(*peer, {.header = *header, .from = from, .offset = static_cast<std::size_t>(offset)}, events);
 }
 
-Transport::MappedBuffer* Transport::map_buffer(Peer& peer, const RemoteRegion& region, Error* error) {
+Channels::MappedBuffer* Channels::map_buffer(Peer& peer, const RemoteRegion& region, Error* error) {
   if (setup_.memory != MemoryKind::host) {
     *error = {Errc::unsupported, "zero-copy is not supported with device memory"};
     return nullptr;
@@ -281,7 +281,7 @@ Transport::MappedBuffer* Transport::map_buffer(Peer& peer, const RemoteRegion& r
 
 // Evicts the least recently used mappings. A sender cycles through about `window` buffers, so older mappings
 // may refer to memory that it has freed.
-void Transport::evict_mappings(Peer& peer) {
+void Channels::evict_mappings(Peer& peer) {
   while (peer.mapped_buffers.size() > 2 * setup_.window + 2) {
     auto oldest = peer.mapped_buffers.end();
     for (auto item = peer.mapped_buffers.begin(); item != peer.mapped_buffers.end(); ++item)
@@ -294,7 +294,7 @@ void Transport::evict_mappings(Peer& peer) {
 }
 
 // The peer cannot map our send buffers, so copy this payload and all later ones.
-void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events) {
+void Channels::on_declined(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto sequence = reader.get<Sequence>();
   if (!reader.ok() || sequence == 0 || sequence > peer.sent)
     return fault(peer.id, Errc::corrupt,
@@ -317,7 +317,7 @@ void Transport::on_declined(Peer& peer, Reader& reader, TransportEvents* events)
   send_pending(peer);
 }
 
-void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) {
+void Channels::on_request(Peer& peer, Reader& reader, TransportEvents* events) {
   Request request{.peer = peer.id};
   request.bucket = reader.get<std::uint32_t>();
   request.view = reader.get<std::uint32_t>();
@@ -327,7 +327,7 @@ void Transport::on_request(Peer& peer, Reader& reader, TransportEvents* events) 
   events->requests.push_back(request);
 }
 
-void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
+void Channels::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   const auto time = reader.get<std::int64_t>();
   const auto is_reply = reader.get<std::uint32_t>();
   if (!reader.ok())
@@ -339,7 +339,7 @@ void Transport::on_ping(Peer& peer, Reader& reader, TransportEvents* events) {
   if (peer.reconnection && !peer.link_down() && time >= peer.reconnection->attempt_at.ns) end_outage(peer);
 }
 
-void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
+void Channels::arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
   peer.out_of_order.emplace(payload.header.sequence, payload);
   for (auto next = peer.out_of_order.begin();
        next != peer.out_of_order.end() && next->first == peer.received + 1;
@@ -347,7 +347,7 @@ void Transport::arrive(Peer& peer, const StoredPayload& payload, TransportEvents
     deliver(peer, next->second, events);
 }
 
-void Transport::deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
+void Channels::deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
   const PayloadHeader& header = payload.header;
   peer.received = header.sequence;
   // The acknowledgement can wait until release(), unless the sender keeps the payload for retransmission.
@@ -365,7 +365,7 @@ void Transport::deliver(Peer& peer, const StoredPayload& payload, TransportEvent
   events->arrivals.push_back(arrival);
 }
 
-std::optional<Fault> Transport::checksum_fault(const Arrival& arrival) const {
+std::optional<Fault> Channels::checksum_fault(const Arrival& arrival) const {
   const PayloadHeader& header = arrival.header;
   if (!setup_.checksum && header.checksum == 0) return std::nullopt;
   const auto fault = [&](PeerId blamed, Errc code, std::string_view what) {

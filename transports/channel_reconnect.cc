@@ -1,4 +1,4 @@
-// Recovery of a Transport from broken links; see "Reconnection" in gossip/PROTOCOL.md.
+// Recovery of a Channels object from broken links; see "Reconnection" in gossip/PROTOCOL.md.
 #include <limits>
 
 #include "transports/channel_state.h"
@@ -13,27 +13,27 @@ constexpr unsigned kMinReconnectAttempts = 8;
 
 }  // namespace
 
-void Transport::stop_reconnecting(PeerId id, Incarnation incarnation) {
+void Channels::stop_reconnecting(PeerId id, Incarnation incarnation) {
   if (Peer* const peer = find(id); peer && peer->incarnation <= incarnation) peer->departed = true;
 }
 
-void Transport::set_excluded(PeerId id, bool excluded) {
+void Channels::set_excluded(PeerId id, bool excluded) {
   if (Peer* const peer = find(id)) peer->excluded = excluded;
 }
 
-std::vector<Outage> Transport::take_outages() {
+std::vector<Outage> Channels::take_outages() {
   has_outages_ = false;
   return std::exchange(outages_, {});
 }
 
-void Transport::report_outage(const Peer& peer, bool restored) {
+void Channels::report_outage(const Peer& peer, bool restored) {
   const Peer::Reconnection& state = *peer.reconnection;
   outages_.push_back({peer.id, peer.incarnation, restored, clock_.now() - state.since,
                       restored ? state.cause : fabric_.last_error()});
   has_outages_ = true;
 }
 
-void Transport::end_outage(Peer& peer) {
+void Channels::end_outage(Peer& peer) {
   report_outage(peer, true);
   peer.reconnection.reset();
   peer.ack_due = true;
@@ -41,7 +41,7 @@ void Transport::end_outage(Peer& peer) {
 }
 
 // Keeps the broken link and its target until they are replaced, so that credits remain valid.
-void Transport::on_link_down(Peer& peer, TransportEvents* events) {
+void Channels::on_link_down(Peer& peer, TransportEvents* events) {
   if (!peer.resettable || peer.gone) return mark_lost(peer, events);
   if (peer.link_down()) return;
   const Time now = clock_.now();
@@ -63,7 +63,7 @@ void Transport::on_link_down(Peer& peer, TransportEvents* events) {
   }
 }
 
-void Transport::reconnect(Peer& peer, TransportEvents* events) {
+void Channels::reconnect(Peer& peer, TransportEvents* events) {
   if (peer.departed) return mark_lost(peer, events);
   Peer::Reconnection& state = *peer.reconnection;
   if (state.connected || clock_.now() < state.attempt_at) return;
@@ -85,7 +85,7 @@ void Transport::reconnect(Peer& peer, TransportEvents* events) {
 
 // A fabric may notice a broken link only when it is used, so a peer that waits for an acknowledgement sends
 // pings. The ping tests the outgoing link, and its reply the incoming one.
-Time Transport::ping_deadline(const Peer& peer) const {
+Time Channels::ping_deadline(const Peer& peer) const {
   // A full send queue drops pings and replies. If most are lost, doubling the interval after each one would
   // keep a working link unused for seconds.
   constexpr unsigned kPingsPerDoubling = 8;

@@ -1,4 +1,4 @@
-// Internal state of Transport, shared by its send and receive paths.
+// Internal state of Channels, shared by its send and receive paths.
 #pragma once
 
 #include <algorithm>
@@ -29,7 +29,7 @@ enum class NotificationKind : std::uint16_t {
   grant_ack = 8
 };
 
-inline Writer begin_notification(NotificationKind kind, const TransportSetup& setup, Incarnation to) {
+inline Writer begin_notification(NotificationKind kind, const ChannelsSetup& setup, Incarnation to) {
   Writer writer;
   writer.put(kControlMagic);
   writer.put(kWireVersion);
@@ -41,7 +41,7 @@ inline Writer begin_notification(NotificationKind kind, const TransportSetup& se
 }
 
 // Fields common to all control notifications. They follow the magic number, version and kind.
-struct Transport::Prefix {
+struct Channels::Prefix {
   PeerId sender = 0;
   Incarnation incarnation = 0;  // the sender's incarnation
   Incarnation to = 0;           // the receiver's incarnation, as known to the sender
@@ -67,14 +67,14 @@ Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes);
 // Size of a mailbox slot or send buffer, in bytes. Large sizes are rounded up to an odd multiple of 8 KiB:
 // regions tend to be adjacent, and mixing runs at half speed when its inputs are a multiple of 256 MiB apart
 // (see docs/benchmark.md).
-inline std::size_t slot_size(const TransportSetup& setup) {
+inline std::size_t slot_size(const ChannelsSetup& setup) {
   constexpr std::size_t kLine = 64, kTwoPages = 8192, kLarge = std::size_t{1} << 20;
   const std::size_t payload = std::max<std::size_t>(setup.payload_size_max, 1);
   const auto units = [&](std::size_t unit) { return (payload + unit - 1) / unit; };
   return payload < kLarge ? units(kLine) * kLine : (units(kTwoPages) | 1) * kTwoPages;
 }
 
-struct Transport::Buffer {
+struct Channels::Buffer {
   std::unique_ptr<Region> region;
   // Reference count: the caller of lease(), unacknowledged payloads, puts in flight and zero-copy receivers.
   std::uint32_t pins = 0;
@@ -84,7 +84,7 @@ struct Transport::Buffer {
 };
 
 // A payload that was sent and is not yet acknowledged.
-struct Transport::Unacked {
+struct Channels::Unacked {
   Sequence sequence = 0;
   PayloadHeader header;
   std::uint32_t buffer = 0;
@@ -100,27 +100,27 @@ struct Transport::Unacked {
 };
 
 // A local peer's send buffer, mapped for zero-copy reads.
-struct Transport::MappedBuffer {
+struct Channels::MappedBuffer {
   std::unique_ptr<Mapping> mapping;
   std::size_t held = 0;    // unreleased payloads in this buffer
   std::uint64_t used = 0;  // logical time of the last use, for LRU eviction
 };
 
 // A received payload, stored in the sender's buffer or in a mailbox slot.
-struct Transport::StoredPayload {
+struct Channels::StoredPayload {
   PayloadHeader header;
   MappedBuffer* from = nullptr;  // null if the payload is in the mailbox
   std::size_t offset = 0;
   bool released = false;
 };
 
-// Bounds on the number of in-flight payloads that saturate a link; see Transport::busy(). The minimum is two,
+// Bounds on the number of in-flight payloads that saturate a link; see Channels::busy(). The minimum is two,
 // so that the next payload is sent while the previous completion is pending.
 inline constexpr std::size_t kMinPipelineDepth = 2, kMaxPipelineDepth = 64;
 
-struct Transport::Peer {
+struct Channels::Peer {
   PeerId id = 0;
-  // Unique within a Transport, so that a late Completion is not attributed to a re-added peer.
+  // Unique within a Channels object, so that a late Completion is not attributed to a re-added peer.
   std::uint64_t generation = 0;
   std::string address;
   Incarnation incarnation = 0;

@@ -31,7 +31,7 @@ class Transfers {
   using Allocate = std::function<Buffers(std::size_t size)>;
 
   // `bucket` is the ID used in payload headers. All references must outlive this object.
-  Transfers(std::uint32_t bucket, const Clock& clock, Transport& transport, Stream& stream)
+  Transfers(std::uint32_t bucket, const Clock& clock, Channels& transport, Stream& stream)
       : bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
 
   // Start a message to or from the incarnation that the transport knows. The buffers must stay valid while
@@ -91,7 +91,7 @@ class Transfers {
 
   std::uint32_t bucket_;
   const Clock& clock_;
-  Transport& transport_;
+  Channels& transport_;
   Stream& stream_;
   Messages sends_, receives_;
   std::map<PeerId, Tag> requested_;  // the latest request of each peer

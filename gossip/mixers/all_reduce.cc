@@ -16,9 +16,9 @@
 #include <limits>
 
 #include "gossip/algorithms.h"
-#include "gossip/collectives/average.h"
 #include "gossip/collectives/direct_all_reduce.h"
 #include "gossip/collectives/gradient_format.h"
+#include "gossip/collectives/pipelined_all_reduce.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 

@@ -16,7 +16,7 @@
 // Earlier steps cannot tell whether the others share a spike. A peer whose gradient exceeds spike_limit()
 // therefore waits for their sketches of the current step (runtime/statistics/norm_exchange.h).
 //
-// This class does no I/O; runtime/statistics/background_sum.h adds up the messages. Not thread-safe.
+// This class does no I/O; runtime/statistics/async_all_reduce.h adds up the messages. Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -31,11 +31,11 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "gossip/update/summand.h"
+#include "gossip/update/reducible.h"
 
 namespace gossamer {
 
-class BatchStatistics final : public Summand {
+class BatchStatistics final : public Reducible {
  public:
   static constexpr std::size_t kSketchSize = 512;
   static constexpr std::size_t kHistory = 64;  // steps

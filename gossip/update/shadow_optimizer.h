@@ -13,7 +13,7 @@
 // but not steady ones. Adam therefore gets a beta2 with which it remembers n times as many steps, except
 // while that memory is stale, because the gradients have shrunk.
 //
-// This class does no I/O; runtime/statistics/background_sum.h adds up the messages. Not thread-safe.
+// This class does no I/O; runtime/statistics/async_all_reduce.h adds up the messages. Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -26,7 +26,7 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "gossip/update/summand.h"
+#include "gossip/update/reducible.h"
 
 namespace gossamer {
 
@@ -71,7 +71,7 @@ struct TensorSample {
   std::span<const float> squares = {};
 };
 
-class ShadowOptimizer final : public Summand {
+class ShadowOptimizer final : public Reducible {
  public:
   // Returns the settings for an update with local gradients. `unobserved` updates precede it. If clipping
   // has measured a spike, `spike_share` is the squared norm of the mean gradient over that of this peer's.

@@ -232,8 +232,8 @@ class Topology:
         """Returns the report as JSON."""
     def round_time(self, network: Network, payload_bytes: float, /) -> float: ...
 
-class HostSurvey:
-    """See runtime/worker/host_survey.h."""
+class HostDiscovery:
+    """See runtime/worker/host_discovery.h."""
 
     rank: int
     local_world_size: int
@@ -258,9 +258,9 @@ class Options:
         """Whether a vector may consist of several arrays, including 16-bit ones. Resolves the config."""
     def set_stack_dump(self, signal: int, fd: int) -> None: ...
     def is_elastic(self) -> bool: ...
-    def survey_hosts(self, parameters: int, world_size: int, message: str, /) -> HostSurvey:
+    def discover_hosts(self, parameters: int, world_size: int, message: str, /) -> HostDiscovery:
         """Collective: exchanges ``message`` if the hosts should become peers. Call it after set_launch()."""
-    def survey_nodes(self, message: str, /) -> HostSurvey:
+    def discover_nodes(self, message: str, /) -> HostDiscovery:
         """Exchanges ``message`` between one process of each node, if nodes have separate process groups."""
     def set_launch(self, rank: int, peers: int, rendezvous: str, /) -> None: ...
     def set_node(
@@ -316,7 +316,7 @@ class Worker:
     fixed_lr_scale: float | None  # None for `auto`
     max_lr_scale: float
     agreement: float | None
-    usage: dict[int, tuple[float, float, bool]]  # overlap, updates and due; see gossip/update/parameter_usage.h
+    usage: dict[int, tuple[float, float, bool]]  # overlap, updates and due; see parameter_usage.h
     row_overlaps: dict[int, tuple[float, float]]  # shared and correlation; see gossip/update/row_overlap.h
     row_sample_size: int
     optimizer_average_due: bool

@@ -12,8 +12,8 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kCensusTopic = "census", kProcessTopic = "process-file";
-constexpr std::uint8_t kSave = Standing::kSave, kStop = Standing::kStop;
+constexpr std::string_view kSafepointTopic = "census", kProcessTopic = "process-file";
+constexpr std::uint8_t kSave = PeerStatus::kSave, kStop = PeerStatus::kStop;
 constexpr std::uint8_t kAlone = 4;  // tells the processes of a node that the checkpoint lacks a peer
 
 // Peers that save because of the same event may be a few steps apart. Their models can still be averaged.
@@ -39,7 +39,7 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       heartbeat_(config.timeouts.heartbeat),
       min_peers_(config.membership.min_peers),
       committer_(session.group(), group, log),
-      census_(session.group().rank(), session.group().size(), stall_) {}
+      safepoints_(session.group().rank(), session.group().size(), stall_) {}
 
 CheckpointCoordinator::~CheckpointCoordinator() {
   if (!answers_) return;
@@ -51,62 +51,64 @@ void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) 
   answers_ = std::make_shared<bool>(true);
   session_.group().serve_in_background([this, &stop, answers = answers_] {
     if (!*answers) return;
-    census_.own().stalled = false;  // a wait for other peers excludes this thread, so the last one is over
-    const bool has_boundaries = census_.own().next_boundary > 0;
+    safepoints_.own().stalled =
+        false;  // a wait for other peers excludes this thread, so the last one is over
+    const bool has_boundaries = safepoints_.own().next_boundary > 0;
     if (stop && has_boundaries && !elastic_) request(kSave | kStop);
-    census_status_ = catch_out_of_memory([this] { return poll_census(); });
+    safepoint_status_ = catch_out_of_memory([this] { return poll_safepoints(); });
   });
 }
 
-Result<> CheckpointCoordinator::poll_census() {
+Result<> CheckpointCoordinator::poll_safepoints() {
   Group& peers = session_.group();
-  GOSSAMER_TRY(census_status_);
-  census_.tick(clock_.now());
-  for (const auto& [peer, bytes] : peers.receive(kCensusTopic)) GOSSAMER_TRY(census_.receive(peer, bytes));
-  if (census_.own().place == Standing::Place::saving) withdraw_if_blocking();
-  for (auto& [peer, bytes] : census_.take_messages())
-    GOSSAMER_TRY(peers.send(peer, kCensusTopic, std::move(bytes)));
+  GOSSAMER_TRY(safepoint_status_);
+  safepoints_.tick(clock_.now());
+  for (const auto& [peer, bytes] : peers.receive(kSafepointTopic))
+    GOSSAMER_TRY(safepoints_.receive(peer, bytes));
+  if (safepoints_.own().place == PeerStatus::Place::saving) withdraw_if_blocking();
+  for (auto& [peer, bytes] : safepoints_.take_messages())
+    GOSSAMER_TRY(peers.send(peer, kSafepointTopic, std::move(bytes)));
   return {};
 }
 
-Result<BoundaryDecision> CheckpointCoordinator::wait_at(Standing::Place place) {
+Result<BoundaryDecision> CheckpointCoordinator::wait_at(PeerStatus::Place place) {
   const auto turn = session_.group().exclude_background();
-  census_.own().place = place;
-  census_.own().asynchronous = uses_cuts();
-  census_.own().collectives = session_.group().collectives_begun();
+  safepoints_.own().place = place;
+  safepoints_.own().asynchronous = uses_cuts();
+  safepoints_.own().collectives = session_.group().collectives_begun();
   std::optional<BoundaryDecision> decision;
   const auto may_leave = [&] {
-    census_status_ = poll_census();
-    if (!decision) decision = census_.try_leave();
-    return !census_status_ || decision;
+    safepoint_status_ = poll_safepoints();
+    if (!decision) decision = safepoints_.try_leave();
+    return !safepoint_status_ || decision;
   };
   while (!may_leave()) {
-    const std::optional<Time> deadline = census_.deadline();
+    const std::optional<Time> deadline = safepoints_.deadline();
     GOSSAMER_TRY(
-        session_.group().wait([&] { return may_leave() || census_.deadline() != deadline; }, deadline));
+        session_.group().wait([&] { return may_leave() || safepoints_.deadline() != deadline; }, deadline));
   }
-  return census_status_.map([&] { return *decision; });
+  return safepoint_status_.map([&] { return *decision; });
 }
 
 void CheckpointCoordinator::advance_to(std::uint64_t step) {
   const auto turn = session_.group().exclude_background();
-  census_.own().earliest_end = std::max(census_.own().earliest_end, step);
+  safepoints_.own().earliest_end = std::max(safepoints_.own().earliest_end, step);
 }
 
 Result<bool> CheckpointCoordinator::all_loops_end_at(std::uint64_t step) {
   const auto turn = session_.group().exclude_background();
-  census_.own().earliest_end = step;
-  return wait_at(Standing::Place::loop_ended).map([](const BoundaryDecision& end) { return end.common; });
+  safepoints_.own().earliest_end = step;
+  return wait_at(PeerStatus::Place::loop_ended).map([](const BoundaryDecision& end) { return end.common; });
 }
 
 Result<bool> CheckpointCoordinator::all_evaluate() {
-  return wait_at(Standing::Place::evaluating).map([](const BoundaryDecision& all) { return all.common; });
+  return wait_at(PeerStatus::Place::evaluating).map([](const BoundaryDecision& all) { return all.common; });
 }
 
 Result<> CheckpointCoordinator::retire() {
   const auto turn = session_.group().exclude_background();
-  census_.own().retired = true;
-  return poll_census();
+  safepoints_.own().retired = true;
+  return poll_safepoints();
 }
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
@@ -117,29 +119,30 @@ Result<> CheckpointCoordinator::start(std::uint64_t step) {
 
 Result<> CheckpointCoordinator::finish() {
   const auto turn = session_.group().exclude_background();
-  census_.own().place = Standing::Place::finished;
+  safepoints_.own().place = PeerStatus::Place::finished;
   const bool is_news = elastic_ ? !simulated_ : schedule_.every_steps > 0 && !has_absentee();
-  if (asynchronous_ && is_news) census_.announce(0);
-  return poll_census();
+  if (asynchronous_ && is_news) safepoints_.announce(0);
+  return poll_safepoints();
 }
 
 bool CheckpointCoordinator::has_absentee() {
   const auto turn = session_.group().exclude_background();
-  return std::ranges::any_of(census_.heard(),
-                             [](const auto& peer) { return peer.second.place == Standing::Place::finished; });
+  return std::ranges::any_of(
+      safepoints_.heard(), [](const auto& peer) { return peer.second.place == PeerStatus::Place::finished; });
 }
 
-Standing CheckpointCoordinator::heard_from(PeerId peer) {
+PeerStatus CheckpointCoordinator::heard_from(PeerId peer) {
   const auto turn = session_.group().exclude_background();
-  return census_.heard()[peer];
+  return safepoints_.heard()[peer];
 }
 
 // A peer that has exited may come back.
 void CheckpointCoordinator::forget_former_members() {
   const auto turn = session_.group().exclude_background();
-  for (const auto& [peer, bytes] : session_.group().receive(kCensusTopic))
-    if (census_status_) census_status_ = census_.receive(peer, bytes);
-  std::erase_if(census_.heard(), [this](const auto& peer) { return !session_.group().member(peer.first); });
+  for (const auto& [peer, bytes] : session_.group().receive(kSafepointTopic))
+    if (safepoint_status_) safepoint_status_ = safepoints_.receive(peer, bytes);
+  std::erase_if(safepoints_.heard(),
+                [this](const auto& peer) { return !session_.group().member(peer.first); });
 }
 
 void CheckpointCoordinator::request_stop() {
@@ -150,7 +153,7 @@ void CheckpointCoordinator::request_stop() {
 
 void CheckpointCoordinator::request(std::uint8_t reasons) {
   const auto turn = session_.group().exclude_background();
-  if ((reasons & kStop) == 0 || !std::exchange(census_has_stop_, true)) census_.own().wants |= reasons;
+  if ((reasons & kStop) == 0 || !std::exchange(safepoint_has_stop_, true)) safepoints_.own().wants |= reasons;
 }
 
 // The other half of the timeout is left for saving.
@@ -166,7 +169,7 @@ Result<> CheckpointCoordinator::check_stop_deadline() const {
       asynchronous_ && (writing_ || (stopping_ && committer_.unconfirmed() && !committer_.flushing()));
   const bool waited = session_.stats().waiting >= stop_timeout_ / 2;
   const auto turn = session_.group().exclude_background();
-  const bool blocked = saves_together ? waited : is_stop_overdue() && (waited || census_.postponed());
+  const bool blocked = saves_together ? waited : is_stop_overdue() && (waited || safepoints_.postponed());
   return blocked ? stop_alone() : Result<>();
 }
 
@@ -181,35 +184,35 @@ Result<> CheckpointCoordinator::stop_alone() const {
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
   const auto turn = session_.group().exclude_background();
-  Standing& own = census_.own();
+  PeerStatus& own = safepoints_.own();
   // The aggregator keeps the time for the peers that are still training.
-  if (!elastic_ && own.place == Standing::Place::finished && own.next_boundary > 0 && take_interval())
+  if (!elastic_ && own.place == PeerStatus::Place::finished && own.next_boundary > 0 && take_interval())
     request(kSave);
   own.stalled = session_.stats().waiting > (elastic_ ? std::max(stall_, heartbeat_) : stall_);
   own.collectives = session_.group().collectives_begun();
-  GOSSAMER_TRY(poll_census());
+  GOSSAMER_TRY(poll_safepoints());
   // Peers that stop together all send a request, and one checkpoint serves them all.
-  for (const std::uint64_t step : census_.take_requests())
+  for (const std::uint64_t step : safepoints_.take_requests())
     if (status().step < step || asynchronous_) requested_at_ = step;
-  if (const auto sequence = census_.take_missed())
+  if (const auto sequence = safepoints_.take_missed())
     return committer_.decline(0, *sequence, "it went on training because peer 0 did not respond");
   return {};
 }
 
 void CheckpointCoordinator::set_saving(bool saving) {
   const auto turn = session_.group().exclude_background();
-  if (!elastic_ || asynchronous_ || census_.own().place == Standing::Place::finished) return;
-  census_.own().place = saving ? Standing::Place::saving : Standing::Place::training;
+  if (!elastic_ || asynchronous_ || safepoints_.own().place == PeerStatus::Place::finished) return;
+  safepoints_.own().place = saving ? PeerStatus::Place::saving : PeerStatus::Place::training;
   slow_save_at_ = clock_.now() + heartbeat_;
 }
 
 // A peer that blocks in its save gets as much time as a frozen one. It stays if most members are as slow.
 void CheckpointCoordinator::withdraw_if_blocking() {
   if (slow_save_at_ && clock_.now() < *slow_save_at_) return;
-  if (std::exchange(slow_save_at_, std::nullopt)) census_.announce(0);
+  if (std::exchange(slow_save_at_, std::nullopt)) safepoints_.announce(0);
   std::size_t waiting = 0;
-  for (const auto& [peer, standing] : census_.heard())
-    if (session_.group().member(peer) && standing.stalled && standing.place == Standing::Place::training)
+  for (const auto& [peer, standing] : safepoints_.heard())
+    if (session_.group().member(peer) && standing.stalled && standing.place == PeerStatus::Place::training)
       ++waiting;
   const std::size_t count = session_.group().member_count();
   if (2 * waiting >= count && count > min_peers_)
@@ -223,9 +226,10 @@ Result<> CheckpointCoordinator::wait_for_release() {
   if (asynchronous_) return {};
   const Time deadline = clock_.now() + std::min(stall_, stop_timeout_ / 2);
   const auto is_done = [this](PeerId peer) {
-    const Standing other = heard_from(peer);
+    const PeerStatus other = heard_from(peer);
     return peer == session_.group().rank() || (other.wants & kStop) != 0 ||
-           other.place == Standing::Place::finished || other.next_boundary >= census_.own().next_boundary;
+           other.place == PeerStatus::Place::finished ||
+           other.next_boundary >= safepoints_.own().next_boundary;
   };
   const Result<> status = session_.group().wait(
       [&] { return std::ranges::all_of(session_.group().members(), is_done); }, deadline);
@@ -331,7 +335,7 @@ void CheckpointCoordinator::list_training_members(Manifest& manifest) {
   if (!elastic_ || !asynchronous_) return;
   forget_former_members();
   for (const PeerId peer : session_.group().members())
-    if (heard_from(peer).place != Standing::Place::finished) manifest.training.insert(peer);
+    if (heard_from(peer).place != PeerStatus::Place::finished) manifest.training.insert(peer);
 }
 
 bool CheckpointCoordinator::is_idle_aggregator() const {
@@ -398,12 +402,12 @@ Result<BoundaryDecision> CheckpointCoordinator::gather(std::uint64_t step) {
   const bool by_step = ends_step_interval(step);
   if (take_interval() || (by_step && (!asynchronous_ || (!has_absentee() && is_idle_aggregator()))))
     request(kSave);
-  if (!uses_cuts()) return wait_at(Standing::Place::at_boundary);
+  if (!uses_cuts()) return wait_at(PeerStatus::Place::at_boundary);
 
   give_up_if_unconfirmed(step);
   const auto turn = session_.group().exclude_background();
-  GOSSAMER_TRY_ASSIGN(BoundaryDecision decision, wait_at(Standing::Place::at_boundary));
-  cut_timeout_ = census_.timeout();
+  GOSSAMER_TRY_ASSIGN(BoundaryDecision decision, wait_at(PeerStatus::Place::at_boundary));
+  cut_timeout_ = safepoints_.timeout();
   // Nothing blocks this peer while the others are in a collective that it will not reach in time.
   if (decision.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
   if (has_absentee() ? by_step : !committer_.busy() && is_save_overdue(step)) decision.reasons |= kSave;
@@ -432,13 +436,13 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
   {
     const auto turn = session_.group().exclude_background();
-    census_.own().next_boundary = step;
-    census_.own().asynchronous = asynchronous_;
+    safepoints_.own().next_boundary = step;
+    safepoints_.own().asynchronous = asynchronous_;
     if (stop_requested_ || (group_.is_leader() && take_interval())) {
       requested_at_ = step;
-      census_.announce(stop_requested_ ? kStop : kSave);
+      safepoints_.announce(stop_requested_ ? kStop : kSave);
     }
-    GOSSAMER_TRY(poll_census());
+    GOSSAMER_TRY(poll_safepoints());
   }
   // Requests reach the processes of a node at different times, so local rank 0 decides.
   GOSSAMER_TRY_ASSIGN(const std::string request,
@@ -477,14 +481,14 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_checkpoint(const std::stri
 
 // Waits at a place of a cut with all processes of this peer. Returns the largest proposal, unless the cut
 // fails.
-Result<std::optional<std::uint64_t>> CheckpointCoordinator::pass(Standing::Place place, bool ready,
+Result<std::optional<std::uint64_t>> CheckpointCoordinator::pass(PeerStatus::Place place, bool ready,
                                                                  std::uint64_t proposal) {
   GOSSAMER_TRY_ASSIGN(const auto votes, group_.all_gather(ready ? "" : "late"));
   std::optional<std::uint64_t> largest;
   if (group_.is_leader()) {
     const auto turn = session_.group().exclude_background();
-    census_.own().proposal = proposal;
-    if (!std::ranges::all_of(votes, &std::string::empty)) census_.withdraw();
+    safepoints_.own().proposal = proposal;
+    if (!std::ranges::all_of(votes, &std::string::empty)) safepoints_.withdraw();
     GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, wait_at(place));
     if (decision.common) largest = decision.value;
   }
@@ -503,10 +507,10 @@ Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64
   GOSSAMER_TRY(committer_.wait([&] { return clock_.now() >= deadline; }));
   GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(deadline));
   GOSSAMER_TRY_ASSIGN(const auto largest,
-                      pass(Standing::Place::settled, settled && !committer_.busy(), step));
+                      pass(PeerStatus::Place::settled, settled && !committer_.busy(), step));
   if (!largest) return false;
   GOSSAMER_TRY(cut.capture());
-  GOSSAMER_TRY_ASSIGN(const auto sequence, pass(Standing::Place::captured, true, propose_sequence(root)));
+  GOSSAMER_TRY_ASSIGN(const auto sequence, pass(PeerStatus::Place::captured, true, propose_sequence(root)));
   if (!sequence) return false;
   cut_step_ = largest;
   sequence_ = *sequence;

@@ -17,9 +17,9 @@
 #include <future>
 #include <set>
 
-#include "runtime/checkpoint/census.h"
 #include "runtime/checkpoint/committer.h"
 #include "runtime/checkpoint/member_list.h"
+#include "runtime/checkpoint/safepoint_coordinator.h"
 #include "runtime/config/run_config.h"
 #include "runtime/session/session.h"
 
@@ -108,10 +108,10 @@ class CheckpointCoordinator {
   bool ends_step_interval(std::uint64_t step);
   bool uses_cuts() const { return asynchronous_ && !stops_only_; }
   void request(std::uint8_t reasons);
-  Result<> poll_census();
-  Result<BoundaryDecision> wait_at(Standing::Place place);
+  Result<> poll_safepoints();
+  Result<BoundaryDecision> wait_at(PeerStatus::Place place);
   void withdraw_if_blocking();
-  Standing heard_from(PeerId peer);
+  PeerStatus heard_from(PeerId peer);
   void forget_former_members();
   bool has_absentee();
   bool is_stop_overdue() const;
@@ -124,7 +124,7 @@ class CheckpointCoordinator {
   Result<bool> decide_elastic(std::uint64_t step);
   std::uint64_t propose_sequence(const std::string& root) const;
   Result<std::uint64_t> agree_on_checkpoint(const std::string& root, std::uint64_t step);
-  Result<std::optional<std::uint64_t>> pass(Standing::Place place, bool ready, std::uint64_t proposal);
+  Result<std::optional<std::uint64_t>> pass(PeerStatus::Place place, bool ready, std::uint64_t proposal);
   void set_saving(bool saving);
   Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
   Result<> wait_for_release();
@@ -142,9 +142,9 @@ class CheckpointCoordinator {
   const std::size_t min_peers_;
   CheckpointCommitter committer_;
   // The background thread uses these too, so they require Group::exclude_background().
-  Census census_;
-  Result<> census_status_;
-  bool census_has_stop_ = false;
+  SafepointCoordinator safepoints_;
+  Result<> safepoint_status_;
+  bool safepoint_has_stop_ = false;
   std::optional<Time> slow_save_at_;  // elastic: when to announce that the save is still in progress
   std::shared_ptr<bool> answers_;     // cleared by the destructor, which the thread outlives
 

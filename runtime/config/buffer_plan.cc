@@ -7,8 +7,8 @@
 #include <numeric>
 
 #include "gossip/algorithms.h"
-#include "gossip/collectives/average.h"
 #include "gossip/collectives/direct_all_reduce.h"
+#include "gossip/collectives/pipelined_all_reduce.h"
 #include "runtime/config/composition.h"
 #include "topologies/topology_spec.h"
 
@@ -275,7 +275,7 @@ std::size_t BufferPlan::average_window(std::size_t scale) const {
 // Lets the exact start take only the trips of a ring, if the budget allows it.
 void BufferPlan::widen_for_averages(BufferLimits& limits) const {
   const std::size_t peers = topology_.peer_count(), scale = options_.network.window_scale;
-  const auto ring = Average::ring_window(model_bytes_ / sizeof(float), peers);
+  const auto ring = PipelinedAllReduce::ring_window(model_bytes_ / sizeof(float), peers);
   const std::size_t slots = std::max<std::size_t>(limits.window, ring.slots),
                     slot = std::max(limits.payload_size, ring.slot_bytes);
   if (options_.synchronization.exact_steps > 0 && reduces_on_ring(peers, options_.network.shares_hosts) &&

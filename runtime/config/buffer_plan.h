@@ -19,9 +19,9 @@
 namespace gossamer {
 
 struct BufferLimits {
-  std::size_t payload_size = 0;   // bytes; see TransportSetup::payload_size_max
-  std::uint32_t window = 0;       // flow-control window; see TransportSetup::window
-  std::size_t mailboxes = 0;      // receive pool size; see TransportSetup::mailboxes_max
+  std::size_t payload_size = 0;   // bytes; see ChannelsSetup::payload_size_max
+  std::uint32_t window = 0;       // flow-control window; see ChannelsSetup::window
+  std::size_t mailboxes = 0;      // receive pool size; see ChannelsSetup::mailboxes_max
   std::size_t active_chunks = 0;  // chunks in flight; see EngineSetup::max_active_chunks
   std::size_t send_buffers = 0;   // to reserve at start-up
 };

@@ -4,7 +4,7 @@
 #include <cmath>
 
 #include "base/random.h"
-#include "gossip/collectives/average.h"
+#include "gossip/collectives/pipelined_all_reduce.h"
 #include "gossip/outer_optimizer.h"
 #include "gossip/periodic_average.h"
 #include "gossip/ratio_warmup.h"

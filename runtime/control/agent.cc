@@ -10,34 +10,34 @@ namespace gossamer::control {
 
 using boost::system::error_code;
 
-ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox,
-                           SendWindow& send_window)
+ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log,
+                           EventQueue& event_queue, SendWindow& send_window)
     : io_(io),
       options_(std::move(options)),
       tick_timer_(io),
       warnings_(log),
-      switchboard_(io, options_.data_port.get()),
-      links_(options_.key, warnings_, &switchboard_),
-      listener_(io, options_.peers, switchboard_, links_, warnings_, *this),
+      multiplexer_(io, options_.data_port.get()),
+      links_(options_.key, warnings_, &multiplexer_),
+      listener_(io, options_.peers, multiplexer_, links_, warnings_, *this),
       port_check_(io, options_, links_, log, std::bind_front(&ControlAgent::on_first_frame, this)),
       rendezvous_(io, options_, listener_, links_, warnings_, log),
       members_(options_.elastic, *this),
-      reporter_(members_, mailbox, send_window, log),
+      reporter_(members_, event_queue, send_window, log),
       dialer_(
           io, options_.key, members_, listener_, log,
           [this](const wire::Call& call) { connections_.send_call(call); },
           [this](PeerId rank) { return connections_.inbound(rank) != nullptr; }),
       connections_(io, options_, members_, dialer_, links_, log, *this),
       detector_(options_, members_, connections_, log),
-      messages_(options_.peers, members_, connections_, mailbox, send_window, log),
+      messages_(options_.peers, members_, connections_, event_queue, send_window, log),
       relay_(dialer_, options_.heartbeat_timeout, members_, links_),
       paths_(dialer_, options_, members_, connections_, detector_, messages_, links_, log),
       rejoin_(members_, connections_, relay_, links_, warnings_, log),
-      inviter_(io, options_.run_hash, members_, links_),
+      announcer_(io, options_.run_hash, members_, links_),
       shutdown_(io, members_, connections_, messages_, log) {}
 
 void ControlAgent::start() {
-  switchboard_.start({options_.key.secret, instance()}, {std::bind_front(&Listener::add, &listener_),
+  multiplexer_.start({options_.key.secret, instance()}, {std::bind_front(&Listener::add, &listener_),
                                                          std::bind_front(&Dialer::on_called_back, &dialer_)});
   if (options_.data_port) options_.data_port->set_dialer(std::bind_front(&ControlAgent::dial_for_data, this));
   listener_.start();
@@ -76,7 +76,7 @@ void ControlAgent::schedule_tick() {
     detector_.tick();
     paths_.tick();
     if (options_.elastic && rendezvous_.configured_endpoint())
-      inviter_.tick(*rendezvous_.configured_endpoint());
+      announcer_.tick(*rendezvous_.configured_endpoint());
     schedule_tick();
   });
 }
@@ -128,9 +128,9 @@ bool ControlAgent::admits(const wire::Join& join) const {
          (join.relay() || members_.leader() == members_.self());
 }
 
-void ControlAgent::answer_inquiry(ControlLink& link, const wire::Inquiry& inquiry) {
-  if (members_.active() && !reporter_.run_ended() && inquiry.run_hash() == options_.run_hash)
-    return inviter_.invite(link);
+void ControlAgent::answer_join_query(ControlLink& link, const wire::JoinQuery& join_query) {
+  if (members_.active() && !reporter_.run_ended() && join_query.run_hash() == options_.run_hash)
+    return announcer_.announce(link);
   send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of a run in progress");
 }
 
@@ -140,7 +140,7 @@ void ControlAgent::on_first_frame(ControlLink& link, const wire::Frame& frame) {
     link.send(frame);
     return link.finish(kCloseTimeout);
   }
-  if (frame.has_inquiry()) return answer_inquiry(link, frame.inquiry());
+  if (frame.has_join_query()) return answer_join_query(link, frame.join_query());
   if (frame.has_join()) {
     rendezvous_.recognize_own_address(frame.join());
     if (admits(frame.join()) && PortCheck::is_needed(link, frame.join(), rendezvous_.request()))

@@ -12,11 +12,11 @@
 #include "runtime/control/mesh/failure_detector.h"
 #include "runtime/control/mesh/graceful_shutdown.h"
 #include "runtime/control/mesh/membership_reporter.h"
-#include "runtime/control/rendezvous/inviter.h"
 #include "runtime/control/rendezvous/port_check.h"
 #include "runtime/control/rendezvous/rank_offers.h"
 #include "runtime/control/rendezvous/rejoin_service.h"
 #include "runtime/control/rendezvous/rendezvous.h"
+#include "runtime/control/rendezvous/run_announcer.h"
 
 namespace gossamer::control {
 
@@ -26,7 +26,7 @@ class ControlAgent final : private Listener::Observer,
  public:
   using Callback = std::function<void(Result<>)>;
 
-  ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, Mailbox& mailbox,
+  ControlAgent(boost::asio::io_context& io, ControlOptions options, Log& log, EventQueue& event_queue,
                SendWindow& send_window);
 
   Result<> listen() { return rendezvous_.listen(); }
@@ -73,7 +73,7 @@ class ControlAgent final : private Listener::Observer,
   void on_disconnected(PeerId rank) override;
 
   bool admits(const wire::Join& join) const;
-  void answer_inquiry(ControlLink& link, const wire::Inquiry& inquiry);
+  void answer_join_query(ControlLink& link, const wire::JoinQuery& join_query);
   void dial_for_data(const SharedPort::Request& request, SharedPort::Connected done);
   void schedule_tick();
   Roster enter_run(const RendezvousResult& result);
@@ -85,7 +85,7 @@ class ControlAgent final : private Listener::Observer,
 
   // Each component refers only to those above it.
   RateLimitedWarnings warnings_;
-  Switchboard switchboard_;
+  PortMultiplexer multiplexer_;
   LinkPool links_;
   Listener listener_;
   PortCheck port_check_;
@@ -99,7 +99,7 @@ class ControlAgent final : private Listener::Observer,
   Relay relay_;
   PathFinder paths_;
   RejoinService rejoin_;
-  Inviter inviter_;
+  RunAnnouncer announcer_;
   GracefulShutdown shutdown_;
   RankOffers offers_{options_, rendezvous_, members_, links_};
 };

@@ -16,7 +16,7 @@
 
 #include "base/thread.h"
 #include "runtime/control/agent.h"
-#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/event_queue.h"
 #include "runtime/control/mesh/send_window.h"
 
 namespace gossamer {
@@ -118,11 +118,11 @@ class Control::Impl {
   Impl(ControlOptions options, Log& log)
       : join_timeout_(options.join_timeout),
         log_(log),
-        mailbox_(options.inbox_limit),
+        event_queue_(options.inbox_limit),
         send_window_(options.send_limit),
         io_(1),
         work_(boost::asio::make_work_guard(io_)),
-        agent_(io_, std::move(options), log, mailbox_, send_window_) {}
+        agent_(io_, std::move(options), log, event_queue_, send_window_) {}
 
   ~Impl() {
     if (!thread_.joinable()) return;
@@ -135,7 +135,7 @@ class Control::Impl {
   }
 
   Result<> start() {
-    GOSSAMER_TRY(mailbox_.open());
+    GOSSAMER_TRY(event_queue_.open());
     GOSSAMER_TRY(agent_.listen());
     address_ = agent_.address();
     boost::asio::post(io_, [this] { agent_.start(); });
@@ -151,7 +151,7 @@ class Control::Impl {
       operation([completion](Result<T> result) { completion->set(std::move(result)); });
     });
     if (auto result = completion->wait(timeout + kGracePeriod, poll)) return std::move(*result);
-    GOSSAMER_TRY(mailbox_.membership_status());
+    GOSSAMER_TRY(event_queue_.membership_status());
     return fail(Errc::timed_out,
                 fmt::format("the control thread did not respond within {:g} s; check the load on this host",
                             seconds(timeout + kGracePeriod)));
@@ -176,14 +176,14 @@ class Control::Impl {
 
   std::vector<Message> receive(std::optional<std::string_view> topic, Duration timeout) {
     bool drained = false;
-    auto messages = mailbox_.receive(topic, bounded(timeout), drained);
+    auto messages = event_queue_.receive(topic, bounded(timeout), drained);
     if (drained) boost::asio::post(io_, [this] { agent_.messages().resume_receiving(); });
     return messages;
   }
 
   const Duration join_timeout_;
   Log& log_;
-  control::Mailbox mailbox_;
+  control::EventQueue event_queue_;
   control::SendWindow send_window_;
   boost::asio::io_context io_;
   boost::asio::executor_work_guard<boost::asio::io_context::executor_type> work_;
@@ -201,7 +201,7 @@ class Control::Impl {
       log_.error("control: the control thread failed: {}", error.what());
       const Error reason{Errc::internal, std::string("the control thread failed: ") + error.what()};
       send_window_.close_all(reason);
-      mailbox_.set_error(reason);
+      event_queue_.set_error(reason);
       agent_.stop();
       try {
         io_.run();
@@ -270,7 +270,7 @@ Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
   GOSSAMER_TRY_ASSIGN(const Incarnation incarnation, impl_->send_window_.acquire(to, cost));
   if (to == impl_->self_) {
     impl_->send_window_.release(to, incarnation, cost);
-    impl_->mailbox_.add(Message{to, std::string(topic), std::move(bytes)}, incarnation);
+    impl_->event_queue_.add(Message{to, std::string(topic), std::move(bytes)}, incarnation);
     return {};
   }
   auto shared = std::make_shared<const std::string>(std::move(bytes));
@@ -287,11 +287,11 @@ std::vector<Message> Control::receive(std::string_view topic, Duration timeout) 
   return impl_->receive(topic, timeout);
 }
 
-std::vector<Death> Control::deaths() { return impl_->mailbox_.deaths(); }
+std::vector<Death> Control::deaths() { return impl_->event_queue_.deaths(); }
 
 std::vector<Roster::Entry> Control::rejoined() {
   bool drained = false;
-  auto entries = impl_->mailbox_.rejoined(
+  auto entries = impl_->event_queue_.rejoined(
       [this](const Roster::Entry& entry) { impl_->send_window_.reopen(entry.rank, entry.incarnation); },
       drained);
   if (drained)
@@ -299,11 +299,11 @@ std::vector<Roster::Entry> Control::rejoined() {
   return entries;
 }
 
-std::vector<PeerId> Control::departed() const { return impl_->mailbox_.departed(); }
-bool Control::run_ended() const { return impl_->mailbox_.run_ended(); }
-Result<> Control::membership_status() const { return impl_->mailbox_.membership_status(); }
-bool Control::has_events() const { return impl_->mailbox_.has_events(); }
-int Control::wake_fd() const { return impl_->mailbox_.wake_fd(); }
+std::vector<PeerId> Control::departed() const { return impl_->event_queue_.departed(); }
+bool Control::run_ended() const { return impl_->event_queue_.run_ended(); }
+Result<> Control::membership_status() const { return impl_->event_queue_.membership_status(); }
+bool Control::has_events() const { return impl_->event_queue_.has_events(); }
+int Control::wake_fd() const { return impl_->event_queue_.wake_fd(); }
 
 Result<> Control::leave(Duration timeout) { return impl_->leave(control::wire::Departure::LEFT, timeout); }
 Result<> Control::abort(Duration timeout) { return impl_->leave(control::wire::Departure::ABORTED, timeout); }

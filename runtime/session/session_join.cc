@@ -21,8 +21,8 @@
 #include "runtime/session/data_plane/engine_driver.h"
 #include "runtime/session/data_plane/world.h"
 #include "runtime/session/group/watchdog.h"
+#include "runtime/session/process_discovery.h"
 #include "runtime/session/session.h"
-#include "runtime/session/survey.h"
 #include "transports/common/wire.h"
 #include "transports/factory/transports.h"
 #include "transports/gpu_affinity.h"
@@ -451,9 +451,9 @@ SessionOptions session_options_for(const LaunchInfo& launch) {
           .fallback_addresses = launch.fallback_addresses};
 }
 
-Result<Roster> survey_processes(const SessionOptions& options, const Layout& layout, std::string message,
-                                const std::function<bool()>& interrupted) {
-  constexpr std::string_view kTopic = "surveyed";
+Result<Roster> discover_processes(const SessionOptions& options, const Layout& layout, std::string message,
+                                  const std::function<bool()>& interrupted) {
+  constexpr std::string_view kTopic = "discovered";
   GOSSAMER_TRY_ASSIGN(Key key, key_for(options));
   ControlOptions control_plane = rendezvous_options(options, layout, std::move(key));
   // The first process of the host needs the first slot for the run, while the others may still be here.

@@ -1,6 +1,6 @@
 # Exchanges the statistics of the update rule in the background. Compiled as part of the worker's library.
 statistics_files = files(
-  'background_sum.cc',
+  'async_all_reduce.cc',
   'norm_exchange.cc',
   'sample_exchange.cc',
   )

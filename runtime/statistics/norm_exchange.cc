@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "gossip/update/batch_statistics.h"
-#include "runtime/statistics/background_sum.h"
+#include "runtime/statistics/async_all_reduce.h"
 
 namespace gossamer {
 namespace {
@@ -95,7 +95,7 @@ Result<> NormExchange::end_step(std::uint64_t step, Duration compute_time) {
   position_ = {(elastic_ ? step : position_.step) + 1, 0};
   // A single step may include an evaluation or a pause.
   step_time_ = std::min(std::exchange(last_compute_time_, compute_time), compute_time);
-  // The lag of BackgroundSum bounds how far a peer that clips can be ahead of any other.
+  // The lag of AsyncAllReduce bounds how far a peer that clips can be ahead of any other.
   const std::uint64_t exchanges = 2 * std::bit_width(session_.group().size()) + 4;
   const std::uint64_t kept = exchanges * session_.schedule().local_steps;
   while (!offers_.empty() && offers_.front().position.step + kept < position_.step) offers_.pop_front();

@@ -29,7 +29,7 @@
 #include "gossip/update/lr_scale.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
-#include "runtime/statistics/background_sum.h"
+#include "runtime/statistics/async_all_reduce.h"
 #include "runtime/statistics/norm_exchange.h"
 
 namespace gossamer {
@@ -41,7 +41,7 @@ class SampleExchange {
   SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic);
 
   // The messages of the batch statistics have the same topic, so poll() also serves those.
-  BackgroundSum& sums() { return sums_; }
+  AsyncAllReduce& sums() { return sums_; }
   NormExchange& norms() { return norms_; }
 
   // Call before the exchange of the model that ends `step`. Sends the new values of those that are not null.
@@ -75,7 +75,7 @@ class SampleExchange {
   ExchangeSession& session_;
   const LocalGroup& group_;
   NormExchange norms_;
-  BackgroundSum sums_, shadow_sums_;
+  AsyncAllReduce sums_, shadow_sums_;
   Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be
   std::optional<Sample> held_;                // counts as sent

@@ -1,4 +1,4 @@
-// Fuzzes what a peer does with control messages and knocks, and what a launcher does with a rank offer.
+// Fuzzes what a peer does with control messages and preambles, and what a launcher does with a rank offer.
 //
 // Input: a byte of Flags, followed by records of a connection's number (u8), a size (u8) and that many bytes.
 // These are the body of a frame, unless the number has the bit kRaw. An empty record closes the connection.
@@ -12,7 +12,7 @@
 #include <future>
 
 #include "runtime/control/agent.h"
-#include "runtime/control/rendezvous/inquiry.h"
+#include "runtime/control/rendezvous/join_query.h"
 
 using namespace gossamer;
 using namespace gossamer::control;
@@ -21,9 +21,9 @@ namespace {
 
 enum Flags : std::uint8_t {
   kElastic = 1,
-  kClient = 2,    // the peer has rank 1 of 3, and otherwise coordinates as rank 0
-  kScout = 4,     // the peer has a fallback address
-  kLauncher = 8,  // the rest of the input is the reply to request_rank()
+  kClient = 2,        // the peer has rank 1 of 3, and otherwise coordinates as rank 0
+  kRunDiscovery = 4,  // the peer has a fallback address
+  kLauncher = 8,      // the rest of the input is the reply to request_rank()
 };
 constexpr std::uint8_t kRaw = 0x80;
 constexpr std::size_t kMaxConnections = 32;
@@ -80,7 +80,8 @@ void fuzz_launcher(const std::string& body) {
 void complete(wire::Frame& frame, std::uint64_t run, std::uint64_t instance) {
   if (frame.join().protocol() == 1) frame.mutable_join()->set_protocol(kProtocolVersion);
   if (frame.hello().protocol() == 1) frame.mutable_hello()->set_protocol(kProtocolVersion);
-  if (frame.invitation().protocol() == 1) frame.mutable_invitation()->set_protocol(kProtocolVersion);
+  if (frame.run_announcement().protocol() == 1)
+    frame.mutable_run_announcement()->set_protocol(kProtocolVersion);
   if (frame.hello().run() == 1) frame.mutable_hello()->set_run(run);
   if (frame.relay().run() == 1) frame.mutable_relay()->set_run(run);
   if (frame.roster_request().run() == 1) frame.mutable_roster_request()->set_run(run);
@@ -101,13 +102,13 @@ void fuzz_peer(std::uint8_t flags, std::string_view records) {
                          .host = "127.0.0.1",
                          .machine = 1,
                          .elastic = (flags & kElastic) != 0};
-  if ((flags & kScout) != 0) options.fallback_addresses = {outside.address};
+  if ((flags & kRunDiscovery) != 0) options.fallback_addresses = {outside.address};
   Log log = Log::silent();
-  Mailbox mailbox(options.inbox_limit);
+  EventQueue event_queue(options.inbox_limit);
   SendWindow send_window(options.send_limit);
   boost::asio::io_context io(1);
-  ControlAgent agent(io, options, log, mailbox, send_window);
-  require(mailbox.open() && agent.listen());
+  ControlAgent agent(io, options, log, event_queue, send_window);
+  require(event_queue.open() && agent.listen());
   const Tcp::endpoint port(kLoopback, parse_host_port(agent.address())->port);
   std::uint64_t run = 0;
   agent.start();

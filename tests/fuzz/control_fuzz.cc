@@ -1,4 +1,4 @@
-// Fuzzes control-plane knocks, framing and addresses, and the metrics messages.
+// Fuzzes control-plane preambles, framing and addresses, and the metrics messages.
 //
 // Input: one byte that selects frames, an address, an invitation, a record, a clock reading, a status report
 // or a summary, followed by the data. Accepted messages must survive a round trip.
@@ -13,7 +13,7 @@
 #include <vector>
 
 #include "runtime/control/net/addresses.h"
-#include "runtime/control/net/switchboard.h"
+#include "runtime/control/net/port_multiplexer.h"
 #include "runtime/control/rendezvous/invitation.h"
 #include "runtime/monitoring/metrics/messages.h"
 
@@ -48,9 +48,9 @@ void frames(const std::string& bytes) {
     socket.assign(boost::asio::ip::tcp::v4(), ends[0]);
     Owner owner;
     const auto link = std::make_shared<control::ControlLink>(std::move(socket), owner, control::kBodyLimit);
-    control::Switchboard switchboard(context, nullptr);
-    switchboard.start({"key", 1}, {.called_back = [](std::uint64_t, control::Tcp::socket) {}});
-    link->start(&switchboard);
+    control::PortMultiplexer multiplexer(context, nullptr);
+    multiplexer.start({"key", 1}, {.called_back = [](std::uint64_t, control::Tcp::socket) {}});
+    link->start(&multiplexer);
     // The input fits in the socket buffer, so it can be written before the reader runs.
     require(::send(ends[1], bytes.data(), bytes.size(), MSG_DONTWAIT | MSG_NOSIGNAL) ==
                 static_cast<ssize_t>(bytes.size()) ||

@@ -1,4 +1,5 @@
-// Fuzzes the notifications that a Transport receives while it sends payloads, releases them and drops peers.
+// Fuzzes the notifications that a Channels object receives while it sends payloads, releases them and drops
+// peers.
 //
 // Input: opcodes with arguments (see LLVMFuzzerTestOneInput). Most opcodes add a valid prefix, because the
 // fuzzer would not find the magic numbers. Arrivals must be readable and within the size and window limits,
@@ -172,16 +173,16 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   StubFabric fabric(stub, (mode & 1) == 0, on_device ? &device : nullptr);
   ManualClock clock;
   const std::uint32_t window = 1u + (mode >> 4);
-  Transport transport({.self = 0,
-                       .peers = 3,
-                       .run = 7,
-                       .payload_size_max = kPayload,
-                       .window = window,
-                       .send_buffers_max = 8,
-                       .zero_copy_min_bytes = (mode & 4) != 0 ? 8 : kZeroCopyDisabled,
-                       .checksum = (mode & 2) != 0,
-                       .memory = on_device ? MemoryKind::cuda : MemoryKind::host},
-                      fabric, clock);
+  Channels transport({.self = 0,
+                      .peers = 3,
+                      .run = 7,
+                      .payload_size_max = kPayload,
+                      .window = window,
+                      .send_buffers_max = 8,
+                      .zero_copy_min_bytes = (mode & 4) != 0 ? 8 : kZeroCopyDisabled,
+                      .checksum = (mode & 2) != 0,
+                      .memory = on_device ? MemoryKind::cuda : MemoryKind::host},
+                     fabric, clock);
   Incarnation incarnations[3] = {1, 1, 1};
   for (PeerId peer : {1u, 2u}) {
     (void)transport.set_peer(peer, "stub", 1);

@@ -24,9 +24,9 @@ std::string corrupt(std::string message, std::string_view input) {
   return message;
 }
 
-void exchange(Summand& summand, Summand::Add add, std::uint64_t step, std::string_view input) {
-  summand.publish(step, true);
-  summand.complete(add(corrupt(summand.pending().at(step), input), input), kPeers, kPeers);
+void exchange(Reducible& reducible, Reducible::Add add, std::uint64_t step, std::string_view input) {
+  reducible.publish(step, true);
+  reducible.complete(add(corrupt(reducible.pending().at(step), input), input), kPeers, kPeers);
 }
 
 void fuzz_shadow(std::string_view input) {

@@ -71,7 +71,7 @@ struct EngineGroupOptions {
   Duration round_timeout = std::chrono::seconds(60);
   bool trainer_waits = false;
   std::size_t zero_copy_min_bytes = kZeroCopyDisabled;
-  std::size_t send_buffers_max = TransportSetup{}.send_buffers_max;
+  std::size_t send_buffers_max = ChannelsSetup{}.send_buffers_max;
   bool elastic = false;
   std::size_t rank = 1, power_iterations = 1;  // power-gossip
   OuterOptions outer = {};

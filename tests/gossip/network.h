@@ -77,12 +77,12 @@ class Network {
         peer->mixer = std::move(*mixer);
       }
       peer->transport =
-          std::make_unique<Transport>(TransportSetup{.self = id,
-                                                     .peers = n,
-                                                     .run = 7,
-                                                     .payload_size_max = peer->mixer->payload_capacity(),
-                                                     .resend_after = std::chrono::milliseconds(20)},
-                                      *peer->fabric, clock_);
+          std::make_unique<Channels>(ChannelsSetup{.self = id,
+                                                   .peers = n,
+                                                   .run = 7,
+                                                   .payload_size_max = peer->mixer->payload_capacity(),
+                                                   .resend_after = std::chrono::milliseconds(20)},
+                                     *peer->fabric, clock_);
       peer->engine =
           std::make_unique<Engine>(EngineSetup{.self = id,
                                                .peers = n,
@@ -165,7 +165,7 @@ class Network {
     Stream stream;  // per peer, because engines may run on separate threads
     std::unique_ptr<Fabric> fabric;
     std::unique_ptr<Mixer> mixer;
-    std::unique_ptr<Transport> transport;
+    std::unique_ptr<Channels> transport;
     std::unique_ptr<Engine> engine;
     std::vector<float> model;
   };

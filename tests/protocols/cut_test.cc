@@ -1,5 +1,5 @@
 // The census of asynchronous peers, in virtual time.
-#include "runtime/checkpoint/census.h"
+#include "runtime/checkpoint/safepoint_coordinator.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::cut_test {
@@ -7,7 +7,7 @@ namespace {
 
 constexpr std::uint64_t kEndless = 20'000;  // steps; far more than any fault delays a call
 
-using Place = Standing::Place;
+using Place = PeerStatus::Place;
 
 // Connects a census to a session.
 struct Driver {
@@ -36,7 +36,7 @@ struct Driver {
 
   Cluster::Process& self;
   Group& group;
-  Census& census;
+  SafepointCoordinator& census;
 };
 
 struct Gathering {
@@ -61,7 +61,7 @@ struct Case {
   void run() {
     Cluster::run(setup, [this](Cluster::Process& self) -> Result<> {
       Group& group = self.session().group();
-      Census census(self.rank(), peers, setup.run.timeouts.stall);
+      SafepointCoordinator census(self.rank(), peers, setup.run.timeouts.stall);
       census.own().asynchronous = true;
       Driver driver{self, group, census};
       std::uint8_t& reasons = seen[self.rank()];
@@ -83,7 +83,7 @@ struct Case {
         record_missed();
         EXPECT_EQ(outcome.reasons & reasons, 0) << "a request was served twice";
         Gathering gathering{outcome.reasons, group.collectives_begun(), arrived, self.now()};
-        if (outcome.common && (outcome.reasons & Standing::kStop) == 0) {
+        if (outcome.common && (outcome.reasons & PeerStatus::kStop) == 0) {
           attempted = outcome.reasons;
           GOSSAMER_TRY_ASSIGN(const bool passed, barrier(self, driver, step, gathering));
           if (!passed) gathering.reasons = 0;

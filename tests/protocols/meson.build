@@ -1,10 +1,10 @@
 # The control protocols on their own, with generated delays and failures.
 protocols_test = executable('protocols_test',
-  'background_sum_test.cc',
-  'census_test.cc',
+  'async_all_reduce_test.cc',
   'checkpoint_commit_test.cc',
   'cut_test.cc',
   'norm_exchange_test.cc',
+  'safepoint_coordinator_test.cc',
   'step_counts_test.cc',
   override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
 in_memory = {'TMPDIR': '/dev/shm'}  # the tests flush thousands of checkpoint files

@@ -18,7 +18,7 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
   }
 
   // Returns a setup that uses device memory if the backend has a device.
-  static TransportSetup setup(PeerId id, std::size_t payload_size_max, std::size_t peers = 2) {
+  static ChannelsSetup setup(PeerId id, std::size_t payload_size_max, std::size_t peers = 2) {
     return {.self = id,
             .peers = peers,
             .run = 7,
@@ -27,13 +27,13 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
             .checksum = true,
             .memory = GetParam().device ? MemoryKind::cuda : MemoryKind::host};
   }
-  Node make(const TransportSetup& setup, const ChannelWorld::Wrap& wrap = {}) {
+  Node make(const ChannelsSetup& setup, const ChannelWorld::Wrap& wrap = {}) {
     Node node;
     node.id = setup.self;
     auto fabric = world_->make();
     EXPECT_TRUE(fabric) << fabric.error().message;
     node.fabric = wrap ? wrap(std::move(*fabric)) : std::move(*fabric);
-    node.transport = std::make_unique<Transport>(setup, *node.fabric, clock_);
+    node.transport = std::make_unique<Channels>(setup, *node.fabric, clock_);
     return node;
   }
 

@@ -57,7 +57,7 @@ TEST_P(ChannelBackends, RetransmitsLostPayloads) {
   FaultyFabric* faulty[2] = {};
   Node nodes[2];
   for (PeerId id : {0u, 1u}) {
-    TransportSetup lossy = setup(id, kSizeMax);
+    ChannelsSetup lossy = setup(id, kSizeMax);
     lossy.resend_after = std::chrono::milliseconds(5);
     const FaultOptions faults{.seed = 20 + id,
                               .reject = .1,
@@ -104,7 +104,7 @@ TEST_P(ChannelBackends, ReturnsMulticastBufferOnce) {
   const std::array<PeerId, 3> others{1, 2, 3};
   std::vector<Node> nodes;
   for (PeerId id = 0; id < kPeers; ++id) {
-    TransportSetup one = setup(id, 70'000, kPeers);
+    ChannelsSetup one = setup(id, 70'000, kPeers);
     one.send_buffers_max = 1;
     one.zero_copy_min_bytes = kZeroCopyDisabled;  // zero-copy would pin the buffer until release
     nodes.push_back(make(one));
@@ -193,7 +193,7 @@ TEST_P(ChannelBackends, RestartsSequenceForNewIncarnation) {
   ASSERT_TRUE(until({&a, &b}, [&] { return a.events.arrivals.size() == 1; }));
   const Arrival old = a.events.arrivals[0];
   a.events.clear();
-  TransportSetup again = setup(1, 50'000);
+  ChannelsSetup again = setup(1, 50'000);
   again.incarnation = 5;
   // Node a ignores hellos until it knows the new address, so retransmit quickly.
   again.resend_after = std::chrono::milliseconds(20);
@@ -230,7 +230,7 @@ TEST_P(ChannelBackends, DestroysWithPayloadsInFlight) {
   other.join();
   FabricEvents left;
   a.fabric->poll(&left);
-  EXPECT_TRUE(left.completions.empty()) << "the Transport was destroyed before its puts completed";
+  EXPECT_TRUE(left.completions.empty()) << "the Channels object was destroyed before its puts completed";
 }
 
 constexpr auto kName = [](const auto& info) { return info.param.name; };

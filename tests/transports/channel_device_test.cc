@@ -6,8 +6,8 @@ namespace {
 
 class ChannelDevice : public ChannelBackendsFixture {
  protected:
-  static TransportSetup in(MemoryKind memory, PeerId id, std::size_t payload_size_max) {
-    TransportSetup one = setup(id, payload_size_max);
+  static ChannelsSetup in(MemoryKind memory, PeerId id, std::size_t payload_size_max) {
+    ChannelsSetup one = setup(id, payload_size_max);
     one.memory = memory;
     one.zero_copy_min_bytes = 20;
     return one;
@@ -42,7 +42,7 @@ TEST_P(ChannelDevice, RecoversFromReadError) {
   if (!is_fake()) GTEST_SKIP() << "cannot inject faults into a real GPU";
   for (const bool checksum : {false, true}) {
     SCOPED_TRACE(checksum);
-    TransportSetup one = in(MemoryKind::cuda, 0, 50'000);
+    ChannelsSetup one = in(MemoryKind::cuda, 0, 50'000);
     one.checksum = checksum;
     one.resend_after = std::chrono::milliseconds(5);
     Node a = make(one);
@@ -85,7 +85,7 @@ INSTANTIATE_TEST_SUITE_P(OnDevice, ChannelDevice, ::testing::ValuesIn(device_bac
 class ChannelWithoutDevice : public ChannelBackendsFixture {};
 
 TEST_P(ChannelWithoutDevice, RejectsDeviceMemory) {
-  TransportSetup wrong = setup(0, 100);
+  ChannelsSetup wrong = setup(0, 100);
   wrong.memory = MemoryKind::cuda;
   Node a = make(wrong), b = make(setup(1, 100));
   ChannelWorld::introduce_both(a, b);
@@ -111,7 +111,7 @@ class DeviceLoopback : public ::testing::Test {
 
 // After the error, the payload's mailbox slot must be freed so that later payloads arrive.
 TEST_F(DeviceLoopback, ReportsDeviceErrorDuringChecksum) {
-  TransportSetup setup = ChannelWorld::setup(0);
+  ChannelsSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
   setup.window = 1;
   Node a = world_.make(setup);
@@ -144,7 +144,7 @@ TEST_F(DeviceLoopback, ReportsDeviceErrorDuringChecksum) {
 TEST_F(DeviceLoopback, ChecksumMatchesHost) {
   // Large enough to be hashed in several chunks. The other peer hashes host memory in one call.
   constexpr std::size_t kSize = 2'500'001;
-  TransportSetup setup = ChannelWorld::setup(0);
+  ChannelsSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
   setup.payload_size_max = kSize;
   Node device = world_.make(setup);

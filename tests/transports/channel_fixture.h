@@ -112,11 +112,11 @@ inline bool is_control(const Notification& notification, std::uint16_t kind) {
 inline bool is_hello(const Notification& notification) { return is_control(notification, 1); }
 inline bool is_ack(const Notification& notification) { return is_control(notification, 2); }
 
-// A Transport with its fabric and all events that it has reported.
+// A Channels object with its fabric and all events that it has reported.
 struct Node {
   PeerId id = 0;
   std::unique_ptr<Fabric> fabric;
-  std::unique_ptr<Transport> transport;
+  std::unique_ptr<Channels> transport;
   TransportEvents events;
 
   void poll() { transport->poll(&events); }
@@ -141,16 +141,16 @@ class ChannelWorld {
   explicit ChannelWorld(const PayloadMemory& memory = {}) { loopback.device.memory = memory.device; }
 
   // Creates a node that uses this ChannelWorld's memory kind.
-  Node make(TransportSetup setup, const Wrap& wrap = {}) {
+  Node make(ChannelsSetup setup, const Wrap& wrap = {}) {
     Node node;
     node.id = setup.self;
     if (loopback.device.memory) setup.memory = MemoryKind::cuda;
     auto fabric = make_loopback(hub, loopback).value();
     node.fabric = wrap ? wrap(std::move(fabric)) : std::move(fabric);
-    node.transport = std::make_unique<Transport>(setup, *node.fabric, clock);
+    node.transport = std::make_unique<Channels>(setup, *node.fabric, clock);
     return node;
   }
-  static TransportSetup setup(PeerId self, std::size_t peers = 2) {
+  static ChannelsSetup setup(PeerId self, std::size_t peers = 2) {
     return {.self = self, .peers = peers, .run = 7, .payload_size_max = 100};
   }
 
@@ -204,7 +204,7 @@ class ChannelFixture : public ::testing::TestWithParam<PayloadMemory> {
   INSTANTIATE_TEST_SUITE_P(In, Suite, ::testing::ValuesIn(payload_memories()), \
                            [](const auto& info) { return info.param.name; })
 
-// A peer without a Transport. It sends the notifications that the test chooses, valid or not.
+// A peer without a Channels object. It sends the notifications that the test chooses, valid or not.
 struct RawPeer {
   PeerId id;
   Incarnation incarnation = 1;

@@ -10,7 +10,7 @@ namespace {
 
 class ChannelHostile : public ChannelFixture {
  protected:
-  static TransportSetup three(PeerId self) { return ChannelWorld::setup(self, 3); }
+  static ChannelsSetup three(PeerId self) { return ChannelWorld::setup(self, 3); }
 
   // Peer 0 is the victim, peer 1 is the attacker, and peer 2 is well-behaved.
   void SetUp() override {
@@ -291,7 +291,7 @@ TEST_P(ChannelChecksum, DetectsBitFlipWhenEnabled) {
   if (!memory.missing.empty()) GTEST_SKIP() << memory.missing;
   ChannelWorld world(memory);
   HookedFabric* hooks = nullptr;
-  TransportSetup setup = ChannelWorld::setup(0);
+  ChannelsSetup setup = ChannelWorld::setup(0);
   setup.checksum = on;
   Node a = world.make(setup);
   setup.self = 1;
@@ -303,7 +303,7 @@ TEST_P(ChannelChecksum, DetectsBitFlipWhenEnabled) {
   ChannelWorld::introduce_both(a, b);
   world.connect(a, b);
   ASSERT_EQ(hooks->allocated.size(), 1u);  // the mailbox
-  // Flip a bit in slot 0 after the data arrives but before the Transport reads it.
+  // Flip a bit in slot 0 after the data arrives but before the Channels object reads it.
   hooks->after_poll = [&](FabricEvents* events) {
     for (const Notification& notification : events->notifications)
       if (is_payload(notification)) {
@@ -341,7 +341,7 @@ INSTANTIATE_TEST_SUITE_P(OnAndOff, ChannelChecksum,
                          });
 
 TEST_P(ChannelChecksums, RejectsMissingChecksum) {
-  TransportSetup setup = ChannelWorld::setup(0);
+  ChannelsSetup setup = ChannelWorld::setup(0);
   setup.checksum = true;
   Node victim = world_.make(setup);
   Node unchecked = world_.make(ChannelWorld::setup(1));

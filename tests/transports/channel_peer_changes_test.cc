@@ -8,9 +8,9 @@ namespace {
 
 class ChannelPeerChanges : public ChannelFixture {
  protected:
-  // Restarts peer 1, with a new fabric, a new Transport and a larger incarnation.
+  // Restarts peer 1, with a new fabric, a new Channels and a larger incarnation.
   Node restart(Incarnation incarnation) {
-    TransportSetup setup = ChannelWorld::setup(1);
+    ChannelsSetup setup = ChannelWorld::setup(1);
     setup.incarnation = incarnation;
     Node node = world_.make(setup);
     must(node.transport->set_peer(0, a_.fabric->address(), 1));
@@ -71,7 +71,7 @@ TEST_P(ChannelPeerChanges, DropsRequestWithoutLink) {
   EXPECT_EQ(opened.error().code, Errc::invalid_argument);
 }
 
-// The completion may belong to a put from an earlier Transport on the same fabric.
+// The completion may belong to a put from an earlier Channels on the same fabric.
 TEST_P(ChannelCompletion, IgnoresUnknownCompletion) {
   Node a = world_.make(ChannelWorld::setup(0), [](std::unique_ptr<Fabric> inner) {
     auto hooks = std::make_unique<HookedFabric>(std::move(inner));
@@ -122,7 +122,7 @@ TEST_P(ChannelPeerChanges, DropPeerFailsPendingSends) {
   EXPECT_EQ(a_.events.deliveries.size(), 2u);
   // All send buffers must be back in the pool.
   std::vector<SendBuffer> all;
-  for (std::size_t i = 0; i < TransportSetup{}.send_buffers_max; ++i) {
+  for (std::size_t i = 0; i < ChannelsSetup{}.send_buffers_max; ++i) {
     auto buffer = a_.transport->lease();
     ASSERT_TRUE(buffer) << i;
     all.push_back(*buffer);
@@ -276,7 +276,7 @@ TEST_P(ChannelCompletion, DestructorWaitsForPuts) {
   a.transport.reset();
   FabricEvents left;
   a.fabric->poll(&left);
-  EXPECT_TRUE(left.completions.empty()) << "the Transport was destroyed before its puts completed";
+  EXPECT_TRUE(left.completions.empty()) << "the Channels object was destroyed before its puts completed";
 }
 
 // A manual clock never advances during destruction. The destructor must still wait for a late completion.

@@ -16,7 +16,7 @@ class MailboxPool : public ::testing::Test {
 
   void SetUp() override {
     for (PeerId id = 0; id < kPeers; ++id) {
-      TransportSetup setup = ChannelWorld::setup(id, kPeers);
+      ChannelsSetup setup = ChannelWorld::setup(id, kPeers);
       setup.mailboxes_max = 2;
       nodes_.push_back(world_.make(setup, [&](std::unique_ptr<Fabric> inner) {
         auto hooked = std::make_unique<HookedFabric>(std::move(inner));

@@ -9,7 +9,7 @@ namespace {
 
 constexpr std::size_t kPayloadSize = 300'000;
 
-TransportSetup reconnecting(PeerId self) {
+ChannelsSetup reconnecting(PeerId self) {
   return {.self = self,
           .peers = 2,
           .payload_size_max = kPayloadSize,
@@ -107,7 +107,7 @@ class UnreachablePeer : public ::testing::Test {
 
   ManualClock clock_;
   const std::unique_ptr<Fabric> fabric_ = make_tcp({.use_shared_memory = false}).value();
-  Transport transport_{reconnecting(0), *fabric_, clock_};
+  Channels transport_{reconnecting(0), *fabric_, clock_};
   TransportEvents events_;
 };
 

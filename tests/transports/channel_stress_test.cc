@@ -60,7 +60,7 @@ class ChannelLong : public ChannelBackendsFixture {
   void transfer(const FaultOptions& faults) {
     End ends[2];
     for (const PeerId id : {0u, 1u}) {
-      TransportSetup options = setup(id, kSizeMax);
+      ChannelsSetup options = setup(id, kSizeMax);
       options.checksum = false;  // the test must find what a checksum would repair
       options.resend_after = std::chrono::milliseconds(2);
       options.reconnect_timeout = std::chrono::minutes(1);

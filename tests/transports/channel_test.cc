@@ -61,7 +61,7 @@ TEST_P(ChannelStream, DeliversEachPayloadOnceAndInOrder) {
     FaultyFabric* faulty[2] = {};
     Node nodes[2];
     for (PeerId id : {0u, 1u}) {
-      TransportSetup setup = ChannelWorld::setup(id);
+      ChannelsSetup setup = ChannelWorld::setup(id);
       setup.window = c.window;
       setup.checksum = c.checksum;
       setup.zero_copy_min_bytes = c.zero_copy ? 20 : kZeroCopyDisabled;
@@ -208,7 +208,7 @@ TEST_P(ChannelCredits, RecoverFromLostAck) {
     hooks = made.get();
     return made;
   };
-  TransportSetup setup = ChannelWorld::setup(1);
+  ChannelsSetup setup = ChannelWorld::setup(1);
   setup.window = 1;
   Node b = world_.make(setup, unreliable);
   Node a = world_.make(ChannelWorld::setup(0), unreliable);
@@ -242,7 +242,7 @@ TEST_P(ChannelCredits, WaitForRetransmission) {
     hooks = made.get();
     return made;
   };
-  TransportSetup setup = ChannelWorld::setup(1);
+  ChannelsSetup setup = ChannelWorld::setup(1);
   setup.window = 1;
   Node b = world_.make(setup, unreliable);
   Node a = world_.make(ChannelWorld::setup(0), unreliable);
@@ -274,7 +274,7 @@ TEST_P(ChannelCredits, WaitForRetransmission) {
 
 // Time zero must not mean "never", because a manual clock starts at zero.
 TEST_P(ChannelTime, HandlesTimeZero) {
-  TransportSetup setup = ChannelWorld::setup(0);
+  ChannelsSetup setup = ChannelWorld::setup(0);
   Node b = world_.make(ChannelWorld::setup(1));
   HookedFabric* hooks = nullptr;
   Node a = world_.make(setup, [&](std::unique_ptr<Fabric> inner) {
@@ -342,7 +342,7 @@ TEST(ChannelBuffers, ReturnsMulticastBufferOnce) {
   std::vector<Node> nodes;
   std::vector<Node*> all;
   std::vector<PeerId> others;
-  TransportSetup setup = ChannelWorld::setup(0, n);
+  ChannelsSetup setup = ChannelWorld::setup(0, n);
   setup.send_buffers_max = 1;
   for (PeerId id = 0; id < n; ++id) {
     setup.self = id;
@@ -389,7 +389,7 @@ TEST(ChannelBuffers, ReturnsMulticastBufferOnce) {
 }
 
 TEST_P(ChannelBuffers, LeaseWouldBlockWhenExhausted) {
-  TransportSetup setup = ChannelWorld::setup(0);
+  ChannelsSetup setup = ChannelWorld::setup(0);
   setup.send_buffers_max = 3;
   Node a = world_.make(setup);
   std::vector<SendBuffer> leased;
@@ -435,7 +435,7 @@ TEST(ChannelBasics, LargeSlotsAreAnOddMultipleOf8KiB) {
   for (const std::size_t payload : {std::size_t{1} << 20, std::size_t{1} << 22, (std::size_t{1} << 22) + 8,
                                     (std::size_t{1} << 22) - 8192}) {
     ChannelWorld world;
-    TransportSetup setup = ChannelWorld::setup(0);
+    ChannelsSetup setup = ChannelWorld::setup(0);
     setup.payload_size_max = payload;
     Node node = world.make(setup);
     RawPeer raw_peer(1, world.hub);
@@ -456,7 +456,7 @@ TEST(ChannelBasics, ConnectsLazilyAmong200Peers) {
   std::vector<Node> nodes;
   std::vector<Node*> all;
   for (PeerId id = 0; id < n; ++id) {
-    TransportSetup setup = ChannelWorld::setup(id, n);
+    ChannelsSetup setup = ChannelWorld::setup(id, n);
     setup.payload_size_max = 16;
     nodes.push_back(world.make(setup));
   }

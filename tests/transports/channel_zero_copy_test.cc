@@ -8,8 +8,8 @@
 namespace gossamer::testing::channel_zero_copy_test {
 namespace {
 
-TransportSetup zero_copy_setup(PeerId self, std::size_t peers = 2) {
-  TransportSetup setup = ChannelWorld::setup(self, peers);
+ChannelsSetup zero_copy_setup(PeerId self, std::size_t peers = 2) {
+  ChannelsSetup setup = ChannelWorld::setup(self, peers);
   setup.zero_copy_min_bytes = 20;
   return setup;
 }
@@ -69,7 +69,7 @@ class MappingFabric final : public ForwardingFabric {
 class ChannelZeroCopy : public ::testing::Test {
  protected:
   // Creates a node with a HookedFabric.
-  Node hooked(PeerId id, HookedFabric** hooks, TransportSetup setup) {
+  Node hooked(PeerId id, HookedFabric** hooks, ChannelsSetup setup) {
     setup.self = id;
     return world_.make(setup, [hooks](std::unique_ptr<Fabric> inner) {
       auto made = std::make_unique<HookedFabric>(std::move(inner));
@@ -106,7 +106,7 @@ TEST_F(ChannelZeroCopy, ReturnsBufferAfterLastRelease) {
   constexpr std::size_t n = 4;
   HookedFabric* hooks = nullptr;
   std::vector<Node> nodes;
-  TransportSetup setup = zero_copy_setup(0, n);
+  ChannelsSetup setup = zero_copy_setup(0, n);
   setup.send_buffers_max = 2;
   nodes.push_back(hooked(0, &hooks, setup));
   for (PeerId id = 1; id < n; ++id) nodes.push_back(world_.make(zero_copy_setup(id, n)));
@@ -162,7 +162,7 @@ TEST_F(ChannelZeroCopy, PayloadOutlivesSender) {
   b.transport->release(arrivals[1]);
   EXPECT_EQ(first_difference(arrivals[0].bytes, 1), 100u) << "only the other payload was released";
   // The sender restarts and reuses the same sequence numbers.
-  TransportSetup setup = zero_copy_setup(0);
+  ChannelsSetup setup = zero_copy_setup(0);
   setup.incarnation = 2;
   Node second = world_.make(setup);
   ChannelWorld::introduce(second, b);
@@ -183,7 +183,7 @@ TEST_F(ChannelZeroCopy, PayloadOutlivesSender) {
 // The receiver keeps reading, unaware that the sender has dropped it.
 TEST_F(ChannelZeroCopy, DroppedReceiverCanStillRead) {
   HookedFabric* hooks = nullptr;
-  TransportSetup setup = zero_copy_setup(0);
+  ChannelsSetup setup = zero_copy_setup(0);
   setup.send_buffers_max = 4;
   Node a = hooked(0, &hooks, setup), b = world_.make(zero_copy_setup(1));
   ChannelWorld::introduce_both(a, b);
@@ -241,14 +241,13 @@ TEST_F(ChannelZeroCopy, FallsBackToCopy) {
         << "no bytes count as zero-copy";
     EXPECT_GT(a.transport->traffic().bytes_sent, before + 20 * 50);
     // All send buffers must be back in the pool.
-    for (std::size_t i = 0; i < TransportSetup{}.send_buffers_max; ++i)
-      ASSERT_TRUE(a.transport->lease()) << i;
+    for (std::size_t i = 0; i < ChannelsSetup{}.send_buffers_max; ++i) ASSERT_TRUE(a.transport->lease()) << i;
   }
 }
 
 // Peer 1 releases nothing; peer 2 still gets its payloads.
 TEST_F(ChannelZeroCopy, SlowReaderDoesNotBlockOthers) {
-  TransportSetup setup = zero_copy_setup(0, 3);
+  ChannelsSetup setup = zero_copy_setup(0, 3);
   setup.window = 8;
   setup.send_buffers_max = 4;
   Node a = world_.make(setup);
@@ -313,7 +312,7 @@ TEST_F(ChannelZeroCopy, UnmapsUnusedBuffers) {
   }
   EXPECT_TRUE(b.events.faults.empty());
   EXPECT_GT(max_mapped, 2u) << "regions that are used again stay mapped";
-  EXPECT_LE(max_mapped, 2 * TransportSetup{}.window + 3);
+  EXPECT_LE(max_mapped, 2 * ChannelsSetup{}.window + 3);
   b.transport->drop_peer(0);
   EXPECT_EQ(mapped, 0u);
 }
@@ -321,18 +320,18 @@ TEST_F(ChannelZeroCopy, UnmapsUnusedBuffers) {
 // The acknowledgement that frees the zero-copy buffer is lost.
 TEST_F(ChannelZeroCopy, RecoversFromLostAck) {
   HookedFabric* hooks = nullptr;
-  TransportSetup setup = zero_copy_setup(0);
+  ChannelsSetup setup = zero_copy_setup(0);
   setup.window = 4;
   setup.send_buffers_max = 2;
   Node a = hooked(0, &hooks, setup);
   HookedFabric* other = nullptr;
   Node b = hooked(1, &other, setup);
-  // A Transport reads `reliable` in its constructor, so make new ones.
+  // A Channels object reads `reliable` in its constructor, so make new ones.
   hooks->reliable = other->reliable = false;
   setup.self = 0;
-  a.transport = std::make_unique<Transport>(setup, *a.fabric, world_.clock);
+  a.transport = std::make_unique<Channels>(setup, *a.fabric, world_.clock);
   setup.self = 1;
-  b.transport = std::make_unique<Transport>(setup, *b.fabric, world_.clock);
+  b.transport = std::make_unique<Channels>(setup, *b.fabric, world_.clock);
   ChannelWorld::introduce_both(a, b);
   world_.connect(a, b);
   a.send(1, 100, 1);

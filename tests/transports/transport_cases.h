@@ -1,4 +1,4 @@
-// Transport configurations for the multi-process tests.
+// Channels configurations for the multi-process tests.
 #pragma once
 
 #include <memory>

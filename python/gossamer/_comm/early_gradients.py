@@ -34,7 +34,8 @@ class EarlyGradients:
     """Adds the gradients to the runtime's average in reverse order, each as soon as it is ready.
 
     The runtime copies them, so the script sees its own gradients until ``ExactReducer`` completes the
-    average. The result does not depend on what was added early. See ``runtime/session/exchange/exact_steps.h``.
+    average. The result does not depend on what was added early. See
+    ``runtime/session/exchange/exact_steps.h``.
 
     Args:
         comm: The peer's communicator.

@@ -1,4 +1,6 @@
-"""Makes each host one peer if the script has not chosen. runtime/worker/host_survey.h decides which runs qualify.
+"""Makes each host one peer if the script has not chosen.
+
+runtime/worker/host_discovery.h decides which runs qualify.
 
 The groups are private. They need no ``init_process_group()``, and the script may call it, or
 ``destroy_process_group()``, at any time.
@@ -63,9 +65,9 @@ class HostGrouping:
                 rendezvous_port=port,
                 store_port=listener.getsockname()[1],
             )
-            survey = options.survey_hosts(size, world_size, json.dumps(own))
-            self._obstacle, self._per_host = survey.obstacle, survey.local_world_size
-            processes = [_Process(*json.loads(message)) for message in survey.messages]
+            discovery = options.discover_hosts(size, world_size, json.dumps(own))
+            self._obstacle, self._per_host = discovery.obstacle, discovery.local_world_size
+            processes = [_Process(*json.loads(message)) for message in discovery.messages]
             ranks_by_host: dict[str, list[int]] = {}
             for rank, process in enumerate(processes):
                 ranks_by_host.setdefault(process.host, []).append(rank)
@@ -81,10 +83,10 @@ class HostGrouping:
                 return
 
             ranks = ranks_by_host[own.host]
-            local_rank = ranks.index(survey.rank)
+            local_rank = ranks.index(discovery.rank)
             store = _open_store(listener, processes[ranks[0]].store_port, local_rank)
         counterpart = processes[nodes[0][local_rank]]  # on the host of rank 0
-        rendezvous = f"{survey.root_prefix}{counterpart.rendezvous_port}"
+        rendezvous = f"{discovery.root_prefix}{counterpart.rendezvous_port}"
         self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
 
     def warn_about_cost(self, worker: Worker) -> None:

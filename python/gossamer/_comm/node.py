@@ -2,7 +2,8 @@
 
 The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
 have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
-docs/gpu.md and docs/large-models.md, and runtime/worker/node_membership.h for how a node enters an elastic run.
+docs/gpu.md and docs/large-models.md, and runtime/worker/node_membership.h for how a node enters an elastic
+run.
 """
 
 import contextlib
@@ -444,8 +445,8 @@ class Node:
         own_listeners = self.all_gather((socket.gethostname(), port))
 
         def meet_leaders() -> tuple[int, str, list[str]]:
-            survey = options.survey_nodes(json.dumps(own_listeners))
-            return survey.rank, survey.root_prefix, survey.messages
+            discovery = options.discover_nodes(json.dumps(own_listeners))
+            return discovery.rank, discovery.root_prefix, discovery.messages
 
         node_rank, root_prefix, messages = self.group.run_on_leader(meet_leaders)
         listeners_by_node = [json.loads(message) for message in messages]

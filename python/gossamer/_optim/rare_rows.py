@@ -34,7 +34,7 @@ class _Table:
 
 
 def _sample_rows(numbers: Tensor, values: Tensor, size: int) -> Tensor:
-    """Starts copying a ``RowOverlap::Sample`` (gossip/update/row_overlap.h) of a coalesced gradient to the host."""
+    """Starts copying a ``RowOverlap::Sample`` (row_overlap.h) of a coalesced gradient to the host."""
     hashes = numbers * 1327217885 % 2**31  # Fibonacci hashing
     hashes, chosen = hashes.topk(min(size, len(numbers)), largest=False)
     rows = values[chosen].unsqueeze(-1).flatten(1)

@@ -94,7 +94,9 @@ class SimulatedHost(Protocol):
 
 @dataclasses.dataclass
 class Ending:
-    """The parts of ``Worker.finish()`` that only a front end can provide. See FinishOptions in runtime/worker/worker.h.
+    """The parts of ``Worker.finish()`` that only a front end can provide.
+
+    See FinishOptions in runtime/worker/worker.h.
 
     Attributes:
         test: The script's evaluation.

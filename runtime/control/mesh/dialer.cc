@@ -130,13 +130,14 @@ void Dialer::on_call(const wire::Call& call) {
   if (answered_.size() > kRememberedCalls) answered_.pop_front();
 
   Connector::Request route = route_to(caller, kCallBackTimeout);
-  const Knock knock{Knock::Kind::call_back, static_cast<std::uint16_t>(route.slot), call.number()};
-  route.slot = 0;  // this knock replaces the challenge
+  const ConnectionPreamble preamble{ConnectionPreamble::Kind::call_back,
+                                    static_cast<std::uint16_t>(route.slot), call.number()};
+  route.slot = 0;  // this preamble replaces the challenge
   route.expected.reset();
-  Connector::start(io_, std::move(route), [this, knock](error_code error, const SocketPtr& socket) {
-    if (!error && members_.in_run() && send_at_once(*socket, boost::asio::buffer(knock.pack())))
+  Connector::start(io_, std::move(route), [this, preamble](error_code error, const SocketPtr& socket) {
+    if (!error && members_.in_run() && send_at_once(*socket, boost::asio::buffer(preamble.pack())))
       return listener_.add(std::move(*socket));
-    std::erase(answered_, knock.number);  // the caller may still be repeating it
+    std::erase(answered_, preamble.number);  // the caller may still be repeating it
   });
 }
 

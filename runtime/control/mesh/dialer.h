@@ -9,7 +9,7 @@
 #include <map>
 
 #include "runtime/control/mesh/member_table.h"
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 #include "runtime/control/net/listener.h"
 
 namespace gossamer::control {

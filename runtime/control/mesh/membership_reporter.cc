@@ -70,7 +70,7 @@ Roster MembershipReporter::report_joined(bool started) {
         rank, incarnations[rank],
         {Errc::peer_gone, fmt::format("rank {} {} before this peer joined", rank, left ? "left" : "died")});
   }
-  mailbox_.initialize(std::move(incarnations), std::move(departed), run_ended);
+  event_queue_.initialize(std::move(incarnations), std::move(departed), run_ended);
 
   const wire::Member& local = members_.local();
   if (started)
@@ -87,7 +87,7 @@ void MembershipReporter::report_departure(const wire::Departure& departure) {
   if (is_graceful(departure.kind())) {
     log_.debug("control: {} left", peer);
     send_window_.close(rank, departure.incarnation(), {Errc::peer_gone, peer + " has left"});
-    return mailbox_.add_departed(rank, departure.kind() == wire::Departure::LEFT);
+    return event_queue_.add_departed(rank, departure.kind() == wire::Departure::LEFT);
   }
   // Debug level, because the session reports the death together with its consequences.
   log_.debug("control: rank {} (host {}, pid {}) is dead: {}; silent for {:.3f} s; detected by rank {}", rank,
@@ -95,35 +95,36 @@ void MembershipReporter::report_departure(const wire::Departure& departure) {
              seconds(Duration(departure.silent_ns())), departure.detected_by());
   send_window_.close(rank, departure.incarnation(),
                      {Errc::peer_gone, fmt::format("{} is dead: {}", peer, describe(departure.kind()))});
-  mailbox_.add(make_death(departure, member.pid()));
+  event_queue_.add(make_death(departure, member.pid()));
 }
 
 void MembershipReporter::report_unseen_departure(const wire::Departure& departure) {
-  mailbox_.add_unseen(make_death(departure, 0));
+  event_queue_.add_unseen(make_death(departure, 0));
 }
 
 void MembershipReporter::report_arrival(PeerId rank) {
   const wire::Member& member = members_[rank];
   log_.debug("control: rank {} (host {}, pid {}) rejoined as incarnation {}", rank, member.host(),
              member.pid(), member.incarnation());
-  mailbox_.add(make_entry(rank));
+  event_queue_.add(make_entry(rank));
 }
 
 void MembershipReporter::report_broadcast(const wire::Broadcast& broadcast) {
-  mailbox_.add(Message{broadcast.rank(), broadcast.topic(), broadcast.content()}, broadcast.incarnation());
+  event_queue_.add(Message{broadcast.rank(), broadcast.topic(), broadcast.content()},
+                   broadcast.incarnation());
 }
 
 void MembershipReporter::report_leaving() {
   send_window_.close_all({Errc::peer_gone, "this peer is leaving"});
 }
 
-void MembershipReporter::report_left() { mailbox_.set_error({Errc::peer_gone, "this peer has left"}); }
+void MembershipReporter::report_left() { event_queue_.set_error({Errc::peer_gone, "this peer has left"}); }
 
 void MembershipReporter::report_evicted(const std::string& reason) {
   log_.error("control: evicted from the run: {}", reason);
   const Error error{Errc::timed_out, reason};  // eviction usually follows a heartbeat timeout
   send_window_.close_all(error);
-  mailbox_.set_error(error);
+  event_queue_.set_error(error);
 }
 
 }  // namespace gossamer::control

@@ -1,7 +1,7 @@
-// Publishes membership events to the application through the Mailbox, the SendWindow and the log.
+// Publishes membership events to the application through the EventQueue, the SendWindow and the log.
 #pragma once
 
-#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/event_queue.h"
 #include "runtime/control/mesh/member_table.h"
 #include "runtime/control/mesh/send_window.h"
 
@@ -9,8 +9,8 @@ namespace gossamer::control {
 
 class MembershipReporter {
  public:
-  MembershipReporter(const MemberTable& members, Mailbox& mailbox, SendWindow& send_window, Log& log)
-      : members_(members), mailbox_(mailbox), send_window_(send_window), log_(log) {}
+  MembershipReporter(const MemberTable& members, EventQueue& event_queue, SendWindow& send_window, Log& log)
+      : members_(members), event_queue_(event_queue), send_window_(send_window), log_(log) {}
 
   // Enables sending and receiving, and returns the result of Control::join(). `started` is true if this peer
   // joined a run in progress.
@@ -24,16 +24,16 @@ class MembershipReporter {
   void report_leaving();
   void report_left();
   void report_evicted(const std::string& reason);
-  Result<> status() const { return mailbox_.membership_status(); }
+  Result<> status() const { return event_queue_.membership_status(); }
   // Whether a member has left at the end of the run.
-  bool run_ended() const { return mailbox_.run_ended(); }
+  bool run_ended() const { return event_queue_.run_ended(); }
 
  private:
   Roster::Entry make_entry(PeerId rank) const;
   Death make_death(const wire::Departure& departure, std::int64_t pid) const;
 
   const MemberTable& members_;
-  Mailbox& mailbox_;
+  EventQueue& event_queue_;
   SendWindow& send_window_;
   Log& log_;
 };

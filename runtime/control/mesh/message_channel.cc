@@ -14,10 +14,10 @@ constexpr std::uint64_t kMaxReservedBytes = std::uint64_t{64} << 20;
 }  // namespace
 
 MessageChannel::MessageChannel(std::size_t peers, const MemberTable& members, PeerConnections& connections,
-                               Mailbox& mailbox, SendWindow& send_window, Log& log)
+                               EventQueue& event_queue, SendWindow& send_window, Log& log)
     : members_(members),
       connections_(connections),
-      mailbox_(mailbox),
+      event_queue_(event_queue),
       send_window_(send_window),
       log_(log),
       senders_(peers),
@@ -87,7 +87,7 @@ Result<> MessageChannel::resume(PeerId rank, std::uint64_t received) {
   wire::Ack ack;
   ack.set_cost(received);
   GOSSAMER_TRY(on_ack(rank, ack));
-  mailbox_.add(Message{rank, std::string(kReconnectedTopic), {}}, members_[rank].incarnation());
+  event_queue_.add(Message{rank, std::string(kReconnectedTopic), {}}, members_[rank].incarnation());
   return {};
 }
 
@@ -106,10 +106,10 @@ Result<> MessageChannel::on_chunk(PeerId rank, const wire::Chunk& chunk, const s
   receiver.partial->bytes += payload;
   receiver.received += cost_of(payload.size());
   if (receiver.partial->bytes.size() == chunk.total()) {
-    mailbox_.add(std::move(*receiver.partial), members_[rank].incarnation());
+    event_queue_.add(std::move(*receiver.partial), members_[rank].incarnation());
     receiver.partial.reset();
   }
-  receiver.ack_withheld = mailbox_.apply_backpressure();
+  receiver.ack_withheld = event_queue_.apply_backpressure();
   if (!receiver.ack_withheld) acknowledge(rank);
   return {};
 }

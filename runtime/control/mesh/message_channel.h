@@ -1,7 +1,7 @@
 // Chunking, reassembly and flow control for application messages.
 //
 // A sender keeps a bounded number of unacknowledged bytes in flight per peer. A receiver withholds
-// acknowledgements while its Mailbox is full. Heartbeats and membership changes bypass flow control.
+// acknowledgements while its EventQueue is full. Heartbeats and membership changes bypass flow control.
 // A message is kept until it is acknowledged, so that sending can resume after a reconnection.
 #pragma once
 
@@ -11,7 +11,7 @@
 #include <string>
 #include <vector>
 
-#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/event_queue.h"
 #include "runtime/control/mesh/peer_connections.h"
 #include "runtime/control/mesh/send_window.h"
 
@@ -23,7 +23,7 @@ inline constexpr std::size_t kTopicLimit = 255;
 class MessageChannel {
  public:
   MessageChannel(std::size_t peers, const MemberTable& members, PeerConnections& connections,
-                 Mailbox& mailbox, SendWindow& send_window, Log& log);
+                 EventQueue& event_queue, SendWindow& send_window, Log& log);
 
   // REQUIRES: the message has acquired space in the SendWindow.
   void send(PeerId to, Incarnation incarnation, std::string topic, std::shared_ptr<const std::string> bytes);
@@ -34,7 +34,7 @@ class MessageChannel {
   // Errors: corrupt if the frame violates the protocol.
   Result<> on_chunk(PeerId rank, const wire::Chunk& chunk, const std::string& payload);
   Result<> on_ack(PeerId rank, const wire::Ack& ack);
-  // Sends the acknowledgements that were withheld while the Mailbox was full.
+  // Sends the acknowledgements that were withheld while the EventQueue was full.
   void resume_receiving();
 
   // The cumulative cost of all chunks received from a peer.
@@ -73,7 +73,7 @@ class MessageChannel {
 
   const MemberTable& members_;
   PeerConnections& connections_;
-  Mailbox& mailbox_;
+  EventQueue& event_queue_;
   SendWindow& send_window_;
   Log& log_;
   std::vector<Sender> senders_;

@@ -91,21 +91,21 @@ void ControlLink::start(Router* router) {
 
 // Allocates TLS state only after the first byte of a handshake, so that idle connections stay cheap. Other
 // data may come from a peer without a key, which gets an unencrypted rejection.
-void ControlLink::detect_protocol(Router* router, bool has_knocked) {
+void ControlLink::detect_protocol(Router* router, bool has_preamble) {
   stream_.socket().async_wait(
-      asio::ip::tcp::socket::wait_read, [self = shared_from_this(), router, has_knocked](error_code error) {
+      asio::ip::tcp::socket::wait_read, [self = shared_from_this(), router, has_preamble](error_code error) {
         if (self->handler_ == nullptr) return;
         constexpr unsigned char kHandshake = 22;  // TLS record type
         unsigned char first = 0;
         if (!error) self->stream_.socket().non_blocking(true, error);
         if (!error)
           self->stream_.socket().receive(asio::buffer(&first, 1), asio::socket_base::message_peek, error);
-        if (error == asio::error::would_block) return self->detect_protocol(router, has_knocked);
+        if (error == asio::error::would_block) return self->detect_protocol(router, has_preamble);
         if (error)
           return self->close(SocketStream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
         const auto outcome =
-            router ? router->route(self->stream_.socket(), has_knocked) : Router::Outcome::control;
-        if (outcome == Router::Outcome::knocked) return self->detect_protocol(router, true);
+            router ? router->route(self->stream_.socket(), has_preamble) : Router::Outcome::control;
+        if (outcome == Router::Outcome::preamble) return self->detect_protocol(router, true);
         if (outcome == Router::Outcome::taken) return self->close(CloseReason::end_of_stream);
         if (self->tls_ == nullptr) return self->start_io();
         if (first == kHandshake) return self->encrypt(SocketStream::Encrypted::server);

@@ -74,11 +74,12 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
   class Router {
    public:
     enum class Outcome : std::uint8_t {
-      control,  // the link continues
-      knocked,  // the router has consumed a knock (knock.h), and needs to see the following bytes
-      taken,    // the router has taken the socket
+      control,   // the link continues
+      preamble,  // the router has consumed a preamble (connection_preamble.h), and needs to see the following
+                 // bytes
+      taken,     // the router has taken the socket
     };
-    virtual Outcome route(boost::asio::ip::tcp::socket& socket, bool has_knocked) = 0;
+    virtual Outcome route(boost::asio::ip::tcp::socket& socket, bool has_preamble) = 0;
 
    protected:
     ~Router() = default;
@@ -139,7 +140,7 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
     std::size_t size = 0;
   };
 
-  void detect_protocol(Router* router, bool has_knocked = false);
+  void detect_protocol(Router* router, bool has_preamble = false);
   void encrypt(SocketStream::Encrypted::handshake_type side);
   void start_io();
   void read_header();

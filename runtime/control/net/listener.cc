@@ -16,10 +16,10 @@ constexpr std::size_t kMaxPending = 256;
 
 }  // namespace
 
-Listener::Listener(boost::asio::io_context& io, std::size_t peers, Switchboard& switchboard, LinkPool& links,
-                   RateLimitedWarnings& warnings, Observer& observer)
+Listener::Listener(boost::asio::io_context& io, std::size_t peers, PortMultiplexer& multiplexer,
+                   LinkPool& links, RateLimitedWarnings& warnings, Observer& observer)
     : peers_(peers),
-      switchboard_(switchboard),
+      multiplexer_(multiplexer),
       links_(links),
       warnings_(warnings),
       observer_(observer),
@@ -38,7 +38,7 @@ Result<> Listener::bind(const Tcp::endpoint& endpoint, bool dual_stack, std::uin
   if (!error) endpoint_ = acceptor_.local_endpoint(error);
   if (!error && slot == 0) return {};
   if (!error) {
-    const Result<> taken = switchboard_.take_slot(endpoint_, slot);
+    const Result<> taken = multiplexer_.take_slot(endpoint_, slot);
     if (taken)
       set_close_on_fork(acceptor_.native_handle(), true);
     else
@@ -118,7 +118,7 @@ void Listener::stop() {
   // Frees the port even if a forked child has inherited the socket.
   if (acceptor_.is_open()) ::shutdown(acceptor_.native_handle(), SHUT_RDWR);
   close();
-  switchboard_.stop();
+  multiplexer_.stop();
   retry_timer_.cancel();
 }
 

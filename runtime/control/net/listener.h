@@ -10,7 +10,7 @@
 
 #include "runtime/control/net/addresses.h"
 #include "runtime/control/net/link_pool.h"
-#include "runtime/control/net/switchboard.h"
+#include "runtime/control/net/port_multiplexer.h"
 
 namespace gossamer::control {
 
@@ -26,14 +26,14 @@ class Listener final : private ControlLink::Handler {
     ~Observer() = default;
   };
 
-  Listener(boost::asio::io_context& io, std::size_t peers, Switchboard& switchboard, LinkPool& links,
+  Listener(boost::asio::io_context& io, std::size_t peers, PortMultiplexer& multiplexer, LinkPool& links,
            RateLimitedWarnings& warnings, Observer& observer);
   ~Listener() { close(); }
 
   // With a `slot`, shares the port, and takes that slot or the next free one.
   // May be called again after a failure. Errors: address_in_use, io.
   Result<> bind(const Tcp::endpoint& endpoint, bool dual_stack, std::uint16_t slot);
-  std::uint16_t slot() const { return switchboard_.slot(); }
+  std::uint16_t slot() const { return multiplexer_.slot(); }
   const Tcp::endpoint& endpoint() const { return endpoint_; }
 
   void start() { accept(); }
@@ -63,7 +63,7 @@ class Listener final : private ControlLink::Handler {
   bool drop_oldest();
 
   const std::size_t peers_;
-  Switchboard& switchboard_;
+  PortMultiplexer& multiplexer_;
   LinkPool& links_;
   RateLimitedWarnings& warnings_;
   Observer& observer_;

@@ -46,7 +46,7 @@ void make_printable(wire::Frame& frame) {
     case wire::Frame::kRosterSource: return clean(frame.mutable_roster_source()->mutable_address());
     case wire::Frame::kRejection: return clean(frame.mutable_rejection()->mutable_reason());
     case wire::Frame::kWaiting: return clean(frame.mutable_waiting()->mutable_status());
-    case wire::Frame::kInvitation: return clean(frame.mutable_invitation()->mutable_address());
+    case wire::Frame::kRunAnnouncement: return clean(frame.mutable_run_announcement()->mutable_address());
     case wire::Frame::kHello:
       if (frame.hello().has_arrival()) clean(frame.mutable_hello()->mutable_arrival());
       return;

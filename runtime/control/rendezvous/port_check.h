@@ -4,7 +4,7 @@
 #pragma once
 
 #include "runtime/control/control.h"
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 
 namespace gossamer::control {
 

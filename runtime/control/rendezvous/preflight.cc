@@ -11,7 +11,7 @@
 #include <cstring>
 #include <filesystem>
 
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 
 namespace gossamer {
 namespace {

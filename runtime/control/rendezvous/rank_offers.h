@@ -1,4 +1,4 @@
-// Offers vacant ranks to the launchers of invited machines (see request_rank() in inquiry.h).
+// Offers vacant ranks to the launchers of invited machines (see request_rank() in join_query.h).
 //
 // A script may need minutes to join, or fail before it does. A rank is therefore reserved for as long as the
 // launcher keeps its connection open, and not for a fixed time.

@@ -57,7 +57,7 @@ Rendezvous::Rendezvous(boost::asio::io_context& io, const ControlOptions& option
       coordinator_(options, links, warnings, log, std::bind_front(&Rendezvous::finish, this)),
       client_(io, options, links, log, std::bind_front(&Rendezvous::finish, this),
               [this] { become_coordinator(); }),
-      scout_(io, options, links, std::bind_front(&Rendezvous::on_invitation, this)),
+      discovery_(io, options, links, std::bind_front(&Rendezvous::on_announcement, this)),
       request_(make_request(options)),
       timer_(io) {}
 
@@ -243,16 +243,16 @@ void Rendezvous::become_coordinator() {
     log_.debug("control: rendezvous for {} peers at {}", options_.peers, address());
   else
     log_.info("control: rendezvous for {} peers at {}", options_.peers, address());
-  scout_.tick();
+  discovery_.tick();
   listener_.replay_deferred();
   coordinator_.progress();
 }
 
 bool Rendezvous::handle(ControlLink& link, const wire::Frame& frame) {
   if (frame.has_join()) return on_join(link, frame);
-  if (frame.has_invitation()) {
+  if (frame.has_run_announcement()) {
     link.finish(kCloseTimeout);
-    on_invitation(frame.invitation());
+    on_announcement(frame.run_announcement());
     return true;
   }
   if (frame.has_roster_request()) {
@@ -312,13 +312,13 @@ void Rendezvous::answer_former_member(ControlLink& link, const wire::Join& join)
   link.finish(kRejectionTimeout);
 }
 
-void Rendezvous::on_invitation(const wire::Invitation& invitation) {
-  const auto address = parse_host_port(invitation.address());
+void Rendezvous::on_announcement(const wire::RunAnnouncement& announcement) {
+  const auto address = parse_host_port(announcement.address());
   const bool same_run =
-      invitation.protocol() == kProtocolVersion && invitation.run_hash() == options_.run_hash;
+      announcement.protocol() == kProtocolVersion && announcement.run_hash() == options_.run_hash;
   const bool coordinating =
       state_ == State::idle ? start_as_coordinator_ : state_ == State::coordinator && !coordinator_.failed();
-  if (options_.elastic && same_run && coordinating && invitation.address().empty()) {
+  if (options_.elastic && same_run && coordinating && announcement.address().empty()) {
     if (!std::exchange(knows_closed_run_, true))
       log_.warn(
           "control: the run still has members, but none accepts connections; waiting until they give up, or "
@@ -326,15 +326,15 @@ void Rendezvous::on_invitation(const wire::Invitation& invitation) {
     return coordinator_.postpone_start();
   }
   if (!options_.elastic || !address || !same_run || !coordinating)
-    return log_.debug("control: ignoring an invitation from {}", invitation.address());
+    return log_.debug("control: ignoring an announcement from {}", announcement.address());
 
-  log_.info("control: the run is already in progress; rejoining through {}", invitation.address());
+  log_.info("control: the run is already in progress; rejoining through {}", announcement.address());
   target_ = {.address = *address, .loopback = is_loopback_literal(address->host)};
-  client_.set_fallbacks(invitation.fallback_addresses());
+  client_.set_fallbacks(announcement.fallback_addresses());
   start_as_coordinator_ = false;
   if (state_ == State::idle) return listener_.replay_deferred();  // redirects the deferred requests
-  wire::Frame redirect = make_redirect(invitation.address());
-  *redirect.mutable_redirect()->mutable_fallback_addresses() = invitation.fallback_addresses();
+  wire::Frame redirect = make_redirect(announcement.address());
+  *redirect.mutable_redirect()->mutable_fallback_addresses() = announcement.fallback_addresses();
   coordinator_.redirect_all(redirect);
   become_client();
 }
@@ -376,8 +376,8 @@ void Rendezvous::tick() {
     next_log_ = steady_now() + std::chrono::minutes(1);
   }
   if (state_ != State::coordinator) return;
-  scout_.tick();
-  if (scout_.is_searching()) coordinator_.postpone_start();
+  discovery_.tick();
+  if (discovery_.is_searching()) coordinator_.postpone_start();
   coordinator_.tick();
 }
 

@@ -8,7 +8,7 @@
 #include "runtime/control/net/listener.h"
 #include "runtime/control/rendezvous/rendezvous_client.h"
 #include "runtime/control/rendezvous/rendezvous_coordinator.h"
-#include "runtime/control/rendezvous/scout.h"
+#include "runtime/control/rendezvous/run_discovery.h"
 
 namespace gossamer::control {
 
@@ -21,7 +21,7 @@ class Rendezvous {
   Result<> listen();
   // Returns the advertised host:port.
   std::string address() const;
-  // Returns ControlOptions::rendezvous, if it resolved at start-up and needs no knock.
+  // Returns ControlOptions::rendezvous, if it resolved at start-up and needs no preamble.
   const std::optional<Tcp::endpoint>& configured_endpoint() const { return configured_endpoint_; }
   bool is_coordinating() const { return state_ == State::coordinator; }
   // Returns this peer's Join.
@@ -60,7 +60,7 @@ class Rendezvous {
   Result<> bind_exactly(std::uint16_t port, bool shared);
   bool on_join(ControlLink& link, const wire::Frame& frame);
   void answer_former_member(ControlLink& link, const wire::Join& join);
-  void on_invitation(const wire::Invitation& invitation);
+  void on_announcement(const wire::RunAnnouncement& announcement);
   wire::Frame make_redirect(const std::string& address) const;
   void set_timeout(Duration timeout, bool extendable);
   std::string waiting_for() const;
@@ -71,14 +71,14 @@ class Rendezvous {
   Log& log_;
   RendezvousCoordinator coordinator_;
   RendezvousClient client_;
-  Scout scout_;
+  RunDiscovery discovery_;
 
   ListenAddress listen_address_;
   HostPort advertised_;  // ControlOptions::advertise
   std::optional<Tcp::endpoint> configured_endpoint_;
   std::vector<IpAddress> target_addresses_;  // of ControlOptions::rendezvous
   bool may_be_mapped_ = false;               // a gateway may map them to this peer
-  bool knows_closed_run_ = false;            // an invitation without an address has arrived
+  bool knows_closed_run_ = false;            // an announcement without an address has arrived
   RendezvousClient::Target target_;
   bool start_as_coordinator_ = false;
   wire::Join request_;

@@ -23,7 +23,7 @@
 
 #include "runtime/control/control.h"
 #include "runtime/control/net/addresses.h"
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 #include "runtime/control/net/link_pool.h"
 #include "runtime/control/rendezvous/rendezvous_result.h"
 

@@ -105,7 +105,7 @@ void RendezvousCoordinator::tick() {
     return broadcast_status();
   }
   if (!min_peers_since_) min_peers_since_ = steady_now();
-  // The missing ranks may be running already. Their Inviter needs time to prevent a second run.
+  // The missing ranks may be running already. Their RunAnnouncer needs time to prevent a second run.
   Duration delay = 3 * options_.heartbeat_interval;
   if (!state_->can_start_with(initial_peers())) delay = std::max(delay, options_.last_call);
   if (steady_now() - *min_peers_since_ < delay) return broadcast_status();

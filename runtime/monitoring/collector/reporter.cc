@@ -69,7 +69,7 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
   if (find_algorithm(run.algorithm)->exchanges != Exchanges::model || topology.peer_count() == 1) return;
   verdict_.emplace(run.synchronization.exact_steps, [this] {
     const SessionStats now = stats();
-    return Verdict::Counters{static_cast<double>(now.bytes_sent), seconds(now.waited)};
+    return SpeedupEstimate::Counters{static_cast<double>(now.bytes_sent), seconds(now.waited)};
   });
 }
 

@@ -22,7 +22,7 @@
 #include "runtime/monitoring/collector/status_reports.h"
 #include "runtime/monitoring/metrics/drift.h"
 #include "runtime/monitoring/metrics/messages.h"
-#include "runtime/monitoring/metrics/verdict.h"
+#include "runtime/monitoring/metrics/speedup_estimate.h"
 #include "runtime/monitoring/report/status_line.h"
 #include "runtime/session/session.h"
 
@@ -250,7 +250,7 @@ class Reporter final : public SessionObserver {
   Logged evaluated_;                             // like logged_, but never averaged
   std::map<std::string, double> final_scalars_;  // logged after the last rounds
 
-  std::optional<Verdict> verdict_;  // if the run gossips
+  std::optional<SpeedupEstimate> verdict_;  // if the run gossips
   std::string final_verdict_;
 
   std::optional<StatusReports> status_reports_;

@@ -113,24 +113,23 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                                                     buffer_budget(exchange, layout.size() * sizeof(float)) /
                                                     (limits.window * limits.payload_size));
   }
-  transport_ = std::make_unique<Transport>(
-      TransportSetup{.self = roster.self,
-                     .peers = peers,
-                     .incarnation = roster.peers[roster.self].incarnation,
-                     .run = mix_seed(exchange.seeds.exchange, layout.size()),
-                     .payload_size_max = limits.payload_size,
-                     .window = limits.window,
-                     .mailboxes_max = limits.mailboxes,
-                     .zero_copy_min_bytes = exchange.transport.zero_copy
-                                                ? TransportSetup{}.zero_copy_min_bytes
-                                                : kZeroCopyDisabled,
-                     .resend_after = world_.resend_after,
-                     // Long enough for the control plane to report a dead or partitioned peer first.
-                     .reconnect_timeout = elastic ? exchange.timeouts.heartbeat
-                                                  : exchange.timeouts.heartbeat + std::chrono::seconds(30),
-                     .keeps_reconnecting = elastic,
-                     .checksum = exchange.transport.checksum,
-                     .memory = stream().kind()},
+  transport_ = std::make_unique<Channels>(
+      ChannelsSetup{.self = roster.self,
+                    .peers = peers,
+                    .incarnation = roster.peers[roster.self].incarnation,
+                    .run = mix_seed(exchange.seeds.exchange, layout.size()),
+                    .payload_size_max = limits.payload_size,
+                    .window = limits.window,
+                    .mailboxes_max = limits.mailboxes,
+                    .zero_copy_min_bytes = exchange.transport.zero_copy ? ChannelsSetup{}.zero_copy_min_bytes
+                                                                        : kZeroCopyDisabled,
+                    .resend_after = world_.resend_after,
+                    // Long enough for the control plane to report a dead or partitioned peer first.
+                    .reconnect_timeout = elastic ? exchange.timeouts.heartbeat
+                                                 : exchange.timeouts.heartbeat + std::chrono::seconds(30),
+                    .keeps_reconnecting = elastic,
+                    .checksum = exchange.transport.checksum,
+                    .memory = stream().kind()},
       *world_.fabric, *world_.clock);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
   if (const BufferPlan& plan = mixers_->buffers(); plan.preallocates(stream().kind())) {

@@ -64,7 +64,7 @@ class DataPlane {
   LockedEngine lock() const { return {*engine_, *driver_}; }
   // Sleeps without driving the engine. Call it without the lock.
   void sleep(Duration length) const { driver_->sleep(length); }
-  Transport& transport() const { return *transport_; }
+  Channels& transport() const { return *transport_; }
   BucketMixers& mixers() const { return *mixers_; }
   Stream& stream() const { return *world_.stream; }
   DynamicTopology& topology() const { return *topology_; }
@@ -123,7 +123,7 @@ class DataPlane {
   std::unique_ptr<DynamicTopology> topology_;
   std::unique_ptr<Compressor> compressor_;
   std::unique_ptr<BucketMixers> mixers_;
-  std::unique_ptr<Transport> transport_;
+  std::unique_ptr<Channels> transport_;
   std::unique_ptr<Engine> engine_;
   std::unique_ptr<Driver> driver_;
 };

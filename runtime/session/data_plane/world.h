@@ -34,7 +34,7 @@ struct SessionWorld {
   std::unique_ptr<Fabric> preferred_fabric = {};
   bool is_launched = false;  // the hosts of a launcher's job are on one network
 
-  Duration resend_after = TransportSetup{}.resend_after;
+  Duration resend_after = ChannelsSetup{}.resend_after;
   // Payload buffers are enlarged until this many bytes can be in flight to one peer, so that the speed of a
   // broadcast does not depend on the size of the model.
   std::size_t min_window_bytes = std::size_t{1} << 20;

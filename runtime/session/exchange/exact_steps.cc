@@ -53,12 +53,12 @@ enum ExactFlag : std::uint16_t {
 }  // namespace
 
 Result<ExactSteps::Status> ExactSteps::agree(std::uint16_t flags, VectorView gradient, float magnitude) {
-  const auto combine = [this](const Agreement::Values& values) {
+  const auto combine = [this](const ControlAllReduce::Values& values) {
     std::uint16_t all = 0;
     std::set<std::uint64_t> sizes;
     std::set<std::string> formats;
     std::vector<float> magnitudes;
-    Agreement::Values digests;
+    ControlAllReduce::Values digests;
     // Peers that train come first, and of them those that do not follow.
     std::set<std::pair<int, PeerId>> sources;
     for (const auto& [peer, value] : values) {
@@ -173,7 +173,7 @@ bool ExactSteps::may_copy() const {
 }
 
 bool ExactSteps::overlaps_gradient(std::size_t size) const {
-  return may_copy() && Average::has_blocks(size, peers_.size(), data_.shares_hosts());
+  return may_copy() && PipelinedAllReduce::has_blocks(size, peers_.size(), data_.shares_hosts());
 }
 
 bool ExactSteps::is_overlapping() const { return data_.lock()->current_average().incomplete(); }

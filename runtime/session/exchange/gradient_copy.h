@@ -24,7 +24,7 @@ class GradientCopy {
   std::size_t missing() const { return missing_; }
 
   // Copies the last part.size missing elements, on the stream of `part`. Returns the argument `written` of
-  // Average::provide().
+  // PipelinedAllReduce::provide().
   std::function<bool()> add(const Vector& part);
   void release() { extra_ = {}; }
 

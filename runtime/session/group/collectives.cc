@@ -59,13 +59,14 @@ Result<std::string> Collectives::all_reduce(std::string_view value, const Reduce
   contribution.text(calls_.name());
   contribution.text(calls_.label());
   contribution.text(value);
-  Agreement& agreement = peers_.begin_agreement(contribution.string());
+  ControlAllReduce& all_reduce = peers_.begin_all_reduce(contribution.string());
   GOSSAMER_TRY(wait_.for_control([&] {
-    if (auto values = agreement.take_values()) agreement.decide(check_and_reduce(std::move(*values), reduce));
-    peers_.flush_agreement();
-    return agreement.result().has_value();
+    if (auto values = all_reduce.take_values())
+      all_reduce.decide(check_and_reduce(std::move(*values), reduce));
+    peers_.flush_all_reduce();
+    return all_reduce.result().has_value();
   }));
-  Reader reader(*agreement.result());
+  Reader reader(*all_reduce.result());
   std::string error = reader.text(), result = reader.text();
   if (!reader.ok()) return fail(Errc::corrupt, "received a malformed collective result");
   if (!error.empty()) return fail(Errc::invalid_argument, std::move(error));
@@ -165,7 +166,7 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
                                 std::uint32_t view) {
   const auto self = std::ranges::find(chain, peers_.rank());
   if (self == chain.end()) return true;
-  const Transfers::Tag tag = tag_of(peers_.agreement_id(), 0);
+  const Transfers::Tag tag = tag_of(peers_.all_reduce_id(), 0);
   const Elastic* const elastic = peers_.elastic();
   if (elastic) GOSSAMER_TRY(wait_.for_control([&] { return elastic->view().number >= view; }));
   const View participants = peers_.participants();
@@ -355,7 +356,8 @@ Result<> Collectives::begin_average(AverageTask task, Round number) {
   LockedEngine engine = data_.lock();
   View view = engine->view();
   view.broken = data_.separated();
-  std::vector<PeerId> partners = Average::neighbours(peers_.rank(), peers_.size(), task.shares_hosts);
+  std::vector<PeerId> partners =
+      PipelinedAllReduce::neighbours(peers_.rank(), peers_.size(), task.shares_hosts);
   if (!view.broken.empty())  // a tree may replace the ring
     for (PeerId peer = 0; peer < peers_.size(); ++peer) partners.push_back(peer);
   for (const PeerId peer : partners)

@@ -3,7 +3,7 @@
 // Each collective on bytes starts with a round trip to a coordinator on the control plane, which checks that
 // all peers are in the same call. Bulk data is then relayed on the data transport without extra memory:
 // along a chain, or a binary tree if there are many receivers. Averages use the engine
-// (gossip/collectives/average.h).
+// (gossip/collectives/pipelined_all_reduce.h).
 #pragma once
 
 #include <functional>
@@ -32,9 +32,10 @@ class Collectives {
   // Replaces `gradient` with the mean. Unless `contributes` is set, which only an elastic run may omit, this
   // peer's gradient counts as zero. All peers must pass the same format.
   Result<> average_gradient(VectorView gradient, const GradientFormat& format, bool contributes = true);
-  // The same for an incomplete gradient (Average::provide()), with fixed membership. speculate() does not
-  // wait for the other peers, which may not call it at all. Once they agree that all have completed their
-  // vectors, all call end_speculation(), and otherwise they abort the average. REQUIRES: can_speculate().
+  // The same for an incomplete gradient (PipelinedAllReduce::provide()), with fixed membership. speculate()
+  // does not wait for the other peers, which may not call it at all. Once they agree that all have completed
+  // their vectors, all call end_speculation(), and otherwise they abort the average. REQUIRES:
+  // can_speculate().
   Result<> speculate(VectorView gradient);
   Result<> end_speculation();
   // False after speculate() until the next average has ended.
@@ -51,7 +52,7 @@ class Collectives {
   // A barrier that survives the failure of any member. Returns the largest `value`.
   Result<std::uint64_t> all_max(std::uint64_t value);
 
-  using Contributions = Agreement::Values;
+  using Contributions = ControlAllReduce::Values;
   using Reducer = std::function<std::string(const Contributions&)>;
   // Sends a small `value` to the coordinator and returns the result of `reduce` on all peers.
   Result<std::string> all_reduce(std::string_view value, const Reducer& reduce);

@@ -32,7 +32,7 @@ Result<double> time_round_trip(const Clock& clock, Collectives& collectives, std
 Result<std::vector<LinkEstimate>> probe_links(const SessionWorld& world, const DataPlane& data,
                                               const PeerTracker& peers, Collectives& collectives) {
   // A probe that exceeded the flow-control window would wait for credit, and so depend on the latency.
-  const Transport& transport = data.transport();
+  const Channels& transport = data.transport();
   const std::string probe(
       std::min(kLinkProbeBytesMax, (transport.window() - 1) * transport.payload_size_max()), '\0');
   const std::size_t count = peers.size();

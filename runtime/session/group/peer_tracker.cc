@@ -40,8 +40,8 @@ Result<> PeerTracker::rendezvous() {
   GOSSAMER_TRY_ASSIGN(
       roster_, world_.control->join(make_session_handshake(world_), [this] { return !check_interrupted(); }));
   barrier_ = Barrier(rank(), size());
-  agreement_ =
-      Agreement(rank(), [this](PeerId peer, Incarnation incarnation) { return is_alive(peer, incarnation); });
+  all_reduce_ = ControlAllReduce(
+      rank(), [this](PeerId peer, Incarnation incarnation) { return is_alive(peer, incarnation); });
   for (const Roster::Entry& peer : roster_.peers) {
     presence_.push_back(peer.alive ? Presence::alive : Presence::failed);
     initial_.push_back(peer.alive ? peer.incarnation : 0);
@@ -164,15 +164,15 @@ bool PeerTracker::is_alive(PeerId peer, Incarnation incarnation) const {
   return !is_elastic() || (is_alive(peer) && roster_.peers[peer].incarnation == incarnation);
 }
 
-Agreement& PeerTracker::begin_agreement(std::string value) {
-  agreement_id_ = agreement_id_.next(is_elastic() ? position_.collective_step() : 0);
-  agreement_.begin(agreement_id_, participants().incarnations, std::move(value));
-  return agreement_;
+ControlAllReduce& PeerTracker::begin_all_reduce(std::string value) {
+  all_reduce_id_ = all_reduce_id_.next(is_elastic() ? position_.collective_step() : 0);
+  all_reduce_.begin(all_reduce_id_, participants().incarnations, std::move(value));
+  return all_reduce_;
 }
 
-void PeerTracker::flush_agreement() {
-  for (auto& [peer, bytes] : agreement_.take_messages())
-    messenger_.send(peer, Agreement::kTopic, std::move(bytes));
+void PeerTracker::flush_all_reduce() {
+  for (auto& [peer, bytes] : all_reduce_.take_messages())
+    messenger_.send(peer, ControlAllReduce::kTopic, std::move(bytes));
 }
 
 FormerRun PeerTracker::former_run() const {
@@ -269,9 +269,9 @@ Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool betwee
   if (elastic_) GOSSAMER_TRY(advance_elastic(between_steps));
   GOSSAMER_TRY(advance_barrier());
   GOSSAMER_TRY(check_admission_possible());
-  for (const auto& [peer, bytes] : messenger_.take(Agreement::kTopic))
-    GOSSAMER_TRY(agreement_.receive(peer, bytes));
-  flush_agreement();
+  for (const auto& [peer, bytes] : messenger_.take(ControlAllReduce::kTopic))
+    GOSSAMER_TRY(all_reduce_.receive(peer, bytes));
+  flush_all_reduce();
   auto status = world_.control->membership_status();
   if (!status && is_elastic() && status.error().code == Errc::timed_out) status.error().code = Errc::evicted;
   return status;

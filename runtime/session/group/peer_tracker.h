@@ -20,8 +20,8 @@
 #include "runtime/session/data_plane/data_plane.h"
 #include "runtime/session/data_plane/messenger.h"
 #include "runtime/session/data_plane/position.h"
-#include "runtime/session/group/agreement.h"
 #include "runtime/session/group/barrier.h"
+#include "runtime/session/group/control_all_reduce.h"
 #include "runtime/session/group/elastic.h"
 
 namespace gossamer {
@@ -87,10 +87,10 @@ class PeerTracker {
   bool is_alive(PeerId peer) const { return presence_[peer] == Presence::alive; }
   bool is_alive(PeerId peer, Incarnation incarnation) const;
   // Starts the next reduction among participants().
-  Agreement& begin_agreement(std::string value);
-  CallId agreement_id() const { return agreement_id_; }
+  ControlAllReduce& begin_all_reduce(std::string value);
+  CallId all_reduce_id() const { return all_reduce_id_; }
   // Sends the reduction's pending messages.
-  void flush_agreement();
+  void flush_all_reduce();
   std::optional<PeerId> aggregator() const { return aggregator_; }
   std::uint32_t view() const { return view_.value_or(0); }
   Elastic* elastic() const { return elastic_.get(); }  // null until start_elastic()
@@ -145,8 +145,8 @@ class PeerTracker {
   std::vector<Incarnation> initial_;  // each rank's incarnation at the rendezvous; 0 if it was absent
   std::unique_ptr<Elastic> elastic_;
   Barrier barrier_{0, 1};
-  Agreement agreement_{0, {}};
-  CallId agreement_id_;
+  ControlAllReduce all_reduce_{0, {}};
+  CallId all_reduce_id_;
   std::optional<PeerId> aggregator_;
   std::optional<std::uint32_t> view_;
   std::map<std::string, std::string> greetings_;  // by topic

@@ -1,7 +1,7 @@
 // Unit tests for the components of the control plane that need no connection.
 #include <gtest/gtest.h>
 
-#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/event_queue.h"
 #include "runtime/control/mesh/membership_log.h"
 #include "runtime/control/mesh/send_window.h"
 #include "runtime/control/net/addresses.h"
@@ -188,19 +188,19 @@ TEST(SendWindow, SeparatesIncarnations) {
   EXPECT_EQ(send_window.acquire(1, 1), Incarnation{4});
 }
 
-TEST(Mailbox, SignalsEndOfBackpressure) {
-  Mailbox mailbox(100);
-  ASSERT_TRUE(mailbox.open());
+TEST(EventQueue, SignalsEndOfBackpressure) {
+  EventQueue event_queue(100);
+  ASSERT_TRUE(event_queue.open());
   bool drained = false;
-  mailbox.initialize({1}, {}, false);
-  mailbox.add(Message{0, "a", std::string(200, 'x')}, 1);
-  EXPECT_TRUE(mailbox.receive("b", Duration::zero(), drained).empty());
+  event_queue.initialize({1}, {}, false);
+  event_queue.add(Message{0, "a", std::string(200, 'x')}, 1);
+  EXPECT_TRUE(event_queue.receive("b", Duration::zero(), drained).empty());
   EXPECT_FALSE(drained);
-  EXPECT_TRUE(mailbox.apply_backpressure());
-  EXPECT_EQ(mailbox.receive("a", 1s, drained).size(), 1u);
+  EXPECT_TRUE(event_queue.apply_backpressure());
+  EXPECT_EQ(event_queue.receive("a", 1s, drained).size(), 1u);
   EXPECT_TRUE(drained);
-  EXPECT_FALSE(mailbox.apply_backpressure());
-  EXPECT_TRUE(mailbox.receive(std::nullopt, Duration::zero(), drained).empty());
+  EXPECT_FALSE(event_queue.apply_backpressure());
+  EXPECT_TRUE(event_queue.receive(std::nullopt, Duration::zero(), drained).empty());
   EXPECT_FALSE(drained);
 }
 
@@ -216,69 +216,69 @@ Roster::Entry entry_of(PeerId rank, Incarnation incarnation) {
 }
 
 // The result does not depend on the order in which events are added and consumed.
-TEST(Mailbox, OrdersEventsByIncarnation) {
-  Mailbox mailbox(100);
-  ASSERT_TRUE(mailbox.open());
-  mailbox.initialize({1, 1, 1}, {2}, false);
+TEST(EventQueue, OrdersEventsByIncarnation) {
+  EventQueue event_queue(100);
+  ASSERT_TRUE(event_queue.open());
+  event_queue.initialize({1, 1, 1}, {2}, false);
   bool drained = false;
   std::vector<PeerId> reported;
   const auto rejoined = [&] {
     std::vector<Incarnation> incarnations;
     for (const Roster::Entry& entry :
-         mailbox.rejoined([&](const Roster::Entry& e) { reported.push_back(e.rank); }, drained))
+         event_queue.rejoined([&](const Roster::Entry& e) { reported.push_back(e.rank); }, drained))
       incarnations.push_back(entry.incarnation);
     return incarnations;
   };
   const auto received = [&] {
     std::string bytes;
-    for (const Message& message : mailbox.receive(std::nullopt, Duration::zero(), drained))
+    for (const Message& message : event_queue.receive(std::nullopt, Duration::zero(), drained))
       bytes += message.bytes;
     return bytes;
   };
-  mailbox.add(Message{1, "", "1"}, 1);
-  mailbox.add(death_of(1, 1));
-  mailbox.add(entry_of(1, 2));
-  mailbox.add(Message{1, "", "2"}, 2);
-  mailbox.add(death_of(1, 2));
-  mailbox.add(entry_of(1, 3));
-  mailbox.add(Message{1, "", "3"}, 3);
+  event_queue.add(Message{1, "", "1"}, 1);
+  event_queue.add(death_of(1, 1));
+  event_queue.add(entry_of(1, 2));
+  event_queue.add(Message{1, "", "2"}, 2);
+  event_queue.add(death_of(1, 2));
+  event_queue.add(entry_of(1, 3));
+  event_queue.add(Message{1, "", "3"}, 3);
   EXPECT_TRUE(rejoined().empty()) << "the first death is still pending";
   EXPECT_EQ(received(), "1");
-  ASSERT_EQ(mailbox.deaths().size(), 1u);
-  EXPECT_TRUE(mailbox.deaths().empty()) << "the rejoin is still pending";
+  ASSERT_EQ(event_queue.deaths().size(), 1u);
+  EXPECT_TRUE(event_queue.deaths().empty()) << "the rejoin is still pending";
   EXPECT_EQ(received(), "");
   EXPECT_EQ(rejoined(), std::vector<Incarnation>{2});
   EXPECT_EQ(received(), "2");
-  const auto deaths = mailbox.deaths();
+  const auto deaths = event_queue.deaths();
   ASSERT_EQ(deaths.size(), 1u);
   EXPECT_EQ(deaths[0].incarnation, 2u);
   EXPECT_EQ(rejoined(), std::vector<Incarnation>{3});
   EXPECT_EQ(received(), "3");
   EXPECT_EQ(reported, (std::vector<PeerId>{1, 1}));
 
-  EXPECT_EQ(mailbox.departed(), std::vector<PeerId>{2});
-  mailbox.add(entry_of(2, 2));
-  EXPECT_TRUE(mailbox.departed().empty());
+  EXPECT_EQ(event_queue.departed(), std::vector<PeerId>{2});
+  event_queue.add(entry_of(2, 2));
+  EXPECT_TRUE(event_queue.departed().empty());
   EXPECT_EQ(rejoined(), std::vector<Incarnation>{2}) << "a graceful leave has no death to wait for";
 }
 
 // The death must be reported even without a rejoin, because other peers may have seen the incarnation join.
-TEST(Mailbox, ReportsDeathOfUnseenIncarnation) {
-  Mailbox mailbox(100);
-  ASSERT_TRUE(mailbox.open());
-  mailbox.initialize({1, 1}, {}, false);
+TEST(EventQueue, ReportsDeathOfUnseenIncarnation) {
+  EventQueue event_queue(100);
+  ASSERT_TRUE(event_queue.open());
+  event_queue.initialize({1, 1}, {}, false);
   bool drained = false;
   const auto incarnations = [&] {
     std::vector<Incarnation> ended;
-    for (const Death& death : mailbox.deaths()) ended.push_back(death.incarnation);
+    for (const Death& death : event_queue.deaths()) ended.push_back(death.incarnation);
     return ended;
   };
-  const auto rejoined = [&] { return mailbox.rejoined([](const Roster::Entry&) {}, drained).size(); };
-  mailbox.add(death_of(1, 1));
-  mailbox.add(entry_of(1, 2));
-  mailbox.add(death_of(1, 2));
-  mailbox.add_unseen(death_of(1, 3));
-  mailbox.add(entry_of(1, 4));
+  const auto rejoined = [&] { return event_queue.rejoined([](const Roster::Entry&) {}, drained).size(); };
+  event_queue.add(death_of(1, 1));
+  event_queue.add(entry_of(1, 2));
+  event_queue.add(death_of(1, 2));
+  event_queue.add_unseen(death_of(1, 3));
+  event_queue.add(entry_of(1, 4));
   EXPECT_EQ(incarnations(), (std::vector<Incarnation>{1})) << "the rejoin is still pending";
   EXPECT_EQ(rejoined(), 1u) << "incarnation 4 waits for the death of incarnation 3";
   EXPECT_EQ(incarnations(), (std::vector<Incarnation>{2, 3}));
@@ -286,19 +286,19 @@ TEST(Mailbox, ReportsDeathOfUnseenIncarnation) {
   EXPECT_TRUE(incarnations().empty());
 }
 
-TEST(Mailbox, DropsMessagesOfPreviousIncarnation) {
-  Mailbox mailbox(100);
-  ASSERT_TRUE(mailbox.open());
-  mailbox.initialize({1, 1}, {}, false);
+TEST(EventQueue, DropsMessagesOfPreviousIncarnation) {
+  EventQueue event_queue(100);
+  ASSERT_TRUE(event_queue.open());
+  event_queue.initialize({1, 1}, {}, false);
   bool drained = false;
-  mailbox.add(Message{1, "a", std::string(200, 'x')}, 1);
-  EXPECT_TRUE(mailbox.apply_backpressure());
-  mailbox.add(death_of(1, 1));
-  mailbox.add(entry_of(1, 2));
-  EXPECT_EQ(mailbox.deaths().size(), 1u);
-  EXPECT_EQ(mailbox.rejoined([](const Roster::Entry&) {}, drained).size(), 1u);
+  event_queue.add(Message{1, "a", std::string(200, 'x')}, 1);
+  EXPECT_TRUE(event_queue.apply_backpressure());
+  event_queue.add(death_of(1, 1));
+  event_queue.add(entry_of(1, 2));
+  EXPECT_EQ(event_queue.deaths().size(), 1u);
+  EXPECT_EQ(event_queue.rejoined([](const Roster::Entry&) {}, drained).size(), 1u);
   EXPECT_TRUE(drained);
-  EXPECT_TRUE(mailbox.receive(std::nullopt, Duration::zero(), drained).empty());
+  EXPECT_TRUE(event_queue.receive(std::nullopt, Duration::zero(), drained).empty());
 }
 
 TEST(MembershipLog, KeepsLatestChangePerRank) {

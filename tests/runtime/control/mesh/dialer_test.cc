@@ -51,16 +51,16 @@ class Scene final : private MemberTable::Observer, private Listener::Observer {
     return port_.accept();
   }
 
-  std::uint64_t read_knock(Tcp::socket& socket) {
-    Knock::Bytes bytes{};
+  std::uint64_t read_preamble(Tcp::socket& socket) {
+    ConnectionPreamble::Bytes bytes{};
     run_until([&] { return is_readable(socket.native_handle()); });
     socket.receive(boost::asio::buffer(bytes));
-    return Knock::parse(bytes).value().number;
+    return ConnectionPreamble::parse(bytes).value().number;
   }
 
   // Returns once the dialer has judged the answer, and closed the connection.
   void answer(Tcp::socket socket, const std::function<std::uint64_t(std::uint64_t)>& prove) {
-    const std::uint64_t proof = prove(read_knock(socket));
+    const std::uint64_t proof = prove(read_preamble(socket));
     socket.send(boost::asio::buffer(&proof, sizeof proof));
     run_until([&] { return is_readable(socket.native_handle()); });
   }
@@ -87,9 +87,9 @@ class Scene final : private MemberTable::Observer, private Listener::Observer {
   const Key key_{.secret = kMember.key};
   Log log_ = Log::silent();
   RateLimitedWarnings warnings_{log_};
-  Switchboard switchboard_{io_, nullptr};
+  PortMultiplexer multiplexer_{io_, nullptr};
   LinkPool links_{key_, warnings_};
-  Listener listener_{io_, 2, switchboard_, links_, warnings_, *this};
+  Listener listener_{io_, 2, multiplexer_, links_, warnings_, *this};
   std::uint64_t call_ = 0;
 
  public:
@@ -145,7 +145,7 @@ TEST(Announcements, ReplayedAndStaleCallsOpenNoConnection) {
   for (const std::uint64_t number : {10, 20}) {
     call(number, 1, kMember.instance, kOwnInstance);
     Tcp::socket socket = scene.accept();
-    EXPECT_EQ(scene.read_knock(socket), number);
+    EXPECT_EQ(scene.read_preamble(socket), number);
     call(number, 1, kMember.instance, kOwnInstance);
     call(number + 1, 1, kMember.instance + 1, kOwnInstance);
     call(number + 2, 1, kMember.instance, kOwnInstance + 1);

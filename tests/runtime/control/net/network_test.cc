@@ -2,7 +2,7 @@
 #include <algorithm>
 
 #include "base/reserved_port.h"
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 #include "tests/base/reset_connections.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
@@ -118,19 +118,19 @@ TEST(ControlNetwork, NewRankZeroFindsLivePeers) {
   EXPECT_EQ(roster->id, run.rosters[1].id);
 }
 
-TEST(ControlNetwork, KnockDoesNotReplaceTheKey) {
+TEST(ControlNetwork, PreambleDoesNotReplaceTheKey) {
   using namespace control;
   Peers run(2, close_ports(0b10, true));
-  wire::Frame inquiry;
-  inquiry.mutable_inquiry()->set_run_hash(test_options(2, 0).run_hash);
-  const auto reply_to = [&](const Knock& knock) {
-    const Knock::Bytes bytes = knock.pack();
+  wire::Frame join_query;
+  join_query.mutable_join_query()->set_run_hash(test_options(2, 0).run_hash);
+  const auto reply_to = [&](const ConnectionPreamble& preamble) {
+    const ConnectionPreamble::Bytes bytes = preamble.pack();
     RawClient stranger(run[0].address());
-    stranger.send(std::string(bytes.begin(), bytes.end()) + encode(inquiry));
+    stranger.send(std::string(bytes.begin(), bytes.end()) + encode(join_query));
     return stranger.read_all();
   };
-  EXPECT_NE(reply_to({Knock::Kind::challenge, 1, 5}).find("requires a key"), std::string::npos);
-  EXPECT_EQ(reply_to({Knock::Kind::call_back, 1, 5}), "");
+  EXPECT_NE(reply_to({ConnectionPreamble::Kind::challenge, 1, 5}).find("requires a key"), std::string::npos);
+  EXPECT_EQ(reply_to({ConnectionPreamble::Kind::call_back, 1, 5}), "");
   expect_all_connected(run);
 }
 

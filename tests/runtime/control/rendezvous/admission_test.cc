@@ -127,7 +127,7 @@ TEST(SharedAddress, RestartedCoordinatorRejoins) {
   expect_all_connected(run);
 }
 
-TEST(SharedAddress, UnrelatedRunIgnoresInvitations) {
+TEST(SharedAddress, UnrelatedRunIgnoresRunAnnouncements) {
   Peers run(3, elastic);
   const std::string address = run[0].address();
   const auto port = static_cast<std::uint16_t>(std::stoi(address.substr(address.rfind(':') + 1)));
@@ -143,7 +143,7 @@ TEST(SharedAddress, UnrelatedRunIgnoresInvitations) {
     others.push_back(std::move(*control));
   }
   in_parallel(2, [&](std::size_t i) {
-    if (i == 1) run.log.wait_for("ignoring an invitation");
+    if (i == 1) run.log.wait_for("ignoring an announcement");
     const auto roster = others[i]->join("");
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_FALSE(roster->started);

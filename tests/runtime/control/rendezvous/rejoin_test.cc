@@ -298,7 +298,7 @@ TEST(Rejoin, NextRunIsNotInvitedToThePreviousOne) {
   const auto first = Control::start(options, run.log).value();
   in_parallel(2, [&](std::size_t rank) {
     if (rank == 1) {
-      std::this_thread::sleep_for(4 * options.heartbeat_interval);  // an invitation is due in each interval
+      std::this_thread::sleep_for(4 * options.heartbeat_interval);  // an announcement is due in each interval
       ASSERT_TRUE(run[1].leave(kTestTimeout));
     }
     const auto roster = rank == 0 ? first->join("") : run.restart(1, address);

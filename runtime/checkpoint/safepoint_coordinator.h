@@ -7,7 +7,7 @@
 //
 // No peer of an elastic run may depend on another one, so these only announce their standings.
 //
-// A Census has no thread, clock or socket, and sends nothing while no peer wants anything.
+// A SafepointCoordinator has no thread, clock or socket, and sends nothing while no peer wants anything.
 #pragma once
 
 #include <cstdint>
@@ -25,7 +25,7 @@
 namespace gossamer {
 
 // Where one peer is.
-struct Standing {
+struct PeerStatus {
   // The peers of a cut pass the first four places in order; see decide_cut().
   enum class Place : std::uint8_t {
     training,
@@ -51,12 +51,12 @@ struct Standing {
   bool withdrawn = false;           // the peer has given up this attempt
   std::uint8_t wants = 0;           // the reasons to gather at a boundary, as bits
 
-  friend bool operator==(const Standing&, const Standing&) = default;
+  friend bool operator==(const PeerStatus&, const PeerStatus&) = default;
 };
 
 // Releases the peers that wait at `place`.
 struct BoundaryDecision {
-  Standing::Place place = Standing::Place::at_boundary;
+  PeerStatus::Place place = PeerStatus::Place::at_boundary;
   std::uint64_t value = 0;   // the step at which the loops have ended, or the largest proposal
   std::uint8_t reasons = 0;  // the union of the peers' wants
   bool common = false;       // all peers are there
@@ -68,16 +68,16 @@ struct BoundaryPlan {
   std::uint64_t target = 0;  // counts boundaries, or the collectives of asynchronous peers
   std::optional<BoundaryDecision> decision = {};
   // Only cuts use the other fields.
-  Standing::Place awaited = Standing::Place::training;
+  PeerStatus::Place awaited = PeerStatus::Place::training;
   std::uint64_t proposal = 0;  // the largest one at the previous place
   std::uint64_t failures = 0;
   std::uint8_t reasons = 0;
 
-  bool stops() const { return (reasons & Standing::kStop) != 0; }
+  bool stops() const { return (reasons & PeerStatus::kStop) != 0; }
   friend bool operator==(const BoundaryPlan&, const BoundaryPlan&) = default;
 };
 
-using Answers = std::span<const std::optional<Standing>>;  // by rank; silent peers have no value
+using Answers = std::span<const std::optional<PeerStatus>>;  // by rank; silent peers have no value
 
 // Synchronous peers gather at the first boundary that none has left. `target` is the previous plan's, or 0.
 BoundaryPlan decide_boundary(Answers answers, std::uint64_t target);
@@ -88,14 +88,14 @@ BoundaryPlan decide_boundary(Answers answers, std::uint64_t target);
 // if the wait at a place is `overdue`.
 BoundaryPlan decide_cut(Answers answers, BoundaryPlan plan, bool overdue);
 
-class Census {
+class SafepointCoordinator {
  public:
   // The first hold of a stop lasts for `stall` plus the time of a step.
-  Census(PeerId self, std::size_t peers, Duration stall = {})
+  SafepointCoordinator(PeerId self, std::size_t peers, Duration stall = {})
       : self_(self), stall_(stall), answers_(self == 0 ? peers : 0) {}
 
   // The caller keeps the standing current. Only try_leave() ends a stay at a place where peers wait.
-  Standing& own() { return own_; }
+  PeerStatus& own() { return own_; }
   // Returns no value while this peer must stay, and an empty decision if there is nothing to do.
   std::optional<BoundaryDecision> try_leave();
 
@@ -105,7 +105,7 @@ class Census {
   // How long the peers of a cut wait for each other at one place.
   Duration timeout() const { return timeout_; }
   // Makes the cut fail, unless it already has.
-  void withdraw() { own_.withdrawn = plan_ && plan_->awaited >= Standing::Place::settled; }
+  void withdraw() { own_.withdrawn = plan_ && plan_->awaited >= PeerStatus::Place::settled; }
   bool postponed() const { return plan_ && plan_->failures > 0; }
   // If the others have completed a cut after this peer had withdrawn, returns their last proposal, once.
   std::optional<std::uint64_t> take_missed() { return std::exchange(missed_, std::nullopt); }
@@ -114,7 +114,7 @@ class Census {
   // this peer's step, and Place::saving once they are stalled.
   void announce(std::uint8_t wants);
   // The last announcement or answer of each peer. The caller removes former members.
-  std::map<PeerId, Standing>& heard() { return heard_; }
+  std::map<PeerId, PeerStatus>& heard() { return heard_; }
   // Returns the steps at which peers have announced wants.
   std::vector<std::uint64_t> take_requests() { return std::exchange(requests_, {}); }
 
@@ -132,7 +132,7 @@ class Census {
   void follow(const BoundaryPlan& plan);
   void close(const BoundaryDecision& decision);
   void renumber();
-  void hear(PeerId from, Standing standing);
+  void hear(PeerId from, PeerStatus standing);
   void answer_announcements();
   void report();
   void coordinate();
@@ -140,10 +140,10 @@ class Census {
 
   const PeerId self_;
   const Duration stall_;
-  Standing own_;
+  PeerStatus own_;
   std::uint64_t number_ = 0;                  // of the open or the next census, or attempt at a cut
   std::optional<BoundaryPlan> plan_;          // of the open census
-  std::optional<Standing> reported_;          // under this number
+  std::optional<PeerStatus> reported_;        // under this number
   std::optional<BoundaryDecision> decision_;  // until try_leave() returns it
   std::optional<std::uint64_t> missed_;
   std::uint8_t reasons_alone_ =
@@ -156,12 +156,12 @@ class Census {
   std::optional<Time> step_began_;
   std::optional<Duration> shortest_step_;
 
-  std::map<PeerId, Standing> heard_;
-  std::map<PeerId, Standing> unanswered_;  // announcements
+  std::map<PeerId, PeerStatus> heard_;
+  std::map<PeerId, PeerStatus> unanswered_;  // announcements
   std::vector<std::uint64_t> requests_;
 
   // Only peer 0 uses these.
-  std::vector<std::optional<Standing>> answers_;
+  std::vector<std::optional<PeerStatus>> answers_;
   bool has_news_ = false;                    // `answers_` has changed
   Duration longest_wait_{}, needed_wait_{};  // at one place: in this cut, and in the last one
 };

@@ -1,19 +1,19 @@
-// Runs Agreement with random message delays, failures and failure detection delays.
-#include "runtime/session/group/agreement.h"
+// Runs ControlAllReduce with random message delays, failures and failure detection delays.
+#include "runtime/session/group/control_all_reduce.h"
 
 #include <gtest/gtest.h>
 
 #include <random>
 
-namespace gossamer::agreement_test {
+namespace gossamer::control_all_reduce_test {
 namespace {
 
 constexpr PeerId kPeers = 5;
 constexpr std::size_t kCalls = 3;
 
-class AgreementCluster {
+class ControlAllReduceCluster {
  public:
-  AgreementCluster() {
+  ControlAllReduceCluster() {
     for (PeerId self = 0; self < kPeers; ++self) {
       peers_.emplace_back(self, [this, self](PeerId peer, Incarnation) { return !detected_[self][peer]; });
       begin(self);
@@ -23,7 +23,7 @@ class AgreementCluster {
   // `self` receives a message from `other`, or learns that it has failed.
   void advance(PeerId self, PeerId other, bool detect) {
     if (failed[self]) return;
-    Agreement& peer = peers_[self];
+    ControlAllReduce& peer = peers_[self];
     if (detect) {
       detected_[self][other] = failed[other];
     } else if (auto& queue = queues_[other][self]; !queue.empty()) {
@@ -54,16 +54,16 @@ class AgreementCluster {
     peers_[self].begin({7, call + 1}, std::vector<Incarnation>(kPeers, 1), value_of(self, call));
   }
 
-  std::vector<Agreement> peers_;
+  std::vector<ControlAllReduce> peers_;
   bool detected_[kPeers][kPeers] = {};
   std::deque<std::string> queues_[kPeers][kPeers];  // by sender and receiver
 };
 
-TEST(Agreement, SurvivorsGetEqualResults) {
+TEST(ControlAllReduce, SurvivorsGetEqualResults) {
   for (unsigned seed = 0; seed < 200; ++seed) {
     std::minstd_rand random(seed + 1);
     const auto below = [&](PeerId limit) { return static_cast<PeerId>(random() % limit); };
-    AgreementCluster cluster;
+    ControlAllReduceCluster cluster;
     for (int event = 0; event < 2500; ++event) {
       if (event < 600 && below(150) == 0) cluster.failed[below(kPeers - 2)] = true;
       const PeerId self = below(kPeers), other = below(kPeers);
@@ -79,7 +79,7 @@ TEST(Agreement, SurvivorsGetEqualResults) {
   }
 }
 
-TEST(Agreement, RejectsTruncatedMessage) { EXPECT_FALSE(Agreement(0, {}).receive(1, "short")); }
+TEST(ControlAllReduce, RejectsTruncatedMessage) { EXPECT_FALSE(ControlAllReduce(0, {}).receive(1, "short")); }
 
 }  // namespace
-}  // namespace gossamer::agreement_test
+}  // namespace gossamer::control_all_reduce_test

@@ -11,7 +11,7 @@
 
 namespace gossamer {
 
-struct HostSurvey {
+struct HostDiscovery {
   std::size_t rank = 0;
   std::size_t local_world_size = 1;        // according to the launcher
   std::string obstacle = {};               // why the settings rule out groups that would have helped
@@ -24,13 +24,13 @@ struct HostSurvey {
 // Otherwise it does not communicate. `parameters` is the size of the model, which must be the same in all.
 // `world_size` is that of torch.distributed, or 1 if the script does not use it.
 // Errors: those of configure_script() and Control::join().
-Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::size_t world_size,
-                                std::string message);
+Result<HostDiscovery> discover_hosts(const ScriptOptions& options, std::size_t parameters,
+                                     std::size_t world_size, std::string message);
 
 // Exchanges `message` between nodes that each have their own torch.distributed world, and so know each other
 // only through GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS. One process of each node must call it.
-// The result's ranks are those of the nodes. Errors: as for survey_hosts(); invalid_argument if the settings
-// rule out nodes as peers.
-Result<HostSurvey> survey_nodes(const ScriptOptions& options, std::string message);
+// The result's ranks are those of the nodes. Errors: as for discover_hosts(); invalid_argument if the
+// settings rule out nodes as peers.
+Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::string message);
 
 }  // namespace gossamer

@@ -1,20 +1,20 @@
 // Looks for a run in progress at the fallback addresses, while a coordinator waits to start a new one.
 //
-// This complements the Inviter, which cannot find a replacement that has another address.
+// This complements the RunAnnouncer, which cannot find a replacement that has another address.
 #pragma once
 
 #include <vector>
 
 #include "runtime/control/control.h"
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 
 namespace gossamer::control {
 
-class Scout final : private ControlLink::Handler {
+class RunDiscovery final : private ControlLink::Handler {
  public:
-  using Callback = std::function<void(const wire::Invitation&)>;
+  using Callback = std::function<void(const wire::RunAnnouncement&)>;
 
-  Scout(boost::asio::io_context& io, const ControlOptions& options, LinkPool& links, Callback found);
+  RunDiscovery(boost::asio::io_context& io, const ControlOptions& options, LinkPool& links, Callback found);
 
   // Asks at each address that has not replied yet. Call once per heartbeat interval.
   void tick();

@@ -21,7 +21,7 @@
 
 namespace gossamer {
 
-class Agreement {
+class ControlAllReduce {
  public:
   static constexpr std::string_view kTopic = "agreement";
 
@@ -29,7 +29,7 @@ class Agreement {
   // Must not return true for an incarnation after it has returned false.
   using IsAlive = std::function<bool(PeerId, Incarnation)>;
 
-  Agreement(PeerId self, IsAlive is_alive) : self_(self), is_alive_(std::move(is_alive)) {}
+  ControlAllReduce(PeerId self, IsAlive is_alive) : self_(self), is_alive_(std::move(is_alive)) {}
 
   // Starts the next reduction. `participants` has the incarnation of each rank that takes part, and 0 for the
   // others. It must include this peer, and may differ between peers only in ranks that have failed.

@@ -1,4 +1,4 @@
-#include "runtime/control/net/switchboard.h"
+#include "runtime/control/net/port_multiplexer.h"
 
 #include <fmt/format.h>
 #include <pthread.h>
@@ -97,13 +97,13 @@ bool leads_to_same_user(const FileDescriptor& connection) {
          other.uid == ::geteuid();
 }
 
-void consume_knock(Tcp::socket& socket) {
-  Knock::Bytes bytes;
+void consume_preamble(Tcp::socket& socket) {
+  ConnectionPreamble::Bytes bytes;
   ::recv(socket.native_handle(), bytes.data(), bytes.size(), MSG_DONTWAIT);
 }
 
-void answer_knock(Tcp::socket& socket, std::uint64_t answer) {
-  consume_knock(socket);
+void answer_preamble(Tcp::socket& socket, std::uint64_t answer) {
+  consume_preamble(socket);
   send_at_once(socket, boost::asio::buffer(&answer, sizeof answer));
 }
 
@@ -122,7 +122,7 @@ void set_close_on_fork(int descriptor, bool closes) {
     all.descriptors.erase(descriptor);
 }
 
-Result<> Switchboard::take_slot(const Tcp::endpoint& port, std::uint16_t wanted) {
+Result<> PortMultiplexer::take_slot(const Tcp::endpoint& port, std::uint16_t wanted) {
   constexpr unsigned kSlots = 65535;
   FileDescriptor socket = new_unix_socket();
   for (unsigned offset = 0; socket && offset < kSlots; ++offset) {
@@ -141,39 +141,39 @@ Result<> Switchboard::take_slot(const Tcp::endpoint& port, std::uint16_t wanted)
   return system_failure("cannot open the Unix socket that shares", "the control port", errno);
 }
 
-void Switchboard::start(Identity own, Receivers receivers) {
+void PortMultiplexer::start(Identity own, Receivers receivers) {
   own_ = std::move(own);
   receivers_ = std::move(receivers);
   accept();
 }
 
-void Switchboard::stop() {
+void PortMultiplexer::stop() {
   if (!inbox_.is_open()) return;
   set_close_on_fork(inbox_.native_handle(), false);
   error_code ignored;
   inbox_.close(ignored);
 }
 
-Switchboard::Outcome Switchboard::route(Tcp::socket& socket, bool has_knocked) {
-  Knock::Bytes bytes{};
+PortMultiplexer::Outcome PortMultiplexer::route(Tcp::socket& socket, bool has_preamble) {
+  ConnectionPreamble::Bytes bytes{};
   const ssize_t size = ::recv(socket.native_handle(), bytes.data(), bytes.size(), MSG_PEEK | MSG_DONTWAIT);
   if (size <= 0) return Outcome::control;  // the link notices the error itself
-  std::optional<Knock> knock;
-  if (!has_knocked) {
-    knock = Knock::parse(std::span(bytes).first(static_cast<std::size_t>(size)));
-    const std::uint16_t slot = slot_or_first(knock ? knock->slot : 0);
+  std::optional<ConnectionPreamble> preamble;
+  if (!has_preamble) {
+    preamble = ConnectionPreamble::parse(std::span(bytes).first(static_cast<std::size_t>(size)));
+    const std::uint16_t slot = slot_or_first(preamble ? preamble->slot : 0);
     if (slot != slot_or_first(slot_)) {
-      pass_on(std::move(socket), slot, knock && knock->kind == Knock::Kind::challenge);
+      pass_on(std::move(socket), slot, preamble && preamble->kind == ConnectionPreamble::Kind::challenge);
       return Outcome::taken;
     }
   }
-  if (knock && knock->kind == Knock::Kind::challenge) {
-    answer_knock(socket, own_.proof(knock->number));
-    return Outcome::knocked;
+  if (preamble && preamble->kind == ConnectionPreamble::Kind::challenge) {
+    answer_preamble(socket, own_.proof(preamble->number));
+    return Outcome::preamble;
   }
-  if (knock) {
-    consume_knock(socket);
-    receivers_.called_back(knock->number, std::move(socket));
+  if (preamble) {
+    consume_preamble(socket);
+    receivers_.called_back(preamble->number, std::move(socket));
     return Outcome::taken;
   }
   if (bytes[0] != SharedPort::kPreamble || data_port_ == nullptr) return Outcome::control;
@@ -182,12 +182,12 @@ Switchboard::Outcome Switchboard::route(Tcp::socket& socket, bool has_knocked) {
   return Outcome::taken;
 }
 
-// Leaves the knock unread, because the receiver routes the connection again.
-void Switchboard::pass_on(Tcp::socket socket, std::uint16_t slot, bool expects_answer) {
+// Leaves the preamble unread, because the receiver routes the connection again.
+void PortMultiplexer::pass_on(Tcp::socket socket, std::uint16_t slot, bool expects_answer) {
   const FileDescriptor connection = new_unix_socket();
   const SlotName name(port_, slot);
   if (slot_ == 0 || ::connect(connection.number(), name.address(), name.size) != 0) {
-    if (expects_answer && (slot_ == 0 || errno == ECONNREFUSED)) answer_knock(socket, kVacantSlot);
+    if (expects_answer && (slot_ == 0 || errno == ECONNREFUSED)) answer_preamble(socket, kVacantSlot);
     return;
   }
   // Closing would not remove the socket from this thread's epoll set, because the receiver keeps it open.
@@ -196,7 +196,7 @@ void Switchboard::pass_on(Tcp::socket socket, std::uint16_t slot, bool expects_a
   if (leads_to_same_user(connection)) send_descriptor(connection.number(), released.number());
 }
 
-void Switchboard::accept() {
+void PortMultiplexer::accept() {
   if (!inbox_.is_open()) return;
   while (FileDescriptor sender{::accept4(inbox_.native_handle(), nullptr, nullptr, SOCK_CLOEXEC)})
     if (leads_to_same_user(sender)) receive(std::move(sender));
@@ -208,7 +208,7 @@ void Switchboard::accept() {
   retry_timer_.async_wait(again);
 }
 
-void Switchboard::receive(FileDescriptor sender) {
+void PortMultiplexer::receive(FileDescriptor sender) {
   const auto connection = std::make_shared<boost::asio::posix::stream_descriptor>(io_, sender.release());
   connection->async_wait(connection->wait_read, [this, connection](error_code error) {
     FileDescriptor passed = receive_descriptor(connection->native_handle());

@@ -12,7 +12,7 @@ namespace gossamer {
 // Collective: holds the rendezvous of `options` without a data plane, and leaves it again. Each entry of the
 // result has that process's `message` as its transport address. The rendezvous address can then be reused.
 // Errors: those of Control::join(), including version if the settings or the layouts' sizes differ.
-Result<Roster> survey_processes(const SessionOptions& options, const Layout& layout, std::string message,
-                                const std::function<bool()>& interrupted);
+Result<Roster> discover_processes(const SessionOptions& options, const Layout& layout, std::string message,
+                                  const std::function<bool()>& interrupted);
 
 }  // namespace gossamer

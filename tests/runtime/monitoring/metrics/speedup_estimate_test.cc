@@ -1,11 +1,11 @@
-#include "runtime/monitoring/metrics/verdict.h"
+#include "runtime/monitoring/metrics/speedup_estimate.h"
 
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include <vector>
 
-namespace gossamer::verdict_test {
+namespace gossamer::speedup_estimate_test {
 namespace {
 
 using ::testing::HasSubstr;
@@ -21,15 +21,15 @@ struct Job {
     }
   }
 
-  Verdict::Counters counters;
-  Verdict verdict;
+  SpeedupEstimate::Counters counters;
+  SpeedupEstimate verdict;
   std::uint64_t step = 0, period = 1;
   std::size_t members = 4;
   double seconds = 0, computed = 0.05;
   std::vector<std::uint64_t> due;
 };
 
-TEST(Verdict, StatesTheGainOnce) {
+TEST(SpeedupEstimate, StatesTheGainOnce) {
   Job job(20);
   job.train(20, 1.5);
   EXPECT_EQ(job.verdict.text(), "");
@@ -42,7 +42,7 @@ TEST(Verdict, StatesTheGainOnce) {
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
 }
 
-TEST(Verdict, WarmUpAndPausesAreNoGain) {
+TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
   Job job(20);
   job.train(12, 30);
   job.train(7, 0.1);
@@ -52,7 +52,7 @@ TEST(Verdict, WarmUpAndPausesAreNoGain) {
   EXPECT_THAT(job.verdict.text(), HasSubstr("50 % more"));
 }
 
-TEST(Verdict, ChangeOfLoadIsNeitherGainNorLoss) {
+TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
   struct Case {
     double exact_compute, exact_wait, gossip_compute, gossip_overhead;
     const char* start;
@@ -77,7 +77,7 @@ TEST(Verdict, ChangeOfLoadIsNeitherGainNorLoss) {
     }
 }
 
-TEST(Verdict, LocalStepsShareTheTimeOfTheirExchange) {
+TEST(SpeedupEstimate, LocalStepsShareTheTimeOfTheirExchange) {
   Job job(20);
   job.period = 4;
   job.train(20, 0.2);
@@ -88,7 +88,7 @@ TEST(Verdict, LocalStepsShareTheTimeOfTheirExchange) {
   EXPECT_THAT(job.verdict.text(), HasSubstr("300 ms with gossip"));
 }
 
-TEST(Verdict, DoesNotCompareWhatItHasNotMeasured) {
+TEST(SpeedupEstimate, DoesNotCompareWhatItHasNotMeasured) {
   Job without(0), resumed(20), resumed_early(20), shrunk(20);
   resumed.step = 500;
   resumed_early.step = 16;
@@ -103,4 +103,4 @@ TEST(Verdict, DoesNotCompareWhatItHasNotMeasured) {
 }
 
 }  // namespace
-}  // namespace gossamer::verdict_test
+}  // namespace gossamer::speedup_estimate_test

@@ -20,11 +20,11 @@
 
 namespace gossamer::control {
 
-class Mailbox {
+class EventQueue {
  public:
-  explicit Mailbox(std::size_t limit) : limit_(limit) {}
-  Mailbox(const Mailbox&) = delete;
-  ~Mailbox();
+  explicit EventQueue(std::size_t limit) : limit_(limit) {}
+  EventQueue(const EventQueue&) = delete;
+  ~EventQueue();
 
   // Creates the wake descriptor. Call before any other method.
   Result<> open();

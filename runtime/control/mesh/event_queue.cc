@@ -1,4 +1,4 @@
-#include "runtime/control/mesh/mailbox.h"
+#include "runtime/control/mesh/event_queue.h"
 
 #include <sys/eventfd.h>
 #include <unistd.h>
@@ -13,17 +13,17 @@
 
 namespace gossamer::control {
 
-Mailbox::~Mailbox() {
+EventQueue::~EventQueue() {
   if (wake_fd_ >= 0) ::close(wake_fd_);
 }
 
-Result<> Mailbox::open() {
+Result<> EventQueue::open() {
   wake_fd_ = ::eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
   if (wake_fd_ < 0) return fail(Errc::io, std::string("cannot create an eventfd: ") + std::strerror(errno));
   return {};
 }
 
-void Mailbox::signal() {
+void EventQueue::signal() {
   changed_.notify_all();
   const bool readable = messages_.size() > held_messages_ || !deaths_.empty() || !unseen_deaths_.empty() ||
                         !rejoined_.empty() || error_.has_value();
@@ -31,19 +31,19 @@ void Mailbox::signal() {
   std::uint64_t value = 1;
   const ssize_t moved =
       readable ? ::write(wake_fd_, &value, sizeof value) : ::read(wake_fd_, &value, sizeof value);
-  GOSSAMER_CHECK(moved == sizeof value, "the eventfd must match the mailbox state");
+  GOSSAMER_CHECK(moved == sizeof value, "the eventfd must match the queue's state");
   signalled_ = readable;
 }
 
-void Mailbox::initialize(std::vector<Incarnation> incarnations, std::vector<PeerId> departed,
-                         bool run_ended) {
+void EventQueue::initialize(std::vector<Incarnation> incarnations, std::vector<PeerId> departed,
+                            bool run_ended) {
   const std::lock_guard lock(mutex_);
   incarnations_ = std::move(incarnations);
   departed_ = std::move(departed);
   run_ended_ = run_ended;
 }
 
-void Mailbox::add(Message message, Incarnation incarnation) {
+void EventQueue::add(Message message, Incarnation incarnation) {
   const std::lock_guard lock(mutex_);
   const Incarnation reported = incarnations_[message.from];
   if (incarnation < reported) return;
@@ -53,46 +53,46 @@ void Mailbox::add(Message message, Incarnation incarnation) {
   signal();
 }
 
-void Mailbox::add(Death death) {
+void EventQueue::add(Death death) {
   const std::lock_guard lock(mutex_);
   deaths_.push_back(std::move(death));
   signal();
 }
 
-void Mailbox::add_unseen(Death death) {
+void EventQueue::add_unseen(Death death) {
   const std::lock_guard lock(mutex_);
   unseen_deaths_.push_back(std::move(death));
   signal();
 }
 
-void Mailbox::add(Roster::Entry entry) {
+void EventQueue::add(Roster::Entry entry) {
   const std::lock_guard lock(mutex_);
   std::erase(departed_, entry.rank);
   rejoined_.push_back(std::move(entry));
   signal();
 }
 
-void Mailbox::add_departed(PeerId rank, bool run_ended) {
+void EventQueue::add_departed(PeerId rank, bool run_ended) {
   const std::lock_guard lock(mutex_);
   departed_.push_back(rank);
   run_ended_ |= run_ended;
   new_departure_ = true;
 }
 
-void Mailbox::set_error(Error reason) {
+void EventQueue::set_error(Error reason) {
   const std::lock_guard lock(mutex_);
   if (!error_) error_ = std::move(reason);
   signal();
 }
 
-bool Mailbox::apply_backpressure() {
+bool EventQueue::apply_backpressure() {
   const std::lock_guard lock(mutex_);
   if (bytes_ < limit_) return false;
   backpressure_ = true;
   return true;
 }
 
-std::vector<Message> Mailbox::take(std::optional<std::string_view> topic) {
+std::vector<Message> EventQueue::take(std::optional<std::string_view> topic) {
   std::vector<Message> taken;
   std::deque<QueuedMessage> kept;
   for (QueuedMessage& queued : messages_) {
@@ -108,14 +108,14 @@ std::vector<Message> Mailbox::take(std::optional<std::string_view> topic) {
   return taken;
 }
 
-bool Mailbox::release_backpressure() {
+bool EventQueue::release_backpressure() {
   const bool drained = backpressure_ && bytes_ < limit_;
   if (drained) backpressure_ = false;
   return drained;
 }
 
-std::vector<Message> Mailbox::receive(std::optional<std::string_view> topic, Duration timeout,
-                                      bool& drained) {
+std::vector<Message> EventQueue::receive(std::optional<std::string_view> topic, Duration timeout,
+                                         bool& drained) {
   std::unique_lock lock(mutex_);
   std::vector<Message> taken = take(topic);
   if (taken.empty() && timeout > Duration::zero()) {
@@ -131,7 +131,7 @@ std::vector<Message> Mailbox::receive(std::optional<std::string_view> topic, Dur
   return taken;
 }
 
-std::vector<Death> Mailbox::deaths() {
+std::vector<Death> EventQueue::deaths() {
   const std::lock_guard lock(mutex_);
   std::vector<Death> taken;
   std::vector<Death> kept;
@@ -149,8 +149,8 @@ std::vector<Death> Mailbox::deaths() {
   return taken;
 }
 
-std::vector<Roster::Entry> Mailbox::rejoined(const std::function<void(const Roster::Entry&)>& on_rejoin,
-                                             bool& drained) {
+std::vector<Roster::Entry> EventQueue::rejoined(const std::function<void(const Roster::Entry&)>& on_rejoin,
+                                                bool& drained) {
   const std::lock_guard lock(mutex_);
   std::vector<Roster::Entry> taken;
   std::vector<Roster::Entry> kept;
@@ -182,18 +182,18 @@ std::vector<Roster::Entry> Mailbox::rejoined(const std::function<void(const Rost
   return taken;
 }
 
-std::vector<PeerId> Mailbox::departed() const {
+std::vector<PeerId> EventQueue::departed() const {
   const std::lock_guard lock(mutex_);
   new_departure_ = false;
   return departed_;
 }
 
-bool Mailbox::run_ended() const {
+bool EventQueue::run_ended() const {
   const std::lock_guard lock(mutex_);
   return run_ended_;
 }
 
-Result<> Mailbox::membership_status() const {
+Result<> EventQueue::membership_status() const {
   const std::lock_guard lock(mutex_);
   if (error_) return Failure(*error_);
   return {};

@@ -13,7 +13,7 @@
 #include "kernels/convert.h"
 #include "tests/gossip/engine_group.h"
 
-namespace gossamer::average_test {
+namespace gossamer::pipelined_all_reduce_test {
 namespace {
 
 using testing_support::EngineGroup;
@@ -87,7 +87,7 @@ TEST_P(AverageOf, IsExactOnAllPeers) {
 INSTANTIATE_TEST_SUITE_P(OneToNine, AverageOf, ::testing::Range<std::size_t>(1, 10),
                          ::testing::PrintToStringParamName());
 
-TEST(Average, LargeGroupsAreExactWithEitherPrecision) {
+TEST(PipelinedAllReduce, LargeGroupsAreExactWithEitherPrecision) {
   for (const std::size_t n : {2, 4, 32, 33, 64}) {
     const auto topology = graph(n == 2 ? "complete" : "ring", n);
     EngineGroup group(*topology, {.dimension = 40, .window = static_cast<std::uint32_t>(1 + n % 2)});
@@ -110,7 +110,7 @@ TEST(Average, LargeGroupsAreExactWithEitherPrecision) {
   }
 }
 
-TEST(Average, Fp32SumsDoNotDependOnPayloadSize) {
+TEST(PipelinedAllReduce, Fp32SumsDoNotDependOnPayloadSize) {
   const auto means = [](std::size_t n, std::size_t payload) {
     const auto topology = graph("ring", n);
     EngineGroup group(*topology, {.dimension = payload});
@@ -149,7 +149,7 @@ struct MixedGradient {
   std::vector<VectorSegment> segments;
 };
 
-TEST(Average, SendsGradientsInTheirOwnTypes) {
+TEST(PipelinedAllReduce, SendsGradientsInTheirOwnTypes) {
   for (const std::size_t n : {2, 5, 33}) {
     const auto topology = graph(n == 2 ? "complete" : "ring", n);
     std::vector<float> first;
@@ -182,7 +182,7 @@ TEST(Average, SendsGradientsInTheirOwnTypes) {
 
 // The peers are stepped in descending order, so a payload for a higher rank advances by one hop per sweep.
 // The values that have not been provided are NaN, so reading one too early would spoil the mean.
-TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeAborted) {
+TEST(PipelinedAllReduce, StartsBeforeTheVectorIsCompleteAndCanBeAborted) {
   for (const auto& [n, size] : {std::pair<PeerId, std::size_t>{2, 1'600'003}, {3, 1'600'003}, {33, 40'001}}) {
     const auto topology = graph(n == 2 ? "complete" : "ring", n);
     Vectors inputs = numbers(n, size);
@@ -208,7 +208,7 @@ TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeAborted) {
       std::size_t end = size;
       for (const std::size_t first : {size / 4, std::size_t{1}, std::size_t{0}}) {
         for (PeerId peer = 0; peer < n; ++peer) {
-          Average& average = group[peer].engine->current_average();
+          PipelinedAllReduce& average = group[peer].engine->current_average();
           std::copy(&inputs[peer][first], inputs[peer].data() + end, &vectors[peer][first]);
           (peer == aborting && first == 0) ? average.abort() : average.provide(first);
         }
@@ -227,7 +227,7 @@ TEST(Average, StartsBeforeTheVectorIsCompleteAndCanBeAborted) {
   }
 }
 
-TEST(Average, AbortsASpeculationOnVectorsOfDifferentSizes) {
+TEST(PipelinedAllReduce, AbortsASpeculationOnVectorsOfDifferentSizes) {
   const auto topology = graph("complete", 2);
   EngineGroup group(*topology, {.dimension = 64});
   Vectors vectors = {std::vector<float>(100), std::vector<float>(1000)};
@@ -243,7 +243,7 @@ TEST(Average, AbortsASpeculationOnVectorsOfDifferentSizes) {
               group[1].engine->average_status() == Errc::peer_gone);
 }
 
-TEST(Average, TakesLogarithmicallyManyHops) {
+TEST(PipelinedAllReduce, TakesLogarithmicallyManyHops) {
   const auto sweeps = [](std::size_t n) {
     const auto topology = graph("ring", n);
     EngineGroup group(*topology, {.dimension = 64});
@@ -264,7 +264,7 @@ TEST(Average, TakesLogarithmicallyManyHops) {
   EXPECT_LE(sweeps(128), 2 * 7 + 6);
 }
 
-TEST(Average, WorksInPlace) {
+TEST(PipelinedAllReduce, WorksInPlace) {
   const auto topology = graph("ring", 7);
   EngineGroup group(*topology, {.dimension = 100});
   Random random(3, Purpose::test);
@@ -277,7 +277,7 @@ TEST(Average, WorksInPlace) {
 }
 
 // Slices that come early must not occupy mailboxes that open rounds need.
-TEST(Average, DoesNotAffectRounds) {
+TEST(PipelinedAllReduce, DoesNotAffectRounds) {
   for (const char* algorithm : {"d-psgd", "choco-sgd", "all-reduce"}) {
     const auto topology = graph("one-peer-hypercube", 8);
     const EngineGroupOptions options{.algorithm = algorithm, .dimension = 50};
@@ -311,7 +311,7 @@ TEST(Average, DoesNotAffectRounds) {
   }
 }
 
-TEST(Average, ServesAsyncRequestsMeanwhile) {
+TEST(PipelinedAllReduce, ServesAsyncRequestsMeanwhile) {
   const auto topology = graph("ring", 6);
   EngineGroup group(*topology, {.algorithm = "ad-psgd", .dimension = 64});
   Vectors vectors = numbers(6, 2000);
@@ -390,12 +390,12 @@ void expect_retry_after_failure(std::size_t n, int max_turns, int stride) {
   EXPECT_TRUE(success_counts.contains(n - 1)) << "no failure occurred after the average";
 }
 
-TEST(Average, CanBeRetriedAfterFailure) {
+TEST(PipelinedAllReduce, CanBeRetriedAfterFailure) {
   expect_retry_after_failure(5, 1500, 50);
   expect_retry_after_failure(34, 15000, 1500);
 }
 
-TEST(Average, RejectsSizeMismatch) {
+TEST(PipelinedAllReduce, RejectsSizeMismatch) {
   const auto topology = graph("ring", 3);
   EngineGroup group(*topology, {.dimension = 64});
   Vectors vectors = numbers(3, 12);
@@ -410,4 +410,4 @@ TEST(Average, RejectsSizeMismatch) {
 }
 
 }  // namespace
-}  // namespace gossamer::average_test
+}  // namespace gossamer::pipelined_all_reduce_test

@@ -1,4 +1,4 @@
-#include "runtime/session/group/agreement.h"
+#include "runtime/session/group/control_all_reduce.h"
 
 #include <fmt/format.h>
 
@@ -6,23 +6,23 @@
 
 namespace gossamer {
 
-void Agreement::begin(CallId id, std::vector<Incarnation> participants, std::string value) {
+void ControlAllReduce::begin(CallId id, std::vector<Incarnation> participants, std::string value) {
   if (calls_.size() == 2) calls_.pop_front();
   values_[self_] = {id, value};
   calls_.push_back({id, std::move(participants), std::move(value)});
 }
 
-bool Agreement::takes_part(const Call& call, PeerId peer) const {
+bool ControlAllReduce::takes_part(const Call& call, PeerId peer) const {
   return peer == self_ || (call.participants[peer] != 0 && is_alive_(peer, call.participants[peer]));
 }
 
-PeerId Agreement::coordinator(const Call& call) const {
+PeerId ControlAllReduce::coordinator(const Call& call) const {
   PeerId peer = 0;
   while (!takes_part(call, peer)) ++peer;
   return peer;
 }
 
-std::optional<Agreement::Values> Agreement::take_values() {
+std::optional<ControlAllReduce::Values> ControlAllReduce::take_values() {
   const Call& call = calls_.back();
   if (call.result || coordinator(call) != self_) return std::nullopt;
   for (PeerId peer = 0; peer < call.participants.size(); ++peer)
@@ -33,9 +33,9 @@ std::optional<Agreement::Values> Agreement::take_values() {
   return values;
 }
 
-void Agreement::decide(std::string result) { calls_.back().result = std::move(result); }
+void ControlAllReduce::decide(std::string result) { calls_.back().result = std::move(result); }
 
-Result<> Agreement::receive(PeerId from, std::string_view bytes) {
+Result<> ControlAllReduce::receive(PeerId from, std::string_view bytes) {
   Reader reader(bytes);
   const CallId id{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
   const bool is_result = reader.get<std::uint8_t>() != 0;
@@ -52,7 +52,7 @@ Result<> Agreement::receive(PeerId from, std::string_view bytes) {
   return {};
 }
 
-std::vector<std::pair<PeerId, std::string>> Agreement::take_messages() {
+std::vector<std::pair<PeerId, std::string>> ControlAllReduce::take_messages() {
   std::vector<std::pair<PeerId, std::string>> messages;
   for (Call& call : calls_) {
     const PeerId to = coordinator(call);

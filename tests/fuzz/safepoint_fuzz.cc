@@ -5,25 +5,25 @@
 #include <map>
 
 #include "base/serial.h"
-#include "runtime/checkpoint/census.h"
+#include "runtime/checkpoint/safepoint_coordinator.h"
 
 using namespace gossamer;
 
 namespace {
 
-using Place = Standing::Place;
+using Place = PeerStatus::Place;
 constexpr PeerId kPeers = 3;
 
 // The training thread of one peer.
 struct Trainer {
   // Returns the decision with which the peer has left its place, if it has.
-  std::optional<BoundaryDecision> advance(Census& census) {
+  std::optional<BoundaryDecision> advance(SafepointCoordinator& census) {
     if (!waits) census.own().place = next;
     const auto decision = census.try_leave();
     waits = !decision;
     if (!decision) return decision;
     const bool cuts =
-        census.own().asynchronous && decision->common && (decision->reasons & Standing::kStop) == 0;
+        census.own().asynchronous && decision->common && (decision->reasons & PeerStatus::kStop) == 0;
     if (!cuts || next == Place::captured)
       next = Place::at_boundary;
     else
@@ -39,7 +39,7 @@ struct Trainer {
 }  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
-  Census peers[kPeers] = {{0, kPeers}, {1, kPeers}, {2, kPeers}};
+  SafepointCoordinator peers[kPeers] = {{0, kPeers}, {1, kPeers}, {2, kPeers}};
   Trainer trainers[kPeers];
   std::deque<std::pair<PeerId, std::string>> inboxes[kPeers];
   bool corrupted = false;
@@ -50,10 +50,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   Reader input(std::as_bytes(std::span(data, size)));
   const auto next = [&] { return input.get<std::uint8_t>(); };
   const bool asynchronous = next() % 2 == 1;
-  for (Census& census : peers) census.own().asynchronous = asynchronous;
+  for (SafepointCoordinator& census : peers) census.own().asynchronous = asynchronous;
   for (Time now; input.left() > 0;) {
     const PeerId rank = next() % kPeers;
-    Census& census = peers[rank];
+    SafepointCoordinator& census = peers[rank];
     Trainer& trainer = trainers[rank];
     auto& inbox = inboxes[rank];
     const int action = next();
@@ -63,7 +63,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     } else if (action < 4) {
       census.announce(next());
     } else if (action < 16) {
-      census.own().wants |= action < 6 ? next() : Standing::kSave;
+      census.own().wants |= action < 6 ? next() : PeerStatus::kSave;
     } else if (action < 96) {
       if (!trainer.waits) census.own().proposal = next();
       if (asynchronous && !trainer.waits) census.own().advances = true;

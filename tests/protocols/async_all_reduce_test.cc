@@ -1,11 +1,11 @@
-#include "runtime/statistics/background_sum.h"
+#include "runtime/statistics/async_all_reduce.h"
 
 #include <cmath>
 
 #include "gossip/update/batch_statistics.h"
 #include "tests/protocols/cluster.h"
 
-namespace gossamer::protocol_test::background_sum_test {
+namespace gossamer::protocol_test::async_all_reduce_test {
 namespace {
 
 constexpr std::uint64_t kSteps = 40;
@@ -26,7 +26,7 @@ std::vector<std::vector<double>> run(const sim::SimulationSetup& setup,
   std::vector<std::vector<double>> sums(peers);
   Cluster::run(setup, [&](Cluster::Process& self) -> Result<> {
     BatchStatistics statistics;
-    BackgroundSum sum(self.session(), false, 2, BatchStatistics::add, [&] { return self.poll(); });
+    AsyncAllReduce sum(self.session(), false, 2, BatchStatistics::add, [&] { return self.poll(); });
     self.poll = [&] {
       for (const auto& [peer, message] : self.session().group().receive(kTrainingTopic)) {
         Reader reader(message);
@@ -71,7 +71,7 @@ void check_sums(const std::vector<std::vector<double>>& sums, const std::vector<
   }
 }
 
-TEST(BackgroundSum, SynchronousSumsAreExactAndIndependentOfTiming) {
+TEST(AsyncAllReduce, SynchronousSumsAreExactAndIndependentOfTiming) {
   for_each_case([](Choices& choose) {
     const std::vector<std::uint64_t> last_steps = uneven_steps(choose);
     const auto sums = run(disturbed_setup(last_steps.size(), choose), last_steps, bit_times_step);
@@ -81,7 +81,7 @@ TEST(BackgroundSum, SynchronousSumsAreExactAndIndependentOfTiming) {
   });
 }
 
-TEST(BackgroundSum, CrashEndsEveryWaitWithoutAPartialSum) {
+TEST(AsyncAllReduce, CrashEndsEveryWaitWithoutAPartialSum) {
   for_each_case([](Choices& choose) {
     const std::vector<std::uint64_t> last_steps = uneven_steps(choose);
     sim::SimulationSetup setup = disturbed_setup(last_steps.size(), choose);
@@ -91,7 +91,7 @@ TEST(BackgroundSum, CrashEndsEveryWaitWithoutAPartialSum) {
 }
 
 // The peers that have finished still count, because the others have not yet passed their last step.
-TEST(BackgroundSum, AsynchronousSumsCountEachPeerOnce) {
+TEST(AsyncAllReduce, AsynchronousSumsCountEachPeerOnce) {
   int arrived = 0;
   for_each_case([&](Choices& choose) {
     const std::size_t peers = choose.between(2, 9);
@@ -113,4 +113,4 @@ TEST(BackgroundSum, AsynchronousSumsCountEachPeerOnce) {
 }
 
 }  // namespace
-}  // namespace gossamer::protocol_test::background_sum_test
+}  // namespace gossamer::protocol_test::async_all_reduce_test

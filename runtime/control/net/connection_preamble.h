@@ -1,9 +1,9 @@
 // The optional first bytes of a connection, which select and identify a process before TLS begins.
 //
-//   knock  := u8 kind | u16 slot | u64 number
+//   preamble  := u8 kind | u16 slot | u64 number
 //   answer := u64
 //
-// Integers are little-endian. A knock only routes a connection, whose ends TLS still authenticates.
+// Integers are little-endian. A preamble only routes a connection, whose ends TLS still authenticates.
 #pragma once
 
 #include <array>
@@ -19,7 +19,7 @@
 
 namespace gossamer::control {
 
-struct Knock {
+struct ConnectionPreamble {
   // Neither a TLS record, a control frame nor a data connection starts with these bytes.
   enum class Kind : std::uint8_t {
     challenge = 0xd8,  // the answer is Identity::proof() of `number`, or kVacantSlot
@@ -28,12 +28,12 @@ struct Knock {
   using Bytes = std::array<unsigned char, 11>;
 
   Kind kind = Kind::challenge;
-  std::uint16_t slot = 0;  // see Switchboard
+  std::uint16_t slot = 0;  // see PortMultiplexer
   std::uint64_t number = 0;
 
   Bytes pack() const;
-  // Returns nullopt unless `bytes` starts with a whole knock.
-  static std::optional<Knock> parse(std::span<const unsigned char> bytes);
+  // Returns nullopt unless `bytes` starts with a whole preamble.
+  static std::optional<ConnectionPreamble> parse(std::span<const unsigned char> bytes);
 };
 
 inline constexpr std::uint64_t kVacantSlot = 0;
@@ -53,8 +53,8 @@ using ConnectCallback = std::function<void(boost::system::error_code, SocketPtr)
 // Writes a few bytes to a new connection, which never blocks. Returns false if it has broken.
 bool send_at_once(Tcp::socket& socket, boost::asio::const_buffer bytes);
 
-// Knocks on a connected socket. Fails with connection_refused if the slot is vacant or has a process other
-// than `expected`, and with timed_out if there is no answer.
+// Sends the preamble on a connected socket. Fails with connection_refused if the slot is vacant or has a
+// process other than `expected`, and with timed_out if there is no answer.
 void challenge(SocketPtr socket, std::uint16_t slot, const std::optional<Identity>& expected,
                ConnectCallback done);
 

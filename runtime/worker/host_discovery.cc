@@ -1,11 +1,11 @@
-#include "runtime/worker/host_survey.h"
+#include "runtime/worker/host_discovery.h"
 
 #include "gossip/algorithms.h"
 #include "gossip/view.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
-#include "runtime/session/survey.h"
+#include "runtime/session/process_discovery.h"
 
 namespace gossamer {
 namespace {
@@ -37,10 +37,11 @@ bool started_individually(const LaunchInfo& launch, const Environment& environme
          (launch.source == "torchrun" && !environment.contains("TORCHELASTIC_RUN_ID"));
 }
 
-// A survey needs all processes, so it must never be repeated by one that joins a run in progress. Such a
-// process could not enter a torch.distributed world that spans the job either, which also has all processes.
-std::string obstacle_to_survey(const MembershipOptions& membership, const LaunchInfo& launch,
-                               const Environment& environment, std::size_t world_size) {
+// Host discovery needs all processes, so it must never be repeated by one that joins a run in progress. Such
+// a process could not enter a torch.distributed world that spans the job either, which also has all
+// processes.
+std::string obstacle_to_discovery(const MembershipOptions& membership, const LaunchInfo& launch,
+                                  const Environment& environment, std::size_t world_size) {
   if (membership.mode != MembershipMode::elastic || world_size == launch.peers) return "";
   std::string cause;
   if (membership.min_peers > 0 || membership.max_peers > 0)
@@ -69,9 +70,9 @@ bool shares_rank_with_siblings(const LaunchInfo& launch, const Environment& envi
          value_of(environment, "WORLD_SIZE") != "1";
 }
 
-// Collective: fills in the messages and the root prefix of `survey`.
+// Collective: fills in the messages and the root prefix of `discovery`.
 Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config, LaunchInfo& launch,
-                           std::size_t parameters, std::string message, HostSurvey& survey) {
+                           std::size_t parameters, std::string message, HostDiscovery& discovery) {
   const Environment environment = process_environment();
   GOSSAMER_TRY(find_rendezvous(launch, environment, config.control_interface, config.timeouts.rendezvous(),
                                options.interrupted));
@@ -84,18 +85,18 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
   session.name = config.name;
   session.log = &log;
   session.config_fields = {{"node_group", "None"}};
-  GOSSAMER_TRY_ASSIGN(Roster roster, survey_processes(session, Layout::flat(parameters), std::move(message),
-                                                      options.interrupted));
-  survey.root_prefix = sibling_address(roster.peers.front().endpoint(), "");
-  for (Roster::Entry& entry : roster.peers) survey.messages.push_back(std::move(entry.transport_address));
+  GOSSAMER_TRY_ASSIGN(Roster roster, discover_processes(session, Layout::flat(parameters), std::move(message),
+                                                        options.interrupted));
+  discovery.root_prefix = sibling_address(roster.peers.front().endpoint(), "");
+  for (Roster::Entry& entry : roster.peers) discovery.messages.push_back(std::move(entry.transport_address));
   return {};
 }
 
 }  // namespace
 
-Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parameters, std::size_t world_size,
-                                std::string message) {
-  if (options.host) return HostSurvey{};
+Result<HostDiscovery> discover_hosts(const ScriptOptions& options, std::size_t parameters,
+                                     std::size_t world_size, std::string message) {
+  if (options.host) return HostDiscovery{};
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
   LaunchDefaults defaults = launch_defaults(settings);
@@ -105,21 +106,21 @@ Result<HostSurvey> survey_hosts(const ScriptOptions& options, std::size_t parame
     return fail(Errc::invalid_argument,
                 "each torchrun job is one peer of this run, but has several processes; pass node_group=True, "
                 "or start the script without torchrun");
-  HostSurvey survey{.rank = launch.rank, .local_world_size = launch.local_world_size};
-  if (!may_span_hosts(options, launch, environment)) return survey;
+  HostDiscovery discovery{.rank = launch.rank, .local_world_size = launch.local_world_size};
+  if (!may_span_hosts(options, launch, environment)) return discovery;
   GOSSAMER_TRY_ASSIGN(const RunConfig config, load_script_config(options, launch.peers));
   GOSSAMER_TRY_ASSIGN(const bool gains, gains_from_groups(options, config, environment));
-  if (!gains) return survey;
-  survey.obstacle = obstacle_to_groups(config);
-  if (survey.obstacle.empty())
-    survey.obstacle = obstacle_to_survey(config.membership, launch, environment, world_size);
-  if (!survey.obstacle.empty()) return survey;
+  if (!gains) return discovery;
+  discovery.obstacle = obstacle_to_groups(config);
+  if (discovery.obstacle.empty())
+    discovery.obstacle = obstacle_to_discovery(config.membership, launch, environment, world_size);
+  if (!discovery.obstacle.empty()) return discovery;
 
-  GOSSAMER_TRY(exchange_messages(options, config, launch, parameters, std::move(message), survey));
-  return survey;
+  GOSSAMER_TRY(exchange_messages(options, config, launch, parameters, std::move(message), discovery));
+  return discovery;
 }
 
-Result<HostSurvey> survey_nodes(const ScriptOptions& options, std::string message) {
+Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::string message) {
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
   const LaunchDefaults defaults = launch_defaults(settings);
@@ -132,10 +133,10 @@ Result<HostSurvey> survey_nodes(const ScriptOptions& options, std::string messag
   GOSSAMER_TRY_ASSIGN(const RunConfig config, load_script_config(options, launch.peers));
   if (const std::string obstacle = obstacle_to_groups(config); !obstacle.empty())
     return fail(Errc::invalid_argument, obstacle);
-  HostSurvey survey{.rank = launch.rank};
+  HostDiscovery discovery{.rank = launch.rank};
   // The models are compared when the processes join, which reports how they differ.
-  GOSSAMER_TRY(exchange_messages(options, config, launch, /*parameters=*/1, std::move(message), survey));
-  return survey;
+  GOSSAMER_TRY(exchange_messages(options, config, launch, /*parameters=*/1, std::move(message), discovery));
+  return discovery;
 }
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Adds up the peers' values (gossip/update/summand.h) over the control plane, while they train.
+// Adds up the peers' values (gossip/update/reducible.h) over the control plane, while they train.
 //
 // The members form a ring, and each needs the sum over the n - 1 before it. A peer that knows the sum over
 // the m before it sends that m places ahead, which doubles m for the receiver. If it includes its own message
@@ -25,7 +25,7 @@
 #include <vector>
 
 #include "base/serial.h"
-#include "gossip/update/summand.h"
+#include "gossip/update/reducible.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {
@@ -35,14 +35,14 @@ std::vector<PeerId> sampling_members(const ExchangeSession& session);
 // Whether peers compare values of the same step, and wait for them if necessary.
 bool samples_are_aligned(const ExchangeSession& session);
 
-class BackgroundSum {
+class AsyncAllReduce {
  public:
   using Send = std::function<Result<>(PeerId to, std::string message)>;
 
   // `session` must outlive this object. `tag` is the first byte of its messages in kTrainingTopic. `poll`
   // must pass those to receive(), and then call advance(). `send` replaces Group::send().
-  BackgroundSum(ExchangeSession& session, bool elastic, std::uint8_t tag, Summand::Add add,
-                std::function<Result<>()> poll, Send send = {})
+  AsyncAllReduce(ExchangeSession& session, bool elastic, std::uint8_t tag, Reducible::Add add,
+                 std::function<Result<>()> poll, Send send = {})
       : session_(session),
         elastic_(elastic),
         tag_(tag),
@@ -56,13 +56,13 @@ class BackgroundSum {
   //
   // A message costs far more than its bytes. If the peers stay within one step of each other, the lag allows
   // them to send `in_pairs`: only during this call in even steps, and whenever another peer asks.
-  Result<> begin(Summand& summand, std::uint64_t step, bool in_pairs = false);
+  Result<> begin(Reducible& reducible, std::uint64_t step, bool in_pairs = false);
   // Whether the last begin() has done so, which requires a synchronous run with fixed membership.
   bool sends_in_pairs() const { return holds_; }
   // Passes on the sums that are due. Call it after that exchange.
-  Result<> end(Summand& summand, std::uint64_t step);
+  Result<> end(Reducible& reducible, std::uint64_t step);
   // Call after the last step.
-  Result<> finish(const Summand& summand, std::uint64_t steps);
+  Result<> finish(const Reducible& reducible, std::uint64_t steps);
 
   // Takes a message without its tag. Fails `message` if it is malformed.
   void receive(Reader& message);
@@ -97,7 +97,7 @@ class BackgroundSum {
   void withdraw_if_overtaken();
   std::uint64_t lag(std::uint64_t step) const;
   void follow_epoch();
-  void contribute(const Summand& summand, std::uint64_t step);
+  void contribute(const Reducible& reducible, std::uint64_t step);
   Result<> advance(const Key& key, Reduction& reduction);
   Result<> send(PeerId to, const Key& key, std::size_t stage, const Part* part);
   const Part* result(std::uint64_t step) const;
@@ -105,7 +105,7 @@ class BackgroundSum {
   ExchangeSession& session_;
   const bool elastic_;
   const std::uint8_t tag_;
-  const Summand::Add add_;
+  const Reducible::Add add_;
   const std::function<Result<>()> poll_;
   const Send send_;
   std::optional<std::uint32_t> epoch_;  // changes with the view, and when the run goes back to a checkpoint

@@ -1,4 +1,4 @@
-#include "runtime/control/rendezvous/inviter.h"
+#include "runtime/control/rendezvous/run_announcer.h"
 
 #include "runtime/control/rendezvous/rejoin_service.h"
 #include "runtime/control/rendezvous/rendezvous_state.h"
@@ -7,10 +7,10 @@ namespace gossamer::control {
 
 using boost::system::error_code;
 
-void Inviter::tick(const Tcp::endpoint& rendezvous) {
+void RunAnnouncer::tick(const Tcp::endpoint& rendezvous) {
   if (!members_.active() || members_.leader() != members_.self()) return;
   // A host can have many addresses, so the port identifies rank 0 as the owner. Any other rank with this port
-  // may be on another host. If it does own the address, it ignores the invitation.
+  // may be on another host. If it does own the address, it ignores the announcement.
   if (members_.alive(0) && members_[0].control_port() == rendezvous.port()) return;
   // If the owner has left at the end of the run, the address belongs to its script's next run.
   for (PeerId rank = 0; rank < members_.size(); ++rank)
@@ -20,17 +20,17 @@ void Inviter::tick(const Tcp::endpoint& rendezvous) {
                    [this](error_code error, const SocketPtr& socket) {
                      is_connecting_ = false;
                      if (!error && members_.active())  // expects no reply
-                       invite(*links_.add(std::move(*socket), ControlLink::Direction::outbound, nullptr));
+                       announce(*links_.add(std::move(*socket), ControlLink::Direction::outbound, nullptr));
                    });
 }
 
-void Inviter::invite(ControlLink& link) const {
+void RunAnnouncer::announce(ControlLink& link) const {
   wire::Frame frame;
-  wire::Invitation& invitation = *frame.mutable_invitation();
-  invitation.set_protocol(kProtocolVersion);
-  invitation.set_run_hash(run_hash_);
-  if (!members_.local().outbound_only()) invitation.set_address(endpoint_for(link, members_.local()));
-  *invitation.mutable_fallback_addresses() = fallbacks_for(link, members_, members_.self());
+  wire::RunAnnouncement& announcement = *frame.mutable_run_announcement();
+  announcement.set_protocol(kProtocolVersion);
+  announcement.set_run_hash(run_hash_);
+  if (!members_.local().outbound_only()) announcement.set_address(endpoint_for(link, members_.local()));
+  *announcement.mutable_fallback_addresses() = fallbacks_for(link, members_, members_.self());
   link.send(frame);
   link.finish(kCloseTimeout);
 }

@@ -1,4 +1,4 @@
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 
 #include <fcntl.h>
 #include <fmt/format.h>
@@ -34,24 +34,24 @@ error_code disarm(Timer& timer, error_code error) {
 
 }  // namespace
 
-Knock::Bytes Knock::pack() const {
+ConnectionPreamble::Bytes ConnectionPreamble::pack() const {
   Bytes bytes{static_cast<unsigned char>(kind)};
   std::memcpy(&bytes[1], &slot, sizeof slot);
   std::memcpy(&bytes[3], &number, sizeof number);
   return bytes;
 }
 
-std::optional<Knock> Knock::parse(std::span<const unsigned char> bytes) {
+std::optional<ConnectionPreamble> ConnectionPreamble::parse(std::span<const unsigned char> bytes) {
   if (bytes.size() < sizeof(Bytes)) return std::nullopt;
-  Knock knock{static_cast<Kind>(bytes[0])};
-  if (knock.kind != Kind::challenge && knock.kind != Kind::call_back) return std::nullopt;
-  std::memcpy(&knock.slot, &bytes[1], sizeof knock.slot);
-  std::memcpy(&knock.number, &bytes[3], sizeof knock.number);
-  return knock;
+  ConnectionPreamble preamble{static_cast<Kind>(bytes[0])};
+  if (preamble.kind != Kind::challenge && preamble.kind != Kind::call_back) return std::nullopt;
+  std::memcpy(&preamble.slot, &bytes[1], sizeof preamble.slot);
+  std::memcpy(&preamble.number, &bytes[3], sizeof preamble.number);
+  return preamble;
 }
 
 std::uint64_t Identity::proof(std::uint64_t challenge) const {
-  const auto digest = hmac(key, fmt::format("gossamer knock {} {}", instance, challenge));
+  const auto digest = hmac(key, fmt::format("gossamer preamble {} {}", instance, challenge));
   std::uint64_t value = 0;
   std::memcpy(&value, digest.data(), sizeof value);
   return value | 1;
@@ -65,14 +65,14 @@ bool send_at_once(Tcp::socket& socket, boost::asio::const_buffer bytes) {
 
 void challenge(SocketPtr socket, std::uint16_t slot, const std::optional<Identity>& expected,
                ConnectCallback done) {
-  const Knock knock{Knock::Kind::challenge, slot, random_id()};
-  send_at_once(*socket, boost::asio::buffer(knock.pack()));  // if this fails, so does the read
+  const ConnectionPreamble preamble{ConnectionPreamble::Kind::challenge, slot, random_id()};
+  send_at_once(*socket, boost::asio::buffer(preamble.pack()));  // if this fails, so does the read
   const auto answer = std::make_shared<std::uint64_t>();
   const auto timer = std::make_shared<Timer>(socket->get_executor(), kAnswerTimeout);
   arm(*timer, timer, socket);
   const auto check = [=, done = std::move(done)](error_code error, std::size_t) {
     error = disarm(*timer, error);
-    const bool is_right = expected ? *answer == expected->proof(knock.number) : *answer != kVacantSlot;
+    const bool is_right = expected ? *answer == expected->proof(preamble.number) : *answer != kVacantSlot;
     if (!error && !is_right) error = boost::asio::error::connection_refused;
     done(error, socket);
   };

@@ -1,4 +1,4 @@
-#include "runtime/checkpoint/census.h"
+#include "runtime/checkpoint/safepoint_coordinator.h"
 
 #include <algorithm>
 #include <functional>
@@ -9,11 +9,11 @@
 namespace gossamer {
 namespace {
 
-using Place = Standing::Place;
+using Place = PeerStatus::Place;
 
-enum class CensusMessage : std::uint8_t { standing, plan, decision, announcement };
+enum class SafepointMessage : std::uint8_t { standing, plan, decision, announcement };
 
-auto wire_fields(Standing& s) {
+auto wire_fields(PeerStatus& s) {
   return std::tie(s.place, s.next_boundary, s.earliest_end, s.collectives, s.proposal, s.stalled, s.retired,
                   s.asynchronous, s.advances, s.withdrawn, s.wants);
 }
@@ -21,7 +21,8 @@ auto wire_fields(BoundaryPlan& p) { return std::tie(p.awaited, p.target, p.propo
 auto wire_fields(BoundaryDecision& d) { return std::tie(d.place, d.value, d.reasons, d.common); }
 
 template <class Body>
-std::string pack_census(CensusMessage type, std::uint64_t number, Body body, Duration timeout = {}) {
+std::string pack_safepoint_message(SafepointMessage type, std::uint64_t number, Body body,
+                                   Duration timeout = {}) {
   Writer out;
   out.put(type);
   out.put(number);
@@ -31,7 +32,7 @@ std::string pack_census(CensusMessage type, std::uint64_t number, Body body, Dur
 }
 
 template <class Body>
-Body unpack_census(Reader& in) {
+Body unpack_safepoint_message(Reader& in) {
   Body body;
   const auto read = [&]<class T>(T& field) { field = static_cast<T>(in.get<std::uint64_t>()); };
   std::apply([&](auto&... field) { (read(field), ...); }, wire_fields(body));
@@ -46,10 +47,10 @@ std::size_t count_peers(Answers answers, Condition holds) {
 }
 
 std::size_t count_at(Answers answers, Place place) {
-  return count_peers(answers, [&](const Standing& peer) { return peer.place == place; });
+  return count_peers(answers, [&](const PeerStatus& peer) { return peer.place == place; });
 }
 
-bool waits_in_cut(const Standing& peer, const BoundaryPlan& plan) {
+bool waits_in_cut(const PeerStatus& peer, const BoundaryPlan& plan) {
   return peer.place == plan.awaited && peer.place != Place::training && peer.collectives >= plan.target;
 }
 
@@ -92,7 +93,7 @@ BoundaryPlan decide_boundary(Answers answers, std::uint64_t target) {
   if (loop_end && (ends_apart || count_at(answers, Place::loop_ended) == answers.size()))
     return {target, BoundaryDecision{.place = Place::loop_ended, .value = *loop_end, .common = !ends_apart}};
   const std::size_t evaluating = count_at(answers, Place::evaluating);
-  if (evaluating == answers.size() || (evaluating > 0 && count_peers(answers, &Standing::retired) > 0))
+  if (evaluating == answers.size() || (evaluating > 0 && count_peers(answers, &PeerStatus::retired) > 0))
     return {target, BoundaryDecision{.place = Place::evaluating, .common = evaluating == answers.size()}};
   if (present + finished == answers.size())
     return {target, BoundaryDecision{.reasons = reasons, .common = finished == 0}};
@@ -111,11 +112,11 @@ BoundaryPlan decide_cut(Answers answers, BoundaryPlan plan, bool overdue) {
   if (count_at(answers, Place::finished) > 0) return {.decision = BoundaryDecision{.reasons = plan.reasons}};
   if (plan.stops() && !was_stop) return {.awaited = Place::at_boundary, .reasons = plan.reasons};
   if (plan.awaited == Place::training) {
-    if (count_peers(answers, &Standing::advances) == answers.size()) plan.awaited = Place::at_boundary;
+    if (count_peers(answers, &PeerStatus::advances) == answers.size()) plan.awaited = Place::at_boundary;
     return plan;
   }
-  if (count_peers(answers, &Standing::withdrawn) > 0) return after_failure(plan);
-  if (count_peers(answers, [&](const Standing& peer) { return waits_in_cut(peer, plan); }) < answers.size())
+  if (count_peers(answers, &PeerStatus::withdrawn) > 0) return after_failure(plan);
+  if (count_peers(answers, [&](const PeerStatus& peer) { return waits_in_cut(peer, plan); }) < answers.size())
     return overdue ? after_failure(plan) : plan;
   if (plan.stops() || plan.awaited == Place::captured)
     return {.decision = BoundaryDecision{plan.awaited, proposal, plan.reasons, true}};
@@ -124,23 +125,23 @@ BoundaryPlan decide_cut(Answers answers, BoundaryPlan plan, bool overdue) {
   return plan;
 }
 
-bool Census::takes_part() const {
+bool SafepointCoordinator::takes_part() const {
   return plan_ || own_.wants != 0 || own_.place == Place::loop_ended || own_.place == Place::evaluating;
 }
 
-bool Census::has_unplanned_stop() const {
-  return (own_.wants & Standing::kStop) != 0 && !(plan_ && plan_->stops());
+bool SafepointCoordinator::has_unplanned_stop() const {
+  return (own_.wants & PeerStatus::kStop) != 0 && !(plan_ && plan_->stops());
 }
 
-bool Census::is_held() const { return plan_ && !own_.withdrawn && waits_in_cut(own_, *plan_); }
+bool SafepointCoordinator::is_held() const { return plan_ && !own_.withdrawn && waits_in_cut(own_, *plan_); }
 
 // The others allow for the timeout of peer 0, and as much again for its messages. The caller limits a stop.
-std::optional<Time> Census::deadline() const {
+std::optional<Time> SafepointCoordinator::deadline() const {
   if (!held_since_ || (self_ != 0 && (!is_held() || plan_->stops()))) return std::nullopt;
   return *held_since_ + (self_ == 0 ? timeout_ : 2 * timeout_);
 }
 
-std::optional<BoundaryDecision> Census::try_leave() {
+std::optional<BoundaryDecision> SafepointCoordinator::try_leave() {
   if (own_.asynchronous) return try_leave_cut();
   if (decision_) return std::exchange(decision_, std::nullopt);
   const bool is_before_target =
@@ -150,7 +151,7 @@ std::optional<BoundaryDecision> Census::try_leave() {
   return BoundaryDecision();
 }
 
-std::optional<BoundaryDecision> Census::try_leave_cut() {
+std::optional<BoundaryDecision> SafepointCoordinator::try_leave_cut() {
   if (const auto began = std::exchange(step_began_, std::nullopt); began && own_.place == Place::at_boundary)
     shortest_step_ = std::min(shortest_step_.value_or(Duration::max()), now_ - *began);
   if (self_ != 0 && is_held() && !held_since_) held_since_ = now_;
@@ -170,7 +171,7 @@ std::optional<BoundaryDecision> Census::try_leave_cut() {
   return result;
 }
 
-void Census::leave() {
+void SafepointCoordinator::leave() {
   if (own_.place == Place::at_boundary) ++own_.next_boundary;
   if (own_.place == Place::loop_ended) ++own_.earliest_end;
   own_.place = Place::training;
@@ -178,15 +179,15 @@ void Census::leave() {
 }
 
 // Standings that are still on their way no longer count.
-void Census::renumber() {
+void SafepointCoordinator::renumber() {
   ++number_;
   reported_.reset();
-  std::ranges::fill(answers_, std::optional<Standing>());
+  std::ranges::fill(answers_, std::optional<PeerStatus>());
   own_.advances = own_.withdrawn = false;
 }
 
 // A stop needs an attempt of its own, because peers may have withdrawn from the current one.
-void Census::follow(const BoundaryPlan& plan) {
+void SafepointCoordinator::follow(const BoundaryPlan& plan) {
   const bool has_failed = plan_ && plan.failures > plan_->failures;
   if (has_failed && is_held() && !has_unplanned_stop()) {
     decision_ = BoundaryDecision();
@@ -198,7 +199,7 @@ void Census::follow(const BoundaryPlan& plan) {
 }
 
 // A released peer leaves at once, so that the next census cannot find it in the same place.
-void Census::close(const BoundaryDecision& decision) {
+void SafepointCoordinator::close(const BoundaryDecision& decision) {
   const bool is_there = own_.place == decision.place && !own_.withdrawn &&
                         (decision.place != Place::loop_ended || decision.value == own_.earliest_end);
   renumber();
@@ -215,60 +216,60 @@ void Census::close(const BoundaryDecision& decision) {
   }
 }
 
-void Census::announce(std::uint8_t wants) {
-  Standing standing = own_;
+void SafepointCoordinator::announce(std::uint8_t wants) {
+  PeerStatus standing = own_;
   standing.wants = wants;
   for (auto& [peer, earlier] : heard_) earlier.stalled = false;
-  messages_.emplace_back(kAllPeers, pack_census(CensusMessage::announcement, 0, standing));
+  messages_.emplace_back(kAllPeers, pack_safepoint_message(SafepointMessage::announcement, 0, standing));
 }
 
-void Census::hear(PeerId from, Standing standing) {
+void SafepointCoordinator::hear(PeerId from, PeerStatus standing) {
   if (standing.wants != 0) requests_.push_back(standing.next_boundary);
-  const bool asks = (standing.wants & Standing::kStop) != 0 || standing.place == Place::saving;
+  const bool asks = (standing.wants & PeerStatus::kStop) != 0 || standing.place == Place::saving;
   if (asks && from != self_ && !standing.asynchronous) unanswered_[from] = standing;
   standing.wants |= heard_[from].wants;  // an announcement may overtake an answer
   heard_[from] = standing;
 }
 
-void Census::answer_announcements() {
+void SafepointCoordinator::answer_announcements() {
   std::erase_if(unanswered_, [this](const auto& entry) {
     const auto& [peer, other] = entry;
     const bool is_due = other.wants == 0
                             ? own_.place == Place::training && own_.stalled
                             : own_.place == Place::finished || own_.next_boundary >= other.next_boundary;
-    if (is_due) messages_.emplace_back(peer, pack_census(CensusMessage::announcement, 0, own_));
+    if (is_due) messages_.emplace_back(peer, pack_safepoint_message(SafepointMessage::announcement, 0, own_));
     return is_due;
   });
 }
 
-Result<> Census::receive(PeerId from, std::string_view bytes) {
+Result<> SafepointCoordinator::receive(PeerId from, std::string_view bytes) {
   Reader in(bytes);
-  const auto type = in.get<CensusMessage>();
+  const auto type = in.get<SafepointMessage>();
   const bool is_current = in.get<std::uint64_t>() == number_;
   const Duration timeout(std::clamp<std::int64_t>(in.get<std::int64_t>(), 0, INT64_MAX / 4));
   const bool from_coordinator = from == 0 && self_ != 0 && is_current;
-  if (type == CensusMessage::announcement) {
-    if (const auto standing = unpack_census<Standing>(in); in.ok()) hear(from, standing);
-  } else if (type == CensusMessage::standing && from != self_ && from < answers_.size()) {
-    if (const auto standing = unpack_census<Standing>(in); in.ok() && is_current) {
+  if (type == SafepointMessage::announcement) {
+    if (const auto standing = unpack_safepoint_message<PeerStatus>(in); in.ok()) hear(from, standing);
+  } else if (type == SafepointMessage::standing && from != self_ && from < answers_.size()) {
+    if (const auto standing = unpack_safepoint_message<PeerStatus>(in); in.ok() && is_current) {
       answers_[from] = standing;
       has_news_ = true;
     }
-  } else if (type == CensusMessage::plan && from_coordinator) {
-    if (const auto plan = unpack_census<BoundaryPlan>(in); in.ok()) follow(plan);
+  } else if (type == SafepointMessage::plan && from_coordinator) {
+    if (const auto plan = unpack_safepoint_message<BoundaryPlan>(in); in.ok()) follow(plan);
     timeout_ = timeout;
-  } else if (type == CensusMessage::decision && from_coordinator) {
-    if (const auto decision = unpack_census<BoundaryDecision>(in); in.ok()) close(decision);
+  } else if (type == SafepointMessage::decision && from_coordinator) {
+    if (const auto decision = unpack_safepoint_message<BoundaryDecision>(in); in.ok()) close(decision);
   } else {
     in.fail();
   }
   return in.ok() ? Result<>() : fail(Errc::corrupt, "received a malformed message about a step boundary");
 }
 
-void Census::report() {
+void SafepointCoordinator::report() {
   if (!takes_part() && !has_news_) return;
   own_.advances |= own_.asynchronous && own_.place == Place::at_boundary;
-  Standing standing = own_;
+  PeerStatus standing = own_;
   if (own_.asynchronous) {  // a census can stay open for many steps, which are no news
     standing.next_boundary = standing.earliest_end = 0;
     if (own_.place == Place::at_boundary && !is_held()) standing.place = Place::training;
@@ -277,11 +278,11 @@ void Census::report() {
   if (self_ == 0)
     has_news_ = true;
   else
-    messages_.emplace_back(0, pack_census(CensusMessage::standing, number_, standing));
+    messages_.emplace_back(0, pack_safepoint_message(SafepointMessage::standing, number_, standing));
 }
 
 // The timeout starts short, and follows the time that the peers turn out to need.
-void Census::adapt_timeout(const BoundaryPlan& plan) {
+void SafepointCoordinator::adapt_timeout(const BoundaryPlan& plan) {
   // Longer than the delays of a busy host, and short compared with the interval between checkpoints.
   constexpr Duration kLeast = std::chrono::milliseconds(500);
   constexpr int kMaxGrowth = 64;
@@ -294,26 +295,27 @@ void Census::adapt_timeout(const BoundaryPlan& plan) {
   for (std::uint64_t left = plan.failures / 2; left > 0; --left) timeout_ = std::min(2 * timeout_, limit);
 }
 
-void Census::coordinate() {
+void SafepointCoordinator::coordinate() {
   answers_[0] = reported_;
   const BoundaryPlan last = plan_.value_or(BoundaryPlan());
-  const BoundaryPlan plan = count_peers(answers_, &Standing::asynchronous) > 0 || last.reasons != 0
+  const BoundaryPlan plan = count_peers(answers_, &PeerStatus::asynchronous) > 0 || last.reasons != 0
                                 ? decide_cut(answers_, last, deadline() && now_ >= *deadline())
                                 : decide_boundary(answers_, last.target);
   if (plan == plan_) {
-    const auto waits = [&](const Standing& peer) { return waits_in_cut(peer, plan); };
+    const auto waits = [&](const PeerStatus& peer) { return waits_in_cut(peer, plan); };
     if (!held_since_ && count_peers(answers_, waits) > 0) held_since_ = now_;
     return;
   }
   adapt_timeout(plan);
-  const std::string message = plan.decision ? pack_census(CensusMessage::decision, number_, *plan.decision)
-                                            : pack_census(CensusMessage::plan, number_, plan, timeout_);
+  const std::string message =
+      plan.decision ? pack_safepoint_message(SafepointMessage::decision, number_, *plan.decision)
+                    : pack_safepoint_message(SafepointMessage::plan, number_, plan, timeout_);
   for (PeerId peer = 1; peer < answers_.size(); ++peer) messages_.emplace_back(peer, message);
   plan.decision ? close(*plan.decision) : follow(plan);
   has_news_ = !plan.decision;
 }
 
-std::vector<std::pair<PeerId, std::string>> Census::take_messages() {
+std::vector<std::pair<PeerId, std::string>> SafepointCoordinator::take_messages() {
   answer_announcements();
   has_news_ |= self_ == 0 && deadline() && now_ >= *deadline();
   for (report(); std::exchange(has_news_, false); report()) coordinate();

@@ -1,4 +1,4 @@
-#include "runtime/statistics/background_sum.h"
+#include "runtime/statistics/async_all_reduce.h"
 
 #include <algorithm>
 #include <bit>
@@ -23,20 +23,20 @@ bool samples_are_aligned(const ExchangeSession& session) {
   return session.schedule().mode == Synchronization::sync && session.schedule().backup_workers == 0;
 }
 
-BackgroundSum::Part BackgroundSum::add(const Part& first, const Part& second) const {
+AsyncAllReduce::Part AsyncAllReduce::add(const Part& first, const Part& second) const {
   return {first.training + second.training, add_(first.message, second.message),
           std::min(first.slowest, second.slowest)};
 }
 
 // The lag starts short, because there is nothing else to estimate from. A new member of an elastic run needs
 // the others to reach a step boundary before it can answer.
-std::uint64_t BackgroundSum::lag(std::uint64_t step) const {
+std::uint64_t AsyncAllReduce::lag(std::uint64_t step) const {
   const std::uint64_t early = session_.schedule().exchanges_in(step) / 3;
   return std::max(std::min<std::uint64_t>(early, kStepsPerStage * stages_.size()),
                   elastic_ ? std::uint64_t{kStepsPerStage} : 0);
 }
 
-void BackgroundSum::follow_epoch() {
+void AsyncAllReduce::follow_epoch() {
   const Group& group = session_.group();
   if (epoch_ == group.view() + rewinds_) return;
   epoch_ = group.view() + rewinds_;
@@ -66,9 +66,9 @@ void BackgroundSum::follow_epoch() {
 }
 
 // After resuming, this also repeats the messages that were in flight.
-void BackgroundSum::contribute(const Summand& summand, std::uint64_t step) {
+void AsyncAllReduce::contribute(const Reducible& reducible, std::uint64_t step) {
   follow_epoch();
-  for (const auto& [published, message] : summand.pending()) {
+  for (const auto& [published, message] : reducible.pending()) {
     if (published <= last_) continue;
     Reduction& reduction = reductions_[key(published)];
     reduction.own = {1, message, published};
@@ -77,7 +77,7 @@ void BackgroundSum::contribute(const Summand& summand, std::uint64_t step) {
   last_ = std::max(last_, step);
 }
 
-Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step, bool in_pairs) {
+Result<> AsyncAllReduce::begin(Reducible& reducible, std::uint64_t step, bool in_pairs) {
   const auto turn = session_.group().exclude_background();
   if (step <= last_ && !elastic_) {
     for (auto& [_, reduction] : reductions_) reduction.own.reset();
@@ -85,8 +85,8 @@ Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step, bool in_pair
     last_ = 0;
   }
   if (last_ == 0 && session_.joining()) first_ = step;
-  summand.publish(step, samples_are_aligned(session_));
-  contribute(summand, step);
+  reducible.publish(step, samples_are_aligned(session_));
+  contribute(reducible, step);
   const std::uint64_t full_lag = kStepsPerStage * stages_.size();
   const bool has_time = step > full_lag && lag(step - full_lag) == full_lag;  // also for the sums in flight
   in_pairs = in_pairs && has_time && samples_are_aligned(session_) && !elastic_;
@@ -96,12 +96,12 @@ Result<> BackgroundSum::begin(Summand& summand, std::uint64_t step, bool in_pair
   return status;
 }
 
-Result<> BackgroundSum::end(Summand& summand, std::uint64_t step) {
+Result<> AsyncAllReduce::end(Reducible& reducible, std::uint64_t step) {
   const auto turn = session_.group().exclude_background();
   const bool aligned = samples_are_aligned(session_);
-  while (!summand.pending().empty()) {
+  while (!reducible.pending().empty()) {
     GOSSAMER_TRY(poll_());
-    const std::uint64_t oldest = summand.pending().begin()->first;
+    const std::uint64_t oldest = reducible.pending().begin()->first;
     if (aligned && oldest + lag(oldest) > step) break;
     const auto settled = [&] { return oldest <= interrupted_ || key(oldest) < oldest_ || result(oldest); };
     if (!settled()) {
@@ -114,16 +114,16 @@ Result<> BackgroundSum::end(Summand& summand, std::uint64_t step) {
     // A step before the first one of a new member does not describe the current members.
     const Part* const others = oldest > interrupted_ ? result(oldest) : nullptr;
     if (others && others->slowest > 0)
-      summand.complete(others->message, others->training + 1, members_);
+      reducible.complete(others->message, others->training + 1, members_);
     else
-      summand.abandon();
+      reducible.abandon();
   }
   return {};
 }
 
-Result<> BackgroundSum::finish(const Summand& summand, std::uint64_t steps) {
+Result<> AsyncAllReduce::finish(const Reducible& reducible, std::uint64_t steps) {
   const auto turn = session_.group().exclude_background();
-  contribute(summand, steps);
+  contribute(reducible, steps);
   finished_ = true;
   for (auto& [_, reduction] : reductions_) {
     if (samples_are_aligned(session_) || !reduction.own) continue;
@@ -133,7 +133,7 @@ Result<> BackgroundSum::finish(const Summand& summand, std::uint64_t steps) {
   return advance();
 }
 
-void BackgroundSum::withdraw_if_overtaken() {
+void AsyncAllReduce::withdraw_if_overtaken() {
   const Part* const others = finished_ && !samples_are_aligned(session_) ? result(last_) : nullptr;
   if (!others || others->slowest <= last_ || others->slowest == Part().slowest) return;
   if (Reduction& reduction = reductions_[key(last_)]; reduction.own && reduction.own->training > 0) {
@@ -142,14 +142,14 @@ void BackgroundSum::withdraw_if_overtaken() {
   }
 }
 
-const BackgroundSum::Part* BackgroundSum::result(std::uint64_t step) const {
+const AsyncAllReduce::Part* AsyncAllReduce::result(std::uint64_t step) const {
   const auto found = reductions_.find(key(step));
   return found != reductions_.end() && found->second.sums.size() > stages_.size() ? &found->second.sums.back()
                                                                                   : nullptr;
 }
 
 // Without a part, this asks for one.
-Result<> BackgroundSum::send(PeerId to, const Key& key, std::size_t stage, const Part* part) {
+Result<> AsyncAllReduce::send(PeerId to, const Key& key, std::size_t stage, const Part* part) {
   Writer message;
   message.put(tag_);
   message.put(key.first);
@@ -163,7 +163,7 @@ Result<> BackgroundSum::send(PeerId to, const Key& key, std::size_t stage, const
   return send_ ? send_(to, message.string()) : session_.group().send(to, kTrainingTopic, message.string());
 }
 
-void BackgroundSum::receive(Reader& message) {
+void AsyncAllReduce::receive(Reader& message) {
   const Key key{message.get<std::uint32_t>(), message.get<std::uint64_t>()};
   const std::size_t stage = message.get<std::uint8_t>();
   std::optional<Part> part;
@@ -184,7 +184,7 @@ void BackgroundSum::receive(Reader& message) {
   }
 }
 
-Result<> BackgroundSum::advance() {
+Result<> AsyncAllReduce::advance() {
   if (!epoch_) return {};  // before the first step
   follow_epoch();
   for (auto& [key, reduction] : reductions_)
@@ -194,7 +194,7 @@ Result<> BackgroundSum::advance() {
   return {};
 }
 
-Result<> BackgroundSum::advance(const Key& key, Reduction& reduction) {
+Result<> AsyncAllReduce::advance(const Key& key, Reduction& reduction) {
   if (!reduction.own) {
     const bool aligned = samples_are_aligned(session_);
     reduction.own = Part{aligned ? key.second <= last_ : !finished_};

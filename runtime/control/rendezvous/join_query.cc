@@ -1,8 +1,8 @@
-#include "runtime/control/rendezvous/inquiry.h"
+#include "runtime/control/rendezvous/join_query.h"
 
 #include <fmt/format.h>
 
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 #include "runtime/control/net/printable.h"
 
 namespace gossamer {
@@ -22,12 +22,12 @@ std::string describe_connect_error(const HostPort& address, boost::system::error
 }
 
 // One question on a connection of its own, which stays open as long as this object exists.
-class Inquiry final : private ControlLink::Handler {
+class JoinQuery final : private ControlLink::Handler {
  public:
-  Inquiry(std::string address, const Key& key) : address_(std::move(address)) {
+  JoinQuery(std::string address, const Key& key) : address_(std::move(address)) {
     if (!key.secret.empty()) tls_ = std::make_unique<Tls>(key.secret);
   }
-  ~Inquiry() {
+  ~JoinQuery() {
     if (link_) link_->abort();
   }
 
@@ -77,7 +77,7 @@ class Inquiry final : private ControlLink::Handler {
   Result<wire::Frame> reply_ = fail(Errc::would_block, address_ + " does not reply");
 };
 
-Failure inquiry_failure(const std::string& address, const wire::Frame& reply) {
+Failure join_query_failure(const std::string& address, const wire::Frame& reply) {
   const wire::Rejection& rejection = reply.rejection();
   const std::string reason = fmt::format("{}: {}", address, printable(rejection.reason()));
   if (rejection.code() == wire::Rejection::NOT_IN_RUN) return fail(Errc::would_block, reason);
@@ -88,8 +88,8 @@ Failure inquiry_failure(const std::string& address, const wire::Frame& reply) {
 Result<> ask_for_echo(const std::string& address, const Key& key, std::size_t bytes) {
   wire::Frame question;
   question.set_echo(std::string(bytes, ' '));
-  GOSSAMER_TRY_ASSIGN(const wire::Frame reply, Inquiry(address, key).ask(question));
-  if (reply.echo() != question.echo()) return inquiry_failure(address, reply);
+  GOSSAMER_TRY_ASSIGN(const wire::Frame reply, JoinQuery(address, key).ask(question));
+  if (reply.echo() != question.echo()) return join_query_failure(address, reply);
   return {};
 }
 
@@ -98,14 +98,14 @@ Result<> ask_for_echo(const std::string& address, const Key& key, std::size_t by
 
 Result<OfferedRank> request_rank(const std::string& address, const Key& key,
                                  std::optional<PeerId> preferred) {
-  const auto inquiry = std::make_shared<control::Inquiry>(address, key);
+  const auto join_query = std::make_shared<control::JoinQuery>(address, key);
   control::wire::Frame question;
   control::wire::RankRequest& request = *question.mutable_rank_request();
   if (preferred) request.set_preferred(*preferred);
-  GOSSAMER_TRY_ASSIGN(const control::wire::Frame reply, inquiry->ask(question));
+  GOSSAMER_TRY_ASSIGN(const control::wire::Frame reply, join_query->ask(question));
   const control::wire::RankOffer& offer = reply.rank_offer();
-  if (offer.rank() >= offer.peers()) return control::inquiry_failure(address, reply);
-  OfferedRank offered{.rank = offer.rank(), .peers = offer.peers(), .reservation = inquiry};
+  if (offer.rank() >= offer.peers()) return control::join_query_failure(address, reply);
+  OfferedRank offered{.rank = offer.rank(), .peers = offer.peers(), .reservation = join_query};
   for (const std::string& other : offer.addresses())
     if (control::parse_host_port(other)) offered.addresses.push_back(control::printable(other));
   return offered;

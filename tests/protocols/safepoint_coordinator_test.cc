@@ -1,17 +1,17 @@
 // Interleaves the training threads, the background threads and the messages of a census at random.
-#include "runtime/checkpoint/census.h"
+#include "runtime/checkpoint/safepoint_coordinator.h"
 
 #include <deque>
 
 #include "tests/protocols/cluster.h"
 
-namespace gossamer::protocol_test::census_test {
+namespace gossamer::protocol_test::safepoint_coordinator_test {
 namespace {
 
-using Place = Standing::Place;
+using Place = PeerStatus::Place;
 
 struct Member {
-  Census census;
+  SafepointCoordinator census;
   std::set<std::uint64_t> loop_ends = {};
   std::uint64_t step = 1;                                   // the last one that it has begun
   std::map<std::uint64_t, BoundaryDecision> gathered = {};  // by step
@@ -22,7 +22,7 @@ class Case {
  public:
   Case(Choices& choose, bool uneven) : choose_(choose), size_(choose.between(1, 6)), requests(size_, choose) {
     for (PeerId rank = 0; rank < size_; ++rank) {
-      Member& member = members.emplace_back(Member{Census(rank, size_)});
+      Member& member = members.emplace_back(Member{SafepointCoordinator(rank, size_)});
       for (const std::uint64_t end : {7, 14, 21})
         member.loop_ends.insert(end + (uneven && choose.one_in(6) ? choose.between(1, 3) : 0));
     }
@@ -49,7 +49,7 @@ class Case {
 
   void train(PeerId rank) {
     Member& self = members[rank];
-    Standing& own = self.census.own();
+    PeerStatus& own = self.census.own();
     Place& place = places_[rank];
     if (place == Place::finished) return;
     if (place == Place::training) {
@@ -81,7 +81,7 @@ class Case {
   bool has_foreign_barriers = false, all_request = false;
 };
 
-TEST(Census, ServesEachRequestOnceAtOneStep) {
+TEST(SafepointCoordinator, ServesEachRequestOnceAtOneStep) {
   for_each_case([](Choices& choose) {
     Case test(choose, false);
     test.has_foreign_barriers = choose.one_in(2);
@@ -99,7 +99,7 @@ TEST(Census, ServesEachRequestOnceAtOneStep) {
   });
 }
 
-TEST(Census, RequestOfAllPeersIsServedAtTheEndOfItsStep) {
+TEST(SafepointCoordinator, RequestOfAllPeersIsServedAtTheEndOfItsStep) {
   for_each_case([](Choices& choose) {
     Case test(choose, false);
     test.all_request = true;
@@ -110,7 +110,7 @@ TEST(Census, RequestOfAllPeersIsServedAtTheEndOfItsStep) {
   });
 }
 
-TEST(Census, DecisionIsCommonExactlyIfAllPeersAreThere) {
+TEST(SafepointCoordinator, DecisionIsCommonExactlyIfAllPeersAreThere) {
   std::set<bool> outcomes;
   for_each_case([&](Choices& choose) {
     Case test(choose, true);
@@ -130,11 +130,13 @@ TEST(Census, DecisionIsCommonExactlyIfAllPeersAreThere) {
   EXPECT_EQ(outcomes.size(), 2u);
 }
 
-TEST(Census, SilentPeerIsNotPresentAndStalledOneIsNotWaitedFor) {
-  const Standing waiting{.place = Place::at_boundary, .next_boundary = 4, .earliest_end = 5, .wants = 1};
-  const Standing ended{.place = Place::loop_ended, .next_boundary = 5, .earliest_end = 5};
-  const Standing in_collective{.next_boundary = 4, .earliest_end = 5, .collectives = 1, .stalled = true};
-  const auto plan = [](std::vector<std::optional<Standing>> answers) { return decide_boundary(answers, 0); };
+TEST(SafepointCoordinator, SilentPeerIsNotPresentAndStalledOneIsNotWaitedFor) {
+  const PeerStatus waiting{.place = Place::at_boundary, .next_boundary = 4, .earliest_end = 5, .wants = 1};
+  const PeerStatus ended{.place = Place::loop_ended, .next_boundary = 5, .earliest_end = 5};
+  const PeerStatus in_collective{.next_boundary = 4, .earliest_end = 5, .collectives = 1, .stalled = true};
+  const auto plan = [](std::vector<std::optional<PeerStatus>> answers) {
+    return decide_boundary(answers, 0);
+  };
   EXPECT_FALSE(plan({waiting, std::nullopt}).decision);
   EXPECT_FALSE(plan({ended, std::nullopt}).decision);
   EXPECT_EQ(plan({waiting, in_collective}).target, 5u);
@@ -142,4 +144,4 @@ TEST(Census, SilentPeerIsNotPresentAndStalledOneIsNotWaitedFor) {
 }
 
 }  // namespace
-}  // namespace gossamer::protocol_test::census_test
+}  // namespace gossamer::protocol_test::safepoint_coordinator_test

@@ -1,4 +1,4 @@
-#include "gossip/collectives/average.h"
+#include "gossip/collectives/pipelined_all_reduce.h"
 
 #include <fmt/format.h>
 #include <algorithm>
@@ -36,21 +36,21 @@ std::span<const T> elements(const Arrival& arrival) {
 
 }  // namespace
 
-bool Average::has_ring(const View& view, std::span<const PeerId> members, bool shares_hosts) {
+bool PipelinedAllReduce::has_ring(const View& view, std::span<const PeerId> members, bool shares_hosts) {
   if (!reduces_on_ring(members.size(), shares_hosts)) return false;
   for (std::size_t i = 0; i < members.size(); ++i)
     if (!view.reaches(members[i], members[(i + 1) % members.size()])) return false;
   return true;
 }
 
-TreeLinks Average::links_of(const View& view, std::span<const PeerId> members, std::size_t position,
-                            bool ring) {
+TreeLinks PipelinedAllReduce::links_of(const View& view, std::span<const PeerId> members,
+                                       std::size_t position, bool ring) {
   if (!ring) return tree_links(view, members, position);
   const std::size_t n = members.size();
   return {{members[(position + n - 1) % n]}, {members[(position + 1) % n]}};
 }
 
-std::vector<PeerId> Average::neighbours(PeerId self, std::size_t peers, bool shares_hosts) {
+std::vector<PeerId> PipelinedAllReduce::neighbours(PeerId self, std::size_t peers, bool shares_hosts) {
   std::vector<PeerId> members(peers);
   std::iota(members.begin(), members.end(), PeerId{0});
   auto [all, above] = links_of({}, members, self, reduces_on_ring(peers, shares_hosts));
@@ -58,19 +58,19 @@ std::vector<PeerId> Average::neighbours(PeerId self, std::size_t peers, bool sha
   return all;
 }
 
-bool Average::has_blocks(std::size_t size, std::size_t peers, bool shares_hosts) {
+bool PipelinedAllReduce::has_blocks(std::size_t size, std::size_t peers, bool shares_hosts) {
   return peers > 1 && count_blocks(size, reduces_on_ring(peers, shares_hosts) ? peers : 1) > 1;
 }
 
 // One slice of each block travels at a time, and its credit returns two phases later.
-Average::RingWindow Average::ring_window(std::size_t size, std::size_t peers) {
+PipelinedAllReduce::RingWindow PipelinedAllReduce::ring_window(std::size_t size, std::size_t peers) {
   constexpr std::size_t kHeaderShare = 16;  // a framework may send buffers and flags with the gradient
   const std::size_t largest = size + size / kHeaderShare;
   return {2 * count_blocks(largest, peers),
           (largest / (count_blocks(size, peers) * peers) + 1) * sizeof(float)};
 }
 
-void Average::begin(const View& view, AverageTask task, std::optional<Round> number) {
+void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional<Round> number) {
   GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
   GOSSAMER_CHECK(view.has(self_) && task.vector.size() == task.mean.size(),
                  "average() requires a member, and input and output of equal size");
@@ -105,7 +105,7 @@ void Average::begin(const View& view, AverageTask task, std::optional<Round> num
 }
 
 // Returns an upper bound on the size of a slice.
-std::size_t Average::plan_ring(std::size_t slice_max) {
+std::size_t PipelinedAllReduce::plan_ring(std::size_t slice_max) {
   const auto divide_up = [](std::size_t a, std::size_t b) {
     return (a + b - 1) / std::max<std::size_t>(b, 1);
   };
@@ -118,13 +118,13 @@ std::size_t Average::plan_ring(std::size_t slice_max) {
   pipeline_depth_ = groups == 0 ? 1 : divide_up(stripes, groups);
   stripes_ = groups * pipeline_depth_;
   messages_ = stripes_ * ring_phases();
-  flows_.push_back({&Average::ring_hop, 2 * (messages_ + pipeline_depth_ - 1)});
+  flows_.push_back({&PipelinedAllReduce::ring_hop, 2 * (messages_ + pipeline_depth_ - 1)});
   return std::min(segment, slice_max);
 }
 
 // Each message is the slice that was received pipeline_depth_ messages earlier, except in phase 0, where it
 // carries the local values. Even hops start such a message, and odd hops process a received one.
-Average::Hop Average::ring_hop(std::uint64_t index) const {
+PipelinedAllReduce::Hop PipelinedAllReduce::ring_hop(std::uint64_t index) const {
   const std::size_t n = members_;
   const bool receives = index % 2 == 1;
   if (receives && index / 2 + 1 < pipeline_depth_) return {};
@@ -156,20 +156,20 @@ Average::Hop Average::ring_hop(std::uint64_t index) const {
 
 // The levels of the tree work at the same time only if there are more slices than levels. Returns the size of
 // the largest slice.
-std::size_t Average::plan_tree(std::size_t slice_max) {
+std::size_t PipelinedAllReduce::plan_tree(std::size_t slice_max) {
   constexpr std::size_t kSlices = 64, kSliceMin = 8192;
   const std::size_t slice = std::min(slice_max, std::max(kSliceMin, task_.vector.size() / kSlices));
   messages_ = stripes_ = (task_.vector.size() + slice - 1) / slice;
   pipeline_depth_ = 1;
-  flows_.push_back({&Average::hop_up, messages_});
+  flows_.push_back({&PipelinedAllReduce::hop_up, messages_});
   for (const PeerId parent : links_.above) {
-    flows_.push_back({&Average::hop_down, messages_});
+    flows_.push_back({&PipelinedAllReduce::hop_down, messages_});
     sources_[parent] = {};
   }
   return std::min(slice, task_.vector.size());
 }
 
-Average::Hop Average::hop_up(std::uint64_t index) const {
+PipelinedAllReduce::Hop PipelinedAllReduce::hop_up(std::uint64_t index) const {
   const std::size_t slice = stripes_ - 1 - index, begin = task_.vector.size() * slice / stripes_;
   const bool is_root = links_.above.empty();
   return {.action = is_root ? Hop::Action::add_and_divide : Hop::Action::add,
@@ -180,12 +180,12 @@ Average::Hop Average::hop_up(std::uint64_t index) const {
           .sent_phase = is_root};
 }
 
-Average::Hop Average::hop_down(std::uint64_t index) const {
+PipelinedAllReduce::Hop PipelinedAllReduce::hop_down(std::uint64_t index) const {
   const Hop up = hop_up(index);
   return {Hop::Action::copy, up.begin, up.count, links_.above, links_.below, 1, 1};
 }
 
-std::vector<PeerId> Average::waiting_for() const {
+std::vector<PeerId> PipelinedAllReduce::waiting_for() const {
   std::vector<PeerId> peers;
   for (const auto& [peer, source] : sources_)
     if (source.received < messages_ && source.arrivals.empty()) peers.push_back(peer);
@@ -195,17 +195,17 @@ std::vector<PeerId> Average::waiting_for() const {
   return peers;
 }
 
-void Average::provide(std::size_t first, std::function<bool()> written) {
+void PipelinedAllReduce::provide(std::size_t first, std::function<bool()> written) {
   GOSSAMER_CHECK(incomplete_, "provide() requires an incomplete vector");
   incomplete_ = first > 0;
   if (!outcome_) provided_.push_back({first, std::move(written)});
 }
 
-void Average::abort() {
+void PipelinedAllReduce::abort() {
   if (!outcome_) end(Errc::peer_gone);
 }
 
-void Average::end(Errc outcome) {
+void PipelinedAllReduce::end(Errc outcome) {
   // After a failure, kernels may still be using the buffers. A device error is reported by the next call.
   if (waits_for_device()) (void)stream_.finish().has_value();
   for (; !enqueued_.empty(); enqueued_.pop_front())
@@ -222,12 +222,12 @@ void Average::end(Errc outcome) {
   outcome_ = outcome;
 }
 
-void Average::take(const Request& request) {
+void PipelinedAllReduce::take(const Request& request) {
   Call& newest = requests_[request.peer];
   newest = std::max(newest, Call{request.view, request.round});
 }
 
-Result<> Average::take(const Arrival& arrival) {
+Result<> PipelinedAllReduce::take(const Arrival& arrival) {
   const Call call{arrival.header.view, arrival.header.round};
   if (call_.number == 0 || call > call_)
     return fail(Errc::corrupt, fmt::format("peer {} sent an unrequested averaging payload (bucket {})",
@@ -246,7 +246,7 @@ Result<> Average::take(const Arrival& arrival) {
   return {};
 }
 
-Result<> Average::advance() {
+Result<> PipelinedAllReduce::advance() {
   if (outcome_) return {};
   for (; !provided_.empty() && (!provided_[0].written || provided_[0].written()); provided_.pop_front())
     usable_from_ = provided_.front().first;
@@ -265,7 +265,7 @@ Result<> Average::advance() {
 }
 
 // Repeats the request to each source until its first slice arrives.
-Result<> Average::request() {
+Result<> PipelinedAllReduce::request() {
   const bool is_due = clock_.now() >= request_due_;
   for (const auto& [peer, source] : sources_) {
     if (source.received == messages_) continue;
@@ -279,7 +279,7 @@ Result<> Average::request() {
   return {};
 }
 
-Result<> Average::advance(Flow& flow) {
+Result<> PipelinedAllReduce::advance(Flow& flow) {
   for (;; ++flow.done) {
     GOSSAMER_TRY(send(flow));
     if (flow.done == flow.hops) return {};
@@ -289,7 +289,7 @@ Result<> Average::advance(Flow& flow) {
 }
 
 // Returns false if the hop has to wait for its values, a payload or a send buffer.
-Result<bool> Average::run(const Hop& hop, Flow& flow) {
+Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
   if (hop.action == Hop::Action::none) return true;
   if (hop.begin < usable_from_) return false;
   const bool copies = hop.action == Hop::Action::copy, sends_sum = hop.action == Hop::Action::add;
@@ -343,7 +343,7 @@ Result<bool> Average::run(const Hop& hop, Flow& flow) {
 }
 
 // Releases the payloads that the stream has finished reading.
-Result<> Average::retire() {
+Result<> PipelinedAllReduce::retire() {
   for (; !enqueued_.empty(); enqueued_.pop_front()) {
     GOSSAMER_TRY_ASSIGN(const bool reached, stream_.reached(enqueued_.front().mark));
     if (!reached) break;
@@ -352,16 +352,17 @@ Result<> Average::retire() {
   return {};
 }
 
-bool Average::has_filled_payload(const Flow& flow) const {
+bool PipelinedAllReduce::has_filled_payload(const Flow& flow) const {
   return !flow.unsent.empty() && (enqueued_.empty() || flow.unsent.front().filled < enqueued_.front().mark);
 }
 
-std::span<float> Average::temporary(std::size_t index, const Hop& hop) {
+std::span<float> PipelinedAllReduce::temporary(std::size_t index, const Hop& hop) {
   return temporaries_[index].span().first(hop.count);
 }
 
 // Returns the values in the payload from hop.from[source].
-std::span<const float> Average::received(const Hop& hop, std::size_t source, const GradientFormat& format) {
+std::span<const float> PipelinedAllReduce::received(const Hop& hop, std::size_t source,
+                                                    const GradientFormat& format) {
   const Arrival& arrival = sources_[hop.from[source]].arrivals.front();
   if (format.is_fp32()) return elements<float>(arrival);
   format.decode(stream_, arrival.bytes.address(), temporary(1 + source, hop));
@@ -370,7 +371,7 @@ std::span<const float> Average::received(const Hop& hop, std::size_t source, con
 
 // This and add_gradient() add the local values to the received sums. They fill `out` with the new sum, or
 // with the mean if that is the total. The mean is also stored.
-void Average::add_model(const Hop& hop, const SendBuffer& out) {
+void PipelinedAllReduce::add_model(const Hop& hop, const SendBuffer& out) {
   const std::span<const float> own = task_.vector.subspan(hop.begin, hop.count).flat();
   const std::span<double> total = elements<double>(out, hop.count);
   if (hop.from.empty()) widen(stream_, {}, own, total);
@@ -383,7 +384,7 @@ void Average::add_model(const Hop& hop, const SendBuffer& out) {
   copy(stream_, mean, elements<float>(out, hop.count));
 }
 
-void Average::add_gradient(const Hop& hop, const GradientFormat& format, const SendBuffer& out) {
+void PipelinedAllReduce::add_gradient(const Hop& hop, const GradientFormat& format, const SendBuffer& out) {
   const VectorView own = task_.vector.subspan(hop.begin, hop.count);
   if (!own.is_flat()) read_view(stream_, own, temporary(0, hop));
   const bool divides = hop.action == Hop::Action::add_and_divide;
@@ -400,7 +401,7 @@ void Average::add_gradient(const Hop& hop, const GradientFormat& format, const S
   if (divides) write_view(stream_, sum, task_.mean.subspan(hop.begin, hop.count));
 }
 
-Result<> Average::send(Flow& flow) {
+Result<> PipelinedAllReduce::send(Flow& flow) {
   for (; has_filled_payload(flow); flow.unsent.pop_front()) {
     auto& [buffer, header, receivers, filled] = flow.unsent.front();
     for (const PeerId to : std::vector(receivers)) {
@@ -414,7 +415,7 @@ Result<> Average::send(Flow& flow) {
   return {};
 }
 
-Time Average::next_deadline() const {
+Time PipelinedAllReduce::next_deadline() const {
   const bool requests =
       std::ranges::any_of(sources_, [](const auto& entry) { return entry.second.received == 0; });
   return requests ? request_due_ : Time{std::numeric_limits<std::int64_t>::max()};

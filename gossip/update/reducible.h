@@ -1,4 +1,4 @@
-// Values that the peers add up while they train. runtime/statistics/background_sum.h delivers the sums.
+// Values that the peers add up while they train. runtime/statistics/async_all_reduce.h delivers the sums.
 #pragma once
 
 #include <cstddef>
@@ -9,7 +9,7 @@
 
 namespace gossamer {
 
-class Summand {
+class Reducible {
  public:
   // Returns the sum of two messages. An empty one must be neutral, and a malformed one must do no harm.
   using Add = std::string (*)(std::string_view first, std::string_view second);
@@ -26,7 +26,7 @@ class Summand {
   virtual void abandon() = 0;
 
  protected:
-  ~Summand() = default;
+  ~Reducible() = default;
 };
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-#include "runtime/monitoring/metrics/verdict.h"
+#include "runtime/monitoring/metrics/speedup_estimate.h"
 
 #include <fmt/format.h>
 
@@ -24,7 +24,7 @@ std::string format_step_time(double seconds) {
 
 }  // namespace
 
-void Verdict::Stretch::extend(Moment now, std::uint64_t period) {
+void SpeedupEstimate::Stretch::extend(Moment now, std::uint64_t period) {
   compute_times.push_back(now.computed_s);
   if (compute_times.size() > kTimesKept) compute_times.pop_front();
   if (now.step < last.step + period) return;
@@ -33,18 +33,18 @@ void Verdict::Stretch::extend(Moment now, std::uint64_t period) {
   last = now;
 }
 
-double Verdict::Stretch::bytes_per_step(const Counters& after, std::uint64_t step) const {
+double SpeedupEstimate::Stretch::bytes_per_step(const Counters& after, std::uint64_t step) const {
   return (after.bytes_sent - before.bytes_sent) / std::max(1.0, static_cast<double>(step - first.step));
 }
 
-void Verdict::count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
-                         std::uint64_t period) {
+void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
+                                 std::uint64_t period) {
   now_ = {step, seconds, computed_s};
   if (!first_step_) first_step_ = step;
   step <= exact_steps_ ? count_exact_step(members) : count_gossip_step(members, period);
 }
 
-void Verdict::count_exact_step(std::size_t members) {
+void SpeedupEstimate::count_exact_step(std::size_t members) {
   if (exact_bytes_ || now_.step < (*first_step_ + exact_steps_) / 2) return;
   if (!exact_ || exact_->members != members) exact_ = Stretch{members, now_, now_, read_()};
   exact_->extend(now_, 1);
@@ -55,24 +55,24 @@ void Verdict::count_exact_step(std::size_t members) {
   exact_waited_s_ = (counters.waited_s - exact_->before.waited_s) / steps;
 }
 
-void Verdict::count_gossip_step(std::size_t members, std::uint64_t period) {
+void SpeedupEstimate::count_gossip_step(std::size_t members, std::uint64_t period) {
   if (now_.step < std::max(*first_step_, exact_steps_) + kGossipWarmUp) return;
   if (!gossip_ || gossip_->members != members) gossip_ = Stretch{members, now_, now_, read_()};
   gossip_->extend(now_, period);
 }
 
-void Verdict::interrupt() {
+void SpeedupEstimate::interrupt() {
   first_step_.reset();
   gossip_.reset();
   if (!exact_bytes_) exact_.reset();
 }
 
-bool Verdict::take_due() {
+bool SpeedupEstimate::take_due() {
   if (was_due_ || !gossip_ || gossip_->times.size() != kTimesUntilDue) return false;
   return was_due_ = obstacle().empty();
 }
 
-std::string Verdict::obstacle() const {
+std::string SpeedupEstimate::obstacle() const {
   if (exact_steps_ < 2 * kFewestTimes)
     return fmt::format("the run starts with fewer than {} all-reduce steps (the setting exact_steps)",
                        2 * kFewestTimes);
@@ -81,7 +81,7 @@ std::string Verdict::obstacle() const {
   return exact_->members == gossip_->members ? "" : "the number of members has changed";
 }
 
-std::string Verdict::conclusion() const {
+std::string SpeedupEstimate::conclusion() const {
   const double exact = median_time(exact_->times), gossip = median_time(gossip_->times);
   // A script all-reduces within its backward pass, so its compute time includes that wait.
   const double exact_compute =
@@ -100,7 +100,7 @@ std::string Verdict::conclusion() const {
   return measured < kSmallestGain * gain ? text : fmt::format("{}, not counting that {}", text, change);
 }
 
-std::string Verdict::text() const {
+std::string SpeedupEstimate::text() const {
   if (!gossip_ || gossip_->times.size() < kFewestTimes) return "";
   const double gossip = median_time(gossip_->times);
   if (!(gossip > 0)) return "";  // a simulation may take no time

@@ -1,13 +1,13 @@
 // Routes each accepted connection by its first bytes, so that one port serves all processes of a host.
 //
 // These processes all listen on the port (SO_REUSEPORT), and each holds a numbered slot: a Unix socket in the
-// abstract namespace. The one that accepts a connection passes the descriptor to the slot that its knock
-// names, or to the first slot if there is no knock. No process owns the port or copies another's traffic.
+// abstract namespace. The one that accepts a connection passes the descriptor to the slot that its preamble
+// names, or to the first slot if there is no preamble. No process owns the port or copies another's traffic.
 #pragma once
 
 #include <boost/asio/posix/stream_descriptor.hpp>
 
-#include "runtime/control/net/knock.h"
+#include "runtime/control/net/connection_preamble.h"
 #include "transports/tcp/shared_port.h"
 
 namespace gossamer::control {
@@ -16,7 +16,7 @@ namespace gossamer::control {
 // connections. Clear the mark before closing the descriptor. Thread-safe.
 void set_close_on_fork(int descriptor, bool closes);
 
-class Switchboard final : public ControlLink::Router {
+class PortMultiplexer final : public ControlLink::Router {
  public:
   struct Receivers {
     std::function<void(Tcp::socket)> passed;  // a connection that another process has accepted
@@ -24,9 +24,9 @@ class Switchboard final : public ControlLink::Router {
   };
 
   // `data_port` receives the data connections, and may be null.
-  Switchboard(boost::asio::io_context& io, SharedPort* data_port)
+  PortMultiplexer(boost::asio::io_context& io, SharedPort* data_port)
       : io_(io), data_port_(data_port), inbox_(io), retry_timer_(io) {}
-  ~Switchboard() { stop(); }
+  ~PortMultiplexer() { stop(); }
 
   // Takes slot `wanted` of a shared port, or the next free one. Errors: io.
   Result<> take_slot(const Tcp::endpoint& port, std::uint16_t wanted);
@@ -37,7 +37,7 @@ class Switchboard final : public ControlLink::Router {
   void stop();
 
  private:
-  Outcome route(Tcp::socket& socket, bool has_knocked) override;
+  Outcome route(Tcp::socket& socket, bool has_preamble) override;
   void pass_on(Tcp::socket socket, std::uint16_t slot, bool expects_answer);
   void accept();
   void receive(FileDescriptor sender);

@@ -44,15 +44,16 @@ struct AverageTask {
   bool shares_hosts = false;  // see reduces_on_ring()
   // A ring reduces a large vector in consecutive blocks, which changes the order of summation.
   bool in_blocks = false;
-  // The vector's values arrive later, through Average::provide(), and the members have not agreed on the
-  // call. It is aborted if their vectors turn out to differ in size or format. Requires segments.
+  // The vector's values arrive later, through PipelinedAllReduce::provide(), and the members have not agreed
+  // on the call. It is aborted if their vectors turn out to differ in size or format. Requires segments.
   bool speculative = false;
 };
 
-class Average {
+class PipelinedAllReduce {
  public:
   // `bucket` is the ID used in payload headers. All references must outlive this object.
-  Average(PeerId self, std::uint32_t bucket, const Clock& clock, Transport& transport, Stream& stream)
+  PipelinedAllReduce(PeerId self, std::uint32_t bucket, const Clock& clock, Channels& transport,
+                     Stream& stream)
       : self_(self), bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
 
   // The peers with which `self` exchanges slices if all `peers` are members.
@@ -114,7 +115,7 @@ class Average {
   };
   // Hops that run in order. A ring has one flow. A tree has one for each direction.
   struct Flow {
-    Hop (Average::*hop)(std::uint64_t index) const;
+    Hop (PipelinedAllReduce::*hop)(std::uint64_t index) const;
     std::uint64_t hops = 0, done = 0;
     std::deque<Payload> unsent = {};
   };
@@ -152,7 +153,7 @@ class Average {
   PeerId self_;
   std::uint32_t bucket_;
   const Clock& clock_;
-  Transport& transport_;
+  Channels& transport_;
   Stream& stream_;
 
   Call call_;  // the latest call

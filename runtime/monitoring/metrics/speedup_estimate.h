@@ -17,14 +17,14 @@
 
 namespace gossamer {
 
-class Verdict {
+class SpeedupEstimate {
  public:
   struct Counters {
     double bytes_sent = 0, waited_s = 0;
   };
 
   // `read` returns the totals so far, and is called only a few times.
-  Verdict(std::uint64_t exact_steps, std::function<Counters()> read)
+  SpeedupEstimate(std::uint64_t exact_steps, std::function<Counters()> read)
       : exact_steps_(exact_steps), read_(std::move(read)) {}
 
   // Call when the job has completed `step` steps after `seconds` of training. A step may repeat or jump.

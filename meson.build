@@ -99,6 +99,13 @@ cuda_headers = declare_dependency(compile_args: cuda_found ? ['-isystem', cuda_h
 # include <report.css.h>, which defines gossamer::assets::kReportCss.
 embed = generator(find_program('tools/embed.py'), output: '@PLAINNAME@.h', arguments: ['@INPUT@', '@OUTPUT@'])
 
+# Compiles a directory's message schemas. With custom_target(input: 'NAME.proto', kwargs: compile_proto)
+# among its sources, a library can include "DIRECTORY/NAME.pb.h".
+compile_proto = {
+  'output': ['@BASENAME@.pb.cc', '@BASENAME@.pb.h'],
+  'command': [protoc, '--proto_path=@SOURCE_ROOT@', '--cpp_out=@BUILD_ROOT@', '@INPUT@'],
+}
+
 wheel = get_option('wheel')
 build_binding = wheel or get_option('python')
 if build_binding

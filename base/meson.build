@@ -6,4 +6,4 @@ base_lib = static_library('gossamer_base',
   include_directories: root_inc, dependencies: [fmt_dep, spdlog_dep, threads_dep, yaml_dep, dependency('dl')],
   override_options: unity)
 base_dep = declare_dependency(link_with: base_lib, include_directories: root_inc,
-  dependencies: [fmt_dep, threads_dep])
+  dependencies: [fmt_dep, protobuf_dep, threads_dep])

@@ -1,8 +1,5 @@
 # The control plane: rendezvous, messages and failure detection. control.h exposes neither protobuf nor Asio.
-control_proto = custom_target('control.proto',
-  input: 'control.proto',
-  output: ['control.pb.cc', 'control.pb.h'],
-  command: [protoc, '--proto_path=@CURRENT_SOURCE_DIR@', '--cpp_out=@OUTDIR@', '@INPUT@'])
+control_proto = custom_target(input: 'control.proto', kwargs: compile_proto)
 
 # Warnings are disabled for generated code.
 control_proto_lib = static_library('gossamer_control_proto', control_proto,

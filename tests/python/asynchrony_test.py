@@ -14,10 +14,10 @@ import time
 import numpy
 import pytest
 import torch
+from helpers.training import long, scalar_model, sgd
 from safetensors.numpy import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler
-from training import long, scalar_model, sgd
 
 import gossamer
 from gossamer._state.state import TrainingState

@@ -9,10 +9,20 @@ import warnings
 import numpy
 import pytest
 import torch
-from node_test import needs_fsdp, on_nodes, replicate, shard, unwrapped
+from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
+from helpers.training import (
+    assert_close,
+    can_clip_sparse_gradients,
+    flat,
+    join,
+    loss_of,
+    mlp,
+    raises,
+    rank,
+    sgd,
+)
 from safetensors.torch import load_file
 from torch import nn
-from training import assert_close, can_clip_sparse_gradients, flat, join, loss_of, mlp, raises, rank, sgd
 
 import gossamer
 from gossamer._optim.batch_statistics import BatchStatistics

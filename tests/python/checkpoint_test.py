@@ -19,10 +19,8 @@ import numpy
 import pytest
 import safetensors.torch
 import torch
-from devices import DEVICE
-from torch import nn
-from torch.utils.data import DataLoader
-from training import (
+from helpers.devices import DEVICE
+from helpers.training import (
     DILOCO,
     adamw,
     assert_close,
@@ -36,6 +34,8 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.utils.data import DataLoader
 
 from gossamer import Error, GossipDataParallel, launch, node_group, simulate
 

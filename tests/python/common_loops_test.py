@@ -12,13 +12,13 @@ import math
 import pytest
 import torch
 import torch.distributed as dist
-from hosts_test import move_to, on_hosts
+from helpers.hosts import move_to, on_hosts
+from helpers.training import batch, flat, long, raises, rank
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, AdamW
 from torch.utils.checkpoint import checkpoint
-from training import batch, flat, long, raises, rank
 
 import gossamer
 

@@ -9,11 +9,12 @@ import random
 import pytest
 import torch
 import torch.distributed as dist
-from hosts_test import move_to
+from helpers.hosts import move_to
+from helpers.loop_parts import Container, Model
+from helpers.training import assert_close, batch, flat, long, rank
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
-from training import assert_close, batch, flat, long, rank
 
 import gossamer
 from gossamer import GossipDataParallel, launch
@@ -79,39 +80,6 @@ def covering_loops():
 
 def loops_of(seed):
     return random_loops(seed, 60) if seed else covering_loops()
-
-
-class Model(nn.Module):
-    """Its output depends on buffers, of which one follows the local batches."""
-
-    def __init__(self, buffers):
-        super().__init__()
-        torch.manual_seed(0)
-        self.first, self.second, self.has_buffers = nn.Linear(6, 8), nn.Linear(8, 3), buffers != "none"
-        if self.has_buffers:
-            self.register_buffer("centre", torch.zeros(6))
-            self.register_buffer("counts", torch.zeros(3))
-            self.register_buffer("balance", torch.zeros(3))
-
-    def forward(self, x):
-        if not self.has_buffers:
-            return self.second(self.first(x).tanh())
-        if self.training:
-            self.centre.lerp_(x.detach().mean(0), 0.5)
-            self.counts += torch.bincount(x[:, :3].argmax(1), minlength=3)
-        return self.second(self.first(x - self.centre).tanh()) + self.balance
-
-
-class Container(torch.optim.Optimizer):
-    def __init__(self, parts):
-        self.parts = parts
-        super().__init__([p for part in parts for group in part.param_groups for p in group["params"]], {})
-
-    def step(self, closure=None):
-        if closure:
-            closure()
-        for part in self.parts:
-            part.step()
 
 
 class Subclass(torch.optim.SGD):

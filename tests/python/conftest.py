@@ -1,13 +1,15 @@
-"""Selects the tests that suit the device; see devices.py."""
+"""Selects the tests that suit the device; see helpers/devices.py."""
 
 import os
 
 import pytest
 
+pytest.register_assert_rewrite("helpers")
+
 ON_GPU = os.environ.get("TEST_DEVICE") == "cuda"
 
 if ON_GPU:
-    import devices
+    from helpers import devices
 
     import gossamer
 

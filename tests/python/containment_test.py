@@ -9,8 +9,7 @@ import numpy
 import pytest
 import safetensors.torch
 import torch
-from torch import nn
-from training import (
+from helpers.training import (
     adamw,
     assert_identical,
     batch,
@@ -26,6 +25,7 @@ from training import (
     train,
     train_in_loop,
 )
+from torch import nn
 
 from gossamer import Session, launch, simulate
 

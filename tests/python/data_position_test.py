@@ -10,12 +10,12 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
-from failures_test import LOST, run_peers
+from helpers.processes import LOST, run_peers
+from helpers.training import raises, sgd
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
-from training import raises, sgd
 
 import gossamer
 from gossamer import launch

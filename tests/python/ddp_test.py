@@ -9,13 +9,9 @@ import re
 import pytest
 import torch
 import torch.distributed as dist
-from devices import DEVICE
-from torch import nn
-from torch.distributed.checkpoint import state_dict as dcp
-from torch.distributed.device_mesh import init_device_mesh
-from torch.nn.parallel import DistributedDataParallel
-from torch.utils.checkpoint import checkpoint
-from training import (
+from helpers.ddp import compare_with_ddp
+from helpers.devices import DEVICE
+from helpers.training import (
     LAYERWISE,
     adamw,
     assert_close,
@@ -31,27 +27,13 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.distributed.checkpoint import state_dict as dcp
+from torch.distributed.device_mesh import init_device_mesh
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 from gossamer import Error, GossipDataParallel, launch
-
-
-def compare_with_ddp(script, peers=2, atol=1e-5, ddp=None, **settings):
-    """Runs script(wrap) -> (model, values) both ways, and compares the values and weights on every rank."""
-
-    def run():
-        dist.init_process_group("gloo")
-        model, values = script(lambda module: DistributedDataParallel(module, **(ddp or {})))
-        expected = flat(model), values
-        options = {"algorithm": "all-reduce", "out": None, **settings}
-        model, values = script(lambda module: GossipDataParallel(module, **options))
-        actual = flat(model), values
-        model.finish()
-        assert_close(actual, expected, atol)
-        return actual[0]
-
-    weights = launch(run, peers)
-    assert_identical(weights, weights[:1] * peers)
-
 
 EXACT_START = {"algorithm": "auto"}
 overlaps = pytest.mark.parametrize(

@@ -7,8 +7,7 @@ import warnings
 import numpy
 import pytest
 import torch
-from torch import nn
-from training import (
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -22,6 +21,7 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
 
 import gossamer
 from gossamer import launch, register_optimizer

@@ -5,7 +5,7 @@ import time
 
 import pytest
 import torch
-from devices import FAKE_GPUS
+from helpers.devices import FAKE_GPUS
 from torch import nn
 
 import gossamer

@@ -1,4 +1,4 @@
-"""Training on GPUs, compared with training on the CPU. See devices.py for how to run these tests."""
+"""Training on GPUs, compared with training on the CPU. See helpers/devices.py for how to run these tests."""
 
 import contextlib
 import ctypes
@@ -15,11 +15,9 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from devices import FAKE_GPUS, needs_gpus
-from hook_cost_test import sketches
-from torch import nn
-from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
-from training import (
+from helpers.devices import FAKE_GPUS, needs_gpus
+from helpers.sketches import sketches
+from helpers.training import (
     LAYERWISE,
     adamw,
     assert_close,
@@ -36,6 +34,8 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import gossamer
 from gossamer import launch

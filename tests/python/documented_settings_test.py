@@ -10,7 +10,7 @@ import networkx
 import numpy
 import pytest
 import yaml
-from training import adamw, mlp, train
+from helpers.training import adamw, mlp, train
 
 import gossamer
 

@@ -9,7 +9,7 @@ import shutil
 
 import numpy
 import pytest
-from training import long, loss_of, mlp, sgd
+from helpers.training import long, loss_of, mlp, sgd
 
 import gossamer
 

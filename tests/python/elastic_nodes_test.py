@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
-from devices import DEVICE, init_node_world, needs_gpus
-from hosts_test import move_to
-from membership_test import Job, history, read, wait_until
-from membership_test import train_until_done as train_without_a_wrapper
-from node_test import needs_fsdp
+from helpers.devices import DEVICE, init_node_world, needs_gpus
+from helpers.elastic_job import Job, history, read, wait_until
+from helpers.elastic_job import train_until_done as train_without_a_wrapper
+from helpers.hosts import move_to
+from helpers.nodes import needs_fsdp
+from helpers.training import adamw, flat, long, loss_of, mlp, train
 from torch.distributed.fsdp import fully_shard
-from training import adamw, flat, long, loss_of, mlp, train
 
 import gossamer
 from gossamer._comm.tensors import checksum

@@ -14,8 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from torchdata.stateful_dataloader import StatefulDataLoader
-from training import (
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -29,6 +28,7 @@ from training import (
     train,
     train_in_loop,
 )
+from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer
 from gossamer import launch

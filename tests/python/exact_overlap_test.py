@@ -7,12 +7,12 @@ import time
 import pytest
 import torch
 import torch.distributed as dist
-from ddp_test import compare_with_ddp
-from devices import DEVICE
-from hosts_test import move_to
+from helpers.ddp import compare_with_ddp
+from helpers.devices import DEVICE
+from helpers.hosts import move_to
+from helpers.training import assert_close, assert_identical, flat, join, long, rank, sgd
 from torch import nn
 from torch.utils.checkpoint import checkpoint
-from training import assert_close, assert_identical, flat, join, long, rank, sgd
 
 import gossamer
 from gossamer import launch

@@ -5,8 +5,7 @@ import gc
 import numpy
 import pytest
 import torch
-from torch import nn
-from training import (
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -20,6 +19,7 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
 
 import gossamer
 from gossamer import launch

@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from devices import DEVICE
+from helpers.devices import DEVICE
 
 pytestmark = [pytest.mark.full, pytest.mark.any_device]
 

@@ -14,10 +14,21 @@ import hypothesis
 import numpy
 import pytest
 import torch
+from helpers.training import (
+    adamw,
+    assert_close,
+    assert_identical,
+    flat,
+    loss_of,
+    mix,
+    mlp,
+    raises,
+    sgd,
+    train,
+)
 from hypothesis import strategies as st
 from torch import nn
 from torch.nn.utils import vector_to_parameters
-from training import adamw, assert_close, assert_identical, flat, loss_of, mix, mlp, raises, sgd, train
 
 import gossamer
 from gossamer import plot

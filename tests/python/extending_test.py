@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from training import assert_identical, flat, join, mlp, raises, sgd, train
+from helpers.training import assert_identical, flat, join, mlp, raises, sgd, train
 
 import gossamer
 from gossamer import ConfigError, Topology

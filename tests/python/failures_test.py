@@ -4,7 +4,6 @@ import contextlib
 import glob
 import itertools
 import json
-import multiprocessing
 import os
 import re
 import signal
@@ -15,41 +14,16 @@ from pathlib import Path
 
 import numpy
 import pytest
+from helpers.processes import ABORTED, FORK, LOST, MISMATCH, STOPPED, TIMEOUT_S, run_peers
 
 import gossamer
-from gossamer._runtime.launch import reserve_port
 
-FORK = multiprocessing.get_context("fork")
-TIMEOUT_S = 60 * float(os.environ.get("TEST_TIMEOUT_SCALE", 1))
-STOPPED, LOST, ABORTED, MISMATCH = 130, 5, 11, 9
 ALGORITHMS = [("d-psgd", 0), ("d-psgd", 1000), ("choco-sgd", 3), ("ad-psgd", 0), ("all-reduce", None)]
 
 
 @pytest.fixture(autouse=True)
 def directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def run_peers(function, peers):
-    """Calls function(rank) in processes that nothing supervises, and returns their exit codes."""
-
-    def main(rank):
-        os.environ.update(GOSSAMER_RANK=str(rank), GOSSAMER_PEERS=str(peers), GOSSAMER_RENDEZVOUS=address)
-        try:
-            function(rank)
-        except gossamer.Error as error:
-            print(error, file=sys.stderr)
-            sys.exit(error.exit_code)
-
-    with reserve_port() as holder:
-        address = f"127.0.0.1:{holder.getsockname()[1]}"
-        processes = [FORK.Process(target=main, args=[rank]) for rank in range(peers)]
-        for process in processes:
-            process.start()
-        for process in processes:
-            process.join(TIMEOUT_S)
-            process.kill()
-    return [process.exitcode for process in processes]
 
 
 def train(

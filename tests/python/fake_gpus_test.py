@@ -5,8 +5,8 @@ import threading
 
 import pytest
 import torch
-from devices import FAKE_GPUS
-from training import join, loss_of, mlp, raises, sgd
+from helpers.devices import FAKE_GPUS
+from helpers.training import join, loss_of, mlp, raises, sgd
 
 from gossamer import launch
 from gossamer._comm import communicator

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 import torch
-from training import raises
+from helpers.training import raises
 
 import gossamer
 from gossamer._comm.serialization import decode, dumps, encode, loads

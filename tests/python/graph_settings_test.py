@@ -12,9 +12,9 @@ import numpy
 import pytest
 import torch
 import yaml
+from helpers.training import adamw, assert_close, assert_identical, flat, mix, mlp, train
 from hypothesis import HealthCheck, Phase, assume, given, settings
 from hypothesis import strategies as st
-from training import adamw, assert_close, assert_identical, flat, mix, mlp, train
 
 import gossamer
 from gossamer import ConfigError, Topology

@@ -10,17 +10,18 @@ from unittest import mock
 
 import pytest
 import torch
-from devices import DEVICE
-from hosts_test import on_hosts
+from helpers.devices import DEVICE
+from helpers.hosts import on_hosts
+from helpers.sketches import sketches
+from helpers.training import adamw, assert_close, flat, join, loss_of, mlp, raises, rank, sgd
 from torch import nn
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._python_dispatch import TorchDispatchMode
-from training import adamw, assert_close, flat, join, loss_of, mlp, raises, rank, sgd
 
 import gossamer
 from gossamer._checks import all_checks
-from gossamer._comm.measures import are_finite, measure_magnitudes, sketch_gradients
+from gossamer._comm.measures import are_finite, measure_magnitudes
 
 
 class OperatorCount(TorchDispatchMode):
@@ -174,14 +175,6 @@ def test_optimizer_that_begins_to_communicate_late_is_rejected(attached_at):
 
     with raises("runs torch.distributed collectives"):
         gossamer.launch(run, 2)
-
-
-def sketches(device, dtype, gradients):
-    """Each gradient is a list with one tensor, or None, for each parameter."""
-    model = nn.ParameterList(torch.zeros(part.shape, dtype=dtype) for part in gradients[0]).to(device)
-    with join(model) as gossip, gossip._comm.isolated():  # as in a simulated evaluation
-        given = [{i: t.to(device, dtype) for i, t in enumerate(g) if t is not None} for g in gradients]
-        return torch.stack([sketch_gradients(gossip._comm, parts, 0).cpu() for parts in given])
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)

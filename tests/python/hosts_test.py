@@ -12,10 +12,8 @@ from unittest import mock
 import pytest
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.nn.parallel import DistributedDataParallel
-from torch.utils.checkpoint import checkpoint
-from training import (
+from helpers.hosts import move_to, on_hosts
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -29,6 +27,9 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
 
 from gossamer import GossipDataParallel, PeerLostError, launch, node_group
 from gossamer._comm import local_group, node_reducer
@@ -37,18 +38,6 @@ from gossamer._comm import local_group, node_reducer
 @pytest.fixture(autouse=True)
 def small_buckets(monkeypatch):
     monkeypatch.setattr(node_reducer, "BUCKET_BYTES", 40)
-
-
-def move_to(hosts):
-    """Places each rank on the host that its letter in ``hosts`` names."""
-    host = hosts[rank()]
-    socket.gethostname = lambda: host
-    os.environ["LOCAL_WORLD_SIZE"] = os.environ["GOSSAMER_LOCAL_WORLD_SIZE"] = str(hosts.count(host))
-    os.environ["LOCAL_RANK"] = os.environ["GOSSAMER_LOCAL_RANK"] = str(hosts[: rank()].count(host))
-
-
-def on_hosts(hosts, function, *args):
-    return launch(lambda: (move_to(hosts), function(*args))[1], len(hosts))
 
 
 def clipped_step(model, optimizer, loss):

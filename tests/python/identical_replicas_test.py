@@ -10,10 +10,7 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from torch import nn
-from torch.distributed.optim import ZeroRedundancyOptimizer
-from torch.nn.utils import prune
-from training import (
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -27,6 +24,9 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
+from torch.nn.utils import prune
 
 from gossamer import GossipDataParallel, launch, node_group, register_optimizer
 

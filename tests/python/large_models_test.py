@@ -14,8 +14,9 @@ import safetensors.torch
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from devices import DEVICE, init_node_world, needs_gpus
-from node_test import needs_fsdp
+from helpers.devices import DEVICE, init_node_world, needs_gpus
+from helpers.nodes import needs_fsdp
+from helpers.training import adamw, assert_close, assert_identical, flat, join, long, raises, rank, sgd
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
@@ -28,7 +29,6 @@ from torch.distributed.tensor.parallel import (
     parallelize_module,
 )
 from torch.nn.parallel import DistributedDataParallel
-from training import adamw, assert_close, assert_identical, flat, join, long, raises, rank, sgd
 
 import gossamer
 from gossamer._runtime.launch import reserve_port

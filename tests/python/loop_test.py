@@ -9,9 +9,7 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
-from torch import nn
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
-from training import (
+from helpers.training import (
     adamw,
     assert_identical,
     flat,
@@ -24,6 +22,8 @@ from training import (
     train,
     train_in_loop,
 )
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 import gossamer
 from gossamer import launch

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from helpers.training import assert_close, assert_identical, flat, join, mlp, rank, sgd, train
 from torch import nn
-from training import assert_close, assert_identical, flat, join, mlp, rank, sgd, train
 
 from gossamer import launch
 

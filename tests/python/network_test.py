@@ -3,8 +3,8 @@
 import numpy
 import pytest
 import torch
+from helpers.training import assert_identical, join, long, rank
 from torch import nn
-from training import assert_identical, join, long, rank
 
 import gossamer
 

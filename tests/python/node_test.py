@@ -17,12 +17,8 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from devices import DEVICE
-from torch import nn
-from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.fsdp import fully_shard
-from torch.nn.parallel import DistributedDataParallel
-from training import (
+from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
+from helpers.training import (
     LAYERWISE,
     adamw,
     assert_close,
@@ -38,6 +34,10 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import fully_shard
+from torch.nn.parallel import DistributedDataParallel
 
 import gossamer
 from gossamer import launch
@@ -47,30 +47,6 @@ from gossamer._comm.tensors import local
 from gossamer._runtime.launch import reserve_port
 
 STEPS = 10
-
-
-def on_nodes(function, *args):
-    """Calls function(node_group, *args) in all four processes."""
-    return launch(lambda: function(gossamer.node_group(2), *args), 4)
-
-
-def replicate(model, node):
-    return DistributedDataParallel(model, process_group=node)
-
-
-needs_fsdp = pytest.mark.skipif(torch.__version__ < "2.7", reason="FSDP2 cannot train on CPUs")
-
-
-def shard(model, node):
-    mesh = DeviceMesh.from_group(node, DEVICE)
-    for layer in model:
-        if list(layer.parameters()):
-            fully_shard(layer, mesh=mesh)
-    return fully_shard(model, mesh=mesh)
-
-
-def unwrapped(model, node):
-    return model
 
 
 @pytest.mark.quick

@@ -6,7 +6,7 @@ import numpy
 import pytest
 import safetensors.torch
 import torch
-from training import assert_close, long, raises, rank
+from helpers.training import assert_close, long, raises, rank
 
 import gossamer
 from gossamer import launch

@@ -6,10 +6,8 @@ import functools
 import numpy
 import pytest
 import torch
-from devices import DEVICE
-from torch import nn
-from torch.distributed.optim import ZeroRedundancyOptimizer
-from training import (
+from helpers.devices import DEVICE
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -22,6 +20,8 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.distributed.optim import ZeroRedundancyOptimizer
 
 import gossamer
 

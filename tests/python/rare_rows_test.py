@@ -5,8 +5,8 @@ import warnings
 
 import pytest
 import torch
+from helpers.training import assert_identical
 from torch import nn
-from training import assert_identical
 
 import gossamer
 

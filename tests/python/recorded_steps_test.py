@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from training import adamw, flat, loss_of, mlp, sgd
+from helpers.training import adamw, flat, loss_of, mlp, sgd
 
 import gossamer
 

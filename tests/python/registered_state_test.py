@@ -6,9 +6,9 @@ import shutil
 
 import pytest
 import torch
+from helpers.training import raises, scalar_model, sgd
 from torch.optim import lr_scheduler
 from torchdata.stateful_dataloader import StatefulDataLoader
-from training import raises, scalar_model, sgd
 
 import gossamer
 

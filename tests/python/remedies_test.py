@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 import torch
+from helpers.training import adamw, batch, flat, loss_of, mlp, sgd
 from torch import nn
 from torch.nn.utils import prune
 from torch.utils.data import DataLoader, DistributedSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
-from training import adamw, batch, flat, loss_of, mlp, sgd
 
 import gossamer
 

@@ -6,8 +6,8 @@ import random
 import numpy
 import pytest
 import torch
+from helpers.training import assert_identical, flat, loss_of, mlp, raises, scalar_model, sgd
 from torch import nn
-from training import assert_identical, flat, loss_of, mlp, raises, scalar_model, sgd
 
 import gossamer
 

@@ -18,12 +18,12 @@ import numpy
 import pytest
 import safetensors.numpy
 import torch
+from helpers.training import adamw, assert_close, assert_identical, flat, join, mlp, raises, rank, sgd, train
 from pairwise import pairwise
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
-from training import adamw, assert_close, assert_identical, flat, join, mlp, raises, rank, sgd, train
 
 import gossamer
 from gossamer import launch

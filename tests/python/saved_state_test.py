@@ -7,8 +7,18 @@ import warnings
 
 import pytest
 import torch
+from helpers.training import (
+    assert_close,
+    assert_identical,
+    flat,
+    join,
+    mlp,
+    raises,
+    sgd,
+    train,
+    train_in_loop,
+)
 from torch import nn
-from training import assert_close, assert_identical, flat, join, mlp, raises, sgd, train, train_in_loop
 
 import gossamer
 from gossamer import launch

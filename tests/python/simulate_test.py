@@ -17,10 +17,21 @@ import pandas
 import pytest
 import torch
 import torch.distributed as dist
+from helpers.training import (
+    LAYERWISE,
+    adamw,
+    assert_identical,
+    flat,
+    mlp,
+    raises,
+    rank,
+    scalar_model,
+    sgd,
+    train,
+)
 from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
-from training import LAYERWISE, adamw, assert_identical, flat, mlp, raises, rank, scalar_model, sgd, train
 
 import gossamer
 from gossamer.integrations._common import FrameworkGossip

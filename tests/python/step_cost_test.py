@@ -3,8 +3,8 @@
 import numpy
 import pytest
 import torch
+from helpers.training import assert_identical, flat
 from torch import nn
-from training import assert_identical, flat
 
 import gossamer
 

@@ -9,10 +9,9 @@ import warnings
 
 import pytest
 import torch
-from composed_loops_test import Container, Model
-from hosts_test import on_hosts
-from torch import nn
-from training import (
+from helpers.hosts import on_hosts
+from helpers.loop_parts import Container, Model
+from helpers.training import (
     adamw,
     assert_close,
     assert_identical,
@@ -24,6 +23,7 @@ from training import (
     scalar_model,
     sgd,
 )
+from torch import nn
 
 import gossamer
 from gossamer._comm import large_buffers

@@ -12,10 +12,8 @@ import pytest
 import safetensors.torch
 import torch
 import torch.distributed as dist
-from devices import DEVICE
-from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
-from training import (
+from helpers.devices import DEVICE
+from helpers.training import (
     LAYERWISE,
     adamw,
     assert_close,
@@ -31,6 +29,8 @@ from training import (
     sgd,
     train,
 )
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import gossamer
 from gossamer import launch

@@ -4,7 +4,7 @@ import random
 
 import numpy
 import pytest
-from training import raises
+from helpers.training import raises
 
 import gossamer
 

@@ -6,10 +6,10 @@ import warnings
 import numpy as np
 import pytest
 import torch
-from devices import DEVICE
-from node_test import needs_fsdp, shard
+from helpers.devices import DEVICE
+from helpers.nodes import needs_fsdp, shard
+from helpers.training import assert_close, assert_identical, flat
 from torch import nn
-from training import assert_close, assert_identical, flat
 
 import gossamer
 from gossamer import launch, simulate

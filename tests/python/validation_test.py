@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 import torch
+from helpers.training import LAYERWISE, join, loss_of, mlp, raises, rank, sgd, train
 from torch import nn
-from training import LAYERWISE, join, loss_of, mlp, raises, rank, sgd, train
 
 from gossamer import launch
 

@@ -11,11 +11,11 @@ import sys
 
 import pytest
 import torch
-from devices import DEVICE
 from torch import nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import gossamer
+from helpers.devices import DEVICE
 
 importlib.import_module("gossamer._training.gossip")  # once, and not in every fork
 torch.set_num_threads(1)

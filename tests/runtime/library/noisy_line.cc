@@ -1,4 +1,4 @@
-// Fits a line with the C++ library, for tests/python/native_restart_test.py.
+// Fits a line with the C++ library, for tests/python/checkpoints/native_restart_test.py.
 //
 // Usage: noisy_line STEPS OUT [STEP SIGNAL]. After STEP steps, it raises SIGNAL, or throws if that is 0.
 #include <gossamer/peer.h>

@@ -140,7 +140,7 @@ def test_uses_log_scale_for_wide_ranges():
 
 
 def test_colours_match_the_report_and_survive_filters():
-    css = (Path(__file__).parents[2] / "runtime/monitoring/report/assets/report.css").read_text()
+    css = (Path(__file__).parents[3] / "runtime/monitoring/report/assets/report.css").read_text()
     palette = re.findall(r"--c\d: (#\w+)", css)[:8]
     rows = join(*(run(0.9, method=name) for name in "ABCDEFGHI"))
     lines = plot.lines(rows, x="step").axes[0].lines

@@ -183,7 +183,7 @@ def member_that_left(remedy):
     train(60, 60, directory="checkpoints", **settings)
 
 
-DIGITS = Path(__file__).resolve().parents[2] / "examples/digits/d-psgd.yaml"
+DIGITS = Path(__file__).resolve().parents[3] / "examples/digits/d-psgd.yaml"
 SMALL_AND_SKEWED = (
     "topology.peers=4 transport.backend=loopback report.evaluate_every_epochs=0 trainer.steps=80 "
     "trainer.hidden=[8] trainer.schedule.kind=constant trainer.partition.scheme=by-label"

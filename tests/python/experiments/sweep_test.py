@@ -18,7 +18,7 @@ import gossamer
 from gossamer._experiments.sweep import command
 from gossamer._experiments.sweep.driver import Sweep
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 BASE = """
 algorithm: d-psgd
 topology: {family: ring, peers: 4}

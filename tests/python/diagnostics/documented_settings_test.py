@@ -14,7 +14,7 @@ from helpers.training import adamw, mlp, train
 
 import gossamer
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PEERS = 8
 
 

@@ -14,7 +14,7 @@ from torch import nn
 
 from gossamer import launch
 
-BENCHMARK = Path(__file__).parents[2] / "benchmarks/torch_memory.py"
+BENCHMARK = Path(__file__).parents[3] / "benchmarks/torch_memory.py"
 half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 
 

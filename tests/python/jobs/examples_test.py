@@ -14,7 +14,7 @@ from helpers.devices import DEVICE
 
 pytestmark = [pytest.mark.full, pytest.mark.any_device]
 
-EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "torch"
+EXAMPLES = Path(__file__).resolve().parents[3] / "examples" / "torch"
 
 
 def run(script, *args, peers=1, status=0):

@@ -418,7 +418,7 @@ def test_256_peers():
 
 @pytest.mark.long
 def test_cpu_time_and_memory():
-    subprocess.run([sys.executable, Path(__file__).parents[2] / "benchmarks/simulate.py"], check=True)
+    subprocess.run([sys.executable, Path(__file__).parents[3] / "benchmarks/simulate.py"], check=True)
 
 
 def test_uneven_shards_can_be_evaluated_after_each_epoch():

@@ -11,7 +11,7 @@ import torch  # noqa: F401 (imported once instead of in every fork)
 
 import gossamer
 
-BENCHMARKS = Path(__file__).parents[2] / "benchmarks"
+BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 
 
 def run_script(name, *arguments):

@@ -41,7 +41,7 @@ import gossamer
 from gossamer import launch
 from gossamer._runtime import launch as launcher
 
-sys.path.append(str(Path(__file__).parents[1] / "network"))
+sys.path.append(str(Path(__file__).parents[2] / "network"))
 import namespaces
 
 pytestmark = pytest.mark.gpu
@@ -464,7 +464,7 @@ def test_asynchronous_peer_mixes_in_every_step_if_host_runs_ahead():
 
 @needs_fake_gpus
 def test_step_benchmark_prints_every_method(monkeypatch, capsys):
-    benchmark = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks/gpu_step.py"))
+    benchmark = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/gpu_step.py"))
     monkeypatch.setattr(sys, "argv", ["gpu_step.py", "--gpu-ms", "2", "--host-ms", "1", "--steps", "2"])
     monkeypatch.setenv("GOSSAMER_LOG", "warn")
     benchmark["main"]()  # its status depends on the times

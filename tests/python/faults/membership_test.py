@@ -35,7 +35,7 @@ from torch.nn.parallel import DistributedDataParallel
 import gossamer
 from gossamer._runtime.launch import reserve_port
 
-sys.path.append(str(Path(__file__).parents[1] / "network"))
+sys.path.append(str(Path(__file__).parents[2] / "network"))
 import sites
 
 pytestmark = pytest.mark.full

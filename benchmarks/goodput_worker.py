@@ -96,7 +96,7 @@ def train_gossamer(training: Training, job: dict[str, Any]) -> None:
         for step in gossip.steps(sys.maxsize):
             training.backward()
             training.optimizer.step()
-            if not gossip.rehearsing:  # a rehearsed step does not reach the model
+            if not gossip.in_dry_run:  # a dry run does not reach the model
                 training.log(step)
 
 

@@ -446,7 +446,7 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("local_world_size", [](Self self) { return self.script().launch.local_world_size; })
       .def_prop_ro("standalone", [](Self self) { return self.script().launch.source == "alone"; })
       .def_prop_ro("rejoined", [](Self self) { return self.session().joining(); })
-      .def_prop_ro("rehearsing", [](Self self) { return self.session().rehearsing(); })
+      .def_prop_ro("in_dry_run", [](Self self) { return self.session().in_dry_run(); })
       .def_prop_ro("server", [](Self self) { return self.session().server(); })
       .def_prop_ro("aggregator", [](Self self) { return self.session().group().aggregator(); })
       .def_prop_ro("algorithm", [](Self self) { return self.config().algorithm; })

@@ -290,7 +290,7 @@ class Worker:
     local_world_size: int
     standalone: bool
     rejoined: bool
-    rehearsing: bool
+    in_dry_run: bool
     server: int | None
     aggregator: int | None
     algorithm: str

@@ -34,7 +34,7 @@ constexpr int kSshFailed = 255;  // ssh's exit code for a failed or lost connect
 constexpr std::size_t kMaxLineBytes = std::size_t{1} << 16;
 // How long to wait for remaining output after the children have exited.
 constexpr Duration kDrainTimeout = std::chrono::seconds(2);
-// Elastic runs: how long built-in or rehearsing peers may keep running after one has succeeded.
+// Elastic runs: how long built-in peers, or those in a dry run, may keep running after one has succeeded.
 constexpr Duration kExitGracePeriod = std::chrono::seconds(2);
 // After a secondary failure: how long the peer with the root cause has to print its error and exit.
 constexpr Duration kRootCauseGracePeriod = std::chrono::seconds(5);
@@ -189,7 +189,7 @@ class Launcher {
   static void finish(Child& child);
   void reap(std::size_t index, Child& child);
   void restart_due();
-  void cut_rehearsals_short();
+  void cut_dry_runs_short();
   void stop_all(int signal = SIGTERM);
   void kill_all();
   static void signal(Child& child, int signal);
@@ -360,7 +360,7 @@ void Launcher::wait() {
     }
     poll_once(next - clock_.now());
     restart_due();
-    cut_rehearsals_short();
+    cut_dry_runs_short();
   }
   // Do not lose a signal that arrived after the last reply, because the caller continues afterwards.
   if (options_.independent && signals_.take() > 0) handle_signal(signals_.last());
@@ -511,7 +511,7 @@ std::string Launcher::describe(std::size_t index, const ExitStatus& status) cons
   if (is_lost(index))
     return fmt::format("lost the connection to {}{}", name_of(index),
                        children_[index].abandoned ? "; its peers may still be running" : "");
-  if (status.killed && children_[index].state == PeerState::rehearsing)
+  if (status.killed && children_[index].state == PeerState::dry_run)
     return name_with_host(index) + " was stopped before it had joined the run";
   if (status.signal != 0) {
     const std::string memory = fmt::format(
@@ -625,12 +625,10 @@ void Launcher::restart_due() {
   }
 }
 
-// A rehearsal may take minutes, and notices a stop request only at its end. The request still precedes the
+// A dry run may take minutes, and notices a stop request only at its end. The request still precedes the
 // kill, so that a wrapper such as torchrun can pass it on.
-void Launcher::cut_rehearsals_short() {
-  const auto is_needed = [](const Child& child) {
-    return child.alive && child.state != PeerState::rehearsing;
-  };
+void Launcher::cut_dry_runs_short() {
+  const auto is_needed = [](const Child& child) { return child.alive && child.state != PeerState::dry_run; };
   if (!any_active() || std::ranges::any_of(children_, is_needed)) return;
   const Time soon = clock_.now() + kExitGracePeriod;
   if (kill_at_)
@@ -718,7 +716,7 @@ LaunchReport Launcher::report() const {
   }
   std::size_t killed = 0;
   for (const Child& child : children_)
-    if (child.status.killed && !child.paused && !child.abandoned && child.state != PeerState::rehearsing)
+    if (child.status.killed && !child.paused && !child.abandoned && child.state != PeerState::dry_run)
       ++killed;
   if (options_.whole_machine && children_[0].state == PeerState::saved &&
       (interrupted_at_ || report.failed)) {
@@ -735,7 +733,7 @@ LaunchReport Launcher::report() const {
     report.message = "stopped by a signal";
     // The checkpoint may lack a peer that was killed, or could not write. Probes of hosts have none.
     for (std::size_t i = 0; !options_.independent && i < children_.size(); ++i) {
-      if (children_[i].state == PeerState::saved || children_[i].state == PeerState::rehearsing) continue;
+      if (children_[i].state == PeerState::saved || children_[i].state == PeerState::dry_run) continue;
       const ExitStatus& status = children_[i].status;
       const bool unsaved = status.signal == SIGKILL || status.code == exit_code(Errc::io);
       if (!unsaved || !children_[i].stop_requested || children_[i].paused || children_[i].abandoned) continue;

@@ -13,7 +13,7 @@
 // - An elastic run succeeds although children were killed or cut off. It fails, once the others have ended,
 // if
 //   the last attempt of a user program has crashed or exited with an error of its own.
-// - A job that has stopped or finished does not wait for a child that is still rehearsing.
+// - A job that has stopped or finished does not wait for a child that is still in its dry run.
 // - When a child exits, the rest of its process group is killed.
 //
 // Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as

@@ -27,8 +27,8 @@ struct RestartPolicy {
 
 enum class PeerState : std::uint8_t {
   starting,    // the report has its RestartPolicy
-  rehearsing,  // it is not a member yet, and has nothing to save
-  joining,     // its rehearsal is over
+  dry_run,     // it is not a member yet, and has nothing to save
+  joining,     // its dry run is over
   exporting,   // training is over, and the peers can write the final model without each other
   missed_run,  // the run has finished without it, so its success repairs no error of its predecessor
   saved,       // it has stopped on request, and its checkpoint is committed

@@ -170,7 +170,7 @@ Result<> ExchangeSession::add_gradient(Vector part) {
 void ExchangeSession::discard_gradient() { wait_->abort_incomplete_average(); }
 
 Result<> ExchangeSession::gradient(Vector gradient, double lr) {
-  if (rehearsing()) return {};
+  if (in_dry_run()) return {};
   const auto turn = peers_->exclude_background();
   if (exchanges_gradients()) exchange_->count_reduction();
   if (exact_->averages()) return average_exact_gradient(gradient);
@@ -189,7 +189,7 @@ Result<> ExchangeSession::gradient(Vector gradient, double lr) {
 }
 
 bool ExchangeSession::sees_update() const {
-  return exchange_->sees_updates() && schedule_.local_steps == 1 && !exact_->active() && !rehearsing();
+  return exchange_->sees_updates() && schedule_.local_steps == 1 && !exact_->active() && !in_dry_run();
 }
 
 bool ExchangeSession::looks_ahead() const { return options_.exchange.mixing.lookahead && sees_update(); }
@@ -401,7 +401,7 @@ Result<> ExchangeSession::average(Vector own, Vector mean) {
   GOSSAMER_TRY(layerwise_->require_none_pending());
   const StreamGuard stream(*data_, own);
   const CallChecker::Scope call(*calls_, fmt::format("average() of {} elements", own.size));
-  if (!rehearsing()) {
+  if (!in_dry_run()) {
     const Result<> status = collectives_->average(own.span(), mean.span());
     if (!group_->is_isolated(status)) return status;
   }
@@ -425,7 +425,7 @@ Result<> ExchangeSession::average_statistic(Vector own, Vector mean) {
 Result<> ExchangeSession::flush(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("flush()", model));
-  if (rehearsing()) return {};
+  if (in_dry_run()) return {};
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
   if (!is_free_running(options_.exchange)) return layerwise_->in_step() ? Result<>() : wait_->for_rounds();
@@ -592,7 +592,7 @@ Result<> ExchangeSession::check_step_call(std::string_view call, Vector vector) 
 
 Result<> ExchangeSession::start(Vector model, ModelState* state) {
   GOSSAMER_TRY(position_.require(SessionStage::joined, "start()"));
-  peers_->stop_background();  // of a rehearsal
+  peers_->stop_background();  // of a dry run
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
   const CallChecker::Scope call(*calls_, "start()");
@@ -603,7 +603,7 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
   world_->probe_listener = {};  // all peers have finished their connectivity checks
   logs_transport_ = !joining() && !options_.former_run && options_.log && !options_.hub;
   position_ = {.stage = SessionStage::training, .step = state ? state->step() : 0};
-  if (joining() && state->wants_rehearsal()) position_.stage = SessionStage::rehearsing;
+  if (joining() && state->wants_dry_run()) position_.stage = SessionStage::dry_run;
   GOSSAMER_TRY(accept_model(model));
   GOSSAMER_TRY(peers_->poll());
   peers_->start_background();
@@ -647,7 +647,7 @@ Result<> ExchangeSession::wait_for_admission() {
   ProgressTimeout timeout(*world_->clock, limit);
   const Time began = world_->clock->now();
   bool is_awaited = false;
-  if (rehearsing() && !peers_->missed_run()) GOSSAMER_TRY(peers_->poll());  // sends the request
+  if (in_dry_run() && !peers_->missed_run()) GOSSAMER_TRY(peers_->poll());  // sends the request
   const Result<> status = wait_->for_control([&](Engine& engine) {
     // The donor may evaluate for any time, but could be blocked forever by a member that waits for this peer.
     is_awaited |= !group_->receive(kPausedTopic).empty();

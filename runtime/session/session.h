@@ -88,8 +88,8 @@ class ExchangeSession {
 
   // Whether this peer joined a run that was already in progress.
   bool joining() const;
-  // Whether start() has returned without admission; see ModelState::wants_rehearsal().
-  bool rehearsing() const { return position_.stage == SessionStage::rehearsing; }
+  // Whether start() has returned without admission; see ModelState::wants_dry_run().
+  bool in_dry_run() const { return position_.stage == SessionStage::dry_run; }
 
   // Broadcasts rank 0's model. A joining peer receives a neighbour's model and state instead. `state` must
   // outlive the session.

@@ -48,7 +48,7 @@ PeerContext::PeerContext(const RunConfig& run, WorkerOptions worker, const Clock
 }
 
 std::size_t PeerContext::member_count() const {
-  if (rehearsing()) return training_members + 1;
+  if (in_dry_run()) return training_members + 1;
   return node_membership ? node_membership->member_count() : session->group().member_count();
 }
 

@@ -17,7 +17,7 @@ Result<FinalModel> Finalizer::finish(const FinishOptions& options) {
   peer_.progress.end_iteration();
   if (peer_.node_membership) peer_.node_membership->offer_state(false);  // no step boundary follows
   GOSSAMER_TRY(checkpoints_.check_job());
-  GOSSAMER_TRY(recovery_.end_rehearsal());
+  GOSSAMER_TRY(recovery_.end_dry_run());
   GOSSAMER_TRY_ASSIGN(const std::string directory, peer_.options.local_group.from_leader(peer_.output_dir()));
   has_output_ = !directory.empty();
   Evaluation local{kUnknown, kUnknown};

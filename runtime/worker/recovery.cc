@@ -18,7 +18,7 @@ constexpr Duration kMembersInterval = std::chrono::milliseconds(100);
 
 void Recovery::disconnect(const Error& cause) {
   if (!peer_.session) return;  // only the leader of its node had connected
-  if (peer_.rehearsing()) report_to_launcher(PeerState::joining);
+  if (peer_.in_dry_run()) report_to_launcher(PeerState::joining);
   peer_.session->abort(cause);
   peer_.reporter->detach();
   checkpoints_.detach();
@@ -180,11 +180,13 @@ Result<> Recovery::load_received_state() {
 }
 
 // Members that are not training yet, or have paused, lose nothing by waiting for this peer.
-bool Recovery::wants_rehearsal() const { return peer_.options.rehearses && peer_.training_members > 0; }
+bool Recovery::wants_dry_run() const {
+  return peer_.options.starts_with_dry_run && peer_.training_members > 0;
+}
 
-Result<> Recovery::end_rehearsal() {
-  peer_.options.rehearses = is_training_ = false;
-  if (!peer_.rehearsing()) return {};
+Result<> Recovery::end_dry_run() {
+  peer_.options.starts_with_dry_run = is_training_ = false;
+  if (!peer_.in_dry_run()) return {};
   const Result<> goes_on = peer_.stop_requested ? fail(Errc::interrupted, "asked to stop") : Result<>();
   GOSSAMER_TRY(peer_.options.local_group.agree(goes_on));
   report_to_launcher(PeerState::joining);
@@ -209,7 +211,7 @@ void Recovery::exchanged(const Result<>& status) {
   exchange_failed_ = !status && status.error().code == Errc::evicted;
   if (status) ++steps_since_recovery_;
   is_training_ = true;
-  peer_.options.rehearses = false;
+  peer_.options.starts_with_dry_run = false;
 }
 
 Result<> Recovery::require_min_peers() {

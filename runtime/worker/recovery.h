@@ -1,8 +1,9 @@
 // Keeps a process in an elastic run: rejoins after an eviction or a bad update, transfers the state to
 // joining peers, and pauses while the run has too few members.
 //
-// A new process may need minutes to compile its model and find its data. It therefore rehearses: it runs its
-// setup and one iteration on a member's state, but alone. Then it fetches the state again, and is admitted.
+// A new process may need minutes to compile its model and find its data. It therefore does a dry run:
+// it runs its setup and one iteration on a member's state, but alone. Then it fetches the state again, and is
+// admitted.
 //
 // Not thread-safe.
 #pragma once
@@ -34,8 +35,8 @@ class Recovery final : public ModelState {
   // Like repair(), but the received state waits for load_received_state().
   Result<> repair_during_step(Result<> status);
   Result<> load_received_state();
-  // Call after a rehearsed step, and before finishing. Makes the process a member. Collective within a node.
-  Result<> end_rehearsal();
+  // Call after a dry run, and before finishing. Makes the process a member. Collective within a node.
+  Result<> end_dry_run();
 
   // Handles membership events between steps, and sends the state to joining peers.
   Result<> poll();
@@ -50,7 +51,7 @@ class Recovery final : public ModelState {
   void set_step(std::uint64_t step) override;
   Result<> save(Writer& to) override;
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
-  bool wants_rehearsal() const override;
+  bool wants_dry_run() const override;
 
   // Leaves the run, and frees the port and buffers that the next session needs.
   void disconnect(const Error& cause);

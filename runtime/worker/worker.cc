@@ -178,13 +178,13 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (peer.options.node) GOSSAMER_TRY(peer.options.node->share(state.model()));
   Result<> started = session().start(*recovery_);
   peer.progress.session_started();
-  if (started && peer.node_membership && !peer.rehearsing()) started = peer.node_membership->started();
+  if (started && peer.node_membership && !peer.in_dry_run()) started = peer.node_membership->started();
   if (started) started = peer.gather_model();
   if (started && peer.elastic() && resume_from.empty() && !session().joining())
     started = checkpoints_->begin_attempt();
   started = peer.options.local_group.agree(std::move(started));
   if (!started) return repair(started.error());
-  if (peer.rehearsing()) report_to_launcher(PeerState::rehearsing);
+  if (peer.in_dry_run()) report_to_launcher(PeerState::dry_run);
   if (!resume_from.empty() && session().joining())
     GOSSAMER_TRY(checkpoints_->check_joiner_directory(resume_from));
   if (point) {
@@ -233,9 +233,9 @@ Result<bool> Worker::between_steps() {
   GOSSAMER_TRY(checkpoints_->check_job());
   checkpoints_->forward_stop_request();
   GOSSAMER_TRY(recovery_->load_received_state());
-  if (peer.rehearsing() && !peer.has_stepped()) return true;
+  if (peer.in_dry_run() && !peer.has_stepped()) return true;
   in_step_since_ = peer.clock.now();
-  if (peer.rehearsing()) GOSSAMER_TRY(recovery_->end_rehearsal());
+  if (peer.in_dry_run()) GOSSAMER_TRY(recovery_->end_dry_run());
   Result<> status = poll();
   if (status) status = peer.progress.wait_for_news();
   status = recovery_->repair(std::move(status));
@@ -265,14 +265,14 @@ Result<> Worker::poll() {
 }
 
 Result<> Worker::offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch) {
-  if (peer_->rehearsing()) return {};
+  if (peer_->in_dry_run()) return {};
   return peer_->samples->norms().offer(steps() + 1, name, BatchStatistics::summarize(squared_norm, sketch));
 }
 
 Result<std::optional<double>> Worker::wait_for_squared_norm() {
   constexpr int kStallsPerTimeout = 12;  // a minute by default, well below the timeouts of NCCL and Gloo
   PeerContext& peer = *peer_;
-  if (peer.rehearsing()) return std::optional<double>();
+  if (peer.in_dry_run()) return std::optional<double>();
   // With too few members, the others may have stopped before this step.
   if (!began_update_ || member_count() < peer.config.membership.min_peers) return std::optional<double>();
   const Time entered = peer.clock.now();
@@ -328,7 +328,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
-  if (peer.rehearsing()) {  // the next boundary discards the update
+  if (peer.in_dry_run()) {  // the next boundary discards the update
     peer.stage = PeerStage::training;
     peer.step_started = peer.clock.now();
     ++peer.steps;
@@ -410,7 +410,7 @@ bool Worker::next_step_reads_model() const {
 Result<> Worker::record(double lr) { return peer_->record(lr); }
 
 void Worker::log(std::string_view name, double value) {
-  if (!peer_->rehearsing()) peer_->reporter->log(name, value);
+  if (!peer_->in_dry_run()) peer_->reporter->log(name, value);
 }
 
 Result<> Worker::check_model() {
@@ -446,7 +446,7 @@ Duration Worker::extend_hang_timeout(Duration extension) { return peer_->hang_ex
 Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
   GOSSAMER_TRY(checkpoints_->prepare_save(directory, keep));
   GOSSAMER_TRY(check_model());
-  if (!has_pending_state() && !peer_->rehearsing()) return checkpoints_->write_checkpoint(directory, keep);
+  if (!has_pending_state() && !peer_->in_dry_run()) return checkpoints_->write_checkpoint(directory, keep);
   peer_->log.warn("this peer is rejoining, so only the other members save to {}", directory);
   return {};
 }

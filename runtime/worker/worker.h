@@ -65,7 +65,7 @@ struct WorkerOptions {
   bool caller_rejoins = false;
   EvaluationObserver* evaluation_observer = nullptr;  // optional; outlives the worker
   bool overwrite = false;                             // the user has asked to replace a finished run
-  bool rehearses = false;  // the program may be slow until its first step ends; see recovery.h
+  bool starts_with_dry_run = false;  // the program may be slow until its first step ends; see recovery.h
 };
 
 // Makes the worker one process of `node`, which must outlive it. `options` must have the full layout and the

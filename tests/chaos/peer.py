@@ -111,7 +111,7 @@ def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
             loss = model(batch)
             loss.backward()
             gossip.log(loss)
-            if not gossip.rehearsing:
+            if not gossip.in_dry_run:
                 log(step=step, lr=optimizer.param_groups[0]["lr"], batch=digest(batch))
             time.sleep(max(0, ready - time.monotonic()))
             while HANG_SIGNAL in faults:

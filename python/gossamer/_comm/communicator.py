@@ -302,9 +302,9 @@ class Communicator:
         return [staged]
 
     @property
-    def rehearsing(self) -> bool:
+    def in_dry_run(self) -> bool:
         """Whether this process takes its first step alone, before it becomes a member."""
-        return self.peer.worker.rehearsing
+        return self.peer.worker.in_dry_run
 
     def between_steps(self) -> bool:
         """Runs the step boundary. Returns False if the run has stopped on request."""
@@ -378,8 +378,8 @@ class Communicator:
     def substitute_broadcast(self, value: Any, src: int) -> Any:
         """Returns the value of the process of this node that has the local rank of ``src``."""
         logger.warning(
-            "rank %d has only rehearsed so far, so broadcast() returns its own value instead of that of "
-            "rank %d; pass a usable value on every rank",
+            "rank %d has only done its dry run so far, so broadcast() returns its own value instead of that "
+            "of rank %d; pass a usable value on every rank",
             self.rank,
             src,
         )

@@ -60,7 +60,7 @@ _MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
 }
 
 _EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
-_EARLIER = "one step earlier"  # its entry for the states from which a rehearsal begins
+_EARLIER = "one step earlier"  # its entry for the states from which a dry run begins
 
 # A tensor for the worker: its name, safetensors type, shape and bytes, and whether it belongs to the model.
 _Entry = tuple[str, str, list[int], Tensor, bool]
@@ -90,7 +90,7 @@ class TrainingState:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
         reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
         epochs: The position of the epoch loop.
-        rehearsed_last_step: Whether the only step of this process so far was a rehearsal.
+        last_step_was_dry_run: Whether the only step of this process so far was a dry run.
         loop_total: Returns the total of the ``steps()`` loop that is running, or 0.
     """
 
@@ -108,7 +108,7 @@ class TrainingState:
             self._gpu = self._flat.device.index
         self.user_values: dict[str, Any] = {}
         self.reports_changes = True
-        self.rehearsed_last_step = False
+        self.last_step_was_dry_run = False
         self.loop_total: Callable[[], int] = lambda: 0
         self._random_in_loop: dict[str, Any] | None = None  # loaded, until that loop continues
         self._objects: dict[str, Stateful] = {}
@@ -124,8 +124,8 @@ class TrainingState:
         self._filed_at: int | None = None
         self._boundary_states: dict[str, Any] = {}  # of the rank at the last boundary, without its weights
         self._earlier_states: dict[str, Any] = {}  # the same at the boundary before
-        self._rehearsing = False  # as of the last catch_up(); the worker's callbacks cannot ask it
-        self._unrehearsed_weights: dict[str, Any] = {}  # the rank's own, during a rehearsal
+        self._in_dry_run = False  # as of the last catch_up(); the worker's callbacks cannot ask it
+        self._weights_before_dry_run: dict[str, Any] = {}  # the rank's own, during a dry run
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
@@ -162,7 +162,7 @@ class TrainingState:
 
         Call it between steps.
         """
-        self._rehearsing = self._comm.rehearsing
+        self._in_dry_run = self._comm.in_dry_run
         if self._of_rank or (self._elastic and self.epochs.in_use):
             self._open_rank_files()
         if not self.epochs.is_leaving_epoch:
@@ -193,13 +193,13 @@ class TrainingState:
         self._write_rank_files(self._boundary_states, with_weights)
 
     def protect_rank_weights(self) -> None:
-        """Undoes the rehearsed update of the rank's own modules and optimizers. Call it between steps."""
-        if self._rehearsing and self._steps_taken == 0:
-            self._unrehearsed_weights = copy.deepcopy(self._object_states(self._rank_weights()))
+        """Undoes the dry run's update of the rank's own modules and optimizers. Call it between steps."""
+        if self._in_dry_run and self._steps_taken == 0:
+            self._weights_before_dry_run = copy.deepcopy(self._object_states(self._rank_weights()))
             return
-        for name, state in self._unrehearsed_weights.items():
+        for name, state in self._weights_before_dry_run.items():
             self._objects[name].load_state_dict(state)
-        self._unrehearsed_weights = {}
+        self._weights_before_dry_run = {}
 
     def _rank_weights(self) -> set[str]:
         return {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
@@ -236,20 +236,20 @@ class TrainingState:
             )
 
     def _take_earlier(self, names: set[str], earlier: dict[str, Any]) -> None:
-        """Lets a rehearsal read a batch that is already used, because the script's iterator cannot rewind."""
-        if not self._rehearsing:
+        """Lets a dry run read a batch that is already used, because the script's iterator cannot rewind."""
+        if not self._in_dry_run:
             self._boundary_states = earlier  # the next process may need them
             return
         self._pending_objects.update({name: earlier[name] for name in names & earlier.keys()})
         if missing := names - earlier.keys():
             logger.warning(
-                "the previous process of rank %d completed no step, so the rehearsal uses up one step of %s",
+                "the previous process of rank %d completed no step, so the dry run uses up one step of %s",
                 self._comm.rank,
                 ", ".join(sorted(missing)),
             )
 
     def _write_rank_files(self, data_states: Mapping[str, Any], with_weights: bool) -> None:
-        if not self._rank_files or self._awaited or self._rehearsing:
+        if not self._rank_files or self._awaited or self._in_dry_run:
             return
         step, (data_file, weights_file) = self._schedulers.step, self._rank_files
         large = self._rank_weights()
@@ -281,7 +281,7 @@ class TrainingState:
         self._has_rank_state = True
         self._random_in_loop = None
         self._steps_taken += 1
-        self.rehearsed_last_step = self._rehearsing
+        self.last_step_was_dry_run = self._in_dry_run
         self._optimizer_states.end_step()
         self.epochs.end_step()
         if self._comm.peer.worker.has_pending_state:

@@ -320,12 +320,12 @@ class Gossip:
         return self._peer.worker.rejoined
 
     @property
-    def rehearsing(self) -> bool:
+    def in_dry_run(self) -> bool:
         """Whether this new process of an elastic run is in the setup or the iteration that it runs alone.
 
         That iteration's update is discarded, so skip whatever would last, such as writing the best model.
         """
-        return self.active and self._comm.rehearsing
+        return self.active and self._comm.in_dry_run
 
     @property
     def in_exact_start(self) -> bool:
@@ -359,7 +359,7 @@ class Gossip:
 
         Yields:
             The number of completed steps. It jumps if this peer rejoins an elastic run, and after the first
-            iteration of a new process, which is a rehearsal whose update is discarded.
+            iteration of a new process, which is a dry run whose update is discarded.
 
         Raises:
             SystemExit: With code 130, after the final checkpoint of a stop request.
@@ -653,7 +653,7 @@ class Gossip:
         Args:
             value: Tensors, NumPy arrays, numbers and strings, nested in any containers. Other ranks may pass
                 None.
-            src: The sending rank. After a rehearsed step, this peer takes its place; see ``rehearsing``.
+            src: The sending rank. After a dry run, this peer takes its place; see ``in_dry_run``.
 
         Returns:
             A copy of the value. Tensors are on the CPU, unless ``value`` is itself a tensor on a device.
@@ -668,7 +668,7 @@ class Gossip:
             result = self._comm.broadcast(value, src)
         except SourceLostError:
             # Raising would end every replacement. A value of the setup would last, so that call does raise.
-            if not self._state.rehearsed_last_step:
+            if not self._state.last_step_was_dry_run:
                 raise
             result = self._comm.substitute_broadcast(value, src)
         return _to_device_of(value, result)

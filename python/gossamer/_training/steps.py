@@ -210,7 +210,7 @@ class StepBoundaries:
         with self._peer.guard(recoverable=False):
             self._state.catch_up()
         self.step.begin_iteration()
-        if proceed and not self._comm.rehearsing:
+        if proceed and not self._comm.in_dry_run:
             self.evaluations.between_steps()
         return proceed
 

@@ -11,8 +11,8 @@
 
 namespace gossamer {
 
-// Only a joining peer may be `rehearsing`; see ModelState::wants_rehearsal().
-enum class SessionStage : std::uint8_t { joined, rehearsing, training, finishing, finished, leaving, left };
+// Only a joining peer may be in `dry_run`; see ModelState::wants_dry_run().
+enum class SessionStage : std::uint8_t { joined, dry_run, training, finishing, finished, leaving, left };
 
 struct SessionPosition {
   SessionStage stage = SessionStage::joined;
@@ -26,13 +26,13 @@ struct SessionPosition {
   std::uint64_t job_step() const { return step + static_cast<std::uint64_t>(step_offset); }
 
   // Fails with invalid_argument unless the loop is in the `expected` stage. `call` names the caller.
-  // A rehearsal allows the calls of training, and ends with another start().
+  // A dry run allows the calls of training, and ends with another start().
   Result<> require(SessionStage expected, std::string_view call) const {
-    if (stage == expected || (stage == SessionStage::rehearsing && expected <= SessionStage::training))
+    if (stage == expected || (stage == SessionStage::dry_run && expected <= SessionStage::training))
       return {};
     constexpr const char* kStages[] = {
-        "before start()", "during a rehearsal", "between start() and finish()", "during finish()",
-        "after finish()", "during leave()",     "after leave() or abort()"};
+        "before start()", "during a dry run", "between start() and finish()", "during finish()",
+        "after finish()", "during leave()",   "after leave() or abort()"};
     return fail(Errc::invalid_argument, std::string(call) + " must be called " +
                                             kStages[static_cast<int>(expected)] + ", not " +
                                             kStages[static_cast<int>(stage)]);

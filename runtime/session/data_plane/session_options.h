@@ -42,7 +42,7 @@ class ModelState {
   // Asked after loading. If true, start() returns without admission, so that the caller can prepare while
   // nobody waits for it. Its calls cover only itself, and it must start() again before exchange() or
   // finish().
-  virtual bool wants_rehearsal() const { return false; }
+  virtual bool wants_dry_run() const { return false; }
 };
 
 // A membership change, a stall or a fault.

@@ -41,7 +41,7 @@ Result<> BucketExchange::check_call(std::string_view call, bool allowed, std::si
 Result<> BucketExchange::gradient(std::size_t bucket, Vector gradient, double lr) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_call("gradient()", active(), bucket, gradient));
-  if (position_.stage == SessionStage::rehearsing) return {};
+  if (position_.stage == SessionStage::dry_run) return {};
   const StreamGuard stream(data_, gradient);
   position_.has_gradient = true;
   state_.mark_modified();

@@ -66,8 +66,8 @@ class Elastic {
   // Whether a live peer has been asked for the state, and has yet to reach a step boundary.
   bool awaits_offer() const { return source_ && !source_->offered; }
   bool has_state() const { return has_state_; }
-  // Whether the state has arrived, but the caller asks for admission only after a rehearsal.
-  bool defers_admission() const { return has_state_ && state_.wants_rehearsal(); }
+  // Whether the state has arrived, but the caller asks for admission only after a dry run.
+  bool defers_admission() const { return has_state_ && state_.wants_dry_run(); }
   void request_newer_state();
   std::uint64_t state_step() const { return state_.step(); }
   // Asks for admission. REQUIRES: has_state().

@@ -192,8 +192,7 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
 }
 
 bool Group::is_isolated_by(const Error& error) {
-  const bool trains =
-      position_.stage == SessionStage::training || position_.stage == SessionStage::rehearsing;
+  const bool trains = position_.stage == SessionStage::training || position_.stage == SessionStage::dry_run;
   if (error.code != Errc::evicted || !trains) return false;
   isolation_ = error;
   return true;

@@ -35,7 +35,7 @@ class PeerTracker {
 
   // Blocks until all peers have joined.
   Result<> rendezvous();
-  // Starts the membership protocol of an elastic run, or continues it after a rehearsal.
+  // Starts the membership protocol of an elastic run, or continues it after a dry run.
   void start_elastic(ModelState& state);
 
   // Start and stop the background thread, which runs only during training and not in simulations. Call them

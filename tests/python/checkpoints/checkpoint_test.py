@@ -717,7 +717,7 @@ def test_rejoining_peer_receives_all_state():
             received = optimizer.param_groups[0]["lr"], model.level.item(), len(optimizer.state)
             assert scheduler.last_epoch == gossip.step
             for iteration, _ in enumerate(gossip.steps(10**6)):
-                if gossip.rejoined and iteration > 0:  # the first one is a rehearsal
+                if gossip.rejoined and iteration > 0:  # the first one is a dry run
                     rejoined.set()
                 if rejoined.wait(0.005):
                     break

@@ -130,12 +130,12 @@ def test_collectives_follow_failure_and_rejoin(recipe):
         return run()
 
     sizes, models = zip(*launch(supervise, 3), strict=True)
-    assert sizes == ([3, 2, 3], [1, 3], [3, 2, 3])  # the rehearsed step is alone
+    assert sizes == ([3, 2, 3], [1, 3], [3, 2, 3])  # the dry run is alone
     assert_identical(models[1], models[0])
 
 
-@pytest.mark.parametrize("kills", [[10], [10, 0, 1]], ids=["once", "also in and after a rehearsal"])
-def test_rehearsal_leaves_no_trace_in_the_state_of_its_rank(kills):
+@pytest.mark.parametrize("kills", [[10], [10, 0, 1]], ids=["once", "also in and after a dry run"])
+def test_dry_run_leaves_no_trace_in_the_state_of_its_rank(kills):
     """``kills`` has the iteration in which each process of rank 1 dies."""
 
     def run(killed_in=None):
@@ -169,7 +169,7 @@ def test_rehearsal_leaves_no_trace_in_the_state_of_its_rank(kills):
 def test_replacement_joins_a_loop_that_broadcasts_and_evaluates():
     def run():
         def evaluate():
-            assert not gossip.rehearsing
+            assert not gossip.in_dry_run
             return 1.0
 
         model, sources = mlp(), []
@@ -186,8 +186,8 @@ def test_replacement_joins_a_loop_that_broadcasts_and_evaluates():
             if sources == [(True, 1)]:  # a framework's callbacks may follow the boundary
                 assert gossip.broadcast("own") == "own"
             train(model, optimizer, 1, step)
-            sources.append((gossip.rehearsing, gossip.broadcast(rank())))
-            plateau.step(0.0 if gossip.rehearsing else 1.0)
+            sources.append((gossip.in_dry_run, gossip.broadcast(rank())))
+            plateau.step(0.0 if gossip.in_dry_run else 1.0)
             time.sleep(0.02)
             if gossip.broadcast(gossip.all_gather(gossip.rejoined) == [False, True]):
                 break

@@ -462,7 +462,7 @@ def test_waiting_newcomer_does_not_make_busy_members_count_as_hung():
 
 @pytest.mark.parametrize("exact_steps", [2, 10**6])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
-def test_members_train_while_a_newcomer_rehearses(algorithm, exact_steps, capfd):
+def test_members_train_while_a_newcomer_does_its_dry_run(algorithm, exact_steps, capfd):
     training, compiling, advanced, admitted = (FORK.Event() for _ in range(4))
     steps = []  # of each process, since the newcomer began its first one
 
@@ -489,7 +489,7 @@ def test_members_train_while_a_newcomer_rehearses(algorithm, exact_steps, capfd)
     assert "rejoining" not in capfd.readouterr().err
 
 
-def test_pause_below_min_peers_ends_although_a_rehearsal_does_not(capfd):
+def test_pause_below_min_peers_ends_although_a_dry_run_does_not(capfd):
     training, blocked = FORK.Event(), FORK.Event()
 
     def before_step(session, step):
@@ -514,7 +514,7 @@ def test_pause_below_min_peers_ends_although_a_rehearsal_does_not(capfd):
     assert "start more peers" in capfd.readouterr().err
 
 
-def test_run_may_finish_while_a_newcomer_rehearses():
+def test_run_may_finish_while_a_newcomer_does_its_dry_run():
     training, compiling, finished = (FORK.Event() for _ in range(3))
 
     def run(rank):
@@ -608,7 +608,7 @@ def test_process_with_another_checkpoint_directory_is_not_admitted(own, other, r
             session.request_stop()
 
     def replace(session, step):
-        if next(iterations) > 0:  # the first one is a rehearsal
+        if next(iterations) > 0:  # the first one is a dry run
             stages[3].set()
         before_step(session, step)
 

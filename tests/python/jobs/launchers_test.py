@@ -218,7 +218,7 @@ first, end, count = session.stats()["step"], pathlib.Path("end"), 0
 for step in session.steps(sys.maxsize):
     if end.exists() and step >= int(end.read_text()):
         break
-    if session.rank == 1 and 0 < count != step and not end.exists():  # a new process first rehearses
+    if session.rank == 1 and 0 < count != step and not end.exists():  # a new process does a dry run
         print(f"received {model[0]:.0f} steps and continues at {step}", flush=True)
         pathlib.Path("end.tmp").write_text(str(step + 100))
         os.rename("end.tmp", end)

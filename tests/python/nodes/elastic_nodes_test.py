@@ -200,7 +200,7 @@ def test_sharded_node_returns_after_a_kill_in_a_round(nodes, algorithm):
     nodes.restart(0)
     nodes.finish()
     assert_never_restarted(nodes, 1)
-    assert len(origins(0)) == len(origins(4)) == 2  # before and after the rehearsal
+    assert len(origins(0)) == len(origins(4)) == 2  # before and after the dry run
     assert Path("out/model.safetensors").exists()
 
 
@@ -268,7 +268,7 @@ def test_kill_during_a_recovery(nodes):
     nodes.wait_for_nodes(0, 1)
     nodes.start_node(2)
     nodes.fail("loading", 2, 1)
-    Path("origins-4").unlink(missing_ok=True)  # its sibling may have begun to rehearse
+    Path("origins-4").unlink(missing_ok=True)  # its sibling may have begun its dry run
     nodes.wait_for_nodes(0, 1)
     Path("kill-saving-any.1").touch()
     nodes.start_node(2)
@@ -337,7 +337,7 @@ def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm
     late = 2
 
     def wait_for_decision(_):
-        if Path("rehearsed").exists():
+        if Path("dry-run").exists():
             Path("done").touch()
             wait_until(Path("decided").exists)
 
@@ -356,11 +356,11 @@ def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm
             for step in gossip.steps(sys.maxsize):
                 if (step, gossip.node_rank, gossip.rejoined) == (4, late, False):
                     os.kill(os.getpid(), signal.SIGKILL)
-                if gossip.rejoined and not gossip.rehearsing:
+                if gossip.rejoined and not gossip.in_dry_run:
                     Path("admitted").touch()
                 train(model, optimizer, 1, step)
-                if gossip.rehearsing:
-                    Path("rehearsed").touch()
+                if gossip.in_dry_run:
+                    Path("dry-run").touch()
                 time.sleep(0.05)
                 if any(gossip.all_gather(Path("done").exists())):
                     break

@@ -547,9 +547,8 @@ TEST_F(Launch, ReplacementThatFailsOrMissesTheRunRepairsNothing) {
   }
 }
 
-TEST_F(Launch, FinishedJobDoesNotWaitForRehearsal) {
-  LaunchOptions options =
-      shells({"exit 0", "trap '' TERM; " + reports(PeerState::rehearsing, 1) + "sleep 60"});
+TEST_F(Launch, FinishedJobDoesNotWaitForDryRun) {
+  LaunchOptions options = shells({"exit 0", "trap '' TERM; " + reports(PeerState::dry_run, 1) + "sleep 60"});
   options.elastic = options.user_program = true;
   options.stop_timeout = std::chrono::hours(1);
   const LaunchReport report = launch(options, clock_).value();
@@ -559,7 +558,7 @@ TEST_F(Launch, FinishedJobDoesNotWaitForRehearsal) {
 
 TEST_F(Launch, KilledPeerFailsAStopOnlyIfItHadSomethingToSave) {
   for (const auto& [state, code] :
-       {std::pair(PeerState::saved, 130), {PeerState::rehearsing, 143}, {PeerState::joining, 5}}) {
+       {std::pair(PeerState::saved, 130), {PeerState::dry_run, 143}, {PeerState::joining, 5}}) {
     const auto script = "trap '' TERM; " + reports(state, 0) + "kill $PPID; sleep 60";
     EXPECT_EQ(run({script}, std::chrono::milliseconds(10)).exit_code, code);
   }

@@ -579,7 +579,7 @@ TEST_F(PeerTest, RestartedPeerReceivesTheStateOfAMember) {
       EXPECT_LE(program.counter, program.peer.steps());  // the members train during the transfer
       EXPECT_THAT(program.parameters(), ::testing::Not(Floats(kSize, 3)));
       EXPECT_TRUE(program.peer.next_step(total));
-      program.step();  // the rehearsal
+      program.step();  // the dry run
       EXPECT_TRUE(program.peer.next_step(total));
       program.step();
       total = program.peer.steps() + 50;

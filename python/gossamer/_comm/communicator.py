@@ -189,13 +189,13 @@ class Communicator:
         if self.stages_on_host:
             _copy_segments(self._slice, self._model)
 
-    def pull_model(self, *, gathers: bool = True, have_met: bool = False) -> None:
+    def pull_model(self, *, gathers: bool = True, after_barrier: bool = False) -> None:
         """Applies the worker's changes to the parameters. If it ``gathers``, it is collective in a node."""
         if self.stages_on_host:
             _copy_segments(self._model, self._slice)
         # The processes of a node abort and save independently.
         if self.node and gathers and not self.peer.aborting:
-            self.node.gather_slices(self.flat.segments, have_met)
+            self.node.gather_slices(self.flat.segments, after_barrier)
         self.flat.write()
 
     def begin_update(self, momenta: Mapping[int, float]) -> None:
@@ -245,7 +245,7 @@ class Communicator:
             rejoins = worker.rejoins
             worker.step(lr, loss)
             if worker.exchanged or worker.rejoins > rejoins:
-                self.pull_model(have_met=worker.node_confirmed_step)
+                self.pull_model(after_barrier=worker.node_confirmed_step)
             elif reads_model and self.mixes_models:
                 self.flat.write()
 

@@ -26,7 +26,7 @@ _T = TypeVar("_T")
 WhileLate = Callable[[], contextlib.AbstractContextManager[None]]
 
 _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
-_HEADER = struct.Struct("<BBq")  # of a process's row in a meeting: its call, its section and a value
+_HEADER = struct.Struct("<BBq")  # of a process's row in a node barrier: its call, its section and a value
 _INLINE_BYTES = 4096 - _HEADER.size  # of a message, which follows it
 _UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
@@ -73,8 +73,8 @@ class PendingSum(NamedTuple):
     would_block: Callable[[], bool]  # whether wait() would block the host
 
 
-class Meeting(NamedTuple):
-    """An exchange of calls in progress."""
+class NodeBarrier(NamedTuple):
+    """A barrier in progress, at which the processes of a node tell each other their next call."""
 
     work: Any
     rows: Tensor  # receives the header and the start of the message of each process
@@ -93,9 +93,9 @@ _NO_SECTION = _Section(Call.COLLECTIVE, contextlib.nullcontext)
 class NodeCollectives:
     """Runs the collectives of a node, and turns the failure of one of its processes into an error.
 
-    Messages travel through host memory, so that they never wait for a GPU. The processes also meet there
-    before they exchange tensors. That turns mismatched calls and dead processes into errors, where NCCL would
-    hang.
+    Messages travel through host memory, so that they never wait for a GPU. So does the node barrier that
+    precedes each exchange of tensors. It turns mismatched calls and dead processes into errors, where NCCL
+    would hang.
 
     Args:
         tensors: The process group or backend for tensors on an accelerator.
@@ -132,7 +132,7 @@ class NodeCollectives:
         self._tensors = self._messages = self._message_backend = None
 
     def enter_section(self, call: Call, while_late: WhileLate = contextlib.nullcontext) -> None:
-        """Begins a part of the step that needs no meeting of its own. Its first one, if any, announces it.
+        """Begins a part of the step that needs no node barrier. Its first one, if any, announces it.
 
         Args:
             call: The part. A collective in it matches only those of processes in the same one.
@@ -141,11 +141,11 @@ class NodeCollectives:
         self._section = _Section(call, while_late)
 
     def leave_section(self) -> bool:
-        """Returns whether this process has been in a section without any meeting."""
+        """Returns whether this process has been in a section without any node barrier."""
         section, self._section = self._section, _NO_SECTION
         return section is not _NO_SECTION
 
-    def start_meeting(self, call: Call, value: int = 0, message: bytes = b"") -> Meeting:
+    def start_barrier(self, call: Call, value: int = 0, message: bytes = b"") -> NodeBarrier:
         """Announces this process's call without waiting for the others."""
         header = _HEADER.pack(call, self._section.call, value)
         self.leave_section()
@@ -154,19 +154,19 @@ class NodeCollectives:
         with self._explain_failures():
             work = _gather(self._messages, rows, _to_tensor(own))
         self._unfinished[work] = self._message_backend
-        return Meeting(work, rows)
+        return NodeBarrier(work, rows)
 
-    def complete_meeting(
+    def complete_barrier(
         self,
-        meeting: Meeting,
+        barrier: NodeBarrier,
         while_late: WhileLate = contextlib.nullcontext,
     ) -> tuple[list[Call], list[int]]:
         """Returns the call and the value of every process.
 
         A long wait takes place inside ``while_late()``.
         """
-        self._wait(lambda: meeting.work, while_late)
-        rows: Any = meeting.rows.numpy().reshape(self.size, -1)
+        self._wait(lambda: barrier.work, while_late)
+        rows: Any = barrier.rows.numpy().reshape(self.size, -1)
         calls, sections, values = zip(*map(_HEADER.unpack_from, rows), strict=True)
         updating = [section == Call.UPDATE for section in sections]
         if any(updating) and not all(updating):
@@ -194,10 +194,10 @@ class NodeCollectives:
         return list(map(loads, self.all_gather_bytes(dumps(value))))
 
     def all_gather_bytes(self, message: bytes) -> list[bytes]:
-        """Returns the message of every process. Short ones travel with the meeting."""
-        meeting, sizes = self._begin_collective(message)
+        """Returns the message of every process. Short ones travel with the node barrier."""
+        barrier, sizes = self._begin_collective(message)
         if max(sizes) <= _INLINE_BYTES:
-            rows = meeting.rows.numpy().reshape(self.size, -1)[:, _HEADER.size :]
+            rows = barrier.rows.numpy().reshape(self.size, -1)[:, _HEADER.size :]
         else:
             whole = torch.empty(self.size, max(sizes), dtype=torch.uint8, device="cpu")
             self._wait(lambda: _gather(self._messages, whole.view(-1), _to_tensor(message.ljust(max(sizes)))))
@@ -218,13 +218,13 @@ class NodeCollectives:
         return cast(_T, outcome["result"])
 
     def count(self, flags: list[bool]) -> list[int]:
-        """Returns how many processes have set each flag. They must already have met."""
+        """Returns how many processes have set each flag. Call it after a node barrier."""
         counts = torch.tensor(flags, dtype=torch.int32, device="cpu")
         self._wait(lambda: self._messages.allreduce([counts]))
         return counts.tolist()
 
     def start_sum(self, tensor: Tensor, divides: bool = False) -> PendingSum:
-        """Starts an in-place all-reduce. The processes must have met. See also ``can_divide()``."""
+        """Starts an in-place all-reduce. Call it after a node barrier. See also ``can_divide()``."""
         options = dist.AllreduceOptions()
         if divides:
             options.reduceOp = cast(Any, dist.ReduceOp.AVG)
@@ -245,9 +245,9 @@ class NodeCollectives:
         self._begin_collective()
         self._start(tensor, lambda group: _broadcast(group, tensor, local_rank)).wait()
 
-    def gather_in_place(self, tensor: Tensor, have_met: bool = False) -> None:
+    def gather_in_place(self, tensor: Tensor, after_barrier: bool = False) -> None:
         """Fills in the other processes' parts of a tensor that consists of one equal part per process."""
-        if not have_met:
+        if not after_barrier:
             self._begin_collective()
         own = tensor.chunk(self.size)[self.rank]
         self._start(tensor, lambda group: _gather(group, tensor, own)).wait()
@@ -270,14 +270,14 @@ class NodeCollectives:
             return None
         return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
 
-    def _begin_collective(self, message: bytes = b"") -> tuple[Meeting, list[int]]:
+    def _begin_collective(self, message: bytes = b"") -> tuple[NodeBarrier, list[int]]:
         """Waits until all processes are about to run a collective. Also returns the sizes of the messages."""
         section, while_late = self._section
         own = Call.BOUNDARY if section == Call.BOUNDARY else Call.COLLECTIVE
-        meeting = self.start_meeting(own, len(message), message)
-        calls, sizes = self.complete_meeting(meeting, while_late)
+        barrier = self.start_barrier(own, len(message), message)
+        calls, sizes = self.complete_barrier(barrier, while_late)
         if set(calls) == {own}:
-            return meeting, sizes
+            return barrier, sizes
         if max(calls) == Call.BOUNDARY:  # those that have finished training now enter it too
             return self._begin_collective(message)
         raise self.mismatch(calls)

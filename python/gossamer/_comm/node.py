@@ -439,16 +439,16 @@ class Node:
     def _find_other_nodes(self, options: Options, port: int) -> str:
         """Places a node with its own world in the run, and returns the rendezvous of this local rank.
 
-        The job has one rendezvous address, but each local rank needs its own. The leaders therefore meet at
-        the job's address, and learn where the processes of node 0 listen.
+        The job has one rendezvous address, but each local rank needs its own. The leaders therefore connect
+        to the job's address, and learn where the processes of node 0 listen.
         """
         own_listeners = self.all_gather((socket.gethostname(), port))
 
-        def meet_leaders() -> tuple[int, str, list[str]]:
+        def discover_nodes() -> tuple[int, str, list[str]]:
             discovery = options.discover_nodes(json.dumps(own_listeners))
             return discovery.rank, discovery.root_prefix, discovery.messages
 
-        node_rank, root_prefix, messages = self.group.run_on_leader(meet_leaders)
+        node_rank, root_prefix, messages = self.group.run_on_leader(discover_nodes)
         listeners_by_node = [json.loads(message) for message in messages]
         sizes = [len(listeners) for listeners in listeners_by_node]
         if len(set(sizes)) > 1:
@@ -532,21 +532,21 @@ class Node:
         start = length * local_rank
         return start, start + length
 
-    def gather_slices(self, vector: list[Tensor], have_met: bool = False) -> None:
+    def gather_slices(self, vector: list[Tensor], after_barrier: bool = False) -> None:
         """Collective: gives this process the results of the node's other processes for what it holds.
 
-        It begins with a meeting, unless the processes ``have_met`` and none can have failed since.
+        It begins with a node barrier, unless it comes ``after_barrier`` and no process can have failed since.
         """
         if self.shards:
             self.shards.copy_from_owners(vector)
         elif len(vector) > 1:
-            self._gather_segments(vector, have_met)
+            self._gather_segments(vector, after_barrier)
         else:
             # The array was allocated with padding, so that all slices have the same length.
             padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
-            self.group.gather_in_place(padded, have_met)
+            self.group.gather_in_place(padded, after_barrier)
 
-    def _gather_segments(self, vector: list[Tensor], have_met: bool) -> None:
+    def _gather_segments(self, vector: list[Tensor], after_barrier: bool) -> None:
         """Gathers through a buffer of at most 256 MiB, in 16-bit words, so that no value is converted."""
         slices = [
             [part.view(torch.int16) for part in self.slice(vector, owner)] for owner in range(self.size)
@@ -567,7 +567,7 @@ class Node:
                     targets += parts
                 elif parts:
                     torch.cat(parts, out=row[: sum(sizes)])
-            self.group.gather_in_place(buffer.view(-1).view(torch.uint8), have_met or start > 0)
+            self.group.gather_in_place(buffer.view(-1).view(torch.uint8), after_barrier or start > 0)
             if targets:
                 torch._foreach_copy_(targets, received)
 

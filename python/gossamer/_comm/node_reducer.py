@@ -37,7 +37,7 @@ class NodeReducer:
         group: The processes of the node.
         parameters: The trainable parameters.
         ready: The gradients of the running backward pass.
-        meet: Runs before the first bucket of a reduction is sent, and returns once the processes have met.
+        barrier: Completes the node barrier. It runs before the first bucket of a reduction is sent.
 
     Attributes:
         started: Whether a reduction has begun, and ``finish()`` has not been called yet.
@@ -48,12 +48,12 @@ class NodeReducer:
         group: NodeCollectives,
         parameters: Sequence[Tensor],
         ready: ReadyGradients,
-        meet: Callable[[], None],
+        barrier: Callable[[], None],
     ) -> None:
         self._group = group
         self._parameters = parameters
         self._ready = ready
-        self._meet = meet
+        self._barrier = barrier
         self._buckets = _plan_buckets(parameters)
         self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
         self._strides = [torch.empty_like(parameter, device="meta").stride() for parameter in parameters]
@@ -166,7 +166,7 @@ class NodeReducer:
 
     def _send_next_bucket(self, flags: Sequence[bool] = ()) -> None:
         if not self._sent:
-            self._meet()
+            self._barrier()
         self._sent.append(self._send(self._buckets[len(self._sent)], flags))
         self._ready_count = 0
 

@@ -77,7 +77,7 @@ class Estimator:
         """Undoes the temporary changes of an update that has failed, or that runs its closure again."""
 
     def end_updates(self) -> None:
-        """Runs when the optimizers of a step are done, before the processes of a node meet."""
+        """Runs when the optimizers of a step are done, before the node barrier."""
 
     def copy_within_node(self, source: int, is_behind: bool) -> None:
         """Collective in a node: gives the processes that have missed an update the estimates of another."""

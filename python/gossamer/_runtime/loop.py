@@ -25,7 +25,7 @@ class ExplicitLoop:
         boundary: Calls ``Worker.between_steps()`` and returns its result.
         load: Passes the worker to a function that may load a checkpoint, and returns the result.
         end_iteration: Called after each iteration with whether it took a step. If not, it must take one.
-        meet_at_end: Waits for the loops of the peer's other processes. It takes whether this one is beyond
+        barrier_at_end: Waits for the loops of the peer's other processes. It takes whether this one is beyond
             its total, and returns whether all are.
         begin_iteration: Called before each iteration.
         flush_log: Passes any logged values that the front end still holds to the worker, before a stop.
@@ -39,13 +39,13 @@ class ExplicitLoop:
         boundary: Callable[[], bool],
         load: Callable[[Callable[[Worker], StateSource]], StateSource],
         end_iteration: Callable[[bool], None],
-        meet_at_end: Callable[[bool], bool] = bool,
+        barrier_at_end: Callable[[bool], bool] = bool,
         begin_iteration: Callable[[], None] = lambda: None,
         flush_log: Callable[[], None] = lambda: None,
     ) -> None:
         self._begin_iteration = begin_iteration
         self._flush_log = flush_log
-        self._remedy, self._meet_at_end = remedy, meet_at_end
+        self._remedy, self._barrier_at_end = remedy, barrier_at_end
         self._peer, self._output_dir = peer, output_dir
         self._boundary, self._load, self._end_iteration = boundary, load, end_iteration
         # Simulations always have an output directory, but are rarely meant to be continued.
@@ -214,7 +214,7 @@ class ExplicitLoop:
         """Saves the checkpoint of a loop that has reached its total. Call it after ``between_steps()``."""
         if self._has_read_other_run or (self._continues and self._peer.worker.checkpoint_dir):
             with self._peer.guard(recoverable=False) as worker:
-                if self._meet_at_end(completed > total):
+                if self._barrier_at_end(completed > total):
                     worker.end_loop(completed, total, unit)
                 else:
                     worker.end_loop(0, 0, unit)

@@ -17,7 +17,7 @@ from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .buffers import BufferSync
 from .model_guard import ModelGuard
-from .node_meetings import NodeMeetings
+from .node_barriers import NodeBarriers
 from .step_state import Phase, StepState
 from .sync_requests import PassKind, SyncRequests
 
@@ -115,7 +115,7 @@ class GradientSync:
         comm.peer.cleanup.callback(self._algorithm_reducer.release)
         comm.peer.cleanup.callback(self._exact_reducer.buffers.release)
         self._early = EarlyGradients(comm, self._ready, self._exact_reducer.header_size)
-        self.node = NodeMeetings(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
+        self.node = NodeBarriers(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
 
         self._sends = False  # the running backward pass
         self._exchanged = False  # the algorithm has had this step's gradients; see SyncMode.exchanges_in_step

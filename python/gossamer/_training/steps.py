@@ -92,7 +92,7 @@ class StepBoundaries:
             self._between_steps,
             self.load,
             self._end_iteration,
-            self._meet_at_loop_end,
+            self._barrier_at_loop_end,
             self._begin_iteration,
             flush_log=lambda: self.step.losses.flush(),
         )
@@ -161,7 +161,7 @@ class StepBoundaries:
             return own
         return all(self._comm.node.group.all_gather(own))
 
-    def _meet_at_loop_end(self, beyond_total: bool) -> bool:
+    def _barrier_at_loop_end(self, beyond_total: bool) -> bool:
         """The processes of a node save together, and the longest of their loops is that of the node."""
         self.follow_node(Call.LOOP_END)
         return self._all_beyond_total(beyond_total)
@@ -206,7 +206,7 @@ class StepBoundaries:
         self._state.continue_random_numbers()
         self._state.protect_rank_weights()
         self._state.file_rank_state()
-        proceed = self.step.sync.node.between_steps(must_meet=self._evaluates)
+        proceed = self.step.sync.node.between_steps(needs_barrier=self._evaluates)
         with self._peer.guard(recoverable=False):
             self._state.catch_up()
         self.step.begin_iteration()

@@ -396,7 +396,7 @@ def test_ctrl_c_does_not_wait_for_stalled_process(tmp_path, place, own_group):
     sibling, gather = StalledSibling(tmp_path), local_group._gather
 
     def gather_after_arrival(group, output, own):
-        if output.dtype == torch.float32:  # the processes have already met
+        if output.dtype == torch.float32:  # the processes have passed the node barrier
             sibling.arrive()
         return gather(group, output, own)
 

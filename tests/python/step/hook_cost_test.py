@@ -228,22 +228,22 @@ def test_magnitudes(dtype):
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
-def test_meetings_of_a_node(algorithm, tmp_path):
+def test_barriers_of_a_node(algorithm, tmp_path):
     """The counts leave out the steps that share their multipliers or have a metrics record."""
 
-    def meetings(node, wraps, out):
+    def barriers(node, wraps, out):
         model, counts = mlp(), []
         model = DistributedDataParallel(model, process_group=node) if wraps else model
         settings = {"out": out, "node_group": node, "report": {"interval_steps": 100}}
         settings |= {"exact_steps": 0} | ({} if algorithm == "auto" else {"preset": "tuned"})
         with join(model, optimizer := adamw(model), algorithm, **settings) as gossip:
             group = gossip._comm.node.group
-            group.start_meeting, group.count = (
-                mock.Mock(wraps=group.start_meeting),
+            group.start_barrier, group.count = (
+                mock.Mock(wraps=group.start_barrier),
                 mock.Mock(wraps=group.count),
             )
             for step in gossip.steps(8):
-                counts.append(group.start_meeting.call_count + group.count.call_count)
+                counts.append(group.start_barrier.call_count + group.count.call_count)
                 optimizer.zero_grad()
                 loss_of(model, step).backward()
                 gossip.clip_grad_norm_(0.1)
@@ -253,7 +253,7 @@ def test_meetings_of_a_node(algorithm, tmp_path):
     def run():
         node = gossamer.node_group(2)
         return [
-            meetings(node, wraps, out) for wraps in (True, False) for out in (None, tmp_path / str(wraps))
+            barriers(node, wraps, out) for wraps in (True, False) for out in (None, tmp_path / str(wraps))
         ]
 
     job_step = algorithm == "ad-psgd"  # which the leader decides
@@ -289,7 +289,7 @@ def test_new_gradients_of_a_node_are_views_and_older_ones_keep_their_memory():
 
 
 @pytest.mark.parametrize("reaction", ["retry", "skip", "another batch"])
-def test_update_may_fail_after_the_last_meeting_of_a_node(reaction):
+def test_update_may_fail_after_the_last_barrier_of_a_node(reaction):
     def run():
         model = mlp()
         with join(model, optimizer := adamw(model)) as gossip:

@@ -9,7 +9,7 @@ import torch
 
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
-from .._comm.local_group import Call, Meeting
+from .._comm.local_group import Call, NodeBarrier
 from .._comm.node_reducer import NodeReducer
 from .._comm.ready_gradients import ReadyGradients
 from .._comm.tensors import float_chunks
@@ -33,12 +33,12 @@ class _Status(enum.IntFlag):
 _NO_STATUS = _Status(0)
 
 
-class NodeMeetings:
+class NodeBarriers:
     """Averages the gradients within a node that has no DDP or FSDP2 wrapper. Otherwise it does nothing.
 
-    Each process exchanges a slice of the model, so all must take part in every step of the node. They meet
-    before each reduction and update. One that has no gradient contributes zeros, as under DDP's ``join()``,
-    and receives the updated model from one that has.
+    Each process exchanges a slice of the model, so all must take part in every step of the node. A barrier
+    precedes each reduction and update. A process that has no gradient contributes zeros, as under DDP's
+    ``join()``, and receives the updated model from one that has.
 
     Args:
         comm: The peer's communicator.
@@ -75,7 +75,7 @@ class NodeMeetings:
             self._reducer = NodeReducer(node.group, comm.flat.parameters, ready, self._complete_pending)
             # The buckets of a wrapped submodule could interleave with these differently in each process.
             self._follows = not node.wrappers
-        self._pending: Meeting | None = None  # announces a reduction that has not sent anything yet
+        self._pending: NodeBarrier | None = None  # announces a reduction that has not sent anything yet
         self._status = _Status(0)
         self._share_corrections: Callable[[], None] | None = None  # set while only their owners have them
         self._finishing = False
@@ -110,7 +110,7 @@ class NodeMeetings:
         if not self._follows:
             return
         self._complete_pending()
-        _, statuses = self._complete(self._group.start_meeting(Call.MEAN))
+        _, statuses = self._complete(self._group.start_barrier(Call.MEAN))
         if any(statuses):  # only the followers announce a status
             self._group.all_gather(name)
 
@@ -123,11 +123,11 @@ class NodeMeetings:
         Args:
             share_corrections: Gathers the slices. It is called if the step has another reduction, because a
                 process that misses that one causes such a copy too.
-            is_last: Whether the step ends with this update. If it does for all, they need not meet again.
+            is_last: Whether the step ends with this update. If it does for all, no further barrier follows.
         """
         if not self._follows:
             return True
-        calls, statuses = self._meet(Call.UPDATE, _Status.LAST if is_last else _NO_STATUS)
+        calls, statuses = self._barrier(Call.UPDATE, _Status.LAST if is_last else _NO_STATUS)
         if set(calls) != {Call.UPDATE} or any(_Status.MISSED in status for status in statuses):
             return False
         self._share_corrections = share_corrections
@@ -147,25 +147,25 @@ class NodeMeetings:
         elif self._follows:
             if not has_updated:
                 self._status |= _Status.SKIPPED
-            _, statuses = self._meet(Call.STEP)
+            _, statuses = self._barrier(Call.STEP)
             self._copy_model_to_lagging(statuses)
         self._status = _Status(0)
 
-    def between_steps(self, must_meet: bool) -> bool:
+    def between_steps(self, needs_barrier: bool) -> bool:
         """Runs the worker's step boundary, and returns whether training goes on.
 
         Processes that have finished must take part in its collectives. They learn of it from the first one.
 
         Args:
-            must_meet: Whether they are needed even if there is none, as for an evaluation.
+            needs_barrier: Whether they are needed even if there is none, as for an evaluation.
         """
         if not self._follows or self._finishing:
             return self._comm.between_steps()
         if self._position() == self._last_boundary:
             return True
         self._last_boundary = self._position()
-        if must_meet or self._comm.peer.worker.elastic:
-            self._meet(Call.BOUNDARY)
+        if needs_barrier or self._comm.peer.worker.elastic:
+            self._barrier(Call.BOUNDARY)
             return self._comm.between_steps()
         self._group.enter_section(Call.BOUNDARY, self._without_timeout)
         try:
@@ -177,7 +177,7 @@ class NodeMeetings:
         """Yields each call that this process must make for others, until none is short of call ``own``."""
         self._finishing = True
         while self._follows:
-            calls, statuses = self._meet(own)
+            calls, statuses = self._barrier(own)
             call = max(calls)
             if call == own:
                 break
@@ -205,11 +205,11 @@ class NodeMeetings:
         self._begin()
 
     def _complete_pending(self) -> None:
-        meeting = self._pending
+        barrier = self._pending
         self._pending = None
-        if meeting:
+        if barrier:
             with self._comm.peer.guard(recoverable=False):
-                self._complete(meeting)
+                self._complete(barrier)
 
     def _begin(self) -> None:
         # A process without gradients begins too, or its counterparts on other nodes could not overlap.
@@ -217,7 +217,7 @@ class NodeMeetings:
             self._early.begin()
         self._reducer.start()
 
-    def _meet(self, own: Call, extra: _Status = _NO_STATUS) -> tuple[list[Call], list[_Status]]:
+    def _barrier(self, own: Call, extra: _Status = _NO_STATUS) -> tuple[list[Call], list[_Status]]:
         """Takes part in others' reductions. Returns the next call and the status of each process."""
         with self._comm.peer.guard(recoverable=False):
             # Another node must not wait for this process to clip, because this one may be waiting for it.
@@ -237,19 +237,19 @@ class NodeMeetings:
                 elif leading != Call.UPDATE or own == Call.UPDATE:
                     return calls, statuses
 
-    def _announce(self, own: Call, extra: _Status = _NO_STATUS) -> Meeting:
+    def _announce(self, own: Call, extra: _Status = _NO_STATUS) -> NodeBarrier:
         status = self._status | extra
         if self._finishing:
             status |= _Status.MISSED
-        return self._group.start_meeting(own, int(status))
+        return self._group.start_barrier(own, int(status))
 
     def _without_timeout(self) -> contextlib.AbstractContextManager[None]:
         """The watchdog of the process that is late decides whether it hangs."""
         return self._comm.peer.extend_timeout(math.inf)
 
-    def _complete(self, meeting: Meeting) -> tuple[list[Call], list[_Status]]:
+    def _complete(self, barrier: NodeBarrier) -> tuple[list[Call], list[_Status]]:
         """Returns all calls, of which the greatest comes first. Raises ConfigError for a mismatch."""
-        calls, values = self._group.complete_meeting(meeting, self._without_timeout)
+        calls, values = self._group.complete_barrier(barrier, self._without_timeout)
         statuses = [_Status(value) for value in values]
         leading = max(calls)
         may_wait = {leading}

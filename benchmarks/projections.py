@@ -35,7 +35,7 @@ class Model(NamedTuple):
         return shard_bytes / (min(shard_bytes / 4, 256 << 20) / 32)
 
     @property
-    def pieces(self) -> int:
+    def large_chunks(self) -> int:
         """The same for the default."""
         return min(16, max(3, self.parameters // GPUS >> 26))
 
@@ -93,7 +93,7 @@ def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
         counts["runtime bytes"] += (all_hops["runtime bytes"] - one_hop["runtime bytes"]) / GPUS
         counts["runtime launches"] += all_hops["runtime launches"] - one_hop["runtime launches"]
     # This is an upper bound, because only some launches are repeated for each chunk.
-    counts["runtime launches"] *= model.pieces if method == "Default" else model.chunks
+    counts["runtime launches"] *= model.large_chunks if method == "Default" else model.chunks
     return counts
 
 
@@ -126,7 +126,7 @@ def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: in
     method = METHODS[name]
     # The host prepares one chunk while another travels, so the slower of the two limits the rate.
     gigabytes = 1e-9 * method.bytes_per_hop * model.parameters
-    host_s = HOST_SECONDS * (model.pieces if name == "Default" else model.chunks)
+    host_s = HOST_SECONDS * (model.large_chunks if name == "Default" else model.chunks)
     host_s += (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes / GPUS
     gbit_per_s = min(network.usable_gbit_per_s, 8 * gigabytes / host_s)
     compute_s = model.compute_s + node_seconds(name, model, nodes)

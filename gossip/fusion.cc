@@ -141,37 +141,37 @@ class FusedMixer final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    const std::vector<Piece>& pieces = pieces_[what.id];
+    const std::vector<Part>& parts = parts_[what.id];
     Writer table;
-    std::size_t at = aligned(pieces.size() * kEntrySize);
-    for (const Piece& piece : pieces) {
-      Mixer& mixer = *buckets_[piece.bucket].mixer;
+    std::size_t at = aligned(parts.size() * kEntrySize);
+    for (const Part& part : parts) {
+      Mixer& mixer = *buckets_[part.bucket].mixer;
       GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                          mixer.encode(stream, info, piece.what, out.subspan(at, mixer.payload_capacity())));
-      table.put(static_cast<std::uint32_t>(piece.bucket));
+                          mixer.encode(stream, info, part.what, out.subspan(at, mixer.payload_capacity())));
+      table.put(static_cast<std::uint32_t>(part.bucket));
       table.put(static_cast<std::uint16_t>(encoded.codec));
-      table.put(piece.what.kind);
+      table.put(part.what.kind);
       table.put(encoded.count);
       table.put<std::uint64_t>(encoded.used);
       at += aligned(encoded.used);
     }
     from_host(&stream, table.view(), out.first(table.view().size()));
-    return Encoded{at, CodecId::none, pieces.size()};
+    return Encoded{at, CodecId::none, parts.size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    std::vector<std::vector<Arrival>> pieces(buckets_.size());
-    for (const Arrival& arrival : arrivals) GOSSAMER_TRY(split_payload(stream, arrival, &pieces));
+    std::vector<std::vector<Arrival>> parts(buckets_.size());
+    for (const Arrival& arrival : arrivals) GOSSAMER_TRY(split_payload(stream, arrival, &parts));
     std::vector<Plan> plans(buckets_.size());
     for (std::size_t i = 0; i < buckets_.size(); ++i) {
       const std::vector<Await>& awaits = buckets_[i].awaits;
-      const auto awaited = [&](const Arrival& piece) {
-        return std::ranges::find(awaits, Await{piece.from, piece.header.phase}) != awaits.end();
+      const auto awaited = [&](const Arrival& part) {
+        return std::ranges::find(awaits, Await{part.from, part.header.phase}) != awaits.end();
       };
-      if (pieces[i].size() != awaits.size() || !std::ranges::all_of(pieces[i], awaited))
+      if (parts[i].size() != awaits.size() || !std::ranges::all_of(parts[i], awaited))
         return fail(Errc::corrupt, "a fused payload has a missing or unexpected bucket");
       if (awaits.empty()) continue;  // this bucket has finished its round
-      GOSSAMER_TRY_ASSIGN(plans[i], buckets_[i].mixer->arrived(stream, info, pieces[i]));
+      GOSSAMER_TRY_ASSIGN(plans[i], buckets_[i].mixer->arrived(stream, info, parts[i]));
     }
     return join(std::move(plans));
   }
@@ -203,7 +203,7 @@ class FusedMixer final : public Mixer {
       return vector.subspan(offset, count);
     }
   };
-  struct Piece {
+  struct Part {
     std::size_t bucket;
     Outgoing what;
   };
@@ -212,20 +212,20 @@ class FusedMixer final : public Mixer {
   std::uint32_t find_or_add_payload(const Outgoing& what, std::vector<Outgoing>* payloads) {
     for (const Outgoing& payload : *payloads)
       if (payload.phase == what.phase && payload.to == what.to) return payload.id;
-    const auto id = static_cast<std::uint32_t>(pieces_.size());
+    const auto id = static_cast<std::uint32_t>(parts_.size());
     payloads->push_back({.id = id, .phase = what.phase, .kind = 0, .to = what.to});
-    pieces_.emplace_back();
+    parts_.emplace_back();
     return id;
   }
 
   // Merges payloads with the same receivers and phase.
   Plan join(std::vector<Plan> plans) {
     Plan all;
-    pieces_.clear();
+    parts_.clear();
     for (std::size_t i = 0; i < buckets_.size(); ++i) {
       for (Outgoing& what : plans[i].send) {
         const std::uint32_t id = find_or_add_payload(what, &all.send);
-        pieces_[id].push_back({i, std::move(what)});
+        parts_[id].push_back({i, std::move(what)});
       }
       for (const Await& await : plans[i].await)
         if (std::ranges::find(all.await, await) == all.await.end()) all.await.push_back(await);
@@ -234,7 +234,7 @@ class FusedMixer final : public Mixer {
     return all;
   }
 
-  Result<> split_payload(Stream& stream, const Arrival& arrival, std::vector<std::vector<Arrival>>* pieces) {
+  Result<> split_payload(Stream& stream, const Arrival& arrival, std::vector<std::vector<Arrival>>* parts) {
     const std::uint64_t entries = arrival.header.count;
     const auto malformed = [&] {
       return fail(Errc::corrupt, fmt::format("peer {} sent a malformed fused payload", arrival.from));
@@ -245,22 +245,22 @@ class FusedMixer final : public Mixer {
     std::size_t at = aligned(entries * kEntrySize);
     for (std::uint64_t i = 0; i < entries; ++i) {
       const auto bucket = reader.get<std::uint32_t>();
-      Arrival piece = arrival;
-      piece.header.codec = reader.get<std::uint16_t>();
-      piece.header.kind = reader.get<std::uint16_t>();
-      piece.header.count = reader.get<std::uint64_t>();
-      piece.header.used = reader.get<std::uint64_t>();
-      const bool fits = at <= arrival.bytes.size() && piece.header.used <= arrival.bytes.size() - at;
+      Arrival part = arrival;
+      part.header.codec = reader.get<std::uint16_t>();
+      part.header.kind = reader.get<std::uint16_t>();
+      part.header.count = reader.get<std::uint64_t>();
+      part.header.used = reader.get<std::uint64_t>();
+      const bool fits = at <= arrival.bytes.size() && part.header.used <= arrival.bytes.size() - at;
       if (bucket >= buckets_.size() || !fits) return malformed();
-      piece.bytes = arrival.bytes.subspan(at, piece.header.used);
-      at += aligned(piece.header.used);
-      (*pieces)[bucket].push_back(std::move(piece));
+      part.bytes = arrival.bytes.subspan(at, part.header.used);
+      at += aligned(part.header.used);
+      (*parts)[bucket].push_back(std::move(part));
     }
     return {};
   }
 
   std::vector<Member> buckets_;
-  std::vector<std::vector<Piece>> pieces_;  // indexed by Outgoing::id, for the current phase
+  std::vector<std::vector<Part>> parts_;  // indexed by Outgoing::id, for the current phase
 };
 
 }  // namespace

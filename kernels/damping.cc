@@ -108,40 +108,41 @@ void adjust_on_host(Stream& stream, const DampedMatrix& matrix, VectorView befor
   if (matrix.state) matrix.learn(HostLoops());
 }
 
-void append_pieces(VectorView before, VectorView x, std::vector<device::UpdatePiece>& pieces) {
+void append_segments(VectorView before, VectorView x, std::vector<device::UpdateSegment>& segments) {
   x.for_each_segment([&](const VectorSegment& weights) {
     before.subspan(weights.offset, weights.count).for_each_segment([&](const VectorSegment& old) {
       const std::size_t begin = weights.offset + old.offset;
-      pieces.push_back({weights.bytes().data() + old.offset * weights.element_size(), old.data, begin,
-                        begin + old.count, weights.type, old.type});
+      segments.push_back({weights.bytes().data() + old.offset * weights.element_size(), old.data, begin,
+                          begin + old.count, weights.type, old.type});
     });
   });
 }
 
-// Each matrix and each segment of either vector begins at most one piece.
+// Each matrix and each segment of either vector begins at most one UpdateSegment.
 std::size_t max_table_size(std::size_t matrices, VectorView before, VectorView x) {
-  std::size_t pieces = matrices;
+  std::size_t segments = matrices;
   for (const VectorView vector : {before, x})
-    vector.for_each_segment([&](const VectorSegment&) { ++pieces; });
-  return matrices * sizeof(device::MatrixEntry) + pieces * sizeof(device::UpdatePiece);
+    vector.for_each_segment([&](const VectorSegment&) { ++segments; });
+  return matrices * sizeof(device::MatrixEntry) + segments * sizeof(device::UpdateSegment);
 }
 
 void adjust_on_device(DeviceStream& stream, std::span<const DampedMatrix> matrices, VectorView before,
                       VectorView x, std::uint64_t rounding, DampingWorkspace& workspace) {
   std::vector<device::MatrixEntry> entries;
-  std::vector<device::UpdatePiece> pieces;
+  std::vector<device::UpdateSegment> segments;
   std::uint64_t rows = 0, strips = 0;
   for (const DampedMatrix& matrix : matrices) {
-    const std::size_t first_piece = pieces.size(), size = matrix.rows * matrix.columns;
-    append_pieces(before.subspan(matrix.offset, size), x.subspan(matrix.offset, size), pieces);
-    entries.push_back({matrix, rows, strips, first_piece, pieces.size() - first_piece});
+    const std::size_t first_segment = segments.size(), size = matrix.rows * matrix.columns;
+    append_segments(before.subspan(matrix.offset, size), x.subspan(matrix.offset, size), segments);
+    entries.push_back({matrix, rows, strips, first_segment, segments.size() - first_segment});
     if (matrix.state) rows += matrix.rows;
     strips += matrix.blocks() * entries.back().strips_per_block();
   }
 
-  const auto entry_bytes = std::as_bytes(std::span(entries)), piece_bytes = std::as_bytes(std::span(pieces));
-  std::vector<std::byte> bytes(entry_bytes.size() + piece_bytes.size());
-  std::ranges::copy(piece_bytes, std::ranges::copy(entry_bytes, bytes.begin()).out);
+  const auto entry_bytes = std::as_bytes(std::span(entries)),
+             segment_bytes = std::as_bytes(std::span(segments));
+  std::vector<std::byte> bytes(entry_bytes.size() + segment_bytes.size());
+  std::ranges::copy(segment_bytes, std::ranges::copy(entry_bytes, bytes.begin()).out);
   if (workspace.tables.size() < bytes.size())
     workspace.tables = Buffer<std::byte>(
         &stream, max_table_size(std::max(workspace.max_matrices, matrices.size()), before, x));
@@ -150,7 +151,7 @@ void adjust_on_device(DeviceStream& stream, std::span<const DampedMatrix> matric
 
   const device::MatrixTable table{
       reinterpret_cast<const device::MatrixEntry*>(uploaded), entries.size(),
-      reinterpret_cast<const device::UpdatePiece*>(uploaded + entry_bytes.size())};
+      reinterpret_cast<const device::UpdateSegment*>(uploaded + entry_bytes.size())};
   if (rows > 0) stream.launch(device::ProjectUpdates{table, rows});
   stream.launch(device::AdjustUpdates{table, strips, static_cast<std::uint32_t>(rounding)});
   if (rows > 0) stream.launch(device::LearnDamping{table});

@@ -22,8 +22,8 @@ Duration time_for(std::size_t bytes, double bandwidth) {
 }
 
 // Bytes that a NIC sends before serving its next link.
-constexpr std::size_t kPiece = std::size_t{4} << 10;
-constexpr std::size_t kMaxPieces = 32;  // per message; larger messages use larger pieces
+constexpr std::size_t kBurst = std::size_t{4} << 10;
+constexpr std::size_t kMaxBursts = 32;  // per message; larger messages use larger bursts
 
 std::string pack(std::uint64_t a, std::uint64_t b) {
   Writer writer;
@@ -48,7 +48,7 @@ struct Network::Endpoint {
   bool alive = true;
   FabricEvents events;
   Traffic traffic;
-  // The NIC serves its links round-robin, one piece at a time.
+  // The NIC serves its links round-robin, one burst at a time.
   std::map<std::uint32_t, std::deque<std::shared_ptr<Transfer>>> sending;  // by link
   std::deque<std::uint32_t> turns;                                         // links waiting for the NIC
   bool nic_busy = false;
@@ -84,7 +84,7 @@ struct Network::Transfer {
   bool broken = false;
   bool over = false;                  // completed or cancelled
   std::size_t lands = 0;              // bytes written by a lost put
-  std::size_t unsent = 0, piece = 0;  // bytes not sent by the NIC; size of its last piece
+  std::size_t unsent = 0, burst = 0;  // bytes not sent by the NIC; size of its last burst
   Time link_free;                     // when the link has finished transmitting it
   Duration latency{}, held{};         // held: extra delay that causes reordering
   Duration back{};                    // delay from delivery to the sender's completion
@@ -432,22 +432,22 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   auto& waiting = from.sending[transfer->link];
   if (waiting.empty()) from.turns.push_back(transfer->link);
   waiting.push_back(transfer);
-  if (!from.nic_busy) send_piece(transfer->from);
+  if (!from.nic_busy) send_burst(transfer->from);
 }
 
-void Network::send_piece(const std::shared_ptr<Endpoint>& from) {
+void Network::send_burst(const std::shared_ptr<Endpoint>& from) {
   from->nic_busy = !from->turns.empty();
   if (!from->nic_busy) return;
   const std::uint32_t link = from->turns.front();
   from->turns.pop_front();
   const std::shared_ptr<Transfer> transfer = from->sending[link].front();
-  transfer->piece = std::min(transfer->unsent, std::max(kPiece, transfer->counted / kMaxPieces));
+  transfer->burst = std::min(transfer->unsent, std::max(kBurst, transfer->counted / kMaxBursts));
   const bool first = transfer->unsent == transfer->counted;
-  const Duration needed = time_for(transfer->piece, options_.nic_bandwidth);
+  const Duration needed = time_for(transfer->burst, options_.nic_bandwidth);
   const Duration begins = first ? options_.per_message : Duration{};
   queue_.at(queue_.now() + begins + needed, [this, from, link, transfer, needed] {
-    transfer->unsent -= transfer->piece;
-    const Time crossed = cross_shared_links(path(from->peer, transfer->to->peer), transfer->piece);
+    transfer->unsent -= transfer->burst;
+    const Time crossed = cross_shared_links(path(from->peer, transfer->to->peer), transfer->burst);
     auto& waiting = from->sending[link];
     if (transfer->unsent == 0) {
       waiting.pop_front();
@@ -464,7 +464,7 @@ void Network::send_piece(const std::shared_ptr<Endpoint>& from) {
     } else {
       from->turns.push_back(link);
     }
-    send_piece(from);
+    send_burst(from);
   });
 }
 
@@ -484,9 +484,9 @@ void Network::leave(const std::shared_ptr<Transfer>& transfer) {
   queue_.at(arrival, [this, transfer] { reach(transfer); });
 }
 
-// Queues the last piece of a message at the receiver's NIC, then delivers the message.
+// Queues the last burst of a message at the receiver's NIC, then delivers the message.
 void Network::reach(const std::shared_ptr<Transfer>& transfer) {
-  const Duration needed = time_for(transfer->piece, options_.nic_bandwidth);
+  const Duration needed = time_for(transfer->burst, options_.nic_bandwidth);
   Time& nic = transfer->to->nic_receive_idle;
   nic = std::max(queue_.now(), nic + needed);
   if (nic == queue_.now()) return land(transfer);

@@ -90,7 +90,7 @@ class Network {
   Time cross_shared_links(const Path& route, std::size_t bytes);
   void report_reset(const Transfer& transfer, Duration delay);
   void launch(std::shared_ptr<Transfer> transfer);
-  void send_piece(const std::shared_ptr<Endpoint>& from);
+  void send_burst(const std::shared_ptr<Endpoint>& from);
   void leave(const std::shared_ptr<Transfer>& transfer);
   void reach(const std::shared_ptr<Transfer>& transfer);
   void land(const std::shared_ptr<Transfer>& transfer);

@@ -341,7 +341,7 @@ Result<> Simulation::enlarge(const Layout& layout) {
       max_open_rounds(run_) > 1 ||
       (topology_->period() != 1 && run_.synchronization.mode == Synchronization::sync);
   run_.network.window_scale = window_scale(run_, large.size() * sizeof(float), round_trip_);
-  if (rounds_compete && !BufferPlan(run_, *topology_, large).has_pieces())
+  if (rounds_compete && !BufferPlan(run_, *topology_, large).has_large_chunks())
     run_.buffer_mib = static_cast<double>(buffer_budget(run_, large.size() * sizeof(float))) / (1 << 20);
   run_.buffer_mib /= size;  // match the large model's chunk count; 0 stays automatic
   GOSSAMER_TRY_ASSIGN(const double overhead, chunk_overhead(run_, *topology_, layout));

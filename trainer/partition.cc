@@ -12,7 +12,7 @@ namespace {
 
 using Shards = std::vector<std::vector<std::uint32_t>>;
 
-// Splits `all` into `parts` nearly equal pieces and appends piece k to `to`.
+// Splits `all` into `parts` nearly equal parts and appends part k to `to`.
 void append_part(const std::vector<std::uint32_t>& all, std::size_t k, std::size_t parts,
                  std::vector<std::uint32_t>& to) {
   const auto at = [&](std::size_t i) {
@@ -39,10 +39,10 @@ Shards partition_by_label(const Dataset& data, std::size_t peers, std::size_t pe
   auto order = shuffled(data.samples, random);
   std::stable_sort(order.begin(), order.end(),
                    [&](std::uint32_t a, std::uint32_t b) { return data.labels[a] < data.labels[b]; });
-  const std::size_t pieces = peers * per_peer;
-  const auto assignment = shuffled(pieces, random);
+  const std::size_t parts = peers * per_peer;
+  const auto assignment = shuffled(parts, random);
   Shards shards(peers);
-  for (std::size_t i = 0; i < pieces; ++i) append_part(order, assignment[i], pieces, shards[i / per_peer]);
+  for (std::size_t i = 0; i < parts; ++i) append_part(order, assignment[i], parts, shards[i / per_peer]);
   return shards;
 }
 

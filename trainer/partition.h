@@ -16,7 +16,7 @@ namespace gossamer {
 // Returns the sorted sample indices of each peer.
 //
 //   iid        shuffles the data and splits it into shards whose sizes differ by at most one
-//   by-label   sorts by label (shuffled within a label), splits into peers * shards pieces and assigns
+//   by-label   sorts by label (shuffled within a label), splits into peers * shards parts and assigns
 //              them randomly, so each peer sees about `shards` classes (McMahan et al. 2017)
 //   dirichlet  splits each class by proportions drawn from Dirichlet(alpha) (Hsu et al. 2019)
 //   equal-dirichlet  draws each peer's proportions of the classes instead, and fills shards of equal size

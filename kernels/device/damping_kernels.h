@@ -8,8 +8,8 @@
 
 namespace gossamer::device {
 
-// Elements of a matrix that are consecutive in the memory of both vectors. A row may span several pieces.
-struct UpdatePiece {
+// Elements of a matrix that are consecutive in the memory of both vectors. A row may span several segments.
+struct UpdateSegment {
   void* x;
   const void* before;
   std::uint64_t begin, end;  // indices in the matrix
@@ -31,7 +31,7 @@ struct UpdatePiece {
 struct MatrixEntry {
   DampedMatrix matrix;
   std::uint64_t first_row, first_strip;  // its first warps in ProjectUpdates and AdjustUpdates
-  std::uint64_t first_piece, pieces;
+  std::uint64_t first_segment, segments;
 
   // A strip has one column per lane, and the rows of one block.
   GOSSAMER_HD std::uint64_t strips_per_block() const { return (matrix.columns + kLanes - 1) / kLanes; }
@@ -55,10 +55,10 @@ GOSSAMER_HD const Item* item_at(const Item* items, std::uint64_t count, std::uin
 struct MatrixTable {
   const MatrixEntry* entries = nullptr;
   std::uint64_t size = 0;
-  const UpdatePiece* pieces = nullptr;
+  const UpdateSegment* segments = nullptr;
 
-  GOSSAMER_HD const UpdatePiece* piece_at(const MatrixEntry& entry, std::uint64_t element) const {
-    return item_at(pieces + entry.first_piece, entry.pieces, &UpdatePiece::begin, element);
+  GOSSAMER_HD const UpdateSegment* segment_at(const MatrixEntry& entry, std::uint64_t element) const {
+    return item_at(segments + entry.first_segment, entry.segments, &UpdateSegment::begin, element);
   }
 };
 
@@ -78,12 +78,12 @@ struct ProjectUpdates {
     for (std::uint64_t first = 0; first < matrix.columns; first += kSumChunk) {
       const std::uint64_t end = smaller(first + kSumChunk, matrix.columns);
       projection += warp.sum([&](unsigned lane) {
-        const UpdatePiece* next = table.piece_at(entry, start + first);
-        UpdatePiece piece = *next;
+        const UpdateSegment* next = table.segment_at(entry, start + first);
+        UpdateSegment segment = *next;
         float sum = 0;
         for (std::uint64_t column = first + lane; column < end; column += kLanes) {
-          while (start + column >= piece.end) piece = *++next;
-          sum += piece.update(start + column, matrix.kept) * matrix.direction()[column];
+          while (start + column >= segment.end) segment = *++next;
+          sum += segment.update(start + column, matrix.kept) * matrix.direction()[column];
         }
         return sum;
       });
@@ -114,22 +114,22 @@ struct AdjustUpdates {
   GOSSAMER_HD void adjust_column(const MatrixEntry& entry, std::uint64_t block, std::uint64_t column) const {
     const DampedMatrix& matrix = entry.matrix;
     const std::uint64_t begin = block * matrix.block_rows(), end = matrix.block_end(block);
-    const UpdatePiece* next = table.piece_at(entry, begin * matrix.columns);
-    UpdatePiece piece = *next;
+    const UpdateSegment* next = table.segment_at(entry, begin * matrix.columns);
+    UpdateSegment segment = *next;
     const float direction = matrix.state ? matrix.direction()[column] : 0;
     float sum = 0;
     for (std::uint64_t row = begin; row < end; ++row) {
       const std::uint64_t i = row * matrix.columns + column;
-      while (i >= piece.end) piece = *++next;
-      const float update = piece.update(i, matrix.kept);
+      while (i >= segment.end) segment = *++next;
+      const float update = segment.update(i, matrix.kept);
       float pull = 0;
       if (matrix.state) {
         const float projection = matrix.projections()[row];
         sum += projection * update;
         pull = matrix.pull(projection);
       }
-      piece.store(i, adjusted_weight(piece.weight(i), update, matrix.scale - 1, pull, direction),
-                  counter + static_cast<std::uint32_t>(matrix.offset));
+      segment.store(i, adjusted_weight(segment.weight(i), update, matrix.scale - 1, pull, direction),
+                    counter + static_cast<std::uint32_t>(matrix.offset));
     }
     if (matrix.state) matrix.sums(block)[column] = sum;
   }

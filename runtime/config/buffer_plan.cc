@@ -22,16 +22,18 @@ constexpr std::size_t kMinChunkBytes = 64 << 10;  // per-message costs dominate 
 constexpr std::size_t kMaxChunks = 1 << 16;
 constexpr std::size_t kMaxWindow = 64;
 constexpr std::size_t kSampledRanks = 64, kSampledRounds = 8;
-// Bounds the buffers of pieces on a network with short round trips, on which a few more trips cost nothing.
-constexpr std::size_t kPieceBufferBytes = 384 * kBytesPerMib;
+// Bounds the buffers of large chunks on a network with short round trips, on which a few more trips cost
+// nothing.
+constexpr std::size_t kLargeChunkBufferBytes = 384 * kBytesPerMib;
 // With more exchanges per round than the default has, their payloads would take too much memory.
 constexpr std::size_t kMaxHeldExchanges = 4;
 
-// One piece can be encoded while another is staged and a third travels. More only add launches, but let a
-// very large model stay within kPieceBufferBytes.
-std::size_t count_pieces(std::size_t size) {
-  constexpr std::size_t kMinSize = 1 << 20, kUsualPieces = 3, kLargeSize = 1 << 26, kMaxPieces = 16;
-  return std::clamp<std::size_t>(size / kMinSize, 1, std::clamp(size / kLargeSize, kUsualPieces, kMaxPieces));
+// One large chunk can be encoded while another is staged and a third travels. More only add launches, but let
+// a very large model stay within kLargeChunkBufferBytes.
+std::size_t count_large_chunks(std::size_t size) {
+  constexpr std::size_t kMinSize = 1 << 20, kUsualLargeChunks = 3, kLargeSize = 1 << 26, kMaxLargeChunks = 16;
+  return std::clamp<std::size_t>(size / kMinSize, 1,
+                                 std::clamp(size / kLargeSize, kUsualLargeChunks, kMaxLargeChunks));
 }
 
 // Whether splitting a bucket leaves the algorithm's results unchanged.
@@ -124,15 +126,15 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
       busiest_ = rank;
     }
   }
-  pieces_ = plan_pieces(ranks);
+  large_chunks_ = plan_large_chunks(ranks);
   for (const Bucket& bucket : split_into_buckets(options, model))
     chunk_count_ += chunks_.emplace_back(split(bucket.layout)).size();
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket) largest_chunk_ = std::max(largest_chunk_, chunk.layout.size());
 }
 
-// An explicit `buffer_mib` asks for bounded buffers, whereas those of pieces grow with the model.
-std::optional<BufferPlan::Pieces> BufferPlan::plan_pieces(std::size_t sampled_ranks) const {
+// An explicit `buffer_mib` asks for bounded buffers, whereas those of large chunks grow with the model.
+std::optional<BufferPlan::LargeChunks> BufferPlan::plan_large_chunks(std::size_t sampled_ranks) const {
   const std::size_t peers = topology_.peer_count();
   const bool wholly_delayed = options_.overlap == Overlap::delayed && options_.mixing.blocking_hops == 0 &&
                               max_open_rounds(options_) == 1 && options_.synchronization.fragments == 1;
@@ -141,7 +143,7 @@ std::optional<BufferPlan::Pieces> BufferPlan::plan_pieces(std::size_t sampled_ra
   if (!traffic_.borrows_snapshot || !streams_ || !wholly_delayed || wraps_mixer || options_.buffer_mib > 0 ||
       peers == 1)
     return std::nullopt;
-  Pieces pieces;
+  LargeChunks large_chunks;
   std::size_t degree = 1;
   for (std::size_t i = 0; i < sampled_ranks; ++i) {
     std::vector<Edge> previous;
@@ -150,12 +152,13 @@ std::optional<BufferPlan::Pieces> BufferPlan::plan_pieces(std::size_t sampled_ra
       degree = std::max(degree, edges.size());
       if (degree * traffic_.hops > kMaxHeldExchanges) return std::nullopt;
       for (const Edge& edge : edges)
-        pieces.repeats_edges |= std::ranges::count(previous, edge.peer, &Edge::peer) > 0;
+        large_chunks.repeats_edges |= std::ranges::count(previous, edge.peer, &Edge::peer) > 0;
       previous = std::move(edges);
     }
   }
-  pieces.held_payloads = degree * (2 * traffic_.hops - 1);  // the last ones are read from their mailboxes
-  return pieces;
+  large_chunks.held_payloads =
+      degree * (2 * traffic_.hops - 1);  // the last ones are read from their mailboxes
+  return large_chunks;
 }
 
 bool BufferPlan::has_static_rounds() const {
@@ -187,8 +190,8 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
       std::max({kMinSlots, direct_ ? 0 : 2 * mailboxes_needed(), uses_ring_ ? 4 * peers : 0});
   const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
                                       model_bytes_ / kMaxChunks, sizeof(float)});
-  const std::size_t pieces = count_pieces(size);
-  const std::size_t target = pieces_ ? (size + pieces - 1) / pieces : bytes / sizeof(float);
+  const std::size_t count = count_large_chunks(size);
+  const std::size_t target = large_chunks_ ? (size + count - 1) / count : bytes / sizeof(float);
   const std::size_t fragments = options_.synchronization.fragments;
   if (!streams_ || (fragments == 1 && size <= target * (only_ring_ ? peers : 1))) return {{0, bucket}};
 
@@ -213,11 +216,11 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
 
 // Returns the window and the chunks in flight that the rounds need.
 BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t scale) const {
-  if (pieces_) {
-    const std::size_t slots = pieces_->repeats_edges ? 2 : 1;  // credit takes two hops to return
+  if (large_chunks_) {
+    const std::size_t slots = large_chunks_->repeats_edges ? 2 : 1;  // credit takes two hops to return
     const std::size_t payloads =
-        pieces_->held_payloads + slots * (mailboxes_needed() + 2);  // 2: send buffers
-    const std::size_t fit = std::max<std::size_t>(kPieceBufferBytes / (payloads * payload_bytes + 1), 2);
+        large_chunks_->held_payloads + slots * (mailboxes_needed() + 2);  // 2: send buffers
+    const std::size_t fit = std::max<std::size_t>(kLargeChunkBufferBytes / (payloads * payload_bytes + 1), 2);
     const std::size_t active = scale > 1 ? chunk_count_ : std::min(chunk_count_, fit);
     return {.window = static_cast<std::uint32_t>(std::max<std::size_t>(slots * active, 2)),
             .mailboxes = kUnlimited,
@@ -282,7 +285,7 @@ void BufferPlan::widen_for_averages(BufferLimits& limits) const {
       slots * slot <= average_budget(scale)) {
     limits.window = static_cast<std::uint32_t>(slots);
     limits.payload_size = slot;
-  } else if (pieces_) {
+  } else if (large_chunks_) {
     // A ring sends each segment in slices, of which the last would leave a slot of another size half empty.
     std::size_t slice = limits.payload_size;
     if (const std::size_t slices = ring.slot_bytes / slice; slices > 0) slice = ring.slot_bytes / slices;
@@ -353,9 +356,9 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   const Algorithm* const algorithm = find_algorithm(options_.algorithm);
   const auto codec = compose_codec(options_);
   if (!algorithm || !codec) return {};
-  if (pieces_) {
+  if (large_chunks_) {
     const std::size_t payload = payload_size(*algorithm, **codec);
-    return std::vector(limits(payload).active_chunks * pieces_->held_payloads,
+    return std::vector(limits(payload).active_chunks * large_chunks_->held_payloads,
                        aligned(payload) / sizeof(float));
   }
   std::vector<std::size_t> sizes;
@@ -426,7 +429,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   const std::size_t converted = has_bf16(chunks_) ? std::min(in_flight, chunk_count_) : 0;
   const std::size_t largest = sizes.empty() ? model_bytes_ / sizeof(float) : sizes.front();
   const std::size_t elements =
-      std::accumulate(sizes.begin(), sizes.end(), pieces_ ? 0 : (1 + converted) * largest);
+      std::accumulate(sizes.begin(), sizes.end(), large_chunks_ ? 0 : (1 + converted) * largest);
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
                         .buffers = payloads * limit.payload_size + elements * sizeof(float),

@@ -63,7 +63,7 @@ class BufferPlan {
   bool in_place() const;
   // Whether the model travels in a few large chunks that are all in flight at once, because they hold only
   // payloads; see EngineSetup::lends_snapshots.
-  bool has_pieces() const { return pieces_.has_value(); }
+  bool has_large_chunks() const { return large_chunks_.has_value(); }
   // Whether the pools are filled at start-up. For a small host model that would only waste descriptors.
   bool preallocates(MemoryKind memory) const {
     return topology_.peer_count() > 1 && (memory != MemoryKind::host || model_bytes_ > budget_);
@@ -76,12 +76,12 @@ class BufferPlan {
   std::vector<std::size_t> temporaries() const;
 
  private:
-  struct Pieces {
-    std::size_t held_payloads = 0;  // by one piece, at most
+  struct LargeChunks {
+    std::size_t held_payloads = 0;  // by one chunk, at most
     bool repeats_edges = false;     // in consecutive hops
   };
 
-  std::optional<Pieces> plan_pieces(std::size_t sampled_ranks) const;
+  std::optional<LargeChunks> plan_large_chunks(std::size_t sampled_ranks) const;
   std::size_t average_budget(std::size_t scale) const;
   void widen_for_averages(BufferLimits& limits) const;
   std::size_t count_senders(PeerId rank) const;
@@ -107,7 +107,7 @@ class BufferPlan {
   PeerId busiest_ = 0;          // the sampled peer with the most senders
   std::uint32_t partners_ = 0;  // the senders of a halving-doubling all-reduce, which senders_ omits
   std::size_t senders_ = 1;     // number of peers that send to busiest_ concurrently
-  std::optional<Pieces> pieces_;
+  std::optional<LargeChunks> large_chunks_;
   std::vector<std::vector<Bucket>> chunks_;
   std::size_t chunk_count_ = 0;
   std::size_t largest_chunk_ = 0;  // elements

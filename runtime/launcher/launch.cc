@@ -30,7 +30,7 @@ namespace gossamer {
 namespace {
 
 constexpr int kSshFailed = 255;  // ssh's exit code for a failed or lost connection
-// Longer lines are forwarded in pieces.
+// Longer lines are forwarded in parts.
 constexpr std::size_t kMaxLineBytes = std::size_t{1} << 16;
 // How long to wait for remaining output after the children have exited.
 constexpr Duration kDrainTimeout = std::chrono::seconds(2);
@@ -60,13 +60,13 @@ struct LinePipe {
 
   // Passes each available line to `forward`, without its newline. Closes the pipe at its end.
   void read(const std::function<void(std::string_view)>& forward) {
-    char piece[16384];
+    char buffer[16384];
     while (end) {
-      const ssize_t bytes_read = ::read(end.number(), piece, sizeof piece);
+      const ssize_t bytes_read = ::read(end.number(), buffer, sizeof buffer);
       if (bytes_read < 0 && errno == EINTR) continue;
       if (bytes_read < 0) return;  // no more data yet
       if (bytes_read == 0) end.close();
-      partial.append(piece, static_cast<std::size_t>(bytes_read));
+      partial.append(buffer, static_cast<std::size_t>(bytes_read));
       std::size_t begin = 0;
       for (std::size_t stop; (stop = partial.find('\n', begin)) != std::string::npos; begin = stop + 1)
         forward(std::string_view(partial).substr(begin, stop - begin));
@@ -297,7 +297,7 @@ Result<> Launcher::start(std::size_t index, Child& child) {
 
   const FileDescriptor output = child.lines.open();
   if (!output) return start_error(errno);
-  // Programs write a line in several pieces, between which those of the other peers would land.
+  // Programs write a line in several parts, between which those of the other peers would land.
   const bool owns_stdout = options_.rank_of(index) == 0 || options_.whole_machine;
   const bool relayed =
       owns_stdout && options_.user_program && shares_file_with_stdout(options_.error_descriptor);

@@ -28,9 +28,9 @@ ProcessResult algorithms_command(const std::string& arguments) {
   ProcessResult result;
   std::FILE* pipe = ::popen(("'" + binary() + "' algorithms " + arguments + " 2>&1").c_str(), "r");
   if (pipe == nullptr) return result;
-  char piece[4096];
-  for (std::size_t got; (got = std::fread(piece, 1, sizeof piece, pipe)) > 0;)
-    result.output.append(piece, got);
+  char buffer[4096];
+  for (std::size_t got; (got = std::fread(buffer, 1, sizeof buffer, pipe)) > 0;)
+    result.output.append(buffer, got);
   const int status = ::pclose(pipe);
   result.code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
   return result;

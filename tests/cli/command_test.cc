@@ -59,9 +59,9 @@ class Command : public testing::Test {
         ("cd '" + directory_ + "' && " + environment + " '" + binary + "' " + arguments + " 2>&1").c_str(),
         "r");
     if (pipe == nullptr) return outcome;
-    char piece[4096];
-    for (std::size_t got; (got = std::fread(piece, 1, sizeof piece, pipe)) > 0;)
-      outcome.output.append(piece, got);
+    char buffer[4096];
+    for (std::size_t got; (got = std::fread(buffer, 1, sizeof buffer, pipe)) > 0;)
+      outcome.output.append(buffer, got);
     const int status = ::pclose(pipe);
     outcome.code = WIFEXITED(status) ? WEXITSTATUS(status) : -1;
     return outcome;

@@ -231,7 +231,7 @@ TEST(DirectTransports, NegatedListKeepsCudaIpc) {
     EXPECT_GT(peer.steady(&Counters::ipc_copies), 0u);
 }
 
-// UCX would accept device memory here, and copy it in 8 KiB pieces.
+// UCX would accept device memory here, and copy it in 8 KiB fragments.
 TEST(DirectTransports, StagesWithoutSuitableLane) {
   const Job job{.settings = {{"transport.ucx_tls", "tcp,cuda_copy"}, {"algorithm", "d-psgd"}}};
   for (const Outcome& peer : check_job(job, "auto")) {

@@ -264,7 +264,7 @@ TEST(Defaults, BoundMemory) {
   }
 }
 
-TEST(Defaults, SendFewPiecesThatAreAllInFlightOnSlowNetworks) {
+TEST(Defaults, SendFewLargeChunksThatAreAllInFlightOnSlowNetworks) {
   for (const std::size_t peers : {2, 5, 8, 64})
     for (const std::size_t size : {800'000ul, 25'000'000ul, 1'000'000'000ul, 8'000'000'000ul}) {
       SCOPED_TRACE(fmt::format("{} peers, {} parameters", peers, size));
@@ -273,11 +273,11 @@ TEST(Defaults, SendFewPiecesThatAreAllInFlightOnSlowNetworks) {
         run.network.window_scale = window_scale(run, 4 * size, std::chrono::milliseconds(20));
       const auto topology = make_topology(run.topology).value();
       const BufferPlan plan(run, *topology, Layout::flat(size));
-      const std::size_t pieces = plan.chunks(0).size();
-      const BufferLimits limits = plan.limits(size / pieces * 9 / 64);
-      EXPECT_LE(pieces, size > 25'000'000 ? 16u : 3u);
-      EXPECT_GE(limits.active_chunks, pieces);
-      EXPECT_GE(limits.window, pieces);
+      const std::size_t chunks = plan.chunks(0).size();
+      const BufferLimits limits = plan.limits(size / chunks * 9 / 64);
+      EXPECT_LE(chunks, size > 25'000'000 ? 16u : 3u);
+      EXPECT_GE(limits.active_chunks, chunks);
+      EXPECT_GE(limits.window, chunks);
     }
 }
 

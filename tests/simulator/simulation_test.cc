@@ -165,7 +165,7 @@ TEST(Simulation, ModelsSharedUplink) {
   EXPECT_NEAR(must_simulate(setup).seconds, 20 * 0.001, 0.01) << "nothing leaves the rack";
   setup.network.racks = {{.peers = {0, 1}, .uplink = 1e6}, {.peers = {2, 3}, .uplink = 1e6}};
   EXPECT_NEAR(must_simulate(setup).seconds, 20 * 0.009, 0.015);
-  setup.network.nic_bandwidth = 1e9;  // payloads then leave in pieces
+  setup.network.nic_bandwidth = 1e9;  // payloads then leave in bursts
   EXPECT_NEAR(must_simulate(setup).seconds, 20 * 0.009, 0.015);
   setup.network.racks[0].latency = sim::Delay{.base = std::chrono::milliseconds(20)};
   EXPECT_GT(must_simulate(setup).seconds, 20 * 0.015) << "a round trip takes 30 ms and covers two rounds";

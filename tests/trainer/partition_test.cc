@@ -109,7 +109,7 @@ TEST(Partition, ByLabelGivesEachPeerFewClasses) {
       std::vector<int> has(10);
       for (const std::uint32_t i : shard) has[static_cast<std::size_t>(data.labels[i])] = 1;
       EXPECT_LE(std::accumulate(has.begin(), has.end(), 0), static_cast<int>(2 * shards))
-          << "a piece spans two labels at most";
+          << "a part spans two labels at most";
     }
   }
 }

@@ -22,7 +22,7 @@ from .parameters import trainable_parameters
 from .tensors import CHUNK_SIZE, clean_name, is_sharded, local
 
 
-class _Piece(NamedTuple):
+class _Chunk(NamedTuple):
     """A range of one shard that several processes hold."""
 
     offset: int | None  # among this process's parameters, or None if it does not hold the shard
@@ -30,10 +30,10 @@ class _Piece(NamedTuple):
 
 
 class _Broadcast(NamedTuple):
-    """Pieces that their owner sends in one collective."""
+    """Chunks that their owner sends in one collective."""
 
     owner: int
-    pieces: list[_Piece]
+    chunks: list[_Chunk]
 
 
 class ShardMap:
@@ -65,7 +65,7 @@ class ShardMap:
         self.fingerprint = hashlib.sha256(repr(shards_by_rank).encode()).hexdigest()
 
         self._owned: set[int] = set()
-        pieces_by_owner: dict[int, list[_Piece]] = {}
+        chunks_by_owner: dict[int, list[_Chunk]] = {}
         for index, name in enumerate(trainable):
             holders_by_shard: dict[str, list[int]] = {}
             for rank, shards in enumerate(shards_by_rank):
@@ -75,17 +75,17 @@ class ShardMap:
                 if owner == group.rank:
                     self._owned.add(index)
                 if len(holders) > 1:
-                    pieces = self._split(index, sizes_by_rank[owner][index], group.rank in holders)
-                    pieces_by_owner.setdefault(owner, []).extend(pieces)
-        self._broadcasts = _plan_broadcasts(pieces_by_owner)
+                    chunks = self._split(index, sizes_by_rank[owner][index], group.rank in holders)
+                    chunks_by_owner.setdefault(owner, []).extend(chunks)
+        self._broadcasts = _plan_broadcasts(chunks_by_owner)
 
-    def _split(self, index: int, size: int, is_held: bool) -> list[_Piece]:
-        """Divides a shard of a parameter into pieces that fit a temporary buffer."""
-        pieces = []
+    def _split(self, index: int, size: int, is_held: bool) -> list[_Chunk]:
+        """Divides a shard of a parameter into chunks that fit a temporary buffer."""
+        chunks = []
         for start in range(0, size, CHUNK_SIZE):
             offset = self._offsets[index] + start if is_held else None
-            pieces.append(_Piece(offset, min(CHUNK_SIZE, size - start)))
-        return pieces
+            chunks.append(_Chunk(offset, min(CHUNK_SIZE, size - start)))
+        return chunks
 
     def add_hooks(self, cleanup: contextlib.ExitStack) -> None:
         """Gives each gradient the placement of its parameter, until ``cleanup`` is closed.
@@ -114,13 +114,13 @@ class ShardMap:
             segment = bisect.bisect_right(starts, start) - 1
             return vector[segment].narrow(0, start - starts[segment], size)
 
-        for owner, pieces in self._broadcasts:
-            sizes = [piece.size for piece in pieces]
+        for owner, chunks in self._broadcasts:
+            sizes = [chunk.size for chunk in chunks]
             buffer = torch.empty(sum(sizes), dtype=torch.float32, device=self._device)
             held, staged = [], []
-            for piece, part in zip(pieces, buffer.split(sizes), strict=True):
-                if piece.offset is not None:
-                    held.append(view(piece.offset, piece.size))
+            for chunk, part in zip(chunks, buffer.split(sizes), strict=True):
+                if chunk.offset is not None:
+                    held.append(view(chunk.offset, chunk.size))
                     staged.append(part)
             if owner == self._group.rank:
                 _copy_all(held, staged)
@@ -194,17 +194,17 @@ def _identify_shard(name: str, parameter: Any) -> str:
     return "; ".join(cuts)
 
 
-def _plan_broadcasts(pieces_by_owner: dict[int, list[_Piece]]) -> list[_Broadcast]:
-    """Packs each owner's pieces into collectives of at most CHUNK_SIZE elements."""
+def _plan_broadcasts(chunks_by_owner: dict[int, list[_Chunk]]) -> list[_Broadcast]:
+    """Packs each owner's chunks into collectives of at most CHUNK_SIZE elements."""
     broadcasts: list[_Broadcast] = []
-    for owner, pieces in sorted(pieces_by_owner.items()):
+    for owner, chunks in sorted(chunks_by_owner.items()):
         room = 0
-        for piece in pieces:
-            if piece.size > room:
+        for chunk in chunks:
+            if chunk.size > room:
                 broadcasts.append(_Broadcast(owner, []))
                 room = CHUNK_SIZE
-            broadcasts[-1].pieces.append(piece)
-            room -= piece.size
+            broadcasts[-1].chunks.append(chunk)
+            room -= chunk.size
     return broadcasts
 
 

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.dlpack import to_dlpack
 
-# Elements per piece in operations that would otherwise need a temporary copy of the model.
+# Elements per chunk in operations that would otherwise need a temporary copy of the model.
 CHUNK_SIZE = 1 << 22
 
 

@@ -43,12 +43,12 @@ def partition(
         scheme: ``"iid"`` shuffles the samples. ``"dirichlet"`` splits each class by proportions drawn from a
             Dirichlet distribution (Hsu et al., arXiv 1909.06335). ``"equal-dirichlet"`` draws each peer's
             proportions of the classes instead, and fills shards whose sizes differ by at most one.
-            ``"by-label"`` sorts the samples by class and deals out equal pieces (McMahan et al.,
+            ``"by-label"`` sorts the samples by class and deals out equal parts (McMahan et al.,
             arXiv 1602.05629).
         labels: The class of each sample, as integers or strings of shape ``(len(dataset),)``. Required
             except for ``"iid"``.
         alpha: Concentration of the Dirichlet schemes, 0.5 by default. Smaller values give more skew.
-        shards: Pieces per peer for ``"by-label"``, 2 by default. A peer sees about this many classes.
+        shards: Parts per peer for ``"by-label"``, 2 by default. A peer sees about this many classes.
         min_samples: Samples are moved from the largest shard until every peer has this many.
         seed: Selects the partition.
 

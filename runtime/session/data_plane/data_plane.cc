@@ -148,7 +148,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .trainer_waits = mixers_->buffers().in_place(),
                   .blocking_hops = exchange.mixing.blocking_hops,
                   .max_active_chunks = limits.active_chunks,
-                  .lends_snapshots = mixers_->buffers().has_pieces(),
+                  .lends_snapshots = mixers_->buffers().has_large_chunks(),
                   .fragments = exchange.synchronization.fragments,
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
@@ -217,7 +217,7 @@ void DataPlane::start_mixers() {
   if (model_.is_flat()) return engine_->start(model_.flat());
   if (!find_algorithm(options_.exchange.algorithm)->reads_segments) return;  // then it has no state
   for (const EngineBucket& chunk : mixers_->chunks()) {
-    if (mixers_->buffers().has_pieces()) {  // which are too large for a copy
+    if (mixers_->buffers().has_large_chunks()) {  // which are too large for a copy
       chunk.mixer->start_from_segments(model_.subspan(chunk.offset, chunk.count));
       continue;
     }

@@ -176,8 +176,8 @@ Result<> AlgorithmState::restart_mixers(bool rebuild) {
 
 // Initializes the mixers with the mean of all models. Averages a few chunks at a time to bound the memory.
 Result<> AlgorithmState::start_from_mean() {
-  const bool has_pieces = data_.mixers().buffers().has_pieces();
-  const std::size_t chunks_per_average = has_pieces ? 1 : 8;
+  const bool has_large_chunks = data_.mixers().buffers().has_large_chunks();
+  const std::size_t chunks_per_average = has_large_chunks ? 1 : 8;
   GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, data_.mixers().buffers().estimate());
   if (memory.state + memory.host_state == 0) return {};
   for (std::span<const EngineBucket> rest = data_.mixers().chunks(); !rest.empty();) {
@@ -187,7 +187,7 @@ Result<> AlgorithmState::start_from_mean() {
                       count = chunks.back().offset + chunks.back().count - begin;
     auto guard = data_.lock();
     std::span<float> mean;
-    if (has_pieces)
+    if (has_large_chunks)
       for (const std::span<float> snapshot : guard->idle_memory())
         if (snapshot.size() >= count) mean = snapshot.first(count);
     Buffer<float> extra(&data_.stream(), count - mean.size());

@@ -53,6 +53,6 @@ def test_memory_traffic_is_that_of_the_documented_passes(dtype, passes):
 
 
 def test_launches_and_copies_are_few_for_any_number_of_tensors():
-    size = 3 * 2**20  # has as many pieces as 25M parameters
+    size = 3 * 2**20  # has as many chunks as 25M parameters
     few, many = (cost_of_a_step(size, tensors, torch.bfloat16, runs_kernels=False)[0] for tensors in (3, 384))
     assert few == many <= 75

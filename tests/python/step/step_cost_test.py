@@ -1,4 +1,4 @@
-"""The network trips of the default's steps, and the passes that let a model travel in a few pieces."""
+"""The network trips of the default's steps, and the passes that let a model travel in a few large chunks."""
 
 import numpy
 import pytest
@@ -8,7 +8,7 @@ from torch import nn
 
 import gossamer
 
-THREE_PIECES = 3 * 2**20 + 1000  # as many as 25M parameters have
+THREE_CHUNKS = 3 * 2**20 + 1000  # as many as 25M parameters have
 
 
 def seconds_per_step(train, peers, network):
@@ -31,7 +31,7 @@ def gossip_steps(size):
     return train
 
 
-@pytest.mark.parametrize("size", [1000, THREE_PIECES])
+@pytest.mark.parametrize("size", [1000, THREE_CHUNKS])
 @pytest.mark.parametrize("peers, hops", [(2, 1), (4, 2), (8, 3)])
 def test_step_takes_one_trip_per_hop(peers, hops, size):
     seconds = seconds_per_step(gossip_steps(size), peers, {"latency": "50 ms", "compute": "1 ms"})
@@ -40,7 +40,7 @@ def test_step_takes_one_trip_per_hop(peers, hops, size):
 
 def test_elastic_step_takes_one_trip_per_hop_also_on_new_edges():
     def train():
-        model = numpy.zeros(THREE_PIECES, numpy.float32)
+        model = numpy.zeros(THREE_CHUNKS, numpy.float32)
         with gossamer.Session(model, out=None, exact_steps=0, membership={"mode": "elastic"}) as session:
             for _ in session.steps(22):
                 session.begin_update(model, 0.9)
@@ -64,7 +64,7 @@ def test_round_trip_of_100_ms_hides_behind_the_step_of_a_large_model():
         "nic_bandwidth": "100 Gbit/s",
         "emulated_model": {"parameters": 10**9},
     }
-    assert seconds_per_step(gossip_steps(THREE_PIECES), 8, network) <= 1.05 * 0.25
+    assert seconds_per_step(gossip_steps(THREE_CHUNKS), 8, network) <= 1.05 * 0.25
 
 
 @pytest.mark.parametrize(
@@ -137,7 +137,7 @@ ALL_TYPES = [torch.bfloat16, torch.float32, torch.float16]
     ],
     ids=str,
 )
-def test_pieces_give_bitwise_the_weights_of_chunks(peers, rows, settings, dtypes):
+def test_large_chunks_give_bitwise_the_weights_of_small_ones(peers, rows, settings, dtypes):
     """With an explicit buffer size, each hop mixes a whole vector."""
     expected = mixed_weights(peers, dtypes, rows, buffer_mib=1, **settings)
     assert_identical(mixed_weights(peers, dtypes, rows, **settings), expected)

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from pairwise import each_value
+from recorder import Recorder
 
 ROOT = Path(__file__).resolve().parents[1]
 BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build" / "release")).resolve()
@@ -28,6 +29,11 @@ os.environ.update(
     PYTHONPATH=os.pathsep.join([*FAKE_GPUS, str(SITE), str(STARTUP)]),
     PATH=os.pathsep.join([str(CLI.parent), str(Path(sys.executable).parent), os.environ["PATH"]]),
 )
+RECORDER = Recorder()  # before another conftest.py imports gossamer
+
+
+def pytest_configure(config):
+    config.pluginmanager.register(RECORDER)
 
 
 def factor_values(item):

@@ -8,6 +8,8 @@
 #include <sstream>
 #include <string>
 
+#include "tests/cpu_time.h"
+
 namespace {
 
 bool matches_any(const std::string& patterns, const std::string& name) {
@@ -46,5 +48,6 @@ int main(int argc, char** argv) {
   testing::InitGoogleTest(&argc, argv);
   const char* const requested = std::getenv("GTEST_FILTER");
   if (requested && requested != GTEST_FLAG_GET(filter)) narrow_filter(requested);
+  gossamer::CpuTimeListener::install();
   return RUN_ALL_TESTS();
 }

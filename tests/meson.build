@@ -19,7 +19,7 @@ optimized = unity + ['optimization=1']
 
 gtest_dep = declare_dependency(dependencies: gtest_library_dep,
   link_with: static_library('test_main', 'main.cc', override_options: unoptimized,
-    dependencies: gtest_library_dep))
+    include_directories: root_inc, dependencies: gtest_library_dep))
 
 # The directories list their GoogleTest programs here. An entry has these keys:
 #   program  the executable

@@ -8,6 +8,8 @@ without a failing case adds one failure, as does each sanitizer report. The last
 Cases that need a GPU or an RDMA device which this host lacks are reported in one line, as not run, and are
 not part of that count.
 
+The CPU time of each case is written to cpu-times.tsv in the build directory, the most expensive first.
+
 With CI=true, each skip reason that tests/expected_skips.txt does not list also adds one failure.
 """
 
@@ -36,6 +38,7 @@ class Totals:
         self.skips: dict[str, list[str]] = collections.defaultdict(list)  # suite names by reason
         self.without_hardware = 0  # the number of cases that were not run
         self.seconds: dict[str, float] = {}  # by suite
+        self.cpu_times: list[tuple[float, str, str]] = []  # seconds, suite and case
         self._hardware_skips = read_sections()["hardware"]
 
     @property
@@ -53,11 +56,20 @@ class Totals:
         else:
             self.skips[reason].append(suite)
 
+    def write_cpu_times(self, path: Path) -> None:
+        with path.open("w") as table:
+            print("cpu_seconds", "suite", "case", sep="\t", file=table)
+            for seconds, suite, case in sorted(self.cpu_times, reverse=True):
+                print(f"{seconds:.3f}", suite, case, sep="\t", file=table)
+
     def print(self) -> None:
         if self.seconds:
             print("\nslowest suites:")
         for suite, seconds in collections.Counter(self.seconds).most_common(SLOWEST_SUITES):
             print(f"{seconds:6.0f} s  {suite}")
+        if self.cpu_times:
+            minutes = sum(seconds for seconds, _, _ in self.cpu_times) / 60
+            print(f"\nthe cases took {minutes:.1f} CPU-minutes; see cpu-times.tsv in the build directory")
         if self.without_hardware:
             print(f"\nnot run: {self.without_hardware} cases need a GPU or an RDMA device")
         if self.skips:
@@ -79,9 +91,12 @@ def count_xml(totals: Totals, suite: str, path: Path) -> int:
     """Counts the cases of a JUnit XML file and returns their number."""
     cases = [case for case in ElementTree.parse(path).iter("testcase") if case.get("status") != "notrun"]
     for case in cases:
+        name = f"{case.get('classname')}.{case.get('name')}"
+        if (cpu_time := case.find("properties/property[@name='cpu_seconds']")) is not None:
+            totals.cpu_times.append((float(cpu_time.attrib["value"]), suite, name))
         if errors := [*case.iter("failure"), *case.iter("error")]:
             output = "\n".join(error.text or error.get("message", "") for error in errors)
-            totals.fail(f"{suite}: {case.get('classname')}.{case.get('name')}", output)
+            totals.fail(f"{suite}: {name}", output)
         elif (skip := case.find("skipped")) is not None:
             totals.skip(suite, skip.get("message", ""))
         else:
@@ -145,6 +160,7 @@ def count_build(totals: Totals, options: argparse.Namespace) -> None:
         name = re.split(" / |:", entry["name"])[-1]  # Meson prefixes the project and suite
         missing.discard(name)
         count_suite(totals, tests[name], entry, options)
+    totals.write_cpu_times(options.build / "cpu-times.tsv")
     for name in sorted(missing):
         totals.fail(name, "no such test in the selected suites")
     cases = totals.passed + totals.skipped + totals.without_hardware

@@ -235,6 +235,15 @@ def test_prints_the_slowest_suites(build):
     assert listed == [[str(seconds), "s", f"takes-{seconds}"] for seconds in range(9, 1, -1)]
 
 
+def test_lists_the_cpu_time_of_each_case(build):
+    for suite, seconds in ("cheap", 9), ("costly", 81):
+        time = f'<properties><property name="cpu_seconds" value="{seconds}"/></properties>'
+        build.add_result(suite, xml=FINISHED % f'<testcase name="Timed" classname="Sum">{time}</testcase>')
+    assert "1.5 CPU-minutes" in build.count()[1]
+    rows = (build.path / "cpu-times.tsv").read_text().splitlines()
+    assert rows[1:] == ["81.000\tcostly\tSum.Timed", "9.000\tcheap\tSum.Timed"]
+
+
 def test_unknown_host_feature_fails(build, monkeypatch):
     monkeypatch.setenv("CI", "true")
     monkeypatch.setenv("TEST_HOST_LACKS", "nvvc")

@@ -6,9 +6,16 @@ over half a second per process. This makes full collections rare, and leaves the
 
 import atexit
 import gc
+import os
 import sys
 
 gc.set_threshold(*gc.get_threshold()[:2], 1000)
+
+# tests/recorder.py sets this. A process that cannot write to the file goes unmeasured.
+if __name__ == "sitecustomize" and os.access(os.environ.get("TEST_BRANCH_PROBES", ""), os.W_OK):
+    import branch_probes
+
+    branch_probes.Probes(os.environ["TEST_BRANCH_PROBES"])
 
 
 @atexit.register

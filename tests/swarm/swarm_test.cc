@@ -43,6 +43,7 @@
 #include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/check_run.h"
 #include "tests/base/temp_dir.h"
+#include "tests/cpu_time.h"
 #include "tests/simulator/checked_run.h"
 #include "tests/simulator/network_yaml.h"
 #include "topologies/family.h"
@@ -698,5 +699,6 @@ int main(int argc, char** argv) {
     std::fprintf(stderr, "usage: swarm [--first SEED] [--seeds COUNT] [--write DIR]\n");
     return 2;
   }
+  gossamer::CpuTimeListener::install();
   return RUN_ALL_TESTS();
 }

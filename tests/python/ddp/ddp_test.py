@@ -394,6 +394,7 @@ def test_warm_up_from_zero_counts_as_step():
 
 @pytest.mark.full
 @pytest.mark.parametrize("modes", [("module", "wrapper", "fullgraph", "step"), ("autograd",)], ids=str)
+@pytest.mark.without_probes
 def test_compile(modes):
     """Clipping shows whether the gradients are averaged by the time that backward() returns."""
 

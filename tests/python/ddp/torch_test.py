@@ -644,6 +644,7 @@ def test_autocast_workers_and_channels_last(algorithm):
 
 @pytest.mark.full
 @both_kinds
+@pytest.mark.without_probes
 def test_torch_compile(algorithm):
     def run():
         model = torch.compile(mlp(seed=rank()), backend="aot_eager")

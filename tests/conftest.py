@@ -47,9 +47,7 @@ def factor_values(item):
     return tuple(values)
 
 
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items):
-    """Applies the marker `sampled`, before `-m` selects cases."""
+def mark_unsampled_cases_long(items):
     tests = {}
     for item in items:
         if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
@@ -59,6 +57,21 @@ def pytest_collection_modifyitems(items):
         for index, case in enumerate(cases):
             if index not in sample:
                 case.add_marker("long")
+
+
+def suits_device(item):
+    markers = {marker.name for marker in item.iter_markers()}
+    if os.environ.get("TEST_DEVICE") == "cuda":
+        return bool(markers & {"any_device", "gpu"}) and "cpu_only" not in markers
+    return "gpu" not in markers
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    """Runs before `-m` selects cases."""
+    mark_unsampled_cases_long(items)
+    config.hook.pytest_deselected(items=[item for item in items if not suits_device(item)])
+    items[:] = filter(suits_device, items)
 
 
 def pytest_runtest_setup():

@@ -1,5 +1,7 @@
-// The entry point of the GoogleTest programs. Meson selects the cases of a test with --gtest_filter, and
-// `tests/run --filter` sets GTEST_FILTER. GoogleTest would ignore the latter; here a case must match both.
+// The entry point of the GoogleTest programs. A case runs only if it matches all of these filters:
+//   --gtest_filter  the cases of one Meson test
+//   --sample        those of them that run outside the suite `long`; see tests/meson.build
+//   GTEST_FILTER    set by `tests/run --filter`. GoogleTest itself ignores it if there is a flag.
 #include <fnmatch.h>
 #include <gtest/gtest.h>
 
@@ -48,6 +50,7 @@ int main(int argc, char** argv) {
   testing::InitGoogleTest(&argc, argv);
   const char* const requested = std::getenv("GTEST_FILTER");
   if (requested && requested != GTEST_FLAG_GET(filter)) narrow_filter(requested);
+  if (argc == 3 && std::string(argv[1]) == "--sample") narrow_filter(argv[2]);
   gossamer::CpuTimeListener::install();
   return RUN_ALL_TESTS();
 }

@@ -2,7 +2,6 @@
 
 import collections
 import math
-import os
 import pydoc_data.topics
 import sys
 from pathlib import Path
@@ -162,7 +161,7 @@ def test_pretrained_model(torch, algorithm):
         assert least < traffic <= most
 
 
-@pytest.mark.skipif(os.environ.get("TEST_DEVICE") != "cuda", reason="needs the fake GPUs")
+@pytest.mark.gpu
 @pytest.mark.parametrize("algorithm", TRAFFIC)
 def test_bf16_model_on_gpus(torch, algorithm):
     transformers = pytest.importorskip("transformers")

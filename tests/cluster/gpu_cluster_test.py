@@ -69,6 +69,7 @@ def test_reports_failure_and_interruption_without_secrets(tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.gpu
 def test_continues_after_a_hang(tmp_path):
     job = start_with_faults(tmp_path, "--seconds=60", "--checks", "ddp", "default")
     output = job.communicate(timeout=200)[0]
@@ -79,7 +80,7 @@ def test_continues_after_a_hang(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(os.environ.get("TEST_DEVICE") != "cuda", reason="needs the fake GPUs")
+@pytest.mark.gpu
 def test_torchrun_on_gpus(tmp_path):
     for host in cluster().hosts:  # the fake NCCL needs shared memory
         host.run("mount", "--bind", str(tmp_path), "/dev/shm")
@@ -100,7 +101,7 @@ def test_torchrun_on_gpus(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(os.environ.get("TEST_DEVICE") != "cuda", reason="needs the fake GPUs")
+@pytest.mark.gpu
 @pytest.mark.timeout(3600)
 def test_builds_and_compares_the_kernels(tmp_path):
     flags = f"--report={tmp_path}/report", "--seconds=3000", "--checks", "kernels"

@@ -1,4 +1,4 @@
-"""Selects the tests that suit the device; see helpers/devices.py."""
+"""On GPUs, starts the peers from a fork server; see helpers/devices.py."""
 
 import os
 
@@ -21,17 +21,6 @@ if ON_GPU:
 def fork_server():
     """For the tests that are marked `gpu`."""
     return server
-
-
-def pytest_collection_modifyitems(config, items):
-    def suits(item):
-        markers = {marker.name for marker in item.iter_markers()}
-        if ON_GPU:
-            return bool(markers & {"any_device", "gpu"}) and "cpu_only" not in markers
-        return "gpu" not in markers
-
-    config.hook.pytest_deselected(items=[item for item in items if not suits(item)])
-    items[:] = filter(suits, items)
 
 
 @pytest.hookimpl(trylast=True)

@@ -18,14 +18,14 @@ python_directories = {
   'update': with_quick_cases,
 }
 foreach directory, options : python_directories
-  pytest_suites += {'python-' + directory: {'args': ['python' / directory], 'suite': 'python'} + options}
+  entry = {'args': ['python' / directory], 'suite': 'python', 'long': true}
+  pytest_suites += {'python-' + directory: entry + options}
 endforeach
-pytest_suites += {'python-long': {'args': ['python', '-m', 'long'], 'suite': 'long', 'needs': noisy_line}}
 if has_fake_gpus
   on_fake_gpus = {'wrapper': with_fake_gpus, 'needs': [fake_cudart, fake_aten, libcuda, libnvml]}
   pytest_suites += {
     'python-device': on_fake_gpus + {'args': ['python/device']},
-    'python-device-long': on_fake_gpus + {'args': ['python', '-m', 'long or any_device'], 'suite': 'long'},
+    'python-device-long': on_fake_gpus + {'args': ['python', '-m', 'gpu or any_device'], 'suite': 'long'},
   }
 endif
 

@@ -42,3 +42,23 @@ def test_python_suites_build_no_googletest_program(build_dir):
 def test_quick_suite_builds_only_some_programs(build_dir):
     needed = programs(build_dir, "--suite", "quick")
     assert "base_test" in needed and "e2e_test" not in needed
+
+
+def test_builds_nothing_for_excluded_suites(build_dir):
+    assert programs(build_dir, "base-large-file") == {"base_test"}
+    assert targets(build_dir, "base-large-file", "--no-suite=long") == ["build.ninja"]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_shards_have_each_test_once(build_dir, count):
+    names = []
+    for index in range(1, count + 1):
+        names += targets(build_dir, "--suite=long", f"--list-shard={index}/{count}")
+    tests = json.loads((build_dir / "meson-info/intro-tests.json").read_text())
+    assert sorted(names) == sorted(test["name"] for test in tests if "gossamer:long" in test["suite"])
+
+
+@pytest.mark.parametrize("shard", ["0/2", "3/2", "1", "999/999"])
+def test_rejects_invalid_or_empty_shard(build_dir, shard):
+    with pytest.raises(subprocess.CalledProcessError):
+        targets(build_dir, "--suite=long", f"--list-shard={shard}")

@@ -1,0 +1,44 @@
+# The cases that are too slow for every change.
+name: Long tests
+
+on:
+  schedule:
+    - cron: "23 1 * * *"
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4, 5, 6, 7, 8]
+    # The tests create network namespaces and mount file systems, and need an init process to reap orphans.
+    container:
+      image: buildpack-deps:bookworm-scm
+      options: --privileged --init --shm-size=4g
+    env:
+      CCACHE_DIR: /ccache
+      TEST_HOST_LACKS: nvcc datasets cgroup-v1
+    steps:
+      - uses: actions/checkout@v4
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/cache/restore@v4
+        with:
+          path: /ccache
+          key: ccache-tests-${{ github.sha }}
+          restore-keys: ccache-tests-
+      - run: tests/run --suite long --shard ${{ matrix.shard }}/8
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.shard }}
+          path: |
+            build/*.log
+            build/release/meson-logs

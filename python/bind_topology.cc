@@ -96,7 +96,7 @@ void bind_neighbours(nb::module_& module, nb::class_<PythonWorker>& type) {
   type.def("measure_links", [](Self self) {
     std::vector<std::pair<double, double>> links;
     for (const LinkEstimate& link :
-         self.call([](Worker& worker) { return worker.session().measure_links(); }))
+         self.call([](Worker& worker) { return worker.session().group().measure_links(); }))
       links.emplace_back(link.latency, link.throughput);
     return links;
   });

@@ -445,9 +445,9 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("local_rank", [](Self self) { return self.script().launch.local_rank; })
       .def_prop_ro("local_world_size", [](Self self) { return self.script().launch.local_world_size; })
       .def_prop_ro("standalone", [](Self self) { return self.script().launch.source == "alone"; })
-      .def_prop_ro("rejoined", [](Self self) { return self.session().joining(); })
-      .def_prop_ro("in_dry_run", [](Self self) { return self.session().in_dry_run(); })
-      .def_prop_ro("server", [](Self self) { return self.session().server(); })
+      .def_prop_ro("rejoined", [](Self self) { return self.session().group().joining(); })
+      .def_prop_ro("in_dry_run", [](Self self) { return self.session().admission().in_dry_run(); })
+      .def_prop_ro("server", [](Self self) { return self.session().group().server(); })
       .def_prop_ro("aggregator", [](Self self) { return self.session().group().aggregator(); })
       .def_prop_ro("algorithm", [](Self self) { return self.config().algorithm; })
       .def_prop_ro("config", [](Self self) { return to_yaml(self.config()); })
@@ -465,13 +465,15 @@ void bind_properties(nb::class_<PythonWorker>& type) {
       .def_prop_ro("exchanged", [](Self self) { return self.session().exchanged(); })
       .def_prop_ro("node_confirmed_step", [](Self self) { return self.worker().node_confirmed_step(); })
       .def_prop_ro("next_step_reads_model", [](Self self) { return self.worker().next_step_reads_model(); })
-      .def_prop_ro("in_exact_start", [](Self self) { return self.session().in_exact_start(); })
+      .def_prop_ro("in_exact_start", [](Self self) { return self.session().exact_steps().in_exact_start(); })
       .def_prop_ro("sees_update", [](Self self) { return self.session().sees_update(); })
-      .def_prop_ro("averages_exactly", [](Self self) { return self.session().averages_exactly(); })
-      .def_prop_ro("compares_gradients", [](Self self) { return self.session().compares_gradients(); })
+      .def_prop_ro("averages_exactly",
+                   [](Self self) { return self.session().exact_steps().averages_exactly(); })
+      .def_prop_ro("compares_gradients",
+                   [](Self self) { return self.session().exact_steps().compares_gradients(); })
       .def("applied_gradient",
            [](Self self, const std::vector<float>& magnitudes) {
-             self.session().applied_gradient(magnitudes);
+             self.session().exact_steps().applied_gradient(magnitudes);
            })
       .def_prop_ro("optimizer_average_due", [](Self self) { return self.worker().optimizer_average_due(); })
       .def_prop_ro("loop_requirement", [](Self self) { return self.worker().loop_requirement(); })
@@ -519,14 +521,14 @@ void bind_training(nb::class_<PythonWorker>& type) {
       },
       "gradient"_a.noconvert(), "lr"_a, "bucket"_a = nb::none());
   type.def("overlaps_gradient",
-           [](Self self, std::size_t size) { return self.session().overlaps_gradient(size); });
+           [](Self self, std::size_t size) { return self.session().exact_steps().overlaps_gradient(size); });
   type.def("begin_gradient", [](Self self, const std::vector<std::pair<std::size_t, bool>>& tensors) {
     std::vector<VectorSegment> layout(1);
     for (const auto& [count, bf16] : tensors)
       layout.push_back({nullptr, VectorView(layout).size(), count, bf16 ? FloatType::bf16 : FloatType::fp32});
     self.call([&, host = self.script().host.get()](Worker& worker) {
       if (host) host->before_part(1);
-      return worker.session().begin_gradient(VectorView(layout));
+      return worker.session().exact_steps().begin_gradient(VectorView(layout));
     });
   });
   type.def(
@@ -536,11 +538,11 @@ void bind_training(nb::class_<PythonWorker>& type) {
         const Vector part = self.state().vector(segments);
         self.call([&, host = self.script().host.get()](Worker& worker) {
           if (host) host->before_part(missing);
-          return worker.session().add_gradient(part);
+          return worker.session().exact_steps().add_gradient(part);
         });
       },
       "part"_a.noconvert(), "missing"_a);
-  type.def("discard_gradient", [](Self self) { self.session().discard_gradient(); });
+  type.def("discard_gradient", [](Self self) { self.session().exact_steps().discard_gradient(); });
   type.def("begin_update",
            [](Self self, const std::vector<std::tuple<std::size_t, std::size_t, float>>& ranges) {
              std::vector<MomentumRange> momentum;

@@ -298,7 +298,7 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   }
   peer.incarnation = bus_->incarnation(peer.id);
   peer.outcome.incarnations = peer.incarnation;
-  if (rejoins || (*session)->joining()) observer_.rejoined(peer);
+  if (rejoins || (*session)->group().joining()) observer_.rejoined(peer);
   return session;
 }
 
@@ -488,7 +488,7 @@ Result<SimulationOutcome> Simulation::collect_results() {
     outcome.train_loss += peer->training->last_loss() / static_cast<double>(peers.size());
   outcome.consensus_distance = consensus(peers, &mean);
   std::vector<float> result(mean.begin(), mean.end());
-  if (const auto hub = peers.front()->training->session()->server()) result = outcome.models[*hub];
+  if (const auto hub = peers.front()->training->session()->group().server()) result = outcome.models[*hub];
   const Evaluation evaluation = evaluator_->evaluate(stream_, result, 0);
   outcome.loss = evaluation.loss;
   outcome.accuracy = evaluation.accuracy;
@@ -510,7 +510,7 @@ RunSummary Simulation::summarize(const SimulationOutcome& outcome, std::span<con
   summary.mean_model_loss = outcome.loss;
   summary.mean_model_accuracy = outcome.accuracy;
   for (const Peer* peer : present()) {
-    summary.hub = peer->training->session()->server();
+    summary.hub = peer->training->session()->group().server();
     if (summary.peers.empty()) summary.verdict = peer->training->verdict();
     PeerSummary& one = summary.peers.emplace_back(peer->training->summary());
     one.loss = peer->outcome.loss;

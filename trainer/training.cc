@@ -406,7 +406,7 @@ TensorUpdate TrainingPeer::describe_update(double lr) const {
 // An algorithm that keeps state about gradients must see the clipped ones.
 bool TrainingPeer::clips_before_reduction() const {
   const ExchangeSession& session = worker_->session();
-  return session.needs_gradients() && !session.in_exact_start() && !averages_gradients(run_);
+  return session.needs_gradients() && !session.exact_steps().in_exact_start() && !averages_gradients(run_);
 }
 
 // Takes the squared norm of this peer's gradient, and returns that of the mean over all peers.
@@ -415,7 +415,7 @@ Result<double> TrainingPeer::combined_squared_norm(double own) {
   if (averages_gradients(run_)) return own;
   // The rule of Deep Gradient Compression (Lin et al., ICLR 2018).
   if (session.exchanges_gradients()) return own * static_cast<double>(session.group().size());
-  if (session.in_exact_start()) {
+  if (session.exact_steps().in_exact_start()) {
     statistics_.observe_averaged(kOnlyGroup, own);
     return own;
   }

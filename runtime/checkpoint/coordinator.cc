@@ -251,7 +251,7 @@ void CheckpointCoordinator::record_members(const std::string& root, std::uint64_
   if (member_list_root_.empty()) {
     if (!group.member(group.rank())) return;
     for (const PeerId peer : group.members()) on_disk_.insert(process_name(group, peer));
-    if (session_.joining())
+    if (session_.group().joining())
       (void)group.send(kAllPeers, kProcessTopic, process_name(group, group.rank())).has_value();
   }
   bool has_news = root != member_list_root_ || group.view() != member_list_.view;

@@ -68,7 +68,7 @@ class CheckpointCoordinator {
   bool needs_cut() const { return needs_cut_; }
   // The parts of try_cut() that use the session. Neither is collective.
   struct Cut {
-    std::function<Result<bool>(Time deadline)> settle;  // see ExchangeSession::settle()
+    std::function<Result<bool>(Time deadline)> settle;  // see AlgorithmState::settle()
     std::function<Result<>()> capture;                  // called while no peer has an exchange in flight
   };
   // Collective within the local group. Returns false if a peer has not responded in time, in which case

@@ -21,10 +21,11 @@ bool GradientReducer::has_any() const {
 // All peers send the buckets in the same order, whatever the order of their backward passes.
 Result<> GradientReducer::add(ExchangeSession& session, std::size_t index, void* gradient, double lr) {
   gradients_.set_data(index, gradient);
-  if (!has_any() && session.overlaps_gradient(gradients_.size()))
-    GOSSAMER_TRY(session.begin_gradient(VectorView(gradients_.segments())));
+  if (!has_any() && session.exact_steps().overlaps_gradient(gradients_.size()))
+    GOSSAMER_TRY(session.exact_steps().begin_gradient(VectorView(gradients_.segments())));
   added_[index] = true;
-  if (!session.layerwise().active()) return session.averages_exactly() ? add_parts(session) : Result<>();
+  if (!session.layerwise().active())
+    return session.exact_steps().averages_exactly() ? add_parts(session) : Result<>();
   gradients_.read(index);
   const std::span<const Bucket> buckets = session.layerwise().buckets();
   while (complete_tensors_ < added_.size() && added_.rbegin()[complete_tensors_]) {
@@ -45,7 +46,7 @@ Result<> GradientReducer::add_parts(ExchangeSession& session) {
     Vector part = memory_.vector({});
     part.size = tensor.count;
     part.segments = {&tensor, 1};
-    if (part.size > 0) GOSSAMER_TRY(session.add_gradient(part));
+    if (part.size > 0) GOSSAMER_TRY(session.exact_steps().add_gradient(part));
   }
   return {};
 }
@@ -59,7 +60,7 @@ Result<> GradientReducer::reduce(ExchangeSession& session, Node* node, std::span
                                  double lr) {
   for (std::size_t i = 0; i < gradients.size(); ++i) gradients_.set_data(i, gradients[i]);
   if (!session.layerwise().active()) reset();
-  if (!node && !session.needs_gradients() && !session.in_exact_start()) return {};
+  if (!node && !session.needs_gradients() && !session.exact_steps().in_exact_start()) return {};
   const auto pass = [&](Vector vector) {
     return node ? node->gradient(session, vector, lr) : session.gradient(vector, lr);
   };
@@ -68,7 +69,8 @@ Result<> GradientReducer::reduce(ExchangeSession& session, Node* node, std::span
       if (!added_[i]) GOSSAMER_TRY(add(session, i, gradients[i], lr));
     reset();
   } else if (const Vector vector = gradients_.in_place();
-             vector.segments.empty() || (!node && (supports_segments_ || session.in_exact_start()))) {
+             vector.segments.empty() ||
+             (!node && (supports_segments_ || session.exact_steps().in_exact_start()))) {
     return pass(vector);
   } else {
     gradients_.read();

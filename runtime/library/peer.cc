@@ -101,7 +101,8 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     rule.emplace(worker, *model->lr_scale_estimator(), model->layout(),
                  node() ? node()->local_group() : LocalGroup(), config().trainer.optimizer.lr_scale,
                  *script->log);
-    if (!worker.session().joining()) GOSSAMER_TRY(model->combine_buffers(worker.session(), node(), 0));
+    if (!worker.session().group().joining())
+      GOSSAMER_TRY(model->combine_buffers(worker.session(), node(), 0));
     GOSSAMER_TRY(worker.accept_model());
     if (!checkpoint_dir.empty()) {
       GOSSAMER_TRY(worker.checkpoints().claim(checkpoint_dir));
@@ -162,7 +163,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
                .members = worker->member_count(),
                .consensus_distance = std::isfinite(distance) ? std::optional(distance) : std::nullopt};
     steps = worker->progress().step();
-    rejoined = worker->session().joining();
+    rejoined = worker->session().group().joining();
     output_dir = worker->output_dir();
   }
 

@@ -109,7 +109,7 @@ Result<> Node::gather(Vector whole) {
 
 Result<> Node::gradient(ExchangeSession& session, Vector whole, double lr) {
   GOSSAMER_TRY(collectives_->average(whole.span(), whole.stream));
-  if (!session.needs_gradients() && !session.in_exact_start()) return {};
+  if (!session.needs_gradients() && !session.exact_steps().in_exact_start()) return {};
   GOSSAMER_TRY(session.gradient(slice(whole), lr));
   return gather(whole);
 }

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cmath>
 
 #include "base/random.h"
 #include "kernels/buffer.h"
@@ -13,34 +12,13 @@
 #include "runtime/session/data_plane/memory_check.h"
 #include "runtime/session/data_plane/stream_guard.h"
 #include "runtime/session/data_plane/transport_log.h"
-#include "runtime/session/exchange/algorithm_state.h"
 #include "runtime/session/exchange/bucket_tuner.h"
-#include "runtime/session/exchange/exact_steps.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
 #include "runtime/session/exchange/topology_updater.h"
-#include "runtime/session/group/link_probe.h"
 #include "runtime/session/group/watchdog.h"
 
 namespace gossamer {
 namespace {
-
-// Expires once a counter has not changed for the given time.
-class ProgressTimeout {
- public:
-  ProgressTimeout(const Clock& clock, Duration limit) : clock_(clock), limit_(limit) {}
-
-  void restart() { changed_ = clock_.now(); }
-  bool expired(std::uint64_t counter) {
-    if (std::exchange(counter_, counter) != counter) restart();
-    return clock_.now() - changed_ > limit_;
-  }
-
- private:
-  const Clock& clock_;
-  Duration limit_;
-  Time changed_ = clock_.now();
-  std::uint64_t counter_ = 0;
-};
 
 Result<> check_momentum(std::span<const MomentumRange> ranges, std::size_t size) {
   std::size_t end = 0;
@@ -73,12 +51,18 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_)),
       exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_, options_.log)),
-      state_(std::make_unique<AlgorithmState>(options_.exchange, layout_, *data_, *exchange_, *collectives_)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, schedule_, position_, *data_, *peers_,
-                                                  *wait_, *state_, *topology_)),
-      group_(std::make_unique<Group>(*world_, position_, *messenger_, *peers_, *calls_, *wait_,
-                                     *collectives_)) {}
+                                                  *wait_, *topology_)),
+      group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
+                                     *collectives_)),
+      admission_(
+          std::make_unique<Admission>(options_, *world_->clock, position_, *data_, *peers_, *wait_, *group_)),
+      state_(std::make_unique<AlgorithmState>(
+          options_.exchange, layout_,
+          AlgorithmState::Parts{position_, schedule_, *data_, *exact_, *exchange_, *layerwise_, *topology_},
+          *group_, *peers_, *calls_, *wait_, *collectives_)),
+      model_guard_(std::make_unique<ModelGuard>(layout_, position_, *data_)) {}
 
 ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
 
@@ -108,30 +92,17 @@ Result<> ExchangeSession::connect() {
   if (data_->mixers().auto_tuned())
     tuner_ = std::make_unique<BucketTuner>(*world_, *data_, *exchange_, *collectives_,
                                            group_->rank() == 0 ? options_.log : nullptr);
-  layerwise_->tuner_ = tuner_.get();
+  layerwise_->set_tuner(tuner_.get());
   return {};
 }
-
-std::optional<PeerId> ExchangeSession::server() const { return data_->traits().server; }
-
-bool ExchangeSession::joining() const { return peers_->roster().started; }
 
 bool ExchangeSession::exchanged() const { return exchanged_; }
 
 const SynchronizationOptions& ExchangeSession::schedule() const { return schedule_; }
 
-bool ExchangeSession::in_exact_start() const { return exact_->active(); }
-
-bool ExchangeSession::averages_exactly() const { return exact_->averages(); }
-
-bool ExchangeSession::compares_gradients() const { return exact_->active() && !exact_->optimizers_agree(); }
-
-void ExchangeSession::applied_gradient(std::span<const float> magnitudes) {
-  if (compares_gradients()) exact_->applied_gradient(magnitudes);
-}
-
 bool ExchangeSession::next_step_exchanges() const {
-  return exact_->active() || (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
+  return exact_->in_exact_start() ||
+         (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
 }
 
 bool ExchangeSession::exchanges_gradients() const { return data_->exchanges_gradients(); }
@@ -150,35 +121,16 @@ Result<> ExchangeSession::start(std::span<float> model) {
   return start(model, nullptr);
 }
 
-bool ExchangeSession::overlaps_gradient(std::size_t size) const {
-  return position_.stage == SessionStage::training && exact_->averages() && exact_->overlaps_gradient(size);
-}
-
-Result<> ExchangeSession::begin_gradient(VectorView layout) {
-  if (!overlaps_gradient(layout.size()))
-    return fail(Errc::invalid_argument,
-                "begin_gradient() is not valid in this step; check overlaps_gradient()");
-  return exact_->begin_gradient(layout);
-}
-
-Result<> ExchangeSession::add_gradient(Vector part) {
-  GOSSAMER_TRY(position_.require(SessionStage::training, "add_gradient()"));
-  GOSSAMER_TRY(data_->check_memory_kind(part));
-  return exact_->add_gradient(part);
-}
-
-void ExchangeSession::discard_gradient() { wait_->abort_incomplete_average(); }
-
 Result<> ExchangeSession::gradient(Vector gradient, double lr) {
-  if (in_dry_run()) return {};
+  if (admission_->in_dry_run()) return {};
   const auto turn = peers_->exclude_background();
   if (exchanges_gradients()) exchange_->count_reduction();
-  if (exact_->averages()) return average_exact_gradient(gradient);
+  if (exact_->averages_exactly()) return average_exact_gradient(gradient);
   GOSSAMER_TRY(check_step_call("gradient()", gradient));
   if (overlaps_on_device() && exchanges_gradients()) GOSSAMER_TRY(exchange_->wait_until_ready());
   const StreamGuard stream(*data_, gradient);
   position_.has_gradient = true;
-  state_->mark_modified();
+  position_.mixers_used = true;
   if (exchanges_gradients()) ++position_.step;
   if (layerwise_->in_step())
     return exchanges_gradients() ? layerwise_->end_step(gradient.view()) : Result<>();
@@ -189,7 +141,8 @@ Result<> ExchangeSession::gradient(Vector gradient, double lr) {
 }
 
 bool ExchangeSession::sees_update() const {
-  return exchange_->sees_updates() && schedule_.local_steps == 1 && !exact_->active() && !in_dry_run();
+  return exchange_->sees_updates() && schedule_.local_steps == 1 && !exact_->in_exact_start() &&
+         !admission_->in_dry_run();
 }
 
 bool ExchangeSession::looks_ahead() const { return options_.exchange.mixing.lookahead && sees_update(); }
@@ -208,7 +161,7 @@ Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRan
     GOSSAMER_TRY(exchange_->wait_until_ready());
   }
   const StreamGuard stream(*data_, model);
-  state_->mark_modified();
+  position_.mixers_used = true;
   exchange_->begin_update(momentum);
   return {};
 }
@@ -231,7 +184,7 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "exchange()"));
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
-  if (exact_->active()) return end_exact_step(model);
+  if (exact_->in_exact_start()) return end_exact_step(model);
   const bool has_reduction = exchange_->take_reduction();
   if (needs_gradients() && !std::exchange(position_.has_gradient, false) && !has_reduction)
     return fail(Errc::invalid_argument,
@@ -241,7 +194,7 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
   data_->set_model(model.view());
   exchanged_ = false;
   std::optional<StreamGuard> stream;
-  const bool offers = !next_step_exchanges() && needs_snapshot();
+  const bool offers = !next_step_exchanges() && data_->needs_snapshot();
   if (!overlaps_on_device() || next_step_exchanges() || offers) {
     if (overlaps_on_device()) {
       exchange_->use_idle_time(model.stream);
@@ -257,7 +210,7 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
   GOSSAMER_TRY(layerwise_->require_none_pending());
   GOSSAMER_TRY(peers_->poll());
   if (next_step_exchanges() && !layerwise_->in_step()) GOSSAMER_TRY(topology_->prepare_round());
-  state_->mark_modified();
+  position_.mixers_used = true;
   exchanged_ = schedule_.exchanges_after(++position_.step);
   if (layerwise_->in_step()) {
     GOSSAMER_TRY(layerwise_->end_step(model.view()));
@@ -266,29 +219,6 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
     if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
   }
   return offers ? exchange_->offer_model() : Result<>();
-}
-
-Result<> ExchangeSession::check_model(Vector model) {
-  GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
-  const StreamGuard stream(*data_, model);
-  data_->set_model(model.view());
-  return data_->check_update(model.view(), 0, true);
-}
-
-Result<> ExchangeSession::accept_model(Vector model) {
-  GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
-  const StreamGuard stream(*data_, model);
-  return data_->accept_model(model.view(), position_.step > 0);
-}
-
-void ExchangeSession::save_weight_scales(Writer& to) {
-  const auto guard = data_->lock();
-  data_->update_guard().save(to);
-}
-
-void ExchangeSession::load_weight_scales(Reader& from) {
-  const auto guard = data_->lock();
-  data_->update_guard().load(from);
 }
 
 Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
@@ -319,45 +249,11 @@ Result<> ExchangeSession::set_topology(const TopologySpec& topology) {
   return topology_->restarts_mixers() ? state_->restart_on_new_graph() : Result<>();
 }
 
-Result<std::vector<LinkEstimate>> ExchangeSession::measure_links() {
-  GOSSAMER_TRY(position_.require(SessionStage::training, "links()"));
-  GOSSAMER_TRY(group_->require_fixed("measuring the links", Errc::invalid_argument));
-  const CallChecker::Scope call(*calls_, "links()");
-  // Payloads in flight would delay the probes.
-  if (!layerwise_->in_step()) GOSSAMER_TRY(wait_->for_rounds());
-  return probe_links(*world_, *data_, *peers_, *collectives_);
-}
-
 Result<> ExchangeSession::poll() {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "poll()"));
-  GOSSAMER_TRY(admit_former_members());
+  GOSSAMER_TRY(admission_->admit_former_members());
   return peers_->poll(true);
-}
-
-std::vector<PeerId> ExchangeSession::state_requests() const {
-  const auto turn = peers_->exclude_background();
-  const auto guard = data_->lock();
-  return peers_->elastic()->state_requests();
-}
-
-Result<> ExchangeSession::send_state(std::span<const PeerId> peers) {
-  const auto turn = peers_->exclude_background();
-  {
-    const auto guard = data_->lock();
-    GOSSAMER_TRY(peers_->elastic()->serve_state(peers));
-  }
-  return peers_->poll();
-}
-
-bool ExchangeSession::view_is_changing() const {
-  const auto turn = peers_->exclude_background();
-  return peers_->elastic()->changing();
-}
-
-ViewStart ExchangeSession::admission() const {
-  const auto turn = peers_->exclude_background();
-  return peers_->elastic()->admission();
 }
 
 Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
@@ -366,16 +262,16 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
   GOSSAMER_TRY(data_->check_update(model.view(), 0, true));
-  GOSSAMER_TRY(admit_former_members());
-  if (exact_->averages()) GOSSAMER_TRY(exact_->finish());
+  GOSSAMER_TRY(admission_->admit_former_members());
+  if (exact_->averages_exactly()) GOSSAMER_TRY(exact_->finish());
   position_.stage = SessionStage::finishing;
   calls_->neighbours().close();
   GOSSAMER_TRY(peers_->poll());
   GOSSAMER_TRY(exchange_->offer_model());
   GOSSAMER_TRY(exchange_->drain(lr));
   GOSSAMER_TRY(serve_remaining_rounds(lr));
-  GOSSAMER_TRY(confirm(calls_->graphs()));
-  GOSSAMER_TRY(confirm(calls_->neighbours()));
+  GOSSAMER_TRY(wait_->for_confirmation(calls_->graphs()));
+  GOSSAMER_TRY(wait_->for_confirmation(calls_->neighbours()));
   // Wait for delivery so that stats() is final, and stop admitting peers, which would change the models.
   GOSSAMER_TRY(wait_->for_control([this](Engine& engine) {
     return engine.drained() && (!peers_->elastic() || peers_->elastic()->close());
@@ -401,7 +297,7 @@ Result<> ExchangeSession::average(Vector own, Vector mean) {
   GOSSAMER_TRY(layerwise_->require_none_pending());
   const StreamGuard stream(*data_, own);
   const CallChecker::Scope call(*calls_, fmt::format("average() of {} elements", own.size));
-  if (!in_dry_run()) {
+  if (!admission_->in_dry_run()) {
     const Result<> status = collectives_->average(own.span(), mean.span());
     if (!group_->is_isolated(status)) return status;
   }
@@ -412,7 +308,7 @@ Result<> ExchangeSession::average(Vector own, Vector mean) {
 
 Result<> ExchangeSession::average_statistic(Vector own, Vector mean) {
   const auto turn = peers_->exclude_background();
-  if (position_.stage != SessionStage::training || !exact_->averages() || peers_->is_elastic())
+  if (position_.stage != SessionStage::training || !exact_->averages_exactly() || peers_->is_elastic())
     return average(own, mean);
   if (!own.segments.empty() || !mean.segments.empty())
     return fail(Errc::invalid_argument, "average_statistic() needs fp32 arrays");
@@ -420,108 +316,6 @@ Result<> ExchangeSession::average_statistic(Vector own, Vector mean) {
   GOSSAMER_TRY(data_->check_vector(mean, 1));
   const StreamGuard stream(*data_, own);
   return exact_->average_statistic(own.span(), mean.span());
-}
-
-Result<> ExchangeSession::flush(Vector model, double lr) {
-  const auto turn = peers_->exclude_background();
-  GOSSAMER_TRY(check_step_call("flush()", model));
-  if (in_dry_run()) return {};
-  const StreamGuard stream(*data_, model);
-  data_->set_model(model.view());
-  if (!is_free_running(options_.exchange)) return layerwise_->in_step() ? Result<>() : wait_->for_rounds();
-  const CallChecker::Scope call(*calls_, "flush()");
-  const Result<> status = state_->flush(lr);
-  return group_->is_isolated(status) ? Result<>() : status;
-}
-
-Result<> ExchangeSession::offer(Vector model) {
-  const auto turn = peers_->exclude_background();
-  if (exact_->active() || !needs_snapshot()) return {};
-  GOSSAMER_TRY(check_step_call("offer()", model));
-  const StreamGuard stream(*data_, model);
-  data_->set_model(model.view());
-  state_->mark_modified();
-  return exchange_->offer_model();
-}
-
-Result<> ExchangeSession::save(Vector model, double lr, Writer& to) {
-  const auto turn = peers_->exclude_background();
-  if (peers_->is_elastic()) return save_momentum(options_.exchange, layout_, *data_, to);
-  GOSSAMER_TRY(check_step_call("save()", model));
-  const StreamGuard stream(*data_, model);
-  const CallChecker::Scope call(*calls_, "save()");
-  data_->set_model(model.view());
-  GOSSAMER_TRY(state_->flush(lr));
-  GOSSAMER_TRY(exchange_->prepare_save());
-  GOSSAMER_TRY(collectives_->barrier());
-  GOSSAMER_TRY(write_algorithm_state(to));
-  GOSSAMER_TRY(collectives_->barrier());  // no peer may start a round while another is still saving
-  GOSSAMER_TRY(confirm(calls_->graphs()));
-  saved_step_ = position_.step;
-  return {};
-}
-
-Result<bool> ExchangeSession::settle(Vector model, double lr, Time deadline) {
-  const auto turn = peers_->exclude_background();
-  GOSSAMER_TRY(check_step_call("settle()", model));
-  const StreamGuard stream(*data_, model);
-  data_->set_model(model.view());
-  return exchange_->settle(lr, deadline);
-}
-
-Result<> ExchangeSession::save_settled(Vector model, Writer& to) {
-  const auto turn = peers_->exclude_background();
-  GOSSAMER_TRY(check_step_call("save_settled()", model));
-  const StreamGuard stream(*data_, model);
-  data_->set_model(model.view());
-  exchange_->apply(data_->model());
-  return write_algorithm_state(to);
-}
-
-Result<> ExchangeSession::write_algorithm_state(Writer& to) {
-  return state_->write(group_->rank(),
-                       {position_.step, schedule_.local_steps, schedule_.local_sgd_start_step,
-                        topology_->saved(), exact_->optimizers_agree()},
-                       to);
-}
-
-Result<> ExchangeSession::load(Reader& from) {
-  const auto turn = peers_->exclude_background();
-  GOSSAMER_TRY(position_.require(SessionStage::training, "load()"));
-  if (!state_->is_initial() || joining())
-    return fail(Errc::invalid_argument, "the algorithm state can be loaded only once, before the first step");
-  const CallChecker::Scope call(*calls_, "load()");
-  if (peers_->is_elastic()) return load_momentum(options_.exchange, layout_, *data_, *collectives_, from);
-  const auto restore_graph = [this](const std::string& graph) -> Result<bool> {
-    GOSSAMER_TRY(topology_->restore(graph));
-    return !graph.empty() && topology_->restarts_mixers();
-  };
-  GOSSAMER_TRY_ASSIGN(const auto saved, state_->load(group_->rank(), from, restore_graph));
-  position_.step = saved.step;
-  if (saved.optimizers_agree) exact_->set_optimizers_agree();
-  schedule_.local_steps = saved.local_steps;
-  schedule_.local_sgd_start_step = saved.local_sgd_start_step;
-  return {};
-}
-
-Result<> ExchangeSession::reset_algorithm(Vector model, std::optional<std::uint64_t> step) {
-  const auto turn = peers_->exclude_background();
-  GOSSAMER_TRY(check_step_call("reset_algorithm()", model));
-  if (!state_->is_initial() || joining())
-    GOSSAMER_TRY(group_->require_fixed("replacing the weights during training", Errc::unsupported));
-  if (layerwise_->in_step())
-    return fail(Errc::invalid_argument,
-                "the weights cannot be replaced during a layerwise exchange; finish the step first");
-  const StreamGuard stream(*data_, model);
-  const CallChecker::Scope call(*calls_, "reset_algorithm()");
-  data_->set_model(model.view());
-  GOSSAMER_TRY(data_->accept_model(model.view(), step.value_or(position_.step) > 0));
-  GOSSAMER_TRY(state_->reset_algorithm());
-  position_.step = step.value_or(position_.step);
-  if (!peers_->elastic()) return {};
-  peers_->elastic()->set_base_step(position_.step);
-  continue_momentum_warmup(options_.exchange, *data_, position_.step);
-  return {};
 }
 
 SessionStats ExchangeSession::stats() const {
@@ -537,7 +331,7 @@ SessionStats ExchangeSession::stats() const {
 
 Result<> ExchangeSession::leave() {
   const auto turn = peers_->exclude_background();
-  if (position_.stage != SessionStage::training || saved_step_ != position_.step)
+  if (position_.stage != SessionStage::training || !state_->is_saved())
     GOSSAMER_TRY(position_.require(SessionStage::finished, "leave()"));
   GOSSAMER_TRY(wait_->for_delivery());
   position_.stage = SessionStage::leaving;
@@ -573,17 +367,6 @@ bool ExchangeSession::overlaps_on_device() const {
          (options_.exchange.overlap == Overlap::delayed || is_free_running(options_.exchange));
 }
 
-bool ExchangeSession::needs_snapshot() const {
-  return data_->traits().asynchronous && data_->lock()->needs_snapshot();
-}
-
-// Waits until the other peers have confirmed this peer's choices, and fails if they made other ones.
-Result<> ExchangeSession::confirm(ChoiceChecker& choices) {
-  choices.flush();
-  GOSSAMER_TRY(calls_->check());
-  return wait_->for_control([&] { return choices.confirmed(); });
-}
-
 Result<> ExchangeSession::check_step_call(std::string_view call, Vector vector) const {
   GOSSAMER_TRY(position_.require(SessionStage::training, call));
   GOSSAMER_TRY(layerwise_->require_none_pending());
@@ -598,101 +381,26 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
   const CallChecker::Scope call(*calls_, "start()");
   data_->set_model(model.view());
   if (peers_->is_elastic()) peers_->start_elastic(*state);
-  GOSSAMER_TRY(joining() ? wait_for_admission() : state_->broadcast_initial_model(peers_->root()));
-  if (options_.former_run && !joining()) GOSSAMER_TRY(wait_for_former_members());
+  if (group_->joining()) {
+    GOSSAMER_TRY(admission_->wait_for_admission());
+    const Elastic& elastic = *peers_->elastic();
+    if (elastic.member()) continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
+  } else {
+    GOSSAMER_TRY(state_->broadcast_initial_model(peers_->root()));
+    if (options_.former_run) GOSSAMER_TRY(admission_->wait_for_former_members());
+  }
   world_->probe_listener = {};  // all peers have finished their connectivity checks
-  logs_transport_ = !joining() && !options_.former_run && options_.log && !options_.hub;
-  position_ = {.stage = SessionStage::training, .step = state ? state->step() : 0};
-  if (joining() && state->wants_dry_run()) position_.stage = SessionStage::dry_run;
-  GOSSAMER_TRY(accept_model(model));
+  logs_transport_ = !group_->joining() && !options_.former_run && options_.log && !options_.hub;
+  position_.stage = SessionStage::training;
+  position_.step = state ? state->step() : 0;
+  // A dry run may have set these.
+  position_.has_gradient = false;
+  position_.step_offset = 0;
+  if (group_->joining() && state->wants_dry_run()) position_.stage = SessionStage::dry_run;
+  GOSSAMER_TRY(model_guard_->accept(model));
   GOSSAMER_TRY(peers_->poll());
   peers_->start_background();
   return {};
-}
-
-// The state is not sent before there is a quorum, so that the others can still form the run if this fails.
-Result<> ExchangeSession::wait_for_former_members() {
-  const std::vector<PeerId>& members = options_.former_run->members;
-  const auto is_back = [this](PeerId peer) { return group_->alive(peer); };
-  const TimeoutOptions& timeouts = options_.exchange.timeouts;
-  const Time deadline = world_->clock->now() + std::min(timeouts.join, timeouts.rejoin);
-  GOSSAMER_TRY(
-      wait_->for_control([&] { return has_quorum(members, is_back) || world_->clock->now() > deadline; }));
-  awaits_former_members_ = has_quorum(members, is_back);
-  if (awaits_former_members_) return {};
-  return fail(Errc::evicted, fmt::format("only {} of the {} former members have returned; restart the others "
-                                         "within timeouts.rejoin, for example with membership.restarts",
-                                         std::ranges::count_if(members, is_back), members.size()));
-}
-
-// Keeps the peer that has formed the run again from training or finishing alone. It stops waiting once it
-// sends nothing, because a late peer may have asked a member that is blocked by this one.
-Result<> ExchangeSession::admit_former_members() {
-  if (!std::exchange(awaits_former_members_, false) || options_.slice) return {};  // a node waits as a whole
-  ProgressTimeout timeout(*world_->clock, options_.exchange.timeouts.stall);
-  Result<> status;
-  GOSSAMER_TRY(wait_->for_caller([&] {
-    status = peers_->poll(true);
-    return !status ||
-           has_quorum(options_.former_run->members, [this](PeerId peer) { return group_->member(peer); }) ||
-           timeout.expired(data_->stats().bytes_sent);
-  }));
-  return status;
-}
-
-Result<> ExchangeSession::wait_for_admission() {
-  Elastic& elastic = *peers_->elastic();
-  const TimeoutOptions& timeouts = options_.exchange.timeouts;
-  const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
-  ProgressTimeout timeout(*world_->clock, limit);
-  const Time began = world_->clock->now();
-  bool is_awaited = false;
-  if (in_dry_run() && !peers_->missed_run()) GOSSAMER_TRY(peers_->poll());  // sends the request
-  const Result<> status = wait_->for_control([&](Engine& engine) {
-    // The donor may evaluate for any time, but could be blocked forever by a member that waits for this peer.
-    is_awaited |= !group_->receive(kPausedTopic).empty();
-    const bool may_be_blocked = is_awaited && world_->clock->now() - began > timeouts.hang;
-    if (elastic.awaits_offer() && !may_be_blocked) timeout.restart();
-    return peers_->missed_run() || elastic.member() || elastic.defers_admission() ||
-           (options_.slice && elastic.has_state()) || timeout.expired(engine.transfers().bytes_received());
-  });
-  {
-    const auto guard = data_->lock();
-    elastic.stop_receiving();
-  }
-  GOSSAMER_TRY(status);
-  GOSSAMER_TRY(group_->leave_if_run_missed());
-  if (elastic.defers_admission()) return wait_->for_delivery();  // of the acknowledgements
-  if (options_.slice && elastic.has_state()) GOSSAMER_TRY(apply_with_node());
-  if (!elastic.member())
-    return fail(Errc::timed_out,
-                fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
-                            "making progress, or increase timeouts.join",
-                            std::round(seconds(world_->clock->now() - began))));
-  continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
-  peers_->notify(
-      {Event::Kind::joined, group_->rank(),
-       fmt::format("member of view {} from round {} on", elastic.view().number, data_->stats().next_round)});
-  return {};
-}
-
-// The members wait for a node whose leader they have admitted. If this session cannot admit it too, as after
-// its last step, it must leave soon. A view takes at most as long as the eviction of a silent member.
-Result<> ExchangeSession::apply_with_node() {
-  Elastic& elastic = *peers_->elastic();
-  GOSSAMER_TRY_ASSIGN(const ViewStart earliest, options_.slice->agree_on_start(elastic.state_step()));
-  {
-    const auto guard = data_->lock();
-    elastic.apply(earliest);
-  }
-  GOSSAMER_TRY(peers_->poll());
-  const TimeoutOptions& timeouts = options_.exchange.timeouts;
-  const Time deadline = world_->clock->now() + timeouts.heartbeat + timeouts.stall;
-  GOSSAMER_TRY(wait_->for_control(
-      [&] { return peers_->missed_run() || elastic.member() || world_->clock->now() > deadline; }));
-  GOSSAMER_TRY(group_->leave_if_run_missed());
-  if (elastic.member()) return {};
-  return fail(Errc::evicted, "the running nodes did not admit all processes of this node");
 }
 
 Result<> ExchangeSession::average_exact_gradient(Vector gradient) {
@@ -700,7 +408,7 @@ Result<> ExchangeSession::average_exact_gradient(Vector gradient) {
   GOSSAMER_TRY(data_->check_memory_kind(gradient));
   const StreamGuard stream(*data_, gradient);
   position_.has_gradient = exchanges_gradients();
-  if (exchanges_gradients()) state_->mark_modified();
+  if (exchanges_gradients()) position_.mixers_used = true;
   const Result<> status = exact_->average_gradient(gradient.view());
   return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
 }
@@ -710,10 +418,11 @@ Result<> ExchangeSession::end_exact_step(Vector model) {
   data_->set_model(model.view());
   exchanged_ = false;
   GOSSAMER_TRY(data_->check_update(model.view(), 0, true));
-  state_->mark_modified();
+  position_.mixers_used = true;
   GOSSAMER_TRY(exact_->end_step());
   exchanged_ = true;
-  return exact_->active() ? Result<>() : exchange_->offer_model();  // it may now pause while others continue
+  return exact_->in_exact_start() ? Result<>()
+                                  : exchange_->offer_model();  // it may now pause while others continue
 }
 
 // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The

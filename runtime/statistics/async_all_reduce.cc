@@ -84,7 +84,7 @@ Result<> AsyncAllReduce::begin(Reducible& reducible, std::uint64_t step, bool in
     rewinds_ += samples_are_aligned(session_);  // otherwise, only some peers may go back
     last_ = 0;
   }
-  if (last_ == 0 && session_.joining()) first_ = step;
+  if (last_ == 0 && session_.group().joining()) first_ = step;
   reducible.publish(step, samples_are_aligned(session_));
   contribute(reducible, step);
   const std::uint64_t full_lag = kStepsPerStage * stages_.size();

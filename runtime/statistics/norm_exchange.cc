@@ -149,7 +149,7 @@ Result<> NormExchange::answer() {
   const bool aligned = samples_are_aligned(session_);
   for (const auto& [peer, request] : std::exchange(requests_, {})) {
     // A new member cannot start before the others have reached a step boundary.
-    const bool is_new = position_.step == 0 && session_.joining();
+    const bool is_new = position_.step == 0 && session_.group().joining();
     // A request that arrives before finish() must get the same answer as one that arrives after it.
     const bool has_passed = aligned ? position_ > request.position : !finished_;
     if (const Offer* const offer = find(request))

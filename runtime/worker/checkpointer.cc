@@ -199,8 +199,10 @@ Result<> Checkpointer::try_to_save_cut(std::uint32_t keep) {
   Writer algorithm;
   const CheckpointCoordinator::Cut cut{
       .settle =
-          [&](Time deadline) { return session.settle(peer_.model(), peer_.last_lr.value_or(0), deadline); },
-      .capture = [&] { return session.save_settled(peer_.model(), algorithm); }};
+          [&](Time deadline) {
+            return session.algorithm_state().settle(peer_.model(), peer_.last_lr.value_or(0), deadline);
+          },
+      .capture = [&] { return session.algorithm_state().save_settled(peer_.model(), algorithm); }};
   GOSSAMER_TRY_ASSIGN(const bool complete, coordinator_->try_cut(directory_, peer_.progress.step(), cut));
   GOSSAMER_TRY(peer_.gather_model());
   if (!complete) return peer_.state->model_changed();
@@ -308,13 +310,13 @@ void Checkpointer::save_uneven_end() {
 // Writes what a peer needs even if it cannot use the rest of the algorithm state.
 void Checkpointer::write_history(Writer& to) const {
   SavedPosition{peer_.progress.step(), peer_.steps, collectives_}.save(to);
-  peer_.session->save_weight_scales(to);
+  peer_.session->model_guard().save_scales(to);
 }
 
 // Restores the scales of the weights. The caller decides whether the position applies.
 SavedPosition Checkpointer::read_history(Reader& from) {
   const SavedPosition position = SavedPosition::load(from);
-  peer_.session->load_weight_scales(from);
+  peer_.session->model_guard().load_scales(from);
   return position;
 }
 
@@ -328,7 +330,7 @@ void Checkpointer::count_collectives() {
 Result<> Checkpointer::save_algorithm_state(Writer& to) {
   to.text(run_);
   write_history(to);
-  return peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), to);
+  return peer_.session->algorithm_state().save(peer_.model(), peer_.last_lr.value_or(0), to);
 }
 
 Result<> Checkpointer::load_algorithm_state(Reader& from) {
@@ -346,8 +348,8 @@ Result<> Checkpointer::load_algorithm_state(Reader& from) {
 
 Result<> Checkpointer::read_algorithm_state(Reader& from) {
   const SavedPosition saved = read_history(from);
-  if (peer_.elastic()) GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), saved.own_step));
-  GOSSAMER_TRY(peer_.session->load(from));
+  if (peer_.elastic()) GOSSAMER_TRY(peer_.session->algorithm_state().reset(peer_.model(), saved.own_step));
+  GOSSAMER_TRY(peer_.session->algorithm_state().load(from));
   peer_.set_step(saved.own_step);
   collectives_ = saved.collectives;
   peer_.progress.set_step(saved.job_step);
@@ -460,12 +462,12 @@ Result<> Checkpointer::restore_algorithm(const ResumePoint& point) {
     // Asynchronous peers share the work by the steps that each has really taken.
     const SavedPosition position = point.own.own_position ? saved : SavedPosition{peer_.steps, peer_.steps};
     peer_.set_step(position.own_step);
-    GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), position.own_step));
+    GOSSAMER_TRY(peer_.session->algorithm_state().reset(peer_.model(), position.own_step));
     peer_.progress.set_step(position.job_step);
     GOSSAMER_TRY(peer_.progress.resume());
   }
   if (peer_.elastic() && point.manifest.settings == describe_run().settings)
-    GOSSAMER_TRY(peer_.session->load(algorithm));
+    GOSSAMER_TRY(peer_.session->algorithm_state().load(algorithm));
   GOSSAMER_TRY(peer_.accept_model());
   const std::uint64_t total = peer_.options.reporter.length.steps;
   if (peer_.is_root())
@@ -499,7 +501,7 @@ void Checkpointer::record_run_id() {
 }
 
 Result<bool> Checkpointer::start_or_join(const std::function<Result<>()>& start) {
-  while (!peer_.session->joining()) {
+  while (!peer_.session->group().joining()) {
     const Result<> status = peer_.options.local_group.agree(start());
     if (status) return true;
     if (status.error().code != Errc::evicted) return Failure(status.error());
@@ -515,7 +517,7 @@ Result<StateSource> Checkpointer::resume(const std::string& directory) {
 }
 
 Result<StateSource> Checkpointer::resume_as(const std::string& directory, StartMode mode) {
-  if (!peer_.session->joining() && (peer_.state == nullptr || peer_.has_stepped() || peer_.steps > 0))
+  if (!peer_.session->group().joining() && (peer_.state == nullptr || peer_.has_stepped() || peer_.steps > 0))
     return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
   StateSource source = StateSource::none;
   const auto load = [&]() -> Result<> {
@@ -542,7 +544,7 @@ Result<StateSource> Checkpointer::continue_in(const std::string& directory) {
   if (!directory_.empty()) return StateSource::none;
   GOSSAMER_TRY(claim(directory));
   // The script may still choose another directory, so check_job() waits for the step boundary.
-  if (peer_.session->joining())
+  if (peer_.session->group().joining())
     return check_joiner_directory(directory).map([] { return StateSource::peer; });
   if (!peer_.has_stepped() && peer_.steps == 0)
     return resume_as(directory, peer_.options.overwrite ? StartMode::overwrites : StartMode::continues);
@@ -558,7 +560,7 @@ Result<StateSource> Checkpointer::continue_in(const std::string& directory) {
 }
 
 Result<bool> Checkpointer::start_from(const std::string& directory) {
-  if (resumed_step_ || peer_.session->joining()) return false;
+  if (resumed_step_ || peer_.session->group().joining()) return false;
   if (peer_.has_stepped() || peer_.steps > 0)
     return fail(Errc::invalid_argument, "start_from() must be called before the first step");
   return start_or_join([&]() -> Result<> {
@@ -570,7 +572,7 @@ Result<bool> Checkpointer::start_from(const std::string& directory) {
                                                directory));
     if (const auto loaded = peer_.state->load(point->state, StateSource::weights); !loaded)
       return fail(checkpoint_path(directory, point->manifest.step), loaded.error());
-    GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model()));
+    GOSSAMER_TRY(peer_.session->algorithm_state().reset(peer_.model()));
     GOSSAMER_TRY(peer_.accept_model());
     if (peer_.is_root())
       peer_.log.info("beginning a new run at step 0 with the weights of step {} in {}", point->manifest.step,
@@ -580,7 +582,7 @@ Result<bool> Checkpointer::start_from(const std::string& directory) {
 }
 
 Result<bool> Checkpointer::start_at(std::uint64_t step) {
-  if (resumed_step_ || peer_.session->joining()) return false;
+  if (resumed_step_ || peer_.session->group().joining()) return false;
   if (peer_.has_stepped() || peer_.steps > 0)
     return fail(Errc::invalid_argument, "start_at() must be called before the first step");
   const std::string own = std::to_string(step);
@@ -597,7 +599,7 @@ Result<bool> Checkpointer::start_at(std::uint64_t step) {
 
   return start_or_join([&]() -> Result<> {
     peer_.set_step(step);
-    GOSSAMER_TRY(peer_.session->reset_algorithm(peer_.model(), step));
+    GOSSAMER_TRY(peer_.session->algorithm_state().reset(peer_.model(), step));
     GOSSAMER_TRY(peer_.progress.resume());
     GOSSAMER_TRY(peer_.accept_model());
     if (peer_.is_root())
@@ -612,7 +614,7 @@ Result<bool> Checkpointer::start_at(std::uint64_t step) {
 // Only the root takes the lock. Directories inside the output directory are covered by its lock.
 Result<std::optional<DirectoryLock>> Checkpointer::lock_directory(const std::string& directory) const {
   const bool covered = !peer_.output_dir().empty() && (directory + "/").starts_with(peer_.output_dir() + "/");
-  if (!peer_.is_root() || peer_.session->joining() || covered) return std::optional<DirectoryLock>();
+  if (!peer_.is_root() || peer_.session->group().joining() || covered) return std::optional<DirectoryLock>();
   auto lock = DirectoryLock::take(directory);
   if (!lock) return fail("cannot use the checkpoint directory", lock.error());
   return std::optional(std::move(*lock));
@@ -628,7 +630,7 @@ Result<> Checkpointer::claim(const std::string& directory) {
   if (!directory.empty() && peer_.config.checkpoint.enabled() && !peer_.config.simulated)
     GOSSAMER_TRY(check_storage(directory));
   directory_ = directory;
-  if (!tracks_directories() || peer_.session->joining() || peer_.has_stepped()) return {};
+  if (!tracks_directories() || peer_.session->group().joining() || peer_.has_stepped()) return {};
   return member_directories_.share(peer_.session->group(), directory, peer_.log);
 }
 
@@ -637,7 +639,7 @@ Result<> Checkpointer::write_state(StateFileWriter& file, bool with_algorithm) {
   GOSSAMER_TRY(write_training_state(file));
   if (!with_algorithm) return {};
   Writer algorithm(file);
-  return peer_.session->save(peer_.model(), peer_.last_lr.value_or(0), algorithm);
+  return peer_.session->algorithm_state().save(peer_.model(), peer_.last_lr.value_or(0), algorithm);
 }
 
 // Writes everything that precedes the session's part.

@@ -71,7 +71,7 @@ void PeerContext::set_step(std::uint64_t step) {
 
 Result<> PeerContext::flush(double lr) {
   if (config.synchronization.mode == Synchronization::sync) return {};
-  GOSSAMER_TRY(session->flush(model(), lr));
+  GOSSAMER_TRY(session->algorithm_state().flush(model(), lr));
   return gather_model();
 }
 
@@ -89,7 +89,7 @@ Result<> PeerContext::check_recent_state() {
 }
 
 Result<> PeerContext::check_weights_and_state() {
-  GOSSAMER_TRY(session->check_model(model()));
+  GOSSAMER_TRY(session->model_guard().check(model()));
   return check_state();
 }
 
@@ -102,7 +102,7 @@ Result<> PeerContext::accept_state() {
 }
 
 Result<> PeerContext::accept_model() {
-  GOSSAMER_TRY(session->accept_model(model()));
+  GOSSAMER_TRY(session->model_guard().accept(model()));
   return accept_state();
 }
 

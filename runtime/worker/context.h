@@ -40,7 +40,7 @@ class PeerContext {
   bool is_root() const { return session->group().rank() == 0 && options.local_group.is_leader(); }
   bool has_stepped() const { return stage != PeerStage::ready; }
   bool finished() const { return stage == PeerStage::finished || stage == PeerStage::saved; }
-  bool in_dry_run() const { return session && session->in_dry_run(); }
+  bool in_dry_run() const { return session && session->admission().in_dry_run(); }
   std::size_t member_count() const;
   // Whether to act on a stop request. The processes of an elastic node do so at the same step boundary.
   bool stops() const { return node_membership ? node_membership->stops() : stop_requested.load(); }

@@ -28,7 +28,8 @@ Result<bool> Evaluator::begin(Attendance attendance) {
   const bool synchronous = schedule.mode == Synchronization::sync;
   const bool in_lockstep = synchronous && schedule.backup_workers == 0;
   if (attendance == Attendance::alone || (attendance == Attendance::optional && !in_lockstep)) return false;
-  if (synchronous && !peer_.finished()) GOSSAMER_TRY(unless_evicted(peer_.session->flush(peer_.model(), 0)));
+  if (synchronous && !peer_.finished())
+    GOSSAMER_TRY(unless_evicted(peer_.session->algorithm_state().flush(peer_.model(), 0)));
   if (peer_.options.evaluation_observer) peer_.options.evaluation_observer->rounds_completed();
   if (attendance == Attendance::optional && !peer_.elastic()) {
     // A collective would not do, because a peer that has finished must keep serving the rounds of the others.

@@ -112,7 +112,8 @@ Evaluation Finalizer::evaluate(const FinishOptions& options, ModelKind kind) {
 
 // As with DDP's join(), the replica that had the most data has applied every update.
 Result<std::optional<PeerId>> Finalizer::final_source() {
-  if (peer_.session->server() || !peer_.session->exchanges_gradients()) return peer_.session->server();
+  if (peer_.session->group().server() || !peer_.session->exchanges_gradients())
+    return peer_.session->group().server();
   GOSSAMER_TRY_ASSIGN(const auto texts,
                       peer_.session->group().all_gather(std::to_string(peer_.steps + 1)));  // absent: 0
   const auto steps_of = [](const std::string& text) { return std::strtoull(text.c_str(), nullptr, 10); };
@@ -124,7 +125,7 @@ Result<FinalModel> Finalizer::combine(Vector result) {
   const auto combined =
       combine_models(*peer_.session, peer_.device.get(), peer_.model(), peer_.slice(result), source);
   // The replica with the most steps has failed, so the next one takes its place.
-  if (!combined && combined.error().code == Errc::not_found && !peer_.session->server())
+  if (!combined && combined.error().code == Errc::not_found && !peer_.session->group().server())
     return combine(result);
   GOSSAMER_TRY_ASSIGN(double squared, combined);
   if (pruned_ && !source) GOSSAMER_TRY(pruned_->restore(*peer_.session, peer_.slice(result)));

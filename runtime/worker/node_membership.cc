@@ -123,7 +123,7 @@ Result<> NodeMembership::connect(SessionOptions options,
     if (!joined && route.kind == Route::Kind::joins && joined.error().code == Errc::peer_gone)
       joined = fail(Errc::evicted, fmt::format("node {} failed before it could send the state", donor_));
     // The others would wait for the leader in their first step, and so never admit this process.
-    if (joined && route.kind != Route::Kind::joins && peer_.session->joining())
+    if (joined && route.kind != Route::Kind::joins && peer_.session->group().joining())
       joined =
           fail(Errc::timed_out,
                fmt::format("the run has started without local rank {} of this node; restart the node, or "
@@ -133,9 +133,9 @@ Result<> NodeMembership::connect(SessionOptions options,
   }
   if (route.kind == Route::Kind::joins) {
     // To the other processes, a donor that has finished looks like one that has failed. The leader was
-    // connected during their attempts, so a wait of its session fails if the run has ended.
+    // connected during their attempts, so its session knows whether the run has ended.
     GOSSAMER_TRY(group.all_gather(""));
-    if (group.is_leader()) joined = peer_.session->group().wait([] { return true; });
+    if (group.is_leader()) joined = peer_.session->group().leave_if_run_missed();
   }
   GOSSAMER_TRY(group.agree(std::move(joined)));
   if (route.kind == Route::Kind::forms_again && group.is_leader())
@@ -158,7 +158,7 @@ Result<> NodeMembership::combine_former_runs(FormerRun& own) const {
 
 // Runs on the leader, which has a session. `listeners` has a free port of each process.
 Result<NodeMembership::Route> NodeMembership::find_route(const std::vector<std::string>& listeners) {
-  if (peer_.session->joining()) return find_donor();
+  if (peer_.session->group().joining()) return find_donor();
   if (peer_.options.session.former_run) return Route{Route::Kind::forms_again};
   return share_rendezvous(listeners);
 }
@@ -246,8 +246,8 @@ Result<ViewStart> NodeMembership::agree_on_start(std::uint64_t state_step) {
 Result<> NodeMembership::started() {
   const LocalGroup& group = peer_.options.local_group;
   const ExchangeSession& session = *peer_.session;
-  if (session.joining()) {
-    const std::string own = pack_start(session.admission());
+  if (session.group().joining()) {
+    const std::string own = pack_start(session.admission().view_start());
     if (group.is_leader()) GOSSAMER_TRY(group.all_gather(own));
     GOSSAMER_TRY_ASSIGN(const auto starts, group.all_gather(own));
     if (!are_equal(starts))
@@ -303,9 +303,9 @@ Result<NodeMembership::Report> NodeMembership::make_report() {
                                             : Report::kAbsent;
   offer_state(!peer_.stop_requested);
   if (peer_.options.local_group.is_leader())
-    report.waits |=
-        session.view_is_changing() && report.standings.find(Report::kJoining) != std::string::npos;
-  for (const PeerId peer : session.state_requests()) report.standings[peer] = Report::kRequesting;
+    report.waits |= session.admission().view_is_changing() &&
+                    report.standings.find(Report::kJoining) != std::string::npos;
+  for (const PeerId peer : session.admission().state_requests()) report.standings[peer] = Report::kRequesting;
   return report;
 }
 
@@ -331,7 +331,7 @@ Result<> NodeMembership::poll() {
       if (std::ranges::all_of(reports, has_request)) receivers.push_back(peer);
       waits |= decided[peer] == Report::kMember && std::ranges::any_of(reports, lacks_view);
     }
-    if (!receivers.empty()) GOSSAMER_TRY(peer_.session->send_state(receivers));
+    if (!receivers.empty()) GOSSAMER_TRY(peer_.session->admission().send_state(receivers));
     if (!waits) return {};
     const Time until = peer_.clock.now() + kPause;
     GOSSAMER_TRY(peer_.session->group().wait([&] { return peer_.clock.now() >= until; }));

@@ -105,10 +105,10 @@ Duration Recovery::next_rejoin_delay() {
 Result<> Recovery::reconnect(Reader algorithm, const MemberList& members) {
   const Result<> connected = hooks_.connect();
   const bool no_member_left =
-      connected ? !peer_.session->joining() : connected.error().code == Errc::peer_gone;
+      connected ? !peer_.session->group().joining() : connected.error().code == Errc::peer_gone;
   if (no_member_left) checkpoints_.record_no_members(members);
   GOSSAMER_TRY(connected);
-  if (peer_.session->joining()) return hooks_.start();
+  if (peer_.session->group().joining()) return hooks_.start();
 
   peer_.log.warn("no member is left; waiting for the former members, to continue from step {}",
                  peer_.progress.step());

@@ -33,7 +33,7 @@ class ScriptHost {
   virtual void before_gradient(const ExchangeSession& session, std::optional<std::size_t> bucket) = 0;
   virtual void before_update() = 0;
   virtual void before_step() = 0;
-  // The same for ExchangeSession::begin_gradient() and add_gradient(). `missing` is the share of the gradient
+  // The same for ExactSteps::begin_gradient() and add_gradient(). `missing` is the share of the gradient
   // that does not exist yet.
   virtual void before_part(double missing) = 0;
 };

@@ -25,7 +25,7 @@ UpdateRule::UpdateRule(Worker& worker, LrScaleEstimator& estimator, Layout layou
 const Multipliers& UpdateRule::multipliers(const Normalization& normalization, double spike_share) {
   normalization_ = normalization;
   multipliers_ = {.second_moment = normalization.second_moment};
-  if (worker_.session().in_exact_start()) return *multipliers_;
+  if (worker_.session().exact_steps().in_exact_start()) return *multipliers_;
   if (measures())
     multipliers_ =
         estimator_.shadow().multipliers(keys_, normalization, worker_.member_count(), 0, spike_share);
@@ -57,7 +57,8 @@ void UpdateRule::observe(Stream& stream, VectorView gradient) {
     samples.push_back({key, tensor.count, tensor.shape.size() > 1, rest.first(positions_[key].count)});
     rest = rest.subspan(positions_[key].count);
   }
-  estimator_.observe(samples, normalization_, multipliers_.value(), worker_.session().in_exact_start());
+  estimator_.observe(samples, normalization_, multipliers_.value(),
+                     worker_.session().exact_steps().in_exact_start());
 }
 
 Result<> UpdateRule::begin(const TensorUpdate& all) {

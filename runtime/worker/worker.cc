@@ -158,7 +158,7 @@ Result<> Worker::open_session(SessionOptions options) {
 Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   PeerContext& peer = *peer_;
   peer.state = &state;
-  const bool joining = session().joining();
+  const bool joining = session().group().joining();
   const auto repair = [&](const Error& error) -> Result<> {
     const bool rejoining = peer.options.session.former_run.has_value();  // rejoin() retries by itself
     if (error.code != Errc::evicted || rejoining) return Failure(error);
@@ -180,12 +180,12 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   peer.progress.session_started();
   if (started && peer.node_membership && !peer.in_dry_run()) started = peer.node_membership->started();
   if (started) started = peer.gather_model();
-  if (started && peer.elastic() && resume_from.empty() && !session().joining())
+  if (started && peer.elastic() && resume_from.empty() && !session().group().joining())
     started = checkpoints_->begin_attempt();
   started = peer.options.local_group.agree(std::move(started));
   if (!started) return repair(started.error());
   if (peer.in_dry_run()) report_to_launcher(PeerState::dry_run);
-  if (!resume_from.empty() && session().joining())
+  if (!resume_from.empty() && session().group().joining())
     GOSSAMER_TRY(checkpoints_->check_joiner_directory(resume_from));
   if (point) {
     // ExchangeSession::start() has replaced this peer's model with that of rank 0.
@@ -245,7 +245,7 @@ Result<bool> Worker::between_steps() {
   GOSSAMER_TRY(recovery_->repair(checkpoints_->save_if_due()));
   // A resumed script may enter a collective before its next step, while others still need this peer.
   if (!peer.elastic() && peer.steps > 0 && !checkpoints_->stopping())
-    GOSSAMER_TRY(session().offer(peer.model()));
+    GOSSAMER_TRY(session().algorithm_state().offer(peer.model()));
   peer.step_started = step_started + (peer.clock.now() - entered);  // this call is not compute time
   return !checkpoints_->coordinator().should_stop();
 }
@@ -339,7 +339,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   const Duration compute_time = options.compute_time.value_or(peer.clock.now() - peer.step_started - waited);
   Result<> status = std::exchange(began_update_, {});
   // An evicted process has kept its own gradient, so no process of its node may compare the update.
-  if (peer.node_membership && session().in_exact_start())
+  if (peer.node_membership && session().exact_steps().in_exact_start())
     status = peer.options.local_group.agree(session().poll());
   if (status) status = peer.samples->norms().end_step(peer.steps + 1, compute_time);
   if (status) status = exchange(lr);
@@ -382,7 +382,8 @@ Result<> Worker::exchange(double lr) {
   const SynchronizationOptions& schedule = session().schedule();
   const std::uint64_t step = peer.steps + 1;
   const bool exchanges = schedule.exchanges_after(step);
-  auto* const statistics = exchanges || session().in_exact_start() ? peer.state->batch_statistics() : nullptr;
+  auto* const statistics =
+      exchanges || session().exact_steps().in_exact_start() ? peer.state->batch_statistics() : nullptr;
   auto* const estimator = exchanges ? peer.state->lr_scale_estimator() : nullptr;
   GOSSAMER_TRY(peer.samples->begin(statistics, estimator, step));
   if (estimator) GOSSAMER_TRY(peer.samples->update(*estimator, step));
@@ -423,13 +424,13 @@ Result<> Worker::accept_model() { return peer_->accept_model(); }
 Result<> Worker::flush(double lr) { return peer_->flush(lr); }
 
 Result<> Worker::reset_algorithm() {
-  GOSSAMER_TRY(session().reset_algorithm(peer_->model()));
+  GOSSAMER_TRY(session().algorithm_state().reset(peer_->model()));
   return peer_->accept_state();
 }
 
 Result<> Worker::average_model() {
-  GOSSAMER_TRY(
-      combine_models(session(), peer_->device.get(), peer_->model(), peer_->model(), session().server()));
+  GOSSAMER_TRY(combine_models(session(), peer_->device.get(), peer_->model(), peer_->model(),
+                              session().group().server()));
   return peer_->gather_model();
 }
 

@@ -187,12 +187,12 @@ class Worker {
   // ignored.
   void log(std::string_view name, double value);
 
-  // Like ExchangeSession::check_model() and ExchangeSession::accept_model(), but these also cover
+  // Like ModelGuard::check() and ModelGuard::accept(), but these also cover
   // TrainingState::measure(). In an elastic run, a rejected model is replaced with a neighbour's, as in
   // step().
   Result<> check_model();
   Result<> accept_model();
-  // Collective. See ExchangeSession::flush() and ExchangeSession::reset_algorithm().
+  // Collective. See AlgorithmState::flush() and AlgorithmState::reset().
   Result<> flush(double lr);
   Result<> reset_algorithm();
   // Collective, during training. Overwrites model() with the average, or with the parameter server's model.

@@ -114,7 +114,8 @@ Result<> run_peer(const Job& job, const ScriptOptions& options, const Body& body
   GOSSAMER_TRY(worker.start(trainer));
   // Counted kernels leave the models equal, as if all peers had skipped every step, which each step would
   // verify. One local update ends that.
-  if (large && worker.session().in_exact_start() && !job.exact_gradients && options.launch.rank == 0u)
+  if (large && worker.session().exact_steps().in_exact_start() && !job.exact_gradients &&
+      options.launch.rank == 0u)
     GOSSAMER_TRY(trainer.pass_gradient());
   GOSSAMER_TRY(trainer.train(large ? 1 : kWarmupSteps));
   // Asynchronous steps do not wait for exchanges, so the warm-up may not have included one yet.

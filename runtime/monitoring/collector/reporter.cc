@@ -75,7 +75,7 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
 
 Result<> Reporter::share_directory(ExchangeSession& session,
                                    const std::function<Result<std::string>()>& choose) {
-  if (session.group().rank() == 0 && !session.joining()) {
+  if (session.group().rank() == 0 && !session.group().joining()) {
     GOSSAMER_TRY_ASSIGN(const std::string directory, choose());
     setup_.out = std::filesystem::absolute(directory).string();
     for (PeerId other = 1; other < session.group().size(); ++other)
@@ -87,7 +87,7 @@ Result<> Reporter::share_directory(ExchangeSession& session,
   GOSSAMER_TRY(session.group().wait([&] {
     for (auto& [peer, directory] : session.group().receive(messages::kDirectory))
       setup_.out = std::move(directory);
-    return !setup_.out.empty() || (session.joining() && clock_.now() > deadline);
+    return !setup_.out.empty() || (session.group().joining() && clock_.now() > deadline);
   }));
   if (setup_.out.empty())
     return fail(Errc::timed_out, fmt::format("did not receive the output directory from the running peers "
@@ -109,7 +109,7 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   status_reports_.emplace(session, clock_, run_.timeouts.stall);
   started_ = clock_.now();
   if (detached_at_) before_ = *detached_at_;
-  if (session.joining()) {
+  if (session.group().joining()) {
     known_aggregator_.reset();
     log_.info("the run is in progress; requesting the model from a neighbour");
   } else if (rank_ == 0 && !detached_at_) {  // a peer that has formed the run again takes over in waiting()
@@ -140,10 +140,10 @@ void Reporter::started(std::uint64_t step, std::uint64_t taken) {
   if (verdict_) verdict_->interrupt();
   steps_ = interval_step_ = sent_step_ = step;
   taken_ = interval_taken_ = taken;
-  if (!session_->joining() && !detached_at_) counted_from_ = step;
+  if (!session_->group().joining() && !detached_at_) counted_from_ = step;
   detached_at_.reset();
   const bool is_new_process = !std::exchange(has_started_, true);
-  if (!session_->joining()) return;
+  if (!session_->group().joining()) return;
   using Origin = messages::ClockReading::Origin;
   if (!clock_reading_) clock_reading_ = {.origin = is_new_process ? Origin::this_join : Origin::run};
   clock_reading_->joined_at = interval_seconds_ = before_.seconds;
@@ -720,7 +720,7 @@ Result<> Reporter::write_results(const FinalResults& results) {
 }
 
 Result<> Reporter::write_run_results(const FinalResults& results) {
-  const std::optional<PeerId> hub = session_->server();
+  const std::optional<PeerId> hub = session_->group().server();
   if (status_) status_->finish(shown_);
   std::optional<Evaluation> result;
   if (!hub && results.evaluate_averaged) result = results.evaluate_averaged();

@@ -75,6 +75,9 @@ class DataPlane {
   bool shares_hosts() const { return options_.exchange.network.shares_hosts; }
   bool exchanges_gradients() const { return traits().exchanges == Exchanges::gradient; }
 
+  // Whether an asynchronous peer lacks the copy of its model with which it replies. Acquires the lock.
+  bool needs_snapshot() const { return traits().asynchronous && lock()->needs_snapshot(); }
+
   // Check that the caller's vector is in the right memory, and that the engine can mix it as `size` elements.
   Result<> check_memory_kind(Vector vector) const;
   Result<> check_vector(Vector vector, std::size_t size) const;

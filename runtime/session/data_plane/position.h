@@ -17,8 +17,10 @@ enum class SessionStage : std::uint8_t { joined, dry_run, training, finishing, f
 struct SessionPosition {
   SessionStage stage = SessionStage::joined;
   std::uint64_t step = 0;
-  bool has_gradient = false;     // the caller has passed a gradient in the current step
-  std::int64_t step_offset = 0;  // see Group::set_step_offset()
+  bool has_gradient = false;          // the caller has passed a gradient in the current step
+  std::int64_t step_offset = 0;       // see Group::set_step_offset()
+  bool has_published_bucket = false;  // the current step has begun a layerwise exchange
+  bool mixers_used = false;           // the algorithm state is no longer as ExchangeSession::start() left it
 
   // Whether start() has made this peer a member that may take steps.
   bool has_started() const { return stage >= SessionStage::training; }

@@ -96,7 +96,7 @@ struct ViewStart {
 };
 
 // For a session that exchanges one slice of a node in an elastic run; see runtime/worker/node_membership.h.
-// It sends its state only in ExchangeSession::send_state().
+// It sends its state only in Admission::send_state().
 struct SliceOptions {
   // Whether the views of this session decide when nodes enter. They then leave the other sessions one step.
   bool leads = false;

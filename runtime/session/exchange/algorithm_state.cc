@@ -8,7 +8,13 @@
 #include "kernels/convert.h"
 #include "kernels/vector.h"
 #include "runtime/session/data_plane/config_fields.h"
+#include "runtime/session/data_plane/stream_guard.h"
+#include "runtime/session/exchange/bucket_exchange.h"
+#include "runtime/session/exchange/exact_steps.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
+#include "runtime/session/exchange/topology_updater.h"
+#include "runtime/session/exchange/vector_exchange.h"
+#include "runtime/session/group/group.h"
 #include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
@@ -20,6 +26,117 @@ Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm stat
 
 }  // namespace
 
+AlgorithmState::AlgorithmState(const ExchangeOptions& options, const Layout& layout, Parts parts,
+                               Group& group, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
+                               Collectives& collectives)
+    : options_(options),
+      layout_(layout),
+      position_(parts.position),
+      schedule_(parts.schedule),
+      data_(parts.data),
+      exact_(parts.exact),
+      exchange_(parts.exchange),
+      layerwise_(parts.layerwise),
+      topology_(parts.topology),
+      group_(group),
+      peers_(peers),
+      calls_(calls),
+      wait_(wait),
+      collectives_(collectives) {}
+
+Result<> AlgorithmState::check_call(std::string_view call, Vector model) const {
+  GOSSAMER_TRY(position_.require(SessionStage::training, call));
+  GOSSAMER_TRY(layerwise_.require_none_pending());
+  return data_.check_vector(model, layout_.size());
+}
+
+Result<> AlgorithmState::flush(Vector model, double lr) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("flush()", model));
+  if (position_.stage == SessionStage::dry_run) return {};
+  const StreamGuard stream(data_, model);
+  data_.set_model(model.view());
+  if (!is_free_running(options_)) return layerwise_.in_step() ? Result<>() : wait_.for_rounds();
+  const CallChecker::Scope call(calls_, "flush()");
+  const Result<> status = complete_exchanges(lr);
+  return group_.is_isolated(status) ? Result<>() : status;
+}
+
+Result<> AlgorithmState::save(Vector model, double lr, Writer& to) {
+  const auto turn = peers_.exclude_background();
+  if (peers_.is_elastic()) return save_momentum(options_, layout_, data_, to);
+  GOSSAMER_TRY(check_call("save()", model));
+  const StreamGuard stream(data_, model);
+  const CallChecker::Scope call(calls_, "save()");
+  data_.set_model(model.view());
+  GOSSAMER_TRY(complete_exchanges(lr));
+  GOSSAMER_TRY(exchange_.prepare_save());
+  GOSSAMER_TRY(collectives_.barrier());
+  GOSSAMER_TRY(write(to));
+  GOSSAMER_TRY(collectives_.barrier());  // no peer may start a round while another is still saving
+  GOSSAMER_TRY(wait_.for_confirmation(calls_.graphs()));
+  saved_step_ = position_.step;
+  return {};
+}
+
+Result<bool> AlgorithmState::settle(Vector model, double lr, Time deadline) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("settle()", model));
+  const StreamGuard stream(data_, model);
+  data_.set_model(model.view());
+  return exchange_.settle(lr, deadline);
+}
+
+Result<> AlgorithmState::save_settled(Vector model, Writer& to) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("save_settled()", model));
+  const StreamGuard stream(data_, model);
+  data_.set_model(model.view());
+  exchange_.apply(data_.model());
+  return write(to);
+}
+
+Result<> AlgorithmState::load(Reader& from) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(position_.require(SessionStage::training, "load()"));
+  if (position_.mixers_used || group_.joining())
+    return fail(Errc::invalid_argument, "the algorithm state can be loaded only once, before the first step");
+  const CallChecker::Scope call(calls_, "load()");
+  if (peers_.is_elastic()) return load_momentum(options_, layout_, data_, collectives_, from);
+  return read(from);
+}
+
+Result<> AlgorithmState::reset(Vector model, std::optional<std::uint64_t> step) {
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(check_call("reset_algorithm()", model));
+  if (position_.mixers_used || group_.joining())
+    GOSSAMER_TRY(group_.require_fixed("replacing the weights during training", Errc::unsupported));
+  if (layerwise_.in_step())
+    return fail(Errc::invalid_argument,
+                "the weights cannot be replaced during a layerwise exchange; finish the step first");
+  const StreamGuard stream(data_, model);
+  const CallChecker::Scope call(calls_, "reset_algorithm()");
+  data_.set_model(model.view());
+  GOSSAMER_TRY(data_.accept_model(model.view(), step.value_or(position_.step) > 0));
+  GOSSAMER_TRY(exchange_.prepare_save());
+  GOSSAMER_TRY(restart_mixers(/*rebuild=*/position_.mixers_used));
+  position_.step = step.value_or(position_.step);
+  if (!peers_.elastic()) return {};
+  peers_.elastic()->set_base_step(position_.step);
+  continue_momentum_warmup(options_, data_, position_.step);
+  return {};
+}
+
+Result<> AlgorithmState::offer(Vector model) {
+  const auto turn = peers_.exclude_background();
+  if (exact_.in_exact_start() || !data_.needs_snapshot()) return {};
+  GOSSAMER_TRY(check_call("offer()", model));
+  const StreamGuard stream(data_, model);
+  data_.set_model(model.view());
+  position_.mixers_used = true;
+  return exchange_.offer_model();
+}
+
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));
   const auto guard = data_.lock();
@@ -27,14 +144,14 @@ Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   return {};
 }
 
-Result<> AlgorithmState::flush(double lr) {
+Result<> AlgorithmState::complete_exchanges(double lr) {
   if (!is_free_running(options_) || data_.exchanges_gradients()) return {};
   if (data_.traits().asynchronous) {
     // A peer that has not stepped yet must reply to those that have. If none has, load() remains possible.
     GOSSAMER_TRY_ASSIGN(const auto flags,
                         collectives_.all_gather(exchange_.outstanding() ? "outstanding" : ""));
     if (!std::ranges::all_of(flags, &std::string::empty)) {
-      mark_modified();
+      position_.mixers_used = true;
       GOSSAMER_TRY(exchange_.offer_model());
     }
   }
@@ -45,17 +162,17 @@ Result<> AlgorithmState::flush(double lr) {
   return collectives_.barrier();
 }
 
-std::vector<ConfigField> AlgorithmState::fingerprint(PeerId rank) const {
+std::vector<ConfigField> AlgorithmState::fingerprint() const {
   std::vector<ConfigField> fields = algorithm_fields(options_, layout_);
   fields.push_back({"number of peers", std::to_string(data_.topology().peer_count())});
-  fields.push_back({"rank", std::to_string(rank)});
+  fields.push_back({"rank", std::to_string(group_.rank())});
   if (find_algorithm(options_.algorithm)->graph_state_vectors)
     for (const auto& [first, second] : data_.separated())
       fields.push_back({fmt::format("the link between peers {} and {}", first, second), "blocked"});
   return fields;
 }
 
-Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
+Result<> AlgorithmState::check_fingerprint(Reader& from) const {
   const std::string format = from.text();
   if (format == kMomentumFormat)
     return fail(
@@ -70,7 +187,7 @@ Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
     fields[name].first = from.text();
   }
   if (!from.ok()) return truncated_state();
-  for (const ConfigField& field : fingerprint(rank)) fields[field.name].second = field.value;
+  for (const ConfigField& field : fingerprint()) fields[field.name].second = field.value;
   for (const auto& [name, values] : fields)
     if (values.first != values.second)
       return fail(Errc::invalid_argument,
@@ -80,8 +197,9 @@ Result<> AlgorithmState::check_fingerprint(PeerId rank, Reader& from) const {
   return {};
 }
 
-Result<> AlgorithmState::write(PeerId rank, const Schedule& schedule, Writer& to) {
-  const std::vector<ConfigField> fields = fingerprint(rank);
+// REQUIRES: no round is open on any peer.
+Result<> AlgorithmState::write(Writer& to) {
+  const std::vector<ConfigField> fields = fingerprint();
   to.text(kStateFormat);
   to.put<std::uint64_t>(fields.size());
   for (const ConfigField& field : fields) {
@@ -90,25 +208,18 @@ Result<> AlgorithmState::write(PeerId rank, const Schedule& schedule, Writer& to
   }
   const LockedEngine engine = data_.lock();
   to.put<std::uint64_t>(engine->next_round());
-  to.put(schedule.step);
-  to.put(schedule.local_steps);
-  to.put(schedule.local_sgd_start_step);
-  to.text(schedule.topology);
-  to.put<std::uint8_t>(schedule.optimizers_agree);
+  to.put(position_.step);
+  to.put(schedule_.local_steps);
+  to.put(schedule_.local_sgd_start_step);
+  to.text(topology_.saved());
+  to.put<std::uint8_t>(exact_.optimizers_agree());
   for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
   exchange_.save(*engine, to);
   return data_.stream().finish();
 }
 
-Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from,
-                                                      const RestoreGraph& restore_graph) {
-  Result<> valid = check_fingerprint(rank, from);
-  const auto round = from.get<std::uint64_t>();
-  const Schedule schedule{from.get<std::uint64_t>(), from.get<std::uint32_t>(), from.get<std::uint64_t>(),
-                          from.text(), from.get<std::uint8_t>() != 0};
-  if (valid && (!from.ok() || schedule.local_steps == 0)) valid = truncated_state();
-
-  // Agree before changing anything, so that either all peers load their state or none does.
+// Fails on all peers unless each has a `valid` state, and the states belong together.
+Result<> AlgorithmState::agree_on_round(const Result<>& valid, Round round) {
   GOSSAMER_TRY_ASSIGN(const auto rounds, collectives_.all_gather(valid ? std::to_string(round) : ""));
   GOSSAMER_TRY(valid);
   for (PeerId peer = 0; peer < rounds.size(); ++peer) {
@@ -120,11 +231,27 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from,
                                                       "from round {}; load states that were saved together",
                                                       rounds[0], peer, rounds[peer]));
   }
-  GOSSAMER_TRY_ASSIGN(const bool rebuild, restore_graph(schedule.topology));
+  return {};
+}
+
+Result<> AlgorithmState::read(Reader& from) {
+  Result<> valid = check_fingerprint(from);
+  const auto round = from.get<std::uint64_t>();
+  const auto step = from.get<std::uint64_t>();
+  const auto local_steps = from.get<std::uint32_t>();
+  const auto local_sgd_start_step = from.get<std::uint64_t>();
+  const std::string graph = from.text();
+  const bool optimizers_agree = from.get<std::uint8_t>() != 0;
+  if (valid && (!from.ok() || local_steps == 0)) valid = truncated_state();
+
+  // Agree before changing anything, so that either all peers load their state or none does.
+  GOSSAMER_TRY(agree_on_round(valid, round));
+  GOSSAMER_TRY(topology_.restore(graph));
+  const bool rebuild = !graph.empty() && topology_.restarts_mixers();
   {
     const LockedEngine engine = data_.lock();
     if (rebuild) GOSSAMER_TRY(rebuild_mixers(*engine));
-    initial_ = false;
+    position_.mixers_used = true;
     for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
       if (!data_.mixers().mixer(i).load(from)) return truncated_state();
     exchange_.load(*engine, from);
@@ -132,12 +259,11 @@ Result<AlgorithmState::Schedule> AlgorithmState::load(PeerId rank, Reader& from,
     engine->resume(round);
   }
   GOSSAMER_TRY(collectives_.barrier());
-  return schedule;
-}
-
-Result<> AlgorithmState::reset_algorithm() {
-  GOSSAMER_TRY(exchange_.prepare_save());
-  return restart_mixers(!initial_);
+  position_.step = step;
+  if (optimizers_agree) exact_.set_optimizers_agree();
+  schedule_.local_steps = local_steps;
+  schedule_.local_sgd_start_step = local_sgd_start_step;
+  return {};
 }
 
 Result<> AlgorithmState::restart_on_new_graph() {

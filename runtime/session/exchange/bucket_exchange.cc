@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include "runtime/session/data_plane/stream_guard.h"
-#include "runtime/session/exchange/algorithm_state.h"
 #include "runtime/session/exchange/bucket_tuner.h"
 #include "runtime/session/exchange/topology_updater.h"
 
@@ -11,14 +10,13 @@ namespace gossamer {
 
 BucketExchange::BucketExchange(const ExchangeOptions& options, const SynchronizationOptions& schedule,
                                SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
-                               AlgorithmState& state, TopologyUpdater& topology)
+                               TopologyUpdater& topology)
     : options_(options),
       schedule_(schedule),
       position_(position),
       data_(data),
       peers_(peers),
       wait_(wait),
-      state_(state),
       topology_(topology) {}
 
 bool BucketExchange::active() const {
@@ -44,7 +42,7 @@ Result<> BucketExchange::gradient(std::size_t bucket, Vector gradient, double lr
   if (position_.stage == SessionStage::dry_run) return {};
   const StreamGuard stream(data_, gradient);
   position_.has_gradient = true;
-  state_.mark_modified();
+  position_.mixers_used = true;
   if (tuner_) GOSSAMER_TRY(tuner_->gradient_ready(bucket, !in_step()));
   // Views change only between rounds, so events are not handled once the first bucket is published.
   if (!in_step()) {
@@ -82,12 +80,12 @@ Result<> BucketExchange::send(std::size_t bucket, VectorView range, double lr) {
     if (partial.begin != begin)
       return fail(Errc::invalid_argument,
                   "bucket_mib: auto requires all buckets to be ranges of one contiguous vector");
-    in_step_ = true;
+    position_.has_published_bucket = true;
     if (++partial.published < mixers.group_size(index)) return {};
     partial.published = 0;
     range = std::span(begin, group.count);
   }
-  in_step_ = true;
+  position_.has_published_bucket = true;
   LockedEngine engine = data_.lock();
   engine->publish(index, range, lr);
   return wait_.progress(std::move(engine));
@@ -96,12 +94,12 @@ Result<> BucketExchange::send(std::size_t bucket, VectorView range, double lr) {
 Result<> BucketExchange::end_step(VectorView vector) {
   peers_.set_publishing(false);
   if (options_.priority_scheduling) {
-    in_step_ = false;
+    position_.has_published_bucket = false;
     pending_ = buckets().size();
     return {};
   }
   GOSSAMER_TRY(wait_.for_rounds());
-  in_step_ = false;
+  position_.has_published_bucket = false;
   data_.lock()->apply(vector);
   return tuner_ ? tuner_->round_completed() : Result<>();
 }

@@ -18,7 +18,6 @@
 
 namespace gossamer {
 
-class AlgorithmState;
 class BucketTuner;
 class DataPlane;
 class PeerTracker;
@@ -30,7 +29,7 @@ class BucketExchange {
   // The references must outlive this object.
   BucketExchange(const ExchangeOptions& options, const SynchronizationOptions& schedule,
                  SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
-                 AlgorithmState& state, TopologyUpdater& topology);
+                 TopologyUpdater& topology);
   BucketExchange(const BucketExchange&) = delete;
   BucketExchange& operator=(const BucketExchange&) = delete;
 
@@ -47,19 +46,23 @@ class BucketExchange {
   // the gradient if the algorithm exchanges those. Other exchanges fail until all buckets are complete.
   Result<> wait_bucket(std::size_t bucket, Vector range);
 
- private:
-  friend class ExchangeSession;
+  // For the session and its components only.
 
+  // `tuner` may be null, and must otherwise outlive this object.
+  void set_tuner(BucketTuner* tuner) { tuner_ = tuner; }
+  // Whether a bucket of the current step has been published.
+  bool in_step() const { return position_.has_published_bucket; }
+  // Waits for all buckets and applies the result to `vector`, or leaves them pending until wait_bucket().
+  Result<> end_step(VectorView vector);
+  // Errors: invalid_argument if a bucket of the previous step still needs its wait_bucket().
+  Result<> require_none_pending() const;
+
+ private:
+  // A group of fused buckets, of which only some have been published.
   struct PartialGroup {
     float* begin = nullptr;  // start of the group in the caller's vector
     std::size_t published = 0;
   };
-
-  // Whether a bucket of the current step has been published.
-  bool in_step() const { return in_step_; }
-  // Waits for all buckets and applies the result to `vector`, or leaves them pending until wait_bucket().
-  Result<> end_step(VectorView vector);
-  Result<> require_none_pending() const;
 
   Result<> check_call(std::string_view call, bool allowed, std::size_t bucket, Vector range) const;
   Result<> send(std::size_t bucket, VectorView range, double lr);
@@ -71,11 +74,9 @@ class BucketExchange {
   DataPlane& data_;
   PeerTracker& peers_;
   WaitLoop& wait_;
-  AlgorithmState& state_;
   TopologyUpdater& topology_;
   BucketTuner* tuner_ = nullptr;  // optional
   std::map<std::size_t, PartialGroup> partial_;
-  bool in_step_ = false;
   std::size_t pending_ = 0;
 };
 

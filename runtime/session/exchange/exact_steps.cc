@@ -14,6 +14,9 @@
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
+#include "runtime/session/exchange/gradient_copy.h"
+#include "runtime/session/exchange/replica_check.h"
+#include "runtime/session/group/collectives.h"
 #include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
@@ -52,6 +55,38 @@ enum ExactFlag : std::uint16_t {
 
 }  // namespace
 
+// What the peers are doing.
+struct ExactSteps::Status {
+  std::uint16_t flags = 0;  // the union over all peers
+  std::uint64_t gradient_size = 0;
+  PeerId source = 0;           // the peer whose model the others copy
+  float median_magnitude = 0;  // of the gradients
+  GradientFormat format = {};  // fp32 unless the gradients of all peers have the same types
+};
+
+ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position,
+                       DataPlane& data, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
+                       Collectives& collectives)
+    : steps_(options.synchronization.exact_steps),
+      all_reduces_(options.overlap == Overlap::backward),
+      // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
+      may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
+                options.synchronization.fragments == 1),
+      position_(position),
+      data_(data),
+      peers_(peers),
+      calls_(calls),
+      wait_(wait),
+      collectives_(collectives),
+      replicas_(std::make_unique<ReplicaCheck>(layout, data, peers, collectives)),
+      copy_(std::make_unique<GradientCopy>(data)) {}
+
+ExactSteps::~ExactSteps() = default;
+
+void ExactSteps::applied_gradient(std::span<const float> magnitudes) {
+  if (compares_gradients()) replicas_->add_gradients(magnitudes);
+}
+
 Result<ExactSteps::Status> ExactSteps::agree(std::uint16_t flags, VectorView gradient, float magnitude) {
   const auto combine = [this](const ControlAllReduce::Values& values) {
     std::uint16_t all = 0;
@@ -89,7 +124,7 @@ Result<ExactSteps::Status> ExactSteps::agree(std::uint16_t flags, VectorView gra
     else
       GradientFormat().save(result);
     result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.rbegin());
-    result.text(replicas_.find_difference(digests));
+    result.text(replicas_->find_difference(digests));
     return result.string();
   };
   Writer own, format;
@@ -98,7 +133,7 @@ Result<ExactSteps::Status> ExactSteps::agree(std::uint16_t flags, VectorView gra
   own.put<std::uint64_t>(gradient.size());
   own.put(magnitude);
   own.text(format.string());
-  own.text(replicas_.digest(averaged_ && (flags & (kEndsStep | kFollows)) == kEndsStep));
+  own.text(replicas_->digest(averaged_ && (flags & (kEndsStep | kFollows)) == kEndsStep));
   const auto result = collectives_.all_reduce(own.string(), combine);
   if (!result) return tl::unexpected(result.error());
   Reader reader(*result);
@@ -173,43 +208,56 @@ bool ExactSteps::may_copy() const {
 }
 
 bool ExactSteps::overlaps_gradient(std::size_t size) const {
+  if (position_.stage != SessionStage::training || !averages_exactly()) return false;
   return may_copy() && PipelinedAllReduce::has_blocks(size, peers_.size(), data_.shares_hosts());
 }
 
 bool ExactSteps::is_overlapping() const { return data_.lock()->current_average().incomplete(); }
 
 Result<> ExactSteps::begin_gradient(VectorView layout) {
-  GOSSAMER_TRY(copy_.prepare(layout));
-  began_copy_ = true;
-  return collectives_.speculate(copy_.view());
+  if (!overlaps_gradient(layout.size()))
+    return fail(Errc::invalid_argument,
+                "begin_gradient() is not valid in this step; check overlaps_gradient()");
+  return begin_copy(layout);
 }
 
-Result<> ExactSteps::add_gradient(const Vector& part) {
+void ExactSteps::discard_gradient() { wait_.abort_incomplete_average(); }
+
+Result<> ExactSteps::begin_copy(VectorView layout) {
+  GOSSAMER_TRY(copy_->prepare(layout));
+  began_copy_ = true;
+  return collectives_.speculate(copy_->view());
+}
+
+Result<> ExactSteps::add_gradient(Vector part) {
+  GOSSAMER_TRY(position_.require(SessionStage::training, "add_gradient()"));
+  GOSSAMER_TRY(data_.check_memory_kind(part));
   if (!is_overlapping()) return {};
-  if (part.size > copy_.missing())
+  if (part.size > copy_->missing())
     return fail(Errc::invalid_argument,
                 "the parts of the gradient exceed the size given to begin_gradient()");
-  std::function<bool()> written = copy_.add(part);
+  std::function<bool()> written = copy_->add(part);
   LockedEngine engine = data_.lock();
   // The first element is held back, so that the copy can be discarded until the backward pass has ended.
-  engine->current_average().provide(std::max<std::size_t>(copy_.missing(), 1), std::move(written));
+  engine->current_average().provide(std::max<std::size_t>(copy_->missing(), 1), std::move(written));
   return wait_.progress(std::move(engine));
 }
 
 // Adds the rest of the gradient to the copy. Returns false if there is none, or it has another layout.
 bool ExactSteps::complete_copy(VectorView gradient) {
   const LockedEngine engine = data_.lock();
-  if (!engine->current_average().incomplete() || gradient.size() != copy_.view().size() ||
-      GradientFormat(gradient) != GradientFormat(copy_.view()))
+  if (!engine->current_average().incomplete() || gradient.size() != copy_->view().size() ||
+      GradientFormat(gradient) != GradientFormat(copy_->view()))
     return false;
-  copy_view(data_.stream(), gradient.subspan(0, copy_.missing()), copy_.view().subspan(0, copy_.missing()));
+  copy_view(data_.stream(), gradient.subspan(0, copy_->missing()),
+            copy_->view().subspan(0, copy_->missing()));
   engine->current_average().provide(0);
   return true;
 }
 
 Result<> ExactSteps::average_gradient(VectorView gradient) {
   if (gradient.size() > 0 && gradient.size() <= kSmallGradient && may_copy())
-    GOSSAMER_TRY(begin_gradient(gradient));
+    GOSSAMER_TRY(begin_copy(gradient));
   const bool has_copy = complete_copy(gradient);
   if (has_copy) GOSSAMER_TRY(wait_.progress(data_.lock()));
   const CallChecker::Scope call(calls_, kExactCall);
@@ -225,7 +273,7 @@ Result<> ExactSteps::average_gradient(VectorView gradient) {
   if (uses_copy) {
     GOSSAMER_TRY(collectives_.end_speculation());
     const auto guard = data_.lock();
-    copy_view(data_.stream(), copy_.view(), gradient);
+    copy_view(data_.stream(), copy_->view(), gradient);
     return {};
   }
   const bool contributes = magnitude <= kGradientRatioMax * std::max(status.median_magnitude, 1.f);
@@ -263,14 +311,14 @@ bool ExactSteps::compares_models() const {
 Result<> ExactSteps::end_step() {
   wait_.abort_incomplete_average();
   if (std::exchange(ends_alone_, false)) {
-    replicas_.record_weights();
+    replicas_->record_weights();
     ++common_steps_;
   } else {
     GOSSAMER_TRY(agree_on_end());
   }
   has_gradient_ = averaged_ = false;
   ++position_.step;
-  return active() ? Result<>() : start_gossip();
+  return in_exact_start() ? Result<>() : start_gossip();
 }
 
 Result<> ExactSteps::agree_on_end() {
@@ -287,11 +335,11 @@ Result<> ExactSteps::agree_on_end() {
 // A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
 // run therefore stops admitting peers, and then checks once more that all have finished.
 Result<> ExactSteps::finish() {
-  if (all_reduces_) return complete_step(0).map([this](const Status&) { copy_.release(); });
+  if (all_reduces_) return complete_step(0).map([this](const Status&) { copy_->release(); });
   averaged_ = ends_alone_ = false;
-  for (bool admits = peers_.is_elastic(); active(); ++position_.step) {
+  for (bool admits = peers_.is_elastic(); in_exact_start(); ++position_.step) {
     GOSSAMER_TRY_ASSIGN(const Status status, complete_step(kFollows | (admits ? kAdmits : 0) |
-                                                           (replicas_.has_weights() ? kUncompared : 0)));
+                                                           (replicas_->has_weights() ? kUncompared : 0)));
     if (status.flags & kEndsStep) continue;
     if (!(status.flags & kAdmits)) break;
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.elastic()->close(); }));
@@ -317,7 +365,7 @@ Result<ExactSteps::Status> ExactSteps::complete_step(std::uint16_t flags) {
       if (all_reduces_) record(status);
       continue;
     }
-    replicas_.clear();
+    replicas_->clear();
     Result<> reconciled;
     if (status.flags & kEndsStep)
       reconciled = reconcile_models(status, flags);
@@ -329,7 +377,7 @@ Result<ExactSteps::Status> ExactSteps::complete_step(std::uint16_t flags) {
 }
 
 Result<> ExactSteps::compare_models(PeerId source, bool takes_part, std::uint64_t step) {
-  GOSSAMER_TRY_ASSIGN(const std::string difference, replicas_.compare(source, takes_part));
+  GOSSAMER_TRY_ASSIGN(const std::string difference, replicas_->compare(source, takes_part));
   if (!difference.empty()) return diverged(step, difference);
   return {};
 }
@@ -347,7 +395,7 @@ Result<> ExactSteps::reconcile_models(const Status& status, std::uint16_t own_fl
     if (agreed && (copies || compares_models()))
       GOSSAMER_TRY(compare_models(status.source, !(own_flags & kFollows), position_.step + 1));
     else if (agreed)
-      replicas_.record_weights();
+      replicas_->record_weights();
     if (copies) {
       GOSSAMER_TRY(collectives_.broadcast(model, status.source));
       if (peers_.roster().started) GOSSAMER_TRY(data_.accept_model(data_.model(), true));
@@ -393,7 +441,7 @@ Result<> ExactSteps::average_models() {
 // The other members treat a peer that joined as one that knows no common model.
 Result<> ExactSteps::start_gossip() {
   const auto guard = data_.lock();
-  copy_.release();
+  copy_->release();
   if (!peers_.roster().started) data_.start_mixers();
   return data_.stream().finish();
 }

@@ -31,51 +31,70 @@
 #pragma once
 
 #include <cstdint>
-#include <optional>
+#include <memory>
 #include <span>
+#include <string_view>
 #include <vector>
 
-#include "runtime/session/exchange/gradient_copy.h"
-#include "runtime/session/exchange/replica_check.h"
-#include "runtime/session/group/collectives.h"
+#include "base/ids.h"
+#include "base/layout.h"
+#include "runtime/config/options.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/data_plane/vector.h"
 
 namespace gossamer {
+
+class CallChecker;
+class Collectives;
+class DataPlane;
+class GradientCopy;
+class PeerTracker;
+class ReplicaCheck;
+class WaitLoop;
 
 class ExactSteps {
  public:
   // The references must outlive this object.
   ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position, DataPlane& data,
-             PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives)
-      : steps_(options.synchronization.exact_steps),
-        all_reduces_(options.overlap == Overlap::backward),
-        // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
-        may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
-                  options.synchronization.fragments == 1),
-        position_(position),
-        data_(data),
-        peers_(peers),
-        calls_(calls),
-        wait_(wait),
-        collectives_(collectives),
-        replicas_(layout, data, peers, collectives) {}
+             PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives);
+  ~ExactSteps();
 
-  // Whether the current step belongs to the start.
-  bool active() const { return position_.step < steps_; }
-  // Whether this class averages the gradients of the current step. The other methods require this, and
-  // end_step() requires active().
-  bool averages() const { return all_reduces_ || active(); }
+  // Whether the current step is one of the first `exact_steps`. ExchangeSession::gradient() then averages,
+  // and may be called any number of times, with segments, and with any size that is equal on all peers. A
+  // step without that call ends with the exact average of the models.
+  bool in_exact_start() const { return position_.step < steps_; }
+  // Whether gradient() works like that in the current step: in the exact start, or with `overlap: backward`.
+  bool averages_exactly() const { return all_reduces_ || in_exact_start(); }
+
+  // Whether this step of the exact start cannot detect diverging replicas by their weights, because the
+  // optimizers' states may differ. The caller should then call applied_gradient().
+  bool compares_gradients() const { return in_exact_start() && !optimizers_agree(); }
+  // Takes the largest magnitude in each gradient tensor, just before each optimizer runs. Does nothing unless
+  // compares_gradients().
+  void applied_gradient(std::span<const float> magnitudes);
+
+  // Whether this step can average a gradient of `size` elements while the backward pass computes it. That
+  // requires averages_exactly(), a large model, fixed membership and an algorithm that runs in the
+  // background.
+  bool overlaps_gradient(std::size_t size) const;
+  // Optional, at the start of a backward pass. Does not wait for other peers. Starts an average that
+  // gradient() completes, with the same result as without this call. Only the sizes and types of `layout` are
+  // used. Errors: invalid_argument unless overlaps_gradient().
+  Result<> begin_gradient(VectorView layout);
+  // Copies the next part of the gradient, and does not wait. Parts arrive from back to front, as the backward
+  // pass computes them, and without gaps. Does nothing if no average is waiting for parts.
+  Result<> add_gradient(Vector part);
+  // Call before gradient() if a part has changed since it was added. Any call that waits implies it.
+  void discard_gradient();
+
+  // For the session and its components only. The calls that communicate require averages_exactly(), and
+  // end_step() requires in_exact_start().
+
   // The number of averages that `all-reduce` has completed, including those of finish().
   std::uint64_t all_reduce_rounds() const { return all_reduce_rounds_; }
-
   // Whether all optimizers are known to have the same state. A checkpoint keeps this.
   bool optimizers_agree() const { return common_steps_ == position_.step; }
   void set_optimizers_agree() { common_steps_ = position_.step; }
-
-  // See the ExchangeSession methods of the same names.
-  bool overlaps_gradient(std::size_t size) const;
-  Result<> begin_gradient(VectorView layout);
-  Result<> add_gradient(const Vector& part);
-  void applied_gradient(std::span<const float> magnitudes) { replicas_.add_gradients(magnitudes); }
 
   // Replaces the gradient with the mean, unless some peer has skipped the step. Fails with invalid_argument
   // on all peers if one ends the step after fewer gradients, because they may have been paired wrongly.
@@ -90,20 +109,14 @@ class ExactSteps {
   Result<> finish();
 
  private:
-  // What the peers are doing.
-  struct Status {
-    std::uint16_t flags = 0;  // the union over all peers
-    std::uint64_t gradient_size = 0;
-    PeerId source = 0;           // the peer whose model the others copy
-    float median_magnitude = 0;  // of the gradients
-    GradientFormat format = {};  // fp32 unless the gradients of all peers have the same types
-  };
+  struct Status;
 
   Result<Status> agree(std::uint16_t flags, VectorView gradient, float magnitude = 0);
   Result<Status> agree_on_gradient(std::uint16_t flags, VectorView gradient, float magnitude = 0);
   void record(const Status& status);
   bool may_copy() const;
   bool is_overlapping() const;
+  Result<> begin_copy(VectorView layout);
   bool complete_copy(VectorView gradient);
   Result<float> magnitude_of(VectorView gradient);
   bool compares_models() const;
@@ -124,8 +137,8 @@ class ExactSteps {
   CallChecker& calls_;
   WaitLoop& wait_;
   Collectives& collectives_;
-  ReplicaCheck replicas_;
-  GradientCopy copy_{data_};
+  const std::unique_ptr<ReplicaCheck> replicas_;
+  const std::unique_ptr<GradientCopy> copy_;
   bool began_copy_ = false;          // since the last reduction
   std::uint64_t wasted_copies_ = 0;  // consecutive reductions in which the peers did not use their copies
   std::uint64_t all_reduce_rounds_ = 0;

@@ -33,7 +33,7 @@ class ReplicaCheck {
   // Puts DataPlane::checked_magnitudes() into the digest.
   void record_weights();
   bool has_weights() const { return !weights_.empty(); }
-  // See ExchangeSession::applied_gradient().
+  // See ExactSteps::applied_gradient().
   void add_gradients(std::span<const float> magnitudes);
   void clear() {
     weights_.clear();

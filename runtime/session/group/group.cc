@@ -6,14 +6,17 @@
 #include <set>
 
 #include "runtime/session/group/collectives.h"
+#include "runtime/session/group/link_probe.h"
 
 namespace gossamer {
 
-Group::Group(const SessionWorld& world, SessionPosition& position, Messenger& messenger, PeerTracker& peers,
-             CallChecker& calls, WaitLoop& wait, Collectives& collectives)
+Group::Group(const SessionWorld& world, SessionPosition& position, Messenger& messenger,
+             const DataPlane& data, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
+             Collectives& collectives)
     : world_(world),
       position_(position),
       messenger_(messenger),
+      data_(data),
       peers_(peers),
       calls_(calls),
       wait_(wait),
@@ -28,6 +31,10 @@ const std::string& Group::host(PeerId peer) const { return peers_.known().peers[
 std::string_view Group::backend() const { return world_.fabric->name(); }
 
 std::uint64_t Group::rendezvous_id() const { return peers_.roster().id; }
+
+std::optional<PeerId> Group::server() const { return data_.traits().server; }
+
+bool Group::joining() const { return peers_.roster().started; }
 
 bool Group::member(PeerId peer) const { return peer < size() && peers_.known().peers[peer].admitted != 0; }
 
@@ -117,6 +124,15 @@ Result<std::map<PeerId, std::string>> Group::send_receive(std::string_view bytes
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(calls_.check());
   return collectives_.send_receive(bytes, send_to, receive_from);
+}
+
+Result<std::vector<LinkEstimate>> Group::measure_links() {
+  GOSSAMER_TRY(position_.require(SessionStage::training, "links()"));
+  GOSSAMER_TRY(require_fixed("measuring the links", Errc::invalid_argument));
+  const CallChecker::Scope call(calls_, "links()");
+  // Payloads in flight would delay the probes.
+  if (!position_.has_published_bucket) GOSSAMER_TRY(wait_.for_rounds());
+  return probe_links(world_, data_, peers_, collectives_);
 }
 
 Result<> Group::send(PeerId to, std::string_view topic, std::string bytes) {

@@ -15,11 +15,13 @@
 
 #include "runtime/control/control.h"
 #include "runtime/session/data_plane/position.h"
+#include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
 
 class CallChecker;
 class Collectives;
+class DataPlane;
 class Messenger;
 class PeerTracker;
 class WaitLoop;
@@ -28,8 +30,8 @@ struct SessionWorld;
 class Group {
  public:
   // The references must outlive this object.
-  Group(const SessionWorld& world, SessionPosition& position, Messenger& messenger, PeerTracker& peers,
-        CallChecker& calls, WaitLoop& wait, Collectives& collectives);
+  Group(const SessionWorld& world, SessionPosition& position, Messenger& messenger, const DataPlane& data,
+        PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives);
   Group(const Group&) = delete;
   Group& operator=(const Group&) = delete;
 
@@ -39,6 +41,14 @@ class Group {
   std::string_view backend() const;            // the transport backend in use
   // A random number that all peers of this start of the job share.
   std::uint64_t rendezvous_id() const;
+  // The parameter server, if the algorithm has one whose model is the result of the run.
+  std::optional<PeerId> server() const;
+
+  // Whether this peer connected to a run that was already in progress. It stays true after the admission.
+  bool joining() const;
+  // If the run has finished while this peer was waiting to be admitted, closes the control plane and fails
+  // with Errc::finished. Otherwise it does nothing.
+  Result<> leave_if_run_missed();
 
   bool member(PeerId peer) const;  // whether the peer is currently a member
   std::vector<PeerId> members() const;
@@ -88,6 +98,10 @@ class Group {
   Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
                                                      std::span<const PeerId> receive_from);
 
+  // Collective. Times transfers between all pairs of peers, disjoint pairs concurrently. All peers get the
+  // same result, with the link from i to j at [i * size() + j]. Requires fixed membership.
+  Result<std::vector<LinkEstimate>> measure_links();
+
   // Sends an application message. In an elastic run, messages to failed peers are dropped.
   // `to` may be kAllPeers; see Control::send() for the guarantees of a broadcast.
   Result<> send(PeerId to, std::string_view topic, std::string bytes);
@@ -110,8 +124,7 @@ class Group {
   // Keeps all such handlers from running. The lock is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
 
- private:
-  friend class ExchangeSession;
+  // For the session and its components only.
 
   // The slash separates application topics from the session's own.
   static std::string application_topic(std::string_view topic) { return "/" + std::string(topic); }
@@ -122,9 +135,11 @@ class Group {
   bool is_isolated(const Result<T>& result) {
     return !result && is_isolated_by(result.error());
   }
-  bool is_isolated_by(const Error& error);
+  // Fails with `code` in an elastic run. `operation` is the subject of the message.
   Result<> require_fixed(std::string_view operation, Errc code) const;
-  Result<> leave_if_run_missed();
+
+ private:
+  bool is_isolated_by(const Error& error);
   Result<> check_collective(std::string_view call) const;
   Result<> check_rank(PeerId peer) const;
   Result<> check_neighbours(std::string_view list, std::span<const PeerId> ranks) const;
@@ -132,6 +147,7 @@ class Group {
   const SessionWorld& world_;
   SessionPosition& position_;
   Messenger& messenger_;
+  const DataPlane& data_;
   PeerTracker& peers_;
   CallChecker& calls_;
   WaitLoop& wait_;

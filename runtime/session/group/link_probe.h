@@ -1,4 +1,4 @@
-// Measures the links of the data plane; see ExchangeSession::measure_links().
+// Measures the links of the data plane; see Group::measure_links().
 #pragma once
 
 #include <vector>

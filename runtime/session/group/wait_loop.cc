@@ -22,6 +22,12 @@ Result<bool> WaitLoop::for_quiet(Time deadline) {
   return quiet;
 }
 
+Result<> WaitLoop::for_confirmation(ChoiceChecker& choices) {
+  choices.flush();
+  GOSSAMER_TRY(calls_.check());
+  return for_control([&] { return choices.confirmed(); });
+}
+
 void WaitLoop::abort_incomplete_average() {
   const LockedEngine engine = data_.lock();
   if (engine->current_average().incomplete()) engine->current_average().abort();

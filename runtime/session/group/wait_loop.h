@@ -49,6 +49,9 @@ class WaitLoop {
 
   // Waits until no round is open and all payloads are acknowledged. Returns false if `deadline` comes first.
   Result<bool> for_quiet(Time deadline);
+  // Waits until the other peers have confirmed this peer's choices. Errors: invalid_argument if theirs
+  // differ.
+  Result<> for_confirmation(ChoiceChecker& choices);
 
   // Drives the engine without blocking so that queued payloads are sent. Releases the lock.
   Result<> progress(LockedEngine engine);

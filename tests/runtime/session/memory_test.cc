@@ -93,7 +93,7 @@ TEST(SessionMemory, ResetsAlgorithmWithoutCopyingModel) {
     GOSSAMER_TRY(session.exchange(std::span(model), 0));
     std::iota(model.begin(), model.end(), static_cast<float>(session.group().rank()));
     largest_vector_bytes = 0;
-    GOSSAMER_TRY(session.reset_algorithm(std::span(model)));
+    GOSSAMER_TRY(session.algorithm_state().reset(std::span(model)));
     EXPECT_LT(largest_vector_bytes, kFloats * sizeof(float) / 4);
 
     // The outer step moves halfway from the anchor to the mean, so it ends at the mean only if both agree.

@@ -530,7 +530,7 @@ class JoiningPeer : public ::testing::Test {
     auto second = join(last);
     ASSERT_TRUE(second) << second.error().message;
     joining_ = std::move(*second);
-    EXPECT_TRUE(joining_->joining());
+    EXPECT_TRUE(joining_->group().joining());
   }
   void TearDown() override {
     for (std::thread& other : others_) other.join();

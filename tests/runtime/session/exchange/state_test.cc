@@ -54,7 +54,7 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 7));
     Writer writer;
-    GOSSAMER_TRY(session.save(std::span(model), kStateLr, writer));
+    GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, writer));
     saved[session.group().rank()] = {model, writer.string()};
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
@@ -64,7 +64,7 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(session.start(model));
     model = saved[session.group().rank()].model;
     Reader reader(saved[session.group().rank()].state);
-    GOSSAMER_TRY(session.load(reader));
+    GOSSAMER_TRY(session.algorithm_state().load(reader));
     EXPECT_EQ(reader.left(), 0u);
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
@@ -216,7 +216,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 50));
     Writer writer;
-    GOSSAMER_TRY(session.save(std::span(model), kStateLr, writer));
+    GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, writer));
     saved[session.group().rank()] = {model, writer.string()};
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
     if (session.group().rank() == 0) mean = now;
@@ -227,7 +227,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     GOSSAMER_TRY(session.start(model));
     model = saved[session.group().rank()].model;
     Reader reader(saved[session.group().rank()].state);
-    GOSSAMER_TRY(session.load(reader));
+    GOSSAMER_TRY(session.algorithm_state().load(reader));
     for (int step = 0; step < 50; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kStateLr));
     GOSSAMER_TRY(session.finish(std::span(model), kStateLr));
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
@@ -249,7 +249,7 @@ void expect_fresh_start(const ExchangeOptions& exchange, float spread) {
       GOSSAMER_TRY(train(session, model, 50 * history, 50 * history + 6));
       const std::vector<float> loaded(kFloats, 0.5f + spread * static_cast<float>(session.group().rank()));
       std::ranges::copy(loaded, model.begin());
-      GOSSAMER_TRY(session.reset_algorithm(std::span(model)));
+      GOSSAMER_TRY(session.algorithm_state().reset(std::span(model)));
       EXPECT_EQ(model, loaded);
       GOSSAMER_TRY(train(session, model, 6, 12));
       return end(session, model);
@@ -275,10 +275,10 @@ TEST(ResetPending, DifferentModelsConvergeToTheirMean) {
       GOSSAMER_TRY(session.start(model));
       GOSSAMER_TRY(train(session, model, 0, 6));
       std::ranges::fill(model, static_cast<float>(10 + session.group().rank()));
-      GOSSAMER_TRY(session.reset_algorithm(std::span(model)));
+      GOSSAMER_TRY(session.algorithm_state().reset(std::span(model)));
       for (int step = 0; step < 100; ++step) {
         GOSSAMER_TRY(session.exchange(std::span(model), 0));
-        GOSSAMER_TRY(session.flush(std::span(model), 0));
+        GOSSAMER_TRY(session.algorithm_state().flush(std::span(model), 0));
       }
       EXPECT_NEAR(model[0], 11.5, 1e-2) << algorithm;
       return end(session, model);
@@ -294,11 +294,12 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
       GOSSAMER_TRY(session.start(model));
       if (family == "path") {
         Reader reader(states[session.group().rank()].view());
-        const auto loaded = session.load(reader);
+        const auto loaded = session.algorithm_state().load(reader);
         EXPECT_TRUE(!loaded && loaded.error().message.find("is now '{family: path}'") != std::string::npos);
       }
       GOSSAMER_TRY(train(session, model, 0, 3));
-      GOSSAMER_TRY(session.save(std::span(model), kStateLr, states[session.group().rank()]));
+      GOSSAMER_TRY(
+          session.algorithm_state().save(std::span(model), kStateLr, states[session.group().rank()]));
       return end(session, model);
     });
   }
@@ -313,10 +314,11 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
     for (auto* states : {&early, &late}) {
       GOSSAMER_TRY(train(session, model, 0, 2));
       Writer writer;
-      GOSSAMER_TRY(session.save(std::span(model), kStateLr, writer));
+      GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, writer));
       (*states)[session.group().rank()] = writer.string();
       Reader reader(early[session.group().rank()]);
-      EXPECT_EQ(session.load(reader).error().code, Errc::invalid_argument) << "after the first step";
+      EXPECT_EQ(session.algorithm_state().load(reader).error().code, Errc::invalid_argument)
+          << "after the first step";
     }
     return end(session, model);
   });
@@ -327,7 +329,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
            GOSSAMER_TRY(session.start(model));
            const std::string bytes = state(session.group().rank());
            Reader reader(bytes);
-           GOSSAMER_TRY(session.load(reader));
+           GOSSAMER_TRY(session.algorithm_state().load(reader));
            return session.average(std::span(model), std::span(model));
          }))
       if (!result) errors += result.error().message + "\n";

@@ -128,7 +128,7 @@ TEST_F(ElasticSession, JoinerContinuesLocalStepsWithFullState) {
   std::atomic<bool> joined = false;
   run([&](ElasticPeer& peer) -> Result<> {
     ExchangeSession& session = *peer.session;
-    if (session.joining()) {
+    if (session.group().joining()) {
       EXPECT_EQ(peer.steps, 3u);
       EXPECT_TRUE(peer.weights == weights && peer.extra == extra);
       EXPECT_EQ(session.group().all_gather("x").value(), (std::vector<std::string>{"", "", "x"}));
@@ -155,13 +155,13 @@ TEST_F(ElasticSession, StateIsSentWhileMembersCompute) {
   std::atomic<bool> joined = false;
   run([&](ElasticPeer& peer) -> Result<> {
     ExchangeSession& session = *peer.session;
-    if (session.joining()) {
+    if (session.group().joining()) {
       EXPECT_TRUE(peer.weights == std::vector<float>(size_, 3));
       EXPECT_LT(session.stats().bytes_received, size_) << "the state is not training traffic";
       joined = true;
     } else {
       std::ranges::fill(peer.weights, 3.f);
-      GOSSAMER_TRY(session.accept_model(peer.model()));
+      GOSSAMER_TRY(session.model_guard().accept(peer.model()));
       GOSSAMER_TRY(session.group().barrier());
       if (session.group().rank() == 2) return fail(Errc::interrupted, "crash");
       for (; !joined; std::this_thread::yield()) GOSSAMER_TRY(session.poll());
@@ -181,7 +181,7 @@ TEST_F(ElasticSession, ViewsChangeWhileAMemberIsInAStep) {
       run([&](ElasticPeer& peer) -> Result<> {
         ExchangeSession& session = *peer.session;
         Group& group = session.group();
-        if (session.joining()) {
+        if (session.group().joining()) {
           joined = true;
           joined.notify_all();
         } else if (group.rank() == 2) {

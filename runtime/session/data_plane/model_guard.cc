@@ -1,0 +1,30 @@
+#include "runtime/session/data_plane/model_guard.h"
+
+#include "runtime/session/data_plane/stream_guard.h"
+
+namespace gossamer {
+
+Result<> ModelGuard::check(Vector model) {
+  GOSSAMER_TRY(data_.check_vector(model, layout_.size()));
+  const StreamGuard stream(data_, model, "check_model");
+  data_.set_model(model.view());
+  return data_.check_update(model.view(), 0, true);
+}
+
+Result<> ModelGuard::accept(Vector model) {
+  GOSSAMER_TRY(data_.check_vector(model, layout_.size()));
+  const StreamGuard stream(data_, model, "accept_model");
+  return data_.accept_model(model.view(), position_.step > 0);
+}
+
+void ModelGuard::save_scales(Writer& to) {
+  const auto guard = data_.lock();
+  data_.update_guard().save(to);
+}
+
+void ModelGuard::load_scales(Reader& from) {
+  const auto guard = data_.lock();
+  data_.update_guard().load(from);
+}
+
+}  // namespace gossamer

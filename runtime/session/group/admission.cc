@@ -1,0 +1,144 @@
+#include "runtime/session/group/admission.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "gossip/collectives/transfers.h"
+#include "runtime/session/group/group.h"
+#include "runtime/session/group/wait_loop.h"
+
+namespace gossamer {
+namespace {
+
+// Expires once a counter has not changed for the given time.
+class ProgressTimeout {
+ public:
+  ProgressTimeout(const Clock& clock, Duration limit) : clock_(clock), limit_(limit) {}
+
+  void restart() { changed_ = clock_.now(); }
+  bool expired(std::uint64_t counter) {
+    if (std::exchange(counter_, counter) != counter) restart();
+    return clock_.now() - changed_ > limit_;
+  }
+
+ private:
+  const Clock& clock_;
+  Duration limit_;
+  Time changed_ = clock_.now();
+  std::uint64_t counter_ = 0;
+};
+
+}  // namespace
+
+std::vector<PeerId> Admission::state_requests() const {
+  const auto turn = peers_.exclude_background();
+  const auto guard = data_.lock();
+  return peers_.elastic()->state_requests();
+}
+
+Result<> Admission::send_state(std::span<const PeerId> peers) {
+  const auto turn = peers_.exclude_background();
+  {
+    const auto guard = data_.lock();
+    GOSSAMER_TRY(peers_.elastic()->serve_state(peers));
+  }
+  return peers_.poll();
+}
+
+bool Admission::view_is_changing() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.elastic()->changing();
+}
+
+ViewStart Admission::view_start() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.elastic()->admission();
+}
+
+// The state is not sent before there is a quorum, so that the others can still form the run if this fails.
+Result<> Admission::wait_for_former_members() {
+  const std::vector<PeerId>& members = options_.former_run->members;
+  const auto is_back = [this](PeerId peer) { return group_.alive(peer); };
+  const TimeoutOptions& timeouts = options_.exchange.timeouts;
+  const Time deadline = clock_.now() + std::min(timeouts.join, timeouts.rejoin);
+  GOSSAMER_TRY(wait_.for_control([&] { return has_quorum(members, is_back) || clock_.now() > deadline; }));
+  awaits_former_members_ = has_quorum(members, is_back);
+  if (awaits_former_members_) return {};
+  return fail(Errc::evicted, fmt::format("only {} of the {} former members have returned; restart the others "
+                                         "within timeouts.rejoin, for example with membership.restarts",
+                                         std::ranges::count_if(members, is_back), members.size()));
+}
+
+// Keeps the peer that has formed the run again from training or finishing alone. It stops waiting once it
+// sends nothing, because a late peer may have asked a member that is blocked by this one.
+Result<> Admission::admit_former_members() {
+  if (!std::exchange(awaits_former_members_, false) || options_.slice) return {};  // a node waits as a whole
+  ProgressTimeout timeout(clock_, options_.exchange.timeouts.stall);
+  Result<> status;
+  GOSSAMER_TRY(wait_.for_caller([&] {
+    status = peers_.poll(true);
+    return !status ||
+           has_quorum(options_.former_run->members, [this](PeerId peer) { return group_.member(peer); }) ||
+           timeout.expired(data_.stats().bytes_sent);
+  }));
+  return status;
+}
+
+Result<> Admission::wait_for_admission() {
+  Elastic& elastic = *peers_.elastic();
+  const TimeoutOptions& timeouts = options_.exchange.timeouts;
+  const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
+  ProgressTimeout timeout(clock_, limit);
+  const Time began = clock_.now();
+  bool is_awaited = false;
+  if (in_dry_run() && !peers_.missed_run()) GOSSAMER_TRY(peers_.poll());  // sends the request
+  const Result<> status = wait_.for_control([&](Engine& engine) {
+    // The donor may evaluate for any time, but could be blocked forever by a member that waits for this peer.
+    is_awaited |= !group_.receive(kPausedTopic).empty();
+    const bool may_be_blocked = is_awaited && clock_.now() - began > timeouts.hang;
+    if (elastic.awaits_offer() && !may_be_blocked) timeout.restart();
+    return peers_.missed_run() || elastic.member() || elastic.defers_admission() ||
+           (options_.slice && elastic.has_state()) || timeout.expired(engine.transfers().bytes_received());
+  });
+  {
+    const auto guard = data_.lock();
+    elastic.stop_receiving();
+  }
+  GOSSAMER_TRY(status);
+  GOSSAMER_TRY(group_.leave_if_run_missed());
+  if (elastic.defers_admission()) return wait_.for_delivery();  // of the acknowledgements
+  if (options_.slice && elastic.has_state()) GOSSAMER_TRY(apply_with_node());
+  if (!elastic.member())
+    return fail(Errc::timed_out,
+                fmt::format("the running peers did not admit this peer within {:g} s; check that they are "
+                            "making progress, or increase timeouts.join",
+                            std::round(seconds(clock_.now() - began))));
+  peers_.notify(
+      {Event::Kind::joined, group_.rank(),
+       fmt::format("member of view {} from round {} on", elastic.view().number, data_.stats().next_round)});
+  return {};
+}
+
+// The members wait for a node whose leader they have admitted. If this session cannot admit it too, as after
+// its last step, it must leave soon. A view takes at most as long as the eviction of a silent member.
+Result<> Admission::apply_with_node() {
+  Elastic& elastic = *peers_.elastic();
+  GOSSAMER_TRY_ASSIGN(const ViewStart earliest, options_.slice->agree_on_start(elastic.state_step()));
+  {
+    const auto guard = data_.lock();
+    elastic.apply(earliest);
+  }
+  GOSSAMER_TRY(peers_.poll());
+  const TimeoutOptions& timeouts = options_.exchange.timeouts;
+  const Time deadline = clock_.now() + timeouts.heartbeat + timeouts.stall;
+  GOSSAMER_TRY(
+      wait_.for_control([&] { return peers_.missed_run() || elastic.member() || clock_.now() > deadline; }));
+  GOSSAMER_TRY(group_.leave_if_run_missed());
+  if (elastic.member()) return {};
+  return fail(Errc::evicted, "the running nodes did not admit all processes of this node");
+}
+
+}  // namespace gossamer
